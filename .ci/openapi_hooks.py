@@ -31,6 +31,8 @@ RULES = [
     ("PUT /values", "from 1ms to 8760h"),
     ("/register", "`address` is `"),
     ("/auth/revoke", "the token"),
+    # So have the needs, the variables and the files of a service.
+    ("POST /tasks/fleet", "^(NEEDS|INPUT): |^ENV: the worker sets"),
 ]
 
 

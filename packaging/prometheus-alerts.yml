@@ -1,4 +1,4 @@
-# Prometheus alert rules for nodes that are scraped by a job named `mutirao`. See docs/metrics.md.
+# Prometheus alert rules for nodes that are scraped by a job named `mutirao`. See docs/monitoring.md.
 groups:
   - name: mutirao
     rules:
@@ -15,7 +15,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} reaches no majority of its group."
-          description: "Settings, locks and members cannot change. `node members` shows which voters are missing."
+          description: "Settings, locks and members cannot change. `node member ls` shows which voters are missing."
       - alert: MutiraoNoLeader
         expr: mutirao_consensus_has_leader == 0 and mutirao_consensus_has_quorum == 1
         for: 30s
@@ -30,6 +30,21 @@ groups:
         annotations:
           summary: "Writes on {{ $labels.instance }} fail or are slow."
           description: "New jobs are refused or wait. The log of the node gives the cause."
+      - alert: MutiraoDiskNearlyFull
+        expr: >-
+          mutirao_disk_free_bytes < 64 * 1024 * 1024
+          or mutirao_disk_free_bytes < 10 * 1024 * 1024 * 1024 and predict_linear(mutirao_disk_free_bytes[6h], 24 * 3600) < 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has less than 64 MiB free, or will be full within a day."
+          description: "Free space on the disk of its state directory. A full disk makes the node refuse jobs."
+      - alert: MutiraoCredentialExpiresSoon
+        expr: max by (job, kind, holder) (mutirao_credential_expires_soon) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.kind }} of {{ $labels.holder }} expires soon, or has expired."
+          description: "Write a new token or certificate to its file; that needs no restart. `node doctor` says when it expires."
       - alert: MutiraoLeaderChangesOften
         expr: increase(mutirao_consensus_leader_changes_total[15m]) > 4
         for: 1m
@@ -43,7 +58,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A peer does not answer {{ $labels.instance }}."
-          description: "`node nodes` shows which one."
+          description: "`node member ls` shows which one."
       - alert: MutiraoEventLoopSlow
         expr: histogram_quantile(0.99, rate(mutirao_event_loop_delay_seconds_bucket[5m])) > 0.1
         for: 5m
@@ -51,6 +66,36 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} handles deadlines more than 100 ms late."
           description: "Heartbeats and elections are delayed too. Give the node more CPU or less traffic."
+      - alert: MutiraoServiceDown
+        expr: >-
+          (mutirao_service_instances_ready == 0 and mutirao_service_instances_wanted > 0)
+          and on (instance) mutirao_consensus_is_leader == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No instance of {{ $labels.service }} is ready."
+          description: "`node why {{ $labels.service }}` gives the cause."
+      - alert: MutiraoServiceLacksInstances
+        expr: >-
+          mutirao_service_instances_ready < mutirao_service_instances_wanted
+          and on (instance) mutirao_consensus_is_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.service }} has had fewer instances than it should for 5 minutes."
+          description: "`node why {{ $labels.service }}` gives the cause."
+      - alert: MutiraoServiceRestartsOften
+        expr: sum without (instance) (increase(mutirao_service_restarts_total[15m])) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "Instances of {{ $labels.service }} have failed more than 3 times in 15 minutes."
+          description: "`node app logs {{ $labels.service }}` shows their output."
+      - alert: MutiraoServiceRolledBack
+        expr: sum without (instance) (increase(mutirao_service_rollbacks_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "An update of {{ $labels.service }} was rolled back."
+          description: "The previous revision runs. `node why {{ $labels.service }}` gives the cause."
       - alert: MutiraoSaturated
         expr: mutirao_load_saturated == 1
         for: 10m
@@ -79,7 +124,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has buried jobs of {{ $labels.service }}."
-          description: "They do not run until somebody kicks them. `node jobs` lists them."
+          description: "They do not run until somebody retries them. `node job ls --status buried` lists them."
       - alert: MutiraoHttpErrors
         expr: >-
           sum without (route, code) (rate(mutirao_http_requests_total{code=~"5.."}[5m]))

@@ -36,7 +36,7 @@
 
 #![warn(missing_docs)]
 
-// This package is the facade and the command line. All other code is in `crates/`: `docs/architecture.md` has the map.
+// This package is the facade and the command line. All other code is in `crates/`: `docs/contributing/architecture.md` has the map.
 //
 // The facade names each public item, and nothing else belongs to the library. Programs of version 0.1 use the modules below, as
 // tests, benchmarks and fuzz targets do, so they stay public. The documentation shows them with `--cfg internals`.

@@ -1,7 +1,9 @@
-# Builds and tests on the three systems that people use. `.ci/run` has everything else, and runs on Linux as root.
+# Builds the program and runs the demo on three systems, and the tests on Linux, for which they are written.
+# `.ci/run` has everything else, and runs on Linux as root.
 name: test
 on:
   push:
+    branches: ["**"]
   pull_request:
 
 permissions:
@@ -17,12 +19,12 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install stable --profile minimal --component clippy && rustup default stable
-      - run: cargo build --locked --all-targets
-      - run: cargo test --locked
-      - run: cargo test --locked --test slow
-      # Code that only other systems use would be reported as unused elsewhere.
-      - if: runner.os == 'Linux'
-        run: cargo clippy --locked --all-targets -- -D warnings
-      # The first commands of the README.
+      # Each new version of clippy has new warnings, so this is the version that `.ci/run` passes with.
+      - run: rustup toolchain install 1.95.0 --profile minimal --component clippy --no-self-update && rustup default 1.95.0
+      # The first command of the README.
       - run: cargo run --locked -- demo
+      - if: runner.os == 'Linux'
+        run: |
+          cargo test --locked
+          cargo test --locked --test slow -- --test-threads 3
+          cargo clippy --locked --all-targets -- -D warnings

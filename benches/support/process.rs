@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -77,6 +78,14 @@ impl Owned {
 
 impl Drop for Owned {
     fn drop(&mut self) {
+        // Under packaging/tune.sh, a node writes its profile when it exits. SIGKILL would lose that profile.
+        if std::env::var_os("LLVM_PROFILE_FILE").is_some() && matches!(self.0.try_wait(), Ok(None)) {
+            let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
+            let patience = Instant::now() + Duration::from_secs(3);
+            while matches!(self.0.try_wait(), Ok(None)) && Instant::now() < patience {
+                sleep(Duration::from_millis(10));
+            }
+        }
         // It may have ended by itself: then there is nothing to kill.
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -106,7 +115,7 @@ pub(crate) fn wait<T>(what: &str, pause: Duration, mut probe: impl FnMut() -> Op
         if let Some(found) = probe() {
             return Ok(found);
         }
-        std::thread::sleep(pause);
+        sleep(pause);
     }
     Err(format!("waited {WAIT_WITHIN:?} in vain for {what}").into())
 }
@@ -224,7 +233,7 @@ impl Server {
             if begin.elapsed() > START_WITHIN {
                 return Err(format!("{} has not answered within {START_WITHIN:?}", self.name).into());
             }
-            std::thread::sleep(Duration::from_micros(100));
+            sleep(Duration::from_micros(100));
         }
     }
 

@@ -1,4 +1,4 @@
-//! The arguments of `node cluster`, `node demo` and `node webserver`.
+//! The arguments of `node tool cluster`, `node demo` and `node tool webserver`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use mutirao_cluster::{Kill, Options, Rule};
 use mutirao_command::values::{self, Span};
 use mutirao_proxy::Algorithm;
 
+use super::classroom::course;
 use super::node::run_args::LendingRule;
 
 /// Options of `node demo`.
@@ -18,12 +19,20 @@ pub(super) struct DemoArgs {
     #[arg(long)]
     page: bool,
 
+    /// Run web servers behind a proxy instead, until Ctrl-C
+    #[arg(long, conflicts_with_all = ["page", "lending"])]
+    web: bool,
+
+    /// Run the same jobs with and without a borrowed worker instead, and compare the times
+    #[arg(long, conflicts_with_all = ["page", "web", "lending"])]
+    compare: bool,
+
     /// When the masters borrow, and what they lend
     #[arg(long, value_enum, value_name = "RULE", default_value = "slots")]
     lending: LendingRule,
 }
 
-/// Options of `node cluster`.
+/// Options of `node tool cluster`.
 #[derive(Args, Clone, Debug, PartialEq)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct ClusterArgs {
@@ -70,22 +79,22 @@ pub(super) struct ClusterArgs {
 
 const EXAMPLES: &str = "\
 Examples:
-  node cluster
-  node cluster --masters 3 --workers 2 --jobs 500
-  node cluster --kill m2@2                     the lender dies
-  node cluster --kill w4@1 --kill w1@2         a worker of the lender, and one of m1
-  node cluster --lending threshold             whole workers move, as in the course
-  node cluster --jobs 5000 --port 9101         runs long enough for queries:
-    node loans 127.0.0.1:9101 --follow
-    printf '{\"TASK\":\"LOANS\"}\\n' | nc 127.0.0.1 9101
-  node cluster --nodes 3 --proxy-port 8080     web servers behind a proxy
-  node cluster -n 4 -s --command 'python app.py'
+  node tool cluster
+  node tool cluster --masters 3 --workers 2 --jobs 500
+  node tool cluster --kill m2@2                the lender dies
+  node tool cluster --kill w4@1 --kill w1@2    a worker of the lender, and one of m1
+  node tool cluster --lending threshold        whole workers move, as in the course
+  node tool cluster --jobs 5000 --port 9101    runs long enough for queries:
+    node loan ls 127.0.0.1:9101 --follow
+    printf '{\"TASK\":\"LOANS\"}\\n' | nc -w 1 127.0.0.1 9101
+  node tool cluster --nodes 3 --proxy-port 8080   web servers behind a proxy
+  node tool cluster -n 4 -s --command 'python app.py'
 
 Masters are called m1, m2, ..., and workers w1, w2, ...: with --workers 3, m1
 has w1 to w3, and m2 has w4 to w6. The output contains the logs of all nodes,
 without jobs that ended OK. Each line has the seconds since the start and the
 node; ids are replaced by names. In between, the state of each master is shown
-when it has changed. With --keep-dir, the complete logs are kept, one file for
+when it has changed. With --output-dir, the complete logs are kept, one file for
 each node.
 
 The command ends when all jobs have ended and nothing is lent any more. The exit
@@ -160,13 +169,17 @@ fn path(text: &str) -> Result<String, &'static str> {
 
 const SERVER_EXAMPLES: &str = "\
 Examples:
-  node webserver --port 5001 --server-id blue
+  node tool webserver --port 5001 --server-id blue
     curl '127.0.0.1:5001/?delay=0.5'           answers after half a second";
 
 #[derive(Args, Debug)]
 #[command(after_long_help = SERVER_EXAMPLES)]
 pub(super) struct DemoServer {
-    /// TCP port on 127.0.0.1; 0 takes any free one
+    /// Address to listen at
+    #[arg(long, env = "MUTIRAO_HOST", value_name = "IP", default_value = "127.0.0.1")]
+    host: std::net::IpAddr,
+
+    /// TCP port; 0 takes any free one
     #[arg(long, env = "PORT", default_value = "5000", value_parser = values::parse_port)]
     port: u16,
 
@@ -184,8 +197,23 @@ fn rule(lending: LendingRule) -> Rule {
 
 impl DemoArgs {
     pub(super) fn run(self) -> u8 {
+        if self.web {
+            return run(&options(WEB_DEMO));
+        }
+        if self.compare {
+            return course::finish(course::generate::compare(options(&[])));
+        }
         mutirao_cluster::demo(rule(self.lending), self.page)
     }
+}
+
+/// The options of `node tool cluster` that `node demo --web` stands for.
+const WEB_DEMO: &[&str] = &["--nodes", "2"];
+
+/// The options of another command, as if these had been typed.
+fn options<T: Args>(typed: &[&str]) -> T {
+    let matches = T::augment_args(clap::Command::new("demo").no_binary_name(true)).get_matches_from(typed);
+    T::from_arg_matches(&matches).expect("the other options have defaults")
 }
 
 impl ClusterArgs {
@@ -234,7 +262,7 @@ pub(super) fn run(args: &ClusterArgs) -> u8 {
 
 impl DemoServer {
     pub(super) fn run(self) -> u8 {
-        web::demo_server(self.port, self.server_id)
+        web::demo_server((self.host, self.port).into(), self.server_id)
     }
 }
 
@@ -262,6 +290,12 @@ mod tests {
             Ok(args) => Plan::new(&args.options()).unwrap_err(),
             Err(error) => error.to_string(),
         }
+    }
+
+    #[test]
+    fn the_other_demos_have_all_their_options() {
+        assert!(options::<ClusterArgs>(WEB_DEMO).web.is_some());
+        assert!(format!("{:?}", options::<course::generate::CompareArgs>(&[])).contains("tasks: 200"));
     }
 
     #[test]

@@ -1,6 +1,7 @@
-//! Generates `docs/commands.md` from the parser's definitions: every command with its arguments and options. A test
-//! checks that the page is up to date.
+//! Generates `docs/commands.md` from the parser's definitions: every command with its arguments and options; and the
+//! words of the launcher. Tests check that both files are up to date.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
@@ -9,7 +10,8 @@ use clap::{Arg, Command};
 use mutirao_command::ProgramName;
 
 use super::access::credentials;
-use super::exit;
+use super::old_spellings::{Change, SPELLINGS};
+use super::{exit, help};
 
 /// If this variable is set, the test writes the page instead of comparing it.
 const WRITE: &str = "MUTIRAO_WRITE_COMMANDS";
@@ -77,8 +79,20 @@ With `--json`, commands that query a node print its answers unchanged; [protocol
 ";
 
 const END: &str = "
-`node submit --wait shell.run -- COMMAND` and `node elect NAME -- COMMAND` exit with the code of the command, or with 128 plus the signal
-number. `node elect` exits with 127 if the command does not exist, and with 126 if it cannot be run.
+`node submit --wait shell.run -- COMMAND` and `node lock run NAME -- COMMAND` exit with the code of the command, or with 128 plus the signal
+number. `node lock run` exits with 127 if the command does not exist, and with 126 if it cannot be run.
+";
+
+const OLD: &str = "
+## Old spellings
+
+The commands of earlier releases keep their options, their output and their exit codes. The help does not list them, and they print no
+warning. The last column says what their options are called in the new spelling, where the old names also work unless another option has
+taken them. `--patience` is `--timeout`, except in `submit`, `each` and `call`. `--local` asks one master only. An old command also keeps the details
+in which it differs from the new one. `member group`, `member masters` and `member workers` are the tables that `member ls` joins.
+
+| old | stands for | options in the new spelling |
+|---|---|---|
 ";
 
 /// Generates the page.
@@ -98,7 +112,11 @@ fn page() -> String {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         let usage = command.clone().render_usage().to_string();
         let _ = write!(page, "## {path}\n\n{about}.\n\n```text\n{}\n```\n\n", usage.trim_start_matches("Usage: "));
-        page += &options(command);
+        page += &if path == "master" {
+            "Its options are those of [`node`](#node).\n\n".to_owned()
+        } else {
+            options(command)
+        };
         if let Some(help) = command.get_after_long_help() {
             let _ = write!(page, "```text\n{}\n```\n\n", help.to_string().trim_end());
         }
@@ -110,13 +128,13 @@ fn page() -> String {
     page += "\nAn option that is typed comes first, then `NODE_TOKEN_FILE`, `NODE_TOKEN` and `NODE_SECRET_FILE`.\n\n";
     page += SOURCES;
     page += "| code | meaning |\n|---|---|\n";
-    exit::TABLE.iter().for_each(|(code, meaning)| page += &format!("| {code} | {meaning} |\n"));
-    page + END
+    exit::all().iter().for_each(|(code, meaning)| page += &format!("| {code} | {meaning} |\n"));
+    page + END + &old_spellings()
 }
 
 /// All subcommands of a command, each with its path.
 fn below<'a>(path: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
-    let each = command.get_subcommands().flat_map(|command| {
+    let each = help::shown(command).into_iter().flat_map(|command| {
         let path = format!("{path}{}", command.get_name());
         let inner = below(&format!("{path} "), command);
         [(path, command)].into_iter().chain(inner)
@@ -130,8 +148,8 @@ fn anchor(heading: &str) -> String {
 
 /// The arguments and options of a command, with one table for each heading.
 fn options(command: &Command) -> String {
-    let all: Vec<&Arg> =
-        command.get_arguments().filter(|arg| !["help", "version"].contains(&arg.get_id().as_str())).collect();
+    let is_shown = |arg: &&Arg| !arg.is_hide_set() && !["help", "version"].contains(&arg.get_id().as_str());
+    let all: Vec<&Arg> = command.get_arguments().filter(is_shown).collect();
     let mut headings: Vec<Option<&str>> = Vec::new();
     for arg in &all {
         if !headings.contains(&arg.get_help_heading()) {
@@ -193,17 +211,50 @@ fn cell(text: &str) -> String {
     text.replace('|', "\\|").replace('\n', " ")
 }
 
+/// The table of old spellings.
+fn old_spellings() -> String {
+    let mut text = OLD.to_owned();
+    for row in SPELLINGS {
+        let change = |change: &Change| match *change {
+            Change::Renamed(old, new) => Some(format!("`--{old}` is `--{new}`")),
+            Change::Moved(old, command) => Some(format!("`--{old}` belongs to `{command}`")),
+            Change::Always(old) => Some(format!("`--{old}` is not needed")),
+            Change::Hidden(_) | Change::Required(..) => None,
+        };
+        let changes: Vec<String> = row.changes.iter().filter_map(change).collect();
+        let shown = row.new.trim_end_matches(" --as-before");
+        let _ = writeln!(text, "| `{}` | `{}` | {} |", row.old, shown, changes.join(", "));
+    }
+    text
+}
+
 #[test]
 fn the_page_is_that_of_the_definitions() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/commands.md");
-    let page = page();
+    compare("docs/commands.md", &page());
+}
+
+#[test]
+fn the_launcher_knows_all_first_words() {
+    let tree = super::command(ProgramName::Node);
+    let commands = tree.get_subcommands().map(Command::get_name);
+    let old = SPELLINGS.iter().filter_map(|row| row.old.split(' ').next());
+    let names = |arg| Arg::get_long(arg).into_iter().chain(Arg::get_all_aliases(arg).unwrap_or_default());
+    let options = tree.get_arguments().flat_map(names).map(|name| format!("--{name}\n"));
+    let options = options.chain(super::originals::long_options().map(|name| format!("{name}\n")));
+    let words: BTreeSet<String> = commands.chain(old).map(|word| format!("{word}\n")).chain(options).collect();
+    compare("src/cli/launcher_words.txt", &String::from_iter(words));
+}
+
+/// Checks that a generated file has this text, or writes it.
+fn compare(file: &str, page: &str) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
     if std::env::var_os(WRITE).is_some() {
-        fs::write(&path, &page).unwrap();
+        fs::write(&path, page).unwrap();
     }
     let written = fs::read_to_string(&path).unwrap_or_default();
     let different = page.lines().zip(written.lines().chain(std::iter::repeat(""))).find(|(new, old)| new != old);
     assert!(
         different.is_none() && page.lines().count() == written.lines().count(),
-        "docs/commands.md is not what the definitions say: {different:?}. To write it anew: {WRITE}=1 cargo test --lib commands_page"
+        "{file} is not what the definitions say: {different:?}. To write it anew: {WRITE}=1 cargo test --lib commands_page"
     );
 }

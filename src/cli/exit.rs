@@ -1,9 +1,9 @@
 //! Exit codes, each with one meaning.
 //!
-//! `node submit --wait shell.run -- command` and `node elect name -- command` instead exit with the code of the
+//! `node submit --wait shell.run -- command` and `node lock run name -- command` instead exit with the code of the
 //! command, or with 128 plus the signal number. If something else failed, they report it on standard error.
 
-pub(crate) use mutirao_command::exit::error;
 pub use mutirao_command::exit::{
     FAILURE, INTERRUPTED, NOT_OBTAINED, OK, PORT_TAKEN, STATE_IN_USE, STATE_UNUSABLE, TABLE, UNFINISHED, USAGE,
 };
+pub(crate) use mutirao_command::exit::{NOT_REACHED, all, error};

@@ -1,14 +1,14 @@
-//! Selects the node that a command asks. All such commands accept `--to HOST:PORT`, or a list of masters.
-//! Commands without other arguments
-//! also accept a plain address, and a few always take the address as their first argument.
+//! Selects the node that a command asks. All such commands accept `--to HOST:PORT` or a list of masters, and read
+//! `NODE_TO`. Those without other arguments also accept a plain address, and so do `call` and `tool send`.
 
-use std::env;
-use std::ffi::OsString;
+use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
+use clap::builder::StyledStr;
+use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::credentials::Credentials;
@@ -20,11 +20,10 @@ use mutirao_wire::{Address, AddressError, Body};
 
 use super::output::command_output::{CommandOutput, Form};
 
-/// The commands whose first argument is the address.
-const ADDRESS_FIRST: [&str; 4] = ["call", "loans", "send", "status"];
-
 /// Node to ask if none is given.
 pub(super) const DEFAULT_NODE: &str = "127.0.0.1:9101";
+
+const TWO_NODES: &str = "HOST:PORT and --to both name a node; expected only one of them";
 
 /// How long each of several nodes may take to answer when the first one that is there is chosen.
 const CHOICE_PATIENCE: Duration = Duration::from_secs(3);
@@ -39,17 +38,6 @@ impl FromStr for Named {
     fn from_str(text: &str) -> Result<Named, AddressError> {
         parse_addresses(text).map(Named)
     }
-}
-
-/// Parses the address of a command that talks to one node. Of several, it takes the first one that is there.
-pub(super) fn first_there(text: &str) -> Result<Address, AddressError> {
-    let all = parse_addresses(text)?;
-    let mut talk = Masters::new(all[0].clone(), all).connection(CHOICE_PATIENCE, Credentials::default());
-    if talk.masters().are_several() {
-        // If none is there, the command reports that of the first.
-        let _: Result<(), _> = talk.connect();
-    }
-    Ok(talk.address().clone())
 }
 
 #[derive(Args, Debug)]
@@ -71,6 +59,8 @@ pub(super) struct ToArgs {
     pub(super) patience: Span,
     /// All that are known, shared by the connections of the command.
     masters: Masters,
+    /// Whether `--to` was on the command line.
+    is_typed: bool,
 }
 
 impl Args for ToArgs {
@@ -86,7 +76,8 @@ impl Args for ToArgs {
 impl FromArgMatches for ToArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ToArgs, clap::Error> {
         let TypedTo { to, patience } = TypedTo::from_arg_matches(matches)?;
-        Ok(ToArgs::of(Named(to.into_iter().flat_map(|named| named.0).collect()), patience))
+        let named = Named(to.into_iter().flat_map(|named| named.0).collect());
+        Ok(ToArgs { is_typed: is_typed(matches, "to"), ..ToArgs::of(named, patience) })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -97,7 +88,24 @@ impl FromArgMatches for ToArgs {
 impl ToArgs {
     pub(super) fn of(Named(all): Named, patience: Span) -> ToArgs {
         let to = all[0].clone();
-        ToArgs { masters: Masters::new(to.clone(), all), to, patience }
+        ToArgs { masters: Masters::new(to.clone(), all), to, patience, is_typed: false }
+    }
+
+    /// For a command whose arguments may begin with the address: removes that, and returns the node to ask.
+    pub(super) fn or_first_of(&self, words: &mut &[String]) -> Result<ToArgs, &'static str> {
+        let Some(named) = words.first().and_then(|word| word.parse().ok()) else { return Ok(self.clone()) };
+        *words = &words[1..];
+        if self.is_typed { Err(TWO_NODES) } else { Ok(ToArgs::of(named, self.patience)) }
+    }
+
+    /// The address for a command that talks to one node. Of several, it is the first one that is there.
+    pub(super) fn first_there(&self) -> Address {
+        let mut talk = self.masters.connection(CHOICE_PATIENCE, Credentials::default());
+        if self.masters.are_several() {
+            // If none is there, the command reports that of the first.
+            let _: Result<(), _> = talk.connect();
+        }
+        talk.address().clone()
     }
 
     /// For a command about the node itself, which no other one can answer in its place.
@@ -137,12 +145,16 @@ pub(super) struct RequestArgs {
     #[command(flatten)]
     pub(super) to: ToArgs,
 
-    /// Print the node's answer unchanged
+    /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
 }
 
 impl RequestArgs {
+    pub(super) fn form(&self) -> Form {
+        Form::here(self.json)
+    }
+
     /// Sends a request that the group may have to agree on, and prints the answer. Returns the exit code.
     pub(super) fn ask_group<T: Answer>(&self, body: Body, text: impl FnOnce(T) -> String) -> u8 {
         CommandOutput::answer(question(&mut self.to.open(), body, AGREEMENT), Form::here(self.json), text).print()
@@ -167,89 +179,64 @@ impl NodeArgs {
     }
 }
 
-/// Whether the command line names a node both by plain address and by `--to`.
-pub(super) fn names_two_nodes(mut matches: &ArgMatches) -> bool {
+fn is_typed(matches: &ArgMatches, id: &str) -> bool {
+    matches.try_contains_id(id).is_ok() && matches.value_source(id) == Some(ValueSource::CommandLine)
+}
+
+/// Whether a word was surely meant as an address. A key such as `user:42` only has the form of one.
+pub(super) fn is_plain_address(word: &str) -> bool {
+    word.replacen("localhost:", "127.0.0.1:", 1).parse::<SocketAddr>().is_ok()
+}
+
+/// Why the command line is refused, if it names a node twice, or has an address where the command expects a name. Old
+/// spellings have always taken that as the name.
+pub(super) fn misplaced_address(mut matches: &ArgMatches, is_old: bool) -> Option<String> {
     while let Some((_, below)) = matches.subcommand() {
         matches = below;
     }
-    let typed =
-        |id: &str| matches.try_contains_id(id).is_ok() && matches.value_source(id) == Some(ValueSource::CommandLine);
-    typed("address") && typed("to")
+    if is_typed(matches, "to") {
+        return is_typed(matches, "address").then(|| TWO_NODES.to_owned());
+    }
+    // These arguments take any text, and so the parser does not refuse an address.
+    let mut names = ["prefix", "setting", "job_id"].into_iter().filter_map(|id| matches.try_get_raw(id).ok()??.next());
+    let name = names.next()?.to_str()?;
+    (!is_old && is_plain_address(name)).then(|| {
+        format!(
+            "{name} would be taken as a name; to ask that node, write --to {name}. With --to, it is accepted as a name"
+        )
+    })
 }
 
-/// Adds `--to` to the commands whose first argument is the address.
-pub(super) fn with_to(mut command: Command) -> Command {
-    let to = Arg::new("node")
-        .long("to")
-        .value_name("HOST:PORT")
-        .help("The node to ask, instead of HOST:PORT as the first argument");
-    for command in command.get_subcommands_mut().filter(|command| ADDRESS_FIRST.contains(&command.get_name())) {
-        *command = std::mem::take(command).arg(to.clone());
+/// Tells of `--to` if the parser has refused an address, and the command has that option.
+pub(super) fn with_address_tip(mut error: clap::Error, tree: &Command, typed: &[String]) -> clap::Error {
+    let command = typed.iter().skip(1).fold(tree, |command, word| command.find_subcommand(word).unwrap_or(command));
+    let refused = [ContextKind::InvalidValue, ContextKind::InvalidArg].into_iter().filter_map(|kind| error.get(kind));
+    if let Some(address) = refused.map(ToString::to_string).find(|word| is_plain_address(word))
+        && command.get_arguments().any(|arg| arg.get_long() == Some("to"))
+    {
+        let tip = StyledStr::from(format!("to ask the node at this address, write --to {address}"));
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
     }
-    command
-}
-
-/// For commands that take the address first: moves the value of `--to` to the first argument. `status` without an
-/// address asks the default node.
-pub(super) fn address_first(mut words: Vec<OsString>) -> Vec<OsString> {
-    let command = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
-    if !ADDRESS_FIRST.contains(&command) {
-        return words;
-    }
-    let is_status = command == "status";
-    let is_to = |word: &OsString| word.to_str().is_some_and(|word| word == "--to" || word.starts_with("--to="));
-    let mut from = 2;
-    while let Some(at) = words.iter().skip(from).take_while(|word| *word != "--").position(is_to).map(|at| at + from) {
-        let word = words[at].to_string_lossy().into_owned();
-        let address = match word.strip_prefix("--to=") {
-            Some(address) => OsString::from(address),
-            None if at + 1 < words.len() => words.remove(at + 1),
-            // The parser reports the missing value.
-            None => return words,
-        };
-        words.remove(at);
-        words.insert(2, address);
-        from += 1;
-    }
-    let takes_value = |word: &str| word.starts_with("--") && !word.contains('=') && !["--json", "--"].contains(&word);
-    let is_option =
-        |pair: &[OsString]| pair[1].to_string_lossy().starts_with('-') || takes_value(&pair[0].to_string_lossy());
-    if is_status && words[1..].windows(2).all(is_option) {
-        let named = env::var_os("NODE_TO").filter(|value| !value.is_empty());
-        words.insert(2, named.unwrap_or_else(|| DEFAULT_NODE.into()));
-    }
-    words
+    error
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
-    fn rewritten(line: &str) -> String {
-        let words = address_first(line.split(' ').map(OsString::from).collect());
-        words.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
-    }
+    use crate::cli::tests::parsed;
 
     #[test]
-    fn to_takes_the_place_of_the_first_argument() {
-        for (typed, meant) in [
-            ("node status --to a:1", "node status a:1"),
-            ("node call x.y --timeout 5 --to=a:1 {}", "node call a:1 x.y --timeout 5 {}"),
-            ("node send --follow --to a:1 EVENTS", "node send a:1 --follow EVENTS"),
-            ("node loans a:1 --follow", "node loans a:1 --follow"),
-            ("node status --to", "node status --to"),
-            ("node status --to a:1 --to b:1", "node status b:1 a:1"),
-            ("node submit --to a:1 x", "node submit --to a:1 x"),
-            ("node send a:1 -- --to b:1", "node send a:1 -- --to b:1"),
-            ("node", "node"),
-        ] {
-            assert_eq!(rewritten(typed), meant, "{typed}");
+    fn an_address_in_the_place_of_a_name_is_answered_with_to() {
+        for command in ["value ls", "value watch", "setting ls", "app ls", "queue ls", "batch ls", "job show"] {
+            let error = parsed(&format!("node {command} 127.0.0.1:9102")).unwrap_err().to_string();
+            assert!(error.contains("write --to 127.0.0.1:9102"), "{command}: {error}");
+        }
+        for line in ["keys 127.0.0.1:9102", "value ls user:42", "value ls 127.0.0.1:9102 --to a:1"] {
+            parsed(&format!("node {line}")).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
     }
 
     #[test]
     fn every_command_that_asks_a_node_takes_to_and_those_without_arguments_an_address() {
-        let parsed = crate::cli::tests::parsed;
         for command in ["jobs", "workers", "members", "leave", "recover", "lease ls", "loans", "status"] {
             for line in [format!("node {command} a:1"), format!("node {command} --to a:1")] {
                 parsed(&line).unwrap_or_else(|error| panic!("{line}: {error}"));

@@ -1,4 +1,4 @@
-//! `node simulate`: simulates many clusters and farms with faults, each from its own seed.
+//! `node tool simulate`: simulates many clusters and farms with faults, each from its own seed.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -45,7 +45,7 @@ enum Scenario {
     LostRelease,
 }
 
-/// Options of `node simulate`.
+/// Options of `node tool simulate`.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
 pub(super) struct SimulateArgs {
     /// Number of seeds to run

@@ -1,4 +1,4 @@
-//! `node simulate --gossip`: prints how gossip behaves in large clusters and under faults.
+//! `node tool simulate --gossip`: prints how gossip behaves in large clusters and under faults.
 
 use std::path::Path;
 use std::time::Duration;

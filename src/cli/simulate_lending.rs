@@ -1,4 +1,4 @@
-//! `node simulate --lending`: prints how close clusters of several sizes come to one pool of all their slots.
+//! `node tool simulate --lending`: prints how close clusters of several sizes come to one pool of all their slots.
 
 use std::path::Path;
 

@@ -73,18 +73,28 @@ fn exists(file: &str) -> bool {
     root().join(file).exists() || root().join(format!("{file}.rs")).exists()
 }
 
-/// The options of each command, by docs/commands.md. Those of a master are under `node`.
+/// The options of each command, by docs/commands.md. Those of a master are under `node`. An old spelling has the
+/// options of its new one, and their old names.
 fn options() -> BTreeMap<String, BTreeSet<String>> {
     let mut options = BTreeMap::<String, BTreeSet<String>>::new();
     let mut command = String::new();
     for line in read(Path::new("docs/commands.md")).lines() {
         if let Some(heading) = line.strip_prefix("## ") {
             heading.clone_into(&mut command);
-            options.entry(command.clone()).or_default();
+            let inherited = if heading == "master" { options["node"].clone() } else { BTreeSet::new() };
+            options.insert(command.clone(), inherited);
         } else if let Some(row) = line.strip_prefix("| `") {
-            let names = row.split('`').next().unwrap_or_default().split([' ', ',', '[', '=']);
-            let names = names.filter(|name| name.starts_with('-')).map(str::to_owned);
-            options.entry(command.clone()).or_default().extend(names);
+            let quoted: Vec<&str> = row.split('`').step_by(2).collect();
+            if command == "Old spellings" {
+                let new = quoted[1].split(" --").next().unwrap_or_default();
+                let mut all = options.get(new).cloned().unwrap_or_default();
+                all.extend(quoted[2..].iter().map(|name| (*name).to_owned()));
+                all.extend(quoted[1].split(' ').filter(|word| word.starts_with("--")).map(str::to_owned));
+                options.entry(quoted[0].to_owned()).or_default().extend(all);
+                continue;
+            }
+            let names = quoted[0].split([' ', ',', '[', '=']).filter(|name| name.starts_with('-'));
+            options.entry(command.clone()).or_default().extend(names.map(str::to_owned));
         }
     }
     options
@@ -95,24 +105,27 @@ fn misnamed(shown: &str, options: &BTreeMap<String, BTreeSet<String>>) -> Option
     let name = |word: &str| word.split(['=', '[']).next().unwrap_or_default().to_owned();
     let is_option = |word: &str| word.starts_with("--") && word.len() > 2;
     let words: Vec<&str> = shown.split_whitespace().take_while(|word| !["--", "#", "|", ">"].contains(word)).collect();
-    let (command, words) = match words[..] {
+    let words = match words[..] {
         [option, ..] if is_option(option) => {
             let known = options.values().any(|options| options.contains(&name(option)));
             return (!known).then(|| format!("no command has {option}"));
         }
-        ["node" | "mutirao", command @ ("backend" | "lease" | "manifest" | "token"), action, ref words @ ..]
-            if !action.starts_with(['-', '[', '<']) =>
-        {
-            (&*format!("{command} {action}"), words)
-        }
-        ["node" | "mutirao", "batch", action @ ("ls" | "retry" | "cancel" | "results"), ref words @ ..] => {
-            (&*format!("batch {action}"), words)
-        }
-        ["node" | "mutirao", command, ref words @ ..] if !command.starts_with(['-', '[']) => (command, words),
-        ["node" | "mutirao", ref words @ ..] => ("node", words),
+        ["node" | "mutirao", "help", ..] => return None,
+        ["node" | "mutirao", ref words @ ..] => words,
         _ => return None,
     };
-    let Some(known) = options.get(command) else { return Some(format!("there is no command {command}")) };
+    let is_plain = |word: &str| word.starts_with(|letter: char| letter.is_ascii_lowercase());
+    let plain = words.iter().take_while(|word| is_plain(word)).count();
+    let longest = (1..=plain).rev().map(|count| words[..count].join(" ")).find(|path| options.contains_key(path));
+    let command = longest.unwrap_or_else(|| if plain == 0 { "node" } else { words[0] }.to_owned());
+    let Some(known) = options.get(&command) else { return Some(format!("there is no command {command}")) };
+    // Only a noun has no options.
+    if known.is_empty()
+        && options.keys().any(|other| other.starts_with(&format!("{command} ")))
+        && plain > command.split(' ').count()
+    {
+        return Some(format!("{command} has no such subcommand"));
+    }
     let general = ["--help", "--version"];
     let wrong = words
         .iter()
@@ -135,6 +148,9 @@ fn every_command_and_option_in_a_sentence_exists() {
             if let Some(language) = text.strip_prefix("```") {
                 (in_block, in_console) = (!in_block, language == "console");
             }
+            // The first column there has the words of other programs.
+            let foreign = text.split_once(" | ").filter(|_| page.ends_with("coming-from.md"));
+            let text = foreign.map_or(text, |(_, ours)| ours);
             let shown: Vec<&str> = match in_block {
                 // Output may begin with the word `node` too.
                 true if in_console && !text.starts_with("$ ") => Vec::new(),

@@ -14,7 +14,7 @@ use crate::support::group::{Masters, QUICK};
 use crate::support::process::{NodeProcess, PROGRAM, Process, command, succeeds};
 use crate::support::proxy::Proxy;
 use crate::support::site::{Site, says};
-use crate::support::{wait_for, wait_until, web};
+use crate::support::{wait_for, wait_until, watch, web};
 
 const EXEC: [&str; 1] = ["--allow-exec"];
 
@@ -205,7 +205,7 @@ fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
     write("fleet.toml", fleet);
     let apply = format!("apply {}", site.path("fleet.toml").display());
     let mut shown = expect(&master.node, &format!("{apply} --dry-run"), &[], 0, "+ env KEY");
-    expect(&master.node, "ps", &[], 0, "no services");
+    expect(&master.node, "ps", &[], 0, "no apps");
     let _plain = worker(&master, "plain", &[]);
     expect(&master.node, &format!("{apply} --detach"), &[], 0, "job: new");
     expect(&master.node, "ps", &[], 0, "job.0: no worker with --allow-exec is connected");
@@ -231,7 +231,7 @@ fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
 
     expect(&master.node, "run broken", &["./absent"], 1, "./absent: no such file");
     expect(&master.node, "stop broken", &[], 0, "broken is stopped");
-    expect(&master.node, "scale broken 1", &[], 1, "there is no service `broken`");
+    expect(&master.node, "scale broken 1", &[], 1, "there is no app `broken`");
     write("env", "hunter24\n");
     assert!(!expect(&master.node, &apply, &[], 2, "line 1: expected NAME=VALUE").contains("hunter"));
     write("fleet.toml", &format!("{fleet}copys = 2\n"));
@@ -249,4 +249,65 @@ fn a_worker_runs_no_instance_for_an_open_master() {
     let options = ["--allow-exec", "--allow-exec-from-anybody"];
     let _trusting = Process::spawn(&mut worker_command(&master.address(), "trusting", &options));
     assert_eq!(settled(&master, "ON"), ["trusting"]);
+}
+
+#[test]
+fn a_restarted_worker_gets_its_instance_back_without_waiting_for_the_lease() {
+    let master = Master::start(&[]);
+    let site = Site::new();
+    let start = || site.spawn(&format!("worker --master {} --allow-exec --name w --data-dir w", master.address()));
+    let mut worker = start();
+    wait_for("the worker", || master.worker("w"));
+    expect(&master.node, "run job --lease 3000", &["sleep", "60"], 0, "stops after 2100.0 s without a majority");
+    let before = settled(&master.node, "FENCE");
+    worker.kill();
+    let _worker = start();
+    wait_until("a new instance", || settled(&master.node, "FENCE") != before);
+}
+
+#[test]
+fn an_instance_that_keeps_running_ends_when_its_master_comes_back_without_the_service() {
+    let mut master = Master::start(&[]);
+    let (name, script) = sleeper(3);
+    let _worker = worker(&master, "w", &EXEC);
+    expect(&master.node, &format!("run {name} --keep-running --lease 1"), &["sh", "-c", &script], 0, "1 of 1 ready");
+    master.node.process.kill();
+    watch(Duration::from_secs(2), || assert_eq!(sleepers(&name).len(), 1, "it outlives its lease"));
+    // A master that has lost its disk has no reason to ask for reports.
+    let empty = Site::new();
+    let _master = Master::run(master.node.port, &empty.path(""), &[]);
+    wait_until("the instance to end", || sleepers(&name).is_empty());
+}
+
+#[test]
+fn an_instance_waits_for_the_gpu_of_a_job_and_then_keeps_it_from_jobs() {
+    let master = Master::start(&[]);
+    let site = Site::new();
+    let _worker = worker(&master, "w", &["--allow-exec", "--has", "gpu=2", "--slots", "4"]);
+    let master = &master.node;
+    let gate = site.path("gate").display().to_string();
+    let wait = format!("touch {gate}; while test -e {gate}; do sleep 0.05; done");
+    expect(master, "submit --needs gpu=2 shell.run", &["sh", "-c", &wait], 0, "");
+    wait_until("the job", || site.path("gate").exists());
+    let script = "echo has gpu $CUDA_VISIBLE_DEVICES; exec sleep 60";
+    expect(master, "run model --needs gpu --slots 1 --detach", &["sh", "-c", script], 0, "stored");
+    wait_until("the reason", || node(master, "ps", &[]).1.contains("it waits for jobs"));
+    fs::remove_file(&gate).unwrap();
+    wait_until("the instance", || node(master, "logs model", &[]).1.contains("has gpu 0"));
+    let show = ["sh", "-c", "echo job has gpu $CUDA_VISIBLE_DEVICES"];
+    expect(master, "submit --wait --needs gpu shell.run", &show, 0, "job has gpu 1");
+    expect(master, "workers", &[], 0, "gpu=1");
+    expect(master, "run other --needs tpu", &["sleep", "60"], 6, "w lacks what the instance needs");
+    expect(master, "run model --update --needs none --slots 0", &[], 0, "revision 2");
+    expect(master, "submit --wait --needs gpu=2 --slots 4 shell.run", &show, 0, "job has gpu 0,1");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn an_instance_with_too_much_memory_is_killed_and_told_why() {
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &EXEC);
+    let hog = ["python3", "-c", "import time; kept = b'x' * (200 << 20); time.sleep(60)"];
+    expect(&master.node, "run hog --memory 50M --detach", &hog, 0, "stored");
+    wait_until("the reason", || node(&master.node, "ps", &[]).1.contains("more than its --memory"));
 }

@@ -11,6 +11,8 @@ mod course;
 mod documentation;
 #[cfg(target_os = "linux")]
 mod fleet;
+#[cfg(target_os = "linux")]
+mod fleet_logs;
 mod group;
 mod harness;
 mod http;
@@ -22,6 +24,8 @@ mod mqtt;
 mod peers;
 #[cfg(target_os = "linux")]
 mod processes;
+#[cfg(target_os = "linux")]
+mod programs;
 mod protocol;
 mod proxy;
 mod security;

@@ -1,7 +1,8 @@
 //! `--mqtt` with a real mosquitto and its clients.
 
 use std::fs;
-use std::net::TcpStream;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
 use rustix::process::Signal;
@@ -281,6 +282,50 @@ fn a_job_without_a_key_that_the_broker_repeats_runs_once() {
 
 #[test]
 #[ignore = "needs mosquitto"]
+fn a_burst_is_not_lost_while_the_master_is_behind() {
+    let broker = Broker::start();
+    let master = Master::start(&["--mqtt", &broker.url()]);
+    broker.listen().wait_last(STATUS, "online");
+
+    // These are more jobs than the broker's queue holds, and more bytes than the socket does. Spaces cost the node nothing.
+    let job = format!("{:4000}\n", r#"{"SERVICE":"nobody"}"#);
+    fs::write(broker.site.path("burst"), job.repeat(2500)).unwrap();
+    master.node.process.signal(Signal::STOP);
+    let burst = fs::File::open(broker.site.path("burst")).unwrap();
+    assert!(broker.client("mosquitto_pub").args(["-t", JOBS, "-l"]).stdin(burst).status().unwrap().success());
+    master.node.process.signal(Signal::CONT);
+    // A loaded machine needs long for all of them, so only a standstill is a failure.
+    let mut stored = 0;
+    while stored < 2500 {
+        stored =
+            wait_for(&format!("more than {stored} jobs"), || Some(master.count("QUEUED")).filter(|it| *it > stored));
+    }
+    assert_eq!(stored, 2500);
+}
+
+#[test]
+#[ignore = "needs mosquitto"]
+fn messages_that_the_broker_refuses_are_named_and_hold_up_no_others() {
+    let site = Site::new();
+    let port = free_port();
+    fs::write(site.path("rights"), "topic readwrite mutirao/#\n").unwrap();
+    let more = format!("listener {port} 127.0.0.1\nallow_anonymous true\nacl_file rights\nmax_packet_size 10000\n");
+    let broker = Broker::with(site, &more);
+    let heard = broker.listen();
+    let master = Master::start(&["--mqtt", &format!("mqtt://127.0.0.1:{port}")]);
+    let _w1 = worker(&master, "w1", &[]);
+    says(&master.node.process, "master/config is put aside and tried again later: the broker refuses it");
+    heard.wait_last(STATUS, "online");
+
+    // The job just fits into a packet, and its result does not.
+    broker.send(JOBS, &json!({"SERVICE": "system.echo", "PARAMS": "x".repeat(9900), "KEY": "big"}).to_string(), &[]);
+    says(&master.node.process, r#"on mutirao/alpha/results for the job "big""#);
+    broker.send(JOBS, &echo("small"), &[]);
+    heard.find(RESULTS, json!({"KEY": "small"}));
+}
+
+#[test]
+#[ignore = "needs mosquitto"]
 fn tls_and_passwords_work_on_a_protected_master_and_mistakes_are_explained() {
     let (site, port) = (Site::new(), free_port());
     site.ok("cert --dir other");
@@ -328,6 +373,26 @@ fn tls_and_passwords_work_on_a_protected_master_and_mistakes_are_explained() {
     broker.send("lab/b/workers/w9/set", "OFF", &[]);
     heard.find("lab/b/errors", json!({"ERROR": "NOT_FOUND"}));
     assert!(heard.0.stdout.text().contains("\nha/device/lab_b_"));
+}
+
+#[test]
+fn a_broker_of_the_older_version_is_used_and_a_refused_subscription_is_named() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let master = Master::start(&["--mqtt", &format!("mqtt://{}", listener.local_addr().unwrap())]);
+    let answer = |version: u8, bytes: &[u8]| {
+        let (mut socket, _) = wait_for("a connection", || listener.accept().ok());
+        socket.set_nonblocking(false).unwrap();
+        let mut connect = [0; 9];
+        socket.read_exact(&mut connect).unwrap();
+        assert_eq!(connect[8], version);
+        socket.write_all(bytes).unwrap();
+        socket
+    };
+    let _refused = answer(5, b"\x20\x02\0\x01");
+    let _accepted = answer(4, b"\x20\x02\0\0\x90\x06\0\x01\x80\0\0\0");
+    says(&master.node.process, "with MQTT 3.1.1");
+    says(&master.node.process, "refuses a subscription to mutirao/alpha/jobs");
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod histories;
 mod history;
 mod labs;
 mod loan_cuts;
+mod services;
 #[path = "../support/mod.rs"]
 mod support;
 mod year;

@@ -1,7 +1,8 @@
 //! Every command in README.md and docs/ is run as written, or says why it is not.
 //!
 //! A page is one session: its commands share a directory, a home and a PATH, and ports 9101 to 9199 are replaced by free ones. Nodes and
-//! workers that the page starts run until its end.
+//! workers that the page starts run until its end. README.md, run_examples.txt and the lessons follow each other in one home, as
+//! a reader would try them.
 //!
 //! What a block of `console` shows is compared with what is printed. Numbers, ids and the order of lines may differ, and `...` stands for
 //! anything. A block of `text output` shows some lines of what the command before it prints.
@@ -11,14 +12,15 @@
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::support::pages::{LESSONS, pages, pages_in, read, root};
 use crate::support::ports::with_free_ports;
 use crate::support::process::{Process, command};
-use crate::support::shell::lines_match;
+use crate::support::shell::{Example, lines_match, parse};
+use crate::support::wait::wait_within;
 use crate::support::{Client, wait_until};
 
 /// Pages that lost their commands must not pass.
@@ -26,6 +28,12 @@ const AT_LEAST: usize = 30;
 
 /// How long after its end a command that did not print what the page shows is run again. Its output may still be on the way.
 const AGAIN: Duration = Duration::from_millis(200);
+
+/// The limit for a command of run_examples.txt. The simulation computes for seconds without optimisation.
+const ENDS_WITHIN: Duration = Duration::from_secs(120);
+
+/// The lessons, in the order in which their first page lists them.
+const COURSE: [&str; 8] = ["README", "sprint-1", "sprint-2", "sprint-2.1", "sprint-3", "sprint-4", "failures", "demo"];
 
 /// Takes the place of Cargo: runs this program, and leaves out what would build anything.
 const CARGO: &str = r#"#!/bin/sh
@@ -56,7 +64,7 @@ fn commands(text: &str) -> Vec<Shown> {
                 let kind = language.split(' ').next().unwrap_or_default();
                 // Those of `rust` are documentation tests. A program in another language must say why it is not run.
                 let known = ["sh", "console", "text", "toml", "yaml", "json", "rust", "transcript"].contains(&kind)
-                    || (left_out && kind == "python");
+                    || (left_out && ["python", "powershell"].contains(&kind));
                 assert!(known, "line {line}: a block of `{language}`; commands are in blocks of `sh` or `console`");
                 block = Some(if left_out { "" } else { language });
             }
@@ -129,11 +137,15 @@ fn goes_on(command: &str) -> bool {
     };
     let first = arguments.first().copied().unwrap_or_default();
     let starts_node = first.starts_with("--") && !["--help", "--version"].contains(&first);
+    let is = |command: &str| command.split(' ').eq(arguments.iter().copied().take(command.split(' ').count()));
+    let servers = ["master", "worker", "class partner", "class supervisor", "class collector", "tool webserver"];
     starts_node
-        || ["worker", "partner", "proxy", "supervisor", "collector", "watch", "webserver"].contains(&first)
+        || servers.into_iter().any(is)
+        || is("value watch")
+        || (is("proxy") && arguments.get(1).is_none_or(|next| next.starts_with('-')))
         || arguments.contains(&"--follow")
-        || (first == "listen" && arguments.contains(&"--to"))
-        || (first == "cluster" && arguments.contains(&"--nodes"))
+        || (is("class record") && arguments.contains(&"--to"))
+        || (is("tool cluster") && arguments.contains(&"--nodes"))
 }
 
 /// What runs on a page: a directory of its own, and the nodes and workers that the page has started.
@@ -155,6 +167,7 @@ impl Session {
         fs::write(bin.join("cargo"), CARGO).expect("a new file");
         fs::set_permissions(bin.join("cargo"), fs::Permissions::from_mode(0o755)).expect("it is ours");
         symlink(root().join("examples"), directory.path().join("examples")).expect("a new link");
+        fs::copy(root().join("Cargo.toml"), directory.path().join("Cargo.toml")).expect("a new file");
         Session { directory, usual: usual.to_owned(), background: Vec::new() }
     }
 
@@ -174,6 +187,9 @@ impl Session {
 
     fn run(&mut self, page: &Path, shown: &Shown) {
         let what = format!("{}:{}: `{}`", page.display(), shown.line, shown.command);
+        if shown.command.contains("stop the two from above") {
+            self.stop_all();
+        }
         if goes_on(&shown.command) {
             return self.start(&what, &shown.command);
         }
@@ -185,8 +201,7 @@ impl Session {
         };
         let what = format!("{what} to succeed and to print {expected:#?}");
         let (mut process, mut ended_at) = (Process::spawn(&mut self.shell(&shown.command)), None);
-        // Netcats differ in when they end; what they print does not. One that only sends is given a time limit.
-        let ends = !shown.command.contains("| nc ") || (expected.is_empty() && shown.command.contains("| nc -w "));
+        let ends = expected.is_empty() || !lingers(&shown.command);
         wait_until(&what, || {
             let ended = process.ended();
             if (!ends || ended.is_some_and(|status| status.success())) && prints(&process) {
@@ -198,6 +213,36 @@ impl Session {
             }
             false
         });
+    }
+
+    /// Runs a command of run_examples.txt. It must print what the file says at the first attempt.
+    fn run_example(&mut self, Example { command, background, expected, exit }: &Example) {
+        let what = format!("run_examples.txt: `{command}` to print {expected:#?}");
+        if let Some(job) = command.strip_prefix("kill %") {
+            return end(&mut self.background[job.parse::<usize>().expect("kill %N") - 1].1);
+        }
+        if *background {
+            let process = Process::spawn(&mut self.shell(&format!("exec env {command}")));
+            let anything = ["...".to_owned()];
+            let expected = [&anything[..], expected, &anything].concat();
+            // Whoever types the next command sees the worker's line before.
+            let has_joined = || !command.starts_with("node worker") || process.stderr.text().contains("WORKER_JOINED");
+            wait_until(&what, || lines_match(&expected, &process.stdout.lines()) && has_joined());
+            return self.background.push((None, process));
+        }
+        let is_netcat = lingers(command) || command.contains("| nc ");
+        // A loaded machine may need more than a second for an answer.
+        let mut process = Process::spawn(&mut self.shell(&command.replace("| nc -w 1 ", "| nc -w 20 ")));
+        if !is_netcat {
+            let status = wait_within(ENDS_WITHIN, &what, || process.ended());
+            assert_eq!(status.code(), Some(*exit), "`{command}`: {}", process.stderr.text());
+        }
+        wait_until(&what, || lines_match(expected, &[process.stdout.lines(), process.stderr.lines()].concat()));
+    }
+
+    /// Ends what runs in the background, the newest first.
+    fn stop_all(&mut self) {
+        self.background.drain(..).rev().for_each(|(_, mut process)| end(&mut process));
     }
 
     /// Starts what runs until the end of the page, or until another node of the page takes its port.
@@ -213,6 +258,20 @@ impl Session {
             port.is_none_or(|port: u16| Client::connect(port).is_ok())
         });
         self.background.push((port, process));
+    }
+}
+
+/// Whether a command is a netcat that stays for seconds after its answer. Without `-w`, that of Debian would never end.
+fn lingers(command: &str) -> bool {
+    assert!(!command.contains("| nc ") || command.contains(" -w "), "`{command}` needs -w");
+    command.contains("| nc ") && !command.contains(" -w 1 ")
+}
+
+/// Ends a process in an orderly way, if it still runs.
+fn end(process: &mut Process) {
+    if process.ended().is_none() {
+        process.signal(rustix::process::Signal::TERM);
+        process.wait();
     }
 }
 
@@ -238,19 +297,32 @@ fn run_page(page: &Path) -> usize {
 #[test]
 #[ignore = "needs nc and python3"]
 fn every_command_runs_as_written() {
-    let count: usize = pages().iter().filter(|page| !page.starts_with(LESSONS)).map(|page| run_page(page)).sum();
+    let is_run_in_order = |page: &Path| page.starts_with(LESSONS) || page == Path::new("README.md");
+    let count: usize = pages().iter().filter(|page| !is_run_in_order(page)).map(|page| run_page(page)).sum();
     assert!(count >= AT_LEAST, "the pages have {count} commands");
 }
 
-/// The lessons run side by side, because they mostly wait.
 #[test]
 #[ignore = "needs nc and python3"]
-fn every_lesson_runs_as_written() {
-    std::thread::scope(|scope| {
-        for page in pages_in(Path::new(LESSONS)) {
-            scope.spawn(move || assert!(run_page(&page) > 0, "{} has no commands", page.display()));
+fn the_readme_the_examples_and_the_lessons_run_in_order_in_one_home() {
+    assert_eq!(pages_in(Path::new(LESSONS)).len(), COURSE.len(), "a lesson is missing in COURSE");
+    let mut files = vec![PathBuf::from("README.md"), PathBuf::from("run_examples.txt")];
+    files.extend(COURSE.map(|lesson| Path::new(LESSONS).join(format!("{lesson}.md"))));
+    // A port must become the same one in all files, because a master finds its state by it.
+    let texts: Vec<String> = files.iter().map(|file| read(file)).collect();
+    let texts = with_free_ports(&format!("127.0.0.1:9101\0{}", texts.join("\0")));
+    let (usual, texts) = texts.split_once('\0').expect("it was put there");
+    let mut session = Session::new(usual);
+    for (file, text) in files.iter().zip(texts.split('\0')) {
+        if file.ends_with("run_examples.txt") {
+            parse(text).iter().for_each(|example| session.run_example(example));
+        } else {
+            let commands = commands(text);
+            assert!(!commands.is_empty(), "{} has no commands", file.display());
+            commands.iter().for_each(|shown| session.run(file, shown));
         }
-    });
+        session.stop_all();
+    }
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! A loan in which anybody dies at any time: each party of it is killed with SIGKILL at each of its steps, or suspended beyond the lease.
-//! No accepted job is lost, every loan ends, and the worker ends at home. The table of docs/testing.md names every cell.
+//! No accepted job is lost, every loan ends, and the worker ends at home. The table of docs/contributing/testing.md names every cell.
 
 use std::fs;
 
@@ -149,7 +149,8 @@ fn a_borrower_that_was_killed_knows_from_the_ledger_what_was_agreed_on() {
 
 #[test]
 fn the_table_of_the_paper_names_every_cell() {
-    let paper = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/testing.md")).expect("the paper");
+    let paper =
+        fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/contributing/testing.md")).expect("the paper");
     let rows: Vec<Vec<&str>> = (paper.lines().skip_while(|line| !line.starts_with("| step of the loan |")))
         .take_while(|line| line.starts_with('|'))
         .map(|line| line.trim_matches('|').split('|').map(str::trim).collect())

@@ -49,10 +49,20 @@ impl Masters {
         self.nodes[nth] = Some(self.run(nth, self.ports[nth], &self.state.path().join(format!("m{nth}"))));
     }
 
+    /// Starts one without `--peer`.
+    pub(crate) fn start_alone(&mut self, nth: usize) {
+        self.nodes[nth] = Some(self.run_among(0, nth, self.ports[nth], &self.state.path().join(format!("m{nth}"))));
+    }
+
     /// Starts a process in the place of one, at this port and with this state.
     fn run(&self, nth: usize, port: u16, data: &Path) -> NodeProcess {
+        self.run_among(self.ports.len(), nth, port, data)
+    }
+
+    /// The same, with only the first `count` masters as its peers.
+    fn run_among(&self, count: usize, nth: usize, port: u16, data: &Path) -> NodeProcess {
         let mut command = command(["--port", &port.to_string(), "--name", &format!("m{nth}")]);
-        for other in (0..self.ports.len()).filter(|other| *other != nth) {
+        for other in (0..count).filter(|other| *other != nth) {
             command.args(["--peer", &self.address(other)]);
         }
         command.arg("--data-dir").arg(data).args(&self.options);

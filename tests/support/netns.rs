@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::panic::resume_unwind;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::thread;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -48,24 +49,44 @@ pub(crate) fn two_machines() -> (Machine, Machine) {
 }
 
 /// What joins the cables of several machines. Gone when dropped.
-pub(crate) struct Switch(String);
+pub(crate) struct Switch {
+    name: String,
+    _cores: Cores,
+}
+
+/// How a lab uses the cores of this machine.
+enum Cores {
+    Shared { _guard: RwLockReadGuard<'static, ()> },
+    Alone { _guard: RwLockWriteGuard<'static, ()> },
+}
+
+static CORES: RwLock<()> = RwLock::new(());
 
 /// The name of the bridge on the machine of a switch.
 const BRIDGE: &str = "bridge";
 
 /// So many machines, each with a cable to one switch.
 pub(crate) fn machines(count: usize) -> (Switch, Vec<Machine>) {
+    lab(count, Cores::Shared { _guard: CORES.read().unwrap_or_else(PoisonError::into_inner) })
+}
+
+/// Like [`machines`], while no other switch exists. Hundreds of processes would starve the nodes of other tests.
+pub(crate) fn machines_alone(count: usize) -> (Switch, Vec<Machine>) {
+    lab(count, Cores::Alone { _guard: CORES.write().unwrap_or_else(PoisonError::into_inner) })
+}
+
+fn lab(count: usize, cores: Cores) -> (Switch, Vec<Machine>) {
     let lab = next_lab();
-    let switch = Switch(format!("mutirao-{}-{lab}-switch", std::process::id()));
-    run("ip", &["netns", "add", &switch.0]);
-    run("ip", &["-n", &switch.0, "link", "add", BRIDGE, "type", "bridge"]);
-    run("ip", &["-n", &switch.0, "link", "set", BRIDGE, "up"]);
+    let switch = Switch { name: format!("mutirao-{}-{lab}-switch", std::process::id()), _cores: cores };
+    run("ip", &["netns", "add", &switch.name]);
+    run("ip", &["-n", &switch.name, "link", "add", BRIDGE, "type", "bridge"]);
+    run("ip", &["-n", &switch.name, "link", "set", BRIDGE, "up"]);
     let machine = |side: u8| {
         let machine = Machine::new(format!("mutirao-{}-{lab}-{side}", std::process::id()), lab, side);
         let port = format!("port{side}");
-        let ends = ["type", "veth", "peer", "name", &port, "netns", &switch.0];
+        let ends = ["type", "veth", "peer", "name", &port, "netns", &switch.name];
         run("ip", &[&["-n", &machine.name, "link", "add", CABLE][..], &ends].concat());
-        run("ip", &["-n", &switch.0, "link", "set", &port, "master", BRIDGE, "up"]);
+        run("ip", &["-n", &switch.name, "link", "set", &port, "master", BRIDGE, "up"]);
         machine.plug_in();
         machine
     };
@@ -76,7 +97,7 @@ pub(crate) fn machines(count: usize) -> (Switch, Vec<Machine>) {
 
 impl Drop for Switch {
     fn drop(&mut self) {
-        let _ = Command::new("ip").args(["netns", "delete", &self.0]).status();
+        let _ = Command::new("ip").args(["netns", "delete", &self.name]).status();
     }
 }
 

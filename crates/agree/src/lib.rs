@@ -9,4 +9,4 @@ pub mod group;
 mod ledger;
 
 pub use group::{AgreementConfig, GroupStanding, GroupView};
-pub use ledger::HeldLease;
+pub use ledger::{HeldLease, is_reserved};

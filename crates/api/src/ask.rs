@@ -138,18 +138,44 @@ pub(crate) fn is_denial(code: &ErrorCode) -> bool {
     matches!(code, ErrorCode::Unauthorized | ErrorCode::Forbidden)
 }
 
-/// An error answer as one sentence.
+/// What nodes advise in the words of the protocol, and the same advice for a user of the command line. Nodes of all
+/// versions send the former, and programs that speak the protocol need it.
+const ADVICE: [(&str, &str); 14] = [
+    ("WORKERS and NODES list them", "`node member ls` lists them"),
+    ("MEMBERS lists them", "`node member ls` lists them"),
+    ("WORKERS lists them", "`node member ls` lists them"),
+    ("NODES lists them", "`node member ls` lists them"),
+    ("NODES without fields lists all", "`node member ls` lists all"),
+    ("LOANS lists them", "`node loan ls` lists them"),
+    ("CALL without fields lists", "`node call` lists"),
+    ("the task FLEET changes", "`node app run` changes"),
+    ("ask for its RESULT", "see `node job show`"),
+    ("without a KEY, the same line", "without --key, the same command"),
+    ("with FORCE true", "with --force"),
+    ("CONFIRM must be the GROUP_ID", "--confirm must be the id of the group"),
+    ("such as 1500 or \"1.5s\"", "such as 1.5s"),
+    (" as TOKEN in HELLO, or as a bearer token over HTTP", ""),
+];
+
+/// An error answer as one sentence, which names commands and not the tasks of the protocol.
 pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
-    let task = if answer.task.is_empty() { "the line" } else { &answer.task };
-    let detail = if answer.detail.is_empty() { answer.code.as_str() } else { answer.detail.trim_end_matches('.') };
+    let detail = match answer.code {
+        ErrorCode::UnknownTask => "it runs an older version or another program, which does not know this request",
+        _ if answer.detail.is_empty() => answer.code.as_str(),
+        _ => answer.detail.trim_end_matches('.'),
+    };
+    let detail = ADVICE.iter().fold(detail.to_owned(), |detail, (protocol, command)| detail.replace(protocol, command));
     let again = match answer.code {
         ErrorCode::Unauthorized if detail.contains("TLS") => "; add --tls-ca FILE",
+        ErrorCode::Unauthorized if detail.ends_with("ask its master") => "",
         ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
-        ErrorCode::Forbidden => "; `node token` creates tokens with other rights",
-        _ if answer.retry => "; trying again may help",
+        ErrorCode::Forbidden => "; `node admin token` creates tokens with other rights",
+        // These last until somebody corrects a name or starts something, which the detail says.
+        ErrorCode::NotFound | ErrorCode::NoService | ErrorCode::NoQuorum => "",
+        _ if answer.retry && !detail.contains("try again") => "; trying again may help",
         _ => "",
     };
-    printable(&format!("{address} refused {task}: {detail} ({}){again}", answer.code.as_str())).replace('\n', " ")
+    printable(&format!("{address} refused: {detail} ({}){again}", answer.code.as_str())).replace('\n', " ")
 }
 
 /// A job on one line: its id, its status and the reason.
@@ -430,11 +456,12 @@ mod tests {
         let text = |answer| AskError::Refused(address.clone(), answer).to_string();
         assert_eq!(
             text(ErrorAnswer::new("SUBMIT", ErrorCode::QueueFull, "the queue holds 10 jobs.")),
-            "a:1 refused SUBMIT: the queue holds 10 jobs (QUEUE_FULL); trying again may help"
+            "a:1 refused: the queue holds 10 jobs (QUEUE_FULL); trying again may help"
         );
+        assert_eq!(text(ErrorAnswer::new("", ErrorCode::parse("E\u{1b}7"), "")), "a:1 refused: E\\u001b7 (E\\u001b7)");
         assert_eq!(
-            text(ErrorAnswer::new("", ErrorCode::parse("E\u{1b}7"), "")),
-            "a:1 refused the line: E\\u001b7 (E\\u001b7)"
+            text(ErrorAnswer::new("MEMBERS", ErrorCode::NotFound, "no member is `x`; MEMBERS lists them")),
+            "a:1 refused: no member is `x`; `node member ls` lists them (NOT_FOUND)"
         );
         let mut script =
             Script::new("a:1", [Act::Say(Body::Error(Box::new(ErrorAnswer::new("JOBS", ErrorCode::Busy, "x"))))]);

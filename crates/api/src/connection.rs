@@ -287,7 +287,8 @@ impl Connection {
 
     /// Reads the next line; `None` if the peer has closed the connection. Without a deadline it waits indefinitely.
     pub fn next_line(&mut self, deadline: Option<Instant>) -> Result<Option<String>, ConnectionError> {
-        let may_renew = self.has_answered() && matches!(self.credentials.login, Some(Login::Renewed(_)));
+        let may_renew =
+            self.has_answered() && matches!(self.credentials.login, Some(Login::Renewed(_) | Login::File(_)));
         let line = self.read_line(deadline)?;
         let refused = line.as_deref().filter(|line| may_renew && line.contains("UNAUTHORIZED")).and_then(error_in);
         if refused.is_some_and(|error| error.code == ErrorCode::Unauthorized) {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mutirao_net::Certificates;
+use mutirao_net::{Certificates, TokenFile};
 use mutirao_wire::Token;
 
 /// By default nothing: plain TCP without a token.
@@ -18,6 +18,8 @@ pub enum Login {
     Fixed(Token),
     /// Each connection may get another token, so that a command can outlive the first.
     Renewed(Arc<dyn Fn() -> Token + Send + Sync>),
+    /// Each connection gets the token that is in a file by then.
+    File(TokenFile),
 }
 
 impl Login {
@@ -25,6 +27,21 @@ impl Login {
         match self {
             Login::Fixed(token) => token.clone(),
             Login::Renewed(next) => next(),
+            Login::File(file) => {
+                // Its own thread logs what is wrong with the file.
+                let _ = file.reload();
+                file.token()
+            }
         }
+    }
+
+    /// Notes whether a node has accepted the token, or why not. Returns whether there is another one to try.
+    pub(crate) fn answered(&self, token: &Token, answer: Result<(), &str>) -> bool {
+        let Login::File(file) = self else { return false };
+        match answer {
+            Ok(()) => file.accepted(token),
+            Err(why) => file.refused(token, why),
+        }
+        answer.is_err() && file.token() != *token
     }
 }

@@ -23,6 +23,9 @@ use super::setup::{Setup, StartError, StatePlace, listen};
 /// How long a stopping member waits for a peer to fetch its last writes.
 const HANDOVER: Duration = Duration::from_secs(3);
 
+/// The beginning of the key of the shared value that holds a tag. The id of the member follows.
+const TAG_PREFIX: &str = "mutirao.tag:";
+
 const POLL: Duration = Duration::from_millis(25);
 
 /// A light node inside this program. It knows the other members and has a copy of all shared values, but does not vote,
@@ -46,6 +49,7 @@ const POLL: Duration = Duration::from_millis(25);
 pub struct Member {
     config: Config,
     changes: Vec<Adjust>,
+    tag: Option<String>,
     /// Where it has listened last. Others still know that port.
     address: Option<SocketAddr>,
     running: Option<(Running, Client)>,
@@ -64,13 +68,32 @@ impl Member {
             group: mutirao_machine::MEMBERS_GROUP.into(),
             ..Config::default()
         };
-        Member { config, changes: Vec::new(), address: None, running: None }
+        Member { config, changes: Vec::new(), tag: None, address: None, running: None }
     }
 
     /// Changes any setting. `docs/library.md` lists the usual ones. The closure is called for each start.
     pub fn with(mut self, change: impl Fn(&mut Setup) + Send + 'static) -> Member {
         self.changes.push(Box::new(change));
         self
+    }
+
+    /// Gives the member a text of at most 1 MiB, such as its purpose, which others read with [`Member::tag_of`]. It is the
+    /// shared value `mutirao.tag:ID`, which the member publishes when it starts and deletes when it stops.
+    pub fn tag(mut self, tag: impl Into<String>) -> Member {
+        self.tag = Some(tag.into());
+        self
+    }
+
+    /// The tag of a node from [`Member::get`]. `None` if it has none, or if its tag has not arrived yet.
+    pub fn tag_of(&mut self, node: &NodeEntry) -> Result<Option<String>, Error> {
+        let tag = self.read(&format!("{TAG_PREFIX}{}", node.key))?;
+        Ok(tag.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    /// The key of its own tag. `None` unless it runs and has one.
+    fn tag_key(&self) -> Option<String> {
+        let (running, _) = self.running.as_ref().filter(|_| self.tag.is_some())?;
+        running.look(|node, _| format!("{TAG_PREFIX}{}", node.identity().server_id))
     }
 
     /// Adds the `host:port` of a master or member, before or after the start. One is enough to find all others.
@@ -140,6 +163,11 @@ impl Member {
         let mut launch = setup.open_all(listener)?;
         launch.settings = Settings { stored_group: None, group: None, loans: None, services: None, ..launch.settings };
         self.running = Some((launch.start(|_: &Event| ())?, client));
+        if let Some((key, tag)) = self.tag_key().zip(self.tag.clone())
+            && let Err(error) = self.publish(&key, tag)
+        {
+            log::error!("the member runs without its tag: {error}");
+        }
         Ok(*self.address.insert(address))
     }
 
@@ -147,7 +175,11 @@ impl Member {
     /// forgets its id and its values.
     pub fn stop(&mut self) {
         let members = self.get();
+        let tag_key = self.tag_key();
         let Some((running, mut client)) = self.running.take() else { return };
+        if let Some(Err(error)) = tag_key.map(|key| client.delete(&key)) {
+            log::warn!("the tag of the member stays among the shared values: {error}");
+        }
         hand_over(&mut client, members.get(1..).unwrap_or_default());
         running.stop();
         if let Err(error) = running.join() {

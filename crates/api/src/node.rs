@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mutirao_auth::Secret;
 use mutirao_machine::{Config, WorkerConfig};
-use mutirao_net::{Certificates, DISCOVERY_PORT, Launch, Running, Stop};
+use mutirao_net::{Certificates, DISCOVERY_PORT, Launch, Running, Stop, TokenFile};
 use mutirao_service::{Context, ExecutorConfig, Failure, Redis, Service, System};
 use mutirao_sorted::SortedMap;
 use mutirao_store::SealKey;
@@ -295,6 +295,19 @@ impl Worker {
     /// A token with the role `worker`, for a protected master. The worker then does not need the secret.
     pub fn token(mut self, token: Token) -> Worker {
         self.0.setup.security.token = Some(token);
+        self.0.setup.security.token_file = None;
+        self
+    }
+
+    /// Like [`Worker::token`], from a file. When the file changes, the worker moves its open connections to the new token
+    /// within a few seconds. If it cannot be read now, the start fails with [`StartError::TokenFile`].
+    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Worker {
+        let path = path.into();
+        let follow = |(token, _)| TokenFile::follow(token, Some(path.clone())).map_err(|error| error.to_string());
+        let file =
+            self.0.read(TokenFile::read(&path).and_then(follow).map_err(|what| StartError::TokenFile(path, what)));
+        self.0.setup.security.token = file.as_ref().map(TokenFile::token);
+        self.0.setup.security.token_file = file;
         self
     }
 

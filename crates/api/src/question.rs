@@ -8,9 +8,9 @@ use mutirao_wire::fleet::{FleetAnswer, FleetChanged, FleetLines};
 use mutirao_wire::shared::{Entry, KeyPage, Published};
 use mutirao_wire::{
     Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer,
-    HistoryAnswer, JobAnswer, JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer, MembersDone,
-    NodesAnswer, QueuesAnswer, RecordsAnswer, ServerId, ServiceName, SettingsAnswer, WhyAnswer, WorkerView,
-    WorkersAnswer,
+    HistoryAnswer, JobAnswer, JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer,
+    MembersAnswer, MembersDone, NodesAnswer, QueuesAnswer, RecordsAnswer, ServerId, ServiceName, SettingsAnswer,
+    WhyAnswer, WorkerView, WorkersAnswer,
 };
 
 use super::ask::{AskError, Conversation, Reply, ask, unexpected};
@@ -31,7 +31,7 @@ macro_rules! answers {
     )*};
 }
 answers! {
-    DiskAnswer: DiskAnswer,
+    DiskAnswer: DiskAnswer, MembersAnswer: MembersAnswer,
     DoctorAnswer: DoctorAnswer, FleetAnswer: FleetAnswer, FleetChanged: FleetChanged, FleetLines: FleetLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,

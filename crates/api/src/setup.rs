@@ -66,6 +66,9 @@ pub enum StartError {
     /// What a worker is said to have is not valid.
     #[error("--has: {0}")]
     Has(String),
+    /// The file of a token cannot be read, or holds no token.
+    #[error("{path}: {1}", path = .0.display())]
+    TokenFile(std::path::PathBuf, String),
     /// The operating system has no random bytes.
     #[error("the operating system provides no random bytes, which are needed to create keys")]
     NoEntropy,
@@ -365,7 +368,7 @@ fn open_group(dir: Option<&StateDir>, master: &ServerId) -> Result<(GroupStore, 
     if let Some(text) = rolled_back {
         log::warn!("group: {text}");
     }
-    log::info!("group: {}", group::describe(&found));
+    log::debug!("group: {}", group::describe(&found));
     Ok((store, found))
 }
 
@@ -390,7 +393,7 @@ fn open_jobs(
     }
     let Recovered { boot, jobs, bytes, segments, .. } = &recovered;
     let count = jobs.len();
-    log::info!("jobs: {count} found in {bytes} bytes of {segments} segments; start {boot} of this master");
+    log::debug!("jobs: {count} found in {bytes} bytes of {segments} segments; start {boot} of this master");
     Ok((Some(store), Some(recovered)))
 }
 

@@ -10,15 +10,15 @@ use super::{AnyClaims, Revocations, Rights, Secret, unauthorized};
 /// What a node knows in order to authenticate itself and others.
 pub struct Authority {
     pub secret: Option<Secret>,
-    /// The token of a worker that does not have the secret.
-    pub token: Option<Token>,
+    /// Whether this is a worker that has a token in place of the secret.
+    pub has_token: bool,
     pub revoked: Revocations,
 }
 
 impl Authority {
     /// Whether callers need a token.
     pub fn is_protected(&self) -> bool {
-        self.secret.is_some() || self.token.is_some()
+        self.secret.is_some() || self.has_token
     }
 
     /// The secret, or the refusal of a worker that has none.
@@ -40,11 +40,7 @@ impl Authority {
     /// Checks that rights which were given earlier still hold.
     pub fn recheck(&self, rights: &Rights, now: u64) -> Result<(), ErrorAnswer> {
         let is_retired = |signer| self.secret.as_ref().is_some_and(|secret| !secret.accepts(signer));
-        let claims = match rights {
-            Rights::Neighbour(Some(claims)) => Some(claims.common()),
-            _ => rights.client_claims(),
-        };
-        match claims {
+        match rights.any_claims() {
             Some(claims) if claims.expires <= now => Err(unauthorized(expired(claims.expires))),
             Some(claims) if self.revoked.contains(claims) => Err(unauthorized("the token was revoked")),
             Some(claims) if claims.signer.is_some_and(is_retired) => {

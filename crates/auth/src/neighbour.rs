@@ -3,6 +3,7 @@
 //! The published [`TokenRole`] cannot grow, and a program that reads [`Claims`] must not take a neighbour for one of its
 //! roles. So these tokens have a type of their own, and everything that is published refuses them.
 
+use mutirao_wire::expiry::Lifetime;
 use mutirao_wire::{Token, is_valid_name};
 use serde_json::Value;
 
@@ -63,6 +64,11 @@ impl AnyClaims {
         self.common().expires
     }
 
+    /// When the token is valid, without a holder.
+    pub fn lifetime(&self) -> Lifetime {
+        self.common().lifetime()
+    }
+
     /// Reads the JSON of a token. `complete` adds what is not written there.
     pub(super) fn read(mut json: Value, complete: impl FnOnce(Claims) -> Claims) -> Result<AnyClaims, TokenError> {
         let common = |json| serde_json::from_value(json).map(complete).map_err(|_| malformed());
@@ -119,7 +125,7 @@ mod tests {
     use crate::{Authority, Revocations, Rights, inspect};
 
     fn authority() -> Authority {
-        Authority { secret: Secret::new([b'a'; 32]).ok(), token: None, revoked: Revocations::default() }
+        Authority { secret: Secret::new([b'a'; 32]).ok(), has_token: false, revoked: Revocations::default() }
     }
 
     #[test]

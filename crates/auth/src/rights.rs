@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mutirao_wire::expiry::Lifetime;
 use mutirao_wire::{ErrorAnswer, Permission, is_valid_name};
 
 use super::{Claims, NeighbourClaims, TokenRole, UserClaims, forbidden, unauthorized};
@@ -37,6 +38,16 @@ impl Rights {
         self.user().map(|user| &user.common).or(self.claims())
     }
 
+    /// The claims that decide how long these rights hold.
+    pub(super) fn any_claims(&self) -> Option<&Claims> {
+        if let Rights::Neighbour(Some(claims)) = self { Some(claims.common()) } else { self.client_claims() }
+    }
+
+    /// When the caller's token is valid, without a holder.
+    pub fn lifetime(&self) -> Option<Lifetime> {
+        self.any_claims().map(Claims::lifetime)
+    }
+
     /// The caller, if it is one user among several.
     pub fn user(&self) -> Option<&UserClaims> {
         if let Rights::User(user) = self { Some(user) } else { None }
@@ -69,13 +80,13 @@ impl Rights {
                 unauthorized("this node is protected; other nodes need its secret")
             }
             (Rights::Anonymous, _) => unauthorized(
-                "this node is protected; send a token from `node token` as TOKEN in HELLO, or as a bearer token over HTTP",
+                "this node is protected; send a token from `node admin token` as TOKEN in HELLO, or as a bearer token over HTTP",
             ),
             (Rights::Neighbour(_), _) => {
                 forbidden("a neighbour may only exchange heartbeats, and borrow and lend slots")
             }
             (Rights::User(_), _) => {
-                forbidden("a token with the role user allows only its own jobs, files, values, leases and schedules")
+                forbidden("a token with the role user allows only its own jobs, files, values, locks and schedules")
             }
             (_, Permission::Node) => forbidden("only nodes that have the secret may send this"),
             (_, Permission::Admin) => forbidden("this needs a token with the role admin"),

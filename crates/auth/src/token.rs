@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use mutirao_wire::expiry::{CredentialKind, Lifetime};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::{Iso8601, MAX_QUOTE, ServerId, ServiceName, Token, is_valid_name, quote};
 use ring::digest::{SHA256, digest};
@@ -72,7 +73,7 @@ impl TokenRequest {
         } else if methods.len() > MAX_PATTERNS {
             format!("there are {} method patterns; expected at most {MAX_PATTERNS}", methods.len())
         } else if role == TokenRole::Worker && !methods.is_empty() {
-            "a worker token takes no method patterns, because it calls no methods".to_owned()
+            "a worker token takes no method patterns, because its services decide what they call".to_owned()
         } else if !(Duration::from_secs(1)..=MAX_TTL).contains(&ttl) {
             format!("the lifetime is {ttl:?}; expected 1 s to 3650 days")
         } else if !subject.as_deref().is_none_or(is_valid_name) {
@@ -156,6 +157,10 @@ impl Claims {
             return Ok(Claims { signer: self.signer, expires: wanted.expires.min(self.expires), parents, ..wanted });
         };
         Err(TokenError(wrong.to_owned()))
+    }
+
+    pub(super) fn lifetime(&self) -> Lifetime {
+        Lifetime::new(CredentialKind::Token, Some(self.issued.max(self.not_before)).filter(|at| *at > 0), self.expires)
     }
 
     pub(super) fn with_id(mut self, token: &Token) -> Claims {

@@ -10,9 +10,10 @@ use mutirao_wire::favours::{Favours, TotalsQuery};
 use mutirao_wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
 
 use super::events::Events;
+use super::survey::{Findings, Survey};
 
-/// Workers, and also loans and partners, that are fetched from one master.
-const MAX_LISTED: usize = 1000;
+/// Entries of each list that are fetched from one master.
+pub(super) const MAX_LISTED: usize = 1000;
 
 /// The answers of one round.
 #[derive(Default)]
@@ -43,6 +44,7 @@ struct Source {
     report: Option<Report>,
     /// `SEQ` of the last event that was fetched.
     seen: u64,
+    survey: Survey,
 }
 
 /// What the masters have answered.
@@ -107,15 +109,37 @@ impl Collector {
         Some(request)
     }
 
-    /// Whether all rounds have ended.
+    /// The first request of a survey, if one is due. `is_own`: whether the master is this node.
+    pub fn begin_survey(&mut self, master: &ServerId, is_own: bool, now: Duration) -> Option<Body> {
+        self.sources.entry(master.clone()).or_default().survey.begin(is_own, now)
+    }
+
+    /// Like [`Collector::answered`], for the requests of a survey.
+    pub fn surveyed(&mut self, master: &ServerId, answer: Option<Body>) -> Option<Body> {
+        self.sources.get_mut(master)?.survey.answered(answer)
+    }
+
+    /// Whether all rounds and surveys have ended.
     pub fn is_idle(&self) -> bool {
-        self.sources.values().all(|source| source.round.is_none())
+        self.sources.values().all(|source| source.round.is_none() && source.survey.is_idle())
     }
 
     /// Drops old events, and the masters that are no longer known.
     pub(super) fn forget(&mut self, is_known: impl Fn(&ServerId) -> bool, now: Duration) {
         self.sources.retain(|master, _| is_known(master));
         self.events.expire(now);
+    }
+
+    /// Turns the drains and resumptions that this node has learnt of into events.
+    pub(super) fn follow_drains(&mut self, own: &ServerId, now: Duration) {
+        if let Some(source) = self.sources.get(own) {
+            self.events.follow_drains(own, &source.survey.findings, now);
+        }
+    }
+
+    /// The last complete survey of a master.
+    pub(super) fn findings(&self, master: &ServerId) -> Option<&Findings> {
+        Some(&self.sources.get(master)?.survey.findings)
     }
 
     /// The last complete round of a master.
@@ -125,7 +149,7 @@ impl Collector {
 }
 
 /// Adds a page to a list. Returns its last entry if the next page is wanted.
-fn append<T>(list: &mut Vec<T>, page: Vec<T>, more: bool) -> Option<&T> {
+pub(super) fn append<T>(list: &mut Vec<T>, page: Vec<T>, more: bool) -> Option<&T> {
     let more = more && !page.is_empty();
     list.extend(page);
     list.last().filter(|_| more && list.len() < MAX_LISTED)

@@ -4,10 +4,10 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{LoanState, NodeEntry, Status, WorkerState, quote};
+use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
 
-use super::collector::Report;
-use super::{Collector, Favours, Jobs, Master, State, THROUGHPUT_STEP, Worker, key_of};
+use super::collector::{MAX_LISTED, Report};
+use super::{Collector, Favours, Jobs, Master, State, THROUGHPUT_STEP, Totals, Worker, attention, key_of, work};
 
 /// A report that is older is stale. Masters are asked every second.
 const FRESH: Duration = Duration::from_secs(3);
@@ -31,6 +31,9 @@ pub struct Known {
 impl Collector {
     /// The state at `now`, the time since 1970. The first of `masters` is this node.
     pub fn state(&mut self, masters: &[Known], protected: bool, now: Duration) -> State {
+        if let Some(own) = masters.first().and_then(|own| own.entry.server_id.as_ref()) {
+            self.follow_drains(own, now);
+        }
         self.forget(|id| masters.iter().any(|known| known.entry.server_id.as_ref() == Some(id)), now);
         let step = now.as_secs() / THROUGHPUT_STEP;
         let mut state = State {
@@ -38,7 +41,6 @@ impl Collector {
             viewer: masters.first().map(|own| key_of(&own.entry.key)).unwrap_or_default(),
             protected,
             throughput: (step.saturating_sub(THROUGHPUT_STEPS)..step).map(|step| (step * THROUGHPUT_STEP, 0)).collect(),
-            events: self.events.by_key(),
             ..State::default()
         };
         let mut reports = Vec::new();
@@ -58,7 +60,24 @@ impl Collector {
         reports.iter().for_each(|(key, report)| add_borrowers(&mut state, key, report));
         reports.iter().for_each(|(_, report)| add_throughput(&mut state, report));
         self.names = state.workers.iter().map(|(key, worker)| (key.clone(), worker.name.clone())).collect();
+        self.events.name_masters(&state.masters);
+        state.events = self.events.by_key();
+        self.events.losses.add_to(&mut state, MAX_WORKERS);
+        self.add_findings(&mut state, masters);
+        state.totals = Totals::of(&state);
         state
+    }
+
+    fn add_findings(&self, state: &mut State, masters: &[Known]) {
+        let findings =
+            |Known { entry, .. }: &Known| Some((key_of(&entry.key), self.findings(entry.server_id.as_ref()?)?));
+        let mut surveys: Vec<_> = masters.iter().filter_map(findings).collect();
+        surveys.retain(|(key, _)| state.masters[key].is_alive());
+        if let Some((_, own)) = surveys.first().filter(|(key, _)| *key == state.viewer) {
+            work::add_group(state, own);
+        }
+        work::add_jobs(state, surveys.iter().map(|(_, findings)| *findings));
+        attention::add(state, &surveys);
     }
 
     /// Adds the lent workers that no borrower lists: they are on their way, or with a master that cannot be asked.
@@ -85,7 +104,11 @@ fn master(Known { entry, is_suspect }: &Known, report: Option<&Report>, now: Dur
     let (answer, stats) = (report.and_then(|it| it.load.as_ref()), report.and_then(|it| it.stats.as_ref()));
     let load = answer.map(|answer| answer.load).or(entry.load);
     let listed = report.map_or(0, |report| report.workers.len() as u64);
+    // LOAD and WORKERS are answered at different moments, so a complete list is believed instead of the count.
+    // The workers of a silent master may be listed elsewhere by now.
+    let has_unlisted = is_current && report.is_none_or(|report| report.workers.len() >= MAX_LISTED);
     let services = stats.into_iter().flat_map(|stats| &stats.services);
+    let sum = |count: fn(&ServiceStats) -> u64| Some(stats?.services.iter().map(count).fold(0, u64::saturating_add));
     let account = || report.into_iter().flat_map(|report| &report.favours);
     Master {
         id: entry.server_id.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -105,12 +128,13 @@ fn master(Known { entry, is_suspect }: &Known, report: Option<&Report>, now: Dur
         saturated: load.is_some_and(|load| load.saturated),
         hot: answer.is_some_and(|answer| answer.hot),
         cpu: load.map(|load| load.cpu.get() / 10),
-        waiting: load.map(|load| load.pending),
-        running: load.map(|load| load.running),
+        waiting: sum(|service| service.waiting).or(load.map(|load| load.pending)),
+        running: sum(|service| service.running).or(load.map(|load| load.running)),
+        startable: load.map(|load| load.pending),
         capacity: answer.map(|answer| answer.capacity),
         release: answer.map(|answer| answer.release),
         oldest: report.and_then(|report| Some(report.time.saturating_sub(stats?.oldest?).as_secs())),
-        unlisted: load.map_or(0, |load| load.workers.saturating_sub(listed)),
+        unlisted: load.filter(|_| has_unlisted).map_or(0, |load| load.workers.saturating_sub(listed)),
         services: services
             .map(|it| (it.name.clone(), Jobs { waiting: it.waiting, running: it.running, failed: it.failed }))
             .collect(),
@@ -169,7 +193,7 @@ fn add_workers(state: &mut State, at: &str, report: &Report, away: bool) {
             status: if takes_jobs { "" } else { view.status.as_str() }.to_owned(),
             running: view.running,
             slots: view.slots,
-            borrowers: SortedMap::new(),
+            ..Worker::default()
         };
         state.workers.insert(key, worker);
     }

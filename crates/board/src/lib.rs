@@ -1,17 +1,26 @@
 //! What the dashboard and `node top` show: the [`State`] of a whole cluster. Nothing here does I/O.
 //!
 //! ```text
-//!   answers of masters ──> collector ──> compose ──> State ──> Feed ──> a snapshot, then a patch each second
+//!   answers of masters ──> collector, survey ──> compose, work, attention ──> State
 //!   reports to a supervisor ──> class ──> State
+//!   State ──> Feed ──> a snapshot, then a patch each second
 //! ```
 
+mod attention;
 pub mod class;
 mod collector;
 mod compose;
 mod events;
 mod feed;
+mod losses;
+mod sentences;
 mod state;
+mod survey;
+#[cfg(test)]
+mod tests;
+mod work;
 
+pub use attention::counted;
 pub use collector::Collector;
 pub use compose::Known;
 pub use feed::Feed;

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 /// Seconds that one entry of [`State::throughput`] covers.
 pub const THROUGHPUT_STEP: u64 = 5;
 
+/// The status of a worker that its master has lost within the last hour.
+pub const LOST: &str = "LOST";
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct State {
@@ -17,6 +20,9 @@ pub struct State {
     pub viewer: String,
     /// Whether requests need a token.
     pub(crate) protected: bool,
+    /// What needs an operator. The keys put the most pressing first.
+    pub attention: SortedMap<String, Concern>,
+    pub totals: Totals,
     pub masters: SortedMap<String, Master>,
     pub workers: SortedMap<String, Worker>,
     /// Jobs that ended in the cluster in each step of the last five minutes, by the time at which the step began.
@@ -25,6 +31,103 @@ pub struct State {
     pub events: SortedMap<u64, Event>,
     /// The proxies that use the sender as their registry, by URL. Each has its services, with their numbers of servers.
     pub proxies: SortedMap<String, SortedMap<String, usize>>,
+    /// The apps of the sender's group, by name.
+    pub apps: SortedMap<String, App>,
+    pub schedules: SortedMap<String, Schedule>,
+    /// The batches that have open jobs, or failed ones and have begun within a day.
+    pub batches: SortedMap<String, Batch>,
+    /// The queues that have a weight or a limit, or open jobs and a name that is no batch's.
+    pub queues: SortedMap<String, Queue>,
+}
+
+/// Something that needs an operator.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Concern {
+    /// Whether something is out of service, or is about to be.
+    pub urgent: bool,
+    /// What is wrong, in one sentence without a full stop.
+    pub text: String,
+    /// What to do, as words that lead up to `command`.
+    pub remedy: String,
+    /// The words that follow `node`. They need no quoting.
+    pub command: String,
+    /// The address of the master that the command must ask. Empty for the sender of the state.
+    pub to: String,
+    /// The view of the page that tells more, such as `#/apps/web`. May be empty.
+    pub link: String,
+}
+
+/// The sums over the masters that are alive.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Totals {
+    /// Masters that are alive.
+    pub alive: usize,
+    /// Workers that are neither away nor lost.
+    pub workers: u64,
+    /// Those of them that work for another master, wholly or with some slots.
+    pub lent: usize,
+    /// `None` if no master tells it.
+    pub waiting: Option<u64>,
+    pub running: Option<u64>,
+}
+
+impl Totals {
+    pub fn of(state: &State) -> Totals {
+        let alive = || state.masters.values().filter(|master| master.is_alive());
+        let counts = |it: &&Worker| it.is_present() && state.masters.get(&it.at).is_some_and(Master::is_alive);
+        let workers = || state.workers.values().filter(counts);
+        Totals {
+            alive: alive().count(),
+            workers: alive().map(|master| master.unlisted).fold(workers().count() as u64, u64::saturating_add),
+            lent: workers().filter(|worker| worker.at != worker.home || !worker.borrowers.is_empty()).count(),
+            waiting: alive().filter_map(|master| master.waiting).reduce(u64::saturating_add),
+            running: alive().filter_map(|master| master.running).reduce(u64::saturating_add),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct App {
+    /// Instances that shall run.
+    pub wanted: u32,
+    pub ready: usize,
+    /// What is wrong, as a sentence without its subject. Empty if nothing is.
+    pub trouble: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Schedule {
+    /// When it runs, in words.
+    pub when: String,
+    /// When the next run is due. `None` if no process follows the schedule.
+    pub next: Option<u64>,
+    /// How the last run has ended, such as `ok` or `exit code 3`. Empty if that is not known.
+    pub result: String,
+}
+
+impl Schedule {
+    pub fn is_failing(&self) -> bool {
+        self.next.is_some() && !matches!(self.result.as_str(), "" | "ok")
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Batch {
+    pub jobs: Jobs,
+    pub done: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Queue {
+    pub jobs: Jobs,
+    /// The most jobs that run at a time at each master. 0 pauses the queue.
+    pub limit: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -34,7 +137,7 @@ pub struct Master {
     pub id: String,
     pub name: String,
     /// `host:port`. Empty if it is known only from a loan. A supervisor knows only the IP address.
-    pub(crate) address: String,
+    pub address: String,
     /// `ALIVE`, `TIMEOUT`, `LEFT` or `UNKNOWN`.
     pub status: String,
     /// Why it is not ALIVE, or why figures are missing.
@@ -48,8 +151,11 @@ pub struct Master {
     pub hot: bool,
     /// Percent.
     pub cpu: Option<u64>,
+    /// The sums over `services`, if it tells these.
     pub waiting: Option<u64>,
     pub running: Option<u64>,
+    /// The waiting jobs that lack only a worker. Only these count for saturation.
+    pub startable: Option<u64>,
     /// It is saturated above this many waiting jobs.
     pub capacity: Option<u64>,
     /// It is released below this many waiting jobs.
@@ -68,6 +174,13 @@ pub struct Master {
     pub borrowed_slots: Option<u64>,
 }
 
+impl Master {
+    /// Whether it answers, so that its figures are current.
+    pub fn is_alive(&self) -> bool {
+        self.status == "ALIVE" && self.stale.is_none()
+    }
+}
+
 /// What a master and one partner have done for each other, as that master has counted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -81,7 +194,7 @@ pub struct Favours {
     pub lent_slots: u32,
 }
 
-/// The jobs of one service at one master.
+/// The jobs of one service at one master, or of a batch or queue at all masters.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Jobs {
@@ -90,6 +203,12 @@ pub struct Jobs {
     pub running: u64,
     /// NOK and BURIED.
     pub failed: u64,
+}
+
+impl Jobs {
+    pub(crate) fn is_open(&self) -> bool {
+        self.waiting > 0 || self.running > 0
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -102,14 +221,23 @@ pub struct Worker {
     pub home: String,
     /// The key of the master that it works for. It is lent if that is not `home`.
     pub at: String,
-    /// Empty if it takes jobs. Else `DRAINING`, `QUARANTINED`, `AWAY`, or `LENT` if only its owner reports it.
+    /// Empty if it takes jobs. Else `DRAINING`, `QUARANTINED`, `AWAY`, [`LOST`], or `LENT` if only its owner reports it.
     pub status: String,
     pub running: u32,
+    /// The instances of apps that it runs.
+    pub instances: u32,
     /// 0 if it is not known.
     pub slots: u32,
     /// The keys of the masters that borrow slots of it while it stays at home. Each value is true.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub borrowers: SortedMap<String, bool>,
+}
+
+impl Worker {
+    /// Whether it counts as one of the workers of its farm.
+    pub fn is_present(&self) -> bool {
+        !matches!(self.status.as_str(), "AWAY" | LOST)
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -122,5 +250,14 @@ pub struct Event {
     pub about: String,
     /// Such as `WORKER_LENT`.
     pub kind: String,
+    /// As the master has worded it, with ids and figures.
     pub text: String,
+    /// The same in a few words. Empty if `text` is short already.
+    pub sentence: String,
+    /// Whether it is a step or a repeat that is shown only on request.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub routine: bool,
+    /// Whether another master's event tells the same.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub echo: bool,
 }

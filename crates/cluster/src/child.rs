@@ -90,6 +90,7 @@ pub(super) fn remove_node_variables(command: &mut Command) {
     for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("NODE_")) {
         command.env_remove(name);
     }
+    command.env_remove("P2P_REDIS_URL").env_remove("P2P_LOG_LEVEL");
 }
 
 /// Path of this program, even if its file has been replaced or deleted since it started.

@@ -1,12 +1,12 @@
-//! `node cluster`: starts masters and workers as processes on this machine, and gives the first master more jobs than
-//! it has workers. `node demo` does the same as a guided tour. With `--nodes`, [`web`] runs web servers instead.
+//! `node tool cluster`: starts masters and workers as processes on this machine, and gives the first master more jobs
+//! than it has workers. `node demo` does the same as a guided tour. With `--nodes`, [`web`] runs web servers instead.
 //!
 //! ```text
-//!   node cluster, node demo
+//!   node tool cluster, node demo
 //!       │   plan      names and options of all nodes           runner    starts, kills, observes and ends the nodes
 //!       │   polling   state and events of each master          jobs      submits the jobs, and counts the results
 //!       │   phases    which phases of a loan were seen         merge     sorts log lines of all nodes by time
-//!       │   printer   output of `node cluster`                 tour      output of `node demo`
+//!       │   printer   output of `node tool cluster`            tour      output of `node demo`
 //!       │   page      output of `node demo --page`
 //!       v
 //!   m1, m2, ..., w1, w2, ...     child: a process that ends with its parent, and its log

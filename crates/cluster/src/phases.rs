@@ -163,12 +163,12 @@ mod tests {
         let mut story = PhaseTracker::new(Rule::Threshold);
         story.belongs("W-4", NodeIndex(1));
         let lines = [
-            ("SATURATED: 111 pending, above the capacity of 12 for 0.3 s", Phase::Saturated),
+            ("SATURATED: 111 waiting, above the capacity of 12 for 0.3 s", Phase::Saturated),
             ("LOAN_ASKED (790ef0b8): m2 is asked for 25 workers", Phase::Asked),
             ("LOAN_ACCEPTED (93d0b36c): 2 workers lent to m1", Phase::Agreed),
             ("WORKER_LENT (W-4): W-4 goes to m1", Phase::Redirected),
             (DONE, Phase::Working),
-            ("RELEASED: 0 pending, below the release of 7 for 0.3 s", Phase::Released),
+            ("RELEASED: 0 waiting, below the release of 7 for 0.3 s", Phase::Released),
         ];
         for (at, (line, phase)) in (10..).zip(lines) {
             assert_eq!(story.line(NodeIndex(0), line, at), Some(phase));
@@ -195,7 +195,7 @@ mod tests {
         let mut story = PhaseTracker::new(Rule::Slots);
         story.belongs("W-4", NodeIndex(1));
         let lines = [
-            ("SATURATED: 111 pending, above the capacity of 100 for 2 s", None, false),
+            ("SATURATED: 111 waiting, above the capacity of 100 for 2 s", None, false),
             ("WORKER_LENT (W-4): free slots of w4 are lent to m1 on loan slots-1", Some(Phase::Lent), false),
             (DONE, Some(Phase::Working), true),
             (

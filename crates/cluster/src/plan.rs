@@ -116,7 +116,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Creates the plan of `node cluster`. The error names the invalid option.
+    /// Creates the plan of `node tool cluster`. The error names the invalid option.
     pub fn new(options: &Options) -> Result<Plan, String> {
         let mut plan = Plan {
             masters: options.masters as usize,

@@ -1,4 +1,4 @@
-//! Output of `node cluster`: the merged logs with one colour for each node, and the state of the masters.
+//! Output of `node tool cluster`: the merged logs with one colour for each node, and the state of the masters.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -84,7 +84,7 @@ fn is_common(text: &str) -> bool {
     text.starts_with("JOB_ENDED") && text.contains(" is OK")
 }
 
-/// The output of `node cluster`.
+/// The output of `node tool cluster`.
 impl Presenter for Printer {
     fn show(&mut self, plan: &Plan, at: Duration, item: &Item) -> io::Result<()> {
         match item {

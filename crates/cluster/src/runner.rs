@@ -133,10 +133,7 @@ pub(super) fn run(mut plan: Plan, show: &mut dyn Presenter) -> u8 {
     // Stored jobs of an earlier cluster would be mixed with the new ones.
     let is_used = |dir: &&Path| fs::read_dir(dir).is_ok_and(|mut all| all.next().is_some());
     if let Some(dir) = plan.keep_dir.as_deref().filter(is_used).map(Path::display) {
-        return exit::error(
-            exit::USAGE,
-            format!("--keep-dir {dir}: the directory is not empty; expected a new or empty one"),
-        );
+        return exit::error(exit::USAGE, format!("{dir}: the directory is not empty; expected a new or empty one"));
     }
     let signals = match interrupts(true) {
         Ok(signals) => signals,
@@ -184,6 +181,7 @@ impl Directory {
 
 /// Creates a directory that only this user can access.
 fn create_own(path: &Path) -> io::Result<()> {
+    #[cfg_attr(not(unix), allow(unused_mut))]
     let mut builder = fs::DirBuilder::new();
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);

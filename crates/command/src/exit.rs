@@ -1,6 +1,6 @@
 //! Exit codes, each with one meaning.
 //!
-//! `node submit --wait shell.run -- command` and `node elect name -- command` instead exit with the code of the
+//! `node submit --wait shell.run -- command` and `node lock run name -- command` instead exit with the code of the
 //! command, or with 128 plus the signal number. If something else failed, they report it on standard error.
 
 /// Success; or the node was told to stop and said goodbye to its peers.
@@ -17,12 +17,14 @@ pub const STATE_IN_USE: u8 = 4;
 pub const STATE_UNUSABLE: u8 = 5;
 /// The job has not ended yet, or not within the time of `--wait`. It continues.
 pub const UNFINISHED: u8 = 6;
-/// `node elect --wait` did not obtain the lease in time, and did not start the command. This is `EX_TEMPFAIL`.
+/// `node class check` found no failure, but most of its cases were not reached.
+pub const NOT_REACHED: u8 = 7;
+/// `node lock run --within` did not obtain the lease in time, and did not start the command. This is `EX_TEMPFAIL`.
 pub const NOT_OBTAINED: u8 = 75;
 /// Stopped at once by Ctrl-C (a node: by the second one). This is the shell's code for SIGINT.
 pub const INTERRUPTED: u8 = 130;
 
-/// All codes with their meaning, for `--help` and the man page.
+/// The codes with their meaning, except the one of `node class check`. The length is part of the published type.
 pub const TABLE: [(u8, &str); 9] = [
     (OK, "all went well"),
     (FAILURE, "failed at run time: no answer, an error answer or an error of the system"),
@@ -31,9 +33,17 @@ pub const TABLE: [(u8, &str); 9] = [
     (STATE_IN_USE, "state in use by another process"),
     (STATE_UNUSABLE, "state unreadable, damaged or ambiguous (see --fresh)"),
     (UNFINISHED, "the job has not ended yet; it continues"),
-    (NOT_OBTAINED, "elect --wait: another process holds the lease; nothing was run"),
+    (NOT_OBTAINED, "lock run --within: another process holds the lock; nothing was run"),
     (INTERRUPTED, "stopped at once by Ctrl-C (a node: by the second one)"),
 ];
+
+/// All codes with their meaning, in order, for `--help` and the man page.
+pub fn all() -> Vec<(u8, &'static str)> {
+    let mut all = TABLE.to_vec();
+    all.push((NOT_REACHED, "check: no case failed, but most were not reached"));
+    all.sort_unstable();
+    all
+}
 
 /// Prints an error on standard error, and returns `code`.
 pub fn error(code: u8, error: impl std::fmt::Display) -> u8 {

@@ -32,7 +32,7 @@ pub fn interrupts(hangup: bool) -> io::Result<Receiver<()>> {
     #[cfg(not(unix))]
     {
         let _ = hangup;
-        ctrlc::set_handler(move || drop(tell.try_send(()))).map_err(io::Error::other)?;
+        ctrlc::set_handler(move || _ = tell.try_send(())).map_err(io::Error::other)?;
     }
     Ok(told)
 }

@@ -50,8 +50,12 @@ impl Events {
         address: Option<Address>,
         detail: String,
     ) -> Event {
+        Event { seq: self.next_seq(), kind, server_id, address, detail }
+    }
+
+    pub(crate) fn next_seq(&mut self) -> u64 {
         self.seq += 1;
-        Event { seq: self.seq, kind, server_id, address, detail }
+        self.seq
     }
 }
 

@@ -33,4 +33,6 @@ mod report;
 mod tests;
 
 pub use mutirao_queue::queue::Predecessor;
-pub use node::{Core, CoreInput, CoreOutput, CoreView, FilePush, Forbidden, Node, Startup, Statistics};
+pub use node::{
+    Core, CoreInput, CoreOutput, CoreView, FilePush, Forbidden, Node, SERVICES_LINK, ServiceCall, Startup, Statistics,
+};

@@ -118,7 +118,7 @@ impl Machine for Load {
             Some(_) => (EventKind::Saturated, "above the capacity", self.config.capacity),
             None => (EventKind::Released, "below the release", self.config.release),
         };
-        let detail = format!("{} pending, {side} of {threshold} for {} s", self.pending, Seconds(self.config.hold));
+        let detail = format!("{} waiting, {side} of {threshold} for {} s", self.pending, Seconds(self.config.hold));
         self.out.event(kind, None, detail);
     }
 

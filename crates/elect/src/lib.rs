@@ -1,21 +1,18 @@
-//! `node elect`: runs a command on one machine of a cluster at a time, under a named lease. It also starts the
+//! `node lock run`: runs a command on one machine of a cluster at a time, under a named lease. It also starts the
 //! instances of services, which run under leases too. The arguments belong to the command line.
 //!
-//! It may use `command`, `api` and what is below that. Start reading at `unix/mod.rs`.
+//! It may use `command`, `api` and what is below that. Start reading at `holder/mod.rs`.
 
+mod holder;
 pub mod record;
-#[cfg(unix)]
-mod unix;
 
 use std::ffi::OsString;
 use std::time::Duration;
 
+pub use holder::launch;
 use mutirao_command::exit;
-#[cfg(unix)]
 use mutirao_command::values::Span;
 use mutirao_wire::Address;
-#[cfg(unix)]
-pub use unix::launch;
 
 /// What to run, under which lease, and when.
 #[derive(Debug)]
@@ -44,6 +41,10 @@ pub struct Options {
     pub missed: Missed,
     /// How long to wait for a connection.
     pub patience: Duration,
+    /// The words of the command, with which each message begins.
+    pub spelling: &'static str,
+    /// Whether messages are lines of JSON.
+    pub json: bool,
 }
 
 /// `--missed`: how to treat ticks that were not run, because nobody held the lease or the command took longer than the
@@ -58,24 +59,13 @@ pub enum Missed {
 
 /// Runs the command whenever this process holds the lease. Prints errors, and returns the exit code.
 pub fn run(options: &Options) -> u8 {
-    #[cfg(unix)]
-    {
-        let grace = options.grace.unwrap_or_else(|| unix::default_grace(options.ttl));
-        let longest = unix::longest_grace(options.ttl);
-        if grace > longest {
-            return exit::error(
-                exit::USAGE,
-                format!("--grace {}: expected at most a quarter of --ttl, {}", Span(grace), Span(longest)),
-            );
-        }
-        unix::run(options, grace)
-    }
-    #[cfg(not(unix))]
-    {
-        eprintln!(
-            "error: node elect needs a Unix system, where it can signal a command and stop all its child processes; on this system, a \
-             program can hold a lease itself: see LEASE in docs/protocol/agreement.md"
+    let grace = options.grace.unwrap_or_else(|| holder::default_grace(options.ttl));
+    let longest = holder::longest_grace(options.ttl);
+    if grace > longest {
+        return exit::error(
+            exit::USAGE,
+            format!("--grace {}: expected at most a quarter of --ttl, {}", Span(grace), Span(longest)),
         );
-        exit::FAILURE
     }
+    holder::run(options, grace)
 }

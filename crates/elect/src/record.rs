@@ -1,4 +1,4 @@
-//! What the holder of a timetable publishes for `node lease ls`: two shared values, each a JSON object.
+//! What the holder of a schedule publishes for `node schedule ls`: two shared values, each a JSON object.
 //!
 //! They only inform. The ledger alone decides what runs, so a record that is late, lost or wrong never changes a run.
 //! Times are seconds since 1970.

@@ -7,7 +7,6 @@ pub mod calls;
 pub mod course;
 pub mod farm;
 pub mod loans;
-pub mod room;
 pub mod slots;
 pub mod worker;
 

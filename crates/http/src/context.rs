@@ -102,23 +102,18 @@ impl<'a> Context<'a> {
     /// further entries behind these.
     pub(super) fn page<T>(
         &self,
-        mut entries: Vec<(String, T)>,
+        entries: Vec<(String, T)>,
         more: bool,
         show: impl FnOnce(Vec<T>) -> serde_json::Value,
     ) -> Handled {
+        respond(self.paging()?.respond(entries, more, show))
+    }
+
+    /// The page that the request asks for.
+    pub(super) fn paging(&self) -> Result<Paging, Response> {
         let limit = self.read("limit", "1 to 100", |limit| limit.parse().ok().filter(|it| (1..=PAGE).contains(it)))?;
-        let (limit, after) = (limit.unwrap_or(PAGE), self.parameter("after").unwrap_or_default());
-        entries.retain(|(key, _)| **key > *after);
-        entries.sort_by(|one, other| one.0.cmp(&other.0));
-        entries.dedup_by(|one, other| one.0 == other.0);
-        let more = more || entries.len() > limit;
-        entries.truncate(limit);
-        let (keys, entries): (Vec<String>, Vec<T>) = entries.into_iter().unzip();
-        let response = Response::json(&show(entries));
-        respond(match keys.last().filter(|_| more) {
-            Some(last) => Target::of(self.head).link_next(response, "after", last),
-            None => response,
-        })
+        let after = self.parameter("after").unwrap_or_default().into_owned();
+        Ok(Paging { limit: limit.unwrap_or(PAGE), after, target: Target::of(self.head) })
     }
 
     /// Where others reach this node.
@@ -128,6 +123,36 @@ impl<'a> Context<'a> {
 
     pub(super) fn own_url(&self) -> String {
         self.caller.url_of(&self.own_address())
+    }
+}
+
+/// One page of a list.
+pub(super) struct Paging {
+    limit: usize,
+    /// The last key of the previous page. Empty for the first one.
+    pub(super) after: String,
+    target: Target,
+}
+
+impl Paging {
+    /// Like [`Context::page`].
+    pub(super) fn respond<T>(
+        &self,
+        mut entries: Vec<(String, T)>,
+        more: bool,
+        show: impl FnOnce(Vec<T>) -> serde_json::Value,
+    ) -> Response {
+        entries.retain(|(key, _)| *key > self.after);
+        entries.sort_by(|one, other| one.0.cmp(&other.0));
+        entries.dedup_by(|one, other| one.0 == other.0);
+        let more = more || entries.len() > self.limit;
+        entries.truncate(self.limit);
+        let (keys, entries): (Vec<String>, Vec<T>) = entries.into_iter().unzip();
+        let response = Response::json(&show(entries));
+        match keys.last().filter(|_| more) {
+            Some(last) => self.target.link_next(response, "after", last),
+            None => response,
+        }
     }
 }
 

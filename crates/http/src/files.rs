@@ -6,9 +6,9 @@ use std::time::Duration;
 use mutirao_auth::{Rights, forbidden, patterns_allow};
 use mutirao_core::Predecessor;
 use mutirao_wire::files::{
-    AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, folder_of, is_file_name, is_optional, job_of,
+    AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, OF_SERVICE, folder_of, is_file_name, is_optional, job_of,
 };
-use mutirao_wire::{ErrorCode, JobId, JobRef, Role, ServiceName};
+use mutirao_wire::{ErrorCode, JobId, JobRef, Permission, Role, ServiceName};
 
 use super::answers::Form;
 use super::context::{Action, Context, Handled, invalid, respond};
@@ -91,6 +91,15 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
     let id = caller.rights.user().map_or(Ok(id), |user| user.stored_set(set))?;
     if folder(head).is_some() && !caller.rights.has_all_methods() && !has_ticket(head, set, caller, view) {
         return Err(forbidden("File-Folder is for nodes; the outputs of a job are under /results").into());
+    }
+    // These files are programs that workers run, so they need the permission that changes services.
+    let is_of_service = id.as_str().starts_with(OF_SERVICE);
+    if is_of_service && !has_ticket(head, set, caller, view) {
+        caller.rights.require(Permission::Admin)?;
+        caller.rights.require_method("shell", "run")?;
+    }
+    if is_of_service && head.method == "DELETE" && view.node.service_inputs().any(|used| used == set) {
+        return Err(Response::error(ErrorCode::WrongState, format!("a service uses the set `{set}`; stop it first")));
     }
     if let Some(folder) = folder(head).filter(|_| head.method == "GET")
         && matches!(&*context.argument(1), AFTER_FILE | AFTER_VERSION_FILE)

@@ -20,7 +20,7 @@ pub struct Gate(Authority);
 
 impl Gate {
     pub fn new(secret: Option<Secret>) -> Gate {
-        Gate(Authority { secret, token: None, revoked: Revocations::default() })
+        Gate(Authority { secret, has_token: false, revoked: Revocations::default() })
     }
 
     /// Whether callers need a token.
@@ -35,7 +35,8 @@ impl Gate {
         if !self.is_protected() {
             return admit_local(head, peer);
         }
-        let missing = || unauthorized("this proxy is protected; send a token from `node token` as a bearer token");
+        let missing =
+            || unauthorized("this proxy is protected; send a token from `node admin token` as a bearer token");
         let token = head.field("authorization").and_then(token_of).ok_or_else(missing);
         token.and_then(|token| self.0.check(&token, wall.as_secs())?.require(needs)).map_err(|it| refuse(head, it))
     }

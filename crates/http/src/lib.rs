@@ -10,6 +10,7 @@
 //!   routes      the table of all routes;  context: what a handler gets
 //!   response    status codes, validators, compression;  answers: turns answers of the core into responses
 //!   tasks, rpc, status, redirect, tokens, values, files, board, documents  the handlers
+//!   roll_call   lists the nodes of the whole cluster;  upward: what a worker passes on to its master
 //!   openapi     describes the routes;  probe: caches the response to /health
 //!   class       the few routes of `node supervisor`
 //!   servers     other HTTP servers that have registered here;  followers: the proxies that ask for them
@@ -30,6 +31,7 @@ mod openapi;
 mod probe;
 mod redirect;
 mod response;
+mod roll_call;
 mod routes;
 mod rpc;
 mod servers;
@@ -37,6 +39,7 @@ mod session;
 mod status;
 mod tasks;
 mod tokens;
+mod upward;
 mod values;
 
 use std::time::Duration;
@@ -49,10 +52,12 @@ use mutirao_auth::Authority;
 use mutirao_core::CoreView;
 use mutirao_wire::time::Time;
 pub use response::{Delivery, JSON, Response, reason};
+pub use roll_call::RollCall;
 pub(crate) use servers::Servers;
 pub use servers::{Polled, Registration};
 pub use session::{Caller, Need, Session};
 pub use tasks::MAX_RELAYED_WAIT;
+pub use upward::Upward;
 
 /// What all HTTP connections of a node share.
 #[derive(Default)]

@@ -124,6 +124,16 @@ impl Response {
         Response { status, ..self }
     }
 
+    /// Sets the status, and adds the fields that belong to it if it is an error.
+    pub fn with_error_fields(self, status: u16) -> Response {
+        let response = self.status(status);
+        match status {
+            401 => response.with("WWW-Authenticate", "Bearer realm=\"mutirao\""),
+            503 => response.with("Retry-After", "1"),
+            _ => response,
+        }
+    }
+
     /// Adds a field. Control characters are percent-encoded, so that no value can end the field.
     pub fn with(mut self, name: &str, value: &str) -> Response {
         let value: Cow<'_, str> = percent_encoding::utf8_percent_encode(value, percent_encoding::CONTROLS).into();
@@ -192,12 +202,8 @@ impl Response {
 impl From<ErrorAnswer> for Response {
     fn from(ErrorAnswer { code, detail, retry, .. }: ErrorAnswer) -> Response {
         let body = Response::json(&json!({ "error": code.as_str(), "detail": detail, "retry": retry }));
-        let response = Response { status: status_of(&code), code: Some(code), ..body };
-        match response.status {
-            401 => response.with("WWW-Authenticate", "Bearer realm=\"mutirao\""),
-            503 => response.with("Retry-After", "1"),
-            _ => response,
-        }
+        let status = status_of(&code);
+        Response { code: Some(code), ..body }.with_error_fields(status)
     }
 }
 

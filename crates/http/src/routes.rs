@@ -5,7 +5,7 @@ use mutirao_wire::{MAX_QUOTE, Permission, quote};
 use super::context::{Context, Handled};
 use super::framing::Head;
 use super::response::{Response, TEXT};
-use super::{board, documents, files, redirect, rpc, servers, status, tasks, tokens, values};
+use super::{board, documents, files, redirect, roll_call, rpc, servers, status, tasks, tokens, values};
 
 /// One method on one path.
 pub(super) struct Route {
@@ -70,7 +70,7 @@ routes! {
     GET "/nodes" Read servers::list, "List the healthy masters and registered servers";
     POST "/register" Work servers::register, "Register an HTTP server for 15 seconds";
     GET "/cluster/status" Read status::cluster, "Count the nodes that this node knows";
-    GET "/cluster/nodes" Read status::nodes, "List this node, its live peers and its workers";
+    GET "/cluster/nodes" Read roll_call::nodes, "List the masters and workers of the cluster";
     GET "/cluster/state" Read board::state, "All masters, workers, queues and events, as the dashboard shows them";
     GET "/cluster/stream" Read board::stream, "Follow that state: a snapshot, then patches";
     GET "/local/services" Read rpc::services, "List the services of this node and its workers";

@@ -113,7 +113,13 @@ pub(super) fn methods(context: &mut Context<'_>) -> Handled {
 
 fn describe(offer: &ServiceOffer) -> Value {
     let methods: Vec<&str> = offer.methods.iter().map(ServiceName::as_str).collect();
-    json!({ "name": offer.name.as_str(), "methods": methods, "status": "running" })
+    let mut service = json!({ "name": offer.name.as_str(), "methods": methods, "status": "running" });
+    for (key, text) in [("version", offer.version()), ("description", offer.description())] {
+        if let Some(text) = text {
+            service[key] = text.into();
+        }
+    }
+    service
 }
 
 /// Each method as `service/method`.

@@ -16,7 +16,7 @@ use super::framing::{Head, Reader, Receiver};
 use super::response::{Delivery, EVENT_STREAM};
 use super::routes::{self, HEALTH, ROUTES, Route};
 use super::values::Uploads;
-use super::{Api, Registration, Response, Transfer, View, files, tokens};
+use super::{Api, Registration, Response, RollCall, Transfer, Upward, View, files, tokens, upward};
 
 /// A connection is closed after this time without a request. Common load balancers close theirs first, after 60 s.
 const IDLE: Duration = Duration::from_secs(75);
@@ -57,6 +57,10 @@ pub enum Need {
     Peer(ServerId, Body),
     /// Respond with the state of the cluster, or with a stream of its changes.
     Board { streams: bool },
+    /// Ask the other masters for their workers, and respond with the list.
+    RollCall(Box<RollCall>),
+    /// Pass the request on to the master of this worker.
+    Master(Box<Upward>),
     /// Respond with the metrics.
     Metrics,
     /// Look up the host of this server, and respond with [`Servers::resolved`](super::Servers::resolved).
@@ -150,6 +154,7 @@ impl Session {
     /// Writes a message of the core: the answer to the current request, or an event of the stream.
     pub fn answer(&mut self, api: &mut Api, view: View<'_>, message: &Message, out: &mut Vec<u8>) {
         match (self.state, &message.body) {
+            (State::Streaming, Body::Incident(it)) => self.stream(view, &answers::event(Some(it.seq), message), out),
             (State::Streaming, Body::Event(event)) => self.stream(view, &answers::event(Some(event.seq), message), out),
             (State::Streaming, Body::Change(_)) => self.stream(view, &answers::event(None, message), out),
             (State::Waiting, _) => {
@@ -265,7 +270,11 @@ impl Receiver for Arrival<'_> {
     fn handle(self, head: &Head<'_>, body: &[u8]) -> Handled {
         let Arrival { exchange, api, view, caller } = self;
         let (route, arguments) = exchange.admit(api, view, caller, head)?;
-        let action = (route.handle)(&mut Context { api, view, caller, head, body, arguments })?;
+        let mut context = Context { api, view, caller, head, body, arguments };
+        if let Some(request) = upward::request(route, &context) {
+            return Ok(Action::Wait(Need::Master(Box::new(request)), Form::Line));
+        }
+        let action = (route.handle)(&mut context)?;
         if let Action::Wait(..) = action {
             exchange.target = Target::of(head);
         }
@@ -288,6 +297,13 @@ impl Exchange {
         let found = routes::find(head);
         self.route = found.map(|(number, _)| number);
         self.delivery.origin = api.sites.check_origin(head)?;
+        if let Some((number, arguments)) = found
+            && upward::needs_check_by_master(&ROUTES[number], head, caller, view)
+        {
+            caller.rights = Rights::Anonymous;
+            caller.credential = None;
+            return self.check_conditions(head).map(|()| (&ROUTES[number], arguments));
+        }
         tokens::authenticate(caller, head, view)?;
         // A page that has pointed its name at this node has neither a token nor a certificate for that name.
         if !caller.encrypted && matches!(caller.rights, Rights::All | Rights::Open) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_wire::{Address, Iso8601, Permille, Role, Score, ServerId, Status, WorkerState};
+use mutirao_wire::{Iso8601, Permille, Role, Score, Status};
 use serde_json::{Value, json};
 
 use super::answers::Form;
@@ -31,20 +31,26 @@ impl Api {
     }
 }
 
-/// This node, its peers and its own workers, counted.
+/// The masters that this node knows, and the workers that they have last reported. A worker counts itself and its master.
 #[derive(Default)]
-struct Census {
-    masters: u64,
-    workers: u64,
+pub(super) struct Census {
+    pub(super) masters: u64,
+    pub(super) workers: u64,
     /// Peers that have never answered.
     suspected: u64,
     dead: u64,
 }
 
 impl Census {
-    fn of(View { node, now, .. }: View<'_>) -> Census {
+    pub(super) fn of(View { node, now, .. }: View<'_>) -> Census {
         let mut census = Census { workers: node.load().load.workers, ..Census::default() };
-        let peers = node.registry(now).into_iter().map(|peer| (peer.status, peer.role));
+        let peers = node.registry(now);
+        if node.config().role == Role::Master {
+            let loads = peers.iter().filter(|peer| peer.status == Status::Alive).filter_map(|peer| peer.load);
+            // No master has this many workers, but a peer may say anything.
+            census.workers += loads.map(|load| load.workers.min(u32::MAX.into())).sum::<u64>();
+        }
+        let peers = peers.iter().map(|peer| (peer.status, peer.role));
         for state in peers.chain([(Status::Alive, Some(node.config().role))]) {
             match state {
                 (Status::Alive, Some(Role::Worker)) => census.workers += 1,
@@ -61,7 +67,7 @@ impl Census {
     }
 }
 
-fn role_name(role: Role) -> &'static str {
+pub(super) fn role_name(role: Role) -> &'static str {
     if role == Role::Master { "coordinator" } else { "worker" }
 }
 
@@ -172,50 +178,4 @@ pub(super) fn cluster(context: &mut Context<'_>) -> Handled {
             "min_workers": census.workers > 0,
         },
     })))
-}
-
-pub(super) fn nodes(context: &mut Context<'_>) -> Handled {
-    let view @ View { node, now, .. } = context.view;
-    let entry = |id: &str, name: Option<&str>, address: Option<&Address>, role: Option<Role>, ago, status: &str| {
-        let info = json!({
-            "node_id": id,
-            "address": address.map(|address| address.host.to_string()),
-            "port": address.map(|address| address.port),
-            "role": role_name(role.unwrap_or(Role::Master)),
-            "capabilities": match role {
-                Some(Role::Master) => &["admin", "rpc"][..],
-                Some(Role::Worker) => &["rpc"],
-                None => &[],
-            },
-            "last_seen": date(view, ago),
-            "metadata": { "name": name },
-            "status": status,
-        });
-        (id.to_owned(), info)
-    };
-    let (me, role, address) = (node.identity(), Some(node.config().role), context.own_address());
-    let mut own = entry(me.server_id.as_str(), Some(&me.name), Some(&address), role, Duration::ZERO, "alive");
-    own.1["metadata"]["started_at"] = date(view, node.uptime(now)).into();
-    own.1["metadata"]["version"] = env!("CARGO_PKG_VERSION").into();
-    let mut entries = vec![own];
-    for peer in node.registry(now).iter().filter(|peer| peer.status == Status::Alive) {
-        let ago = peer.last_seen.unwrap_or_default();
-        entries.push(entry(&peer.key, peer.name.as_deref(), Some(&peer.address), peer.role, ago, "alive"));
-    }
-    let (workers, more) = node.workers_after(context.parameter("after").and_then(ServerId::new).as_ref(), now);
-    for worker in &workers {
-        let status = if worker.status == WorkerState::Away { "suspected" } else { "alive" };
-        entries.push(entry(
-            worker.worker.as_str(),
-            Some(&worker.name),
-            None,
-            Some(Role::Worker),
-            worker.last_seen,
-            status,
-        ));
-    }
-    let census = Census::of(view);
-    context.page(entries, more, |nodes| {
-        json!({ "nodes": nodes, "total": census.live(), "coordinators": census.masters, "workers": census.workers })
-    })
 }

@@ -18,8 +18,10 @@ use super::context::{Action, Context, Handled, ask, invalid};
 use super::{Need, Response, tokens};
 
 /// The tasks that `at` can pass on to another master. They have one answer, and tie nothing to their connection.
-pub(super) const RELAYED: [&str; 10] =
-    ["SUBMIT", "RESULT", "CANCEL", "BURY", "KICK", "JOBS", "WHY", "WORKERS", "LOANS", "CONTROL"];
+pub(super) const RELAYED: [&str; 14] = [
+    "SUBMIT", "RESULT", "CANCEL", "BURY", "KICK", "JOBS", "RECORDS", "BATCHES", "QUEUES", "WHY", "WORKERS", "LOANS",
+    "CONTROL", "TIMELINE",
+];
 
 /// How long such a request may wait for its job. The other master does not learn that the client has gone.
 pub const MAX_RELAYED_WAIT: Duration = Duration::from_secs(20);
@@ -117,7 +119,9 @@ fn receiver(context: &Context<'_>, task: &str, request: Body) -> Result<Need, Re
         Body::Result(query) => query.wait,
         _ => None,
     };
-    if !RELAYED.contains(&task) || wait > Some(MAX_RELAYED_WAIT) {
+    // The other master names its callers to this node, so only a caller that may read gets that answer.
+    let asks_expiry = matches!(&request, Body::Expiry(it) if it.expiry) && context.caller.rights.has(Permission::Read);
+    if !(RELAYED.contains(&task) || asks_expiry) || wait > Some(MAX_RELAYED_WAIT) {
         let detail = format!("`at` works only with {}, and with waits of at most 20 s", RELAYED.join(", "));
         return Err(Response::error(ErrorCode::BadField, detail));
     }

@@ -17,6 +17,8 @@ use serde_json::Value;
 pub(crate) const TICK: Duration = Duration::from_millis(20);
 /// After this much silence, a whole object counts as a message although its newline is missing.
 const UNENDED: Duration = Duration::from_millis(250);
+/// The least time between two writes to a program that has called. Many lose a line that comes in one read with another.
+const GAP: Duration = Duration::from_millis(100);
 const MAX_LINE: usize = 1 << 17;
 const MAX_STEPS: usize = 2000;
 const MAX_CONNECTIONS: usize = 128;
@@ -86,6 +88,11 @@ impl Log {
         steps.push(Step { at: Instant::now(), channel, event, text: text.to_owned() });
     }
 
+    /// Replaces the entries with those that [`Log::take`] has returned.
+    pub(crate) fn restore(&self, steps: Vec<Step>) {
+        *lock(&self.0) = steps;
+    }
+
     /// Removes and returns the entries.
     pub(crate) fn take(&self) -> Vec<Step> {
         std::mem::take(&mut lock(&self.0))
@@ -107,6 +114,8 @@ pub(crate) enum Heard {
 pub(crate) struct Link {
     stream: Arc<TcpStream>,
     unread: Arc<Mutex<Vec<u8>>>,
+    /// When the next write may be made.
+    next_write: Arc<Mutex<Instant>>,
     log: Log,
     pub(crate) channel: Channel,
 }
@@ -120,7 +129,8 @@ impl Link {
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
         stream.set_write_timeout(Some(Duration::from_secs(5)))?;
-        Ok(Link { stream: Arc::new(stream), unread: Arc::default(), log: log.clone(), channel })
+        let next_write = Arc::new(Mutex::new(Instant::now()));
+        Ok(Link { stream: Arc::new(stream), unread: Arc::default(), next_write, log: log.clone(), channel })
     }
 
     /// This side's address, as the other side reaches it.
@@ -138,10 +148,15 @@ impl Link {
         self.send_raw(&format!("{message}\n"));
     }
 
-    /// Sends exactly `text`, in one write.
+    /// Sends exactly `text`, in one write. A NUL in it stands for a pause, during which no clone can write.
     pub(crate) fn send_raw(&self, text: &str) {
-        self.log.add(self.channel, Event::Sent, text);
-        let _ = (&*self.stream).write_all(text.as_bytes());
+        let mut next_write = lock(&self.next_write);
+        for (at, piece) in text.split('\0').enumerate() {
+            thread::sleep(if at > 0 { UNENDED } else { next_write.saturating_duration_since(Instant::now()) });
+            self.log.add(self.channel, Event::Sent, piece);
+            let _ = (&*self.stream).write_all(piece.as_bytes());
+        }
+        *next_write = Instant::now() + if self.channel.way == Way::Accepted { GAP } else { Duration::ZERO };
     }
 
     /// Closes the connection for all clones.
@@ -150,13 +165,23 @@ impl Link {
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 
+    /// Shows the other side the end of the stream. It can still answer.
+    pub(crate) fn stop_sending(&self) {
+        let _ = self.stream.shutdown(Shutdown::Write);
+    }
+
     /// Waits for the next line that is not blank. An object without a newline counts at the end of the stream, or after a pause.
     pub(crate) fn receive(&self, limit: Duration) -> Heard {
         let (end, mut unread, mut chunk) = (Instant::now() + limit, lock(&self.unread), [0; 8192]);
         loop {
             let blank = unread.len() - unread.trim_ascii_start().len();
             unread.drain(..blank);
-            if let Some(last) = memchr::memchr(b'\n', &unread).or((unread.len() > MAX_LINE).then_some(MAX_LINE)) {
+            // Objects without a newline may arrive together.
+            let is_object = |last: &usize| serde_json::from_slice::<Value>(&unread[..=*last]).is_ok();
+            let glued = memchr::memmem::find(&unread, b"}{").filter(is_object);
+            if let Some(last) =
+                glued.or(memchr::memchr(b'\n', &unread)).or((unread.len() > MAX_LINE).then_some(MAX_LINE))
+            {
                 return self.heard(unread.drain(..=last).as_slice());
             }
             let left = end.saturating_duration_since(Instant::now());

@@ -6,6 +6,7 @@
 
 pub mod attempts;
 pub mod config;
+pub mod histogram;
 pub mod links;
 mod machine;
 pub mod masters;
@@ -14,6 +15,7 @@ mod record;
 pub mod requests;
 pub mod ring_map;
 pub mod rng;
+pub mod room;
 pub mod timeline;
 pub mod worker_timing;
 

@@ -20,9 +20,13 @@ pub enum LinkOwner {
     Course,
     /// Masters that lend and borrow slots.
     Slots,
+    /// Calls and broadcasts for masters that only gossip knows.
+    Calls,
     /// Gossip, shared values and copies, for their requests.
     Requests,
-    /// Another thread of this process, which asks the core. This link and the following ones are no connections.
+    /// The services of this node, which call others. This link and the following ones are no connections.
+    Services,
+    /// Another thread of this process, which asks the core.
     Thread,
     /// The event loop, which asks the core.
     EventLoop,
@@ -34,12 +38,14 @@ impl LinkOwner {
     /// The first id, the distance between two ids, and the last id.
     const fn ids(self) -> (u64, u64, u64) {
         match self {
-            LinkOwner::Listener => (0, 2, u64::MAX - 7),
+            LinkOwner::Listener => (0, 2, u64::MAX - 9),
             LinkOwner::Registry => (1, 4, u64::MAX - 2),
             LinkOwner::Worker => (3, 4, (1 << 57) - 1),
             LinkOwner::Course => ((1 << 57) + 3, 4, (3 << 56) - 1),
-            LinkOwner::Slots => ((3 << 56) + 3, 4, (1 << 58) - 1),
+            LinkOwner::Slots => ((3 << 56) + 3, 4, (7 << 55) - 1),
+            LinkOwner::Calls => ((7 << 55) + 3, 4, (1 << 58) - 1),
             LinkOwner::Requests => ((1 << 58) + 3, 4, u64::MAX),
+            LinkOwner::Services => (u64::MAX - 7, 2, u64::MAX - 7),
             LinkOwner::Thread => (u64::MAX - 5, 2, u64::MAX - 5),
             LinkOwner::EventLoop => (u64::MAX - 3, 2, u64::MAX - 3),
             LinkOwner::Node => (u64::MAX - 1, 2, u64::MAX - 1),

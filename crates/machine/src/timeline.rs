@@ -141,6 +141,19 @@ impl<T: Copy + Ord> Timeline<T> {
         self.ring.iter().filter(there).chain(odd.into_iter().flat_map(|odd| &odd.strays))
     }
 
+    /// Entries from this one on, in no particular order. The smallest `most` are among them, and at most as many more.
+    pub fn starting_at(&self, from: T, most: usize) -> impl Iterator<Item = &T> {
+        let odd = self.odd.as_deref();
+        let there = move |entry: &&T| odd.is_none_or(|odd| !odd.gone.contains(*entry));
+        let ring = self.ring.range(self.ring.partition_point(|entry| *entry < from)..).filter(there);
+        ring.take(most).chain(odd.into_iter().flat_map(move |odd| odd.strays.range(from..).take(most)))
+    }
+
+    /// The entry with which about the last `count` begin. `None` if there are fewer. It may have been removed.
+    pub fn start_of_last(&self, count: usize) -> Option<&T> {
+        self.ring.get(self.ring.len().checked_sub(count)?)
+    }
+
     fn gone(&self) -> usize {
         self.odd.as_ref().map_or(0, |odd| odd.gone.len())
     }

@@ -15,9 +15,9 @@ use mutirao_wire::{
 };
 use serde_json::{Map, Value, json};
 
-use crate::link::Delivery;
 use crate::options::MqttOptions;
 use crate::outbox::Outbox;
+use crate::packet::Delivery;
 use crate::slug;
 
 const MAX_WORKERS: usize = 1000;

@@ -15,6 +15,8 @@ mod jobs;
 mod link;
 mod options;
 mod outbox;
+mod packet;
+mod refused;
 
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -22,13 +24,13 @@ use std::{io, thread};
 use crossbeam_channel::{Receiver, bounded, never, select, tick};
 use devices::{Devices, Snapshot};
 use jobs::Jobs;
-use link::{Delivery, News, Session};
+use link::{News, Order, Session};
 use mutirao_machine::Identity;
 use mutirao_net::inside::{Heard, Inside};
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
 pub use options::{Given, MqttOptions};
 use outbox::Outbox;
-use rumqttc::QoS;
+use packet::Delivery;
 
 /// How often the states are compared with the node.
 const TICK: Duration = Duration::from_secs(1);
@@ -41,6 +43,12 @@ const SWITCH: &str = "switch";
 
 /// Requests of switches that wait for the disk. More stay at the broker.
 const MAX_SWITCHING: usize = 64;
+
+/// Mosquitto drops the packets for a client beyond 1,000 that its socket has not taken, and sends those jobs again only on
+/// the next connection. So a burst of this many messages is followed by a new connection, as soon as a tick brings fewer
+/// than `LULL` and either all are acknowledged or confirmations seem to be dropped too.
+const BURST: usize = 1000;
+const LULL: usize = 10;
 
 /// Dropping this waits until the bridge has said goodbye, which it does when the node has ended.
 pub struct Running(Receiver<()>);
@@ -58,10 +66,10 @@ pub fn start(options: MqttOptions, master: Identity, name_lasts: bool, node: Ins
     let birth = format!("{}/status", options.discovery);
     // The broker keeps only jobs for an absent master. A switch must not act hours later.
     let filters = vec![
-        (format!("{base}/jobs"), QoS::AtLeastOnce),
-        (format!("{base}/workers/+/set"), QoS::AtMostOnce),
-        (format!("{base}/workers/+/state"), QoS::AtMostOnce),
-        (birth.clone(), QoS::AtMostOnce),
+        (format!("{base}/jobs"), 1),
+        (format!("{base}/workers/+/set"), 0),
+        (format!("{base}/workers/+/state"), 0),
+        (birth.clone(), 0),
     ];
     let broker = options.broker.clone();
     if broker.password.is_some() && broker.tls.is_none() && !broker.address.is_loopback() {
@@ -70,7 +78,8 @@ pub fn start(options: MqttOptions, master: Identity, name_lasts: bool, node: Ins
     let news = link::start(broker, Session { id: slug(&base), persistent: lasts, base: base.clone(), filters })?;
     let devices = Devices::new(master, base.clone(), &options);
     let jobs = Jobs::new(options.rights, &node);
-    let mut bridge = Bridge { node, jobs, devices, outbox: Outbox::new(base), birth, switching: 0 };
+    let mut bridge =
+        Bridge { node, jobs, devices, outbox: Outbox::new(base), birth, switching: 0, arrived: 0, burst: 0 };
     let (running, ended) = bounded::<()>(0);
     thread::Builder::new().name("mqtt".into()).spawn(move || {
         bridge.serve(&news);
@@ -88,6 +97,9 @@ struct Bridge {
     /// The topic on which Home Assistant says that it has started.
     birth: String,
     switching: usize,
+    /// The messages with QoS 1 since the last tick, and those of the burst before it.
+    arrived: usize,
+    burst: usize,
 }
 
 impl Bridge {
@@ -103,26 +115,57 @@ impl Bridge {
                     Err(_) => return,
                 },
                 recv(if has_room { news } else { &nothing }) -> news => match news {
-                    Ok(News::Up { client, resumed }) => {
-                        self.jobs.connected(resumed);
-                        self.outbox.client = Some(client);
-                    }
-                    Ok(News::Subscribed) => {
-                        self.outbox.retain(format!("{}/status", self.outbox.base), "online".to_owned());
-                        self.outbox.repeat();
-                        self.update();
-                    }
-                    Ok(News::Message(message)) => self.deliver(message),
-                    Ok(News::Confirmed) => self.outbox.confirmed(),
-                    Ok(News::Down) => self.outbox.disconnected(),
+                    Ok(news) => self.hear(news),
                     Err(_) => return log::error!("mqtt: the connection has failed for good; restart this master"),
                 },
-                recv(ticks) -> _ => {
-                    self.jobs.tick(&self.node);
-                    self.update();
-                }
+                recv(ticks) -> _ => self.tick(),
             }
-            self.outbox.flush();
+            self.jobs.submit(&self.node, &mut self.outbox);
+            self.outbox.flush(Instant::now());
+        }
+    }
+
+    fn hear(&mut self, news: News) {
+        match news {
+            News::Up { client, resumed } => {
+                self.jobs.connected(resumed, client.terms.is_v5);
+                self.burst = 0;
+                self.outbox.client = Some(client);
+            }
+            News::Subscribed => {
+                self.outbox.is_subscribed = true;
+                self.outbox.retain(format!("{}/status", self.outbox.base), "online".to_owned());
+                self.outbox.repeat();
+                self.update();
+            }
+            News::Message(message) => self.deliver(message),
+            News::Confirmed { packet, code } => self.outbox.confirmed(packet, code, Instant::now()),
+            News::HasRead(until) => {
+                self.jobs.settle();
+                self.outbox.has_read(until, Instant::now());
+            }
+            News::Down(code) => self.outbox.disconnected(code, Instant::now()),
+        }
+    }
+
+    fn tick(&mut self) {
+        self.jobs.tick(&self.node);
+        self.outbox.tick(Instant::now());
+        self.fetch_rest_of_burst();
+        self.update();
+    }
+
+    fn fetch_rest_of_burst(&mut self) {
+        let arrived = std::mem::take(&mut self.arrived);
+        self.burst += arrived;
+        let is_done = self.jobs.are_acknowledged();
+        if arrived >= LULL || !(is_done || self.outbox.is_stalled(Instant::now())) {
+            return;
+        }
+        let is_v5 = self.outbox.client.as_ref().is_some_and(|client| client.terms.is_v5);
+        if std::mem::take(&mut self.burst) >= BURST && is_v5 {
+            self.jobs.settle_all();
+            self.outbox.close(Order::Reconnect);
         }
     }
 
@@ -135,9 +178,10 @@ impl Bridge {
     }
 
     fn deliver(&mut self, message: Delivery) {
+        self.arrived += usize::from(message.ack.is_some());
         let own = message.topic.strip_prefix(&self.outbox.base).and_then(|rest| rest.strip_prefix('/'));
         match *own.unwrap_or_default().split('/').collect::<Vec<_>>() {
-            ["jobs"] => return self.jobs.deliver(message, &self.node, &mut self.outbox),
+            ["jobs"] => return self.jobs.deliver(message),
             ["workers", _, "state"] if message.retained => self.devices.remember(&message.payload),
             ["workers", level, "set"] if !message.payload.is_empty() => match self.devices.switch(level, &message) {
                 Ok(control) => {
@@ -169,22 +213,27 @@ impl Bridge {
 
     /// Publishes what is left. A master that will not come back under the same topic removes its devices.
     fn say_goodbye(&mut self, news: &Receiver<News>, lasts: bool) {
-        let Some(client) = self.outbox.client.clone() else { return };
+        if self.outbox.client.is_none() && !self.outbox.is_subscribed {
+            return;
+        }
         self.outbox.retain(format!("{}/status", self.outbox.base), "offline".to_owned());
         if !lasts {
             self.outbox.remove_all();
         }
         let deadline = Instant::now() + GOODBYE;
         loop {
-            self.outbox.flush();
+            self.outbox.flush(Instant::now());
             if self.outbox.is_empty() {
-                let _ = client.try_disconnect();
+                self.outbox.close(Order::Leave);
             }
             match news.recv_deadline(deadline) {
-                Ok(News::Confirmed) => self.outbox.confirmed(),
+                Ok(News::Confirmed { packet, code }) => self.outbox.confirmed(packet, code, Instant::now()),
+                Ok(News::Up { client, .. }) => self.outbox.client = Some(client),
+                Ok(News::Subscribed) => self.outbox.is_subscribed = true,
+                Ok(News::Down(code)) => self.outbox.disconnected(code, Instant::now()),
                 // A job is not acknowledged, so the broker keeps it for the next start.
-                Ok(News::Message(_) | News::Subscribed) => {}
-                Ok(News::Up { .. } | News::Down) | Err(_) => return,
+                Ok(News::Message(_) | News::HasRead(_)) => {}
+                Err(_) => return,
             }
         }
     }

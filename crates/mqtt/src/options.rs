@@ -1,18 +1,15 @@
 //! Checks the options for MQTT and reads their files. No error quotes the URL, which may hold a password by mistake.
 
 use std::env;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_auth::{Rights, TokenRequest, TokenRole};
-use mutirao_command::options::{OptionError, check, list, read_password, read_text};
-use mutirao_net::tls::{add_authorities, client_builder};
+use mutirao_command::options::{OptionError, check, list, read_password};
+use mutirao_net::Certificates;
 use mutirao_wire::{Address, literal};
 use percent_encoding::percent_decode_str;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
 
 /// The password, if there is no `--mqtt-password-file`. It is no option, because other users can see command lines.
 const PASSWORD: &str = "NODE_MQTT_PASSWORD";
@@ -47,7 +44,7 @@ pub struct Given {
 #[derive(Clone)]
 pub(super) struct Broker {
     pub(super) address: Address,
-    pub(super) tls: Option<Arc<ClientConfig>>,
+    pub(super) tls: Option<Certificates>,
     pub(super) user: Option<String>,
     pub(super) password: Option<String>,
 }
@@ -126,26 +123,8 @@ fn broker(url: &str, given: &Given) -> Result<Broker, OptionError> {
     check(is_tls || (given.ca.is_none() && given.cert.is_none()), || {
         "--mqtt-ca and --mqtt-cert are only for TLS; expected --mqtt mqtts://HOST".into()
     })?;
-    Ok(Broker { address, tls: is_tls.then(|| tls(given)).transpose()?.map(Arc::new), user, password })
-}
-
-fn tls(given: &Given) -> Result<ClientConfig, OptionError> {
-    let wrong = |option: &str, path: &Path, what: &str| OptionError(format!("{option} {}: {what}", path.display()));
-    let mut roots = RootCertStore::empty();
-    match &given.ca {
-        Some(path) => add_authorities(&mut roots, read_text("--mqtt-ca", path)?.as_bytes())
-            .map_err(|what| wrong("--mqtt-ca", path, &what))?,
-        None => _ = roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
-    }
-    let builder = client_builder().with_root_certificates(roots);
-    let (Some(cert), Some(key)) = (&given.cert, &given.key) else { return Ok(builder.with_no_client_auth()) };
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read_text("--mqtt-cert", cert)?.as_bytes()).collect();
-    let chain = chain.ok().filter(|chain| !chain.is_empty());
-    let chain = chain.ok_or_else(|| wrong("--mqtt-cert", cert, "expected certificates in PEM form"))?;
-    let private = PrivateKeyDer::from_pem_slice(read_text("--mqtt-key", key)?.as_bytes())
-        .map_err(|_| wrong("--mqtt-key", key, "expected a private key in PEM form, without a password"))?;
-    let unfit = |error| wrong("--mqtt-key", key, &format!("it cannot be used with --mqtt-cert: {error}"));
-    builder.with_client_auth_cert(chain, private).map_err(unfit)
+    let tls = is_tls.then(|| Certificates::for_broker(given.ca.clone(), given.cert.clone().zip(given.key.clone())));
+    Ok(Broker { address, tls: tls.transpose().map_err(|error| OptionError(error.to_string()))?, user, password })
 }
 
 fn topic(option: &str, text: &str) -> Result<String, OptionError> {

@@ -78,6 +78,8 @@ pub struct Protocols {
     pub(crate) neighbour_logins: Vec<NeighbourLogin>,
     /// What a worker tells its master that it has. A memory of 0 stands for all that the process may use.
     pub stock: mutirao_wire::needs::Stock,
+    /// The master that a worker calls when nobody answers its discovery.
+    pub fallback: Option<Address>,
 }
 
 impl Protocols {

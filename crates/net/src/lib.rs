@@ -10,6 +10,7 @@
 //!   event_loop   waits, reads, fires timers, drives the core, writes; messages from other threads
 //!   sockets      accepts, dials, reads, writes and closes TCP connections, plain or through `tls`
 //!   guard        authenticates connections and checks permissions
+//!   token_file   follows the file of a token;  expiry: warns before tokens and certificates expire
 //!   browsers     HTTP connections, the dashboard and its viewers
 //!   datagrams    discovery of masters, and gossip
 //!   disk         interfaces to the threads that store jobs, the group, history and values
@@ -41,6 +42,7 @@ mod browsers;
 mod datagrams;
 mod disk;
 mod event_loop;
+pub mod expiry;
 pub mod files;
 mod guard;
 mod host;
@@ -52,6 +54,7 @@ mod security;
 mod sockets;
 mod supervisor;
 pub mod tls;
+mod token_file;
 mod work;
 
 #[cfg(test)]
@@ -65,7 +68,6 @@ pub use event_loop::inside;
 pub use guard::NeighbourLogin;
 pub use launch::{Launch, Protocols, Storage};
 pub use mutirao_service::{Services, ServicesAtRest};
-#[cfg(unix)]
 pub use os::Alarm;
 pub use security::Security;
 pub use sockets::listener;
@@ -73,14 +75,15 @@ pub use sockets::listener::Listener;
 pub use sockets::transport;
 pub use supervisor::{Reporting, Supervisor, Tls, TlsError};
 pub use tls::{CertificateError, CertificateFiles, Certificates};
+pub use token_file::TokenFile;
 pub use work::instances;
 
 /// The log target of the event loop and the core. It begins with the library's name, so that one filter covers all
 /// targets.
 const LOG: &str = "mutirao::node";
 
-/// The current time of the clock that counts suspension, if the system has one. Other processes of this machine read
-/// the same clock.
+/// The current time of the clock that counts suspension, if the system has one. On Unix, other processes of this
+/// machine read the same clock.
 pub fn now() -> mutirao_wire::time::Time {
     os::now()
 }
@@ -194,6 +197,9 @@ pub trait Watcher {
     fn registry(&mut self, identity: &Identity, load: &LoadAnswer, group: Option<GroupStanding>, nodes: &[NodeEntry]);
     /// Shows the workers of a master, each time before its registry. Does nothing by default.
     fn farm(&mut self, _farm: FarmView) {}
+    /// Says that somebody uses agreement. From then on it is called in each turn, before the events.
+    #[doc(hidden)]
+    fn agreement_is_used(&mut self) {}
     /// Reports an event.
     fn event(&mut self, event: &Event);
 }

@@ -120,8 +120,10 @@ pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// TCP keepalive of accepted connections: a vanished machine is noticed after 60 + 4 × 15 = 120 s.
 pub(super) const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Time between two keepalive probes.
+#[cfg(unix)]
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Unanswered probes before the connection ends.
+#[cfg(unix)]
 pub(super) const KEEPALIVE_PROBES: u32 = 4;
 
 /// Addresses of a name that are tried in one attempt.

@@ -1,4 +1,4 @@
-//! The metrics of a node in the Prometheus text format. `docs/metrics.md` describes them.
+//! The metrics of a node in the Prometheus text format. `docs/monitoring.md` describes them.
 //!
 //! Recording adds to plain integers, and allocates only for the first use of a route, a status or an error code. The
 //! state of the core is read when a scrape arrives. The event loop calls:
@@ -15,9 +15,11 @@
 //!   GET /metrics        tell_heartbeats and settle_node, then cache(counts) and render
 //! ```
 
+mod calls;
 mod favours;
 mod gossip;
 pub mod page;
+mod services;
 
 use std::time::Duration;
 
@@ -55,6 +57,8 @@ pub struct Metrics {
     events: EventCounts,
     routes: Vec<Route>,
     cache: CacheCounts,
+    /// The free space on the disk of the state, as of the last scrape.
+    pub(super) free_bytes: Option<u64>,
     pub(super) packets: gossip::PacketCounts,
 }
 
@@ -139,13 +143,18 @@ impl Metrics {
         let (mut page, statistics) = (Page::default(), node.statistics(now));
         add_node(&mut page, node, &statistics, now);
         page.one("connections", "Open inbound connections.", Gauge(connections as u64));
+        if let Some(free) = self.free_bytes {
+            page.one("disk_free_bytes", "Free space on the disk of the state directory.", Gauge(free));
+        }
         self.add_traffic(&mut page);
         self.add_http(&mut page);
         self.add_cache(&mut page);
+        calls::add_to(&mut page, node);
         if node.config().role == Role::Master {
             add_jobs(&mut page, node, &statistics);
             self.add_workers(&mut page, &statistics.workers);
             favours::add_to(&mut page, node.favours());
+            services::add_to(&mut page, node);
             self.packets.add_to(&mut page, node);
         }
         if let Some((election, ledger)) = &statistics.group {

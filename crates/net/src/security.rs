@@ -16,6 +16,9 @@ pub struct Security {
     pub secret: Option<Secret>,
     /// What a worker without the secret authenticates with. Its own port then serves only what is public.
     pub token: Option<Token>,
+    /// Follows the file that `token` was read from.
+    #[doc(hidden)]
+    pub token_file: Option<crate::TokenFile>,
     /// Addresses that need neither a token nor TLS. They cannot run commands or manage tokens.
     pub allow_open: Vec<IpNet>,
     /// TLS on the port, and to other nodes.

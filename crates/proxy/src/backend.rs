@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use super::balance::{Candidate, mix};
 use super::health::{Health, Input, Standing};
+use super::room::Room;
 use super::shared::lock;
 use super::{Checks, Target, checker};
 
@@ -30,6 +31,8 @@ pub(crate) struct Backend {
     pub(crate) id: u64,
     pub(crate) url: String,
     pub(crate) host: Host,
+    /// Its own name as a value of `Host`: with the port, unless that is the usual one.
+    pub(crate) authority: String,
     /// For `https://`.
     pub(crate) tls: Option<Certificates>,
     pub(super) created: Instant,
@@ -44,6 +47,7 @@ pub(crate) struct Backend {
 struct State {
     health: Health,
     address: Option<SocketAddr>,
+    room: Room,
     weight: u32,
     server_id: Option<String>,
     threads: Option<u64>,
@@ -110,6 +114,7 @@ impl Backend {
             id: target.url.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte))),
             url: target.url.clone(),
             host: address.host.clone(),
+            authority: address.to_string().trim_end_matches(if target.encrypted { ":443" } else { ":80" }).to_owned(),
             tls,
             created,
             state: Mutex::new(State { health, address: address.socket(), ..State::default() }),
@@ -125,6 +130,20 @@ impl Backend {
     /// Where to connect. `None` until its name has been looked up.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         lock(&self.state).address
+    }
+
+    /// Whether a connection to `address` may stay open without a request. `unused` counts it and the others of its event loop.
+    pub(crate) fn keeps(&self, address: SocketAddr, unused: usize, now: Instant) -> bool {
+        let state = &mut *lock(&self.state);
+        !self.is_retired()
+            && state.address == Some(address)
+            && !state.room.is_needed(unused, state.health.checks.client.has_service, now)
+    }
+
+    /// Notes a new connection, for which others may have to make room.
+    pub(crate) fn called(self: &Arc<Backend>, now: Instant) -> Waiting {
+        lock(&self.state).room.enter(now);
+        Waiting(Arc::clone(self))
     }
 
     /// Whether it is draining or removed, so that idle connections to it should be closed.
@@ -274,6 +293,15 @@ impl Backend {
 
     pub(super) fn is_removed(&self) -> bool {
         self.live.removed.load(Relaxed)
+    }
+}
+
+/// A new connection counts as unanswered until this is dropped.
+pub(crate) struct Waiting(Arc<Backend>);
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        lock(&self.0.state).room.leave(Instant::now());
     }
 }
 

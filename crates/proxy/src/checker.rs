@@ -1,8 +1,10 @@
 //! Active health checks. Each backend has a thread for them, so a frozen server or name server delays no other backend.
+//!
+//! A check has the host and the forwarding fields that the request of a client would have.
 
 use std::io;
-use std::net::{SocketAddr, TcpStream};
-use std::sync::Weak;
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use crossbeam_channel::Receiver;
@@ -38,19 +40,46 @@ pub(super) fn run(backend: &Weak<Backend>, address: &Address, changes: &Receiver
     }
 }
 
-fn check(backend: &Backend, address: &Address, checks: &Checks) -> io::Result<()> {
+fn check(backend: &Arc<Backend>, address: &Address, checks: &Checks) -> io::Result<()> {
     // A failing name server must not take working backends out.
     let found = resolve(address, checks.timeout).or_else(|error| backend.address().map(|it| vec![it]).ok_or(error));
     let found = found.map_err(io::Error::other)?;
     let (Some(socket), Some(path)) = (locate(backend, found, checks)?, &checks.path) else { return Ok(()) };
-    let stream = Stream::new(socket, Some(Instant::now() + checks.timeout));
-    let stream = stream.secure(backend.tls.as_ref(), &address.host, checks.timeout)?;
-    let (status, body) = http::read_short(http::get(stream, path, address, "User-Agent: mutirao-health-check\r\n")?)?;
-    if !is_healthy(status, path) {
+    let to = socket.peer_addr()?;
+    let mut path = path.clone();
+    let (mut status, mut body) = ask(backend, socket, &path, checks)?;
+    // A server that is mounted below the path of its route has no pages elsewhere. Its answer there counts only if it is
+    // clear, because `health` may be taken for the name of some item.
+    if path == DEFAULT_HEALTH_PATH && !checks.client.prefix.is_empty() && status >= 400 && status != 503 {
+        let below = format!("{}{path}", checks.client.prefix);
+        let second = TcpStream::connect_timeout(&to, checks.timeout).and_then(|it| ask(backend, it, &below, checks));
+        if let Ok(answer @ (..400 | 503, _)) = second {
+            (status, body) = answer;
+            path = below;
+        }
+    }
+    if !is_healthy(status, &path) {
         return Err(io::Error::other(format!("GET {path} was answered with status {status}")));
     }
     backend.describe(&serde_json::from_slice(&body).unwrap_or(Value::Null));
     Ok(())
+}
+
+/// Sends one check, and returns the status and the body of its answer.
+fn ask(backend: &Arc<Backend>, socket: TcpStream, path: &str, checks: &Checks) -> io::Result<(u16, Vec<u8>)> {
+    let _waiting = backend.called(Instant::now());
+    let ip = socket.local_addr()?.ip();
+    let node = if let IpAddr::V6(ip) = ip { format!("\"[{ip}]\"") } else { ip.to_string() };
+    let host = checks.client.host.as_ref().unwrap_or(&backend.authority);
+    let scheme = if checks.client.is_secure { "https" } else { "http" };
+    let fields = format!(
+        "User-Agent: mutirao-health-check\r\nX-Forwarded-For: {ip}\r\nX-Forwarded-Host: {host}\r\n\
+         X-Forwarded-Proto: {scheme}\r\nForwarded: for={node};host=\"{host}\";proto={scheme}\r\nVia: 1.1 mutirao\r\n"
+    );
+    let stream = Stream::new(socket, Some(Instant::now() + checks.timeout));
+    let stream = stream.secure(backend.tls.as_ref(), &backend.host, checks.timeout)?;
+    let host = if checks.client.rewrites_host { &backend.authority } else { host };
+    http::read_short(http::get(stream, path, host, &fields)?)
 }
 
 /// Gives the backend the first of the addresses of its host that accepts a connection. Without active checks,

@@ -19,6 +19,8 @@ pub struct Config {
     pub routes: Vec<RouteConfig>,
     /// The authorities for `https://` backends. `None`: those of the system.
     pub backend_ca: Option<Certificates>,
+    /// Whether clients reach the proxy with HTTPS.
+    pub serves_tls: bool,
 }
 
 /// Which requests go to which backends.
@@ -36,7 +38,39 @@ pub struct RouteConfig {
     pub sticky: Option<Secret>,
     /// A backend with this many running requests gets no further one from this route.
     pub max_connections: Option<u32>,
+    /// Whether a backend gets its own name as `Host`, instead of the one that the client has sent.
+    pub rewrites_host: bool,
+    /// The host that health checks ask for. `None`: it follows from `host`.
+    pub health_host: Option<String>,
     pub checks: Checks,
+}
+
+impl RouteConfig {
+    /// Its checks, which look like the requests of its clients.
+    pub(super) fn client_checks(&self, serves_tls: bool) -> Checks {
+        let named = Some(self.host.replace('*', "www")).filter(|host| !host.is_empty());
+        let client = Likeness {
+            host: self.health_host.clone().or(named),
+            prefix: self.path.clone(),
+            rewrites_host: self.rewrites_host,
+            is_secure: serves_tls,
+            has_service: self.service.is_some(),
+        };
+        Checks { client, ..self.checks.clone() }
+    }
+}
+
+/// What the checks of a backend take from its route.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Likeness {
+    /// What a client sends as `Host`. `None`: any name will do.
+    pub(super) host: Option<String>,
+    /// The path of the route.
+    pub(super) prefix: String,
+    pub(super) rewrites_host: bool,
+    pub(super) is_secure: bool,
+    /// Whether the route follows a service, whose servers a worker or a registry checks too.
+    pub(super) has_service: bool,
 }
 
 /// How the health of a backend is judged.
@@ -52,12 +86,15 @@ pub struct Checks {
     pub fall: u32,
     /// The time in which a new or recovered backend reaches its full share.
     pub slow_start: Duration,
+    /// The proxy fills this in.
+    pub client: Likeness,
 }
 
 impl Default for Checks {
     fn default() -> Checks {
         let [interval, timeout, slow_start] = [10, 5, 5].map(Duration::from_secs);
-        Checks { path: Some(DEFAULT_HEALTH_PATH.to_owned()), interval, timeout, rise: 2, fall: 2, slow_start }
+        let path = Some(DEFAULT_HEALTH_PATH.to_owned());
+        Checks { path, interval, timeout, rise: 2, fall: 2, slow_start, client: Likeness::default() }
     }
 }
 

@@ -10,6 +10,7 @@ mod forwarding;
 mod health;
 mod local;
 mod relay;
+mod room;
 mod shared;
 mod sticky;
 mod table;
@@ -17,7 +18,7 @@ mod table;
 mod tests;
 
 pub use admin::Admin;
-pub(crate) use backend::{Backend, BackendReport, Lease};
+pub(crate) use backend::{Backend, BackendReport, Lease, Waiting};
 pub use balance::Algorithm;
 pub use config::{Checks, Config, RouteConfig, Target};
 pub use forwarding::Forwarding;

@@ -11,7 +11,7 @@ use mutirao_wire::{Address, ServiceName};
 
 use super::discovery::Instance;
 use super::health::{Health, Input, Standing};
-use super::{Backend, Config, Route, RouteConfig, Table, Target};
+use super::{Backend, Checks, Config, Route, RouteConfig, Table, Target};
 
 /// Each backend has a thread for its checks.
 pub(super) const MAX_BACKENDS: usize = 1024;
@@ -182,9 +182,17 @@ impl Shared {
 impl Sources {
     fn build(&mut self, old: &Table) -> Result<Table, String> {
         let (mut routes, mut backends, mut settings) = (Vec::new(), Vec::<Arc<Backend>>::new(), Vec::new());
-        for route in self.config.routes.clone() {
+        let configs = self.config.routes.clone();
+        let targets: Vec<Vec<Target>> = configs.iter().map(|route| self.targets(route)).collect();
+        let all_checks: Vec<Checks> = configs.iter().map(|it| it.client_checks(self.config.serves_tls)).collect();
+        for ((route, own), checks) in configs.iter().zip(&targets).zip(&all_checks) {
             let mut members = Vec::new();
-            for target in self.targets(&route) {
+            for target in own {
+                let mut checks = checks.clone();
+                // A route without a host takes one from another route of the backend, which is more likely to know that.
+                let mut sharing =
+                    all_checks.iter().zip(&targets).filter(|it| it.1.iter().any(|it| it.url == target.url));
+                checks.client.host = checks.client.host.or_else(|| sharing.find_map(|it| it.0.client.host.clone()));
                 let backend = match backends.iter().chain(&old.backends).find(|it| it.url == target.url) {
                     Some(known) => Arc::clone(known),
                     None if backends.len() >= MAX_BACKENDS => {
@@ -192,17 +200,17 @@ impl Sources {
                     }
                     None => {
                         let joins_others = old.named(&route.name).is_some_and(|it| !it.members.is_empty());
-                        self.start(&target, Health::new(route.checks.clone(), joins_others))?
+                        self.start(target, Health::new(checks.clone(), joins_others))?
                     }
                 };
                 if backends.iter().all(|it| it.id != backend.id) {
                     backends.push(Arc::clone(&backend));
-                    settings.push((target.weight, route.checks.clone()));
+                    settings.push((target.weight, checks));
                 }
                 members.push((backend, target.weight));
             }
             let awaits_registry = route.service.as_ref().is_some_and(|it| !self.discovered.contains_key(it));
-            routes.push(Arc::new(Route::new(&route, members, awaits_registry)));
+            routes.push(Arc::new(Route::new(route, members, awaits_registry)));
         }
         backends.iter().zip(settings).for_each(|(backend, (weight, checks))| backend.configure(weight, &checks));
         Ok(Table::new(self.config.forwarding.clone(), routes, backends))

@@ -33,6 +33,8 @@ pub(crate) struct Route {
     pub(crate) path: String,
     pub(crate) algorithm: Algorithm,
     pub(crate) sticky_sessions: bool,
+    /// Whether a backend gets its own name as `Host`.
+    pub(crate) rewrites_host: bool,
     pub(super) members: Vec<Member>,
     limit: u32,
     /// Whether the first lookup of its service is still running.
@@ -111,6 +113,7 @@ impl Route {
             path: if config.path.is_empty() { "/" } else { &config.path }.to_owned(),
             algorithm: config.algorithm,
             sticky_sessions: config.sticky.is_some(),
+            rewrites_host: config.rewrites_host,
             limit: config.max_connections.unwrap_or(u32::MAX),
             awaits_registry,
             balancer: Mutex::new(Balancer::new(backends.len(), uuid::Uuid::new_v4().as_u64_pair().0)),

@@ -10,6 +10,7 @@ use mutirao_http::framing::{Head, field_space};
 
 use super::balance::{Algorithm, Balancer, Candidate};
 use super::health::{Health, Input, Standing};
+use super::room::Room;
 use super::table::NoBackend;
 use super::{Checks, Config, RouteConfig, Shared};
 
@@ -127,6 +128,24 @@ fn ejections_double_until_a_request_succeeds() {
         health.handle(Input::RequestSucceeded, now);
     }
     assert_eq!(health.ejections, 8);
+}
+
+#[test]
+fn room_is_made_at_a_limited_pace_and_only_while_somebody_may_wait() {
+    let mut room = Room::default();
+    let began = Instant::now();
+    let mut second = 0;
+    let mut closed_in_a_second = |room: &mut Room, unused, has_others| {
+        second += 1;
+        let now = |ms: u64| began + Duration::from_millis(second * 1000 + ms);
+        (0..1000).filter(|ms| room.is_needed(unused, has_others, now(*ms))).count()
+    };
+    room.enter(began);
+    assert_eq!(closed_in_a_second(&mut room, 1, false), 40);
+    assert_eq!(closed_in_a_second(&mut room, 2, false), 2);
+    room.leave(began);
+    assert_eq!(closed_in_a_second(&mut room, 1, false), 0);
+    assert_eq!(closed_in_a_second(&mut room, 1, true), 2);
 }
 
 /// A route named by its host and path. It has no active checks, so nothing connects to its backends.

@@ -62,8 +62,8 @@ fn units(allotment: &Allotment) -> impl Iterator<Item = (&ServiceName, Vec<Strin
     })
 }
 
-/// The environment variables for the command of a job.
-pub(super) fn variables(allotment: Option<&Allotment>) -> Vec<(String, String)> {
+/// The environment variables for the command of a job or of an instance.
+pub fn variables(allotment: Option<&Allotment>) -> Vec<(String, String)> {
     let mut variables = vec![("JOB_SLOTS".to_owned(), allotment.map_or(1, |it| it.needs.slots()).to_string())];
     let Some(allotment) = allotment else { return variables };
     variables.extend(allotment.needs.memory().map(|bytes| ("JOB_MEMORY".to_owned(), bytes.to_string())));

@@ -1,12 +1,13 @@
 //! Gives a service access to its current run.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use mutirao_wire::{Attempt, Stream};
+use mutirao_wire::{Attempt, Json, Stream};
+use serde_json::Value;
 
-use super::JobFiles;
-use super::running::Running;
+use super::running::{Running, Why};
+use super::{Failure, JobFiles, inner_call};
 
 /// A run, as its service sees it. It is cheap to clone and can be passed to other threads.
 #[derive(Clone)]
@@ -58,6 +59,31 @@ impl Context {
     /// Waits for `time` and returns true. Returns false immediately when the run is stopped or its time is over.
     pub fn wait(&self, time: Duration) -> bool {
         self.0.wait(time)
+    }
+
+    /// Calls a method of any service of the cluster, such as `"text.reverse"`, and waits for its result. The call has
+    /// the time that this run has left, at most one hour, and is stopped with this run.
+    ///
+    /// # Errors
+    /// The method has failed, nobody offers it, calls are nested more than 32 deep, or this run was stopped. The failure
+    /// can be returned as it is. [Cheap](crate::Service::is_cheap) methods cannot call others, and no service can call
+    /// `shell` or `system.invalidate`.
+    pub fn call(&self, method: &str, params: Value) -> Result<Value, Failure> {
+        if !self.0.may_wait() {
+            return Err(Failure::refused("a method that is declared as cheap cannot call other services"));
+        }
+        let answer = Arc::new(OnceLock::new());
+        let filled = Arc::clone(&answer);
+        let running = Arc::clone(&self.0);
+        inner_call::ask(&self.0, method, Json::of(&params), None, move |result| {
+            let _ = filled.set(result);
+            running.wake();
+        })?;
+        self.0.wait_until(|| answer.get().is_some());
+        let stopped = || Err(self.0.stopped(self.0.why().unwrap_or(Why::Stopped)));
+        let result = answer.get().cloned().unwrap_or_else(stopped)?;
+        serde_json::from_str(result.as_str())
+            .map_err(|error| Failure::refused(format!("cannot parse the result of {method}: {error}")))
     }
 
     /// Prints text to clients that watch this run. Blocks while they are more than 256 KiB behind.

@@ -17,7 +17,7 @@ use super::program::Programs;
 use super::running::{Running, Why};
 use super::runs::Runs;
 use super::shell::Shell;
-use super::{Context, ExecutorConfig, Failure, Report, STOP_GRACE, Service, Workspace};
+use super::{Context, ExecutorConfig, Failure, Report, STOP_GRACE, Service, Workspace, within_limits};
 
 /// Executes runs for the core. Dropping it ends all runs immediately.
 pub struct Executor {
@@ -81,14 +81,27 @@ impl Executor {
     /// Starts a run and returns immediately. The outcome is sent to the [`Report`]; for a cheap method or a result in
     /// memory this happens before the function returns. The time limit includes waiting for a thread or a program.
     pub fn run(&self, run: Run) {
-        self.run_with(run, None);
+        self.run_with(run, None, false);
     }
 
-    /// Like [`Executor::run`], with a place for files.
-    pub(crate) fn run_with(&self, run: Run, workspace: Option<Arc<Workspace>>) {
+    /// Like [`Executor::run`], with a place for files. `is_inner`: another service has asked for the run.
+    pub(crate) fn run_with(&self, run: Run, workspace: Option<Arc<Workspace>>, is_inner: bool) {
+        let id = run.run;
+        if let Some(outcome) = self.end_or_begin(run, workspace, is_inner) {
+            self.runs.tell(id, outcome);
+        }
+    }
+
+    /// Like [`Executor::run`], but an outcome that is known at once is returned instead of reported.
+    pub(crate) fn run_at_once(&self, run: Run) -> Option<Outcome> {
+        self.end_or_begin(run, None, false).map(|outcome| self.runs.counted(within_limits(outcome)))
+    }
+
+    /// Returns the outcome of a run that is refused, cheap or answered from memory. Begins any other run.
+    fn end_or_begin(&self, run: Run, workspace: Option<Arc<Workspace>>, is_inner: bool) -> Option<Outcome> {
         self.runs.counts.begun.fetch_add(1, Ordering::Relaxed);
         let id = run.run;
-        let refuse = |failure: Failure| self.runs.tell(id, failure.into());
+        let refuse = |failure: Failure| Some(failure.into());
         let is_call = run.attempt.is_none();
         let program = || self.programs.as_ref().and_then(|programs| programs.find(&run.service));
         if let Some(RustService { offer, service }) = self.services.get(&run.service)
@@ -98,7 +111,10 @@ impl Executor {
                 return refuse(no_method(offer, &run.method));
             }
             let time = is_call.then(|| service.cache_time(run.method.as_str())).flatten();
-            let Continue(ticket) = self.try_memory(&run, time, "") else { return };
+            let ticket = match self.try_memory(&run, time, "") {
+                Break(outcome) => return Some(outcome),
+                Continue(ticket) => ticket,
+            };
             let running = Arc::new(Running::new(run, workspace, None, &self.runs));
             // With files, the parameters may be long.
             if running.workspace.is_none() && service.is_cheap(running.run.method.as_str()) {
@@ -109,10 +125,11 @@ impl Executor {
                 let outcome = call(&**service, &running);
                 running.end();
                 running.fill_cache(&outcome);
-                return self.runs.tell(id, outcome);
+                return Some(outcome);
             }
             let service = Arc::clone(service);
-            return self.begin(running, ticket, move |runs, running| hand_to_pool(runs, running, service));
+            self.begin(running, ticket, move |runs, running| hand_to_pool(runs, running, service));
+            return None;
         }
         let Some(program) = program() else {
             return refuse(Failure::broken(format!("this node has no service {}", run.service)));
@@ -121,25 +138,29 @@ impl Executor {
             return refuse(no_method(&program.offer, &run.method));
         }
         let time = program.cache.get(&run.method).copied().filter(|_| is_call);
-        let Continue(ticket) = self.try_memory(&run, time, &program.version) else { return };
-        self.begin(
-            Arc::new(Running::new(run, workspace, program.timeout, &self.runs)),
-            ticket,
-            move |runs, running| {
-                if let Err(failure) = program.request(running) {
-                    runs.finish(id, failure.into());
-                }
-            },
-        );
+        let ticket = match self.try_memory(&run, time, &program.version) {
+            Break(outcome) => return Some(outcome),
+            Continue(ticket) => ticket,
+        };
+        let mut running = Running::new(run, workspace, program.timeout, &self.runs);
+        running.is_inner = is_inner;
+        self.begin(Arc::new(running), ticket, move |runs, running| {
+            if let Err(failure) = program.request(running) {
+                runs.finish(id, failure.into());
+            }
+        });
+        None
     }
 
     /// Ends a run whose result is in memory. Any other continues, with a ticket if it has a cache time.
-    fn try_memory(&self, run: &Run, time: Option<Duration>, version: &str) -> ControlFlow<(), Option<Box<Ticket>>> {
+    fn try_memory(
+        &self,
+        run: &Run,
+        time: Option<Duration>,
+        version: &str,
+    ) -> ControlFlow<Outcome, Option<Box<Ticket>>> {
         match time.map(|time| self.runs.counts.cache.in_memory(run, time, version)) {
-            Some(Ok(result)) => {
-                self.runs.tell(run.run, Outcome::Ok(result));
-                Break(())
-            }
+            Some(Ok(result)) => Break(Outcome::Ok(result)),
             missed => Continue(missed.and_then(Result::err)),
         }
     }

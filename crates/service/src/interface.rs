@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::{Run, RunId};
+use mutirao_machine::{Outcome, Run, RunId};
 use mutirao_wire::needs::Allotment;
 
 use super::{CacheCounts, Executor, ExecutorConfig, Redis, Report, Workspace};
@@ -25,6 +25,19 @@ pub trait Services: Send {
     /// Like [`Services::run`], for a job with files. Returns false, and begins nothing, if this executor knows no files.
     fn run_in(&self, _run: Run, _workspace: Arc<Workspace>) -> bool {
         false
+    }
+
+    /// Like [`Services::run`], for the call of another service, which may itself wait in the same program.
+    #[doc(hidden)]
+    fn run_inner(&self, run: Run) {
+        self.run(run);
+    }
+
+    /// Like [`Services::run`], but an outcome that is known at once may be returned instead of reported.
+    #[doc(hidden)]
+    fn run_at_once(&self, run: Run) -> Option<Outcome> {
+        self.run(run);
+        None
     }
 
     /// Notes what a run has got of its worker, before that run begins. Never blocks.
@@ -67,12 +80,20 @@ impl ServicesAtRest for WithRedis {
 
 impl Services for Executor {
     fn run_in(&self, run: Run, workspace: Arc<Workspace>) -> bool {
-        self.run_with(run, Some(workspace));
+        self.run_with(run, Some(workspace), false);
         true
     }
 
     fn run(&self, run: Run) {
         Executor::run(self, run);
+    }
+
+    fn run_inner(&self, run: Run) {
+        self.run_with(run, None, true);
+    }
+
+    fn run_at_once(&self, run: Run) -> Option<Outcome> {
+        Executor::run_at_once(self, run)
     }
 
     fn allot(&self, run: RunId, allotment: &Arc<Allotment>) {

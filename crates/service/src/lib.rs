@@ -14,7 +14,7 @@
 //!   core ── Run ──> Executor ──> thread pool ──> Service::call           built-ins, shell
 //!                      │   └───> one supervisor for each program ──> its process
 //!                      └── watch thread: deadlines, and runs that do not stop when told to
-//!   core <── Report: finished (once for each run), printed, offers
+//!   core <── Report: finished (once for each run), printed, offers, calls of other services
 //! ```
 //!
 //! Every process that is started here leads its own process group and has the limit of open files that the node was
@@ -26,6 +26,7 @@ mod cache;
 mod context;
 mod executor;
 mod files;
+mod inner_call;
 mod interface;
 mod output;
 mod pool;
@@ -42,18 +43,19 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-pub use allotment::{check_devices, usable_memory};
+pub use allotment::{check_devices, usable_memory, variables as allotment_variables};
 pub use builtin::{Primes, Query, Sleep, SumRange, System, builtins};
 pub use cache::{CacheCounts, Redis};
 pub use context::Context;
 pub use executor::Executor;
 pub use files::{JobFiles, Workspace};
+pub use inner_call::Answer;
 pub use interface::{Services, ServicesAtRest};
 #[cfg(doc)]
 use mutirao_machine::Run;
 use mutirao_machine::{Outcome, RunId};
-use mutirao_wire::{Json, MAX_JSON_BYTES, Progress, ServiceOffer, Stream, json_mistake};
-pub use program::manifest_help;
+use mutirao_wire::{Call, Json, MAX_JSON_BYTES, Progress, ServiceOffer, Stream, json_mistake};
+pub use program::{PYTHON_MODULE, manifest_help};
 pub use running::READER_GONE;
 use serde_json::Value;
 pub use tree::use_guards;
@@ -162,6 +164,16 @@ pub trait Report: Send + Sync + 'static {
     #[doc(hidden)]
     fn progress(&self, _progress: Progress) {}
 
+    /// A run calls another service. `answer` is to be called once, on any thread.
+    #[doc(hidden)]
+    fn call(&self, _run: RunId, _call: Call, answer: Answer) {
+        answer(Err(Failure::refused("this executor is not part of a node, so its services cannot call others")));
+    }
+
+    /// Nobody waits for the calls of this run any more. They still get an answer.
+    #[doc(hidden)]
+    fn withdraw_calls(&self, _run: RunId) {}
+
     /// The services that can be run, ordered by name. Called before [`Executor::start`] returns, and after each change.
     fn offers(&self, offers: Vec<ServiceOffer>);
 }
@@ -198,6 +210,7 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 fn child_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL").env_remove("NODE_MQTT_PASSWORD");
+    command.env_remove("P2P_REDIS_URL").env_remove("P2P_JWT_SECRET");
     command
 }
 

@@ -18,6 +18,7 @@ const MAX_WAITING: usize = 100_000;
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A thread pool.
+#[derive(Clone)]
 pub(super) struct Pool(Arc<Shared>);
 
 struct Shared {
@@ -33,6 +34,8 @@ struct State {
     threads: usize,
     idle: usize,
     abandoned: usize,
+    /// How many threads wait for calls of other services. The number of such calls is limited.
+    blocked: usize,
     started: u64,
     ended: bool,
 }
@@ -46,7 +49,7 @@ impl Shared {
 impl State {
     /// Whether the number of threads is within the limit.
     fn within(&self, most: usize) -> bool {
-        self.threads <= most + self.abandoned.min(MAX_ABANDONED)
+        self.threads <= most + self.blocked + self.abandoned.min(MAX_ABANDONED)
     }
 }
 
@@ -93,6 +96,20 @@ impl Pool {
         self.0.state().abandoned += 1;
         // Start the replacement for waiting jobs, since there may be no further call.
         let _ = self.run(Box::new(|| {}));
+    }
+
+    /// Lets another thread work in place of this one while it is in `wait`.
+    pub(super) fn while_blocked(&self, wait: impl FnOnce()) {
+        let mut state = self.0.state();
+        state.blocked += 1;
+        let has_waiting = !state.waiting.is_empty();
+        drop(state);
+        if has_waiting {
+            // This starts the replacement.
+            let _ = self.run(Box::new(|| {}));
+        }
+        wait();
+        self.0.state().blocked -= 1;
     }
 
     /// A thread that was given up has finished its job.

@@ -5,19 +5,20 @@
 //! nothing is acknowledged for [`READER_GONE`]. In this case the remaining output is dropped, which readers notice by
 //! the positions.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use mutirao_machine::{Outcome, Run};
 use mutirao_wire::time::spoken;
-use mutirao_wire::{Json, MAX_OUTPUT_BYTES, Progress, Stream, Watch};
+use mutirao_wire::{Call, Json, MAX_OUTPUT_BYTES, Progress, Stream, Watch};
 use serde_json::Value;
 
 use super::cache::{Cache, Ticket};
 use super::output::pieces;
+use super::pool::Pool;
 use super::runs::Runs;
-use super::{Failure, JobFiles, Report, Workspace, within_limits};
+use super::{Answer, Failure, JobFiles, Report, Workspace, within_limits};
 
 /// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the acknowledgement
 /// interval.
@@ -42,6 +43,8 @@ pub(super) struct Counts {
     pub(super) ok: AtomicU64,
     /// Number of runs without a result.
     pub(super) failed: AtomicU64,
+    /// Number of calls of other services that have no answer yet.
+    pub(super) open_calls: AtomicUsize,
     /// The cache, which has statistics of its own.
     pub(super) cache: Arc<Cache>,
 }
@@ -87,6 +90,10 @@ pub(super) struct Running {
     /// Time limit of the run.
     pub(super) timeout: Duration,
     pub(super) counts: Arc<Counts>,
+    /// Whether it serves the call of another service.
+    pub(super) is_inner: bool,
+    /// The threads of Rust services.
+    pool: Pool,
     /// Set if the result is to be cached.
     ticket: OnceLock<Box<Ticket>>,
     report: Arc<dyn Report>,
@@ -112,8 +119,10 @@ struct State {
     replaces: bool,
     /// Whether output must never pause the thread, because it also serves other runs.
     hurries: bool,
-    /// Number of threads that wait for readers.
+    /// Number of threads that wait for readers or for a call.
     waiting: usize,
+    /// Whether it has asked for calls that are not withdrawn.
+    has_calls: bool,
     /// Called once when the run shall stop.
     on_stop: Option<Box<dyn FnOnce() + Send>>,
 }
@@ -138,6 +147,8 @@ impl Running {
             deadline,
             timeout,
             counts,
+            is_inner: false,
+            pool: runs.pool.clone(),
             ticket: OnceLock::new(),
             report,
             state: Mutex::default(),
@@ -160,6 +171,7 @@ impl Running {
         state.stop.get_or_insert(why);
         state.kill_at = Some(state.kill_at.map_or(kill_at, |at| at.min(kill_at)));
         let on_stop = state.on_stop.take();
+        self.withdraw_calls(&mut state);
         drop(state);
         self.changed.notify_all();
         if let Some(on_stop) = on_stop {
@@ -200,6 +212,53 @@ impl Running {
         let state = self.changed.wait_timeout_while(state, waits, |state| state.stop.is_none());
         let is_told = state.expect("no holder of this lock panics").0.stop.is_some();
         !is_told && time <= waits
+    }
+
+    /// Passes a call to the node, unless the run is over.
+    pub(super) fn call(&self, call: Call, answer: Answer) {
+        let mut state = self.state();
+        if state.ended || state.stop.is_some() {
+            let why = state.stop.unwrap_or(Why::Stopped);
+            drop(state);
+            return answer(Err(self.stopped(why)));
+        }
+        state.has_calls = true;
+        drop(state);
+        self.report.call(self.run.run, call, answer);
+        // If the run was stopped meanwhile, its withdrawal may have come before this call.
+        let state = self.state();
+        if state.ended || state.stop.is_some() {
+            self.report.withdraw_calls(self.run.run);
+        }
+    }
+
+    fn withdraw_calls(&self, state: &mut State) {
+        if std::mem::take(&mut state.has_calls) {
+            self.report.withdraw_calls(self.run.run);
+        }
+    }
+
+    /// Whether the thread of the run may wait for a call.
+    pub(super) fn may_wait(&self) -> bool {
+        !self.state().hurries
+    }
+
+    /// Waits until `is_done` after a [`Running::wake`], or until the run is over. Meanwhile the pool has one more thread,
+    /// because what is waited for may need one.
+    pub(super) fn wait_until(&self, is_done: impl Fn() -> bool) {
+        self.pool.while_blocked(|| {
+            let mut state = self.state();
+            state.waiting += 1;
+            let waits = |state: &mut State| !is_done() && state.stop.is_none() && !state.ended;
+            self.changed.wait_while(state, waits).expect("no holder of this lock panics").waiting -= 1;
+        });
+    }
+
+    /// Lets [`Running::wait_until`] check its condition.
+    pub(super) fn wake(&self) {
+        // With the lock, no thread is between its check and its sleep.
+        let _state = self.state();
+        self.changed.notify_all();
     }
 
     /// Marks the run as executed by a thread that must not pause, because it also serves other runs.
@@ -305,6 +364,7 @@ impl Running {
     pub(super) fn end(&self) {
         let mut state = self.state();
         state.ended = true;
+        self.withdraw_calls(&mut state);
         // Notifying is a system call even if nobody waits.
         if state.waiting > 0 {
             self.changed.notify_all();

@@ -49,7 +49,9 @@ struct Entry {
 impl Runs {
     /// Creates an empty table, and a pool with at most this many working threads.
     pub(super) fn new(report: Arc<dyn Report>, threads: usize, cache: Arc<Cache>) -> Runs {
-        let counts = Arc::new(Counts { since: Instant::now(), begun: 0.into(), ok: 0.into(), failed: 0.into(), cache });
+        let since = Instant::now();
+        let counts =
+            Arc::new(Counts { since, begun: 0.into(), ok: 0.into(), failed: 0.into(), open_calls: 0.into(), cache });
         Runs {
             report,
             counts,
@@ -121,9 +123,14 @@ impl Runs {
     }
 
     fn count_and_report(&self, run: RunId, outcome: Outcome) {
+        self.report.finished(run, self.counted(outcome));
+    }
+
+    /// Counts a run that has ended with this outcome.
+    pub(super) fn counted(&self, outcome: Outcome) -> Outcome {
         let ended = if matches!(outcome, Outcome::Ok(_)) { &self.counts.ok } else { &self.counts.failed };
         ended.fetch_add(1, Ordering::Relaxed);
-        self.report.finished(run, outcome);
+        outcome
     }
 
     /// Acknowledges the output of a run up to this byte.

@@ -25,8 +25,7 @@ pub fn cause(program: &Path) -> Option<String> {
         let from = "its name ends in a carriage return (\\r), because the file that names it has Windows line endings";
         return Some(format!("{from} (CRLF); save that file with LF"));
     }
-    let mut start = Vec::new();
-    File::open(find(program)?).ok()?.take(FIRST_LINE).read_to_end(&mut start).ok()?;
+    let start = start_of(&find(program)?)?;
     if start.starts_with(b"\xef\xbb\xbf#!") {
         return Some("the script begins with a byte order mark; save it as UTF-8 without BOM".to_owned());
     }
@@ -40,6 +39,19 @@ pub fn cause(program: &Path) -> Option<String> {
     let interpreter = String::from_utf8_lossy(line).split_whitespace().next()?.to_owned();
     let missing = !Path::new(&interpreter).exists();
     missing.then(|| format!("its first line names the interpreter `{interpreter}`, which does not exist"))
+}
+
+/// The interpreter that a script looks for in PATH, as in `#!/usr/bin/env python3`.
+pub fn named_by_env(script: &Path) -> Option<String> {
+    let start = String::from_utf8_lossy(&start_of(script)?).into_owned();
+    let mut words = start.strip_prefix("#!")?.lines().next()?.split_whitespace();
+    words.next().filter(|first| first.ends_with("/env"))?;
+    words.next().filter(|name| !name.starts_with('-') && !name.contains(['=', '/'])).map(str::to_owned)
+}
+
+fn start_of(file: &Path) -> Option<Vec<u8>> {
+    let mut start = Vec::new();
+    File::open(file).ok()?.take(FIRST_LINE).read_to_end(&mut start).ok().map(|_| start)
 }
 
 /// Finds the file of a program: in PATH, unless its name contains a `/`.

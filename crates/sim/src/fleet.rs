@@ -4,15 +4,18 @@
 //! Laws:
 //!
 //! 1. An index has two processes only during a handover: their revisions differ, or a worker is stopping. It never has three.
+//!    This does not hold in the third of the worlds whose service has `KEEP_RUNNING`.
 //! 2. A fencing number belongs to one process of one worker.
 //! 3. A missing instance is replaced within the time to detect that, plus the time to start. That counts from the last fault or election,
 //!    while a worker reaches the leader and the disks work.
 //! 4. A revision that is never healthy never gets requests.
-//! 5. After the faults, exactly the wanted instances run, in one healthy revision, and every master lists them.
+//! 5. After the faults, exactly the wanted instances run, in one healthy revision, and every master lists them. They are
+//!    spread evenly over the workers.
 //!
 //! A quarter of the worlds only restart masters and break their connections. There this holds too:
 //!
-//! 6. No instance is started twice.
+//! 6. No instance is started twice, unless it leaves a worker that has another. With `KEEP_RUNNING`, a master may be down for
+//!    longer than the lease.
 
 use std::time::Duration;
 
@@ -75,6 +78,10 @@ fn is_gentle(plan: &Plan) -> bool {
     matches!(plan.faults, FaultPlan::OneAtATime { .. })
 }
 
+fn keeps_running(plan: &Plan) -> bool {
+    plan.seed.is_multiple_of(3)
+}
+
 fn lease(plan: &Plan) -> Duration {
     Duration::from_secs(if is_gentle(plan) { 20 } else { 2 + plan.seed % 5 })
 }
@@ -118,7 +125,9 @@ impl World {
     /// Restarts a master, or breaks its connections.
     pub(super) fn gentle_fault(&mut self, repair: Duration) -> Check {
         let Context { plan, dice, now, network, .. } = &mut self.context;
-        let (master, down) = (dice.pick(plan.masters), dice.duration(Duration::from_millis(1), Duration::from_secs(3)));
+        let master = dice.pick(plan.masters);
+        let longest = if keeps_running(plan) { lease(plan) * 2 } else { Duration::from_secs(3) };
+        let down = dice.duration(Duration::from_millis(1), longest);
         let (next, breaks) = (*now + down + repair, dice.chance(30));
         if breaks {
             network.conns_of(master).into_iter().for_each(|conn| network.break_up(conn, *now));
@@ -196,6 +205,7 @@ fn draw_instance(launch: &Launch, machine: &Machine, process: u64, context: &mut
     };
     let crashes = !is_gentle(&context.plan) && context.calm.is_none() && context.dice.chance(15);
     let late = if context.plan.planted == Planted::LateGuards { lease(&context.plan) * 3 } else { Duration::ZERO };
+    let reached = |limit| if limit == Time::FAR { limit } else { machine.clock.reached(limit) };
     Instance {
         index: variable("MUTIRAO_INDEX") as u32,
         revision: variable("MUTIRAO_REVISION"),
@@ -203,8 +213,8 @@ fn draw_instance(launch: &Launch, machine: &Machine, process: u64, context: &mut
         port: (machine.life * 2000 + process % 2000) as u16,
         healthy_at: if launch.spec.command[0] == "bad" { Time::FAR } else { context.soon(0, 400) },
         crashes_at: if crashes { context.soon(3000, 30_000) } else { Time::FAR },
-        term_at: machine.clock.reached(launch.limits.term_at),
-        kill_at: machine.clock.reached(launch.limits.kill_at),
+        term_at: reached(launch.limits.term_at),
+        kill_at: reached(launch.limits.kill_at),
         stop: Limits { term_at: Time::FAR, kill_at: Time::FAR },
         late,
         lingers: Duration::from_millis(context.dice.one_of(&[0, 10, 300, 60_000])),
@@ -221,6 +231,8 @@ pub(super) struct Fleet {
     seen: SortedSet<(Host, u64, u64)>,
     /// When each index was last seen with a process.
     present: SortedMap<u32, Time>,
+    /// Where each index was last started.
+    hosts: SortedMap<u32, Host>,
     /// For each worker that takes instances, since when it gets orders, and when it last got some.
     served: SortedMap<Host, (Time, Time)>,
     /// The number of faults, the highest term, and when one of them last changed.
@@ -250,12 +262,15 @@ impl Oracle for Fleet {
             if *self.fences.entry(new.fence).or_insert((host, life)) != (host, life) {
                 return Err(format!("two workers have got the fencing number of {new:?}"));
             }
-            if self.present.insert(new.index, see.now).is_some() && is_gentle(see.plan) {
+            self.present.insert(new.index, see.now);
+            let before = self.hosts.insert(new.index, host).filter(|_| is_gentle(see.plan));
+            if before.is_some_and(|before| before == host || self.hosts.values().all(|other| *other != before)) {
                 return Err(format!("needless restart: {new:?}"));
             }
             let all: Vec<_> = running(see.machines, see.now).filter(|(_, it)| it.index == new.index).collect();
             match all[..] {
                 [] | [_] => {}
+                _ if keeps_running(see.plan) => {}
                 [(_, one), (_, other)] if one.revision != other.revision || one.leaves || other.leaves => {}
                 _ => return Err(format!("a surplus instance outside of a handover: {all:?}")),
             }
@@ -291,6 +306,11 @@ impl Oracle for Fleet {
         if !indexes.into_iter().eq(0..COPIES) || all.iter().any(|(_, it)| it.revision != all[0].1.revision) {
             missing.push(format!("these run: {all:?}"));
         }
+        let count_on = |host: &Host| all.iter().filter(|(other, _)| other == host).count();
+        let counts: Vec<usize> = self.served.keys().map(count_on).collect();
+        if counts.iter().max().zip(counts.iter().min()).is_some_and(|(most, least)| most - least > 1) {
+            missing.push(format!("the workers have {counts:?} instances"));
+        }
         Ok(missing)
     }
 
@@ -322,7 +342,7 @@ impl Client for Operator {
         let mut line = match context.dice.pick(30) {
             _ if !self.is_declared => json!({
                 "ACTION": "RUN", "COPIES": COPIES, "COMMAND": ["good"], "HEALTH": "/", "LEASE_MS": lease,
-                "START_WITHIN_MS": 1500,
+                "START_WITHIN_MS": 1500, "KEEP_RUNNING": keeps_running(&context.plan),
             }),
             _ if self.copies.is_some_and(|copies| copies != u64::from(COPIES)) => {
                 json!({"ACTION": "SCALE", "COPIES": COPIES})

@@ -34,6 +34,15 @@ pub(super) fn host_at(address: &Address) -> Host {
     }
 }
 
+/// The machine that `caller` reaches at an address. At a wrong address it is one that does not exist.
+pub(super) fn host_called(called: &Address, caller: Host) -> Host {
+    match called.socket().filter(|it| it.is_ipv4() && it.port() == PORT) {
+        Some(it) if it.ip().is_loopback() || it.ip().is_unspecified() => caller,
+        Some(_) => host_at(called),
+        None => Host::MAX,
+    }
+}
+
 /// An observation for the oracles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Observation {
@@ -340,7 +349,7 @@ impl NativeHost {
         let host = self.host;
         match output {
             Output::Open { link, address, within } => {
-                self.calls.insert(link, context.call(host, host_at(&address), self.clock.lasts(within)));
+                self.calls.insert(link, context.call(host, host_called(&address, host), self.clock.lasts(within)));
             }
             Output::Send { link, message } => {
                 self.write_to(link, Some(&message), context, |session, out| session.send(&message, out));

@@ -200,7 +200,7 @@ impl Drop for Seed {
 }
 
 fn replay(kind: Kind, seed: u64) -> String {
-    format!("replay: node simulate --world {} --seeds 1 --seed {seed}", kind.as_str())
+    format!("replay: node tool simulate --world {} --seeds 1 --seed {seed}", kind.as_str())
 }
 
 /// Runs the world of one seed to its end.

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_agree::fleet::Session;
 use mutirao_core::{Core, CoreInput, CoreView, Startup};
 use mutirao_farm::LoanConfig;
 use mutirao_farm::course::Book;
@@ -239,7 +240,15 @@ impl Machine {
         if plan.kind == super::Kind::Fleet {
             // Simulated machines trust each other, like nodes with a secret.
             startup.protected(true);
-            startup.instances(dice.next());
+            let number = |life: u64| (host as u64) << 32 | life;
+            // A third of the workers have no state directory, and so know no earlier start.
+            let follows =
+                (self.life.saturating_sub(4)..self.life).filter(|_| !(plan.seed + host as u64).is_multiple_of(3));
+            startup.instances(Session {
+                number: number(self.life),
+                follows: follows.map(number).collect(),
+                machine: host as u64,
+            });
         }
         let course = if plan.is_course { super::loans::course::settings(host, plan) } else { Default::default() };
         startup.course(course, Some(self.book.clone()), seed.rotate_left(24));

@@ -39,7 +39,7 @@ pub enum StateError {
     },
     /// A file has content that this program does not write. The operator repairs it, or discards the state with
     /// `--fresh`.
-    #[error("state damaged: {}: {what}; repair the file, or start with --fresh to discard all state and get a new id", file.display())]
+    #[error("state damaged: {}: {what}; {}repair the file, or start with --fresh to discard all state and get a new id", file.display(), newer(what))]
     Damaged {
         /// The file.
         file: PathBuf,
@@ -66,6 +66,11 @@ pub enum StateError {
     },
 }
 
+/// Extra advice for an unknown format, because such a file is probably whole.
+fn newer(what: &str) -> &'static str {
+    if what.contains("this version reads") { "if a newer version wrote it, start that version; otherwise " } else { "" }
+}
+
 /// Extra advice for a missing permission, because another directory would not contain this state.
 fn access(error: &io::Error) -> &'static str {
     if error.kind() == io::ErrorKind::PermissionDenied { "give this user read and write access to it, " } else { "" }
@@ -73,4 +78,16 @@ fn access(error: &io::Error) -> &'static str {
 
 fn holder(pid: Option<u32>) -> String {
     pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_format_advises_the_newer_version_first() {
+        let text = |what: &str| StateError::Damaged { file: "boot.json".into(), what: what.to_owned() }.to_string();
+        assert!(text("format is 7; this version reads format 1").contains("start that version; otherwise repair"));
+        assert!(text("boot is 0").contains("boot is 0; repair the file"));
+    }
 }

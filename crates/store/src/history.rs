@@ -14,6 +14,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use crossbeam_channel::{Receiver, unbounded};
 use mutirao_machine::JobNumber;
 use mutirao_queue::history::{RINGS, Record, Records, What};
+use mutirao_wire::incident::IncidentKind;
 use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
 
 use super::disk::{create_dir, if_found};
@@ -23,7 +24,8 @@ use super::{Dir, Seal};
 /// The name of the directory.
 pub(super) const HISTORY: &str = "history";
 
-/// Number, milliseconds since 1970, state, id and name of the node, text, the loan of an event or the owner of a job, and job.
+/// Number, milliseconds since 1970, state, id and name of the node, text, the loan or service of an event or the owner
+/// of a job, and job.
 type Line<S> = (u64, i64, S, Option<S>, Option<S>, S, Option<S>, Option<(u64, S, S, u32, u64)>);
 
 /// Writes the history on its own thread. Dropping it writes what is queued, waiting at most half a second.
@@ -149,7 +151,10 @@ impl Log {
                 let (service, method) = (ServiceName::new(service)?, ServiceName::new(method)?);
                 What::Job { number, status, service, method, attempt, took_ms, owner: loan.map(Box::from) }
             }
-            None => What::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new) },
+            None => match IncidentKind::parse(&state) {
+                Some(kind) => What::Incident { kind, service: ServiceName::new(loan?)? },
+                None => What::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new) },
+            },
         };
         let (at, node) = (at.saturating_sub(epoch), node.and_then(ServerId::new));
         Some((Record { seq, at, node, what, text: text.into() }, name.map(Arc::from)))
@@ -164,6 +169,7 @@ impl Log {
                     Some((number.0, service.as_str(), method.as_str(), *attempt, *took_ms)),
                 ),
                 What::Event { kind, loan } => (kind.as_str(), loan.as_ref().map(LoanId::as_str), None),
+                What::Incident { kind, service } => (kind.as_str(), Some(service.as_str()), None),
             };
             let node = node.as_ref().map(ServerId::as_str);
             let line: Line<&str> = (*seq, at + epoch, state, node, name.as_deref(), text, loan, job);
@@ -223,6 +229,7 @@ mod tests {
         for json in [
             r#"[7,1500,"NOK","id","w1","why",null,[1099511627777,"sleep","run",2,30]]"#,
             r#"[8,1500,"WORKER_LENT","id",null,"text","a-1",null]"#,
+            r#"[9,1500,"SERVICE_CRASHED","id","w1","text","web",null]"#,
         ] {
             let line = format!("{:08x} {json}\n", crc32fast::hash(json.as_bytes()) ^ 9);
             let mut log = Log { seed: 9, capacity: 1, ..Log::default() };

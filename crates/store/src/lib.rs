@@ -9,6 +9,7 @@
 //!       dialects.json                         the dialect of each peer; a cache, rewritten by `Writer`
 //!       boot.json                             the number of the last start; part of the job numbers
 //!       start-N, catching-up                  empty; they show a restored copy; see `jobs::boot`
+//!       session-N-...                         empty; the last starts of a worker; see `sessions`
 //!       revoked.json                          tokens that are no longer accepted
 //!       peers.json                            which master has answered at each address of `--peer`
 //!       favours.json                          slot time lent to and borrowed from each other master
@@ -48,6 +49,7 @@ mod place;
 mod reserve;
 pub mod revocations;
 mod seal;
+pub mod sessions;
 mod state_dir;
 pub mod values;
 mod writer;

@@ -68,6 +68,12 @@ pub const MAX_SERVICES: usize = 256;
 /// Most `METHODS` of one service.
 pub const MAX_METHODS: usize = 64;
 
+/// The longest version of a service, in characters.
+pub const MAX_VERSION: usize = 32;
+
+/// The longest description of a service, in characters.
+pub const MAX_DESCRIPTION: usize = 200;
+
 /// Most `SLOTS` of one worker.
 pub const MAX_SLOTS: u32 = 1024;
 

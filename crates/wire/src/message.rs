@@ -86,6 +86,9 @@ pub enum Body {
     },
     /// `EVENTS` with `EVENT`: one event of the stream. Nobody answers.
     Event(Box<Event>),
+    /// An event about a service. It is only written: `decode` ignores it, like any unknown kind of event.
+    #[doc(hidden)]
+    Incident(Box<crate::incident::Incident>),
     /// `LEAVE`: a native peer says goodbye on its own connection. The receiver marks the peer as LEFT; nobody answers.
     Leave {
         /// `SERVER_ID` of the peer that leaves. The receiver believes it only on a connection whose speaker has that
@@ -145,10 +148,22 @@ pub enum Body {
     Stats,
     /// `STATS` / `OK`: these figures.
     StatsAnswer(Box<StatsAnswer>),
+    /// `TIMELINE`: when did attempts run, and where? A master answers [`Body::TimelineAnswer`].
+    #[doc(hidden)]
+    Timeline(Box<crate::timeline::TimelineQuery>),
+    /// `TIMELINE` / `OK`: a page of the attempts.
+    #[doc(hidden)]
+    TimelineAnswer(Box<crate::timeline::TimelineAnswer>),
 
     /// `CALL` with `SERVICE`: do this now. The receiver answers [`Body::CallAnswer`], an error, or [`Body::Redirect`].
     /// `RETRY` of the error says whether calling again is safe and may help.
     Call(Box<Call>),
+    /// `CALL` with `CALL_DEPTH`: a service calls another one. A master answers [`Body::CallAnswer`] or an error.
+    #[doc(hidden)]
+    InnerCall(Box<crate::inner_call::InnerCall>),
+    /// `CALL` with `WITHDRAW`: stop a call. Only that call is answered.
+    #[doc(hidden)]
+    Withdrawal(Box<crate::inner_call::Withdrawal>),
     /// `CALL` / `OK` with `RESULT`: the result of the call. Nobody answers.
     CallAnswer(Box<CallAnswer>),
     /// `CALL` without other fields: who offers which services? The receiver answers [`Body::CallsAnswer`].
@@ -199,6 +214,9 @@ pub enum Body {
         /// `USER`: any JSON value. Some programs send a list.
         user: super::Json,
     },
+    /// Like [`Body::Query`], from a master: these parameters of a job have `USER` and other keys. It is read as a plain one.
+    #[doc(hidden)]
+    QueryWith(super::Json),
     /// `{"TASK":"NO_TASK"}`: there is nothing to do now. The worker asks again later.
     NoTask,
     /// `{"TASK":"JOB",...}`: a job or a call for a native worker. The worker answers [`Body::WorkerStatus`].
@@ -349,6 +367,12 @@ pub enum Body {
     /// `DOCTOR` / `OK`: the state of the disk. Nobody answers.
     #[doc(hidden)]
     DiskAnswer(Box<crate::cluster::doctor::DiskAnswer>),
+    /// `DOCTOR` with `EXPIRY`: when do tokens and certificates expire? The receiver answers [`Body::ExpiryAnswer`].
+    #[doc(hidden)]
+    Expiry(Box<crate::cluster::expiry::ExpiryQuery>),
+    /// `DOCTOR` / `OK`: the lifetimes of tokens and certificates. Nobody answers.
+    #[doc(hidden)]
+    ExpiryAnswer(Box<crate::cluster::expiry::ExpiryAnswer>),
     /// `HISTORY`: search the ended jobs and past events of all masters. A master answers [`Body::HistoryAnswer`].
     History(Box<HistoryQuery>),
     /// `HISTORY` / `OK`: a page of the entries that were found. Nobody answers.
@@ -491,7 +515,13 @@ tasks! {
         ask Stats {} needs Read;
         tell StatsAnswer(answer);
     }
+    "TIMELINE" Typed {
+        ask Timeline(query) needs Read;
+        tell TimelineAnswer(answer);
+    }
     "CALL" Typed {
+        ask InnerCall(call if "CALL_DEPTH") needs Node;
+        ask Withdrawal(withdrawal if "WITHDRAW") needs Work;
         ask Call(call) needs Submit;
         ask Calls {} needs Read;
         tell CallAnswer(answer) if "RESULT";
@@ -555,7 +585,9 @@ tasks! {
     }
     "DOCTOR" Typed {
         ask Disk(query if "DISK") needs Public;
+        ask Expiry(query if "EXPIRY") needs Public;
         ask Doctor {} needs Public;
+        tell ExpiryAnswer(answer) if "CREDENTIALS";
         tell DiskAnswer(answer) if "WRITES";
         tell DoctorAnswer(answer);
     }

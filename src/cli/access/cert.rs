@@ -1,4 +1,4 @@
-//! `node cert`: creates a certificate authority (CA) and the certificates of a cluster. It only adds files.
+//! `node admin cert`: creates a certificate authority (CA) and the certificates of a cluster. It only adds files.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -22,9 +22,12 @@ const DAY: Duration = Duration::from_secs(86_400);
 const CA_DAYS: u32 = 7300;
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+pub(super) type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// Options of `node cert`.
+/// A CA that can sign.
+pub(super) type Authority = Issuer<'static, KeyPair>;
+
+/// Options of `node admin cert`.
 #[derive(Args, Debug)]
 pub(crate) struct CertArgs {
     /// One argument for each master: the names and IP addresses under which browsers and other programs reach it. The
@@ -68,34 +71,34 @@ pub(crate) fn run(args: &CertArgs) -> u8 {
 
 impl CertArgs {
     fn create(&self, out: &mut String) -> Outcome<()> {
-        fs::create_dir_all(&self.dir).map_err(|error| format!("--dir {}: {error}", self.dir.display()))?;
+        fs::create_dir_all(&self.dir).map_err(|error| format!("cannot create {}: {error}", self.dir.display()))?;
         let mut wanted = Vec::new();
         for master in &self.masters {
-            let own = master.0.iter().map(String::as_str).filter(|host| !LOOPBACK.contains(host));
-            wanted.push((master.file(), own.chain(LOOPBACK).chain([ANY_MASTER]).collect()));
+            wanted.push((master.file(), names_of_master(&master.0)));
         }
         // A worker only calls, so one certificate serves on every machine. Its own port is for local queries.
         wanted.extend([("worker".to_owned(), LOOPBACK.to_vec()), ("client".to_owned(), Vec::new())]);
-        self.add("ca", out, |key| {
-            match wanted.iter().map(|(name, _)| self.files(name)).find(|[pem, _]| pem.exists()) {
-                Some([pem, _]) => {
-                    Err(format!("the CA of {} is missing; restore it, or use another --dir", pem.display()))?
-                }
-                None => Ok(authority(key)?.self_signed(key)?.pem()),
-            }
-        })?;
-        let issuer = self.issuer().ok_or_else(|| {
-            let dir = self.dir.display();
-            format!("ca.pem and ca.key in {dir} are unreadable, or not a pair from this command; use another --dir")
-        })?;
+        let signed = wanted.iter().map(|(name, _)| self.files(name)).map(|[pem, _]| pem).find(|pem| pem.exists());
+        let issuer = self.open_authority(signed.as_deref(), out)?;
         for (name, hosts) in &wanted {
-            let mut params = params(name, hosts, self.days)?;
-            (params.is_ca, params.key_usages) = (IsCa::ExplicitNoCa, vec![DigitalSignature]);
-            params.extended_key_usages = if hosts.is_empty() { vec![ClientAuth] } else { vec![ServerAuth, ClientAuth] };
-            self.add(name, out, |key| Ok(params.signed_by(key, &issuer)?.pem()))?;
+            self.add(name, out, |key| sign(&issuer, key, name, hosts, self.days))?;
         }
         *out += &self.usage();
         Ok(())
+    }
+
+    /// Reads the CA. A missing one is created, unless `signed` names something that depends on it.
+    fn open_authority(&self, signed: Option<&Path>, out: &mut String) -> Outcome<Authority> {
+        self.add("ca", out, |key| match signed {
+            Some(path) => {
+                Err(format!("the CA of {} is missing; restore it, or use another directory", path.display()))?
+            }
+            None => Ok(authority(key)?.self_signed(key)?.pem()),
+        })?;
+        Ok(self.issuer().ok_or_else(|| {
+            let dir = self.dir.display();
+            format!("ca.pem and ca.key in {dir} are unreadable, or not a pair from this program; use another directory")
+        })?)
     }
 
     /// The paths of a certificate and its key.
@@ -122,7 +125,7 @@ impl CertArgs {
     }
 
     /// The stored CA, if this command has made it.
-    fn issuer(&self) -> Option<Issuer<'static, KeyPair>> {
+    fn issuer(&self) -> Option<Authority> {
         let [certificate, key] = self.files("ca");
         let key = KeyPair::from_pem(&fs::read_to_string(key).ok()?).ok()?;
         memchr::memmem::find(&CertificateDer::from_pem_file(certificate).ok()?, authority_name(&key).as_bytes())?;
@@ -138,7 +141,13 @@ impl CertArgs {
         };
         let first = &self.masters[0].0[0];
         let first = if first.contains(':') { format!("'[{first}]:9101'") } else { format!("{first}:9101") };
-        let mut text = format!("\nEach machine needs only the files in its command. Keep {ca_key} private.\n");
+        let mut text = format!(
+            "\nA certificate has no role. For roles, and to run commands on other machines, create a secret once:\n  \
+             {program} admin secret cluster.secret\n  \
+             {program} admin token --secret-file cluster.secret --role worker --ttl {}d > worker.token\n\
+             Each machine needs only the files in its command. Keep {ca_key} private.\n",
+            self.days
+        );
         for (at, master) in self.masters.iter().enumerate() {
             let host = match master.0[0].as_str() {
                 "localhost" | "127.0.0.1" => "",
@@ -146,10 +155,30 @@ impl CertArgs {
                 _ => " --host 0.0.0.0",
             };
             let peer = if at == 0 { String::new() } else { format!(" --peer {first}") };
-            text += &line(&format!("{host}{peer}"), &master.file());
+            text += &line(&format!("{host}{peer} --secret-file cluster.secret"), &master.file());
         }
-        text + &line(&format!(" worker --master {first}"), "worker") + &line(&format!(" status {first}"), "client")
+        text += &line(&format!(" worker --master {first} --token-file worker.token"), "worker");
+        text + &line(&format!(" status {first} --secret-file cluster.secret"), "client")
     }
+}
+
+/// The CA in `ca.pem` and `ca.key` of `dir`. A missing one is created, unless `signed` names something that depends on it.
+pub(super) fn authority_in(dir: &Path, signed: Option<&Path>) -> Outcome<Authority> {
+    CertArgs { masters: Vec::new(), dir: dir.to_owned(), days: CA_DAYS }.open_authority(signed, &mut String::new())
+}
+
+/// All names for which the certificate of a master with these hosts is valid.
+pub(super) fn names_of_master(hosts: &[String]) -> Vec<&str> {
+    let own = hosts.iter().map(String::as_str).filter(|host| !LOOPBACK.contains(host));
+    own.chain(LOOPBACK).chain([ANY_MASTER]).collect()
+}
+
+/// A certificate (PEM) for `key`. Without `hosts` it is valid only for a client.
+pub(super) fn sign(issuer: &Authority, key: &KeyPair, name: &str, hosts: &[&str], days: u32) -> Outcome<String> {
+    let mut params = params(name, hosts, days)?;
+    (params.is_ca, params.key_usages) = (IsCa::ExplicitNoCa, vec![DigitalSignature]);
+    params.extended_key_usages = if hosts.is_empty() { vec![ClientAuth] } else { vec![ServerAuth, ClientAuth] };
+    Ok(params.signed_by(key, issuer)?.pem())
 }
 
 /// The name of a CA follows from its key, so that the key is enough to sign more certificates later.
@@ -174,7 +203,8 @@ fn params(name: &str, hosts: &[&str], days: u32) -> Outcome<CertificateParams> {
     Ok(params)
 }
 
-fn write_new(
+/// Writes a file that must not exist yet.
+pub(super) fn write_new(
     path: &Path,
     text: &str,
     #[cfg_attr(not(unix), expect(unused_variables))] mode: u32,

@@ -2,6 +2,7 @@
 //! connections use them.
 
 use std::env;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mutirao_api::credentials::{Credentials, Login};
 use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenError, TokenRequest, TokenRole, inspect};
-use mutirao_command::options::{OptionError, check, read_text};
-use mutirao_net::{CertificateFiles, Certificates};
+use mutirao_command::options::{OptionError, check};
+use mutirao_net::{CertificateFiles, Certificates, TokenFile, expiry};
 use mutirao_store::SealKey;
 use mutirao_wire::{Token, literal};
 
@@ -83,6 +84,11 @@ impl CredentialArgs {
         check(self.tls_cert.is_none() || self.tls_ca.is_some(), || {
             "--tls-cert needs --tls-ca, to check the certificate of the node".to_owned()
         })?;
+        // These commands have no log, but some of them run for longer than their credentials last.
+        let _: Result<(), log::SetLoggerError> = env_logger::Builder::new()
+            .filter_module(expiry::LOG, log::LevelFilter::Warn)
+            .format(|out, record| writeln!(out, "warning: {}", record.args()))
+            .try_init();
         let login = self.login()?;
         let certificates = certificates(self.tls_cert, self.tls_key, self.tls_ca, false)?;
         mutirao_command::credentials::set(Credentials { login, certificates });
@@ -101,14 +107,12 @@ impl CredentialArgs {
         let [_, prefers_secret] = self.typed;
         if let Some(path) = self.token_file.clone().filter(|_| !prefers_secret) {
             let first = read_client_token("--token-file", &path)?;
-            // A pipe can be read only once.
-            let again = move || path.is_file().then(|| read_client_token("", &path).ok()).flatten();
-            return Ok(Some(Login::Renewed(Arc::new(move || again().unwrap_or_else(|| first.clone())))));
+            return Ok(Some(Login::File(follow_token(first, Some(path))?)));
         }
         if let Some(token) = env::var("NODE_TOKEN").ok().filter(|text| !text.is_empty() && !prefers_secret) {
             let token = Token::new(token);
             match check_for_client(&token) {
-                Ok(()) => return Ok(Some(Login::Fixed(token))),
+                Ok(()) => return Ok(Some(Login::File(follow_token(token, None)?))),
                 // It may be the password of another program, which no node should see.
                 Err(error) => eprintln!("warning: ignoring NODE_TOKEN: {error}"),
             }
@@ -151,6 +155,11 @@ fn unusable(option: &str, path: &Path, error: &SecretError) -> OptionError {
     }
 }
 
+/// Follows a token that was read from this file, if from any.
+pub(crate) fn follow_token(token: Token, path: Option<PathBuf>) -> Result<TokenFile, OptionError> {
+    TokenFile::follow(token, path).map_err(|error| OptionError(format!("cannot watch the token: {error}")))
+}
+
 /// Refuses what is no token, and the token of a neighbour.
 fn check_for_client(token: &Token) -> Result<(), TokenError> {
     match AnyClaims::inspect(token)? {
@@ -177,8 +186,5 @@ pub(crate) fn read_any_token(option: &str, path: &Path) -> Result<(Token, AnyCla
     check(AnyClaims::inspect(&Token::new(path.to_string_lossy())).is_err(), || {
         format!("{option}: expected the name of a file, not the token itself: other users can see command lines")
     })?;
-    let token = Token::new(read_text(option, path)?);
-    let claims =
-        AnyClaims::inspect(&token).map_err(|error| OptionError(format!("{option} {}: {error}", path.display())))?;
-    Ok((token, claims))
+    TokenFile::read(path).map_err(|what| OptionError(format!("{option} {}: {what}", path.display())))
 }

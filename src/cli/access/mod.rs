@@ -2,4 +2,5 @@
 
 pub(super) mod cert;
 pub(super) mod credentials;
+pub(super) mod setup;
 pub(super) mod token;

@@ -1,11 +1,11 @@
-//! `node secret`, `node token` and `node token revoke`. Only the last one asks a node.
+//! `node admin secret`, `node admin token` and `node admin revoke`. Only the last one asks a node.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use mutirao_auth::{AnyClaims, Secret, TokenRequest, TokenRole};
 use mutirao_command::values::{Span, parse_count};
 use mutirao_wire::text::Decoder;
@@ -42,15 +42,14 @@ impl FromStr for Role {
     }
 }
 
-/// Options of `node token`.
+/// Options of `node admin token`.
 #[derive(Args, Debug)]
-#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct TokenArgs {
     /// Secret of the cluster, which signs the token
     #[arg(long, env = "NODE_SECRET_FILE", value_name = "FILE", required = true, value_parser = path::parser())]
     secret_file: Option<PathBuf>,
 
-    /// client reads, submits jobs, calls services and holds leases; admin also changes the cluster; worker runs jobs;
+    /// client reads, submits jobs, calls services and holds locks; admin also changes the cluster; worker runs jobs;
     /// neighbour lets a master of another cluster borrow and lend slots; user is a client that sees and changes only its
     /// own, and needs --subject
     #[arg(long, value_name = "admin|client|worker|neighbour|user", required = true)]
@@ -75,26 +74,21 @@ pub(crate) struct TokenArgs {
     /// Who gets the token; jobs, files and schedules record it as their owner
     #[arg(long, value_name = "NAME")]
     subject: Option<String>,
-
-    #[command(subcommand)]
-    revoke: Option<Revoke>,
 }
 
-#[derive(Debug, Subcommand)]
-enum Revoke {
-    /// Revoke a token, and all that were obtained with it
-    Revoke {
-        /// File with the token to revoke, or - for standard input
-        #[arg(value_name = "FILE", required_unless_present = "id", value_parser = path::parser())]
-        file: Option<PathBuf>,
+/// Options of `node admin revoke`.
+#[derive(Args, Debug)]
+pub(crate) struct RevokeArgs {
+    /// File with the token to revoke, or - for standard input
+    #[arg(value_name = "FILE", required_unless_present = "id", value_parser = path::parser())]
+    file: Option<PathBuf>,
 
-        /// Id of the token (its claim jti), instead of FILE
-        #[arg(long, value_name = "ID", conflicts_with = "file")]
-        id: Option<String>,
+    /// Id of the token (its claim jti), instead of FILE
+    #[arg(long, value_name = "ID", conflicts_with = "file")]
+    id: Option<String>,
 
-        #[command(flatten)]
-        request: RequestArgs,
-    },
+    #[command(flatten)]
+    request: RequestArgs,
 }
 
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
@@ -104,11 +98,12 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
 
 /// Prints a new token, or revokes one.
 pub(crate) fn run(args: TokenArgs) -> u8 {
-    match args.revoke {
-        Some(command) => revoke(command),
-        None => issue(args),
-    }
-    .unwrap_or_else(|error| exit::error(exit::USAGE, error))
+    issue(args).unwrap_or_else(|error| exit::error(exit::USAGE, error))
+}
+
+/// Revokes a token.
+pub(crate) fn run_revoke(args: RevokeArgs) -> u8 {
+    revoke(args).unwrap_or_else(|error| exit::error(exit::USAGE, error))
 }
 
 fn issue(args: TokenArgs) -> Outcome {
@@ -134,14 +129,14 @@ fn issue(args: TokenArgs) -> Outcome {
     let claims = AnyClaims::inspect(&token)?;
     // The id is what revokes a token that was given away or lost.
     let mut err = format!("token id: {}\n", claims.id());
+    err += &format!("valid until: {}\n", Iso8601(Duration::from_secs(claims.expires())));
     if role == Role::Neighbour {
-        err += &format!("valid until: {}\n", Iso8601(Duration::from_secs(claims.expires())));
         err += "the other cluster starts its master with: --neighbour HOST:PORT,token-file=FILE\n";
     }
     Ok(CommandOutput { err, ..CommandOutput::line(token.expose(), exit::OK) }.print())
 }
 
-fn revoke(Revoke::Revoke { file, id, request }: Revoke) -> Outcome {
+fn revoke(RevokeArgs { file, id, request }: RevokeArgs) -> Outcome {
     let claims = match file {
         Some(path) if path == Path::new("-") => {
             let text = io::read_to_string(Decoder::new(io::stdin()).take(MAX_LINE_BYTES as u64))?;
@@ -159,7 +154,10 @@ fn revoke(Revoke::Revoke { file, id, request }: Revoke) -> Outcome {
 /// Creates the file of a new secret.
 pub(crate) fn secret(path: &Path) -> u8 {
     match Secret::create(path) {
-        Ok(_) => format!("created {}; copy it to each master, and name it in --secret-file", path.display()).into(),
+        Ok(_) => {
+            let uses = "name it in --secret-file on each master, or in --seal-key-file to encrypt what a node stores";
+            format!("created {}; {uses}", path.display()).into()
+        }
         Err(error) => CommandOutput::error(format!("{error}; no secret was created")),
     }
     .print()

@@ -1,4 +1,4 @@
-//! `node check`: the arguments of the conformance checker, the choice of cases, and the exit code.
+//! `node class check`: the arguments of the conformance checker, the choice of cases, and the exit code.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
@@ -12,15 +12,18 @@ use mutirao_wire::Address;
 
 use crate::cli::exit;
 
+const TIME_LIMIT: Duration = Duration::from_secs(180);
+
 const WARNING: &str = "\
 The checker takes waiting tasks, reports invented results and borrows workers.
-Do not use it on a master with real jobs. The exit code is 1 if a case failed.";
+Do not use it on a master with real jobs. The exit code is 1 if a case failed,
+and otherwise 7 if most cases were not reached.";
 
 const EXAMPLES: &str = "Examples:
-  node check 127.0.0.1:9101
-  node check 127.0.0.1:9101 S1 S2 --lang pt-BR
-  node check 127.0.0.1:9200 --as worker
-  node check --list";
+  node class check 127.0.0.1:9101
+  node class check 127.0.0.1:9101 S1 S2 --lang pt-BR
+  node class check 127.0.0.1:9200 --as worker
+  node class check --list";
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = WARNING, after_long_help = format!("{WARNING}\n\n{EXAMPLES}"))]
@@ -62,6 +65,9 @@ pub(crate) struct CheckArgs {
     /// Time limit for what the program does by itself, such as to connect, report or release a worker
     #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = limit)]
     wait: Duration,
+    /// Time limit for the whole check [default: 3m, or six times a longer --within or --timeout]
+    #[arg(long, value_name = "SECONDS", value_parser = limit)]
+    time_limit: Option<Duration>,
     /// The same number gives the same ids [default: random]
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
@@ -127,9 +133,21 @@ pub(crate) fn run(args: CheckArgs) -> u8 {
     }
     let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0.into());
     let (neighbours, worker_port) = (args.neighbour, args.worker_port);
-    let options =
-        Options { target, worker_port, role, generation, neighbours, supervisor, discovery, seed, timeout, wait };
-    let run = match Run::start(options) {
+    let time_limit = args.time_limit.unwrap_or(TIME_LIMIT.max(wait.max(timeout) * 6));
+    let options = Options {
+        target,
+        worker_port,
+        role,
+        generation,
+        neighbours,
+        supervisor,
+        discovery,
+        seed,
+        timeout,
+        wait,
+        time_limit,
+    };
+    let mut run = match Run::start(options) {
         Ok(run) => run,
         Err(cause) => return exit::error(exit::FAILURE, lang.explain(&cause).join(" ")),
     };
@@ -138,10 +156,18 @@ pub(crate) fn run(args: CheckArgs) -> u8 {
     let mut idle_names = args.cases;
     idle_names.retain(|name| !chosen.iter().any(|case| applies(case) && case.is_named(name)));
     chosen.retain(|case| applies(case) || idle_names.iter().any(|name| case.is_named(name)));
-    let progress = |text: String| print(if format == Format::Text { &text } else { "" });
+    let progress = move |text: String| print(if format == Format::Text { &text } else { "" });
     progress(lang.heading(&run) + "\n\n");
-    let results: Vec<_> =
-        chosen.into_iter().map(|case| run.check(case)).inspect(|result| progress(lang.text(result, verbose))).collect();
+    let results = run.check_all(&chosen, move |run, result, earlier| {
+        progress(lang.text(run, result, if verbose { &[] } else { earlier }, verbose));
+    });
     print(&lang.report(format, &run, &results, verbose));
-    if results.iter().any(|result| result.verdict == Verdict::Failed) { exit::FAILURE } else { exit::OK }
+    let count = |verdict| results.iter().filter(|result| result.verdict == verdict).count();
+    if count(Verdict::Failed) > 0 {
+        exit::FAILURE
+    } else if count(Verdict::NotReached) > count(Verdict::Passed) + count(Verdict::Differs) {
+        exit::NOT_REACHED
+    } else {
+        exit::OK
+    }
 }

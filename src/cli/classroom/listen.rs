@@ -1,4 +1,5 @@
-//! `node listen`: the conversation goes to standard error as it happens, and its diagram to standard output at the end.
+//! `node class record`: the conversation goes to standard error as it happens, and its diagram to standard output at
+//! the end.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
@@ -19,8 +20,8 @@ const MAX_KEPT: usize = 32 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
-  node listen --port 9102 --to 127.0.0.1:9101 --out talk.ndjson
-  node listen --read talk.ndjson --diagram svg > talk.svg")]
+  node class record --port 9102 --to 127.0.0.1:9101 --output talk.ndjson
+  node class record --read talk.ndjson --diagram svg > talk.svg")]
 pub(crate) struct ListenArgs {
     /// The server to which connections are passed on
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "read")]

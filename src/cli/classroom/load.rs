@@ -1,4 +1,4 @@
-//! `node load`: the options of the load tester, its report, and the comparison of two saved reports.
+//! `node tool load`: the options of the load tester, its report, and the comparison of two saved reports.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -16,9 +16,9 @@ use crate::cli::{exit, path};
 
 #[derive(Args, Debug)]
 #[command(after_long_help = "Examples:
-  node load 127.0.0.1:9101 --rate 1000 --duration 30
-  node load http://127.0.0.1:9101/health --mode thread --workers 10
-  node load --compare before.json after.json")]
+  node tool load 127.0.0.1:9101 --rate 1000 --duration 30
+  node tool load http://127.0.0.1:9101/health --mode thread --workers 10
+  node tool load --compare before.json after.json")]
 pub(crate) struct LoadArgs {
     /// HOST:PORT or tls://HOST:PORT for lines, or a URL for HTTP
     #[arg(required_unless_present = "compare")]

@@ -1,4 +1,4 @@
-//! `node partner`: a master or worker to develop against.
+//! `node class partner`: a master or worker to develop against.
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -14,8 +14,8 @@ use mutirao_wire::Address;
 use crate::cli::exit;
 
 #[derive(Args, Debug)]
-#[command(after_long_help = "Examples:\n  node partner --generation 2026-1 --port 5000 --rude\n  \
-                             node partner --generation 2026-1 --master 127.0.0.1:5000")]
+#[command(after_long_help = "Examples:\n  node class partner --generation 2026-1 --port 5000 --rude\n  \
+                             node class partner --generation 2026-1 --master 127.0.0.1:5000")]
 pub(crate) struct PartnerArgs {
     /// Generation of the protocol: seed, 2025-2, 2026-1 or 2026-2
     #[arg(long, value_name = "NAME", hide_possible_values = true)]

@@ -1,4 +1,4 @@
-//! `node replay`: plays one side of a recording, and fails if the live program differs from the other side.
+//! `node class replay`: plays one side of a recording, and fails if the live program differs from the other side.
 
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -16,10 +16,10 @@ use crate::cli::{exit, path};
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("side").args(["to", "port"]).required(true))]
 #[command(after_long_help = "Examples:
-  node replay talk.ndjson --to 127.0.0.1:9101
-  node replay talk.ndjson --port 9101 --client W-1")]
+  node class replay talk.ndjson --to 127.0.0.1:9101
+  node class replay talk.ndjson --port 9101 --client W-1")]
 pub(crate) struct ReplayArgs {
-    /// A recording of the command listen
+    /// A file that `node class record` has written
     #[arg(value_parser = path::parser())]
     file: PathBuf,
     /// Play the client, against this server

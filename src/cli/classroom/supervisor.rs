@@ -1,4 +1,5 @@
-//! `node supervisor` and `node collector`, which differ in their port: show the farms that report on the dashboard, until Ctrl-C.
+//! `node class supervisor` and `node class collector`, which differ in their port: show the farms that report on the
+//! dashboard, until Ctrl-C.
 
 use std::path::PathBuf;
 
@@ -18,9 +19,9 @@ use crate::cli::{exit, path};
 
 const EXAMPLES: &str = "\
 Examples:
-  node supervisor --port 8000
-  node supervisor --host 0.0.0.0 --insecure
-  node supervisor --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
+  node class supervisor --port 8000
+  node class supervisor --host 0.0.0.0 --insecure
+  node class supervisor --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
 
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
@@ -66,7 +67,8 @@ fn serve(args: SupervisorArgs) -> Result<u8, Failure> {
     let certificates = credentials::certificates(args.tls_cert, args.tls_key, None, false).map_err(Failure::Options)?;
     let stop = interrupts(false).map_err(Failure::Console)?;
     let listener = listen((host, args.port).into())?;
-    let unusable = |error| Failure::Options(OptionError(format!("--out: cannot write the reports there: {error}")));
+    let unusable =
+        |error| Failure::Options(OptionError(format!("cannot write to the directory for the reports: {error}")));
     let files = args.out.as_deref().map(net::class::open_files).transpose().map_err(unusable)?;
     let address = listener.local_addr().to_string();
     // At other levels, lines that differ only in a number count as repeats, such as those of two addresses.

@@ -1,18 +1,22 @@
-//! `node drain`, `resume` and `release`: decide about one worker or master.
+//! `node member drain`, `resume` and `release`: decide about one worker or master.
 
+use std::collections::BTreeSet;
+use std::error::Error;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
-use mutirao_api::question::{Told, question};
+use mutirao_api::question::{Told, farm, question};
 use mutirao_wire::text::printable;
-use mutirao_wire::{Body, Control, ControlAction, ControlAnswer, ServerId};
+use mutirao_wire::{Address, Body, Control, ControlAction, ControlAnswer, LoanState, ServerId};
 
+use super::loans;
+use crate::cli::everywhere::{Scope, gather};
 use crate::cli::exit;
 use crate::cli::job::work::WaitLimit;
-use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::node_args::{Named, RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, Form};
 
 /// How long the master may be unreachable while `--wait` waits. It may be restarting.
@@ -23,12 +27,15 @@ const TELL_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 pub(crate) struct ControlArgs {
-    /// Name or id of the worker, as printed by `node workers`; drain and resume also take a master of `node nodes`
+    /// Name or id, as printed by `node member ls`
     #[arg(value_parser = |text: &str| ServerId::new(text).ok_or("expected the name or id of a worker or master"))]
     worker: ServerId,
 
     #[command(flatten)]
     request: RequestArgs,
+
+    #[command(flatten)]
+    scope: Scope,
 }
 
 #[derive(Debug, Subcommand)]
@@ -47,34 +54,75 @@ pub(crate) enum ControlCommand {
     /// Put a drained worker or master back into service
     #[command(mut_arg("worker", |arg| arg.value_name("WORKER|MASTER")))]
     Resume(ControlArgs),
-    /// End the loan of a worker, so that it goes home
+    /// `loan end`.
+    #[command(skip)]
     Release(ControlArgs),
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  node drain w1 --wait
-  node drain ana --wait=10m --to 10.0.0.2:9101
-  node resume w1
+  node member drain w1 --wait
+  node member drain ana --wait=10m --to 10.0.0.2:9101
+  node member resume w1
 
 A drained master also hands over its workers and its leadership. A drain lasts
-until `node resume`, even across restarts. If the time of --wait is over first,
-the exit code is 6 and the drain goes on.";
+until `node member resume`, even across restarts. If the time of --wait is over
+first, the exit code is 6 and the drain goes on.";
 
 /// Sends the request, and prints what happens now.
 pub(crate) fn run(command: ControlCommand) -> u8 {
-    let (action, ControlArgs { worker, request }, wait) = match command {
+    let (action, ControlArgs { mut worker, request, scope }, wait) = match command {
         ControlCommand::Drain { args, wait } => (ControlAction::Drain, args, wait),
         ControlCommand::Resume(args) => (ControlAction::Resume, args, None),
         ControlCommand::Release(args) => (ControlAction::Release, args, None),
     };
-    let mut outcome = ask(&mut request.to.open(), action, &worker);
+    let mut to = request.to;
+    if !scope.local {
+        match locate(&to, action, &worker) {
+            Ok(Some((master, id))) => {
+                to = ToArgs::of(Named(vec![master]), to.patience);
+                worker = id;
+            }
+            Ok(None) => {}
+            Err(error) => return exit::error(exit::FAILURE, error),
+        }
+    }
+    let mut outcome = ask(&mut to.open(), action, &worker);
     if let Some(WaitLimit(limit)) = wait {
-        outcome = outcome.and_then(|(_, answer)| await_safety(&request.to, answer, limit));
+        outcome = outcome.and_then(|(_, answer)| await_safety(&to, answer, limit));
     }
     let is_late = wait.is_some() && outcome.as_ref().is_ok_and(|(_, answer)| !answer.safe);
     let shown = CommandOutput::answer(outcome, Form::here(request.json), |answer| printable(&answer.detail));
     CommandOutput { code: if is_late { exit::UNFINISHED } else { shown.code }, ..shown }.print()
+}
+
+/// Finds the worker that a word means, and the master to ask about it. `None` if it is no worker of a master that answers:
+/// the named node then knows whether it is a master, or a drained worker that is gone.
+fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> Result<Option<(Address, ServerId)>, Box<dyn Error>> {
+    let names = |id: &ServerId| [id.as_str(), id.tag()].contains(&word.as_str());
+    let is_release = action == ControlAction::Release;
+    let matching = |talk: &mut Connection| {
+        let workers = farm(talk)?.1.into_iter().filter(|it| names(&it.worker) || it.name == word.as_str());
+        let open = loans::pages(talk)?.1.loans.into_iter().filter(|it| it.status != LoanState::Ended);
+        let lent =
+            open.filter(|it| (it.out && names(&it.worker)) || (is_release && it.loan_id.as_str() == word.as_str()));
+        Ok(workers.map(|it| it.worker).chain(lent.map(|it| it.worker)).collect::<BTreeSet<_>>())
+    };
+    // A token may allow the change but not the lists, and then the named master decides.
+    let Ok(all) = gather(&to.join()?, matching) else { return Ok(None) };
+    let mut parts = all.noted();
+    // Names are unique only within a farm, so the master that was named comes first.
+    if parts[0].address == to.to && !parts[0].answer.is_empty() {
+        parts.truncate(1);
+    }
+    let found: Vec<_> = parts.iter().flat_map(|part| part.answer.iter().map(move |id| (part, id))).collect();
+    let Some((part, id)) = found.first() else { return Ok(None) };
+    match found.iter().find(|(_, other)| other != id) {
+        None => Ok(Some((part.address.clone(), (*id).clone()))),
+        Some((_, other)) => {
+            Err(format!("several workers are called `{word}`; expected an id, such as {id} or {other}").into())
+        }
+    }
 }
 
 fn ask(master: &mut Connection, action: ControlAction, node: &ServerId) -> Result<Told<ControlAnswer>, AskError> {

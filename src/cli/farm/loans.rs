@@ -1,7 +1,8 @@
-//! `node loans`: shows the lent and borrowed workers of a master. With `--follow` it also reports events about loans
+//! `node loan ls`: shows the lent and borrowed workers of a master. With `--follow` it also reports events about loans
 //! and workers. `--totals` is in `totals`.
 
 use std::io::{self, Write};
+use std::thread;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -12,30 +13,30 @@ use mutirao_api::event_stream::{EventStream, StreamEvent};
 use mutirao_api::question::{Told, question};
 use mutirao_cluster::without_counts;
 use mutirao_command::credentials;
-use mutirao_command::values::Span;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Address, Body, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
 
 use super::totals;
+use crate::cli::everywhere::{Gathered, Part, Scope};
 use crate::cli::exit;
 use crate::cli::node::view::{event_text, json, unix_now};
-use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
+use crate::cli::node_args::{NodeArgs, ToArgs};
+use crate::cli::output::command_output::{Form, unwritten};
 use crate::cli::output::table::{self, Columns};
 
-/// Options of `node loans`.
+/// Options of `node loan ls`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct LoansArgs {
-    /// The master to ask
-    #[arg(value_name = "HOST:PORT", env = "NODE_TO", default_value = "127.0.0.1:9101", value_parser = crate::cli::node_args::first_there)]
-    address: Address,
+    #[command(flatten)]
+    node: NodeArgs,
 
     /// Continue with a line for each event about loans and workers, until Ctrl-C
     #[arg(long)]
     follow: bool,
 
-    /// Show the slot time that this master has lent to and borrowed from each other master, across restarts
+    /// Show the slot time that each master has lent to and borrowed from the others, across restarts
     #[arg(long, conflicts_with = "follow")]
     totals: bool,
 
@@ -43,28 +44,31 @@ pub(crate) struct LoansArgs {
     #[arg(long, value_enum, value_name = "FORM", default_value = "text")]
     output: Shape,
 
-    /// How long to wait for a connection, and for each answer
-    #[arg(long, value_name = "SECONDS", default_value = "10")]
-    patience: Span,
+    /// Print JSON
+    #[arg(long, conflicts_with = "output")]
+    json: bool,
+
+    #[command(flatten)]
+    scope: Scope,
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  node loans
-  node loans 127.0.0.1:9102 --follow
-  node loans --totals
-  node loans --output json
+  node loan ls
+  node loan ls 127.0.0.1:9102 --follow
+  node loan ls --totals
+  node loan ls --json
 
 OUT: lent by this master; IN: borrowed by this master. LEASE is the remaining
 time. A loan `slots-N` is of slots: it has no lease, it is listed while its jobs
 run, and each master gives it a number of its own. With --totals, two slots for
 an hour are 2 h.
 
-With --output json, answers are printed unchanged, one line for each page.
+With --json, answers are printed with the key MASTER, one line for each page.
 Events are printed as lines with the counts local, lent and borrowed, which are
 null if the master does not answer.";
 
-/// `--output` of `node loans`.
+/// `--output` of `node loan ls`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Shape {
     /// For people
@@ -83,22 +87,40 @@ struct Counts {
 
 /// Requests the loans and prints them.
 pub(crate) fn run(args: &LoansArgs) -> u8 {
-    let mut node = credentials::connection(&args.address, args.patience.0);
+    let to = args.node.to();
+    let form = Form::here(args.json || args.output == Shape::Json);
     if args.follow {
-        let mut following = EventStream::new(args.address.clone(), credentials::current());
-        return follow(args.output, &mut following, &mut node, &mut io::stdout().lock());
+        return follow_all(&to, args.scope, if form.json { Shape::Json } else { Shape::Text });
     }
-    let form = Form::here(args.output == Shape::Json);
-    if !args.totals {
-        return CommandOutput::answer(pages(&mut node), form, |answer| listing(&answer, form)).print();
-    }
-    match totals::pages(&mut node).transpose() {
-        Some(account) => CommandOutput::answer(account, form, totals::listing).print(),
+    let current = |talk: &mut Connection| pages(talk).map(|(lines, answer)| (lines, listing(&answer, form)));
+    let account = |talk: &mut Connection| match totals::pages(talk)? {
+        Some((lines, account)) => Ok((lines, totals::listing(account))),
         None => {
-            let why = "keeps no account of favours, because it runs an older version; upgrade it";
-            exit::error(exit::FAILURE, format!("{} {why}", args.address))
+            let why = "it keeps no account of favours, because it runs an older version; upgrade it";
+            Err(AskError::Refused(talk.address().clone(), ErrorAnswer::new("", ErrorCode::NotFound, why)))
         }
+    };
+    args.scope.sections(&to, form, |talk| if args.totals { account(talk) } else { current(talk) }).print()
+}
+
+/// Follows each master that answers now, on a thread of its own. Returns the exit code of the first one that ends.
+fn follow_all(to: &ToArgs, scope: Scope, shape: Shape) -> u8 {
+    let masters = match scope.local {
+        true => Ok(vec![Part { address: to.first_there(), name: String::new(), answer: () }]),
+        false => scope.gather(to, |talk| pages(talk).map(drop)).map(Gathered::noted),
+    };
+    let masters = match masters {
+        Ok(masters) => masters,
+        Err(error) => return exit::error(exit::FAILURE, error),
+    };
+    let (ended, codes) = crossbeam_channel::unbounded();
+    for master in masters {
+        let mut node = credentials::connection(&master.address, to.patience.0);
+        let ended = ended.clone();
+        thread::spawn(move || ended.send(follow(shape, &master, &mut node)));
     }
+    drop(ended);
+    codes.recv().unwrap_or(exit::FAILURE)
 }
 
 /// Requests all pages. Returns all loans, with the counts of the last page.
@@ -154,13 +176,16 @@ fn row(loan: &LoanView) -> [String; 10] {
         None if loan.status == LoanState::Ended || loan.is_of_slots() => String::new(),
         None => "open".to_owned(),
     };
+    // Only a loan of 2026/2 has a UUID as its id, and its epoch is one number.
+    let is_of_course = loan.loan_id.as_str().parse::<uuid::Uuid>().is_ok();
+    let epoch = loan.epoch.map(|epoch| if is_of_course { epoch.counter.to_string() } else { epoch.to_string() });
     [
         loan.loan_id.to_string(),
         if loan.out { "OUT" } else { "IN" }.to_owned(),
         loan.worker.tag().to_owned(),
         peer,
         loan.status.as_str().to_owned(),
-        loan.epoch.map(|epoch| epoch.to_string()).unwrap_or_default(),
+        epoch.unwrap_or_default(),
         lease,
         age_text(loan.age),
         // Only the borrower knows the number of finished jobs.
@@ -170,8 +195,9 @@ fn row(loan: &LoanView) -> [String; 10] {
 }
 
 /// Prints events until standard output is closed or the credentials are refused. Returns the exit code.
-fn follow(shape: Shape, following: &mut EventStream, node: &mut Connection, out: &mut dyn Write) -> u8 {
-    let address = node.address().clone();
+fn follow(shape: Shape, master: &Part<()>, node: &mut Connection) -> u8 {
+    let address = &master.address;
+    let mut following = EventStream::new(address.clone(), credentials::current());
     loop {
         let line = match (following.next(Duration::from_secs(1)), shape) {
             (StreamEvent::Nothing, _) => continue,
@@ -195,7 +221,12 @@ fn follow(shape: Shape, following: &mut EventStream, node: &mut Connection, out:
                 format!("{} {}; tries again", clock(), one_line(&error.to_string()))
             }
         };
-        if let Err(error) = writeln!(out, "{line}").and_then(|()| out.flush()) {
+        let line = match shape {
+            Shape::Json => master.signed(&line),
+            Shape::Text if master.name.is_empty() => line,
+            Shape::Text => line.replacen(' ', &format!(" {} ", one_line(&master.name)), 1),
+        };
+        if let Err(error) = writeln!(io::stdout(), "{line}") {
             return unwritten(&error, exit::OK);
         }
     }
@@ -298,7 +329,10 @@ mod tests {
     fn arguments_have_their_defaults_and_their_forms() {
         let parsed = |words: &[&str]| Line::try_parse_from(["loans"].iter().chain(words)).map(|line| line.loans);
         let plain = parsed(&["b:9102"]).unwrap();
-        assert_eq!((plain.address.to_string().as_str(), plain.follow, plain.output), ("b:9102", false, Shape::Text));
+        assert_eq!(
+            (plain.node.to().to.to_string().as_str(), plain.follow, plain.output),
+            ("b:9102", false, Shape::Text)
+        );
         assert_eq!(parsed(&["--follow", "--output", "json", "b:1"]).unwrap().output, Shape::Json);
         assert!(parsed(&["--output", "xml"]).is_err() && parsed(&["lab"]).is_err());
     }

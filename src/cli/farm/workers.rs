@@ -56,7 +56,7 @@ const WITH_STOCKS: Columns = Columns {
 };
 
 /// Why a worker has its status, and what it has. An older worker does not tell the latter.
-fn reason_and_stock(worker: &WorkerView) -> (&str, &str) {
+pub(crate) fn reason_and_stock(worker: &WorkerView) -> (&str, &str) {
     let stock = worker.reason.rsplit_once(mutirao_farm::farm::HAS).filter(|(_, stock)| stock.starts_with("memory="));
     stock.unwrap_or((&worker.reason, ""))
 }
@@ -114,12 +114,19 @@ fn listing(workers: &[WorkerView], form: Form) -> String {
     lines.join("\n")
 }
 
+/// What a worker speaks, unless that is the native dialect.
+pub(crate) fn foreign_kind(worker: &WorkerView) -> Option<&'static str> {
+    // A worker of 2026/2 may be one of ours, and the master cannot tell. No other foreign worker has this service.
+    let is_of_course = matches!(&worker.services[..], [only] if only.as_str() == mutirao_wire::course::SUM_RANGE);
+    (!worker.native).then_some(if is_of_course { "2026/2" } else { "foreign" })
+}
+
 /// Row of a worker. `since` is added to its ages.
 fn row(worker: &WorkerView, since: Duration) -> [String; 8] {
     let services: Vec<&str> = worker.services.iter().map(|service| service.as_str()).collect();
     let id = name_and_id(Some(&worker.name), Some(worker.worker.tag()));
     [
-        if worker.native { id } else { format!("{id} (foreign)") },
+        foreign_kind(worker).map_or_else(|| id.clone(), |kind| format!("{id} ({kind})")),
         worker.status.as_str().to_owned(),
         format!("{}/{}", worker.running, worker.slots),
         worker.done.to_string(),

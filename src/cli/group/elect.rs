@@ -1,4 +1,4 @@
-//! `node elect`: runs a command on one machine of a cluster at a time, under a named lease.
+//! `node lock run` and `node schedule run`: run a command on one machine of a cluster at a time, under a named lease.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use mutirao_wire::LEASE_TTL;
 
 use crate::cli::node_args::Named;
 
-/// Longest interval of a timetable.
+/// Longest interval of a schedule.
 const LONGEST_EVERY: Duration = Duration::from_secs(366 * 86_400);
 
-/// Options of `node elect`.
+/// Options of `node lock run` and `node schedule run`.
 #[derive(Args, Debug)]
 #[command(after_long_help = HELP)]
-#[command(group = ArgGroup::new("timetable").args(["every", "at", "cron"]).multiple(true))]
+#[command(group = ArgGroup::new("schedule").args(["every", "at", "cron"]).multiple(true))]
 #[command(group = ArgGroup::new("calendar").args(["at", "cron"]).multiple(true).conflicts_with("every"))]
 pub(crate) struct ElectArgs {
-    /// Name of the lease, 1 to 64 bytes. Only one of all processes that use the same name runs its command
+    /// Name of the lock or schedule, 1 to 64 bytes. Only one of all processes that use the same name runs its command
     #[arg(value_name = "NAME")]
     name: Label,
 
@@ -41,7 +41,7 @@ pub(crate) struct ElectArgs {
     #[arg(long, value_name = "SECONDS")]
     grace: Option<Span>,
 
-    /// Give up with exit code 75 if the lease is not free within this time; 0 tries once [default: no limit]
+    /// Give up with exit code 75 if the lock is not free within this time; 0 tries once [default: no limit]
     #[arg(long, value_name = "SECONDS", conflicts_with_all = ["every", "at", "cron"])]
     wait: Option<Span>,
 
@@ -61,63 +61,77 @@ pub(crate) struct ElectArgs {
     #[arg(long, value_name = "ZONE", requires = "calendar")]
     zone: Option<String>,
 
-    /// With a timetable: how to treat runs that were not started in time; several missed runs count as one
-    #[arg(long, value_name = "WHAT", default_value = "run", requires = "timetable")]
+    /// How to treat runs that were not started in time; several missed runs count as one
+    #[arg(long, value_name = "WHAT", default_value = "run", requires = "schedule")]
     missed: Missed,
 
     /// How long to wait for a connection
     #[arg(long, value_name = "SECONDS", default_value = "10")]
     patience: Span,
+
+    /// Write this program's own messages as lines of JSON; they go to standard error, since the command has standard output
+    #[arg(long)]
+    json: bool,
+
+    /// Begin the messages with the old spelling
+    #[arg(long, hide = true)]
+    as_before: bool,
 }
 
 const HELP: &str = "\
 Examples:
-  node elect backup -- ./backup.sh             start this on several machines: one
+  node lock run backup -- ./backup.sh          start this on several machines: one
                                                runs the command, the others wait
-  node elect web --to a:9101,b:9101 --ttl 5s -- ./server
-  node elect deploy --wait 10s -- ./deploy.sh  a lock: give up after 10 s
-  node elect report --every 1h -- ./report.sh  a timetable for the whole cluster
-  node elect backup --at 02:30 --zone Europe/Berlin -- ./backup.sh
-  node elect report --cron '0 9 * * mon-fri' -- ./report.sh
-  node lease ls                                next run, last run and its result
+  node lock run web --to a:9101,b:9101 --ttl 5s -- ./server
+  node lock run deploy --within 10s -- ./deploy.sh
 
 The command inherits the environment and the standard streams of this process,
 and gets its signals (INT, TERM, HUP, QUIT, USR1, USR2). The exit code is that
 of the command, or 128 plus the number of the signal that killed it. 127 means
 that the command does not exist, 126 that it cannot be run. When the command
-ends, its remaining child processes are stopped and the lease is released. The
+ends, its remaining child processes are stopped and the lock is released. The
 next waiting process then runs its command.
-  MUTIRAO_LEASE    name of the lease
+  MUTIRAO_LEASE    name of the lock
   MUTIRAO_FENCE    fencing number of this grant, larger with each grant
   MUTIRAO_HOLDER   name of the holder: host, process and a random word
-  MUTIRAO_TICK     in a timetable: when this run was due, in seconds since 1970
 
 If the lease cannot be renewed (this machine is cut off, or the masters have no
 majority), the command and its child processes get TERM when 65 % of the TTL
 have passed since the last renewal was sent, and KILL at 75 %. They are gone at
-80 %. Nobody else gets the lease before 100 %. This process then waits for the
-lease again. A separate guard process stops the command even if this process is
+80 %. Nobody else gets the lock before 100 %. This process then waits for the
+lock again. A separate guard process stops the command even if this process is
 killed or stopped. An election among the masters does not restart the command,
 unless it is slow and the TTL is below 3 s.
 
 Unless this process is root, it cannot stop a command that changes its user
-(sudo, su). In this case it warns, holds the lease until the command has ended,
-and starts no second one. Start node elect as that user instead. Work that the
+(sudo, su). In this case it warns, holds the lock until the command has ended,
+and starts no second one. Start this process as that user instead. Work that the
 command starts elsewhere (docker run, ssh, systemd-run) must end with the
 command.
 
 No process can stop itself while its machine is suspended or its clock stands
 still. After waking up it may write although another one already holds the
-lease. Only the fencing number protects against this. Pass it to whatever the
+lock. Only the fencing number protects against this. Pass it to whatever the
 command changes, and refuse numbers smaller than the largest one seen:
   UPDATE state SET fence = :fence, value = :value WHERE fence <= :fence
 
-With --wait, the exit code is 75 if another process still holds the lease at the
-limit, and 1 if no master has answered. The first answer may always take 2 s.
+With --within, the exit code is 75 if another process still holds the lock at
+the limit, and 1 if no master has answered. The first answer may always take 2 s.";
 
-In a timetable, a run is recorded in the masters' ledger before it starts. It
+pub(crate) const SCHEDULE_HELP: &str = "\
+Examples:
+  node schedule run report --every 1h -- ./report.sh
+  node schedule run backup --at 02:30 --zone Europe/Berlin -- ./backup.sh
+  node schedule run report --cron '0 9 * * mon-fri' -- ./report.sh
+  node schedule ls                             next run, last run and its result
+
+Start this on several machines. One of them holds a lock of this name and runs
+the command, as described for lock run. The command also gets MUTIRAO_TICK: when
+its run was due, in seconds since 1970.
+
+A run is recorded in the masters' ledger before it starts. It
 therefore starts once or not at all, whatever fails. If a command fails, this is
-reported and the timetable continues. TERM or INT ends it after the running
+reported and the schedule continues. TERM or INT ends it after the running
 command. --every counts multiples of the interval since 1970.
 
 When daylight saving time skips a time of --at or --cron, it runs once at the
@@ -125,7 +139,7 @@ end of the gap. A repeated time runs only the first time. Expressions whose
 minute or hour begins with * follow real time instead. Give --zone if the
 machines are in different zones, since each holder would use its own.
 
-Runs are due by the clock of the lease holder. If that clock is ahead, runs
+Runs are due by the clock of the holder. If that clock is ahead, runs
 start early, and the next holder waits until its own clock has caught up. The
 leading master refuses runs that are more than an hour ahead of its own clock,
 and drops such runs if they were recorded before.";
@@ -138,7 +152,14 @@ fn parse_every(text: &str) -> Result<Span, String> {
 
 /// Runs the command whenever this process holds the lease.
 pub(crate) fn run(args: ElectArgs) -> u8 {
+    let spelling = match args.every.is_some() || !args.at.is_empty() || !args.cron.is_empty() {
+        _ if args.as_before => "elect",
+        true => "schedule run",
+        false => "lock run",
+    };
     mutirao_elect::run(&Options {
+        spelling,
+        json: args.json,
         name: args.name.0,
         command: args.command,
         masters: args.to.into_iter().flat_map(|masters| masters.0).collect(),

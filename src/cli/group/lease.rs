@@ -1,76 +1,69 @@
-//! `node lease`: shows the named leases of a group, and repairs a timetable.
+//! `node lock ls`, `schedule ls` and `schedule reset`. A lock and a schedule are both a named lease of the group.
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use jiff::tz::TimeZone;
+use mutirao_agree::is_reserved;
 use mutirao_api::Client;
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{AGREEMENT, Told, all_pages, question};
 use mutirao_command::values::Span;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
+use serde_json::json;
 
 use super::lease_timetables::{self, Timetables};
 use crate::cli::node::view::unix_now;
-use crate::cli::node_args::{NodeArgs, ToArgs};
+use crate::cli::node_args::{NodeArgs, RequestArgs};
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{self, Columns};
 
-/// `node lease`.
+/// Options of `node lock ls` and `node schedule ls`.
 #[derive(Args, Debug)]
-#[command(after_long_help = EXAMPLES)]
-pub(crate) struct LeaseArgs {
-    #[command(subcommand)]
-    action: Action,
+pub(crate) struct ListArgs {
+    /// Read this node's own copy, which may be out of date, instead of asking the majority
+    #[arg(long)]
+    local: bool,
+
+    /// List locks and schedules together
+    #[arg(long)]
+    all: bool,
+
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Print the node's answers, with SCHEDULE, NEXT_RUN and LAST_RUN added to each schedule
+    #[arg(long)]
+    json: bool,
 }
 
-const EXAMPLES: &str = "\
-Examples:
-  node lease ls
-  node lease ls --to 127.0.0.1:9102 --local    without asking the majority
-  node lease reset report                      after a clock that was ahead has
-                                               claimed a run in the future
+/// Options of `node schedule reset`.
+#[derive(Args, Debug)]
+pub(crate) struct ResetArgs {
+    /// Name of the schedule
+    name: String,
 
-node elect takes leases. Other programs can use the task LEASE, which is
-described in docs/protocol/agreement.md.";
-
-#[derive(Debug, Subcommand)]
-enum Action {
-    /// List the leases with their holders, and the next run, last run and result of each timetable
-    Ls {
-        /// Read this node's own copy, which may be out of date, instead of asking the majority
-        #[arg(long)]
-        local: bool,
-
-        #[command(flatten)]
-        node: NodeArgs,
-
-        /// Print the node's answers, with SCHEDULE, NEXT_RUN and LAST_RUN added to each timetable
-        #[arg(long)]
-        json: bool,
-    },
-    /// Resume a timetable after a clock that was ahead has claimed a run in the future
-    Reset {
-        /// Name of the lease, as given to `elect`
-        name: String,
-
-        #[command(flatten)]
-        to: ToArgs,
-    },
+    #[command(flatten)]
+    request: RequestArgs,
 }
 
-/// Does what is asked for.
-pub(crate) fn run(args: &LeaseArgs) -> u8 {
-    match &args.action {
-        Action::Ls { local, node, json } => list(&node.to(), *local, Form::here(*json)).print(),
-        Action::Reset { name, to } => reset(&mut to.open(), name, unix_now() as u64)
-            .map_or_else(CommandOutput::error, CommandOutput::from)
-            .print(),
-    }
+/// What a named lease is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Lock,
+    Schedule,
 }
 
-fn list(to: &ToArgs, local: bool, form: Form) -> CommandOutput {
+/// Resets a schedule, and prints what has changed.
+pub(crate) fn run_reset(args: &ResetArgs) -> u8 {
+    let shown = |text: String| args.request.form().either(&text, &json!({"NAME": args.name, "DETAIL": text}));
+    reset(&mut args.request.to.open(), &args.name, unix_now() as u64).map_or_else(CommandOutput::error, shown).print()
+}
+
+/// Prints the leases of this kind.
+pub(crate) fn list(args: &ListArgs, kind: Kind) -> u8 {
+    let (to, local, form) = (args.node.to(), args.local, Form::here(args.json));
     let (mut talk, mut timetables) = (to.open(), Timetables::new());
     let mut outcome = leases(&mut talk, local);
     if let Ok((lines, leases)) = &mut outcome {
@@ -81,17 +74,40 @@ fn list(to: &ToArgs, local: bool, form: Form) -> CommandOutput {
             Err(error) => eprintln!("warning: schedules and results are not shown: {error}"),
         }
         lines.iter_mut().for_each(|line| *line = lease_timetables::add_to(line, &timetables));
+        let count = leases.len();
+        let is_schedule = |lease: &Lease| lease.tick > 0 || timetables.contains_key(&lease.name);
+        // The leader keeps the leases of instances for itself; `node app ls` shows those.
+        leases
+            .retain(|lease| !is_reserved(&lease.name) && (args.all || is_schedule(lease) == (kind == Kind::Schedule)));
+        if leases.len() < count {
+            lines.iter_mut().for_each(|line| *line = with_only(line, leases));
+        }
+        timetables.retain(|name, _| leases.iter().any(|lease| lease.name == *name));
     }
-    CommandOutput::answer(outcome, form, |leases| listing(&leases, &timetables, form))
+    let text = |leases: Vec<Lease>| match kind {
+        _ if !leases.is_empty() || args.all => listing(&leases, &timetables, form),
+        Kind::Lock => "no locks: node lock run NAME -- COMMAND takes one".to_owned(),
+        Kind::Schedule => "no schedules: node schedule run NAME --every 1h -- COMMAND starts one".to_owned(),
+    };
+    CommandOutput::answer(outcome, form, text).print()
+}
+
+/// A page of the node's answer without the leases that are not in `kept`.
+fn with_only(line: &str, kept: &[Lease]) -> String {
+    let mut page: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
+    if let Some(leases) = page.get_mut("LEASES").and_then(serde_json::Value::as_array_mut) {
+        leases.retain(|lease| kept.iter().any(|kept| lease["NAME"] == kept.name));
+    }
+    page.to_string()
 }
 
 /// Why a timetable was not reset.
 #[derive(Debug, thiserror::Error)]
 enum ResetError {
-    #[error("there is no lease `{}`; lease ls lists all", printable(.0))]
+    #[error("there is no schedule `{}`; `node schedule ls` lists them", printable(.0))]
     Unknown(String),
     #[error(
-        "the leader runs version 0.1, which cannot reset a timetable; update it first, or use another name for the lease"
+        "the leader runs version 0.1, which cannot reset a schedule; update it first, or use another name for the schedule"
     )]
     Old,
     #[error(transparent)]
@@ -131,7 +147,7 @@ fn reset(talk: &mut dyn Conversation, name: &str, unix: u64) -> Result<String, R
         Err(error) => Err(error.into()),
         Ok(_) => {
             let ahead = Span(Duration::from_secs(lease.tick - unix));
-            Ok(format!("reset `{shown}`: dropped a run that was claimed {ahead} in the future; the timetable resumes"))
+            Ok(format!("reset `{shown}`: dropped a run that was claimed {ahead} in the future; the schedule resumes"))
         }
     }
 }
@@ -163,7 +179,7 @@ const OWNED: Columns = Columns {
 
 fn listing(leases: &[Lease], timetables: &Timetables, form: Form) -> String {
     if leases.is_empty() {
-        return "no leases: node elect NAME -- COMMAND takes one".to_owned();
+        return "no locks: node lock run NAME -- COMMAND takes one".to_owned();
     }
     let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
     let cells = |lease: &Lease| timetables.get(&lease.name).map(|it| it.cells(&zone)).unwrap_or_default();
@@ -241,7 +257,7 @@ mod tests {
         let mut old = Script::new("a:1", [found(Some("me"), 3700), Act::Say(Body::Error(Box::new(claimed)))]);
         assert!(reset(&mut old, "report", 100).unwrap_err().to_string().contains("version 0.1"));
         let mut none = Script::new("a:1", [found(None, 3700)]);
-        assert!(reset(&mut none, "reprot", 100).unwrap_err().to_string().contains("no lease `reprot`"));
+        assert!(reset(&mut none, "reprot", 100).unwrap_err().to_string().contains("no schedule `reprot`"));
     }
 
     #[test]
@@ -251,6 +267,6 @@ mod tests {
         let lines: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(lines, ["NAME HOLDER FENCE TTL TICK", "backup me 7 1.5 s", "report (free) 7 1.5 s 60"]);
-        assert!(listing(&[], &Timetables::new(), form).contains("no leases"));
+        assert!(listing(&[], &Timetables::new(), form).contains("no locks"));
     }
 }

@@ -1,5 +1,5 @@
-//! The schedule, next run and last run of each timetable for `node lease ls`: the records of the holders, checked against
-//! the ledger.
+//! The schedule, next run and last run of each timetable for `node schedule ls`: the records of the holders, checked
+//! against the ledger.
 
 use std::collections::BTreeMap;
 

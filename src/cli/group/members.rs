@@ -6,6 +6,7 @@ use comfy_table::Color;
 use mutirao_api::question::elect;
 use mutirao_wire::text::{one_line, printable};
 use mutirao_wire::{Address, Body, ElectAnswer, GroupId, Member, MembersAction, MembersDone, ServerId, Status};
+use serde_json::json;
 
 use crate::cli::exit;
 use crate::cli::node_args::{NodeArgs, RequestArgs};
@@ -33,10 +34,12 @@ impl NodeGroupArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
     /// Show the leader and the members of a master's group
+    #[command(name = "group", hide = true)]
     Members(NodeGroupArgs),
     /// Make a master leave its group
     Leave(NodeGroupArgs),
     /// Remove a master from its group
+    #[command(name = "rm")]
     Remove {
         /// Id or name of the member to remove
         #[arg(value_name = "MEMBER", value_parser = parse_member)]
@@ -69,7 +72,7 @@ pub(crate) enum GroupCommand {
     },
     /// Continue with one survivor after the majority of a group is lost for good; the last resort
     Recover {
-        /// Id of the old group, which `node recover` prints without this option
+        /// Id of the old group, which `node member recover` prints without this option
         #[arg(long, value_name = "GROUP_ID", value_parser = parse_group_id)]
         confirm: Option<GroupId>,
 
@@ -78,7 +81,7 @@ pub(crate) enum GroupCommand {
     },
 }
 
-/// Shows or changes the group. Without `--confirm`, `node recover` only explains the consequences.
+/// Shows or changes the group. Without `--confirm`, `node member recover` only explains the consequences.
 pub(crate) fn run(command: GroupCommand) -> u8 {
     let (request, action) = match command {
         GroupCommand::Members(args) => return members(&args),
@@ -93,15 +96,18 @@ pub(crate) fn run(command: GroupCommand) -> u8 {
         GroupCommand::Recover { confirm: Some(confirm), args } => (args.request(), MembersAction::Recover { confirm }),
         GroupCommand::Recover { confirm: None, args } => {
             let to = args.node.to().only_first();
-            let form = Form::here(false);
-            return CommandOutput::answer(elect(&mut to.open()), form, |answer| warning(&answer, &to.to)).print();
+            let shown = CommandOutput::answer(elect(&mut to.open()), Form::here(false), |it| warning(&it, &to.to));
+            if !args.json || shown.out.is_empty() {
+                return shown.print();
+            }
+            return CommandOutput::line(json!({"DETAIL": shown.out}).to_string(), shown.code).print();
         }
     };
     request.ask_group(Body::Members(Box::new(action)), |done: MembersDone| one_line(&done.detail))
 }
 
 fn parse_member(text: &str) -> Result<ServerId, &'static str> {
-    ServerId::new(text).ok_or("expected the id or the name of a member, as `node members` shows it")
+    ServerId::new(text).ok_or("expected the id or the name of a member, as `node member ls` shows it")
 }
 
 fn parse_group_id(text: &str) -> Result<GroupId, &'static str> {
@@ -132,12 +138,12 @@ fn warning(answer: &ElectAnswer, at: &Address) -> CommandOutput {
         "Group {group_id} has lost its majority. Missing: {}.\n\
          \n\
          Recovery is the last resort. This node continues alone, with a new group id and its own copy of the ledger:\n\
-         - Decisions that had not reached this node are lost, including leases and settings.\n\
+         - Decisions that had not reached this node are lost, including locks and settings.\n\
          - The missing members must not return with their old state. Start them with --fresh, and they join this node.\n\
-         - If another member is recovered as well, there are two groups, and both grant the same leases.\n\
+         - If another member is recovered as well, there are two groups, and both grant the same locks.\n\
          If any of the missing members can be started again, do that instead.\n\
          \n\
-         To continue: node recover --to {at} --confirm {group_id}",
+         To continue: node member recover --to {at} --confirm {group_id}",
         if missing.is_empty() { "no known member".to_owned() } else { missing.join(", ") },
     );
     CommandOutput::line(printable(&text), exit::FAILURE)
@@ -169,14 +175,19 @@ pub(crate) fn who_leads(answer: &ElectAnswer) -> String {
     }
 }
 
-/// Formats the group for people.
-fn listing(answer: &ElectAnswer, form: Form) -> String {
+/// Who leads, and what the group lacks.
+pub(crate) fn standing(answer: &ElectAnswer) -> Vec<String> {
     let mut lines = vec![who_leads(answer)];
     lines.extend(answer.reason.as_deref().map(one_line));
     let waiting: Vec<String> = answer.learners.iter().map(|member| one_line(&member.name)).collect();
     if answer.leader.is_some() && answer.spare == 0 && !waiting.is_empty() {
         lines.push(format!("no failover yet: {} cannot vote yet", waiting.join(", ")));
     }
+    lines
+}
+
+/// Each master of the group with its part in it.
+pub(crate) fn parts(answer: &ElectAnswer) -> impl Iterator<Item = (&Member, &'static str)> {
     let part = |member: &Member, votes: bool| match (&answer.leader, votes) {
         (Some(leader), _) if leader.raft_id == member.raft_id => "leads",
         (_, true) => "votes",
@@ -184,7 +195,13 @@ fn listing(answer: &ElectAnswer, form: Form) -> String {
     };
     let voters = answer.voters.iter().map(|member| (member, true));
     let all = voters.chain(answer.learners.iter().map(|member| (member, false)));
-    let rows: Vec<[String; 5]> = all.map(|(member, votes)| row(member, part(member, votes))).collect();
+    all.map(move |(member, votes)| (member, part(member, votes)))
+}
+
+/// Formats the group for people.
+fn listing(answer: &ElectAnswer, form: Form) -> String {
+    let mut lines = standing(answer);
+    let rows: Vec<[String; 5]> = parts(answer).map(|(member, part)| row(member, part)).collect();
     if !rows.is_empty() {
         lines.push(String::new());
         lines.extend(table::grid(&MEMBERS, &rows, form.room()));
@@ -256,7 +273,7 @@ mod tests {
         let shown = warning(&answer(None, &[Status::Alive, Status::Timeout, Status::Timeout]), &at);
         assert_eq!(shown.code, exit::FAILURE);
         assert!(shown.out.contains("Missing: m2, m3."), "{}", shown.out);
-        assert!(shown.out.contains("node recover --to 127.0.0.1:9101 --confirm 3fa9c1d2-aaaa"), "{}", shown.out);
+        assert!(shown.out.contains("node member recover --to 127.0.0.1:9101 --confirm 3fa9c1d2-aaaa"), "{}", shown.out);
         let sound = warning(&answer(Some(1), &[Status::Alive]), &at);
         assert!(sound.out.is_empty() && sound.err.contains("there is nothing to recover"), "{sound:?}");
     }

@@ -1,4 +1,4 @@
-//! `node set` and `node get`: settings that all masters of a group share.
+//! `node setting set` and `node setting ls`: settings that all masters of a group share.
 
 use clap::Subcommand;
 use mutirao_wire::text::printable;
@@ -11,22 +11,27 @@ use crate::cli::node_args::RequestArgs;
 pub(crate) enum SettingsCommand {
     /// Change a setting for all masters of the group
     Set {
-        /// Name of the setting; `node get` lists them
+        /// Name of the setting; `node setting ls` lists them
         #[arg(value_name = "NAME")]
         name: String,
 
         /// New value for all masters of the group, with its unit: 1.5s, 500ms, 70%, 200. A time without a unit is in
-        /// milliseconds. `default` returns to each master's own option
+        /// seconds. `default` returns to each master's own option
         #[arg(value_name = "VALUE", allow_negative_numbers = true)]
         value: String,
+
+        /// Read a time without a unit as milliseconds, as the old spelling does
+        #[arg(long, hide = true)]
+        as_before: bool,
 
         #[command(flatten)]
         request: RequestArgs,
     },
     /// Show the settings that all masters of the group share
+    #[command(name = "ls")]
     Get {
         /// Name of one setting [default: all]
-        #[arg(value_name = "NAME")]
+        #[arg(id = "setting", value_name = "NAME")]
         name: Option<String>,
 
         /// Read this node's own copy, which may be out of date, instead of asking the majority
@@ -41,7 +46,8 @@ pub(crate) enum SettingsCommand {
 /// Changes a setting for the whole group, or shows the shared settings.
 pub(crate) fn run(command: SettingsCommand) -> u8 {
     let (request, query) = match command {
-        SettingsCommand::Set { name, value: text, request } => {
+        SettingsCommand::Set { name, value: text, as_before, request } => {
+            let text = if as_before { text } else { in_seconds(&name, text) };
             if let Some(hint) = hint(&name, &text) {
                 eprintln!("{hint}");
             }
@@ -62,7 +68,13 @@ fn value(name: &str, text: &str) -> Json {
     }
 }
 
-/// Warns about a time without a unit: it is in milliseconds here, but in seconds in the option of the same name.
+/// Gives a time without a unit the unit of seconds.
+fn in_seconds(name: &str, text: String) -> String {
+    let is_time = SettingName::parse(name).is_some_and(|name| name.unit() == "ms");
+    if is_time && text.trim().parse::<f64>().is_ok() { format!("{}s", text.trim()) } else { text }
+}
+
+/// Warns about a time without a unit: it is in milliseconds in the old spelling, but in seconds everywhere else.
 fn hint(name: &str, text: &str) -> Option<String> {
     SettingName::parse(name).filter(|name| name.unit() == "ms")?;
     let ms: u64 = text.parse().ok().filter(|ms| *ms > 0)?;
@@ -105,6 +117,15 @@ mod tests {
         assert_eq!(hint("hold", "2").unwrap(), "note: 2 without a unit is 2 ms; for 2 seconds: set hold 2s");
         for (name, text) in [("hold", "2s"), ("hold", "0"), ("hold", "default"), ("capacity", "2"), ("other", "2")] {
             assert_eq!(hint(name, text), None, "{name} {text}");
+        }
+    }
+
+    #[test]
+    fn a_bare_time_is_in_seconds_in_the_new_spelling() {
+        for (name, text, sent) in
+            [("hold", "2", "2000"), ("hold", "0.5", "500"), ("hold", "2ms", "2"), ("capacity", "2", "2")]
+        {
+            assert_eq!(value(name, &in_seconds(name, text.to_owned())).as_str(), sent, "{name} {text}");
         }
     }
 

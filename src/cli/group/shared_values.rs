@@ -1,4 +1,4 @@
-//! `node publish`, `read`, `watch` and `keys`: the values that all masters share.
+//! `node value set`, `read`, `watch` and `keys`: the values that all masters share.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -10,11 +10,11 @@ use clap::{Args, Subcommand};
 use mutirao_api::Client;
 use mutirao_api::ask::AskError;
 use mutirao_bulk::fields::parse_key;
+use mutirao_wire::Body;
 use mutirao_wire::shared::{Change, Entry, MAX_TTL, MAX_VALUE_BYTES};
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Body, Message, encode};
 
 use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
@@ -31,7 +31,8 @@ const KEYS: Columns = Columns {
 /// The commands about shared values.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ValuesCommand {
-    /// Set or delete a value that all masters share
+    /// Set a value that all masters share
+    #[command(name = "set")]
     Publish {
         /// 1 to 128 bytes, such as app/colour
         #[arg(value_parser = parse_key)]
@@ -53,8 +54,18 @@ pub(crate) enum ValuesCommand {
         common: Common,
     },
     /// Print a shared value; a pipe or file gets its exact bytes
+    #[command(name = "show")]
     Read {
-        /// The key; `node keys` lists them
+        /// The key; `node value ls` lists them
+        #[arg(value_parser = parse_key)]
+        key: String,
+
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Delete a shared value
+    Rm {
+        /// The key; `node value ls` lists them
         #[arg(value_parser = parse_key)]
         key: String,
 
@@ -64,6 +75,7 @@ pub(crate) enum ValuesCommand {
     /// Print the shared values, and then each change until Ctrl-C
     Watch(Selection),
     /// List the keys of the shared values
+    #[command(name = "ls")]
     Keys(Selection),
 }
 
@@ -90,9 +102,10 @@ pub(crate) struct Common {
 type Outcome = Result<u8, Box<dyn Error>>;
 
 pub(crate) fn run(command: &ValuesCommand) -> u8 {
-    use ValuesCommand::{Keys, Publish, Read, Watch};
+    use ValuesCommand::{Keys, Publish, Read, Rm, Watch};
     let (Publish { common, .. }
     | Read { common, .. }
+    | Rm { common, .. }
     | Watch(Selection { common, .. })
     | Keys(Selection { common, .. })) = command;
     let (client, form) = (&mut Client::over(common.to.open()), Form::here(common.json));
@@ -101,6 +114,7 @@ pub(crate) fn run(command: &ValuesCommand) -> u8 {
             Ok(value) => publish(client, key, value.as_deref(), *ttl, form),
             Err(error) => return exit::error(exit::USAGE, error),
         },
+        Rm { key, .. } => existing(client, key).and_then(|_| publish(client, key, None, None, form)),
         Read { key, .. } => read(client, key, form),
         Watch(selection) => watch(client, selection.prefix.as_deref().unwrap_or_default(), form),
         Keys(selection) => keys(client, selection.prefix.as_deref().unwrap_or_default(), form),
@@ -137,8 +151,12 @@ fn publish(client: &mut Client, key: &str, value: Option<&[u8]>, ttl: Option<Dur
     Ok(CommandOutput::from(text).print())
 }
 
+fn existing(client: &mut Client, key: &str) -> Result<Entry, Box<dyn Error>> {
+    Ok(client.entry(key)?.ok_or_else(|| format!("`{key}` has no value; `node value ls` lists the keys"))?)
+}
+
 fn read(client: &mut Client, key: &str, form: Form) -> Outcome {
-    let entry = client.entry(key)?.ok_or_else(|| format!("`{key}` has no value; `node keys` lists the keys"))?;
+    let entry = existing(client, key)?;
     let value = entry.value.as_deref().unwrap_or_default();
     let text = match str::from_utf8(value) {
         _ if form.json => json(Body::ReadAnswer(Box::new(entry)), form),
@@ -192,9 +210,6 @@ fn watch(client: &Client, prefix: &str, form: Form) -> Outcome {
     Ok(exit::FAILURE)
 }
 
-/// The line of a message, which may be longer than a node would send it.
 fn json(body: Body, form: Form) -> String {
-    let mut line = Vec::new();
-    encode(&Message::plain(body), &mut line);
-    form.value(String::from_utf8_lossy(&line).trim_end()) + "\n"
+    form.value(&Form::encoded(body)) + "\n"
 }

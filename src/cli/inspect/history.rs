@@ -12,7 +12,7 @@ use mutirao_wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery,
 
 use crate::cli::exit;
 use crate::cli::job::work::parse_service;
-use crate::cli::node_args::NodeArgs;
+use crate::cli::node_args::{NodeArgs, is_plain_address};
 use crate::cli::output::command_output::{CommandOutput, Form};
 
 /// Options of `node history`.
@@ -25,7 +25,7 @@ pub(crate) struct HistoryArgs {
     #[command(flatten)]
     node: NodeArgs,
 
-    /// Only jobs of this service
+    /// Only jobs and events of this service
     #[arg(long, value_name = "NAME", value_parser = parse_service)]
     service: Option<ServiceName>,
 
@@ -66,6 +66,9 @@ fn parse_kind(text: &str) -> Result<HistoryKind, String> {
 /// Searches and prints the entries. What is missing is said on standard error.
 pub(crate) fn run(args: HistoryArgs) -> u8 {
     let HistoryArgs { about, node, service, worker, state, kind, limit, json } = args;
+    if let Some(address) = about.as_deref().filter(|word| is_plain_address(word)) {
+        eprintln!("note: {address} is searched for; to ask the node at this address, write --to {address}");
+    }
     let query = HistoryQuery { about, service, worker, state, kind, ..HistoryQuery::default() };
     CommandOutput::answer(search(&mut node.to().open(), &query, limit), Form::here(json), |all| listing(&all)).print()
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod doctor;
 pub(super) mod history;
+pub(super) mod member_list;
 pub(super) mod nodes;
 pub(super) mod send;
 pub(super) mod status;

@@ -1,6 +1,7 @@
 //! `node nodes` and `node resolve`: the registry of a master together with that master, for people and for scripts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::thread::sleep;
 use std::time::Duration;
@@ -12,11 +13,12 @@ use mutirao_api::question::{Told, all_pages, question};
 use mutirao_proxy::discovery::instances;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
+use serde_json::json;
 
 use super::status;
 use crate::cli::exit;
 use crate::cli::job::work::parse_service;
-use crate::cli::node_args::{NodeArgs, ToArgs};
+use crate::cli::node_args::{NodeArgs, RequestArgs};
 use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
 
 /// Time between two requests of `--watch`. Events would not tell of changed services.
@@ -46,27 +48,38 @@ pub(crate) struct ResolveArgs {
     name: String,
 
     #[command(flatten)]
-    to: ToArgs,
+    request: RequestArgs,
 }
 
 pub(crate) fn list(args: &NodesArgs) -> u8 {
     let (mut node, form) = (args.node.to().open(), Form::here(args.json));
     let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, form.room()).get(1..) {
         Some(lines) => lines.join("\n"),
-        None => "no master offers this service; `node resolve` also finds web servers".to_owned(),
+        None => "no master offers this service; `node member resolve` also finds backends".to_owned(),
     };
     match entries(&mut node, args.service.as_ref()) {
-        Ok(_) if args.watch => unwritten(&watch(&mut node, args.service.as_ref()), exit::OK),
+        Ok(_) if args.watch => {
+            let row = |it: NodeEntry| ((it.address, it.name.unwrap_or(it.key)), it.status.as_str());
+            let look = || {
+                let (_, all) = entries(&mut node, args.service.as_ref()).inspect_err(|_| node.hang_up())?;
+                Ok(all.into_iter().map(row).collect())
+            };
+            unwritten(&watch(WATCH_INTERVAL, look), exit::OK)
+        }
         outcome => CommandOutput::answer(outcome, form, table).print(),
     }
 }
 
-pub(crate) fn resolve(ResolveArgs { name, to }: &ResolveArgs) -> u8 {
+pub(crate) fn resolve(ResolveArgs { name, request }: &ResolveArgs) -> u8 {
+    let to = &request.to;
     let output = match addresses(&mut to.open(), name) {
         Ok(found) if found.is_empty() => {
             CommandOutput::error(format!("{} knows no healthy service or master named `{}`", to.to, one_line(name)))
         }
-        Ok(found) => CommandOutput::line(Vec::from_iter(found).join("\n"), exit::OK),
+        Ok(found) => {
+            let found = Vec::from_iter(found);
+            request.form().either(found.join("\n"), &json!({"NAME": name, "ADDRESSES": found}))
+        }
         Err(error) => CommandOutput::error(error),
     };
     output.print()
@@ -90,7 +103,7 @@ fn addresses(node: &mut Connection, name: &str) -> Result<BTreeSet<String>, AskE
 }
 
 /// The node and its registry, ordered by address.
-fn entries(node: &mut Connection, service: Option<&ServiceName>) -> Result<Told<Vec<NodeEntry>>, AskError> {
+pub(super) fn entries(node: &mut Connection, service: Option<&ServiceName>) -> Result<Told<Vec<NodeEntry>>, AskError> {
     let (lines, pages) = all_pages::<NodesAnswer>(node, Duration::ZERO, |after| {
         let query = NodesQuery { after, ..NodesQuery::default() };
         match service.cloned() {
@@ -106,30 +119,32 @@ fn entries(node: &mut Connection, service: Option<&ServiceName>) -> Result<Told<
     Ok((lines, all))
 }
 
-/// Ends only if standard output cannot be written. A node that is no longer listed is printed as `REMOVED`.
-fn watch(node: &mut Connection, service: Option<&ServiceName>) -> io::Error {
+/// Prints the changes of what `look` finds: the status of each node, by its place and name. Ends only if standard output
+/// cannot be written. A node that is no longer listed is printed as `REMOVED`.
+pub(super) fn watch<P: Display + Ord>(
+    interval: Duration,
+    mut look: impl FnMut() -> Result<BTreeMap<(P, String), &'static str>, AskError>,
+) -> io::Error {
     let (mut shown, mut is_failing) = (BTreeMap::new(), false);
     loop {
-        match entries(node, service) {
-            Ok((_, all)) => {
-                let row = |it: NodeEntry| ((it.address, it.name.unwrap_or(it.key)), it.status.as_str());
-                let current: BTreeMap<_, _> = all.into_iter().map(row).collect();
+        match look() {
+            Ok(current) => {
                 let removed = shown.keys().filter(|who| !current.contains_key(*who)).map(|who| (who, &"REMOVED"));
                 let changed = current.iter().filter(|(who, status)| shown.get(*who) != Some(*status));
                 for ((address, name), status) in removed.chain(changed) {
-                    if let Err(error) = writeln!(io::stdout(), "{status:7} {address} {}", one_line(name)) {
+                    if let Err(error) = writeln!(io::stdout(), "{}", one_line(&format!("{status:7} {address} {name}")))
+                    {
                         return error;
                     }
                 }
                 (shown, is_failing) = (current, false);
             }
             Err(error) => {
-                node.hang_up();
                 if !std::mem::replace(&mut is_failing, true) {
                     eprintln!("warning: {error}; trying again");
                 }
             }
         }
-        sleep(WATCH_INTERVAL);
+        sleep(interval);
     }
 }

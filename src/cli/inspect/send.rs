@@ -1,45 +1,41 @@
-//! `node send`: sends lines to a node and prints the answers.
+//! `node tool send`: sends lines to a node and prints the answers.
 
 use std::io::{self, BufRead, BufReader, Write};
 
 use clap::Args;
 use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_command::credentials;
-use mutirao_command::values::Span;
-use mutirao_wire::Address;
 use mutirao_wire::text::{Decoder, printable};
 use serde_json::Value;
 
 use crate::cli::exit;
+use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{Form, unwritten};
 use crate::cli::output::pretty::pretty;
 
-/// Options of `node send`.
+/// Options of `node tool send`.
 #[derive(Args, Debug)]
+#[command(mut_arg("patience", |arg| arg.long("wait").default_value("5")))]
 pub(crate) struct SendArgs {
-    /// The node to ask
-    #[arg(value_name = "HOST:PORT", value_parser = crate::cli::node_args::first_there)]
-    address: Address,
-
-    /// Lines to send, each a JSON object or a task name such as LOAD; read from standard input if there are none
+    /// Lines to send, each a JSON object or a task name such as LOAD; read from standard input if there are none. The
+    /// first argument may be HOST:PORT, the same as --to
     #[arg(value_name = "LINE")]
     lines: Vec<String>,
+
+    #[command(flatten)]
+    to: ToArgs,
 
     /// Keep printing lines until the peer closes the connection (for EVENTS)
     #[arg(long)]
     follow: bool,
 
     /// Print answers unchanged, even on a terminal
-    #[arg(long, conflicts_with = "pretty")]
-    raw: bool,
+    #[arg(long, alias = "raw", conflicts_with = "pretty")]
+    json: bool,
 
     /// Print answers indented, even in a pipe
     #[arg(long)]
     pretty: bool,
-
-    /// How long to wait for a connection and for each answer
-    #[arg(long, value_name = "SECONDS", default_value = "5")]
-    wait: Span,
 }
 
 /// Format of printed answers.
@@ -61,14 +57,19 @@ impl Style {
 /// Sends the lines and prints the answers. Fails if an answer is an error or missing.
 pub(crate) fn run(args: &SendArgs) -> u8 {
     let Form { terminal, colour, .. } = Form::here(false);
-    let style = Style { pretty: args.pretty || (terminal && !args.raw), terminal, colour };
+    let style = Style { pretty: args.pretty || (terminal && !args.json), terminal, colour };
     let mut out = io::stdout().lock();
-    let client = Connection::new(args.address.clone(), args.wait.0).showing(credentials::current());
+    let mut lines = &args.lines[..];
+    let to = match args.to.or_first_of(&mut lines) {
+        Ok(to) => to,
+        Err(why) => return exit::error(exit::USAGE, why),
+    };
+    let client = Connection::new(to.first_there(), to.patience.0).showing(credentials::current());
     let mut session = Session { client, style, out: &mut out };
-    let outcome = if args.lines.is_empty() {
+    let outcome = if lines.is_empty() {
         session.lines(BufReader::new(Decoder::new(io::stdin())).lines(), args.follow)
     } else {
-        session.lines(args.lines.iter().map(|line| Ok(line.clone())), args.follow)
+        session.lines(lines.iter().map(|line| Ok(line.clone())), args.follow)
     };
     match outcome {
         Ok(true) => exit::OK,
@@ -150,6 +151,7 @@ mod tests {
     use std::time::Duration;
 
     use mutirao_api::scripted::peer;
+    use mutirao_wire::Address;
 
     use super::*;
 

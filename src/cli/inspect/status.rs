@@ -7,7 +7,6 @@ use mutirao_api::ask::{AskError, excerpt};
 use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_api::question::{Told, each_page, question};
 use mutirao_command::credentials;
-use mutirao_command::values::Span;
 use mutirao_wire as wire;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
@@ -18,6 +17,7 @@ use mutirao_wire::{
 use serde_json::{Value, json};
 
 use crate::cli::node::view::millis;
+use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{self, PeerRow, Room, rtt_text};
 
@@ -29,26 +29,24 @@ const HELLO_WITHIN: Duration = Duration::from_secs(2);
 
 /// Options of `node status`.
 #[derive(Args, Debug)]
+#[command(mut_arg("patience", |arg| arg.long("wait").default_value("5")))]
 pub(crate) struct StatusArgs {
-    /// The node to ask [default: 127.0.0.1:9101, or the node in NODE_TO]
-    #[arg(value_name = "HOST:PORT", value_parser = crate::cli::node_args::first_there)]
-    address: Address,
+    #[command(flatten)]
+    node: NodeArgs,
 
     /// Print the unchanged answers in one JSON object
     #[arg(long)]
     json: bool,
-
-    /// How long to wait for a connection and for each answer
-    #[arg(long, value_name = "SECONDS", default_value = "5")]
-    wait: Span,
 }
 
 /// Queries the node and prints the report. Fails if the node does not answer.
 pub(crate) fn run(args: &StatusArgs) -> u8 {
     let form = Form::here(args.json);
-    match Report::ask(&args.address, args.wait.0) {
+    let to = args.node.to();
+    let address = to.first_there();
+    match Report::ask(&address, to.patience.0) {
         Ok(report) if args.json => CommandOutput::from(form.value(&report.json().to_string())),
-        Ok(report) => CommandOutput::from(report.text(&args.address, form.room())),
+        Ok(report) => CommandOutput::from(report.text(&address, form.room())),
         Err(error) => CommandOutput::error(error),
     }
     .print()
@@ -179,6 +177,8 @@ impl Report {
 fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Duration) -> String {
     let HelloAnswer { presence: who, version, dialects, uptime, heartbeats, .. } = hello;
     let LoadReport { cpu, memory, pending, running, workers, saturated } = own.load;
+    let dialects: Vec<&str> =
+        dialects.iter().map(String::as_str).filter(|it| *it != mutirao_wire::NEWER_JOBS).collect();
     let percent = |share: Permille| format!("{:.1} %", share.get() as f64 / 10.0);
     let yes_or_no = |flag| if flag { "yes" } else { "no" };
     let hot = match own.cpu_threshold.get() {
@@ -197,13 +197,13 @@ fn native_text(address: &Address, hello: &HelloAnswer, own: &LoadAnswer, rtt: Du
         format!("  speaks     {}", dialects.join(", ")),
         format!("  up         {}, {heartbeats} heartbeats answered, round trip {}", age_text(*uptime), rtt_text(rtt)),
         format!(
-            "  load       CPU {}, memory {}, {pending} pending, {running} running, {workers} workers, score {:?}",
+            "  load       CPU {}, memory {}, {pending} waiting, {running} running, {workers} workers, score {:?}",
             percent(cpu),
             percent(memory),
             own.score.0 as f64 / 1000.0
         ),
         format!(
-            "  saturated  {}: above {} pending, until below {}, each for {}",
+            "  saturated  {}: above {} waiting, until below {}, each for {}",
             yes_or_no(saturated),
             own.capacity,
             own.release,
@@ -380,8 +380,8 @@ mod tests {
             "alpha ab12cd34",
             "master of group default",
             "up         1 min, 12 heartbeats answered",
-            "CPU 12.3 %, memory 40.0 %, 7 pending",
-            "saturated  yes: above 100 pending, until below 60, each for 2.0 s",
+            "CPU 12.3 %, memory 40.0 %, 7 waiting",
+            "saturated  yes: above 100 waiting, until below 60, each for 2.0 s",
             "hot        no: above 70.0 % CPU",
             "peers      3, asked every 2.0 s, TIMEOUT after 6.0 s",
             "agreement  follows beta at term 4, member 1 of 5f0e9a34; 3 vote, 1 spare",

@@ -1,5 +1,5 @@
-//! `node why`: explains why a job waits, a worker is not lent, a peer is TIMEOUT or a loan is in its state; or lists
-//! the latest decisions. Names and abbreviated ids are looked up in the lists of the node.
+//! `node why`: explains why a job waits, a worker is not lent, a peer is TIMEOUT, or a loan or an app is in its
+//! state; or lists the latest decisions. Names and abbreviated ids are looked up in the lists of the node.
 
 use std::time::Duration;
 
@@ -7,17 +7,18 @@ use clap::Args;
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::connection::Connection;
 use mutirao_api::failover::Search;
-use mutirao_api::question::{all_pages, question};
+use mutirao_api::question::{Told, all_pages, question};
 use mutirao_bulk::fields::parse_key;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{
     Address, Body, Decision, ErrorAnswer, ErrorCode, JobId, JobRef, Lease, LoanId, LoanView, MAX_ID_BYTES, NodesAnswer,
-    NodesQuery, ServerId, WhyAnswer, WhyQuery, quote,
+    NodesQuery, ServerId, ServiceName, WhyAnswer, WhyQuery, quote,
 };
 
+use crate::cli::everywhere::{Scope, gather};
 use crate::cli::farm::loans;
-use crate::cli::group::{lease, members};
+use crate::cli::group::{fleet, lease, members};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 
@@ -30,10 +31,13 @@ pub(crate) struct WhyArgs {
     #[command(flatten)]
     to: ToArgs,
 
-    /// A job, worker, peer, member, loan or lease, by any name or id that another command prints. Without it the latest
+    /// A job, worker, peer, member, loan, lock or app, by any name or id that another command prints. Without it the latest
     /// decisions are listed
     #[arg(value_name = "JOB|WORKER|PEER|LOAN")]
     what: Option<String>,
+
+    #[command(flatten)]
+    scope: Scope,
 
     /// Print the node's answers unchanged, one on each line
     #[arg(long)]
@@ -42,25 +46,28 @@ pub(crate) struct WhyArgs {
 
 /// Sends the query and prints the explanation.
 pub(crate) fn run(args: &WhyArgs) -> u8 {
-    let mut node = args.to.open();
     let form = Form::here(args.json);
-    let found = match &args.what {
-        Some(what) => about_anywhere(&mut node, what),
-        None => latest(&mut node),
+    let Some(what) = &args.what else {
+        return args.scope.sections(&args.to, form, |talk| latest(talk).map(told)).print();
     };
-    match found {
+    let mut node = args.to.open();
+    let found = if args.scope.local { about(&mut node, what) } else { about_anywhere(&mut node, what) };
+    match found.map(|found| with_app(&mut node, what, found)) {
         Ok(found) if found.is_empty() => {
-            let what = args.what.as_deref().unwrap_or_default();
-            let text = format!("no job, worker, peer, loan, lease or group is called `{}`", printable(what));
-            let error = ErrorAnswer { retry: false, ..ErrorAnswer::new("WHY", ErrorCode::NotFound, text) };
-            CommandOutput::error(AskError::Refused(args.to.to.clone(), error))
+            let text = format!("no job, worker, peer, loan, lock, app or group is called `{}`", printable(what));
+            CommandOutput::error(AskError::Refused(
+                args.to.to.clone(),
+                ErrorAnswer::new("WHY", ErrorCode::NotFound, text),
+            ))
         }
-        found => {
-            let found = found.map(|found| (found.iter().map(|told| told.line.clone()).collect(), found));
-            CommandOutput::answer(found, form, |found| text(&found))
-        }
+        found => CommandOutput::answer(found.map(told), form, |text| text),
     }
     .print()
+}
+
+fn told(found: Vec<Explanation>) -> Told<String> {
+    let text = text(&found);
+    (found.into_iter().map(|explanation| explanation.line).collect(), text)
 }
 
 /// A node's explanation for one object.
@@ -76,22 +83,43 @@ struct Explanation {
     decisions: Vec<Decision>,
 }
 
-/// Explains `what` at this node, or else at the master that has a job of this id or key.
+/// Explains `what` at this node, or else at the master that has a job of this id or key, or else at any other.
 fn about_anywhere(talk: &mut Connection, what: &str) -> Result<Vec<Explanation>, AskError> {
     let here = about(talk, what);
     if here.as_ref().map_or_else(|error| !error.is_away(), |found| !found.is_empty()) {
         return here;
     }
     for job in [JobId::new(what).map(JobRef::Id), parse_key(what).ok().map(JobRef::Key)].into_iter().flatten() {
-        match talk.find(&job) {
-            Search::Found(_) => return about(talk, what),
-            Search::Away(master) if matches!(job, JobRef::Key(_)) => {
-                eprintln!("note: {master} may have such a job, but does not answer");
-            }
-            Search::Away(_) | Search::Nowhere => {}
+        if let Search::Found(_) = talk.find(&job) {
+            return about(talk, what);
         }
     }
+    let own = talk.address().clone();
+    let elsewhere = |other: &mut Connection| if *other.address() == own { Ok(Vec::new()) } else { about(other, what) };
+    if talk.masters().are_several()
+        && let Ok(all) = gather(talk, elsewhere)
+        && let Some(part) = all.noted().into_iter().find(|part| !part.answer.is_empty())
+    {
+        talk.move_to(&part.address);
+        return Ok(part.answer);
+    }
     here
+}
+
+/// Adds the app of this name. That needs a majority of the masters, for which the question about a job does not wait.
+fn with_app(talk: &mut Connection, what: &str, mut found: Vec<Explanation>) -> Vec<Explanation> {
+    let name = ServiceName::new(what).filter(|_| found.iter().all(|told| told.kind != "job"));
+    match name.map_or(Ok(None), |name| fleet::why::explain(talk, &name)) {
+        Ok(told) => found.extend(told.map(|(answers, lines)| Explanation {
+            kind: "app",
+            line: answers.join("\n"),
+            why: Some(lines.join("\n  ")),
+            decisions: Vec::new(),
+        })),
+        Err(error) if error.retry() && found.is_empty() => eprintln!("note: apps could not be searched: {error}"),
+        Err(_) => {}
+    }
+    found
 }
 
 /// Tries each kind of object that `what` can name. Nodes know full ids and most names; abbreviations are looked up in
@@ -246,7 +274,7 @@ fn leases(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, A
             Some(holder) => format!("`{name}` is held by {holder}, fence {fence}"),
             None => format!("`{name}` is free; its last fence was {fence}"),
         };
-        Explanation { kind: "lease", line: line.clone(), why: Some(why), decisions: Vec::new() }
+        Explanation { kind: "lock", line: line.clone(), why: Some(why), decisions: Vec::new() }
     };
     Ok(named.map(told).collect())
 }

@@ -110,7 +110,7 @@ impl<'a> OpenBatches<'a> {
                 deleted = client.delete(key);
             }
             if let Err(error) = deleted {
-                let advice = format!("jobs that wait for it stay held until `node publish --delete {key}`");
+                let advice = format!("jobs that wait for it stay held until `node value rm {key}`");
                 eprintln!("warning: cannot mark a batch as complete: {error}; {advice}");
             }
         }

@@ -12,27 +12,24 @@ use mutirao_api::question::Told;
 use mutirao_bulk::fields::parse_name;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Address, BatchView, Body, JobCounts, JobId, JobRecord, JobStatus, ServiceName, WAITS_FOR_RETRY};
+use mutirao_wire::{Address, BatchView, Body, JobCounts, JobRecord, JobStatus, ServiceName, WAITS_FOR_RETRY};
 
-use super::batch_jobs::{self, Gathered};
+use super::batch_jobs;
 use super::batch_table;
-use super::change::change_many;
+use super::change::{RETRIED, change_many, ids};
 use super::collect::{Collector, Work};
 use super::jobs::work_text;
 use super::submitting::progress_bar;
 use super::work::{WaitLimit, runs_command};
+use crate::cli::everywhere::Gathered;
 use crate::cli::exit;
-use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{Columns, grid};
 
-/// Options of `node batch`.
+/// Options of `node batch show`.
 #[derive(Args, Debug)]
-#[command(args_conflicts_with_subcommands = true)]
-pub(crate) struct BatchArgs {
-    #[command(subcommand)]
-    action: Option<Action>,
-
+pub(crate) struct ShowArgs {
     /// Show the progress of this batch [default: list all]
     #[arg(value_parser = parse_name)]
     name: Option<ServiceName>,
@@ -45,9 +42,11 @@ pub(crate) struct BatchArgs {
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum BatchCommand {
     /// List the batches with their progress
     Ls(RequestArgs),
+    /// Show the progress of a batch and the remaining time
+    Show(ShowArgs),
     /// Queue the failed jobs of a batch again
     Retry {
         #[command(flatten)]
@@ -68,7 +67,7 @@ enum Action {
         #[arg(long, value_parser = crate::cli::path::parser())]
         dir: Option<PathBuf>,
         /// Print CSV with a row for each job: its inputs, exit code, duration, worker, and its output or the fields of that
-        #[arg(long, conflicts_with = "dir")]
+        #[arg(long, conflicts_with_all = ["dir", "json"])]
         table: bool,
         #[command(flatten)]
         wait: Wait,
@@ -76,16 +75,16 @@ enum Action {
 }
 
 #[derive(Args, Debug)]
-struct Batch {
+pub(crate) struct Batch {
     /// The name of the batch
     #[arg(value_parser = parse_name)]
     name: ServiceName,
     #[command(flatten)]
-    to: ToArgs,
+    request: RequestArgs,
 }
 
 #[derive(Args, Debug)]
-struct Wait {
+pub(crate) struct Wait {
     /// Wait until all jobs have ended, or for this long; the exit code is 0 only if all are OK
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, requires = "name",
           default_missing_value = WaitLimit::FOR_EVER)]
@@ -102,38 +101,41 @@ impl Wait {
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 /// Runs the command, and returns its exit code.
-pub(crate) fn run(args: BatchArgs) -> Outcome<u8> {
-    match (args.action, args.name) {
-        (None, Some(name)) => Batch { name, to: args.request.to }.follow(&args.wait, args.request.json),
-        (None, None) => Ok(list(&args.request)),
-        (Some(Action::Ls(request)), _) => Ok(list(&request)),
-        (Some(Action::Retry { batch, wait, .. }), _) => {
+pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
+    match command {
+        BatchCommand::Show(ShowArgs { name: Some(name), wait, request }) => Batch { name, request }.follow(&wait),
+        BatchCommand::Show(args) => Ok(list(&args.request)),
+        BatchCommand::Ls(request) => Ok(list(&request)),
+        BatchCommand::Retry { batch, wait, .. } => {
             let failed = batch.jobs(|status| matches!(status, JobStatus::Nok | JobStatus::Buried))?;
-            let code = change_many(&batch.to, ids(failed.into_iter()), Body::Kick, "queued again").print();
-            if code == exit::OK && wait.wait.is_some() { batch.follow(&wait, false) } else { Ok(code) }
+            let code = change_many(&batch.request.to, ids(failed.into_iter()), Body::Kick)
+                .shown(RETRIED, batch.request.form())
+                .print();
+            if code == exit::OK && wait.wait.is_some() { batch.follow(&wait) } else { Ok(code) }
         }
-        (Some(Action::Cancel(batch)), _) => {
+        BatchCommand::Cancel(batch) => {
             // The newest first: otherwise each freed slot would start a job that is about to be cancelled.
             let open = batch.jobs(|status| !status.is_ended())?.into_iter().rev();
-            Ok(change_many(&batch.to, ids(open), Body::Cancel, "cancelled").print())
+            Ok(change_many(&batch.request.to, ids(open), Body::Cancel).shown("cancelled", batch.request.form()).print())
         }
-        (Some(Action::Results { batch, table: true, wait, .. }), _) => {
-            batch_table::print(&batch.to, || batch.jobs(|_| true), wait.until())
+        BatchCommand::Results { batch, table: true, wait, .. } => {
+            batch_table::print(&batch.request.to, || batch.jobs(|_| true), wait.until())
         }
-        (Some(Action::Results { batch, dir, wait, .. }), _) => {
+        BatchCommand::Results { batch, dir, wait, .. } => {
             let (add, jobs) = crossbeam_channel::unbounded();
             batch
                 .jobs(|_| true)?
                 .into_iter()
                 .try_for_each(move |(_, job)| add.send((job.view.job_id.clone(), work(&job))))?;
-            Ok(Collector::new(&batch.to, &batch.name, dir.as_deref(), progress_bar(jobs.len()))?
+            Ok(Collector::new(&batch.request, &batch.name, dir.as_deref(), progress_bar(jobs.len()))?
                 .run(&jobs, wait.until()))
         }
     }
 }
 
-fn ids(jobs: impl Iterator<Item = (Address, JobRecord)>) -> Vec<(Address, JobId)> {
-    jobs.map(|(master, job)| (master, job.view.job_id)).collect()
+/// The error about a batch that no master has.
+pub(super) fn unknown(name: &ServiceName) -> String {
+    format!("the cluster has no batch `{name}`; `node batch ls` lists its batches")
 }
 
 fn work(job: &JobRecord) -> Work {
@@ -142,12 +144,12 @@ fn work(job: &JobRecord) -> Work {
 
 impl Batch {
     fn unknown(&self) -> Box<dyn Error> {
-        format!("{} has no batch `{}`; `node batch ls` lists its batches", self.to.to, self.name).into()
+        unknown(&self.name).into()
     }
 
     /// Each job with a wanted status and its master, oldest first.
     fn jobs(&self, wanted: fn(JobStatus) -> bool) -> Outcome<Vec<(Address, JobRecord)>> {
-        let talk = self.to.join()?;
+        let talk = self.request.to.join()?;
         let until = Instant::now() + talk.patience;
         let mut all = batch_jobs::jobs(&talk, &self.name)?;
         // The master that has the batch may just be restarting.
@@ -164,8 +166,8 @@ impl Batch {
     }
 
     /// Prints the progress, after waiting if that was asked for. Masters may restart or be lost meanwhile.
-    fn follow(&self, wait: &Wait, json: bool) -> Outcome<u8> {
-        let talk = self.to.join()?;
+    fn follow(&self, wait: &Wait) -> Outcome<u8> {
+        let talk = self.request.to.join()?;
         let began = Instant::now();
         let until = wait.until();
         let bar = ProgressBar::new_spinner();
@@ -207,7 +209,7 @@ impl Batch {
             counts if open(counts) > 0 => exit::UNFINISHED,
             _ => exit::FAILURE,
         };
-        let shown = CommandOutput::answer(Ok((lines, &batch)), Form::here(json), |batch| {
+        let shown = CommandOutput::answer(Ok((lines, &batch)), self.request.form(), |batch| {
             progress(batch) + &batch.held.as_ref().map(|why| format!("\nit {}", printable(why))).unwrap_or_default()
         });
         let missing = most - total(&batch.counts);

@@ -1,6 +1,7 @@
-//! Gathers a batch from all masters of the cluster. Its jobs may be at several of them, and a job with two copies counts
-//! once.
+//! Gathers jobs and batches from all masters of the cluster. The jobs of a batch may be at several of them, and a job with
+//! two copies counts once.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -10,76 +11,74 @@ use mutirao_api::failover::is_standby;
 use mutirao_api::question::{Told, all_pages};
 
 use mutirao_wire::{
-    Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, Message, NamesQuery, RecordsQuery,
+    Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, NamesQuery, RecordsQuery,
     ServiceName, literal,
 };
 
 use super::jobs::each_page_of_records;
-
-/// What the masters have said, and why the others could not be asked.
-pub(super) struct Gathered<T> {
-    pub(super) found: T,
-    pub(super) away: Vec<AskError>,
-}
-
-impl<T> Gathered<T> {
-    /// Tells the user which masters are left out.
-    pub(super) fn noted(self) -> T {
-        self.away.iter().for_each(|error| eprintln!("note: jobs that only this master has are left out: {error}"));
-        self.found
-    }
-}
-
-/// Asks all masters. Fails if none answers.
-fn gather<T: Send>(
-    talk: &Connection,
-    question: impl Fn(&mut Connection) -> Result<T, AskError> + Sync,
-) -> Result<Gathered<Vec<(Address, T)>>, AskError> {
-    let mut all = Gathered { found: Vec::new(), away: Vec::new() };
-    let patient = |other: &mut Connection| {
-        other.connect()?;
-        other.patience = talk.patience;
-        question(other)
-    };
-    for (master, outcome) in talk.survey(patient) {
-        match outcome {
-            Ok(answer) => all.found.push((master, answer)),
-            Err(error) => all.away.push(error),
-        }
-    }
-    all.away.sort_by_key(|error| !error.retry());
-    if all.found.is_empty() { Err(all.away.remove(0)) } else { Ok(all) }
-}
+use crate::cli::everywhere::{Gathered, Part, gather};
+use crate::cli::output::command_output::Form;
 
 /// The jobs of a batch, oldest first, each with the master at which it has come furthest. Their results are left out.
 pub(super) fn jobs(talk: &Connection, name: &ServiceName) -> Result<Gathered<Vec<(Address, JobRecord)>>, AskError> {
-    let query = literal!(RecordsQuery { batch: Some(name.clone()), ..RecordsQuery::default() });
-    let Gathered { found, away } = gather(talk, |talk| {
+    matching(talk, &literal!(RecordsQuery { batch: Some(name.clone()), ..RecordsQuery::default() }))
+}
+
+/// The same for any jobs.
+pub(super) fn matching(
+    talk: &Connection,
+    query: &RecordsQuery,
+) -> Result<Gathered<Vec<(Address, JobRecord)>>, AskError> {
+    let Gathered { found, away } = records(talk, query, false)?;
+    let with_master =
+        |Part { address, answer, .. }: Part<Vec<JobRecord>>| answer.into_iter().map(move |job| (address.clone(), job));
+    let by_age = |(_, job): &(Address, JobRecord)| job.view.age;
+    Ok(Gathered { found: oldest_first(found.into_iter().map(with_master), by_age), away })
+}
+
+/// The jobs that match. A job with two copies is listed only for the master at which it has come furthest.
+pub(super) fn records(
+    talk: &Connection,
+    query: &RecordsQuery,
+    with_results: bool,
+) -> Result<Gathered<Vec<Part<Vec<JobRecord>>>>, AskError> {
+    let mut all = gather(talk, |talk| {
         let mut jobs = Vec::new();
-        each_page_of_records(talk, &query, |_, _, mut page| {
-            page.jobs.iter_mut().for_each(|job| job.view.result = None);
+        each_page_of_records(talk, query, |_, _, mut page| {
+            page.jobs.iter_mut().filter(|_| !with_results).for_each(|job| job.view.result = None);
             jobs.append(&mut page.jobs);
             Ok::<(), AskError>(())
         })?;
         Ok(jobs)
     })?;
-    let progress = |job: &JobRecord| {
-        let job = &job.view;
-        (job.status == JobStatus::Ok, job.attempt, job.status.is_ended(), !is_standby(job))
-    };
-    let mut jobs = Vec::<(Address, JobRecord)>::new();
-    let mut places = BTreeMap::<JobId, usize>::new();
-    for (master, records) in found {
-        for job in records {
-            let place = *places.entry(job.view.job_id.clone()).or_insert(jobs.len());
-            match jobs.get_mut(place) {
-                None => jobs.push((master.clone(), job)),
-                Some(known) if progress(&job) > progress(&known.1) => *known = (master.clone(), job),
-                Some(_) => {}
+    let mut furthest = BTreeMap::<JobId, _>::new();
+    for (nth, part) in all.found.iter().enumerate() {
+        for JobRecord { view: job, .. } in &part.answer {
+            let progress = (job.status == JobStatus::Ok, job.attempt, job.status.is_ended(), !is_standby(job));
+            let best = furthest.entry(job.job_id.clone()).or_insert((progress, nth));
+            if progress > best.0 {
+                *best = (progress, nth);
             }
         }
     }
-    Ok(Gathered { found: jobs, away })
+    for (nth, part) in all.found.iter_mut().enumerate() {
+        part.answer.retain(|job| furthest[&job.view.job_id].1 == nth);
+    }
+    Ok(all)
+}
+
+/// Merges lists by the age of their entries, and keeps the order within each. Sorting would not, because the pages of a list
+/// are made at different moments.
+pub(super) fn oldest_first<T>(
+    lists: impl Iterator<Item = impl Iterator<Item = T>>,
+    age: impl Fn(&T) -> Option<Duration>,
+) -> Vec<T> {
+    let mut lists: Vec<_> = lists.map(Iterator::peekable).collect();
+    let next = || {
+        let heads = lists.iter_mut().filter_map(|list| Some((age(list.peek()?), list)));
+        heads.min_by_key(|(age, _)| Reverse(*age))?.1.next()
+    };
+    std::iter::from_fn(next).collect()
 }
 
 /// The progress of this batch or of all, with the answer that one master would give if it had all jobs.
@@ -90,7 +89,7 @@ pub(super) fn views(talk: &Connection, name: Option<&ServiceName>) -> Result<Gat
     let mut shared = Vec::new();
     let mut lines = Vec::new();
     let is_alone = found.len() == 1;
-    for (_, (answer, pages)) in found {
+    for Part { answer: (answer, pages), .. } in found {
         lines = answer;
         for batch in pages.into_iter().flat_map(|page| page.batches) {
             let Some(known) = batches.get_mut(&batch.name) else {
@@ -117,9 +116,7 @@ pub(super) fn views(talk: &Connection, name: Option<&ServiceName>) -> Result<Gat
     let batches: Vec<BatchView> = batches.into_values().collect();
     if !is_alone {
         let answer = Body::BatchesAnswer(Box::new(BatchesAnswer { batches: batches.clone(), more: false }));
-        let mut line = Vec::new();
-        mutirao_wire::encode(&Message::plain(answer), &mut line);
-        lines = vec![String::from_utf8_lossy(line.trim_ascii_end()).into_owned()];
+        lines = vec![Form::encoded(answer)];
     }
     Ok(Gathered { found: (lines, batches), away })
 }

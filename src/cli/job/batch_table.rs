@@ -77,7 +77,10 @@ pub(super) fn print(to: &ToArgs, list: impl Fn() -> Listed, until: Option<Instan
         return Ok(unwritten(&error, exit::OK));
     }
     if table.shortened > 0 {
-        eprintln!("note: {} cells are cut to what a spreadsheet can hold; --dir saves whole outputs", table.shortened);
+        eprintln!(
+            "note: {} cells are cut to what a spreadsheet can hold; --output-dir saves whole outputs",
+            table.shortened
+        );
     }
     let missing = missing_rows(&jobs);
     if missing > 0 {

@@ -14,48 +14,40 @@ use mutirao_wire::{
 
 use super::work::{Target, parse_json};
 use crate::cli::exit;
+use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{self, CommandOutput, Form};
 use crate::cli::output::table::{self, Columns};
 
 /// Options of `node call`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
+#[command(mut_arg("patience", |arg| arg.default_value("5").help(PATIENCE)))]
 pub(crate) struct CallArgs {
-    /// The node to ask. It forwards the call to a provider of the service, or names one
-    #[arg(value_name = "HOST:PORT", value_parser = crate::cli::node_args::first_there)]
-    to: Address,
-
-    /// Service and method to call; without it, the available services are listed
-    #[arg(value_name = "SERVICE.METHOD")]
-    target: Option<Target>,
-
-    /// Parameters: any JSON value [default: null]
-    #[arg(value_name = "PARAMS", value_parser = parse_json)]
-    params: Option<Json>,
+    /// Service and method to call, and its parameters as any JSON value; without them, the available services are
+    /// listed. The first argument may be HOST:PORT, the same as --to
+    #[arg(value_names = ["SERVICE.METHOD", "PARAMS"], num_args = 0..)]
+    words: Vec<String>,
 
     /// Call the method on every node that offers it, and print the id and the result of each
-    #[arg(long, requires = "target")]
+    #[arg(long)]
     all: bool,
 
     /// Time limit of the call [default: 30]
     #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(1), MAX_CALL, "1 ms to 1 h"))]
     timeout: Option<Span>,
 
-    /// How long to wait for a connection, and for the node's answer after the time limit of the call
-    #[arg(long, value_name = "SECONDS", default_value = "5")]
-    patience: Span,
-
-    /// Print the node's answer unchanged
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    request: RequestArgs,
 }
+
+const PATIENCE: &str = "How long to wait for a connection, and for the node's answer after the time limit of the call";
 
 const EXAMPLES: &str = "\
 Examples:
-  node call 127.0.0.1:9101                           lists all services
-  node call 127.0.0.1:9101 system.info
-  node call 127.0.0.1:9101 system.info --all
-  node call 127.0.0.1:9101 primes.count '{\"n\":1000}' --timeout 5
+  node call                                    lists all services
+  node call system.info --to 127.0.0.1:9102
+  node call system.info --all
+  node call primes.count '{\"n\":1000}' --timeout 5
 
 This command never repeats a call whose answer was lost, because the call may
 have been executed. It follows up to three redirects of busy nodes.
@@ -67,22 +59,40 @@ get all output:
 
 /// Calls and prints the result, or lists the available services.
 pub(crate) fn run(args: &CallArgs) -> u8 {
+    let (to, wanted) = match args.read() {
+        Ok(read) => read,
+        Err(why) => return exit::error(exit::USAGE, why),
+    };
     let mut open =
-        |address: &Address| Box::new(credentials::connection(address, args.patience.0)) as Box<dyn Conversation>;
-    let form = Form::here(args.json);
-    match args.call().filter(|_| args.all) {
-        Some(call) => broadcast(open(&args.to).as_mut(), call, form),
-        None => conclude(call(args, &mut open), form),
+        |address: &Address| Box::new(credentials::connection(address, to.patience.0)) as Box<dyn Conversation>;
+    let mut first = open(&to.first_there());
+    match wanted {
+        Some(call) if args.all => broadcast(first.as_mut(), call, args.request.form()),
+        wanted => conclude(call(first, wanted, &mut open), args.request.form()),
     }
     .print()
 }
 
 impl CallArgs {
-    fn call(&self) -> Option<Call> {
-        let Target { service, method } = self.target.clone()?;
+    /// The node to ask, and the call. The parser cannot read the arguments, because the first one may be left out.
+    fn read(&self) -> Result<(ToArgs, Option<Call>), String> {
+        let mut words = &self.words[..];
+        let to = self.request.to.or_first_of(&mut words)?;
+        let (target, params) = match words {
+            [] if self.all => return Err("--all needs SERVICE.METHOD".to_owned()),
+            [] => return Ok((to, None)),
+            [target] => (target, None),
+            [target, params] => (target, Some(params)),
+            [_, _, more, ..] => {
+                return Err(format!("unexpected argument '{more}'; expected PARAMS in one pair of quotes"));
+            }
+        };
+        let Target { service, method } =
+            target.parse().map_err(|why| format!("invalid SERVICE.METHOD '{target}': {why}"))?;
+        let params =
+            params.map_or(Ok(Json::null()), |text| parse_json(text)).map_err(|why| format!("invalid PARAMS: {why}"))?;
         let timeout = self.timeout.map_or(DEFAULT_CALL, |span| span.0);
-        let params = self.params.clone().unwrap_or_else(Json::null);
-        Some(Call { service, method, params, timeout, hops: 0, ignored: None })
+        Ok((to, Some(Call { service, method, params, timeout, hops: 0, ignored: None })))
     }
 }
 
@@ -111,11 +121,11 @@ fn broadcast(talk: &mut dyn Conversation, call: Call, form: Form) -> CommandOutp
 }
 
 fn call(
-    args: &CallArgs,
+    mut talk: Box<dyn Conversation>,
+    wanted: Option<Call>,
     open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
 ) -> Result<(Box<dyn Conversation>, Reply), AskError> {
-    let mut talk = open(&args.to);
-    let Some(call) = args.call() else {
+    let Some(call) = wanted else {
         return ask(talk.as_mut(), Body::Calls, Duration::ZERO).map(|reply| (talk, reply));
     };
     let answered = follow(talk.as_mut(), open, &mut |talk, hops| {
@@ -144,19 +154,29 @@ fn conclude(outcome: Result<(Box<dyn Conversation>, Reply), AskError>, form: For
 const OFFERS: Columns =
     Columns { titles: &["SERVICE", "METHODS", "WHERE", "BY"], numbers: &[], dispensable: &[2], coloured: None };
 
+/// The same, if a service has a version or a description.
+const DESCRIBED_OFFERS: Columns =
+    Columns { titles: &["SERVICE", "METHODS", "WHERE", "BY", "VERSION", "DESCRIPTION"], ..OFFERS };
+
 fn offers(instances: &[Instance], form: Form) -> String {
-    let mut rows: Vec<[String; 4]> = Vec::new();
+    let mut rows: Vec<[String; 6]> = Vec::new();
     for instance in instances {
         let by = table::name_and_id(Some(&instance.name), Some(instance.server_id.tag()));
         for offer in &instance.services {
-            let row = [offer.name.to_string(), methods(offer), instance.place.as_str().to_owned(), by.clone()];
-            rows.push(row);
+            let place = instance.place.as_str().to_owned();
+            let version = offer.version().unwrap_or_default().to_owned();
+            let description = offer.description().unwrap_or_default().to_owned();
+            rows.push([offer.name.to_string(), methods(offer), place, by.clone(), version, description]);
         }
     }
     if rows.is_empty() {
         return "no service is offered here; start a worker or a master with --services DIR".to_owned();
     }
     rows.sort();
+    if rows.iter().any(|[.., version, description]| !version.is_empty() || !description.is_empty()) {
+        return table::grid(&DESCRIBED_OFFERS, &rows, form.room()).join("\n");
+    }
+    let rows: Vec<[String; 4]> = rows.into_iter().map(|[plain @ .., _, _]| plain).collect();
     table::grid(&OFFERS, &rows, form.room()).join("\n")
 }
 
@@ -189,7 +209,8 @@ mod tests {
     fn run(words: &[&str], acts: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Body>) {
         let args = Line::try_parse_from(["call"].iter().chain(words)).unwrap_or_else(|error| panic!("{error}")).call;
         let script = Script::new("a:1", acts);
-        let outcome = call(&args, &mut |address| Box::new(script.at(address)));
+        let (to, wanted) = args.read().unwrap();
+        let outcome = call(Box::new(script.at(&to.to)), wanted, &mut |address| Box::new(script.at(address)));
         (conclude(outcome, PLAIN), script.told())
     }
 
@@ -223,7 +244,7 @@ mod tests {
     fn an_error_is_one_sentence() {
         let none = ErrorAnswer::new("CALL", ErrorCode::NoService, "nobody offers x");
         let (shown, _) = run(&["a:1", "x"], [Act::Say(Body::Error(Box::new(none)))]);
-        assert_eq!(shown.err, "error: a:1 refused CALL: nobody offers x (NO_SERVICE); trying again may help\n");
+        assert_eq!(shown.err, "error: a:1 refused: nobody offers x (NO_SERVICE)\n");
     }
 
     #[test]
@@ -255,9 +276,12 @@ mod tests {
         for (words, what) in [
             (&["a:1", "x", "{"][..], "not JSON"),
             (&["a:1", "x", "--timeout", "2h"], "1 ms to 1 h"),
-            (&[], "HOST:PORT"),
+            (&["a:1", "--to", "b:1"], "both name a node"),
+            (&["--all"], "needs SERVICE.METHOD"),
+            (&["x", "1", "2"], "unexpected argument"),
         ] {
-            let error = Line::try_parse_from(["call"].iter().chain(words)).unwrap_err().to_string();
+            let line = Line::try_parse_from(["call"].iter().chain(words)).map_err(|error| error.to_string());
+            let error = line.and_then(|line| line.call.read()).unwrap_err();
             assert!(error.contains(what), "{words:?}: {error}");
         }
     }

@@ -1,4 +1,4 @@
-//! `node cancel`, `bury` and `kick`: cancel a job, put it aside, or queue buried and failed jobs again.
+//! `node job cancel`, `bury` and `kick`: cancel a job, put it aside, or queue buried and failed jobs again.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -11,13 +11,19 @@ use mutirao_api::question::each_page_of_jobs;
 use mutirao_bulk::exchange::Exchange;
 use mutirao_bulk::fields::parse_key;
 use mutirao_bulk::pipeline::Fate;
-use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, JobsQuery, Message, RequestId};
+use mutirao_wire::{
+    Address, Body, ErrorCode, JobAnswer, JobId, JobRecord, JobRef, JobStatus, JobsQuery, Message, RecordsQuery,
+    RequestId, literal,
+};
+use serde_json::json;
 
+use super::batch_jobs;
 use super::work::{JobArgs, parse_job_id};
+use crate::cli::everywhere::Scope;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, Form, status_line};
 
-/// Options of `node cancel` and `node bury`.
+/// Options of `node job cancel` and `node job bury`.
 #[derive(Args, Debug)]
 pub(crate) struct ChangeArgs {
     #[command(flatten)]
@@ -32,9 +38,10 @@ pub(crate) struct ChangeArgs {
 pub(crate) enum ChangeCommand {
     /// Cancel a job
     Cancel(ChangeArgs),
-    /// Put a waiting job aside until it is kicked
+    /// Put a waiting job aside until it is retried
     Bury(ChangeArgs),
     /// Queue a buried or failed (NOK) job again
+    #[command(name = "retry", mut_arg("local", |arg| arg.help("With --all: only those of the master that is asked")))]
     Kick {
         /// Id of the job, as printed by `node submit`
         #[arg(value_name = "JOB_ID", required_unless_present_any = ["key", "all"], value_parser = parse_job_id)]
@@ -44,9 +51,12 @@ pub(crate) enum ChangeCommand {
         #[arg(long, value_name = "KEY", conflicts_with = "job_id", value_parser = parse_key)]
         key: Option<String>,
 
-        /// Kick all buried jobs
-        #[arg(long, conflicts_with_all = ["job_id", "key", "json"])]
+        /// Retry all buried jobs
+        #[arg(long, conflicts_with_all = ["job_id", "key"])]
         all: bool,
+
+        #[command(flatten)]
+        scope: Scope,
 
         #[command(flatten)]
         request: RequestArgs,
@@ -60,7 +70,10 @@ pub(crate) fn run(command: ChangeCommand) -> u8 {
         ChangeCommand::Bury(args) => (Body::Bury, args.job.job(), args.request),
         ChangeCommand::Kick { job_id: Some(id), request, .. } => (Body::Kick, JobRef::Id(id), request),
         ChangeCommand::Kick { key: Some(key), request, .. } => (Body::Kick, JobRef::Key(key), request),
-        ChangeCommand::Kick { request, .. } => return all(&mut request.to.open()).print(),
+        ChangeCommand::Kick { request, scope, .. } => {
+            let changed = if scope.local { all_here(&mut request.to.open()) } else { all(&request.to) };
+            return changed.shown(if scope.as_before { "kicked" } else { RETRIED }, request.form()).print();
+        }
     };
     send_change(&mut request.to.open(), change, &job, Form::here(request.json)).print()
 }
@@ -71,8 +84,34 @@ fn send_change(talk: &mut dyn Conversation, change: fn(JobRef) -> Body, job: &Jo
     CommandOutput::answer(outcome.map(|(line, answer)| (vec![line], answer)), form, |it: JobAnswer| status_line(&it))
 }
 
-/// Kicks every buried job. Jobs that were kicked or cancelled in the meantime are skipped.
-fn all(talk: &mut dyn Conversation) -> CommandOutput {
+/// What is said of jobs that were retried.
+pub(super) const RETRIED: &str = "queued again";
+
+/// How many jobs were changed, and why others may not be.
+pub(crate) struct Changed {
+    count: u64,
+    faults: Vec<String>,
+}
+
+impl Changed {
+    /// Says how many jobs are `done`.
+    pub(super) fn shown(self, done: &str, form: Form) -> CommandOutput {
+        form.either(format!("{} {done}", self.count), &json!({"CHANGED": self.count})).with_faults(self.faults)
+    }
+}
+
+/// Retries the buried jobs of all masters. A job with two copies is retried at one of them.
+fn all(to: &ToArgs) -> Changed {
+    let buried = literal!(RecordsQuery { status: Some(JobStatus::Buried), ..RecordsQuery::default() });
+    match to.join().and_then(|talk| batch_jobs::matching(&talk, &buried)) {
+        Ok(jobs) => change_many(to, ids(jobs.noted().into_iter()), Body::Kick),
+        Err(error) => Changed { count: 0, faults: vec![error.to_string()] },
+    }
+}
+
+/// Retries the buried jobs of one master, which may be too old to have records. Jobs that were retried or cancelled in the
+/// meantime are skipped.
+fn all_here(talk: &mut dyn Conversation) -> Changed {
     let mut kicked = 0_u64;
     let buried = JobsQuery { status: Some(JobStatus::Buried), ..JobsQuery::default() };
     let outcome: Result<(), AskError> = each_page_of_jobs(talk, buried, |talk, _, page| {
@@ -85,17 +124,16 @@ fn all(talk: &mut dyn Conversation) -> CommandOutput {
         }
         Ok(())
     });
-    CommandOutput::from(format!("{kicked} kicked")).with_faults(outcome.err().map(|error| error.to_string()))
+    Changed { count: kicked, faults: outcome.err().iter().map(ToString::to_string).collect() }
 }
 
-/// Kicks or cancels many jobs, each at its master, and says how many are `done`. Jobs that have changed in the meantime are
-/// skipped.
-pub(crate) fn change_many(
-    to: &ToArgs,
-    mut jobs: Vec<(Address, JobId)>,
-    change: fn(JobRef) -> Body,
-    done: &str,
-) -> CommandOutput {
+/// The ids of these jobs, each with its master.
+pub(super) fn ids(jobs: impl Iterator<Item = (Address, JobRecord)>) -> Vec<(Address, JobId)> {
+    jobs.map(|(master, job)| (master, job.view.job_id)).collect()
+}
+
+/// Retries or cancels many jobs, each at its master. Jobs that have changed in the meantime are skipped.
+pub(crate) fn change_many(to: &ToArgs, mut jobs: Vec<(Address, JobId)>, change: fn(JobRef) -> Body) -> Changed {
     let mut changed = 0;
     let mut faults = Vec::new();
     while let Some((master, _)) = jobs.first().cloned() {
@@ -104,7 +142,7 @@ pub(crate) fn change_many(
         faults.extend(change_at(to, &master, &changes, &mut changed).err());
     }
     let faults = faults.into_iter().map(|fault| format!("{fault}; the other jobs may be unchanged"));
-    CommandOutput::from(format!("{changed} {done}")).with_faults(faults)
+    Changed { count: changed, faults: faults.collect() }
 }
 
 /// Sends the changes without waiting for each answer. If the master goes away, only a CANCEL is sent again, since a second
@@ -169,15 +207,16 @@ mod tests {
     use crate::cli::job::jobs::tests::answer;
     use crate::cli::output::command_output::tests::job;
 
+    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+
     #[test]
     fn the_job_is_told_as_it_stands_and_another_answer_is_an_error() {
-        let form = Form { json: false, terminal: false, colour: false };
         let answer = JobAnswer { task: JobTask::Cancel, duplicate: false, job: job(JobStatus::Cancelled) };
         let mut script = Script::new("a:1", [Act::Say(Body::JobAnswer(Box::new(answer))), Act::Say(Body::NoTask)]);
         let job = JobRef::Id(JobId::new("a-1-1").unwrap());
-        let shown = send_change(&mut script, Body::Cancel, &job, form);
+        let shown = send_change(&mut script, Body::Cancel, &job, PLAIN);
         assert_eq!(shown, CommandOutput::line("a-1-1 CANCELLED", exit::OK));
-        let shown = send_change(&mut script, Body::Cancel, &job, form);
+        let shown = send_change(&mut script, Body::Cancel, &job, PLAIN);
         assert!(shown.code == exit::FAILURE && shown.err.contains("does not answer like a node"), "{shown:?}");
     }
 
@@ -205,7 +244,7 @@ mod tests {
             done(),
         ];
         let mut script = Script::new("a:1", acts);
-        assert_eq!(all(&mut script), CommandOutput::line("2 kicked", exit::OK));
+        assert_eq!(all_here(&mut script).shown("kicked", PLAIN), CommandOutput::line("2 kicked", exit::OK));
         let told = script.told();
         assert!(matches!(&told[0], Body::Jobs(query) if query.status == Some(JobStatus::Buried)));
         assert_eq!(told.iter().filter(|body| matches!(body, Body::Kick(_))).count(), 4);
@@ -215,7 +254,7 @@ mod tests {
     fn what_was_kicked_before_an_error_is_told() {
         let mut script =
             Script::new("a:1", [page(&["a-1-1", "a-1-2"], false), done(), refused(ErrorCode::StoreFailed)]);
-        let shown = all(&mut script);
+        let shown = all_here(&mut script).shown("kicked", PLAIN);
         assert_eq!((shown.out.as_str(), shown.code), ("1 kicked\n", exit::FAILURE));
         assert!(shown.err.contains("STORE_FAILED"), "{}", shown.err);
     }

@@ -12,12 +12,13 @@ use mutirao_bulk::exchange::Exchange;
 use mutirao_bulk::results::{Outcome, ResultsError, Tally, results};
 use mutirao_net::files::Remote;
 use mutirao_wire::text::one_line;
-use mutirao_wire::{JobId, ServiceName, Stream};
+use mutirao_wire::{JobId, Json, ServiceName, Stream};
+use serde_json::json;
 
 use super::files::{self, copy_result, copy_stream, replace};
 use crate::cli::exit;
-use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{exit_code, printed};
+use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::output::command_output::{Form, exit_code, printed};
 
 /// What a job runs.
 pub(crate) struct Work {
@@ -37,6 +38,8 @@ pub(crate) struct Collector<'a> {
     pub(crate) bar: ProgressBar,
     /// Whether an output could not be fetched or saved.
     pub(crate) is_incomplete: bool,
+    /// Whether each job is printed as a line of JSON, in place of its output.
+    json: bool,
     lacks_dir: bool,
     can_retry: bool,
 }
@@ -44,13 +47,13 @@ pub(crate) struct Collector<'a> {
 impl<'a> Collector<'a> {
     /// Creates `dir`, so that a wrong one shows before any work is done. Without it, outputs are printed.
     pub(crate) fn new(
-        to: &'a ToArgs,
+        RequestArgs { to, json }: &'a RequestArgs,
         batch: &'a ServiceName,
         dir: Option<&'a Path>,
         bar: ProgressBar,
     ) -> Result<Self, String> {
         dir.map_or(Ok(()), |dir| fs::create_dir_all(dir).map_err(|error| unwritten(dir, &error)))?;
-        Ok(Collector { to, batch, dir, bar, is_incomplete: false, lacks_dir: false, can_retry: false })
+        Ok(Collector { to, batch, dir, bar, json: *json, is_incomplete: false, lacks_dir: false, can_retry: false })
     }
 
     /// Waits for the jobs, at most `until` then. Returns the exit code.
@@ -64,7 +67,13 @@ impl<'a> Collector<'a> {
     /// Prints or saves the output of an ended job. Fails only if standard output does.
     pub(crate) fn show(&mut self, job: &Outcome<'_, Work>) -> io::Result<()> {
         self.bar.inc(1);
-        if self.dir.is_none() && job.status == "OK" && job.about.is_shell && job.result.and_then(printed) == Some(0) {
+        if self.json {
+            self.bar.suspend(|| writeln!(io::stdout(), "{}", Form::here(true).value(&json_line(job))))?;
+        } else if self.dir.is_none()
+            && job.status == "OK"
+            && job.about.is_shell
+            && job.result.and_then(printed) == Some(0)
+        {
             return Ok(());
         }
         self.bar.suspend(|| {
@@ -72,6 +81,7 @@ impl<'a> Collector<'a> {
             let remote = files::results(&self.to.open_at(job.master), job.id);
             let written = match self.dir {
                 Some(dir) => save(job, &remote, dir),
+                None if self.json => Ok(()),
                 None => print(job, &remote, &mut out),
             };
             out.0.map_or_else(|| io::stdout().flush(), Err)?;
@@ -109,6 +119,14 @@ impl<'a> Collector<'a> {
         }
         if self.is_incomplete { exit::FAILURE } else { code }
     }
+}
+
+/// An ended job with its `RESULT` unchanged, which has only the end of a long output.
+fn json_line(job: &Outcome<'_, Work>) -> String {
+    let fields =
+        json!({"JOB_ID": job.id.as_str(), "COMMAND": job.about.text, "STATUS": job.status, "REASON": job.reason});
+    let fields = fields.to_string();
+    format!("{},\"RESULT\":{}}}", &fields[..fields.len() - 1], job.result.map_or("null", Json::as_str))
 }
 
 /// Writes one stream of a command. Any other result counts as standard output, and is a line of JSON.

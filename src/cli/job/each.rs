@@ -13,12 +13,13 @@ use std::path::{Path, PathBuf};
 use std::{env, thread};
 
 use clap::Args;
+use clap::builder::PossibleValuesParser;
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, unbounded};
 use indicatif::ProgressBar;
 use mutirao_api::waiting::nobody_offers;
 use mutirao_bulk::exchange::Exchange;
 use mutirao_bulk::fields::{add_env, new_key, parse_name};
-use mutirao_bulk::inputs::Input;
+use mutirao_bulk::inputs::{Input, Shell};
 use mutirao_bulk::pipeline::WINDOW;
 use mutirao_bulk::shelf::{Backlog, Shelf};
 use mutirao_bulk::submitter::{Job, Submitter, Verdict};
@@ -37,7 +38,7 @@ use super::halt::{Halt, When};
 use super::job_args::JobSettings;
 use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
 use crate::cli::exit;
-use crate::cli::node_args::ToArgs;
+use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output;
 use mutirao_api::files::inputs::{self as files, Naming};
 
@@ -47,6 +48,7 @@ const READ_AHEAD: usize = 256;
 /// Options of `node each`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
+#[command(mut_arg("json", |arg| arg.help("Print a line of JSON for each job, instead of its output")))]
 pub(crate) struct EachArgs {
     #[command(flatten)]
     inputs: InputArgs,
@@ -62,6 +64,10 @@ pub(crate) struct EachArgs {
     /// Directory in which the commands run; . is the worker's own [default: the current directory]
     #[arg(long, value_name = "DIR")]
     workdir: Option<String>,
+
+    /// The shell of the workers [default: sh, but cmd on Windows if the master is on the same machine]
+    #[arg(long, value_parser = PossibleValuesParser::new(["sh", "cmd"]))]
+    shell: Option<String>,
 
     /// Only submit the jobs, and print the name of the batch
     #[arg(long, conflicts_with_all = ["results", "keep_order", "jobs", "halt"])]
@@ -91,13 +97,13 @@ pub(crate) struct EachArgs {
     job: JobSettings,
 
     #[command(flatten)]
-    to: ToArgs,
+    request: RequestArgs,
 }
 
 const EXAMPLES: &str = "\
 Examples:
   node each 'convert {} -resize 50% small/{/}' < photos.txt
-  node each --results out --workdir . 'ping -c 1 {}' < hosts.txt
+  node each --output-dir out --workdir . 'ping -c 1 {}' < hosts.txt
   find . -name '*.log' -print0 | node each -0 gzip
   node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..100
   node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
@@ -121,7 +127,7 @@ type Inputs = Box<dyn Iterator<Item = Result<Input, String>> + Send>;
 /// Submits the jobs and collects their outputs. Returns the exit code.
 pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     if !args.dry_run {
-        args.job.go_to_predecessors(&mut args.to)?;
+        args.job.go_to_predecessors(&mut args.request.to)?;
     }
     let args = &args;
     let unsent = |what: String| Ok(exit::error(exit::USAGE, format!("{what}; nothing was sent")));
@@ -131,7 +137,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
         Err(what) => return unsent(what),
     };
     if args.dry_run {
-        return Ok(print_commands(inputs));
+        return Ok(print_commands(inputs, args.request.json));
     }
     let files = files::Inputs::for_many(&args.input, Naming::AsTyped)?;
     let mut inputs = inputs.peekable();
@@ -146,13 +152,14 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     let mut options = args.job.options();
     let version = files.identity(args.results.as_deref()).unwrap_or_else(new_key);
     // Later inputs are not known yet. Each is compared with the record when it arrives.
-    let record = submitting::record(&args.to, format!("each {first:?} {options:?} {version}").as_bytes(), args.again);
+    let record =
+        submitting::record(&args.request.to, format!("each {first:?} {options:?} {version}").as_bytes(), args.again);
     let unnamed = parse_name(&format!("each-{}", record.run.get(..8).unwrap_or_default()))?;
     let batch = options.batch.get_or_insert(unnamed).clone();
     let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total.unwrap_or_default()) };
-    let collector = Collector::new(&args.to, &batch, args.results.as_deref(), bar.clone())?;
-    let mut master = choose_master(&args.to, &record, options.newer_option(&first))?;
-    let open = OpenBatches::begin(&args.to, &args.job.options().batch);
+    let collector = Collector::new(&args.request, &batch, args.results.as_deref(), bar.clone())?;
+    let mut master = choose_master(&args.request.to, &record, options.newer_option(&first))?;
+    let open = OpenBatches::begin(&args.request.to, &args.job.options().batch);
     let hold = files.share(&record.run, &mut master, &mut options)?;
     master.require(options.newer_option(&first))?;
     if record.count > 0 {
@@ -173,7 +180,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     let most_open = args.jobs.filter(|most| *most > 0).or(halts.then_some(WINDOW));
     let (tell, news) = unbounded();
     let outputs = Outputs {
-        to: &args.to,
+        to: &args.request.to,
         collector,
         keeps_order: args.keep_order,
         halt: args.halt,
@@ -230,9 +237,16 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
 }
 
 impl EachArgs {
+    /// A master on another machine is taken to have workers on Unix, since that is the usual lab.
+    fn shell(&self) -> Shell {
+        let is_local_windows = cfg!(windows) && self.request.to.to.is_loopback();
+        let is_cmd = self.shell.as_ref().map_or(is_local_windows, |shell| shell == "cmd");
+        if is_cmd { Shell::Cmd } else { Shell::Sh }
+    }
+
     /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.
     fn open(&self) -> Result<(Inputs, Option<usize>), String> {
-        let inputs = self.inputs.open()?;
+        let inputs = self.inputs.open(self.shell())?;
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
         if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
             return Ok((Box::new(inputs), total));
@@ -266,8 +280,9 @@ impl EachArgs {
 
     fn submit(&self, input: &Input, dir: Option<&str>) -> Result<Submit, String> {
         let mut submit = self.job.defaults(&"shell.run".parse().expect("it is a valid target"));
-        // With `line`, a worker on Windows would use a shell that quotes differently.
-        let mut params = json!({"command": ["sh", "-c", input.line]});
+        // With `line`, a worker on another system would use a shell that quotes differently.
+        let command = [self.shell().words(), &[input.line.as_str()]].concat();
+        let mut params = json!({"command": command});
         if let Some(dir) = dir {
             params["dir"] = dir.into();
         }
@@ -288,9 +303,10 @@ fn parse_jobs(text: &str) -> Result<usize, &'static str> {
 }
 
 /// Prints each command on a line, and returns the exit code.
-fn print_commands(inputs: Inputs) -> u8 {
+fn print_commands(inputs: Inputs, json: bool) -> u8 {
+    let line = |input: Input| if json { json!({"COMMAND": input.line}).to_string() } else { input.line };
     for input in inputs {
-        match input.map(|input| writeln!(io::stdout(), "{}", input.line)) {
+        match input.map(|input| writeln!(io::stdout(), "{}", line(input))) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return command_output::unwritten(&error, exit::OK),
             Err(what) => return exit::error(exit::USAGE, what),
@@ -404,9 +420,14 @@ impl Flow<'_> {
         };
         if !std::mem::replace(&mut self.has_begun, true) {
             eprintln!("batch {}", self.batch);
-            nobody_offers(&mut self.args.to.open(), &id).inspect(|note| eprintln!("note: {note}"));
+            nobody_offers(&mut self.args.request.to.open(), &id).inspect(|note| eprintln!("note: {note}"));
             if self.args.detach {
-                self.code = command_output::print(format!("{}\n", self.batch).as_bytes(), exit::OK);
+                self.code = self
+                    .args
+                    .request
+                    .form()
+                    .either(self.batch.as_str(), &json!({"BATCH": self.batch.as_str()}))
+                    .print();
             }
         }
         if let Some(open) = self.open.get_mut(&job.0) {
@@ -453,6 +474,9 @@ impl Flow<'_> {
             jobs.reverse();
         }
         let change = if when == When::Now { Body::Cancel } else { Body::Bury };
-        eprint!("{}", change_many(&self.args.to, jobs, change, "withdrawn").err);
+        eprint!(
+            "{}",
+            change_many(&self.args.request.to, jobs, change).shown("withdrawn", self.args.request.form()).err
+        );
     }
 }

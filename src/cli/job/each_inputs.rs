@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use mutirao_bulk::inputs::{Inputs, LIST};
+use mutirao_bulk::inputs::{Command, Inputs, LIST, Shell};
 
 /// Put before a value that the parser would take for an option. No real argument can hold it.
 const SHIELD: &str = "\0";
@@ -14,7 +14,7 @@ const SHIELD: &str = "\0";
 /// The command and its inputs.
 #[derive(Args, Debug)]
 pub(crate) struct InputArgs {
-    /// A line for sh, as one argument, in which {} stands for the input
+    /// A line for the shell, as one argument, in which {} stands for the input
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub(crate) command: String,
 
@@ -33,9 +33,10 @@ pub(crate) struct InputArgs {
 
 impl InputArgs {
     /// The inputs, which are read as they are asked for. Every error is a mistake in the command or in its inputs.
-    pub(crate) fn open(&self) -> Result<Inputs, String> {
+    pub(crate) fn open(&self, shell: Shell) -> Result<Inputs, String> {
+        let command = Command { line: &self.command, shell };
         if let Some(path) = &self.csv {
-            return Inputs::table(&self.command, path);
+            return Inputs::table(command, path);
         }
         if self.command == LIST {
             return Err("the command is missing; expected it before :::".to_owned());
@@ -44,12 +45,12 @@ impl InputArgs {
             let words = self.lists.iter().map(|word| word.as_encoded_bytes());
             let words: Vec<_> =
                 words.map(|word| word.strip_prefix(SHIELD.as_bytes()).unwrap_or(word).to_vec()).collect();
-            return Inputs::lists(&self.command, &words);
+            return Inputs::lists(command, &words);
         }
         if io::stdin().is_terminal() {
             eprintln!("type one input on each line, and then Ctrl-D");
         }
-        if self.null { Inputs::names(&self.command, io::stdin()) } else { Inputs::lines(&self.command, io::stdin()) }
+        if self.null { Inputs::names(command, io::stdin()) } else { Inputs::lines(command, io::stdin()) }
     }
 }
 
@@ -92,7 +93,7 @@ mod tests {
     #[test]
     fn lists_may_have_negative_values_and_options_may_follow_them() {
         let each = parsed("node each echo ::: -0.5 ::: -1..0 --batch b -- ::: -O2");
-        let lines: Vec<String> = each.inputs.open().unwrap().map(|input| input.unwrap().line).collect();
+        let lines: Vec<String> = each.inputs.open(Shell::Sh).unwrap().map(|input| input.unwrap().line).collect();
         assert_eq!(lines, ["echo -0.5 -1 -O2", "echo -0.5 0 -O2"]);
         assert_eq!(each.batch.as_deref(), Some("b"));
         assert!(parsed("node each echo -0").inputs.null);

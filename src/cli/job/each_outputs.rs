@@ -82,7 +82,7 @@ impl Outputs<'_> {
         }
         let outcome = outcome.and_then(|_| Ok(self.print_early(&mut course, true)?)).map(|()| course.tally);
         // If this fails they stay BURIED, and do not run either.
-        change_many(self.to, course.put_aside, Body::Cancel, "cancelled");
+        change_many(self.to, course.put_aside, Body::Cancel);
         let is_over = match &outcome {
             Err(ResultsError::Output(error)) => error.kind() == io::ErrorKind::BrokenPipe,
             other => other.is_ok(),

@@ -1,4 +1,4 @@
-//! `node jobs`: shows the number of jobs by status, or lists the jobs.
+//! `node job ls`: shows the number of jobs by status, or lists the jobs.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -6,28 +6,31 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::question::{each_page, each_page_of_jobs, question};
+use mutirao_api::connection::Connection;
+use mutirao_api::failover::is_standby;
+use mutirao_api::question::{Told, each_page, each_page_of_jobs, question};
 use mutirao_bulk::fields::{parse_key, parse_name};
 use mutirao_bulk::inputs::quoted;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::text::{one_line, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
-    Body, DEFAULT_QUEUE, ErrorCode, JobCounts, JobRecord, JobStatus, JobView, JobsAnswer, JobsQuery, RecordsAnswer,
-    RecordsQuery, ServiceName, Share, literal, quote,
+    BatchesAnswer, Body, DEFAULT_QUEUE, ErrorCode, JOBS_PAGE, JobCounts, JobRecord, JobStatus, JobView, JobsAnswer,
+    JobsQuery, NamesQuery, RecordsAnswer, RecordsQuery, ServiceName, Share, literal, quote,
 };
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::queue;
 use super::work::{parse_service, runs_command};
+use super::{batch, batch_jobs, queue};
 use crate::cli::access::token::parse_ttl;
+use crate::cli::everywhere::Scope;
 use crate::cli::exit;
-use crate::cli::node_args::NodeArgs;
+use crate::cli::node_args::{NodeArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::fit;
 
-/// Options of `node jobs`.
+/// Options of `node job ls`.
 #[derive(Args, Debug)]
 pub(crate) struct JobsArgs {
     #[command(flatten)]
@@ -65,6 +68,13 @@ pub(crate) struct JobsArgs {
     #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
     before: Option<Duration>,
 
+    /// Show the number of jobs by status and the limits of each master, instead of the list
+    #[arg(long, conflicts_with_all = ["status", "service", "batch", "queue", "worker", "since", "before"])]
+    summary: bool,
+
+    #[command(flatten)]
+    scope: Scope,
+
     /// Print JSON with all fields, one line for each page
     #[arg(long)]
     json: bool,
@@ -75,10 +85,29 @@ fn parse_status(text: &str) -> Result<JobStatus, String> {
         .ok_or_else(|| format!("expected one of {}", JobStatus::ALL.map(JobStatus::as_str).join(", ")))
 }
 
-/// Requests the queue and prints it.
+impl JobsArgs {
+    fn query(&self) -> RecordsQuery {
+        literal!(RecordsQuery {
+            status: self.status,
+            service: self.service.clone(),
+            batch: self.batch.clone(),
+            queue: self.queue.clone(),
+            worker: self.worker.clone(),
+            max_age: self.since,
+            min_age: self.before,
+            ..RecordsQuery::default()
+        })
+    }
+}
+
+/// Prints the jobs or their numbers, and returns the exit code.
 pub(crate) fn run(args: &JobsArgs) -> u8 {
-    let mut out = io::stdout().lock();
-    match show(args, &mut args.node.to().open(), Form::here(args.json), &mut out) {
+    let to = args.node.to();
+    let form = Form::here(args.json);
+    if args.summary || (!args.list && args.query() == RecordsQuery::default()) {
+        return args.scope.sections(&to, form, |talk| overview(talk, form, args.scope)).print();
+    }
+    match list(args, &to, form, &mut io::stdout().lock()) {
         Ok(()) => exit::OK,
         Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
         Err(failure) => CommandOutput::error(failure).print(),
@@ -93,25 +122,81 @@ enum Failure {
     Output(#[from] io::Error),
     #[error("this master has an older version, which filters only by --status and --service")]
     Older,
+    #[error("{0}")]
+    Unknown(String),
 }
 
+fn list(args: &JobsArgs, to: &ToArgs, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut talk = if args.scope.local { to.open() } else { to.join()? };
+    if !args.scope.as_before {
+        check_names(args, to)?;
+    }
+    match talk.masters().are_several() && !args.scope.local {
+        true => show_all(&talk, &args.query(), form, out),
+        false => show(args, &mut talk, form, out),
+    }
+}
+
+/// Fails if the batch or queue that was named does not exist, which an empty list would hide.
+fn check_names(args: &JobsArgs, to: &ToArgs) -> Result<(), Failure> {
+    let lacks = |has: &(dyn Fn(&mut Connection) -> Result<bool, AskError> + Sync)| {
+        args.scope.gather(to, has).is_ok_and(|all| all.away.is_empty() && all.found.iter().all(|part| !part.answer))
+    };
+    let has_batch = |talk: &mut Connection| {
+        let query = Body::Batches(Box::new(NamesQuery { name: args.batch.clone(), after: None }));
+        Ok(!question::<BatchesAnswer>(talk, query, Duration::ZERO)?.1.batches.is_empty())
+    };
+    let has_queue = |talk: &mut Connection| Ok(!queue::known(talk, args.queue.as_ref())?.1.is_empty());
+    match (&args.batch, &args.queue) {
+        (Some(name), _) if lacks(&has_batch) => Err(Failure::Unknown(batch::unknown(name))),
+        (_, Some(name)) if lacks(&has_queue) => Err(Failure::Unknown(queue::unknown(name))),
+        _ => Ok(()),
+    }
+}
+
+/// Lists the jobs of several masters, oldest first. With `--json`, each master has one line.
+fn show_all(talk: &Connection, query: &RecordsQuery, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut all = batch_jobs::records(talk, query, form.json)?;
+    if all.away.is_empty() {
+        // The master that runs such a job has answered, so the filter has left out the job itself.
+        all.found.iter_mut().for_each(|part| part.answer.retain(|job| !is_standby(&job.view)));
+    }
+    let parts = all.noted();
+    let mut out = io::BufWriter::new(out);
+    if form.json {
+        for mut part in parts {
+            let page = literal!(RecordsAnswer { jobs: std::mem::take(&mut part.answer), more: false });
+            writeln!(out, "{}", form.value(&part.signed(&Form::encoded(Body::RecordsAnswer(Box::new(page))))))?;
+        }
+        return Ok(out.flush()?);
+    }
+    let lists = parts.iter().map(|part| part.answer.iter().map(|job| (&part.name, job)));
+    let jobs = batch_jobs::oldest_first(lists, |(_, job)| job.view.age);
+    let rows = || jobs.iter().map(|(master, job)| cells(&job.view, Some(job), master));
+    let hidden = empty_columns(&rows().take(JOBS_PAGE).collect::<Vec<_>>());
+    let width = form.room().width;
+    for cells in [TITLES.map(str::to_owned)].into_iter().chain(rows()) {
+        writeln!(out, "{}", row(&cells, width, &hidden))?;
+    }
+    Ok(out.flush()?)
+}
+
+fn empty_columns(jobs: &[Cells]) -> Vec<usize> {
+    OPTIONAL.into_iter().filter(|column| jobs.iter().all(|cells| cells[*column].is_empty())).collect()
+}
+
+/// Lists the jobs of one master, each page as it arrives.
 fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
     let simple =
         literal!(RecordsQuery { status: args.status, service: args.service.clone(), ..RecordsQuery::default() });
-    let (batch, queue, worker) = (args.batch.clone(), args.queue.clone(), args.worker.clone());
-    let query =
-        literal!(RecordsQuery { batch, queue, worker, max_age: args.since, min_age: args.before, ..simple.clone() });
-    if !args.list && query == RecordsQuery::default() {
-        return overview(talk, form, out);
-    }
+    let query = args.query();
     let counts =
         args.json.then(|| question::<JobsAnswer>(talk, Body::Jobs(Box::default()), Duration::ZERO)).transpose()?;
     let (width, mut titles) = (form.room().width, Some(TITLES.map(str::to_owned)));
     let mut hidden: Option<Vec<usize>> = None;
     let mut print = |line: String, jobs: &mut dyn Iterator<Item = Cells>| {
         let jobs: Vec<Cells> = jobs.collect();
-        let is_empty = |column: &usize| jobs.iter().all(|cells| cells[*column].is_empty());
-        let hidden = hidden.get_or_insert_with(|| OPTIONAL.into_iter().filter(is_empty).collect());
+        let hidden = hidden.get_or_insert_with(|| empty_columns(&jobs));
         let text: String = match args.json {
             true => form.value(&line) + "\n",
             false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width, hidden) + "\n").collect(),
@@ -120,7 +205,7 @@ fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn 
     };
     let listed = each_page_of_records(talk, &query, |_, line, page| {
         let line = counts.as_ref().and_then(|(counts, _)| joined(&counts.concat(), &line, page.more)).unwrap_or(line);
-        print(line, &mut page.jobs.iter().map(|job| cells(&job.view, Some(job))))
+        print(line, &mut page.jobs.iter().map(|job| cells(&job.view, Some(job), "")))
     });
     match listed {
         Err(Failure::Ask(error)) if error.is_code(&ErrorCode::UnknownTask) => {}
@@ -131,7 +216,7 @@ fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn 
     }
     let query = JobsQuery { list: true, status: query.status, service: query.service, after: None };
     each_page_of_jobs(talk, query, |_, line, page| {
-        print(line, &mut page.jobs.iter().flatten().map(|job| cells(job, None)))
+        print(line, &mut page.jobs.iter().flatten().map(|job| cells(job, None, "")))
     })
 }
 
@@ -155,21 +240,22 @@ fn joined(counts: &str, records: &str, more: bool) -> Option<String> {
     Some(format!("{},\"JOBS\":{},\"MORE\":{more}}}", counts.trim_end().strip_suffix('}')?, records.get("JOBS")?))
 }
 
-/// Prints the number of jobs by status, and the queues if any are in use.
-fn overview(talk: &mut dyn Conversation, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
-    let answer = question(talk, Body::Jobs(Box::default()), Duration::ZERO)?;
-    write!(out, "{}", CommandOutput::answer(Ok(answer), form, |answer| summary(&answer)).out)?;
+/// The number of jobs by status, and the queues if any are in use.
+fn overview(talk: &mut dyn Conversation, form: Form, scope: Scope) -> Result<Told<String>, AskError> {
+    let (lines, answer) = question(talk, Body::Jobs(Box::default()), Duration::ZERO)?;
+    let mut text = summary(&answer, if scope.as_before { "kick" } else { "job retry" });
     if form.json {
-        return Ok(());
+        return Ok((lines, text));
     }
-    let (_, queues) = match queue::queues(talk, None) {
-        Err(error) if error.is_code(&ErrorCode::UnknownTask) => return Ok(()),
+    let (_, mut queues) = match queue::known(talk, None) {
+        Err(error) if error.is_code(&ErrorCode::UnknownTask) => return Ok((lines, text)),
         queues => queues?,
     };
+    queues.retain(queue::is_used);
     if queues.iter().any(|queue| queue.share != Share::default() || queue.name.as_str() != DEFAULT_QUEUE) {
-        writeln!(out, "\n{}", queue::table(&queues, form))?;
+        text += &format!("\n\n{}", queue::table(&queues, form));
     }
-    Ok(())
+    Ok((lines, text))
 }
 
 /// The command of a job as it would be typed, or else its parameters. Empty if the master has not kept them.
@@ -179,13 +265,14 @@ pub(crate) fn work_text(job: &JobRecord) -> String {
     let words: Vec<&str> = value["command"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     match words[..] {
         [] => value["line"].as_str().unwrap_or(params.as_str()).to_owned(),
-        ["sh", "-c", line] => line.to_owned(),
+        ["sh", "-c", line] | ["cmd", "/D", "/V:OFF", "/S", "/C", line] => line.to_owned(),
         _ => words.iter().map(|word| quoted(word.as_bytes())).collect::<Vec<_>>().join(" "),
     }
 }
 
-/// Formats the number of jobs by status.
-fn summary(answer: &JobsAnswer) -> String {
+/// Formats the number of jobs by status. `retry` is the spelling of the command that retries jobs.
+fn summary(answer: &JobsAnswer, retry: &str) -> String {
+    let advice = format!("   node {retry} --all queues them again");
     let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = answer.counts;
     let open = delayed + queued + running;
     let oldest = answer.oldest.map(|age| format!("   oldest {}", age_text(age))).unwrap_or_default();
@@ -198,7 +285,7 @@ fn summary(answer: &JobsAnswer) -> String {
             JobStatus::Ok => (ok, ""),
             JobStatus::Nok => (nok, ""),
             JobStatus::Cancelled => (cancelled, ""),
-            JobStatus::Buried => (buried, if buried > 0 { "   node kick --all queues them again" } else { "" }),
+            JobStatus::Buried => (buried, if buried > 0 { advice.as_str() } else { "" }),
         };
         lines.push(format!("{:<9} {count:>10}{note}", status.as_str()));
     }
@@ -209,9 +296,9 @@ fn summary(answer: &JobsAnswer) -> String {
     lines.join("\n")
 }
 
-type Cells = [String; 14];
+type Cells = [String; 15];
 
-const TITLES: [&str; 14] = [
+const TITLES: [&str; 15] = [
     "JOB_ID",
     "STATUS",
     "SERVICE.METHOD",
@@ -224,22 +311,23 @@ const TITLES: [&str; 14] = [
     "MEMORY",
     "EXIT",
     "OWNER",
+    "MASTER",
     "COMMAND",
     "REASON",
 ];
 
 /// Widths of all columns but the last. They are fixed because each page is printed as it arrives. A longer cell shifts
 /// the rest of its line.
-const WIDTHS: [usize; 13] = [16, 9, 14, 7, 6, 8, 10, 8, 6, 9, 4, 8, 24];
+const WIDTHS: [usize; 14] = [16, 9, 14, 7, 6, 8, 10, 8, 6, 9, 4, 8, 8, 24];
 
 /// The columns that are shown only if a job of the first page has a value for them.
-const OPTIONAL: [usize; 3] = [8, 9, 11];
+const OPTIONAL: [usize; 4] = [8, 9, 11, 12];
 
 /// The columns that a narrow terminal omits, in this order, to leave room for the command.
-const DISPENSABLE: [usize; 6] = [4, 3, 2, 6, 8, 9];
+const DISPENSABLE: [usize; 7] = [4, 3, 2, 6, 8, 9, 12];
 
 /// The row of a job. An older master has no records.
-fn cells(job: &JobView, record: Option<&JobRecord>) -> Cells {
+fn cells(job: &JobView, record: Option<&JobRecord>, master: &str) -> Cells {
     let target = match (&job.service, &job.method) {
         (Some(service), Some(method)) => format!("{service}.{method}"),
         (Some(service), None) => service.to_string(),
@@ -261,6 +349,7 @@ fn cells(job: &JobView, record: Option<&JobRecord>) -> Cells {
         record.and_then(|it| it.peak_memory).map(bytes_text).unwrap_or_default(),
         record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
         record.and_then(|it| it.options.owner.clone()).unwrap_or_default(),
+        master.to_owned(),
         record.map(|it| quote(&work_text(it), 200)).unwrap_or_default(),
         job.reason.clone().unwrap_or_default(),
     ]
@@ -330,7 +419,10 @@ pub(crate) mod tests {
         acts.insert(usize::from(words.is_empty()), Act::Say(unknown));
         let mut script = Script::new("a:1", acts);
         let mut out = Vec::new();
-        show(&args, &mut script, PLAIN, &mut out).unwrap();
+        match words {
+            [] => out = overview(&mut script, PLAIN, Scope::default()).unwrap().1.into(),
+            _ => show(&args, &mut script, PLAIN, &mut out).unwrap(),
+        }
         let asked = script.told().into_iter().filter_map(|body| match body {
             Body::Jobs(query) => Some(*query),
             Body::Records(_) | Body::Queues(_) => None,
@@ -352,7 +444,7 @@ pub(crate) mod tests {
             "OK 4",
             "NOK 5",
             "CANCELLED 6",
-            "BURIED 7 node kick --all queues them again",
+            "BURIED 7 node job retry --all queues them again",
             "open 6 of 1000",
             "bytes 2.0 KiB of 1.0 GiB",
             "durable fsync it is slow",

@@ -1,4 +1,4 @@
-//! `node result`: shows the status or result of a job.
+//! `node job show`: shows the status or result of a job.
 
 use std::path::PathBuf;
 use std::thread::sleep;
@@ -16,7 +16,7 @@ use super::work::{JobArgs, WaitLimit, runs_command};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
 
-/// Options of `node result`.
+/// Options of `node job show`.
 #[derive(Args, Debug)]
 pub(crate) struct ResultArgs {
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `node backup` and `node restore`: the state of one master in a file.
+//! `node admin backup` and `node admin restore`: the state of one master in a file.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Seek};
@@ -9,28 +9,33 @@ use clap::Args;
 use mutirao_api::StartError;
 use mutirao_store::backup::{self, Label, Restored};
 use mutirao_store::{Owner, StateDir, default_base};
+use serde_json::json;
 
 use super::option_source::read_file;
 use super::options::RunArgs;
 use super::run::Failure;
 use crate::cli::access::credentials::read_seal_key;
-use crate::cli::node_args::ToArgs;
+use crate::cli::node_args::RequestArgs;
 use crate::cli::{exit, path};
 use mutirao_api::files::remote;
 
 #[derive(Args, Debug)]
-#[command(after_long_help = "Examples:\n  node backup ana.tar\n  node backup rui.tar --to 192.168.0.12:9101")]
+#[command(
+    after_long_help = "Examples:\n  node admin backup ana.tar\n  node admin backup rui.tar --to 192.168.0.12:9101"
+)]
 pub(crate) struct BackupArgs {
     /// The backup, which only you can read. An existing file is replaced when the new one is complete
     #[arg(value_name = "FILE", value_parser = path::parser())]
     file: PathBuf,
 
     #[command(flatten)]
-    to: ToArgs,
+    request: RequestArgs,
 }
 
 #[derive(Args, Debug)]
-#[command(after_long_help = "Examples:\n  node restore ana.tar\n  node restore ana.tar --config /etc/mutirao.toml")]
+#[command(
+    after_long_help = "Examples:\n  node admin restore ana.tar\n  node admin restore ana.tar --config /etc/mutirao.toml"
+)]
 pub(crate) struct RestoreArgs {
     /// A file that the command backup has written
     #[arg(value_name = "FILE", value_parser = path::parser())]
@@ -63,8 +68,10 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
                 );
             }
             let sealed = if label.sealed { "; it is sealed, and useless without the --seal-key-file" } else { "" };
-            println!("saved the master at {} to {name} ({bytes} bytes){sealed}", args.to.to);
-            exit::OK
+            let master = args.request.to.to.to_string();
+            let text = format!("saved the master at {master} to {name} ({bytes} bytes){sealed}");
+            let fields = json!({"ADDRESS": master, "FILE": name.to_string(), "BYTES": bytes, "SEALED": label.sealed});
+            args.request.form().either(text, &fields).print()
         }
         Err(error) => exit::error(exit::FAILURE, format!("no backup was made, and {name} is unchanged: {error}")),
     }
@@ -77,7 +84,7 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
     }
     let folder = args.file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut part = tempfile::Builder::new().prefix(".mutirao-backup-").tempfile_in(folder)?;
-    let bytes = remote(&args.to.only_first().open(), "/backup".to_owned()).stream("the backup", &mut part)?;
+    let bytes = remote(&args.request.to.only_first().open(), "/backup".to_owned()).stream("the backup", &mut part)?;
     part.rewind()?;
     let incomplete = |error| io::Error::other(format!("what the master sent is no backup: {error}; try again"));
     let label = backup::verify(BufReader::new(&part)).map_err(incomplete)?;

@@ -54,6 +54,10 @@ pub(crate) struct Console {
     sightings: Sightings,
     /// The workers of a master, to be shown with its registry.
     farm: Option<FarmView>,
+    /// Whether leaders, terms and majorities are shown. They are of no interest until somebody uses agreement.
+    shows_group: bool,
+    /// The latest event about the leader or the majority that was not shown.
+    withheld: Option<Event>,
     ended: Receiver<()>,
 }
 
@@ -78,7 +82,8 @@ impl Console {
             Form::Text => !worker || output == Output::Text,
             Form::Json | Form::Table { .. } => true,
         };
-        Ok(Console { worker, registry, ..console })
+        let shows_group = form == Form::Json || level >= LogLevel::Debug;
+        Ok(Console { worker, registry, shows_group, ..console })
     }
 
     fn over<O, E>(screen: Screen<O, E>, form: Form, waiting: usize) -> io::Result<Console>
@@ -96,7 +101,17 @@ impl Console {
             drop(end);
         })?;
         let (feed, sightings) = (Feed { items, dropped }, Sightings::default());
-        Ok(Console { feed, form, worker: false, registry: true, sightings, farm: None, ended })
+        Ok(Console {
+            feed,
+            form,
+            worker: false,
+            registry: true,
+            sightings,
+            farm: None,
+            shows_group: false,
+            withheld: None,
+            ended,
+        })
     }
 
     /// Prints that the node listens, and adds its id to all further log lines.
@@ -110,6 +125,18 @@ impl Console {
             Form::Text | Form::Table { .. } => format!("[{short}] Listening on {address}\n"),
         };
         self.feed.offer(Item::Out(line));
+    }
+
+    /// Whether an event is about the group. Keeps the one that tells how the group stands now.
+    fn withhold(&mut self, event: &Event) -> bool {
+        match event.kind {
+            EventKind::Leader | EventKind::QuorumLost => self.withheld = Some(event.clone()),
+            EventKind::QuorumBack => self.withheld = self.withheld.take().filter(|it| it.kind == EventKind::Leader),
+            EventKind::GroupLeft => self.withheld = None,
+            EventKind::GroupJoined | EventKind::MemberAdmitted | EventKind::MemberRemoved => {}
+            _ => return false,
+        }
+        true
     }
 
     /// Writes the remaining items, for at most 0.3 s, and ends the thread.
@@ -130,7 +157,7 @@ impl Watcher for Console {
         self.feed.offer(Item::Registry(Box::new(View {
             identity: identity.clone(),
             load: load.clone(),
-            group,
+            group: group.filter(|_| self.shows_group),
             farm: self.farm.take(),
             nodes: nodes.to_vec(),
             seen: self.sightings.of(nodes, unix),
@@ -143,12 +170,22 @@ impl Watcher for Console {
         self.farm = Some(farm);
     }
 
+    fn agreement_is_used(&mut self) {
+        self.shows_group = true;
+        if let Some(event) = self.withheld.take() {
+            self.event(&event);
+        }
+    }
+
     fn event(&mut self, event: &Event) {
         if self.form == Form::Json {
             return self.feed.offer(Item::Out(format!("{}\n", view::event_json(event, view::unix_now()))));
         }
         if event.kind == EventKind::JobEnded {
             return log::debug!("{}", view::event_text(event));
+        }
+        if !self.shows_group && self.withhold(event) {
+            return;
         }
         if event.kind.is_change() {
             // Most log messages of a worker are about reaching its master. After such a change, repeated messages are

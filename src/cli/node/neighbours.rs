@@ -2,7 +2,6 @@
 
 use std::env;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use mutirao_auth::{AnyClaims, TokenRequest, TokenRole};
 use mutirao_command::options::{OptionError, check};
@@ -11,7 +10,7 @@ use mutirao_farm::slots::{Grant, Neighbour};
 use mutirao_net::{CertificateFiles, Certificates, NeighbourLogin};
 use mutirao_wire::{Address, MAX_NAME_BYTES, Token, literal, quote};
 
-use crate::cli::access::credentials::read_any_token;
+use crate::cli::access::credentials::{follow_token, read_any_token};
 use crate::cli::path::with_home;
 
 const PARTS: &str = "token-file=FILE, slots=COUNT, method=PATTERN, ca=FILE, cert=FILE or key=FILE";
@@ -106,12 +105,10 @@ impl Parts {
 
     fn login(&self, address: &Address, own: Option<&Certificates>) -> Result<NeighbourLogin, OptionError> {
         let missing =
-            "token-file=FILE is missing; the other cluster creates the token with `node token --role neighbour`";
+            "token-file=FILE is missing; the other cluster creates the token with `node admin token --role neighbour`";
         let file = self.token_file.clone().ok_or_else(|| OptionError(missing.to_owned()))?;
-        let token = read_token(&file)?;
-        // A pipe can be read only once.
-        let reread = Arc::new(move || file.is_file().then(|| read_token(&file).ok()).flatten());
-        Ok(NeighbourLogin { address: address.clone(), token, reread, certificates: self.certificates(own)? })
+        let token = follow_token(read_token(&file)?, Some(file))?;
+        Ok(NeighbourLogin { address: address.clone(), token, certificates: self.certificates(own)? })
     }
 
     fn certificates(&self, own: Option<&Certificates>) -> Result<Option<Certificates>, OptionError> {
@@ -133,7 +130,7 @@ fn read_token(file: &Path) -> Result<Token, OptionError> {
     let (token, claims) = read_any_token("token-file", file)?;
     check(matches!(claims, AnyClaims::Neighbour(_)), || {
         format!(
-            "token-file {}: this token has another role; expected one from `node token --role neighbour`",
+            "token-file {}: this token has another role; expected one from `node admin token --role neighbour`",
             file.display()
         )
     })?;

@@ -26,6 +26,7 @@ use serde::de::DeserializeOwned;
 use toml::de::{DeTable, Deserializer};
 
 use super::shared_options::SharedArgs;
+use crate::cli::toml_error;
 
 /// Option variable that Kubernetes and Docker also set, for a service named `node`.
 const LINKED: &str = "NODE_PORT";
@@ -181,7 +182,7 @@ pub(crate) fn explain_toml(mut error: toml::de::Error, text: &str) -> String {
         _ => line.to_owned(),
     };
     error.set_input(Some(&text.split_inclusive('\n').map(hide).collect::<String>()));
-    let what = error.to_string().trim_end().to_owned();
+    let what = toml_error::in_plain_words(error.to_string().trim_end());
     match error.span().and_then(|span| typographic_quote(text, span.start)) {
         Some(quote) => format!("{what}: {quote}"),
         None => what,
@@ -244,7 +245,7 @@ mod tests {
     const SHARED: &str = "secret-file = 's'\nallow-open = ['::1', '10.0.0.0/8']\ntls-cert = 'c'\ntls-key = 'k'\n\
         tls-ca = 'a'\ntls-client-auth = 'optional'\nhttp-host = 'h'\nhttp-origin = 'http://h'\n\
         redis-url = 'redis://h'\nredis-password-file = 'p'\ngroup-label = 7\nlabel = 'l'\nmanifest = 'm'\n\
-        seal-key-file = 'k'\nunseal = false\n";
+        redis-ca = 'a'\nredis-cert = 'c'\nredis-key = 'k'\nseal-key-file = 'k'\nunseal = false\n";
 
     #[test]
     fn every_option_of_a_worker_has_its_key() {

@@ -59,6 +59,7 @@ impl Options {
         let bind = SocketAddr::new(host, args.port.unwrap_or(default.bind.port()));
         let (security, redis) = (args.shared.clone().security()?, args.shared.redis()?);
         let needs_tokens = security.secret.is_some() || security.token.is_some();
+        crate::cli::originals::check_variables(worker.is_some(), needs_tokens)?;
         let exposed = !host.to_canonical().is_loopback() && !needs_tokens;
         let needs_certificates = security.certificates.as_ref().is_some_and(Certificates::authenticates_clients);
         let open = exposed && !needs_certificates;

@@ -93,7 +93,6 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     }
     let name_lasts = setup.name.is_some() || setup.state != StatePlace::Memory;
     let outcome = open_state(setup, open, listener, &console).and_then(|launch| {
-        #[cfg(unix)]
         let launch = if is_worker { launch.launcher(mutirao_elect::launch) } else { launch };
         let stop = match mqtt {
             Some(mqtt) => {
@@ -122,7 +121,7 @@ fn open_state(setup: Setup, open: bool, listener: Listener, console: &Console) -
     if open {
         log::warn!("--insecure: other machines can reach {address}, and the node does not authenticate them");
     } else if setup.security.certificates.is_none() && !Address::of(listener.local_addr()).is_loopback() {
-        log::warn!("tokens and jobs reach {address} unencrypted; `node cert` creates certificates for TLS");
+        log::warn!("tokens and jobs reach {address} unencrypted; `node admin cert` creates certificates for TLS");
     }
     Ok(setup.open(listener, state)?)
 }

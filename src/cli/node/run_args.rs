@@ -297,7 +297,7 @@ pub(crate) struct RunArgs {
     pub(crate) collector: Option<values::Collector>,
 
     /// How much to log [default: info]
-    #[arg(long, value_name = "LEVEL", help_heading = "Output")]
+    #[arg(long, value_name = "LEVEL", ignore_case = true, help_heading = "Output")]
     pub(crate) log_level: Option<LogLevel>,
 
     /// Format of the registry on standard output; auto is a table on a terminal, otherwise text [default: auto]
@@ -317,8 +317,10 @@ pub(crate) enum LogLevel {
     /// Nothing.
     Off,
     /// Failures.
+    #[value(alias = "critical")]
     Error,
     /// Also problems that need action.
+    #[value(alias = "warning")]
     Warn,
     /// Also normal events.
     Info,

@@ -14,7 +14,7 @@ use mutirao_wire::{Address, Host, literal};
 use serde::{Deserialize, Deserializer};
 
 use super::option_source;
-use crate::cli::access::credentials::{BOTH, certificates, read_seal_key, read_secret, read_token};
+use crate::cli::access::credentials::{BOTH, certificates, follow_token, read_seal_key, read_secret, read_token};
 use crate::cli::classroom::course::team::TeamArgs;
 use crate::cli::path;
 
@@ -74,7 +74,7 @@ pub(crate) struct SharedArgs {
     #[serde(deserialize_with = "one_or_more")]
     http_origin: Option<Vec<String>>,
 
-    /// Redis server in which nodes share cached results, as redis://HOST:PORT/DATABASE
+    /// Redis server in which nodes share cached results, as redis://HOST:PORT/DATABASE, or rediss:// for TLS. It may be any server of a Redis Cluster
     #[arg(long, value_name = "URL", help_heading = "Cache", hide_env_values = true)]
     redis_url: Option<Url>,
 
@@ -82,6 +82,21 @@ pub(crate) struct SharedArgs {
     #[arg(long, value_name = "FILE", help_heading = "Cache", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     redis_password_file: Option<PathBuf>,
+
+    /// Certificate authorities (PEM) for rediss:// [default: those of the system]
+    #[arg(long, value_name = "FILE", help_heading = "Cache", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    redis_ca: Option<PathBuf>,
+
+    /// Certificate chain (PEM) that the node shows to Redis
+    #[arg(long, value_name = "FILE", help_heading = "Cache", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    redis_cert: Option<PathBuf>,
+
+    /// Private key (PEM) of --redis-cert
+    #[arg(long, value_name = "FILE", help_heading = "Cache", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml")]
+    redis_key: Option<PathBuf>,
 
     #[command(flatten)]
     #[serde(skip)]
@@ -119,7 +134,7 @@ impl SharedArgs {
         }
         each! {
             secret_file, token_file, allow_open, tls_cert, tls_key, tls_ca, tls_client_auth, http_host, http_origin,
-            redis_url, redis_password_file, seal_key_file, unseal, team
+            redis_url, redis_password_file, redis_ca, redis_cert, redis_key, seal_key_file, unseal, team
         }
     }
 
@@ -135,14 +150,16 @@ impl SharedArgs {
         check(allow_open.is_empty() || is_closed, || {
             "--allow-open has no effect without --secret-file or --tls-ca: the node is open to everybody".to_owned()
         })?;
-        let (token, claims) = self.token_file.map(|path| read_token("--token-file", &path)).transpose()?.unzip();
+        let (token, claims) =
+            self.token_file.as_ref().map(|path| read_token("--token-file", path)).transpose()?.unzip();
         check(claims.is_none_or(|claims| claims.role == TokenRole::Worker), || {
-            "--token-file: this token is not for a worker; create one with `node token --role worker`".to_owned()
+            "--token-file: this token is not for a worker; create one with `node admin token --role worker`".to_owned()
         })?;
         let host = |text: &str| text.parse::<Host>().ok().map(|_| text.to_ascii_lowercase());
         let clients_optional = self.tls_client_auth == Some(ClientAuth::Optional);
         Ok(literal!(Security {
             secret: self.secret_file.as_deref().map(read_secret).transpose()?,
+            token_file: token.clone().map(|token| follow_token(token, self.token_file)).transpose()?,
             token,
             seal_key: self.seal_key_file.as_deref().map(read_seal_key).transpose()?,
             unseal: self.unseal == Some(true),
@@ -162,7 +179,13 @@ impl SharedArgs {
     /// Checks the options for Redis. It does not connect.
     pub(crate) fn redis(&self) -> Result<Option<Redis>, OptionError> {
         let file = self.redis_password_file.as_deref();
+        check(self.redis_cert.is_some() == self.redis_key.is_some(), || {
+            "--redis-cert and --redis-key need each other".to_owned()
+        })?;
+        let identity = self.redis_cert.as_deref().zip(self.redis_key.as_deref());
+        let has_certificates = self.redis_ca.is_some() || identity.is_some();
         let Some(Url(url)) = &self.redis_url else {
+            check(!has_certificates, || "--redis-ca and --redis-cert need --redis-url".to_owned())?;
             return check(file.is_none(), || "--redis-password-file needs --redis-url".to_owned()).map(|()| None);
         };
         // The first colon ends the scheme. URLs of Unix sockets have the password in the query.
@@ -172,7 +195,12 @@ impl SharedArgs {
             "--redis-url contains a password, and other users can see command lines; use --redis-password-file".into()
         })?;
         let password = file.map(|path| read_password("--redis-password-file", path)).transpose()?;
-        Redis::new(url, password).map(Some).map_err(|error| OptionError(format!("--redis-url: {error}")))
+        let secure =
+            |redis: Redis| if has_certificates { redis.tls(self.redis_ca.as_deref(), identity) } else { Ok(redis) };
+        Redis::new(url, password)
+            .and_then(secure)
+            .map(Some)
+            .map_err(|error| OptionError(format!("--redis-url: {error}")))
     }
 }
 

@@ -18,6 +18,7 @@ use super::option_source::read_file;
 use super::options::{LogLevel, Options, Output, RunArgs, complete, peers};
 use super::run::{self, Failure};
 use super::shared_options::SharedArgs;
+use crate::cli::node_args::DEFAULT_NODE;
 use crate::cli::path;
 
 /// Options of a worker from one source, like [`RunArgs`] for a master.
@@ -26,7 +27,7 @@ use crate::cli::path;
 #[command(after_long_help = EXAMPLES, mut_args = complete)]
 pub(crate) struct WorkerArgs {
     /// The master to work for; repeat it to name replacements, tried in this order. Without --master, the worker
-    /// searches for a master by UDP. NODE_MASTER separates masters by spaces
+    /// searches for a master by UDP, and without --discovery then tries 127.0.0.1:9101. NODE_MASTER separates masters by spaces
     #[serde(deserialize_with = "values::peers")]
     #[arg(long, value_name = "HOST:PORT[,dialect=NAME]", help_heading = "Work")]
     master: Option<Vec<Peers>>,
@@ -123,7 +124,7 @@ pub(crate) struct WorkerArgs {
     work: Option<Span>,
 
     /// How much to log [default: info]
-    #[arg(long, value_name = "LEVEL", help_heading = "Output")]
+    #[arg(long, value_name = "LEVEL", ignore_case = true, help_heading = "Output")]
     log_level: Option<LogLevel>,
 
     /// Format of the registry on standard output; auto is a table on a terminal, otherwise nothing [default: auto]
@@ -144,7 +145,7 @@ Examples:
   node worker --master 127.0.0.1:9101 --allow-exec
 
 After Ctrl-C or SIGTERM the worker finishes its running jobs, within --grace; a
-second signal ends them at once. `node drain` pauses it without stopping it.
+second signal ends them at once. `node member drain` only pauses it.
 
 State: a worker finds its id again by its --name. Without a name, it takes the
 first number that no other worker without a name is using.";
@@ -195,6 +196,7 @@ impl WorkerArgs {
         check(!searches || discovery.is_some(), || {
             "--discovery=false without --master: the worker could not find a master; change one of them".to_owned()
         })?;
+        let is_unguided = searches && self.discovery.is_none();
         let exec_from_anybody = self.allow_exec_from_anybody == Some(true);
         check(!exec_from_anybody || self.allow_exec == Some(true), || {
             "--allow-exec-from-anybody has no effect without --allow-exec; expected both".to_owned()
@@ -220,6 +222,7 @@ impl WorkerArgs {
             ..RunArgs::default()
         };
         let mut options = Options::resolve(args, Some(worker))?;
+        options.setup.protocols.fallback = DEFAULT_NODE.parse().ok().filter(|_| is_unguided);
         options.setup.config.commands_for_anybody = exec_from_anybody;
         options.setup.security.max_cache_bytes = self.max_cache_bytes.map(|bytes| bytes.0);
         options.setup.protocols.stock =
@@ -302,7 +305,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 38);
+        assert_eq!(count, 41);
     }
 
     #[test]
@@ -317,6 +320,12 @@ mod tests {
         assert_eq!(state, StatePlace::Default, "it is found by its name, not by its port");
         assert_eq!(config.role, Role::Worker);
         config.check().unwrap();
+    }
+
+    #[test]
+    fn only_a_worker_without_directions_tries_the_usual_address() {
+        let fallback = |line| resolve(line).unwrap().protocols.fallback.map(|it| it.to_string());
+        assert_eq!(["", "--discovery 5001", "--master a:1"].map(fallback), [Some(DEFAULT_NODE.to_owned()), None, None]);
     }
 
     #[test]

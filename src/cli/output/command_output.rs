@@ -7,7 +7,7 @@ use base64::prelude::BASE64_STANDARD;
 use mutirao_api::ask::{AskError, job_line};
 use mutirao_api::question::Told;
 use mutirao_wire::text::printable;
-use mutirao_wire::{JobAnswer, JobStatus, Json, Stream};
+use mutirao_wire::{Body, JobAnswer, JobStatus, Json, Message, Stream, encode};
 
 use super::pretty::pretty;
 use super::table::{Room, terminal_size};
@@ -34,6 +34,18 @@ impl Form {
     /// Room for a table of any length: as wide as the terminal, unlimited in a pipe.
     pub(crate) fn room(self) -> Room {
         Room { width: if self.terminal { terminal_size().0 } else { u16::MAX }, height: u16::MAX, colour: self.colour }
+    }
+
+    /// The result of a command that has no single answer of a node to print: a text for people, or these fields as JSON.
+    pub(crate) fn either(self, text: impl Into<String>, fields: &serde_json::Value) -> CommandOutput {
+        if self.json { self.value(&fields.to_string()) } else { text.into() }.into()
+    }
+
+    /// The line of a message that this program has put together, which may be longer than a node would send it.
+    pub(crate) fn encoded(body: Body) -> String {
+        let mut line = Vec::new();
+        encode(&Message::plain(body), &mut line);
+        String::from_utf8_lossy(line.trim_ascii_end()).into_owned()
     }
 
     /// Formats a JSON text.

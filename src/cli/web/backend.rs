@@ -1,4 +1,4 @@
-//! `node backend`: lists and changes the backends of a running proxy, through its routes under `/proxy/`.
+//! `node proxy`: lists and changes the backends of a running proxy, through its routes under `/proxy/`.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -56,6 +56,7 @@ pub(crate) enum BackendCommand {
         timeout: Option<Span>,
     },
     /// Remove a backend from all routes, without waiting for its running requests
+    #[command(name = "rm")]
     Remove(BackendArgs),
 }
 
@@ -180,7 +181,7 @@ fn table(status: &Value) -> String {
         reasons.extend(report["reason"].as_str().map(|reason| printable(&format!("{url}: {reason}"))));
     }
     if rows.is_empty() {
-        return "no backends; `node backend add URL` adds one".to_owned();
+        return "no backends; `node proxy add URL` adds one".to_owned();
     }
     [grid(&TABLE, &rows, Form::here(false).room()), reasons].concat().join("\n")
 }

@@ -1,4 +1,4 @@
-//! `node export`: the servers of a service as a section for nginx or HAProxy.
+//! `node proxy export`: the servers of a service as a section for nginx or HAProxy.
 //!
 //! Only IP addresses and ports get from the registry into the file. So no registration can add configuration, and no name
 //! that fails to resolve can make the other program refuse the file.
@@ -17,9 +17,10 @@ use mutirao_command::values::Span;
 use mutirao_proxy::discovery::{Instance, instances};
 use mutirao_store::disk;
 use mutirao_wire::{Address, ServiceName};
+use serde_json::json;
 
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::print;
+use crate::cli::output::command_output::Form;
 use crate::cli::{exit, path};
 
 const RELOAD_WITHIN: Duration = Duration::from_secs(60);
@@ -41,13 +42,17 @@ pub(crate) struct ExportArgs {
     #[arg(long, requires = "output")]
     watch: bool,
 
-    /// How often --watch asks the registry, and retries what has failed
+    /// How often --follow asks the registry, and retries what has failed
     #[arg(long, value_name = "SECONDS", default_value = "2", requires = "watch")]
     interval: Span,
 
     /// Shell command to run after the file has changed, such as 'nginx -s reload'
     #[arg(long, value_name = "COMMAND", requires = "output")]
     reload: Option<String>,
+
+    /// Print the addresses of the backends and the section as JSON
+    #[arg(long, conflicts_with = "output")]
+    json: bool,
 
     #[command(flatten)]
     to: ToArgs,
@@ -69,7 +74,10 @@ pub(crate) fn run(args: &ExportArgs) -> u8 {
     }
     let mut export = Export { args, instances: Vec::new(), sockets: BTreeMap::new() };
     let outcome = match &args.output {
-        None => export.section().map(|section| print(section.as_bytes(), exit::OK)),
+        None => export.section().map(|section| {
+            let backends: BTreeSet<_> = export.sockets.values().flatten().collect();
+            Form::here(args.json).either(section.trim_end(), &json!({"BACKENDS": backends, "SECTION": section})).print()
+        }),
         Some(file) if args.watch => export.watch(file).map(|()| exit::OK),
         Some(file) => export.update(file).map(|()| exit::OK),
     };

@@ -49,9 +49,10 @@ fn a_worker_that_answers_every_unknown_line_with_nok_is_sent_tasks_alone_and_non
         assert_eq!((&result["STATUS"], &result["ATTEMPT"]), (&json!("OK"), &json!(1)), "{result}");
     }
     assert_eq!(student.hear_within(Duration::from_millis(500)), Heard::Nothing);
-    // It would not understand an order to go, either.
+    // It may understand an order to go even so.
     let request = json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": {"ip": "127.0.0.1", "port": 9999}});
-    assert_eq!(one_shot(master.node.port, &request)["RESPONSE"], "UNAVAILABLE");
+    assert_eq!(one_shot(master.node.port, &request)["RESPONSE"], "AVAILABLE");
+    assert_eq!(student.hear()["TASK"], "REDIRECT");
 }
 
 #[test]

@@ -129,8 +129,12 @@ fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
     });
     assert_eq!(own["performance"]["farm_state"]["tasks"], tasks);
     assert!(tasks["oldest_task_age_s"].as_f64().expect("a number") > 0.0);
-    let lends = |direction: &str, peer: &str, count: u64| -> Vec<Value> {
-        (0..count).map(|_| json!({"direction": direction, "peer_uuid": peer})).collect()
+    // Any of beta's workers may be the lent ones.
+    let lends = |report: &Value, direction: &str, peer: &str| -> Vec<Value> {
+        let listed = &report["performance"]["farm_state"]["workers"]["borrowed_workers"];
+        let labels = (0..borrowed as usize).map(|nth| &listed[nth]["worker_label"]);
+        let labels = labels.filter(|label| ["b1", "b2", "b3"].iter().any(|name| *label == name));
+        labels.map(|label| json!({"direction": direction, "peer_uuid": peer, "worker_label": label})).collect()
     };
     let workers = json!({
         "total_registered": 1 + borrowed,
@@ -142,12 +146,12 @@ fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
         "workers_failed": 0,
         "workers_home": 1,
         "workers_available_capacity": 0,
-        "borrowed_workers": lends("in", &ids.1, borrowed),
+        "borrowed_workers": lends(&own, "in", &ids.1),
     });
     assert_eq!(own["performance"]["farm_state"]["workers"], workers);
     let workers = &other["performance"]["farm_state"]["workers"];
     assert_eq!((&workers["workers_borrowed"], &outward["LENT"]), (&json!(borrowed), &json!(borrowed)));
-    assert_eq!(workers["borrowed_workers"], json!(lends("out", &ids.0, borrowed)));
+    assert_eq!(workers["borrowed_workers"], json!(lends(&other, "out", &ids.0)));
     assert_eq!((&workers["workers_home"], &workers["workers_idle"]), (&json!(3 - borrowed), &json!(3 - borrowed)));
     let thresholds = json!({"max_task": 5, "warn_cpu_percent": 100.0, "warn_memory_percent": 100.0, "release_task": 3});
     assert_eq!(own["performance"]["config_thresholds"], thresholds);

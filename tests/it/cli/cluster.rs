@@ -251,7 +251,7 @@ fn end_of_tour(args: &[&str], captions: &[(&str, &str)]) -> String {
         rest = rest.split_once(caption).unwrap_or_else(|| panic!("{caption}: {text}")).1;
         rest = rest.split_once(proof).unwrap_or_else(|| panic!("{caption} without {proof}: {text}")).1;
     }
-    assert!(rest.contains("| nc 127.0.0.1 9101"), "{rest}");
+    assert!(rest.contains("| nc -w 1 127.0.0.1 9101"), "{rest}");
     assert!(!text.contains("not seen"), "{text}");
     rest.to_owned()
 }

@@ -144,5 +144,5 @@ fn a_wrong_registry_is_named_and_an_endless_one_does_not_hold_up_the_report() {
     let peer = site.node("");
     finds(&site, &listing(peer.address(), false).address(), "tcp PROBLEM", "another node answers");
     let endless = listing(peer.address(), true);
-    finds(&site, &format!("{} --patience 0.5", endless.address()), "time PROBLEM", "--patience");
+    finds(&site, &format!("{} --patience 0.5", endless.address()), "time PROBLEM", "--timeout");
 }

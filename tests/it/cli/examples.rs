@@ -1,4 +1,5 @@
 //! Every command of run_examples.txt, run as written: only the programs' places and the ports differ.
+//! Here the test plays the part of netcat; `tests/slow/documentation.rs` uses the real one.
 
 use std::fs;
 use std::path::Path;
@@ -28,14 +29,12 @@ const CARGO_RUN: [&str; 3] = ["cargo", "run", "--"];
 struct Session {
     state: tempfile::TempDir,
     background: Vec<Process>,
-    /// Whether `nc` is the installed program. If not, the test plays its part.
-    real_netcat: bool,
 }
 
 impl Session {
     fn run(&mut self, example: &Example) {
         if let Some((bytes, port)) = netcat(&example.command) {
-            return if self.real_netcat { self.netcat(example) } else { speak(example, &bytes, port) };
+            return speak(example, &bytes, port);
         }
         let words = words(&example.command);
         if let ["kill", job] = words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
@@ -100,15 +99,6 @@ impl Session {
         command.env("LOCALAPPDATA", self.state.path()).current_dir(Path::new(env!("CARGO_MANIFEST_DIR")));
         command
     }
-
-    /// The example run by a shell and the netcat that is installed. Netcats differ in when they end; what they
-    /// print does not.
-    fn netcat(&self, example: &Example) {
-        let mut process = Process::spawn(Command::new("sh").args(["-c", &example.command]));
-        let what = format!("`{}` to print {:#?}", example.command, example.expected);
-        wait_until(&what, || begins_with(&example.expected, &process.stdout.lines()));
-        process.kill();
-    }
 }
 
 /// Whether the first of the printed lines are the expected ones.
@@ -136,21 +126,11 @@ fn speak(example: &Example, bytes: &[u8], port: u16) {
 
 #[test]
 fn every_command_prints_what_the_file_says() {
-    run_all(false);
-}
-
-#[test]
-#[ignore = "needs nc"]
-fn every_command_prints_the_same_with_the_real_netcat() {
-    run_all(true);
-}
-
-fn run_all(real_netcat: bool) {
     assert!(Path::new(PROGRAM).exists());
     let examples = parse(&with_free_ports(EXAMPLES));
     assert!(examples.len() >= AT_LEAST, "run_examples.txt has {} commands", examples.len());
     let state = tempfile::tempdir().expect("a temporary directory");
-    let mut session = Session { state, background: Vec::new(), real_netcat };
+    let mut session = Session { state, background: Vec::new() };
     for example in &examples {
         session.run(example);
     }

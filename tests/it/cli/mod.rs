@@ -3,7 +3,11 @@
 #[cfg(target_os = "linux")]
 mod cluster;
 pub(crate) mod doctor;
+mod everywhere;
 mod examples;
+mod originals;
+#[cfg(target_os = "linux")]
+mod spellings;
 mod start;
 #[cfg(unix)]
 mod state;

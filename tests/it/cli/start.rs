@@ -68,7 +68,7 @@ fn a_damaged_identity_is_exit_5_and_fresh_gets_over_it() {
 
 #[test]
 fn options_that_cannot_be_are_exit_2_and_named() {
-    let wrong: [(&[&str], &str); 12] = [
+    let wrong: [(&[&str], &str); 13] = [
         (&["--peer", "nonsense"], "--peer"),
         (&["--peer", "127.0.0.1:0"], "--peer"),
         (&["--peer", "256.0.0.1:9102"], "--peer"),
@@ -80,7 +80,8 @@ fn options_that_cannot_be_are_exit_2_and_named() {
         (&["--host", "::"], "--insecure"),
         (&["--port", "65536"], "--port"),
         (&["--name", ""], "--name"),
-        // An option of nobody goes to Node.js, if that is installed, unless one of ours stands before it.
+        // Also if Node.js is installed.
+        (&["--prot", "9101"], "--prot"),
         (&["--interval", "2", "--wings"], "--wings"),
     ];
     for (args, named) in wrong {

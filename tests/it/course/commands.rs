@@ -6,6 +6,7 @@ use std::sync::mpsc;
 
 use serde_json::{Value, json};
 
+use super::teams::teams;
 use crate::support::ports::free_port;
 use crate::support::process::{Process, exits};
 use crate::support::server::Server;
@@ -143,6 +144,18 @@ fn another_program_gets_the_load_until_it_refuses() {
     assert!(site.ok(&format!("{line} --tasks 3")).contains("cannot be asked"));
     assert_eq!(tasks.try_iter().filter(|it| *it == json!({"start": 1, "end": 1000})).count(), 3);
     site.fails(&line, 1, "cannot submit load-0045-0003");
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn a_strict_master_finds_nothing_wrong_with_the_questions_and_the_load() {
+    let [team] = teams();
+    let master = team.python(&team.master, &[], 0);
+    let site = Site::new();
+    site.ok(&format!("manifest import --local --ask {}", team.manifest));
+    assert!(site.ok(&format!("generate --to {} --tasks 3", team.address())).contains("sent 3 tasks"));
+    master.wait(2, json!({"event": "result", "reason": "unknown task"}));
+    master.assert_no_complaints();
 }
 
 #[test]

@@ -36,7 +36,7 @@ fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
     });
     let detail = refused["DETAIL"].as_str().unwrap();
     assert!(detail.contains("m1") && detail.contains("two cannot decide alone"), "{detail}");
-    let ways_out = ["Start them again", "`node recover --to 127.0.0.1:", "--fresh"];
+    let ways_out = ["Start them again", "`node member recover --to 127.0.0.1:", "--fresh"];
     assert!(ways_out.iter().all(|way| detail.contains(way)), "{detail}");
     let told = || masters.node(0).process.stderr.lines().into_iter().filter(|line| line.contains("--fresh")).count();
     wait_until("the log to explain it", || told() > 0);
@@ -50,6 +50,30 @@ fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
     masters.start(1);
     masters.wait_leader();
     assert_eq!(masters.set(0, "capacity", 7)["RESPONSE"], "OK");
+}
+
+#[test]
+fn two_masters_that_only_watch_each_other_are_quiet_and_one_goes_on_alone_later() {
+    for alone in 0..2 {
+        let mut masters = Masters::started(2, &[&QUICK[..], &["--log-level", "info"]].concat());
+        masters.kill(1 - alone);
+        let log = || masters.node(alone).process.stderr.text();
+        wait_until("the majority to be missed", || {
+            let reason = masters.ask(alone, &json!({"TASK": "ELECT"}))["REASON"].to_string();
+            reason.contains("voters are missing") && log().contains("TIMEOUT")
+        });
+        let words = ["at term", "snapshot", "segments", "QUORUM", "GROUP_", "MEMBER_", "no group"];
+        assert!(!words.iter().any(|word| log().contains(word)), "{}", log());
+        assert_eq!(masters.ask(alone, &json!({"TASK": "LEASE"}))["ERROR"], "NO_QUORUM");
+        wait_until("the log to say it, now that somebody has asked", || log().contains("QUORUM_LOST"));
+        masters.kill(alone);
+        masters.start_alone(alone);
+        let set = json!({"TASK": "SETTINGS", "NAME": "capacity", "VALUE": 7});
+        wait_until("it to decide alone", || masters.ask(alone, &set)["RESPONSE"] == "OK");
+        masters.kill(alone);
+        (0..2).for_each(|nth| masters.start(nth));
+        wait_until("the other to join it", || masters.ask(1 - alone, &json!({"TASK": "LOAD"}))["CAPACITY"] == 7);
+    }
 }
 
 #[test]

@@ -169,7 +169,7 @@ fn wrong_command_lines_are_refused_with_what_was_expected() {
     for what in [&["completions", "bash"][..], &["completions", "zsh"], &["man"], &["--help"]] {
         let text = String::from_utf8_lossy(&run(what).stdout).into_owned();
         let hidden = ["guard", "elect-exec", "elect__exec"];
-        assert!(text.contains("elect") && !hidden.iter().any(|word| text.contains(word)), "{what:?}");
+        assert!(text.contains("schedule") && !hidden.iter().any(|word| text.contains(word)), "{what:?}");
     }
 }
 

@@ -5,7 +5,7 @@ use std::io::BufRead;
 use mutirao::TokenRole;
 use serde_json::{Value, json};
 
-use crate::support::farm::worker_command;
+use crate::support::farm::{Master, worker, worker_command};
 use crate::support::keys::{Keys, bearer};
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
@@ -81,6 +81,12 @@ fn a_request_is_passed_on_with_no_more_rights_than_its_client_has() {
     ] {
         assert_eq!(ask(role, what).status, status, "{role:?} {what}");
     }
+    for task in ["batches", "queues"] {
+        assert_eq!(ask(TokenRole::Client, &format!("GET /tasks/{task}?")).status, 200, "{task}");
+    }
+    let key_of_command = |role| ask(role, "GET /tasks/records?service=shell").json()["JOBS"][0]["KEY"].clone();
+    assert_eq!(key_of_command(TokenRole::Admin), "k");
+    assert_eq!(key_of_command(TokenRole::Client), Value::Null);
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| ask(TokenRole::Admin, "POST /jobs?service=a&key=w&wait=20s").status);
         wait_until("the job is there", || ask(TokenRole::Admin, "GET /tasks/result?key=w").status == 200);
@@ -88,6 +94,34 @@ fn a_request_is_passed_on_with_no_more_rights_than_its_client_has() {
         assert_eq!(waiting.join().unwrap(), 502);
     });
     assert_eq!(ask(TokenRole::Admin, "GET /jobs?").status, 404);
+}
+
+#[test]
+fn records_list_the_newest_jobs_without_long_results_or_one_job_in_full() {
+    let master = Master::start(&["--durability", "memory"]);
+    let _worker = worker(&master, "w", &[]);
+    let long = json!("x".repeat(3000));
+    let first = master.submit("system.echo", long.clone());
+    master.result(&first);
+    // These fill more than one page of the master's table.
+    let mut waiting: Vec<String> = (0..70).map(|_| master.submit("nobody", Value::Null)).collect();
+    waiting.reverse();
+    let records = |query: &str| get(master.node.port, &format!("/tasks/records?{query}")).json();
+    let ids = |page: &Value| json!(page["JOBS"].as_array().unwrap().iter().map(|it| &it["JOB_ID"]).collect::<Vec<_>>());
+
+    let newest = records("newest=3");
+    assert_eq!(ids(&newest), json!(waiting[..3]));
+    assert_eq!(newest["MORE"], true);
+    let rest = records(&format!("newest=100&status=QUEUED&after={}", waiting[2]));
+    assert_eq!(ids(&rest), json!(waiting[3..]));
+    assert_eq!(rest["MORE"], false);
+    let done = &records("newest=1&status=OK")["JOBS"][0];
+    assert!(done["RESULT_OMITTED"] == true && done["RESULT"].is_null(), "{done}");
+
+    let only = records(&format!("job_id={first}"));
+    assert_eq!(ids(&only), json!([first]));
+    assert_eq!(only["JOBS"][0]["RESULT"], long);
+    assert_eq!(ids(&records("job_id=unknown")), json!([]));
 }
 
 #[test]

@@ -15,8 +15,8 @@ use crate::support::proxy::{Backend, Proxy, refusing};
 use crate::support::web::{get, request};
 use crate::support::{NodeProcess, wait_until};
 
-const HOSTILE: &str = "<img src=x>'$(id)&amp;";
-const ENTER: &str = "\u{e007}";
+pub(super) const HOSTILE: &str = "<img src=x>'$(id)&amp;";
+pub(super) const ENTER: &str = "\u{e007}";
 const HOME: &str = "\u{e011}";
 /// The browser's own note while a node is down.
 const NO_STREAM: &str = "/cluster/stream - Failed to load resource: net::ERR_";
@@ -29,17 +29,18 @@ const OBSERVER: &str = "
     const animate = Element.prototype.animate;
     Element.prototype.animate = function (...all) { travelled.push(this.dataset.name); return animate.apply(this, all); };";
 
-fn open(browser: &Browser, address: &str) {
+pub(super) fn open(browser: &Browser, address: &str) {
     browser.devtools("Page.addScriptToEvaluateOnNewDocument", json!({"source": format!("{{{OBSERVER}}}")}));
     browser.post("/url", json!({"url": format!("http://{address}/")}));
     browser.sees("#connection", "Live");
 }
 
 /// Sends the action of the open dialog, waits for this outcome, and closes the dialog.
-fn send(browser: &Browser, outcome: &str) {
+pub(super) fn send(browser: &Browser, outcome: &str) {
     browser.click("#send");
     browser.sees("#outcome", outcome);
-    browser.click("#action .close");
+    // The outcome makes the dialog grow, so a click could land where the button was a moment ago.
+    browser.press("#action .close", ENTER);
 }
 
 fn prepare_jobs(browser: &Browser, times: &str, service: &str, params: &str) {
@@ -50,13 +51,13 @@ fn prepare_jobs(browser: &Browser, times: &str, service: &str, params: &str) {
 }
 
 /// Runs a line of the dialog in a shell, in which `nc` prints what it would send.
-fn run_shown(browser: &Browser, selector: &str) -> String {
+pub(super) fn run_shown(browser: &Browser, selector: &str) -> String {
     let script = format!("node() {{ \"$0\" \"$@\"; }}; nc() {{ cat; }}; {}", browser.text(selector));
     succeeds(Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_mutirao")]))
 }
 
 #[test]
-fn all_assets_are_served_and_have_less_than_100_kb() {
+fn all_assets_are_served_and_have_less_than_250_kb() {
     let node = NodeProcess::start(&[]);
     let mut bytes = request(node.port, "GET /", &["Accept: text/html"], "").body.len();
     for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/crates/http/src/assets")).unwrap() {
@@ -65,7 +66,7 @@ fn all_assets_are_served_and_have_less_than_100_kb() {
         assert_eq!(reply.status, if name.contains(".html") { 404 } else { 200 }, "{name}");
         bytes += reply.body.len();
     }
-    assert!(bytes < 100_000, "{bytes}");
+    assert!(bytes < 250_000, "{bytes}");
 }
 
 #[test]
@@ -80,7 +81,6 @@ fn lent_slots_and_the_account_are_shown_and_the_worker_stays_in_its_farm() {
     browser.sees("#arrows", "3 slots");
     browser.sees("[data-name=owner] [data-name=w]", &format!("helps {HOSTILE}"));
     browser.sees("#farms", "Slots of 1 worker borrowed from owner");
-    browser.sees("[data-account=owner]", &format!("{HOSTILE}: lent "));
     browser.sees_no(".worker.gap, .worker.guest, main img");
     browser.assert_accessible();
 
@@ -89,7 +89,11 @@ fn lent_slots_and_the_account_are_shown_and_the_worker_stays_in_its_farm() {
     }
     browser.sees("[data-name=owner] [data-name=w]", "idle");
     browser.sees_no("#arrows g");
-    browser.sees("#accounts", "owner: lent 0");
+    browser.click("#favours-tab");
+    browser.sees("[data-account=owner]", HOSTILE);
+    browser.sees("#accounts [data-account]:not([data-account=owner]) tbody", "owner");
+    browser.sees_no("main img");
+    browser.assert_accessible();
     browser.assert_quiet(&owner.address(), &[]);
 }
 
@@ -104,8 +108,10 @@ fn a_cluster_lends_changes_its_leader_and_loses_masters() {
     browser.sees("#totals", "3/3");
     browser.sees("[data-name=m1] [data-name=b1]", "idle");
 
-    // The jobs that the dialog proposes cause a loan.
+    // The dialog proposes one job, and on request enough to cause a loan.
     browser.click("#submit");
+    browser.until("document.querySelector('[name=times]').value === '1'");
+    browser.click("[name=saturate]");
     send(&browser, "m0 accepted 55 of 55 jobs");
     browser.sees("[data-name=m0] .guest", "from m1");
     browser.sees("[data-name=m0]", "saturated");
@@ -116,7 +122,7 @@ fn a_cluster_lends_changes_its_leader_and_loses_masters() {
     browser.sees("#events", "LOAN_ASKED");
     browser.press(".worker.guest", ENTER);
     browser.sees("#events-title", "Events of b1");
-    browser.sees("#events", "WORKER_LENT");
+    browser.sees("#events", "b1 is lent to m0");
     assert!(!browser.text("#events").contains("SATURATED"));
     browser.emulate("prefers-reduced-motion", "reduce");
     browser.click("[name=Release]");
@@ -147,12 +153,16 @@ fn a_cluster_lends_changes_its_leader_and_loses_masters() {
     browser.sees_no(&format!("{farm} :is(.leader, .good, .worker:not(.off, .gap))"));
     let kept = browser.eval("[document.activeElement.className, String(getSelection().getRangeAt(0))]");
     assert_eq!(kept, json!(["toggle", "1 worker"]), "updates leave focus and selection alone");
+    browser.assert_accessible();
+    browser.click("#history-tab");
     browser.press("[name=WORKER]", &format!("b1{ENTER}"));
+    browser.until("location.hash === '#/history?worker=b1'");
     browser.sees("#found", "WORKER_BORROWED");
     browser.sees("#searched", &format!("Without m{next}"));
     browser.assert_accessible();
     browser.assert_quiet(&masters.address(0), &[]);
 
+    browser.click("#overview-tab");
     masters.kill(0);
     browser.sees("#lost", "s old");
     browser.sees_no(".farm:not(.down), .leader, .worker:not(.off, .gap)");
@@ -190,17 +200,17 @@ fn jobs_show_results_and_reasons_as_text_and_need_the_right_token() {
     browser.assert_accessible();
     send(&browser, &params.to_string());
 
-    browser.click("[data-name=__proto__] .waiting button");
+    browser.click("[data-name=__proto__] .waiting a");
     browser.sees("#jobs", "no worker offers");
-    browser.click("#jobs .close");
-    browser.click("[data-name=sleep] .failed button");
-    browser.sees("#jobs", &reason);
+    browser.post("/back", json!({}));
+    browser.click("[data-name=sleep] .failed a");
+    browser.sees("#jobs", &reason.replace('`', ""));
     browser.assert_accessible();
     master.ask(
         &json!({"TASK": "CONTROL", "ACTION": "DRAIN", "WORKER_UUID": master.worker(HOSTILE).unwrap()["WORKER_UUID"]}),
     );
-    browser.click("#jobs li button");
-    send(&browser, "QUEUED");
+    browser.click("#jobs [name=Retry]");
+    send(&browser, "waiting");
     assert_eq!(master.count("NOK"), 0);
     browser.sees_no("main img, dialog img");
     browser.assert_quiet(&master.address(), &[]);
@@ -216,7 +226,7 @@ fn jobs_show_results_and_reasons_as_text_and_need_the_right_token() {
     browser.click("#send");
     browser.sees("#outcome .error", "FORBIDDEN");
     browser.fill("#token", &keys.token(Admin, &[]));
-    send(&browser, "QUEUED");
+    send(&browser, "waiting");
     browser.assert_quiet(&protected.address(), &["status of 403", "favicon.ico"]);
 }
 

@@ -14,7 +14,7 @@ use crate::support::process::Process;
 use crate::support::web::{get, post};
 use crate::support::{NodeProcess, wait_until};
 
-const MANUAL: &str = include_str!("../../../docs/metrics.md");
+const MANUAL: &str = include_str!("../../../docs/monitoring.md");
 const DASHBOARD: &str = include_str!("../../../packaging/grafana-dashboard.json");
 const RULES: &str = include_str!("../../../packaging/prometheus-alerts.yml");
 
@@ -29,12 +29,15 @@ fn wait_positive(node: &NodeProcess, sample: &str) {
     wait_until(sample, || value(node, sample) > 0.0);
 }
 
-/// Causes an error, an HTTP request and a buried job, so that a master shows every metric.
+/// Causes an error, an HTTP request, a buried job, a call and a service, so that a master shows every metric.
 fn use_everything(node: &NodeProcess) {
     node.ask("nonsense");
     get(node.port, "/health");
     node.ask(r#"{"TASK":"SUBMIT","SERVICE":"absent","KEY":"k"}"#);
     node.ask(r#"{"TASK":"BURY","KEY":"k"}"#);
+    node.ask(r#"{"TASK":"CALL","SERVICE":"system.echo"}"#);
+    let run = r#"{"TASK":"FLEET","ACTION":"RUN","NAME":"web","COMMAND":["./web.py"]}"#;
+    wait_until("a service", || node.ask(run)["RESPONSE"] == "OK");
 }
 
 #[test]
@@ -133,15 +136,19 @@ fn the_manual_lists_every_metric_and_nothing_names_a_missing_one() {
         let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
         words.filter(|word| word.starts_with("mutirao_")).collect()
     }
-    let mut master = Master::start(&[]);
+    let site = crate::support::site::Site::new();
+    let [certificate, key] = ["pem", "key"].map(|it| site.path(&format!("certs/localhost.{it}")).display().to_string());
+    let mut master = Master::start(&["--tls-cert", &certificate, "--tls-key", &key]);
     let account = r#"{"format":1,"peers":{"B":{"name":"beta","lent_ms":1500,"borrowed_ms":0}}}"#;
     fs::write(master.state("favours.json"), account).unwrap();
     master.crash();
     use_everything(&master.node);
     let page = get(master.node.port, "/metrics");
     assert_eq!(page.field("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
-    assert_eq!(names(MANUAL), page.text().lines().filter(|line| line.starts_with("# TYPE")).flat_map(names).collect());
-    assert_eq!(&(&names(DASHBOARD) | &names(RULES)) - &names(page.text()), BTreeSet::new());
+    // Windows does not tell the free space.
+    let page = page.text().to_owned() + if cfg!(unix) { "" } else { "# TYPE mutirao_disk_free_bytes" };
+    assert_eq!(names(MANUAL), page.lines().filter(|line| line.starts_with("# TYPE")).flat_map(names).collect());
+    assert_eq!(&(&names(DASHBOARD) | &names(RULES)) - &names(&page), BTreeSet::new());
 }
 
 #[test]

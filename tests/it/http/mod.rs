@@ -1,11 +1,19 @@
 //! A node's HTTP interface: routes, metrics and the dashboard.
 
 mod api;
+#[cfg(unix)]
+mod attention;
 mod board;
 #[cfg(unix)]
 mod browser;
 #[cfg(unix)]
 mod browser_driver;
+#[cfg(unix)]
+mod browser_timeline;
+#[cfg(unix)]
+mod browser_views;
 mod metrics;
 mod openapi;
+#[cfg(unix)]
+mod reach;
 mod semantics;

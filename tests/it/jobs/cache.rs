@@ -18,6 +18,7 @@ use super::broadcast::{broadcast, peer_of};
 use crate::support::farm::{Master, worker_command};
 use crate::support::ports::free_port;
 use crate::support::process::Process;
+use crate::support::site::{Site, says};
 use crate::support::wait::sleep;
 use crate::support::{DEADLINE, wait_for, wait_until};
 
@@ -74,10 +75,15 @@ struct Node {
 
 impl Node {
     fn start(server: Option<&Server>) -> Node {
+        let url = server.map(|server| format!("redis://127.0.0.1:{}", server.port));
+        Node::with(url.map(|url| Redis::new(&url, Some("sesame".to_owned())).unwrap()))
+    }
+
+    fn with(redis: Option<Redis>) -> Node {
         let (mut config, held, (sender, outcomes)) = (ExecutorConfig::default(), Arc::default(), unbounded());
         config.services.push(Box::new(Count(Arc::clone(&held))));
-        let config: Box<dyn ServicesAtRest> = match server.map(|server| format!("redis://127.0.0.1:{}", server.port)) {
-            Some(url) => Box::new(config.with_redis(Redis::new(&url, Some("sesame".to_owned())).unwrap())),
+        let config: Box<dyn ServicesAtRest> = match redis {
+            Some(redis) => Box::new(config.with_redis(redis)),
             None => Box::new(config),
         };
         Node { services: config.start(Arc::new(Outcomes(sender))).unwrap(), outcomes, held }
@@ -145,8 +151,14 @@ impl Server {
     }
 
     fn start_on(port: u16, directory: Arc<tempfile::TempDir>) -> Server {
+        Server::start_with(port, directory, "")
+    }
+
+    /// `more`: further options, separated by spaces.
+    fn start_with(port: u16, directory: Arc<tempfile::TempDir>, more: &str) -> Server {
         let options = ["--bind", "127.0.0.1", "--port", &port.to_string(), "--requirepass", "sesame", "--save", ""];
-        let process = Process::spawn(Command::new("redis-server").args(options).current_dir(directory.path()));
+        let mut command = Command::new("redis-server");
+        let process = Process::spawn(command.args(options).args(more.split_whitespace()).current_dir(directory.path()));
         wait_until("Redis to start", || process.stdout.text().contains("Ready to accept"));
         Server { process, port, directory }
     }
@@ -156,7 +168,12 @@ impl Server {
     }
 
     fn ask<T: redis::FromRedisValue>(&self, command: &str) -> T {
-        redis::cmd(command).query(&mut redis::Client::open(self.url()).unwrap()).unwrap()
+        self.try_ask(command).unwrap()
+    }
+
+    fn try_ask<T: redis::FromRedisValue>(&self, command: &str) -> redis::RedisResult<T> {
+        let words: Vec<&str> = command.split(' ').collect();
+        redis::cmd(words[0]).arg(&words[1..]).query(&mut redis::Client::open(self.url())?)
     }
 }
 
@@ -322,4 +339,102 @@ fn a_killed_redis_does_not_bring_back_the_results_in_its_snapshot() {
     assert!(server.ask::<u64>("DBSIZE") > 0);
     assert_ne!(Node::start(Some(&server)).count("a", params), old);
     one.share(&other);
+}
+
+/// The options with which Redis also serves TLS on this port, and demands certificates there.
+fn tls_options(site: &Site, port: u16) -> String {
+    let [authority, certificate, key] =
+        ["ca.pem", "localhost.pem", "localhost.key"].map(|name| site.path("certs").join(name).display().to_string());
+    format!("--tls-port {port} --tls-ca-cert-file {authority} --tls-cert-file {certificate} --tls-key-file {key}")
+}
+
+fn over_tls(site: &Site, port: u16) -> Redis {
+    let [authority, certificate, key] =
+        ["ca.pem", "client.pem", "client.key"].map(|name| site.path("certs").join(name));
+    let redis = Redis::new(&format!("rediss://127.0.0.1:{port}"), Some("sesame".to_owned())).unwrap();
+    redis.tls(Some(&authority), Some((&certificate, &key))).unwrap()
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn redis_is_used_over_tls_only_if_its_certificate_is_trusted() {
+    let site = Site::new();
+    let port = free_port();
+    let _server = Server::start_with(free_port(), Arc::new(tempfile::tempdir().unwrap()), &tls_options(&site, port));
+    let [one, other] = [(); 2].map(|()| Node::with(Some(over_tls(&site, port))));
+    one.share(&other);
+    assert!(other.services.cache_counts().redis_hits > 0);
+
+    site.ok("cert --dir other");
+    fs::write(site.path("password"), "sesame").unwrap();
+    let options = format!(
+        "--redis-url rediss://127.0.0.1:{port} --redis-password-file password --redis-cert certs/client.pem \
+         --redis-key certs/client.key --log-level debug --redis-ca"
+    );
+    says(&site.node(&format!("{options} certs/ca.pem")).process, "connected to Redis");
+    says(&site.node(&format!("{options} other/ca.pem")).process, "invalid peer certificate");
+    site.fails(&format!("{options} password"), 2, "password has no certificate");
+    site.fails("--redis-url redis://127.0.0.1:1 --redis-ca certs/ca.pem", 2, "rediss://");
+}
+
+/// A Redis Cluster of two primaries, and a replica of the first one. With a site, it uses TLS.
+fn redis_cluster(site: Option<&Site>) -> ([Server; 3], Redis) {
+    let [bus_ports, tls_ports] = [(); 2].map(|()| [(); 3].map(|()| free_port()));
+    let servers = [0, 1, 2].map(|nth| {
+        let tls = site.map(|site| tls_options(site, tls_ports[nth]) + " --tls-cluster yes --tls-replication yes");
+        let options = format!(
+            "--cluster-enabled yes --cluster-port {} --masterauth sesame --repl-diskless-sync-delay 0 {}",
+            bus_ports[nth],
+            tls.unwrap_or_default()
+        );
+        Server::start_with(free_port(), Arc::new(tempfile::tempdir().unwrap()), &options)
+    });
+    let first_port = if site.is_some() { tls_ports[0] } else { servers[0].port };
+    servers[0].ask::<()>("CLUSTER ADDSLOTSRANGE 0 8191");
+    servers[1].ask::<()>("CLUSTER ADDSLOTSRANGE 8192 16383");
+    for server in &servers[1..] {
+        server.ask::<()>(&format!("CLUSTER MEET 127.0.0.1 {first_port} {}", bus_ports[0]));
+    }
+    let replicate = format!("CLUSTER REPLICATE {}", servers[0].ask::<String>("CLUSTER MYID"));
+    wait_until("the replica to know its primary", || servers[2].try_ask::<()>(&replicate).is_ok());
+    for server in &servers {
+        wait_until("the cluster", || {
+            server.ask::<String>("CLUSTER INFO").contains("cluster_state:ok")
+                && server.ask::<String>("CLUSTER NODES").contains("slave")
+        });
+    }
+    let redis = site.map_or_else(|| Redis::new(&servers[0].url(), None).unwrap(), |site| over_tls(site, first_port));
+    (servers, redis)
+}
+
+#[test]
+#[ignore = "needs redis-server 7"]
+fn a_redis_cluster_spreads_the_results_and_invalidates_all_of_them() {
+    for site in [None, Some(Site::new())] {
+        let (servers, redis) = redis_cluster(site.as_ref());
+        let [one, other] = [(); 2].map(|()| Node::with(Some(redis.clone())));
+        let shared: Vec<_> = (0..40).map(|_| one.share(&other)).collect();
+        assert!(servers[..2].iter().all(|server| server.ask::<u64>("DBSIZE") > 0));
+        wait_until("the invalidation", || other.invalidate(&json!({"service": "count"}))["REDIS"] == "done");
+        assert!(shared.iter().all(|(params, old)| other.count("a", *params) != *old));
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server 7"]
+fn the_cache_follows_a_failover_of_the_redis_server_in_its_url_and_drops_what_the_replica_has() {
+    let (mut servers, redis) = redis_cluster(None);
+    let [one, other] = [(); 2].map(|()| Node::with(Some(redis.clone())));
+    one.share(&other);
+    let results: Vec<_> = (0..40).map(|params| one.count("b", params)).collect();
+    one.sync();
+    wait_until("the replica to have the results", || {
+        servers[2].ask::<u64>("DBSIZE") == servers[0].ask::<u64>("DBSIZE")
+    });
+    servers[0].process.kill();
+    assert_eq!(one.count("c", 1), one.count("c", 1));
+    servers[2].ask::<()>("CLUSTER FAILOVER TAKEOVER");
+    let keys: u64 = servers[2].ask("DBSIZE");
+    wait_until("new entries at the replica", || one.share(&other).1.is_u64() && servers[2].ask::<u64>("DBSIZE") > keys);
+    assert!((0..40).any(|params| other.count("b", params) != results[params as usize]));
 }

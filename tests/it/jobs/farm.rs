@@ -339,6 +339,13 @@ fn an_open_master_passes_no_commands_on_to_a_peer_that_serves_its_own_machine() 
     wait_until("it to pass on other calls", || open.ask(&sleep)["RESPONSE"] == "OK");
     let answer = open.ask(&call);
     assert_eq!(answer["ERROR"], "NO_SERVICE", "{answer}");
+
+    near.result(&near.submit("shell", json!({"line": "echo reached"})));
+    let target = format!("/tasks/records?at={}", near.node.server_id());
+    let records = |through: &Master| crate::support::web::get(through.node.port, &target).json();
+    wait_until("the peer to show the command", || records(&other)["JOBS"][0]["PARAMS"]["line"] == "echo reached");
+    wait_until("the open master to list the job", || records(&open)["JOBS"][0]["STATUS"] == "OK");
+    assert!(!records(&open).to_string().contains("reached"));
 }
 
 #[test]

@@ -401,7 +401,7 @@ fn short_ids_names_and_leases_are_understood_as_other_commands_print_them() {
     wait_until("the lease to be granted", || master.ask(&line)["RESPONSE"] == "OK");
     for word in ["backup", "me-1"] {
         let text = printed(word, &master.address());
-        assert!(text.starts_with("lease: `backup` is held by me-1, fence "), "{word}: {text}");
+        assert!(text.starts_with("lock: `backup` is held by me-1, fence "), "{word}: {text}");
     }
     assert!(printed("default", &master.address()).starts_with("members: group `default` "));
 }
@@ -448,10 +448,10 @@ fn a_guest_is_borrowed_its_owner_has_lent_it_and_then_the_loan_is_over() {
     let hungry = master(&[&quick[..], &options].concat());
     hungry.node.wait_status(&lender.address(), "ALIVE");
     lender.node.wait_status(&hungry.address(), "ALIVE");
-    let calm = "for workers this master asks nobody: 0 jobs pending, saturated above capacity=2";
+    let calm = "for workers this master asks nobody: 0 jobs waiting, saturated above capacity=2";
     assert!(why(&hungry, "PEER", "lender").ends_with(calm), "{}", why(&hungry, "PEER", "lender"));
     let itself =
-        "it is this master itself, not saturated: 0 jobs pending, capacity=2, release=1; for workers it asks nobody: ";
+        "it is this master itself, not saturated: 0 jobs waiting, capacity=2, release=1; for workers it asks nobody: ";
     for called in ["hungry".to_owned(), hungry.address()] {
         assert!(why(&hungry, "PEER", &called).starts_with(itself), "{}", why(&hungry, "PEER", &called));
     }

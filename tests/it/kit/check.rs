@@ -1,8 +1,11 @@
 //! `node check` against our own node, and against the programs in tests/fixtures/mistakes.
 
 use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Output};
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
 use std::{fs, thread};
 
 use serde_json::{Value, json};
@@ -10,6 +13,7 @@ use serde_json::{Value, json};
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
 use crate::support::server::Server;
+use crate::support::wait::sleep;
 use crate::support::{NodeProcess, wait_until};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -84,6 +88,8 @@ fn planted((file, line): &(String, String)) -> Result<(), String> {
             i32::from(verdict == "failed"),
         ),
     };
+    let missed = cases(&output).iter().filter(|case| case["verdict"] == "not_reached").count();
+    let code = if code == 0 && missed * 2 > cases(&output).len() { 7 } else { code };
     if right && output.status.code() == Some(code) {
         Ok(())
     } else {
@@ -159,7 +165,7 @@ fn a_missing_precondition_is_no_failure_and_a_seed_repeats_the_ids() {
     let node = NodeProcess::start(&[]);
     let run = |seed| check(&format!("{} s2_ct01 S4 S3-CT09 --seed {seed} --timeout 20 --format json", node.port));
     let [first, again, other] = [1, 1, 2].map(run);
-    assert!(first.status.success() && String::from_utf8_lossy(&first.stderr).contains("real jobs"));
+    assert!(first.status.code() == Some(7) && String::from_utf8_lossy(&first.stderr).contains("real jobs"));
     assert_eq!(findings(&first), ["S4 not_reached needs-supervisor", "S2-CT01 not_reached no-tasks"]);
     let sent = |output| cases(output)[2]["steps"][0].clone();
     assert!(sent(&first) == sent(&again) && sent(&first) != sent(&other));
@@ -175,13 +181,149 @@ fn a_program_that_answers_only_envelopes_is_of_2026_2() {
 }
 
 #[test]
+fn cases_that_the_time_limit_cuts_short_are_not_reached() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let args = format!("{} S1 R-SPLIT --generation seed --timeout 600 --time-limit 1", silent.local_addr().unwrap());
+    let output = check(&format!("{args} --format json"));
+    assert_eq!(findings(&output), ["S1 not_reached out-of-time", "R-SPLIT not_reached out-of-time"]);
+    assert_eq!(output.status.code(), Some(7));
+    assert!(printed(&args).contains("--time-limit"));
+}
+
+#[test]
+fn other_cases_run_and_are_reported_while_the_supervisor_waits() {
+    let node = loaded_master("");
+    let supervisor = free_port();
+    let args = format!("check {} R-SILENCE S4 S2-CT01 --supervisor {supervisor} --timeout 20 --wait 600", node.port);
+    let checker = Process::spawn(&mut command(args.split(' ')));
+    wait_until("the later case", || checker.stdout.text().contains("S2-CT01       passed"));
+    TcpStream::connect(("127.0.0.1", supervisor)).unwrap().write_all(b"{}").unwrap();
+    wait_until("the verdict on the report", || checker.stdout.text().contains("> received #1 {}"));
+}
+
+#[test]
+fn a_lost_task_counts_as_found_when_the_worker_of_another_case_gets_it() {
+    let node = loaded_master("");
+    let output = check(&format!("{} R-SILENCE R-LOST-TASK S3-CT06 --timeout 8 --wait 45 --format json", node.port));
+    assert_eq!(cases(&output)[1]["verdict"], "passed", "{:?}", findings(&output));
+}
+
+#[test]
+fn a_failure_after_a_shortened_wait_is_confirmed_with_the_whole_wait() {
+    static HAS_IGNORED_ONE: AtomicBool = AtomicBool::new(false);
+    let server = Server::start(|mut stream| {
+        for line in BufReader::new(stream).lines().map_while(Result::ok) {
+            let answer = if line.contains("HEARTBEAT") {
+                r#"{"SERVER_UUID":"A","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}"#
+            } else if line.contains("ALIVE") {
+                r#"{"TASK":"QUERY","USER":"1"}"#
+            } else if HAS_IGNORED_ONE.swap(true, SeqCst) {
+                sleep(Duration::from_secs(1));
+                r#"{"STATUS":"ACK"}"#
+            } else {
+                continue;
+            };
+            let _ = stream.write_all(format!("{answer}\n").as_bytes());
+        }
+    });
+    let report = printed(&format!("{} S2-CT01 S2-CT04 --generation 2026-1 --timeout 8", server.address()));
+    assert!(report.contains("S2-CT04       passed"), "{report}");
+}
+
+const ALIVE: &str = "{\"SERVER_UUID\":\"A\",\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\"}\n";
+
+#[test]
+fn a_failure_that_does_not_happen_again_is_no_failure() {
+    static HAS_HUNG_UP: AtomicBool = AtomicBool::new(false);
+    let server =
+        answering(|line| if line.contains("HEARTBEAT") && HAS_HUNG_UP.swap(true, SeqCst) { ALIVE } else { "" });
+    let output = check(&format!("{} S1 --generation seed {LIMITS} --format json", server.address()));
+    // The case passes if the checker has noticed a stall of the machine, which explains the first run.
+    assert!(!findings(&output).iter().any(|one| one.contains("failed")), "{:?}", findings(&output));
+    assert!(matches!(output.status.code(), Some(0 | 7)));
+}
+
+#[test]
+fn a_master_that_ignores_named_heartbeats_gets_the_framing_cases_without_a_name() {
+    let server = answering(|line| if line.contains("HEARTBEAT") && !line.contains("UUID") { ALIVE } else { "" });
+    let output = check(&format!("{} S1 R-SPLIT R-EXTRA --generation 2026-1 {LIMITS} --format json", server.address()));
+    assert_eq!(findings(&output), ["S1 differs heartbeat-refused"]);
+}
+
+#[test]
+fn a_master_that_serves_one_connection_at_a_time_fails_only_that_case() {
+    static TURN: Mutex<usize> = Mutex::new(0);
+    static NEXT: Condvar = Condvar::new();
+    let serve = |mut stream: &TcpStream, number| {
+        let mut turn = NEXT.wait_while(TURN.lock().unwrap(), |turn| *turn != number).unwrap();
+        for line in BufReader::new(stream).lines().map_while(Result::ok) {
+            let refusal = "{\"type\":\"response_rejected\",\"payload\":{\"reason\":\"high_load\"}}\n";
+            let _ = stream.write_all(if line.contains("HEARTBEAT") { ALIVE } else { refusal }.as_bytes());
+        }
+        *turn += 1;
+        NEXT.notify_all();
+    };
+    let server = Server::on(free_port(), Arc::new(serve));
+    let output = check(&format!("{} R-SILENCE S3-CT01 --generation 2026-1 {LIMITS} --format json", server.address()));
+    let verdicts: Vec<_> = cases(&output).iter().map(|case| case["verdict"].clone()).collect();
+    assert!(verdicts[0] != "passed" && verdicts[1] == "not_reached", "{:?}", findings(&output));
+}
+
+#[test]
+fn a_habit_is_explained_once() {
+    let server = answering(|_| r#"{"SERVER_ID":"A","TASK":"HEARTBEAT","RESPONSE":"ALIVE"}"#);
+    for form in ["text", "markdown"] {
+        let report =
+            printed(&format!("{} S1 R-SPLIT R-EXTRA --generation seed {LIMITS} --format {form}", server.address()));
+        assert_eq!(["[no-newline]", "(as in S1)"].map(|part| report.matches(part).count()), [1, 2], "{report}");
+    }
+}
+
+#[test]
+fn a_master_that_hears_only_workers_is_of_2026_2() {
+    let server = answering(|line| if line.contains(r#""node_role":"worker""#) { line } else { "" });
+    let report = printed(&format!("{} S1 {LIMITS}", server.address()));
+    assert!(report.contains("--generation 2026-2"), "{report}");
+}
+
+#[test]
+fn an_answer_without_an_id_fails_and_shows_no_generation() {
+    let server = answering(|_| "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\"}\n");
+    let output = check(&format!("{} S1 {LIMITS}", server.address()));
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("[missing-key]") && report.contains("Only a loan tells"), "{report}");
+    assert_eq!(output.status.code(), Some(1));
+}
+
+#[test]
+fn a_master_that_serves_workers_is_not_of_the_seed() {
+    let server = answering(|line| match line.contains("HEARTBEAT") {
+        true => "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"A\"}\n",
+        false => "{\"TASK\":\"NO_TASK\"}\n",
+    });
+    let output = check(&format!("{} S2-CT03 {LIMITS} --format json", server.address()));
+    assert_eq!(cases(&output)[0]["verdict"], "passed");
+}
+
+#[test]
+fn a_worker_of_the_checker_keeps_its_port_as_long_as_its_id() {
+    let server = answering(|_| "{\"TASK\":\"NO_TASK\"}\n");
+    let [first, second] = [(); 2].map(|()| {
+        let output = check(&format!("{} S2-CT03 --generation 2026-1 {LIMITS} --format json", server.address()));
+        cases(&output)[0]["steps"][0]["text"].as_str().unwrap().parse::<Value>().unwrap()
+    });
+    assert!(first["WORKER_PORT"].is_number());
+    assert_eq!(first["WORKER_UUID"] == second["WORKER_UUID"], first["WORKER_PORT"] == second["WORKER_PORT"]);
+}
+
+#[test]
 fn each_form_escapes_what_the_program_says() {
     let server = answering(|_| "<b>&\x1b[2J\r\u{9b}```\n");
     for (form, part) in [
         ("text --lang pt-BR", "não é um objeto JSON"),
         ("json", "\"key\": \"not-json\""),
         ("junit", "&lt;b&gt;&amp;"),
-        ("markdown", "\n    received   #1 <b>"),
+        ("markdown", "\n    > received #1 <b>"),
     ] {
         let report = printed(&format!("{} S1 --generation seed --timeout 20 --format {form}", server.address()));
         assert!(report.contains(part) && !report.contains(['\x1b', '\r', '\u{9b}']), "{report}");
@@ -226,7 +368,7 @@ fn cases_and_findings_have_texts_in_both_languages() {
     english.lines().zip(portuguese.lines()).for_each(|(a, b)| assert_ne!(a, b));
     let read = |name: &str| fs::read_to_string(format!("{ROOT}/crates/kit/src/check/{name}")).unwrap();
     let texts: Value = toml::from_str(&read("texts.toml")).unwrap();
-    let code = "mod caller detect dialect master peer stage worker"
+    let code = "mod caller detect dialect doubt master peer stage worker"
         .split(' ')
         .map(|name| read(&format!("{name}.rs")))
         .collect::<String>();

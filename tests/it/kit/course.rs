@@ -13,15 +13,15 @@ use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
 use crate::support::{Client, wait_until};
 
-/// All cases, in groups that take about equally long.
+/// All cases of a master together, where they share loans; each way to lend or borrow by itself; and all cases of a worker.
 const GROUPS: [&str; 10] = [
-    "R",
-    "CT_01 CT_02 CT_03 CT_04 CT_05 CT_06",
-    "CT_07 CT_08 CT_09",
+    "",
+    "CT_07 CT_08-LEND CT_09",
+    "CT_08-BORROW CT_12-LEND",
+    "CT_11",
+    "CT_12-BORROW",
     "CT_10",
-    "CT_11 CT_12",
-    "CT_14-RECOVER",
-    "CT_13 CT_14-REPORT CT_14-LEND",
+    "CT_13 CT_14-LEND",
     "CT_14-BORROW",
     "R CT_01 CT_03 --as worker",
     "CT_02 CT_04 CT_05 CT_08 CT_13 --as worker",
@@ -34,7 +34,7 @@ fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
     let turn = (program != "node").then(|| STARTING.lock());
     let (dir, [port, first, second, collector]) = (TempDir::new().unwrap(), [(); 4].map(|()| free_port()));
     let node = |line: String| {
-        let mut node = command(line.split(' '));
+        let mut node = command(line.split_whitespace());
         node.current_dir(&dir).env("XDG_STATE_HOME", dir.path());
         node
     };
@@ -137,5 +137,19 @@ fn each_planted_mistake_is_named() {
     at_once(&mistakes, |(name, case, expected)| {
         let (findings, shown) = check(&format!("mistakes/2026-2/{name}"), case, "checker.json");
         assert!(findings.first().is_some_and(|it| it.ends_with(expected)), "{name}: {shown}");
+    });
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn a_mistake_in_a_shared_loan_fails_only_its_own_case() {
+    let mistakes = [
+        ("epoch_twice", "CT_11-LEND CT_13", "CT_13 failed ct-epoch"),
+        ("owns_guests", "CT_11-BORROW CT_14-BORROW", "CT_14-BORROW failed ct-counts"),
+        ("lent_for_received", "CT_08-LEND CT_14-RECOVER CT_14-LEND", "CT_14-LEND failed ct-counts"),
+    ];
+    at_once(&mistakes, |(name, cases, expected)| {
+        let (findings, shown) = check(&format!("mistakes/2026-2/{name}"), cases, "checker.json");
+        assert_eq!(findings, [*expected], "{shown}");
     });
 }

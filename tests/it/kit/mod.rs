@@ -2,6 +2,7 @@
 
 mod check;
 mod course;
+mod generated;
 mod load;
 mod partner;
 #[cfg(unix)]

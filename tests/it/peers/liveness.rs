@@ -45,7 +45,10 @@ fn two_nodes_see_each_other_alive_by_their_ids() {
 fn a_killed_peer_is_timeout_at_its_last_answer_plus_the_timeout_and_not_before() {
     let (first, mut second) = pair();
     let address = second.address();
-    first.wait_status(&address, "ALIVE");
+    // Gossip can show it ALIVE before it has answered this node.
+    wait_until("its first answer", || {
+        first.entry_of(&address).is_some_and(|entry| entry["STATUS"] == "ALIVE" && entry["LEARNT"] == "configured")
+    });
     second.process.kill();
     let killed = Instant::now();
     let silent = wait_for("the killed peer to be TIMEOUT", || {

@@ -201,6 +201,25 @@ fn a_member_without_a_reachable_peer_says_so_and_keeps_its_stored_values() {
 }
 
 #[test]
+fn members_read_each_others_tags_until_they_stop() {
+    let mut first = Member::new(0).tag("são paulo");
+    let mut second = Member::new(0).tag("web");
+    let mut plain = Member::new(0);
+    second.set(first.join().unwrap()).unwrap();
+    plain.set(second.join().unwrap()).unwrap();
+    plain.join().unwrap();
+    let tags = |member: &mut Member| {
+        let mut tags: Vec<_> = member.get().iter().map(|node| member.tag_of(node).unwrap()).collect();
+        tags.sort();
+        tags
+    };
+    let all = [None, Some("são paulo".to_owned()), Some("web".to_owned())];
+    wait_until("all tags", || tags(&mut first) == all && tags(&mut plain) == all);
+    second.stop();
+    wait_until("one tag to remain", || plain.client().unwrap().keys("mutirao.tag:").unwrap().len() == 1);
+}
+
+#[test]
 fn the_example_with_three_members_runs() {
     let mut example = Process::spawn(&mut crate::support::process::example("members"));
     assert!(example.wait().0.success(), "{}", example.stderr.text());

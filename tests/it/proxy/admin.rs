@@ -54,7 +54,7 @@ fn status_and_metrics_count_requests_retries_and_ejections() {
     }
     for line in metrics.text().lines().filter_map(|line| line.strip_prefix("# TYPE mutirao_proxy_")) {
         let name = format!("`{}`", line.split(' ').next().unwrap());
-        assert!(include_str!("../../../docs/proxy-operations.md").contains(&name), "{name} is not documented");
+        assert!(include_str!("../../../docs/proxy.md").contains(&name), "{name} is not documented");
     }
 }
 

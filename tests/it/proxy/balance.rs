@@ -2,17 +2,21 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::BufRead;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use mutirao_api::connection::Connection;
+use mutirao_api::credentials::Credentials;
+use mutirao_net::Certificates;
 use serde_json::{Value, json};
 
 use crate::support::proxy::{Backend, Proxy, ok};
 use crate::support::server::ManualServer;
 use crate::support::site::{Site, says};
-use crate::support::web::{self, text_of};
+use crate::support::web::{self, Message, text_of};
 use crate::support::{DEADLINE, wait_until};
 
 fn report(proxy: &Proxy, url: &str) -> Value {
@@ -68,6 +72,80 @@ fn checks_follow_one_backend_while_another_is_frozen() {
     wait_state(&strict, &url, "unhealthy");
     wait_state(&strict, &frozen.url, "unhealthy");
     assert!(answers(&strict, 1).contains("no backend is healthy"));
+}
+
+#[test]
+fn checks_look_like_the_requests_of_clients() {
+    let site = Site::new();
+    let expecting = |expected: &'static str| {
+        Backend::answering(move |request: &Message| {
+            let host = request.values("host").replace(|it: char| it.is_ascii_digit(), "");
+            let [client, scheme] = ["for", "proto"].map(|name| request.values(&format!("x-forwarded-{name}")));
+            let is_expected = format!("{host}{}", request.target()) == expected;
+            empty(if is_expected && client == "127.0.0.1" && scheme == "https" { 200 } else { 500 })
+        })
+    };
+    let cases = [
+        ("host = 'shop.test'", "shop.test/health"),
+        ("host = '*.shop.test'", "www.shop.test/health"),
+        ("host = '*.other.test'\nhealth-host = 'a.other.test'", "a.other.test/health"),
+        ("host = 'own.test'\nrewrite-host = true", "...:/health"),
+        ("path = '/api'", "...:/api/health"),
+        ("path = '/b'\nhealth-path = '/up'", "shared.test/up"),
+    ];
+    let backends = cases.map(|(_, expected)| expecting(expected));
+    let route = |keys: &str, backend: &Backend| format!("[[route]]\n{keys}\nbackends = ['{}']\n", backend.url);
+    let routes: String = cases.iter().zip(&backends).map(|((keys, _), backend)| route(keys, backend)).collect();
+    fs::write(site.path("routes.toml"), routes + &route("host = 'shared.test'", &backends[5])).unwrap();
+    let proxy =
+        site.spawn("proxy -p 0 --config routes.toml --tls-cert certs/localhost.pem --tls-key certs/localhost.key");
+    backends.iter().for_each(|backend| says(&proxy, &format!("backend {} is healthy", backend.url)));
+}
+
+/// A backend that serves one connection until that closes. It counts the checks that it answers.
+fn single_threaded() -> (Backend, Arc<AtomicUsize>) {
+    let thread = Mutex::new(());
+    let checks = Arc::new(AtomicUsize::new(0));
+    let counted = checks.clone();
+    let backend = Backend::scripted(move |wire| {
+        let _only_thread = thread.lock();
+        wire.socket().set_read_timeout(None)?;
+        loop {
+            counted.fetch_add(usize::from(wire.try_message()?.target() == "/health"), SeqCst);
+            wire.try_send(ok("a"))?;
+        }
+    });
+    (backend, checks)
+}
+
+#[test]
+fn a_backend_that_serves_one_connection_at_a_time_answers_all_clients_and_checks() {
+    let (backend, checks) = single_threaded();
+    let proxy = &Proxy::start(&format!("-b {} --threads 2 -i 0.2 -t 1m --timeout 10 --queue-timeout 1m", backend.url));
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| {
+                wait_until("several checks", || {
+                    assert_eq!(web::request(proxy.port, "POST /", &[], "x").text(), "a");
+                    checks.load(SeqCst) > 3
+                });
+            });
+        }
+    });
+    assert_eq!(proxy.total("errors"), 0);
+}
+
+#[test]
+fn an_instance_that_serves_one_connection_at_a_time_stays_open_to_the_checks_of_its_worker() {
+    let (backend, _) = single_threaded();
+    let list = json!([{"address": backend.url}]).to_string();
+    let registry = Backend::named(&list);
+    let proxy = Proxy::start(&format!("--service a --registry 127.0.0.1:{} -i 1h --queue-timeout 1m", registry.port));
+    assert_eq!(answers(&proxy, 1), "a");
+    std::thread::scope(|scope| {
+        let check = scope.spawn(|| web::get(backend.port, "/health"));
+        wait_until("the check of the worker", || answers(&proxy, 1) == "a" && check.is_finished());
+    });
 }
 
 #[test]
@@ -144,6 +222,73 @@ fn only_a_settled_registry_takes_backends_away() {
     drop(registry);
     says(&proxy.process, "cannot look up shop");
     assert_eq!(answers(&proxy, 2), "bb");
+}
+
+#[test]
+fn only_a_newer_ledger_or_a_leader_takes_instances_away() {
+    let [a, b] = ["a", "b"].map(Backend::named);
+    let ledger = |group: &str, applied: u64, role: &str, backend: Option<&Backend>| {
+        let list = Vec::from_iter(backend.map(|it| json!({"address": it.url, "managed": true})));
+        let state = json!({"GROUP_ID": group, "APPLIED": applied, "LAST": applied, "STATE": role, "QUORUM": true});
+        (state.to_string(), json!(list).to_string())
+    };
+    let state = Arc::new(Mutex::new(ledger("ours", 10, "FOLLOWER", Some(&a))));
+    let lookups = Arc::new(AtomicUsize::new(0));
+    let current = state.clone();
+    let counted = lookups.clone();
+    let registry = Backend::scripted(move |wire| {
+        // It speaks no lines, and so names no other masters.
+        while wire.0.fill_buf()?.starts_with(b"GET") {
+            let request = wire.try_message()?;
+            counted.fetch_add(usize::from(request.target().contains("proxy=")), SeqCst);
+            let (state, list) = current.lock().unwrap().clone();
+            wire.try_send(ok(if request.target().starts_with("/nodes") { &list } else { &state }))?;
+        }
+        Ok(())
+    });
+    let proxy = Proxy::start(&format!("--service shop --registry 127.0.0.1:{} --queue-timeout 1m", registry.port));
+    assert_eq!(answers(&proxy, 1), "a");
+    let without_group = ("{}".to_owned(), "[]".to_owned());
+    for stale in [ledger("ours", 9, "FOLLOWER", Some(&b)), without_group, ledger("blank", 99, "LEADER", None)] {
+        let before = lookups.load(SeqCst);
+        *state.lock().unwrap() = stale;
+        wait_until("a whole lookup", || lookups.load(SeqCst) >= before + 2);
+        assert_eq!(answers(&proxy, 2), "aa");
+    }
+    for (newer, gone) in [
+        (ledger("ours", 11, "FOLLOWER", Some(&b)), &a),
+        (ledger("ours", 5, "LEADER", Some(&a)), &b),
+        (ledger("another", 1, "FOLLOWER", Some(&b)), &a),
+    ] {
+        *state.lock().unwrap() = newer;
+        wait_until("the removal", || report(&proxy, &gone.url).is_null());
+    }
+}
+
+#[test]
+fn the_certificate_for_the_registry_is_separate_from_that_of_the_site() {
+    let site = Site::new();
+    site.ok("cert --dir public");
+    let registry = site.node("--tls-cert certs/localhost.pem --tls-key certs/localhost.key --tls-ca certs/ca.pem");
+    let start = |options: &str| {
+        let line = format!("proxy -p 0 --service a --registry {} --tls-ca certs/ca.pem {options}", registry.address());
+        let mut proxy = site.spawn(&line);
+        (proxy.logged_port("proxy listening on"), proxy)
+    };
+    let own = "--registry-cert certs/localhost.pem --registry-key certs/localhost.key";
+    let public = "--tls-cert public/localhost.pem --tls-key public/localhost.key";
+    let files = Certificates::files().identity(site.path("certs/localhost.pem"), site.path("certs/localhost.key"));
+    let certificates = Some(files.authority(site.path("certs/ca.pem")).load().unwrap());
+    let credentials = Credentials { login: None, certificates };
+    let mut client = Connection::new(registry.address().parse().unwrap(), DEADLINE).showing(credentials);
+    says(&start(public).1, "cannot look up a");
+    for options in [own, &format!("{own} {public}"), &own.replace("registry", "tls")] {
+        let (port, _proxy) = start(options);
+        wait_until("the registry to know the proxy", || {
+            client.get::<Value>("/cluster/state").unwrap().to_string().contains(&format!(":{port}"))
+        });
+    }
+    site.fails(&format!("proxy --service a {own}"), 2, "--tls-ca");
 }
 
 #[test]

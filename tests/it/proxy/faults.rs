@@ -170,6 +170,19 @@ fn a_reset_that_a_write_discovers_still_truncates_the_response() {
     assert_cut_short(client.body(head));
 }
 
+#[cfg(unix)]
+#[test]
+fn a_response_without_a_length_does_not_look_whole_when_the_proxy_is_killed() {
+    let mut stage = Stage::new("");
+    let (mut client, mut server, _) = stage.begin("GET / HTTP/1.0\r\n\r\n");
+    server.send(CHUNKED_OK);
+    let head = client.head();
+    server.send("4\r\nhalf\r\n");
+    client.bytes(4).unwrap();
+    stage.proxy.process.kill();
+    assert_cut_short(client.body(head));
+}
+
 #[test]
 fn websockets_that_end_with_a_reset_do_not_count_against_the_backend() {
     let stage = Stage::new("");
@@ -216,7 +229,9 @@ fn an_invalid_response_is_a_502() {
         "Content-Length: 1\r\nContent-Length: 2",
         "Content-Length: +1",
         "Content-Length: 99999999999999999999",
-        "Content-Length : 1",
+        "Content-Length : 1\r\nContent-Length: 2",
+        "A: folded\r\n Content-Length: 1",
+        " A: b",
         "Content-Length: 5\r\nTransfer-Encoding: chunked",
         "Transfer-Encoding: chunked, chunked",
         "A: b\rContent-Length: 1",
@@ -389,9 +404,17 @@ fn clients_that_disappear_leave_nothing_behind() {
             wait_until("the backend's connection to close", || server.try_send("1\r\nx\r\n").is_err());
         }
     }
-    let (client, mut server, _) = stage.begin(GET);
-    client.reset();
-    assert_eq!(server.rest(), "");
+    for vanish in DEATHS {
+        let (client, mut server, _) = stage.begin(GET);
+        vanish(client);
+        assert_eq!(server.rest(), "");
+
+        let (mut client, mut server, _) = stage.begin(GET);
+        server.send(CHUNKED_OK);
+        client.head();
+        vanish(client);
+        assert_eq!(server.rest(), "", "a silent stream of events ends too");
+    }
     stage.wait_idle();
     wait_until("no client but the one that asks", || {
         let status = stage.proxy.status();
@@ -404,10 +427,12 @@ fn clients_that_disappear_leave_nothing_behind() {
 fn a_client_that_disappears_leaves_the_queue() {
     let stage = Stage::new("--max-connections 1 --queue-timeout 600");
     let (mut client, mut server, _) = stage.begin(GET);
-    let waiting = stage.proxy.send(GET);
-    wait_until("a queue", || stage.proxy.status()["queued"] == 1);
-    waiting.reset();
-    wait_until("an empty queue", || stage.proxy.status()["queued"] == 0);
+    for vanish in DEATHS {
+        let waiting = stage.proxy.send(GET);
+        wait_until("a queue", || stage.proxy.status()["queued"] == 1);
+        vanish(waiting);
+        wait_until("an empty queue", || stage.proxy.status()["queued"] == 0);
+    }
     server.send(ok(""));
     client.message();
     assert_in_step(&mut client, &mut server);

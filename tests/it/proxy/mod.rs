@@ -8,4 +8,6 @@ mod cluster;
 #[cfg(unix)]
 mod export;
 mod faults;
+#[cfg(target_os = "linux")]
+mod masters;
 mod semantics;

@@ -1,6 +1,6 @@
 //! What RFC 9110, 9112 and 7239 ask of a gateway. The tests play both the client and the backend.
 
-use std::io::{BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::thread;
@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
 
-use crate::support::proxy::{Backend, Proxy, ok};
+use crate::support::proxy::{Backend, Proxy, ok, refusing};
 use crate::support::server::ManualServer;
 use crate::support::site::Site;
 use crate::support::web::{Message, Wire, text_of};
@@ -136,6 +136,45 @@ fn a_client_that_has_finished_sending_gets_its_response() {
     assert_eq!(stage.proxy.total("connections"), 1);
     server.send(ok("late"));
     assert!(client.rest().ends_with("\r\n\r\nlate"));
+}
+
+#[test]
+fn a_client_that_has_finished_sending_gets_an_intact_response_from_a_slow_backend() {
+    let stage = Stage::new("");
+    let (mut client, mut server, _) = stage.begin(GET);
+    client.socket().shutdown(Shutdown::Write).unwrap();
+    // Before each piece, the proxy writes something to find out whether the client is still there.
+    client.socket().peek(&mut [0]).unwrap();
+    server.send(CHUNKED_OK);
+    let head = client.head();
+    assert_eq!(head.line, "HTTP/1.1 200 OK");
+    client.0.fill_buf().unwrap();
+    server.send("4\r\nlate\r\n0\r\n\r\n");
+    assert_eq!(client.body(head).unwrap().text(), "late");
+}
+
+#[test]
+fn white_space_before_a_colon_and_bare_line_feeds_are_repaired_in_a_response() {
+    let stage = Stage::new("");
+    let (mut client, mut server, _) = stage.begin(GET);
+    server.send("HTTP/1.1 200 OK\nA \t: b \nConnection : c\nC: hop\nContent-Length : 2\n\nhi");
+    let expected = "HTTP/1.1 200 OK\r\nA: b\r\nContent-Length: 2\r\n\r\nhi";
+    assert_eq!(client.bytes(expected.len() as u64).unwrap(), expected.as_bytes());
+    assert_in_step(&mut client, &mut server);
+}
+
+#[test]
+fn each_backend_that_is_tried_can_get_its_own_name_as_host() {
+    let (dead, _port) = refusing();
+    let backend =
+        Backend::answering(|it| ok(&[&it.values("host"), &it.values("x-forwarded-host"), it.text()].join(" ")));
+    let proxy = Proxy::to(&[&dead, &format!("http://localhost:{}", backend.port)], "--rewrite-host");
+    wait_until("the name to be looked up", || proxy.status()["active_nodes"][1].is_string());
+    for _ in 0..2 {
+        let response = proxy.send(text_of("POST /", &["Host: shop.test"], "body")).message();
+        assert_eq!(response.text(), format!("localhost:{} shop.test body", backend.port));
+    }
+    assert!(proxy.total("retries") > 0);
 }
 
 #[test]
@@ -447,6 +486,28 @@ fn tls_ends_at_the_proxy() {
         assert_back_pressure(&stage.proxy, &mut server, &mut client);
         assert_eq!(client.rest(), "");
     }
+}
+
+#[test]
+fn over_tls_a_cut_response_has_no_orderly_end_and_a_client_that_leaves_is_noticed() {
+    let site = Site::new();
+    let stage = terminating(&site);
+    let begin = |request| {
+        let mut client = tls_client(&site, &stage.proxy);
+        client.send(request);
+        let mut server = stage.backend.accept();
+        server.head();
+        (client, server)
+    };
+    let (mut client, mut server) = begin("GET / HTTP/1.0\r\n\r\n");
+    server.send(format!("{CHUNKED_OK}4\r\nhalf\r\n"));
+    let head = client.head();
+    drop(server);
+    client.body(head).expect_err("a part looks like the whole body");
+
+    let (client, mut server) = begin(GET);
+    drop(client);
+    assert_eq!(server.rest(), "");
 }
 
 #[test]

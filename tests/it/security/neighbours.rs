@@ -279,14 +279,12 @@ fn the_called_cluster_gets_neither_the_token_nor_other_rights_at_the_caller() {
             r#"{"TASK":"SETTINGS","NAME":"capacity","VALUE":null}"#,
             r#"{"TASK":"AUTH","ACTION":"REVOKED","TOKEN_ID":"x"}"#,
             r#"{"TASK":"GOSSIP","ACTION":"PULL","SERVER_ID":"x","ADDRESS":"127.0.0.1:1","AFTER":"x"}"#,
+            r#"{"type":"request_help","request_id":"1","payload":{"master_id":"x","workers_needed":1}}"#,
         ] {
             let answer = ask(line);
             assert!(answer.contains("FORBIDDEN"), "{line}: {answer}");
         }
-        // A request for whole workers gets no answer on a connection that its receiver has opened.
-        let help = r#"{"type":"request_help","request_id":"1","payload":{"master_id":"x","workers_needed":1}}"#;
-        let heartbeat = r#"{"TASK":"HEARTBEAT","SERVER_ID":"stranger"}"#;
-        assert!(ask(&format!("{help}\n{heartbeat}")).contains("ALIVE"));
+        assert!(ask(r#"{"TASK":"HEARTBEAT","SERVER_ID":"stranger"}"#).contains("ALIVE"));
         assert!(!beta.ok("nodes", "").contains("stranger"));
     }
 }

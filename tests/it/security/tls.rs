@@ -127,6 +127,39 @@ fn the_library_uses_tokens_over_tls() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
+fn certificates_from_openssl_work_or_the_refusal_says_what_to_change() {
+    let site = Site::new();
+    let shell = |lines: &str| succeeds(Command::new("sh").args(["-ec", lines]).current_dir(site.path("")));
+    let manual = include_str!("../../../docs/security.md").lines();
+    shell(&manual.filter(|it| it.starts_with("openssl ") || it.starts_with("printf ")).collect::<Vec<_>>().join("\n"));
+    shell(
+        "sign='openssl x509 -req -in lab-1.csr -CA ca.pem -CAkey ca.key'
+        $sign -extfile lab-1.ext -sha1 -out sha1.pem
+        echo basicConstraints=CA:FALSE > nameless.ext
+        $sign -extfile nameless.ext -out nameless.pem
+        openssl req -x509 -key lab-1.key -subj /CN=own -addext subjectAltName=IP:127.0.0.1 -out own.pem
+        cat ca.pem lab-1.pem > reversed.pem
+        cat own.pem >> ca.pem
+        openssl x509 -in lab-1.pem -outform der -out der.pem
+        openssl pkcs12 -export -in lab-1.pem -inkey lab-1.key -passout pass: -out p12.pem
+        openssl pkey -in lab-1.key -aes128 -passout pass:word -out locked.key",
+    );
+    let files = |name: &str| format!("--tls-ca ca.pem --tls-cert {name}.pem --tls-key lab-1.key");
+    for name in ["lab-1", "own", "reversed"] {
+        let node = site.node(&files(name));
+        site.ok(&format!("jobs {} {}", node.address(), files(name)));
+    }
+    for (name, expected) in [("sha1", "-sha256"), ("nameless", "subjectAltName=IP:127.0.0.1")] {
+        let node = site.node(&files(name));
+        site.fails(&format!("jobs {} {}", node.address(), files("lab-1")), 1, expected);
+    }
+    site.fails(&files("der"), 2, "openssl x509 -inform der");
+    site.fails(&files("p12"), 2, "openssl pkcs12");
+    site.fails("--tls-cert lab-1.pem --tls-key locked.key", 2, "the key has a password");
+}
+
+#[test]
 #[ignore = "needs curl, ncat, openssl and python3"]
 fn other_programs_verify_the_certificates_and_get_answers() {
     let site = Site::new();

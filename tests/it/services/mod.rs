@@ -1,6 +1,7 @@
 //! Services as they really run: threads, processes, their trees, and the programs of the examples.
 
 mod bench;
+mod calls;
 #[cfg(unix)]
 mod programs;
 #[cfg(unix)]

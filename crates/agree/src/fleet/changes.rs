@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::files::OF_SERVICE;
 use mutirao_wire::fleet::{
-    Declaration, FleetChange, MAX_FLEET, MAX_FLEET_NAME, MAX_SPEC_BYTES, Revision, ServiceRecord, Spec, Stored,
+    DEFAULT_LEASE, Declaration, FleetChange, MAX_FLEET, MAX_FLEET_NAME, MAX_SPEC_BYTES, Revision, ServiceRecord, Spec,
+    Stored,
 };
-use mutirao_wire::{ErrorCode, ServiceName, literal};
+use mutirao_wire::{ErrorCode, Needs, ServiceName, literal};
 
 use crate::ledger::Services;
 
-/// Long enough for a worker to go to another master, or for a lone master to restart.
-const LEASE: Duration = Duration::from_secs(20);
 const START_WITHIN: Duration = Duration::from_secs(30);
 
 type Refused = (ErrorCode, String);
 
 pub(crate) fn not_found(name: &ServiceName) -> Refused {
-    (ErrorCode::NotFound, format!("there is no service `{name}`; `node ps` lists them"))
+    (ErrorCode::NotFound, format!("there is no app `{name}`; `node app ls` lists them"))
 }
 
 /// The record after a change. It may equal the one before.
@@ -37,7 +37,8 @@ pub(crate) fn changed(services: &Services, change: &FleetChange) -> Result<Servi
         other => return Err((ErrorCode::BadField, format!("this version does not know the action {}", other.word()))),
     };
     let spec = spec(wish, base.as_ref().map(|record| &record.current.spec));
-    check(name, &spec).map_err(|detail| (ErrorCode::BadField, detail))?;
+    let spec = spec.and_then(|spec| check(name, &spec).map(|()| spec));
+    let spec = spec.map_err(|detail| (ErrorCode::BadField, detail))?;
     let copies = wish.copies.or(base.as_ref().map(|record| record.copies)).unwrap_or(1);
     let fallback = match running {
         // An update of the same command starts new processes too, because its files may have changed.
@@ -51,7 +52,10 @@ pub(crate) fn changed(services: &Services, change: &FleetChange) -> Result<Servi
         // An update that has not ended is no safe place to go back to.
         Some(old) => Some(old.fallback.clone().unwrap_or_else(|| old.current.clone())),
         None if stored.is_none() && services.records.len() >= MAX_FLEET => {
-            return Err((ErrorCode::WrongState, format!("the group has {MAX_FLEET} services; stop one first")));
+            return Err((
+                ErrorCode::WrongState,
+                format!("the group has {MAX_FLEET} apps; remove one first with `node app rm`"),
+            ));
         }
         None => None,
     };
@@ -67,17 +71,33 @@ pub(crate) fn changed(services: &Services, change: &FleetChange) -> Result<Servi
 }
 
 /// The settings of a request. What it leaves out comes from `base`, or has its default.
-fn spec(wish: &Declaration, base: Option<&Spec>) -> Spec {
+fn spec(wish: &Declaration, base: Option<&Spec>) -> Result<Spec, String> {
     let text = |new: &Option<String>, old: Option<&String>| new.as_ref().or(old).filter(|it| !it.is_empty()).cloned();
-    literal!(Spec {
+    wish.env.iter().try_for_each(|env| env.check_names()).map_err(|why| format!("ENV: {why}"))?;
+    Ok(literal!(Spec {
         command: wish.command.as_ref().or(base.map(|it| &it.command)).cloned().unwrap_or_default(),
         dir: text(&wish.dir, base.and_then(|it| it.dir.as_ref())),
         health: text(&wish.health, base.and_then(|it| it.health.as_ref())),
         start_within: wish.start_within.or(base.map(|it| it.start_within)).unwrap_or(START_WITHIN),
-        lease: wish.lease.or(base.map(|it| it.lease)).unwrap_or(LEASE),
+        lease: wish.lease.or(base.map(|it| it.lease)).unwrap_or(DEFAULT_LEASE),
+        keep_running: wish.keep_running.unwrap_or(base.is_some_and(|it| it.keep_running)),
+        port: wish.port.or(base.and_then(|it| it.port)).filter(|port| *port > 0),
+        stop_within: wish.stop_within.or(base.and_then(|it| it.stop_within)),
+        slots: wish.slots.or(base.map(|it| it.slots)).unwrap_or(0),
+        needs: needs(wish, &base.map(|it| it.needs.clone()).unwrap_or_default())?,
+        input: text(&wish.input, base.and_then(|it| it.input.as_ref())),
         open: wish.open || base.is_some_and(|it| it.open),
         env: wish.env.as_ref().or(base.map(|it| &it.env)).cloned().unwrap_or_default(),
-    })
+    }))
+}
+
+/// The memory and the named amounts that an instance takes after a request.
+fn needs(wish: &Declaration, base: &Needs) -> Result<Needs, String> {
+    let needs = base.with_memory_or_none(wish.memory.or(base.memory()).filter(|bytes| *bytes > 0));
+    match &wish.needs {
+        Some(names) => needs.with_named(names).map_err(|why| format!("NEEDS: {why}")),
+        None => Ok(needs),
+    }
 }
 
 fn check(name: &ServiceName, spec: &Spec) -> Result<(), String> {
@@ -93,6 +113,8 @@ fn check(name: &ServiceName, spec: &Spec) -> Result<(), String> {
         "ENV: expected each variable as NAME=VALUE".to_owned()
     } else if !spec.health.iter().all(is_path) {
         "HEALTH: expected a path such as /health".to_owned()
+    } else if spec.input.as_ref().is_some_and(|set| !set.starts_with(OF_SERVICE) || ServiceName::new(set).is_none()) {
+        format!("INPUT: expected the name of a set that begins with {OF_SERVICE}")
     } else if size > MAX_SPEC_BYTES {
         format!("the command and its environment have {size} bytes; expected at most {MAX_SPEC_BYTES}")
     } else {
@@ -110,9 +132,14 @@ pub(crate) fn differences(old: Option<&ServiceRecord>, new: &ServiceRecord) -> V
             ("copies", Some(copies.to_string())),
             ("command", Some(format!("{:?}", spec.command))),
             ("dir", spec.dir.clone()),
+            ("input", spec.input.as_ref().map(|set| format!("content {:.8}", set.trim_start_matches(OF_SERVICE)))),
             ("health", spec.health.clone()),
             ("start-within", Some(format!("{:?}", spec.start_within))),
             ("lease", Some(format!("{:?}", spec.lease))),
+            ("keep-running", spec.keep_running.then(|| "yes".to_owned())),
+            ("port", spec.port.map(|port| port.to_string())),
+            ("stop-within", spec.stop_within.map(|time| format!("{time:?}"))),
+            ("needs", spec.takes().map(|needs| needs.to_string())),
             ("declared at an open master", spec.open.then(|| "yes".to_owned())),
         ]
     };

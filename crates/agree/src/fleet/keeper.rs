@@ -10,17 +10,19 @@
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_machine::{Identity, LinkId, LogLevel, Machine, Outbox};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::fleet::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
-use mutirao_wire::fleet::{FleetOrders, FleetSync, InstanceReport, InstanceState, LogLine, Order};
+use mutirao_wire::fleet::{FleetOrders, FleetSync, InstanceReport, InstanceState, LogLine, Order, Spec};
+use mutirao_wire::needs::{Allotment, Stock};
 use mutirao_wire::time::{self, Seconds, Time};
-use mutirao_wire::{Address, Body, Message, RequestId, literal};
+use mutirao_wire::{Address, Body, Message, Needs, RequestId, literal};
 
-use super::log::Log;
-use super::{Launch, Limits, ProcessNews, ProcessOrder};
+use super::log::{BATCH, Log};
+use super::{Launch, Limits, ProcessNews, ProcessOrder, Session, UNLISTED};
 
 /// The prefix of the `ID` of reports.
 const REPORT: &str = "fleet-";
@@ -31,6 +33,13 @@ const OPEN_REPORTS: usize = 64;
 /// The delay of a report with news, and the time between reports until the leader has named one.
 const SOON: Duration = Duration::from_millis(20);
 const FIRST_PACE: Duration = Duration::from_millis(250);
+
+/// The bytes of output that are kept, for the leader and for the next one.
+const LOG_ROOM: usize = 4 << 20;
+
+/// While more lines than this wait, each report follows the answer to the last one after a short pause.
+const BACKLOG: u64 = 100;
+const BACKLOG_PAUSE: Duration = Duration::from_millis(4);
 
 /// The time between health checks before and after the first success, and how many may fail in a row.
 const CHECK_STARTING: Duration = Duration::from_millis(200);
@@ -45,7 +54,7 @@ const UNCHECKED: Duration = Duration::from_secs(1);
 const PAUSES: time::Backoff = time::Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 const RECOVERED: Duration = Duration::from_secs(10);
 
-/// The time between TERM and KILL, unless the lease runs out before.
+/// The time between TERM and KILL without `--stop-within`, unless the lease runs out before.
 pub const GRACE: Duration = Duration::from_secs(10);
 
 /// How long a worker that is told to stop waits for its instances to move.
@@ -75,6 +84,8 @@ pub struct Keeper {
     log: Log,
     /// Until when a worker that is told to stop waits.
     waits_until: Option<Time>,
+    /// When such a worker stops the instances that have not moved, if they may take long to end.
+    gives_up_at: Option<Time>,
     pub processes: VecDeque<(u64, ProcessOrder)>,
     out: Outbox<()>,
 }
@@ -92,9 +103,19 @@ struct Instance {
     due: Time,
     /// Failed checks in a row.
     misses: u32,
+    /// Why it last failed.
+    failure: Option<String>,
+    /// The port of its last process, if it keeps running.
+    former_port: Option<u16>,
+    /// What it has got of the worker. With needs, it cannot start without this.
+    allotment: Option<Arc<Allotment>>,
 }
 
 impl Instance {
+    fn keeps_running(&self) -> bool {
+        self.order.spec.as_ref().is_some_and(|spec| spec.keep_running)
+    }
+
     fn is_over(&self) -> bool {
         matches!(self.report.state, Stopping | Stopped)
     }
@@ -106,10 +127,20 @@ impl Instance {
 }
 
 impl Keeper {
-    pub fn new(identity: &Identity, session: u64, for_anybody: bool) -> Keeper {
+    /// `slots` and `stock` are all that the worker has.
+    pub fn new(
+        identity: &Identity,
+        session: &Session,
+        (slots, stock): (u32, Option<&Stock>),
+        for_anybody: bool,
+    ) -> Keeper {
         Keeper {
             own: literal!(FleetSync {
-                session,
+                session: session.number,
+                follows: session.follows.clone(),
+                machine: Some(session.machine),
+                slots,
+                stock: stock.cloned(),
                 worker: identity.server_id.clone(),
                 name: identity.name.clone(),
                 drained: false,
@@ -130,6 +161,7 @@ impl Keeper {
             instances: SortedMap::new(),
             log: Log::default(),
             waits_until: None,
+            gives_up_at: None,
             processes: VecDeque::new(),
             out: Outbox::default(),
         }
@@ -142,6 +174,41 @@ impl Keeper {
         }
     }
 
+    /// Whether an instance runs or will be started.
+    pub fn has_instances(&self) -> bool {
+        self.instances.values().any(|instance| !instance.is_over())
+    }
+
+    /// Whether two fifths of a lease have passed without orders, so that it is time to turn to another master.
+    pub fn is_in_danger(&self, now: Time) -> bool {
+        let silence = now.since(self.answered_at.unwrap_or(now));
+        self.instances.values().any(|instance| !instance.is_over() && silence >= instance.order.lease / 5 * 2)
+    }
+
+    /// What the instances take of the worker, by their fencing numbers.
+    pub fn needs(&self) -> SortedMap<u64, Needs> {
+        let present = self.instances.iter().filter(|(_, instance)| instance.report.state != Stopped);
+        present.filter_map(|(fence, instance)| Some((*fence, instance.order.spec.as_ref()?.takes()?))).collect()
+    }
+
+    /// The worker has set this aside for an instance.
+    pub fn allotted(&mut self, fence: u64, allotment: Arc<Allotment>) {
+        self.instances.get_mut(&fence).into_iter().for_each(|it| it.allotment = Some(Arc::clone(&allotment)));
+    }
+
+    /// Why the process of an instance cannot be started yet.
+    fn hindrance(&self, instance: &Instance) -> Option<&'static str> {
+        let port = |it: &Instance| it.order.spec.as_ref()?.port;
+        let has_port = |other: &Instance| other.process.is_some() && port(other) == port(instance);
+        if instance.order.spec.as_ref().and_then(Spec::takes).is_some() && instance.allotment.is_none() {
+            Some("it waits for jobs or instances that still have what it needs")
+        } else if port(instance).is_some() && self.instances.values().any(has_port) {
+            Some("it waits for an instance that still has its port")
+        } else {
+            None
+        }
+    }
+
     pub fn closed(&mut self, link: LinkId) {
         self.link.take_if(|(own, _)| *own == link);
         self.end_wait();
@@ -150,12 +217,25 @@ impl Keeper {
     /// The worker is told to stop. Returns whether it must wait for the notice.
     pub fn leave(&mut self, now: Time) -> bool {
         if !std::mem::replace(&mut self.own.stopping, true) && self.link.is_some() && !self.instances.is_empty() {
-            self.waits_until = Some(now + HANDOVER);
-            let text = "handing over the instances of services; a second signal ends them at once";
+            // Only while the worker stays are the leases renewed, without which the instances would be killed early.
+            self.waits_until = Some(now + self.time_to_leave().unwrap_or(HANDOVER));
+            self.gives_up_at = self.time_to_leave().map(|_| now + HANDOVER);
+            let text = "handing over the instances of apps; a second signal ends them at once";
             self.out.log(LogLevel::Info, text.to_owned());
         }
         self.send_report(now);
         self.waits_until.is_some()
+    }
+
+    /// How long the handover and the stop of all instances may take, if one of them has `--stop-within`.
+    pub fn time_to_leave(&self) -> Option<Duration> {
+        let longest = self.instances.values().filter_map(|it| it.order.spec.as_ref()?.stop_within).max();
+        longest.map(|longest| HANDOVER.saturating_add(longest))
+    }
+
+    /// Whether the instance with this fencing number runs, or may be restarted.
+    pub fn keeps(&self, fence: u64) -> bool {
+        self.instances.get(&fence).is_some_and(|it| it.report.state != Stopped)
     }
 
     fn end_wait(&mut self) {
@@ -173,7 +253,8 @@ impl Keeper {
         }
         self.sent.push_back((id.clone(), now));
         let report = |it: &Instance| literal!(InstanceReport { age: now.since(it.since), ..it.report.clone() });
-        let (instances, lines) = (self.instances.values().map(report).collect(), self.log.after(self.own.logged).0);
+        let (instances, lines) =
+            (self.instances.values().map(report).collect(), self.log.after(self.own.logged, BATCH).0);
         let answered = self.answered_at.map(|at| now.since(at));
         let body = Body::FleetSync(Box::new(literal!(FleetSync { answered, instances, lines, ..self.own.clone() })));
         self.out.send(link, Message { id: Some(id), body });
@@ -184,6 +265,9 @@ impl Keeper {
         let (Some(at), Some((_, host))) = (self.sent.iter().position(|(own, _)| own == id), self.link) else { return };
         let sent = self.sent[at].1;
         self.sent.drain(..=at);
+        for instance in self.instances.values_mut().filter(|instance| instance.since < sent) {
+            instance.report.told = Some(instance.report.restarts);
+        }
         // The leader gives instances only to a worker that is known to hear it.
         if self.answered_at.replace(now).is_none_or(|before| now > before + self.pace * 2) {
             self.report_at = self.report_at.min(now + SOON);
@@ -197,11 +281,25 @@ impl Keeper {
             let limits = Limits { term_at: sent + order.lease / 10 * 7, kill_at: sent + order.lease / 10 * 8 };
             unwanted.retain(|other| *other != fence);
             if let Some(instance) = self.instances.get_mut(&fence) {
-                instance.limits = limits;
-                self.processes.extend(instance.process.map(|process| (process, ProcessOrder::Extend(limits))));
+                let guarded = instance.process.filter(|_| !instance.keeps_running());
+                instance.limits = if instance.keeps_running() { Limits::NONE } else { limits };
+                self.processes.extend(guarded.map(|process| (process, ProcessOrder::Extend(limits))));
             } else if stop || (order.spec.is_some() && now < limits.term_at) {
                 let report = literal!(InstanceReport { fence, state: Backoff, ..InstanceReport::default() });
-                let instance = Instance { order, host, limits, report, since: now, process: None, due: now, misses: 0 };
+                let limits = if order.spec.as_ref().is_some_and(|it| it.keep_running) { Limits::NONE } else { limits };
+                let instance = Instance {
+                    order,
+                    host,
+                    limits,
+                    report,
+                    since: now,
+                    process: None,
+                    due: now,
+                    misses: 0,
+                    failure: None,
+                    former_port: None,
+                    allotment: None,
+                };
                 self.instances.insert(fence, instance);
             }
             if stop {
@@ -209,12 +307,17 @@ impl Keeper {
             }
         }
         for fence in &unwanted {
-            self.give_up(*fence, "its lease has ended", now);
+            match self.instances.get_mut(fence).filter(|it| it.keeps_running() && it.report.state == Ready) {
+                // A proxy that was cut off together with this worker has yet to read the new list.
+                Some(surplus) => surplus.limits.term_at = surplus.limits.term_at.min(now + UNLISTED),
+                None => self.give_up(*fence, "its lease has ended", now),
+            }
         }
         self.instances.retain(|fence, instance| instance.process.is_some() || !unwanted.contains(fence));
         self.step_instances(now);
         if answer.logged != self.own.logged && answer.logged < self.log.last {
-            self.report_at = self.report_at.min(now + SOON);
+            let pause = if self.log.last - answer.logged > BACKLOG { BACKLOG_PAUSE } else { SOON };
+            self.report_at = self.report_at.min(now + pause);
         }
         self.own.logged = answer.logged;
         if !answer.next.is_zero() {
@@ -222,7 +325,6 @@ impl Keeper {
             self.report_at = self.report_at.min(now + self.pace);
         } else if self.instances.is_empty() {
             self.link = None;
-            self.log.clear();
         }
         self.end_wait();
     }
@@ -247,11 +349,19 @@ impl Keeper {
                 let is_checked = it.order.spec.as_ref().is_some_and(|spec| spec.health.is_some());
                 it.report.address = Some(Address::of(SocketAddr::new(it.host, port)));
                 it.due = now + if is_checked { SOON } else { UNCHECKED };
+                it.former_port = it.keeps_running().then_some(port);
+                // The download of its inputs does not count as its start.
+                it.since = now;
             }
+            // It gets no more requests, and does not become ready, while the rest of its processes stop.
+            ProcessNews::Ending => (it.report.address, it.due) = (None, Time::FAR),
+            ProcessNews::Checked(_) if it.report.address.is_none() => {}
             ProcessNews::Checked(Ok(())) => {
                 (it.misses, it.due) = (0, now + CHECK_READY);
                 if state == Starting {
-                    self.enter(fence, Ready, "its health check has passed", now);
+                    let is_checked = it.order.spec.as_ref().is_some_and(|spec| spec.health.is_some());
+                    let why = if is_checked { "its health check has passed" } else { "it keeps running" };
+                    self.enter(fence, Ready, why, now);
                 }
             }
             ProcessNews::Checked(Err(why)) if state == Starting => match start_within {
@@ -276,17 +386,19 @@ impl Keeper {
     fn print(&mut self, fence: u64, text: String) {
         let Some(Instance { order, .. }) = self.instances.get(&fence) else { return };
         let (name, session, seq) = (order.name.clone(), self.own.session, self.log.last + 1);
-        self.log.push(literal!(LogLine { name, index: order.index, session, seq, text }));
+        self.log.push(literal!(LogLine { name, index: order.index, session, seq, nth: 0, text }), 0);
+        self.log.trim(LOG_ROOM);
     }
 
     /// Changes the state of an instance, and tells everybody why.
     fn enter(&mut self, fence: u64, state: InstanceState, why: &str, now: Time) {
         let Some(it) = self.instances.get_mut(&fence) else { return };
         if let (Backoff | Stopping, Some(process)) = (state, it.process) {
-            self.processes.push_back((process, ProcessOrder::Stop(now + GRACE)));
+            let grace = it.order.spec.as_ref().and_then(|spec| spec.stop_within).unwrap_or(GRACE);
+            self.processes.push_back((process, ProcessOrder::Stop(now + grace)));
         }
-        if state == Ready && it.report.reason.as_ref().is_some_and(|it| it.starts_with("health check")) {
-            it.report.reason = None;
+        if matches!(state, Starting | Ready | Backoff) {
+            it.report.reason.clone_from(&it.failure);
         }
         (it.report.state, it.since, self.report_at) = (state, now, self.report_at.min(now + SOON));
         let text = format!("{}: {why}", state.as_str());
@@ -301,7 +413,7 @@ impl Keeper {
         let pause = PAUSES.pause(before);
         (it.report.failures, it.report.restarts) = (before.saturating_add(1), it.report.restarts.saturating_add(1));
         let text = format!("{why}; restart in {} s", Seconds(pause));
-        (it.due, it.report.reason) = (now + pause, Some(why));
+        (it.due, it.failure) = (now + pause, Some(why));
         self.enter(fence, Backoff, &text, now);
     }
 
@@ -313,19 +425,27 @@ impl Keeper {
 
     /// Does what is due for each instance.
     fn step_instances(&mut self, now: Time) {
-        let is_due = |(_, it): &(&u64, &mut Instance)| it.deadline().is_some_and(|due| due <= now);
-        while let Some((&fence, it)) = self.instances.iter_mut().find(is_due) {
+        let is_due = |(_, it): &(&u64, &Instance)| it.deadline().is_some_and(|due| due <= now);
+        while let Some(fence) = self.instances.iter().find(is_due).map(|(fence, _)| *fence) {
+            let hindrance = self.hindrance(&self.instances[&fence]);
+            let Some(it) = self.instances.get_mut(&fence) else { return };
             let (Order { name, index, revision, .. }, limits) = (&it.order, it.limits);
             let Some(spec) = it.order.spec.as_ref().filter(|_| now < limits.term_at) else {
-                self.give_up(fence, "its lease could not be renewed", now);
+                let why = if it.keeps_running() { "it is surplus" } else { "its lease could not be renewed" };
+                self.give_up(fence, why, now);
                 continue;
             };
             it.due = Time::FAR;
             match (it.process, &spec.health, it.report.address.as_ref().and_then(Address::socket)) {
-                (Some(process), Some(path), Some(at)) => {
-                    self.processes.push_back((process, ProcessOrder::Check(at, path.clone())));
+                (Some(process), path, Some(at)) if path.is_some() || spec.port.is_some() => {
+                    self.processes.push_back((process, ProcessOrder::Check(at, path.clone().unwrap_or_default())));
                 }
                 (Some(_), ..) => self.enter(fence, Ready, "it keeps running", now),
+                (None, ..) if hindrance.is_some() => {
+                    it.report.state = Starting;
+                    it.report.reason = hindrance.map(str::to_owned);
+                    it.due = now + CHECK_STARTING;
+                }
                 (None, ..) => {
                     let variables = vec![
                         ("MUTIRAO_SERVICE", name.to_string()),
@@ -335,7 +455,18 @@ impl Keeper {
                         ("MUTIRAO_HOST", it.host.to_string()),
                     ];
                     self.count += 1;
-                    let launch = Box::new(Launch { spec: spec.clone(), variables, limits });
+                    let allotment = it.allotment.clone();
+                    let ticket = it.order.ticket.clone();
+                    let launch = Box::new(Launch {
+                        spec: spec.clone(),
+                        variables,
+                        limits,
+                        fence,
+                        host: it.host,
+                        ticket,
+                        former_port: it.former_port,
+                        allotment,
+                    });
                     self.processes.push_back((self.count, ProcessOrder::Start(launch)));
                     let why = format!("revision {revision}, fencing number {fence}");
                     (it.process, it.misses) = (Some(self.count), 0);
@@ -351,13 +482,18 @@ impl Machine for Keeper {
 
     fn deadline(&self) -> Option<Time> {
         let instances = self.instances.values().filter_map(Instance::deadline);
-        instances.chain(self.link.map(|_| self.report_at)).chain(self.waits_until).min()
+        instances.chain(self.link.map(|_| self.report_at)).chain(self.waits_until).chain(self.gives_up_at).min()
     }
 
     fn tick(&mut self, now: Time) {
         self.step_instances(now);
         if self.report_at <= now {
             self.send_report(now);
+        }
+        if self.gives_up_at.take_if(|at| *at <= now).is_some() {
+            for fence in Vec::from_iter(self.instances.keys().copied()) {
+                self.give_up(fence, "its worker stops", now);
+            }
         }
         if self.waits_until.take_if(|until| *until <= now).is_some() {
             self.out.notice(());

@@ -1,26 +1,27 @@
-//! The leader's side: compares the ledger with the reports of workers, and decides who gets or loses a seat.
+//! The leader's side: keeps the reports of workers, renews their seats, and makes a plan ten times a second.
 //!
-//! ```text
-//!   an index without a seat       gets one, on the worker with the fewest instances of the service
-//!   an unwanted instance          gets a second seat beside it: it is outdated, or its worker leaves
-//!   two seats of one index        the worse one retires when the better one is steady
-//!   retiring                      taken off the ready list, told to stop after a pause, released when it has stopped
-//!   a new revision fails          the record goes back to its fallback, so the same rules undo the update
-//! ```
+//! A plan moves the record of each service on, lets [`super::seats`] grant and retire its seats, and updates its list of
+//! ready instances. When a new revision fails, the record goes back to its fallback, so the same rules undo the update.
 
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::fleet::{Endpoint, FleetOrders, FleetSync, InstanceReport, InstanceState, Order, ServiceRecord};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, MAX_QUOTE, ServiceName, literal, quote};
 
-use super::log::Log;
+use super::UNLISTED;
+use super::placement::Placement;
+use super::reporter::{Reporter, holder};
+use super::seats::{Decision, Planner};
 use crate::ledger::{Ledger, Seat, Services};
 
 /// The time between two plans, and the longest time between two reports of a worker.
 const PLAN_EVERY: Duration = Duration::from_millis(100);
 const REPORT_EVERY: Duration = Duration::from_millis(500);
+
+/// The time between two searches for instances that share a machine needlessly.
+const SPREAD_EVERY: Duration = Duration::from_secs(1);
 
 /// A worker that has missed this many reports or answers gets no new instances.
 const MISSED_REPORTS: u32 = 4;
@@ -31,81 +32,53 @@ const FORGET: Duration = Duration::from_secs(60);
 /// How long an instance must be ready before it replaces another.
 const STEADY: Duration = Duration::from_secs(1);
 
-/// The time between taking an instance off the ready list and stopping it. Proxies read the list once a second.
-const UNLISTED: Duration = Duration::from_secs(3);
+/// Guards end their instances within a second after the death of their worker. The rest is a margin.
+const ORPHANS_END: Duration = Duration::from_millis(1500);
 
-/// After this many failures in a row, an instance moves to a worker on which its revision runs.
-const HOPELESS: u32 = 5;
+/// Workers are back within 3 s of a master that they could not reach.
+const WORKERS_RETURN: Duration = Duration::from_secs(4);
 
-/// The most instances on a worker, and the most specs in one answer. Both keep messages within a line.
-pub(super) const MAX_ON_WORKER: usize = 64;
+/// The most specs in one answer. It keeps the answer within a line.
 const SPECS_AT_ONCE: usize = 4;
 
-/// What a leader knows besides the ledger.
+/// What a leader knows besides the ledger. Instances are known by their fencing numbers.
 #[derive(Debug, Default)]
 pub(crate) struct Scheduler {
     /// The workers, by the holder of their seats.
     pub(super) workers: SortedMap<String, Reporter>,
-    /// When each retiring instance is told to stop, by its fencing number. [`Time::FAR`] while it is on the ready list.
+    /// When each retiring instance is told to stop. [`Time::FAR`] while it is on the ready list.
     pub(super) retiring: SortedMap<u64, Time>,
-    pub(super) logs: SortedMap<ServiceName, Log>,
+    /// The instances that keep running, and whose workers have been silent for a whole lease.
+    pub(super) lapsed: SortedSet<u64>,
+    /// The instances beside which another one starts on a less crowded machine.
+    pub(super) moving: SortedSet<u64>,
+    /// The worker that shall get the next instance of an index, when the present one has ended.
+    pub(super) bound_for: SortedMap<(ServiceName, u32), String>,
     /// Nothing is placed until all workers have had time to report, or the first one would get everything.
-    places_from: Option<Time>,
+    pub(super) places_from: Option<Time>,
+    /// Lapsed instances are not replaced before this time. If all workers were silent, the fault was probably here.
+    pub(super) replaces_from: Time,
+    spreads_at: Time,
     /// When to plan next. `None` without services.
     pub(crate) due: Option<Time>,
     /// The last entry about services that this leader has proposed. Nothing is decided until it is applied.
     pub(crate) proposed: u64,
 }
 
-/// A worker with its last report.
-#[derive(Debug)]
-pub(super) struct Reporter {
-    pub(super) said: FleetSync,
-    heard: Time,
-    /// It counts as silent from this time.
-    pub(super) silent_at: Time,
-    logged: u64,
-}
-
-impl Reporter {
-    /// Why it does not get instances of a service, as the rest of a sentence about it.
-    pub(super) fn refusal(&self, record: &ServiceRecord) -> Option<&'static str> {
-        match &self.said {
-            said if said.stopping => Some("is stopping"),
-            said if said.drained => Some("is drained, or belongs to another group"),
-            said if (said.open || record.current.spec.open) && !said.for_anybody => {
-                Some("runs no commands for an open master; use --secret-file, or --allow-exec-from-anybody")
-            }
-            _ => None,
-        }
-    }
-}
-
-/// The service and the worker of each seat, including those that the current plan grants.
-type Placed = Vec<(ServiceName, String)>;
-
 impl Scheduler {
     /// Handles the report of a worker. `renew` renews a seat, and says whether that was possible.
     pub(crate) fn report(
         &mut self,
-        mut said: FleetSync,
+        said: FleetSync,
         ledger: &Ledger,
         mut renew: impl FnMut(&Seat) -> bool,
         now: Time,
     ) -> FleetOrders {
-        let (holder, records) = (format!("{}/{}", said.session, said.worker), &ledger.services().records);
-        let Some(shortest) = records.values().map(|record| record.current.spec.lease).min() else {
+        let services = ledger.services();
+        let Some(shortest) = services.records.values().map(|record| record.current.spec.lease).min() else {
             return FleetOrders::default();
         };
-        let mut logged = self.workers.get(&holder).map_or(0, |worker| worker.logged);
-        // Lines after a gap are refused, so that a new leader gets the older ones too.
-        let has_gap = said.logged > logged;
-        for line in std::mem::take(&mut said.lines).into_iter().filter(|_| !has_gap) {
-            if line.seq > logged && records.contains_key(&line.name) {
-                self.logs.entry(line.name.clone()).or_default().push(line.clone());
-            }
-            logged = logged.max(line.seq);
-        }
+        let holder = holder(said.session, &said);
         let seats: Vec<Seat> = ledger.seats().filter(|seat| seat.holder == holder).collect();
         let next = (seats.iter().map(|seat| seat.ttl).fold(shortest, Duration::min) / 8).min(REPORT_EVERY);
         // Reports may arrive although no answer does. Such a worker must not keep seats that it has never heard of.
@@ -116,18 +89,36 @@ impl Scheduler {
             if (is_new && silent_at <= now) || !renew(&seat) {
                 continue;
             }
-            let mut revisions =
-                records.get(&seat.service).into_iter().flat_map(|it| [Some(&it.current), it.fallback.as_ref()]);
-            let spec = revisions.find_map(|it| it.filter(|it| it.number == seat.revision)).map(|it| &it.spec);
+            self.lapsed.remove(&seat.fence);
+            let spec = services.spec_of(&seat);
             let stop = self.retiring.get(&seat.fence).is_some_and(|at| *at <= now) || (is_new && spec.is_none());
             let spec = spec.filter(|_| is_new && !stop && specs < SPECS_AT_ONCE).cloned();
             specs += usize::from(spec.is_some());
             let Seat { service: name, index, revision, fence, ttl: lease, .. } = seat;
-            orders.push(literal!(Order { name, index, revision, fence, lease, stop, spec }));
+            orders.push(literal!(Order { name, index, revision, fence, lease, stop, spec, ticket: None }));
         }
         self.places_from.get_or_insert(now + next + PLAN_EVERY);
-        self.workers.insert(holder, Reporter { said, heard: now, silent_at, logged });
-        literal!(FleetOrders { next, logged, orders })
+        self.note(holder, said, silent_at, now);
+        literal!(FleetOrders { next, orders, ..FleetOrders::default() })
+    }
+
+    fn note(&mut self, holder: String, said: FleetSync, silent_at: Time, now: Time) {
+        if self.workers.values().all(|worker| worker.heard + REPORT_EVERY * MISSED_REPORTS <= now) {
+            self.replaces_from = now + WORKERS_RETURN;
+        }
+        let before = self.workers.remove(&holder);
+        let arrived = before.as_ref().filter(|it| now < it.silent_at).map_or(now, |it| it.arrived);
+        let failed = before.map(|it| it.failed).unwrap_or_default();
+        self.workers.insert(holder, Reporter { said, arrived, heard: now, silent_at, failed });
+    }
+
+    /// A lease has run out. Returns true if it must be extended, because it is the seat of an instance that keeps
+    /// running. That one loses its seat only to a replacement.
+    pub(crate) fn keeps(&mut self, lease: &str, ledger: &Ledger) -> bool {
+        let is_kept = |seat: &Seat| ledger.services().spec_of(seat).is_some_and(|spec| spec.keep_running);
+        let kept = ledger.seat(lease).filter(is_kept);
+        self.lapsed.extend(kept.iter().map(|seat| seat.fence));
+        kept.is_some()
     }
 
     /// The entries to propose now. There are none unless the ledger `is_current`.
@@ -142,21 +133,80 @@ impl Scheduler {
             return Vec::new();
         }
         let seats: Vec<Seat> = ledger.seats().collect();
-        self.retiring.retain(|fence, _| seats.iter().any(|seat| seat.fence == *fence));
-        self.workers.retain(|holder, it| now < it.heard + FORGET || seats.iter().any(|seat| seat.holder == *holder));
-        self.logs.retain(|name, _| services.records.contains_key(name));
-        let mut placed: Placed = seats.iter().map(|seat| (seat.service.clone(), seat.holder.clone())).collect();
-        let mut commands = Vec::new();
+        self.forget(services, &seats, now);
+        let mut commands = self.plan_restarts(&seats, now);
+        if !commands.is_empty() {
+            return commands;
+        }
+        let spreads = self.spreads_at <= now;
+        if spreads {
+            self.spreads_at = now + SPREAD_EVERY;
+        }
+        let of = |name: &ServiceName| seats.iter().filter(|seat| seat.service == *name).collect::<Vec<_>>();
+        let mut placement = Placement::new(&self.workers, services, &seats, now);
+        let mut decisions = Vec::new();
+        let mut unchanged = Vec::new();
         for (name, record) in &services.records {
-            let seats: Vec<&Seat> = seats.iter().filter(|seat| seat.service == *name).collect();
-            if let Some(next) = self.next_record(record, &seats) {
+            let mut planner = Planner::new(self, &mut placement, (name, record), of(name), now);
+            if let Some(next) = self.next_record(record, &of(name), |index| planner.fits_nowhere(index)) {
                 commands.push(Services::set_record(name, next.as_ref()));
                 continue;
             }
-            commands.extend(self.plan_seats((name, record), &seats, &mut placed, now));
-            commands.extend(self.plan_ready(name, services.ready(name), &seats, now));
+            planner.plan(spreads);
+            decisions.append(&mut planner.decisions);
+            unchanged.push(name);
+        }
+        commands.extend(decisions.into_iter().filter_map(|decision| self.carry_out(decision)));
+        for name in unchanged {
+            commands.extend(self.plan_ready(name, services.ready(name), &of(name), now));
         }
         commands
+    }
+
+    /// Forgets what concerns seats, services and workers that are gone.
+    fn forget(&mut self, services: &Services, seats: &[Seat], now: Time) {
+        let exists = |fence: &u64| seats.iter().any(|seat| seat.fence == *fence);
+        self.retiring.retain(|fence, _| exists(fence));
+        self.lapsed.retain(exists);
+        self.moving.retain(exists);
+        self.bound_for.retain(|(name, index), _| services.records.get(name).is_some_and(|it| *index < it.copies));
+        self.workers.retain(|holder, it| now < it.heard + FORGET || seats.iter().any(|seat| seat.holder == *holder));
+        self.workers.values_mut().for_each(|it| it.failed.retain(|name, _| services.records.contains_key(name)));
+    }
+
+    /// Releases the seats of earlier starts of workers, and keeps their indexes for the present start.
+    fn plan_restarts(&mut self, seats: &[Seat], now: Time) -> Vec<Command> {
+        let mut heirs = SortedMap::new();
+        for (heir, worker) in self.workers.iter() {
+            let ended = worker.said.follows.iter().filter(|session| **session != worker.said.session);
+            heirs.extend(ended.map(|session| (holder(*session, &worker.said), (heir.clone(), worker.arrived))));
+        }
+        self.workers.retain(|holder, _| !heirs.contains_key(holder));
+        let mut commands = Vec::new();
+        for seat in seats {
+            let Some((heir, arrived)) = heirs.get(&seat.holder) else { continue };
+            // This takes it off the ready list at once.
+            self.retiring.entry(seat.fence).or_insert(Time::ZERO);
+            if *arrived + ORPHANS_END <= now {
+                self.bound_for.insert((seat.service.clone(), seat.index), heir.clone());
+                commands.push(seat.release());
+            }
+        }
+        commands
+    }
+
+    /// Remembers a decision, or returns the entry for it.
+    fn carry_out(&mut self, decision: Decision) -> Option<Command> {
+        match decision {
+            Decision::Propose(command) => return Some(command),
+            Decision::Retire(fence) => _ = self.retiring.entry(fence).or_insert(Time::ZERO),
+            Decision::Move(fence, true) => _ = self.moving.insert(fence),
+            Decision::Move(fence, false) => _ = self.moving.remove(&fence),
+            Decision::Bind(index, Some(holder)) => _ = self.bound_for.insert(index, holder),
+            Decision::Bind(index, None) => _ = self.bound_for.remove(&index),
+            Decision::Shun(seat) => _ = self.workers.get_mut(&seat.holder)?.failed.insert(seat.service, seat.revision),
+        }
+        None
     }
 
     /// What the worker of a seat has last said about its instance.
@@ -164,27 +214,18 @@ impl Scheduler {
         self.workers.get(&seat.holder)?.said.instances.iter().find(|instance| instance.fence == seat.fence)
     }
 
-    /// `None` if that is not known.
-    fn is_ready(&self, seat: &Seat) -> Option<bool> {
-        self.report_of(seat).map(|report| report.state == InstanceState::Ready)
-    }
-
-    fn is_steady(&self, seat: &Seat) -> bool {
-        self.report_of(seat).is_some_and(|report| report.state == InstanceState::Ready && report.age >= STEADY)
-    }
-
-    fn is_hopeless(&self, seat: &Seat) -> bool {
-        self.report_of(seat).is_some_and(|it| it.failures >= HOPELESS && it.state != InstanceState::Ready)
-    }
-
-    /// Whether an instance has the right revision, on a worker that keeps it.
-    fn is_wanted(&self, seat: &Seat, record: &ServiceRecord) -> bool {
-        let leaves = self.workers.get(&seat.holder).is_some_and(|worker| worker.refusal(record).is_some());
-        seat.revision == record.current.number && !leaves && !self.is_hopeless(seat)
+    pub(super) fn is_steady(&self, seat: &Seat) -> bool {
+        let is_steady = |report: &InstanceReport| report.state == InstanceState::Ready && report.age >= STEADY;
+        self.report_of(seat).is_some_and(is_steady) && !self.lapsed.contains(&seat.fence)
     }
 
     /// The record after the end of an update, its failure, or the end of the last instance of a stopped service.
-    fn next_record(&self, record: &ServiceRecord, seats: &[&Seat]) -> Option<Option<ServiceRecord>> {
+    fn next_record(
+        &self,
+        record: &ServiceRecord,
+        seats: &[&Seat],
+        fits_nowhere: impl Fn(u32) -> bool,
+    ) -> Option<Option<ServiceRecord>> {
         if record.stopped {
             return seats.is_empty().then_some(None);
         }
@@ -197,103 +238,10 @@ impl Scheduler {
             let current = fallback.clone();
             return Some(Some(literal!(ServiceRecord { current, fallback: None, note: Some(note), ..record.clone() })));
         }
-        let is_done = (0..record.copies).all(|index| new().any(|seat| seat.index == index && self.is_steady(seat)));
+        let is_replaced = |index| new().any(|seat| seat.index == index && self.is_steady(seat));
+        // An index for which there is no worker does not hold up an update that has proved itself elsewhere.
+        let is_done = (0..record.copies).all(|index| is_replaced(index) || (new().count() > 0 && fits_nowhere(index)));
         is_done.then(|| Some(literal!(ServiceRecord { fallback: None, ..record.clone() })))
-    }
-
-    fn retire(&mut self, seat: &Seat) {
-        self.retiring.entry(seat.fence).or_insert(Time::ZERO);
-    }
-
-    /// Grants, retires and releases the seats of one service.
-    fn plan_seats(
-        &mut self,
-        (name, record): (&ServiceName, &ServiceRecord),
-        seats: &[&Seat],
-        placed: &mut Placed,
-        now: Time,
-    ) -> Vec<Command> {
-        let mut commands = Vec::new();
-        for seat in seats {
-            let state = self.report_of(seat).map(|report| report.state);
-            if seat.index >= record.copies || matches!(state, Some(InstanceState::Stopping | InstanceState::Stopped)) {
-                self.retire(seat);
-            }
-            if state == Some(InstanceState::Stopped) {
-                commands.push(Command::Release { name: seat.lease.clone(), fence: seat.grant });
-            }
-        }
-        let at = |index| seats.iter().copied().filter(|seat| seat.index == index).collect::<Vec<_>>();
-        // Ready instances are updated one at a time, and only while those of the new revision are steady.
-        let mut is_busy = (0..record.copies).any(|index| match at(index)[..] {
-            [seat] => record.fallback.is_some() && seat.revision == record.current.number && !self.is_steady(seat),
-            _ => true,
-        });
-        for index in 0..record.copies {
-            let taken = match at(index)[..] {
-                [] => None,
-                ref here if here.iter().any(|seat| self.retiring.contains_key(&seat.fence)) => continue,
-                [seat] => {
-                    let Some(worker) = self.workers.get(&seat.holder) else { continue };
-                    let must_wait = is_busy && self.is_ready(seat) != Some(false) && worker.refusal(record).is_none();
-                    if self.is_wanted(seat, record) || must_wait {
-                        continue;
-                    }
-                    Some(seat)
-                }
-                [one, other, ..] => {
-                    let rank = |seat: &Seat| (self.is_wanted(seat, record), self.is_ready(seat), seat.fence);
-                    let (better, worse) = if rank(one) > rank(other) { (one, other) } else { (other, one) };
-                    let is_known =
-                        self.workers.contains_key(&worse.holder) && self.workers.contains_key(&better.holder);
-                    if is_known && (self.is_steady(better) || self.is_ready(worse) == Some(false)) {
-                        self.retire(worse);
-                    }
-                    continue;
-                }
-            };
-            match (self.choose((name, record), taken, seats, placed, now), taken) {
-                (Some(holder), _) => {
-                    commands.push(Seat::acquire((name, index), record, &holder, taken));
-                    placed.push((name.clone(), holder));
-                    is_busy = true;
-                }
-                (None, Some(seat)) if self.may_place(now) && self.workers[&seat.holder].said.stopping => {
-                    self.retire(seat)
-                }
-                (None, _) => {}
-            }
-        }
-        commands
-    }
-
-    fn may_place(&self, now: Time) -> bool {
-        self.places_from.is_some_and(|from| from <= now)
-    }
-
-    /// The worker for a new instance, which may replace `old`.
-    fn choose(
-        &self,
-        (name, record): (&ServiceName, &ServiceRecord),
-        old: Option<&Seat>,
-        seats: &[&Seat],
-        placed: &Placed,
-        now: Time,
-    ) -> Option<String> {
-        let needs_proof = old.is_some_and(|old| self.is_hopeless(old) && old.revision == record.current.number);
-        let candidates = self.workers.iter().filter_map(|(holder, worker)| {
-            let here = || placed.iter().filter(|(_, other)| other == holder);
-            let is_proof =
-                |seat: &&Seat| seat.holder == *holder && self.is_steady(seat) && self.is_wanted(seat, record);
-            let has_old = old.is_some_and(|old| old.holder == *holder);
-            let fits = now < worker.silent_at
-                && worker.refusal(record).is_none()
-                && here().count() < MAX_ON_WORKER
-                && (!needs_proof || (!has_old && seats.iter().any(is_proof)));
-            let same = here().filter(|(service, _)| service == name).count().saturating_sub(usize::from(has_old));
-            fits.then(|| (same, here().count() - usize::from(has_old), holder))
-        });
-        candidates.min().filter(|_| self.may_place(now)).map(|(.., holder)| holder.clone())
     }
 
     /// Keeps the ready list of one service up to date, and times the stop of instances that have left it.

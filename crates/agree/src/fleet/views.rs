@@ -1,13 +1,13 @@
-//! What a leader tells users about the services: why each instance is in its state, and what it has printed.
+//! What a leader tells users about the services: why each instance is in its state.
 
 use mutirao_wire::fleet::{
-    FleetAnswer, FleetLines, FleetLogs, FleetQuery, InstanceReport, InstanceState, InstanceView, ServiceRecord,
-    ServiceView,
+    FleetAnswer, FleetQuery, InstanceReport, InstanceState, InstanceView, ServiceRecord, ServiceView,
 };
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{ServiceName, literal};
 
-use super::scheduler::{MAX_ON_WORKER, Scheduler};
+use super::placement::{Placement, Wish};
+use super::scheduler::Scheduler;
 use crate::ledger::{Ledger, Seat};
 
 /// The most instances that are shown of a service, so that it fits into a line.
@@ -16,16 +16,23 @@ const SHOWN: usize = 128;
 impl Scheduler {
     pub(crate) fn view(&self, query: &FleetQuery, ledger: &Ledger, now: Time) -> FleetAnswer {
         let seats: Vec<Seat> = ledger.seats().collect();
+        let placement = Placement::new(&self.workers, ledger.services(), &seats, now);
         let is_asked = |name: &ServiceName| query.name.iter().all(|it| it == name) && Some(name) > query.after.as_ref();
         let view = |(name, record): (&ServiceName, &ServiceRecord)| {
             let seats = || seats.iter().filter(|seat| seat.service == *name);
             let mut instances: Vec<InstanceView> = seats().map(|seat| self.seated(seat, record, now)).collect();
             let (copies, revision, updating) = (record.copies, record.current.number, record.fallback.is_some());
-            for index in (0..copies).filter(|index| seats().all(|seat| seat.index != *index)) {
-                let report = literal!(InstanceReport {
-                    reason: self.obstacle(record, ledger, now),
-                    ..InstanceReport::default()
-                });
+            let obstacle = |old: Option<&Seat>| {
+                let replaces = old.map(|seat| seat.fence);
+                placement.obstacle(Wish { service: name, spec: &record.current.spec, replaces, stops_first: true })
+            };
+            for index in (0..copies).filter(|index| !seats().any(|it| it.index == *index && it.revision == revision)) {
+                let old = seats().find(|seat| seat.index == index);
+                let report = literal!(InstanceReport { reason: obstacle(old), ..InstanceReport::default() });
+                // An update that only waits for its turn needs no line of its own.
+                if old.is_some() && report.reason.is_none() {
+                    continue;
+                }
                 instances.push(literal!(InstanceView { index, revision, worker: None, report }));
             }
             instances.sort_by_key(|instance| (instance.index, instance.report.fence));
@@ -41,6 +48,7 @@ impl Scheduler {
                 updating,
                 settled,
                 note: record.note.clone(),
+                warning: self.warning(&seats().collect::<Vec<_>>()).filter(|_| copies > 1),
                 instances,
             })
         };
@@ -53,7 +61,10 @@ impl Scheduler {
         let mut report =
             said.unwrap_or(literal!(InstanceReport { state: InstanceState::Starting, ..InstanceReport::default() }));
         report.fence = seat.fence;
-        let moves = format!("it moves after {} s of silence", Seconds(seat.ttl));
+        let moves = match self.lapsed.contains(&seat.fence) {
+            true => "it may still run there, and is replaced as soon as another worker can take it".to_owned(),
+            false => format!("it moves after {} s of silence", Seconds(seat.ttl)),
+        };
         match worker {
             None => (report.state, report.reason) = (InstanceState::Unknown, Some(format!("no report yet; {moves}"))),
             Some(worker) if worker.silent_at <= now => {
@@ -62,7 +73,8 @@ impl Scheduler {
             }
             Some(_) if self.retiring.contains_key(&seat.fence) => report.state = InstanceState::Stopping,
             Some(worker) => {
-                let waits = worker.refusal(record).map(|why| format!("it waits for another worker: this one {why}"));
+                let leaves = worker.reason_to_leave(&record.current.spec);
+                let waits = leaves.map(|why| format!("it waits for another worker: this one {why}"));
                 report.reason = waits.or(report.reason);
             }
         }
@@ -70,23 +82,13 @@ impl Scheduler {
         literal!(InstanceView { index: seat.index, revision: seat.revision, worker: Some(name), report })
     }
 
-    /// Why no worker can take an instance. `None` if one can.
-    fn obstacle(&self, record: &ServiceRecord, ledger: &Ledger, now: Time) -> Option<String> {
-        let mut reason = "no worker with --allow-exec is connected".to_owned();
-        for (holder, worker) in self.workers.iter().filter(|(_, worker)| now < worker.silent_at) {
-            let is_full = || ledger.seats().filter(|seat| seat.holder == *holder).count() >= MAX_ON_WORKER;
-            let why = worker.refusal(record).or_else(|| is_full().then_some("has too many instances"))?;
-            reason = format!("no worker takes it: {} {why}", worker.said.name);
-        }
-        Some(reason)
-    }
-
-    /// The next lines of a service. `term` is that of this leader.
-    pub(crate) fn lines(&self, query: &FleetLogs, term: u64) -> FleetLines {
-        let Some(log) = self.logs.get(&query.name) else {
-            return literal!(FleetLines { term, through: 0, more: false, lines: Vec::new() });
-        };
-        let (lines, through) = log.after(if query.term == term { query.through } else { 0 });
-        literal!(FleetLines { term, through, more: through < log.last, lines })
+    /// Warns if the instances of several indexes are all on one machine.
+    fn warning(&self, seats: &[&Seat]) -> Option<String> {
+        let machine = |seat: &Seat| self.workers.get(&seat.holder).map(|worker| worker.machine());
+        let first = seats.first()?;
+        let name = &self.workers.get(&first.holder)?.said.name;
+        let is_shared =
+            seats.iter().any(|it| it.index != first.index) && seats.iter().all(|it| machine(it) == machine(first));
+        is_shared.then(|| format!("all instances are on one machine, that of {name}; if it fails, none is left"))
     }
 }

@@ -12,7 +12,7 @@ use super::policy::{Known, Policy};
 use super::proof::Proofs;
 use super::twins::Twins;
 use crate::election::{Engine, Standing};
-use crate::fleet::Scheduler;
+use crate::fleet::{Incidents, Logs, Scheduler};
 use crate::ledger::{LeaseClock, Ledger};
 
 /// A snapshot is taken after this many entries. A restart replays about as many.
@@ -30,6 +30,9 @@ pub(super) struct ActiveMember {
     pub(super) clock: LeaseClock,
     /// Empty unless this member leads.
     pub(super) fleet: Scheduler,
+    /// Empty unless this member leads.
+    pub(super) logs: Logs,
+    pub(super) incidents: Incidents,
     pub(super) policy: Policy,
     pub(super) proofs: Proofs,
     /// Ids of other members that two processes use at once.
@@ -68,6 +71,8 @@ impl ActiveMember {
             ledger,
             clock: LeaseClock::default(),
             fleet: Scheduler::default(),
+            logs: Logs::default(),
+            incidents: Incidents::default(),
             policy: Policy::default(),
             proofs: Proofs::default(),
             twins: Twins::default(),
@@ -103,6 +108,11 @@ impl ActiveMember {
 
     pub(super) fn leads(&self) -> bool {
         self.standing.role == GroupRole::Leader
+    }
+
+    /// Its term, if it leads and has applied all entries of earlier terms.
+    pub(super) fn current_term(&self) -> Option<u64> {
+        (self.leads() && self.engine.is_current()).then_some(self.standing.term)
     }
 
     /// Whether the group is large and has a leader and all its voters, and no member is joining, leaving or doubled.
@@ -218,5 +228,6 @@ impl ActiveMember {
             && self.ledger.next_raft_id() == RaftId(2)
             && self.ledger.settings().all(|setting| setting.value.is_none())
             && self.ledger.leases().next().is_none()
+            && self.ledger.services().records.is_empty()
     }
 }

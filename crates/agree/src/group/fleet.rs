@@ -4,19 +4,23 @@ use std::time::Duration;
 
 use mutirao_machine::LogLevel;
 use mutirao_machine::links::Reply;
-use mutirao_wire::fleet::{FleetChange, FleetChanged};
+use mutirao_wire::fleet::{Declaration, FleetChange, FleetChanged};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Command, ErrorCode, ServerId, literal};
+use mutirao_wire::{Address, Body, Command, ErrorAnswer, ErrorCode, ServerId, ServiceName, literal};
 
 use super::Notice;
 use super::machine::Group;
 use super::pending::PendingRequest;
 use crate::election::Refused;
+use crate::fleet::Tally;
 use crate::fleet::changes::{changed, differences, not_found};
 use crate::ledger::{Seat, Services};
 
 /// The first [`mutirao_wire::LEDGER_VERSION`] that stores services.
 const STORES_SERVICES: u64 = 3;
+
+/// The first one that knows the settings of [`mutirao_wire::fleet::Spec::newer_option`].
+const KNOWS_ALL_SETTINGS: u64 = 4;
 
 impl Group {
     /// The services, as far as this node knows.
@@ -29,13 +33,31 @@ impl Group {
         self.ledger().seats().filter(|seat| seat.worker() == worker.as_str()).count()
     }
 
+    /// What has happened to a service while this node was leader.
+    pub fn tally(&self, name: &ServiceName) -> Tally {
+        self.active.as_ref().map(|active| active.incidents.tally(name)).unwrap_or_default()
+    }
+
     /// Whether other machines can reach a member.
     pub fn has_far_member(&self) -> bool {
         self.ledger().members().any(|(_, member)| !member.address.is_loopback())
     }
 
+    /// The voters that this member misses, if they could form a majority without it.
+    pub fn majority_elsewhere(&self, now: Time) -> Vec<Address> {
+        let silence = self.quorum_patience() / 2;
+        let Some(active) = self.active.as_ref().filter(|it| !it.hears_majority(silence, now)) else {
+            return Vec::new();
+        };
+        let silent = active.silent(silence, now);
+        let is_majority = silent.len() * 2 > active.voters().len();
+        let members = silent.iter().filter(|_| is_majority).filter_map(|raft_id| active.ledger.member(*raft_id));
+        members.map(|member| member.address.clone()).filter(|address| !address.is_wildcard()).collect()
+    }
+
     /// Executes a request about services. A majority has confirmed that this node leads.
     pub(super) fn lead_fleet(&mut self, pending: PendingRequest, now: Time) {
+        self.watch_services(now);
         let Some(active) = self.active.as_deref_mut().filter(|active| active.leads()) else {
             return self.dispatch(pending, now);
         };
@@ -43,38 +65,48 @@ impl Group {
         let answer = match &pending.body {
             Body::FleetSync(said) => {
                 let renew = |seat: &Seat| active.clock.renewed(&seat.lease, seat.grant, now).is_ok();
-                Ok(Body::FleetOrders(Box::new(fleet.report((**said).clone(), ledger, renew, now))))
+                let mut said = (**said).clone();
+                let receipt = active.logs.take(&mut said, ledger, now);
+                active.incidents.heard(&mut said, ledger, now);
+                let mut orders = fleet.report(said, ledger, renew, now);
+                receipt.add_to(&mut orders);
+                Body::FleetOrders(Box::new(orders))
             }
-            Body::Fleet(query) => Ok(Body::FleetAnswer(Box::new(fleet.view(query, ledger, now)))),
-            Body::FleetLogs(query) if !ledger.services().records.contains_key(&query.name) => {
-                Err(not_found(&query.name))
+            Body::Fleet(query) => Body::FleetAnswer(Box::new(fleet.view(query, ledger, now))),
+            Body::FleetLogs(query) if !ledger.services().is_known(&query.name) => {
+                let (code, detail) = not_found(&query.name);
+                Body::Error(Box::new(ErrorAnswer { retry: false, ..ErrorAnswer::new("FLEET", code, detail) }))
             }
-            Body::FleetLogs(query) => Ok(Body::FleetLines(Box::new(fleet.lines(query, active.standing.term)))),
+            Body::FleetLogs(query) => {
+                Body::FleetLines(Box::new(active.logs.lines(query, ledger, active.standing.term, now)))
+            }
             // A change is made from the record, so it must wait for any other change of that.
             Body::FleetChange(_) if ledger.index() < fleet.proposed => return self.requests.hold(pending),
             Body::FleetChange(change) => return self.change_service(&change.clone(), pending, now),
             _ => return,
         };
-        match answer {
-            Ok(answer) => self.answer(pending.reply, answer),
-            Err((code, detail)) => self.refuse(&pending, code, &detail),
-        }
+        self.answer(pending.reply, answer);
     }
 
     fn change_service(&mut self, change: &FleetChange, pending: PendingRequest, now: Time) {
         let Some(active) = &self.active else { return };
-        let is_older = |id: &_| active.versions.get(id).is_some_and(|version| *version < STORES_SERVICES);
-        let older = active.ledger.members().map(|(raft_id, _)| raft_id).find(is_older);
-        // What runs already must stay under control if an older master joins.
-        let is_new = !matches!(change, FleetChange::Scale { .. } | FleetChange::Stop { .. });
-        if let Some(older) = older.filter(|_| is_new) {
-            let detail = format!("{} runs a version that knows no services; update it first", self.called(older));
+        let older_than = |needed| {
+            let is_older = |id: &_| active.versions.get(id).is_some_and(|version| *version < needed);
+            // What runs already must stay under control if an older master joins.
+            active.ledger.members().map(|(raft_id, _)| raft_id).find(is_older).filter(|_| change.wish().is_some())
+        };
+        if let Some(older) = older_than(STORES_SERVICES) {
+            let detail = format!("{} runs a version that knows no apps; update it first", self.called(older));
             return self.refuse(&pending, ErrorCode::WrongState, &detail);
         }
         let (old, new) = match changed(self.services(), change) {
             Ok(new) => (self.services().records.get(change.name()), new),
             Err((code, detail)) => return self.refuse(&pending, code, &detail),
         };
+        if let Some((older, option)) = older_than(KNOWS_ALL_SETTINGS).zip(new.current.spec.newer_option()) {
+            let detail = format!("{} runs a version that would ignore {option}; update it first", self.called(older));
+            return self.refuse(&pending, ErrorCode::WrongState, &detail);
+        }
         if change.is_dry_run() || old == Some(&new) {
             let changes = differences(old, &new);
             return self.service_changed(pending.reply, change, changes);
@@ -92,16 +124,28 @@ impl Group {
 
     pub(super) fn service_changed(&mut self, reply: Reply, change: &FleetChange, changes: Vec<String>) {
         let revision = self.services().records.get(change.name()).map_or(0, |record| record.current.number);
-        self.answer(reply, Body::FleetChanged(Box::new(literal!(FleetChanged { revision, changes }))));
+        let newer = change.wish().is_some_and(Declaration::is_newer);
+        self.answer(reply, Body::FleetChanged(Box::new(literal!(FleetChanged { revision, changes, newer }))));
     }
 
     /// The records of the services have changed, or this node has become leader.
     pub(super) fn services_changed(&mut self, now: Time) {
-        let Some(active) = self.active.as_mut().filter(|it| !it.ledger.services().records.is_empty()) else { return };
+        let Some(active) = self.active.as_mut().filter(|it| it.ledger.services().knows_any()) else { return };
+        active.incidents.look_at_records(&active.ledger, active.current_term());
         if active.leads() {
             active.fleet.due.get_or_insert(now + Duration::from_millis(1));
         }
         self.out.notice(Notice::Services);
+    }
+
+    /// Notices when this member has begun to lead, looks for moves, and passes on all that has happened to services.
+    pub(super) fn watch_services(&mut self, now: Time) {
+        let Some(active) = self.active.as_deref_mut() else { return };
+        if active.current_term().is_some() {
+            active.logs.begin(&active.ledger, now);
+        }
+        active.incidents.look(&active.ledger, active.current_term(), now);
+        active.incidents.found.drain(..).for_each(|it| self.out.notice(Notice::Incident(Box::new(it))));
     }
 
     /// Proposes what the scheduler has decided, if a plan is due.

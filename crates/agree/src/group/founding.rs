@@ -92,11 +92,13 @@ impl Search {
         let seen: Vec<&Sight> = self.seen(view).filter(|sight| sight.presence.group_id.is_none()).collect();
         let sees = 1 + seen.len();
         if let Some(expect) = self.expect {
-            let all = |sight: &&Sight| sight.presence.sees >= u64::from(expect);
-            if sees < expect as usize || !seen.iter().all(all) {
-                return Verdict::Wait(format!(
-                    "waits for {expect} masters to see each other, as set by --expect; this node sees {sees}"
-                ));
+            let waits = format!("waits for {expect} masters to see each other, as set by --expect");
+            let remedy = "each of them must name the others with --peer, or be named by them";
+            if sees < expect as usize {
+                return Verdict::Wait(format!("{waits}; this node sees {sees}; {remedy}"));
+            }
+            if let Some(Sight { name, presence, .. }) = seen.iter().find(|it| it.presence.sees < u64::from(expect)) {
+                return Verdict::Wait(format!("{waits}; {name} sees only {}; {remedy}", presence.sees));
             }
         }
         if let Some(other) = self.lets.0.as_ref().filter(|other| **other != self.own_id) {
@@ -207,7 +209,8 @@ mod tests {
         assert!(matches!(search(1, Some(3)).verdict(&two, None, later), Verdict::Wait(why) if why.contains("sees 2")));
         let blind =
             View { masters: vec![sight(2, lets(1, 2)), sight(3, lets(1, 3))], unanswered: 0, ..View::default() };
-        assert!(matches!(search(1, Some(3)).verdict(&blind, None, later), Verdict::Wait(_)));
+        let verdict = search(1, Some(3)).verdict(&blind, None, later);
+        assert!(matches!(verdict, Verdict::Wait(why) if why.contains("m2 sees only 2") && why.contains("--peer")));
         let three =
             View { masters: vec![sight(2, lets(1, 3)), sight(3, lets(1, 3))], unanswered: 1, ..View::default() };
         assert!(matches!(search(1, Some(3)).verdict(&three, None, Time::ZERO), Verdict::Found { .. }));

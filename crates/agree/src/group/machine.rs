@@ -76,6 +76,10 @@ pub struct Group {
     pub(super) is_restored_alone: bool,
     /// Set until a restored master has caught up with its group.
     pub(super) catch_up: Option<CatchUp>,
+    /// How many peers the operator has configured, if that is known.
+    pub(super) peers: Option<usize>,
+    /// See [`Group::is_in_use`].
+    pub(super) is_in_use: bool,
     /// A snapshot is taken after this many entries.
     pub snapshot_every: u64,
     pub(super) out: Outbox<Notice>,
@@ -106,6 +110,8 @@ impl Group {
         let run = entropy.challenge();
         let search = Search::new(own.server_id.clone(), own.group.clone(), settings.expect, timeout, now);
         let mut new = Group {
+            is_in_use: settings.expect.is_some(),
+            peers: None,
             settings,
             timeout,
             forget,
@@ -159,7 +165,7 @@ impl Group {
             stored.entries.len(),
             stored.snapshot_index(),
         );
-        self.out.log(LogLevel::Info, text);
+        self.out.log(LogLevel::Debug, text);
         self.active = Some(Box::new(ActiveMember::new(membership, engine, ledger, now)));
         self.ledger_replaced();
         self.carry_out(now);
@@ -174,6 +180,12 @@ impl Group {
     /// Sets how long a member may be gone before it is removed.
     pub fn forget_after(&mut self, forget: Duration) {
         self.forget = forget;
+    }
+
+    /// Whether anybody uses agreement: the ledger holds more than members, a request has come, or `--expect` is set.
+    /// Until then, leaders and majorities are of no interest to people.
+    pub fn is_in_use(&self) -> bool {
+        self.is_in_use
     }
 
     /// What heartbeats contain about the group.
@@ -272,7 +284,9 @@ impl Group {
     pub fn look(&mut self, view: View, address: Address, now: Time) {
         self.look_at = now + LOOK;
         (self.view, self.own.address) = (view, address);
+        self.is_in_use |= !self.ledger().has_only_members();
         self.check_catch_up(now);
+        self.follow_partner(now);
         match &self.active {
             Some(_) => self.look_at_members(now),
             None => self.search(now),
@@ -476,7 +490,8 @@ impl Group {
         }
         self.entry_applied(&applied, now);
         self.answer_agreed(entry, &applied, now);
-        if self.active.as_ref().is_some_and(|active| active.fleet.proposed == entry.index) {
+        let index = entry.index;
+        if self.active.as_ref().is_some_and(|active| active.fleet.proposed == index || active.change == Some(index)) {
             self.dispatch_held(now);
         }
     }
@@ -555,6 +570,7 @@ impl Group {
         active.leaderless = standing.leader.is_none().then(|| active.leaderless.unwrap_or(now));
         if leads != led {
             active.fleet = Default::default();
+            active.logs = Default::default();
         }
         if leads && !led {
             active.clock.lead(&active.ledger, now);
@@ -616,11 +632,17 @@ impl Group {
         if let Some(text) = self.waits_after_restore(&who.join(", ")) {
             return text;
         }
+        if self.may_go_alone(missing) {
+            return format!(
+                "{} is missing; nothing was ever agreed, so this node goes on alone when it is asked",
+                who.join(", ")
+            );
+        }
         let two = if voters == 2 { "; two cannot decide alone: either may be the one that is cut off" } else { "" };
         let here = if self.own.address.is_wildcard() { String::new() } else { format!(" --to {}", self.own.address) };
         format!(
             "{} of {voters} voters are missing ({}), and {needed} are needed: {} more{two}. Start them again, and the group goes \
-             on. If they never come back: `node recover{here}` lets this node go on without them, with its settings, leases and \
+             on. If they never come back: `node member recover{here}` lets this node go on without them, with its settings, leases and \
              jobs; or start this node with --fresh, and it starts without any of these",
             missing.len(),
             who.join(", "),
@@ -647,6 +669,7 @@ impl Machine for Group {
         }
         self.expire_leases(now);
         self.answer_overdue(now);
+        self.watch_services(now);
         self.plan_fleet(now);
         self.carry_out(now);
     }

@@ -24,13 +24,14 @@ const ADMIT_ID: &str = "admit";
 impl Group {
     pub(super) fn search(&mut self, now: Time) {
         if self.stays_out {
-            self.waits_for = "it has left its group; use `node join` to join one".to_owned();
+            self.waits_for = "it has left its group; use `node member join` to join one".to_owned();
             return;
         }
         match self.search.verdict(&self.view, self.given_up.as_ref(), now) {
             Verdict::Wait(why) => {
                 if why != self.waits_for {
-                    self.out.log(LogLevel::Info, format!("no group yet: {why}"));
+                    let level = if self.is_in_use { LogLevel::Info } else { LogLevel::Debug };
+                    self.out.log(level, format!("no group yet: {why}"));
                 }
                 self.waits_for = why;
             }
@@ -60,7 +61,7 @@ impl Group {
     }
 
     /// Founds a group with this node as its only voter.
-    fn found(&mut self, with: Vec<ServerId>, now: Time) {
+    pub(super) fn found(&mut self, with: Vec<ServerId>, now: Time) {
         let Some(group_id) = GroupId::new(self.entropy.uuid()) else { return };
         let LocalNode { server_id, name, address, group } = self.own.clone();
         let member = NewMember { server_id, state_id: self.state_id.clone(), name, address };

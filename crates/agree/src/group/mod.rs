@@ -20,6 +20,7 @@ mod founding;
 mod loans;
 mod machine;
 mod membership;
+mod pair;
 mod pending;
 mod policy;
 mod proof;
@@ -122,6 +123,8 @@ pub enum Notice {
     LoansChanged,
     /// The group has services, and their records may have changed.
     Services,
+    /// Something has happened to a service. The node gives the event its number.
+    Incident(Box<mutirao_wire::incident::Incident>),
     /// These workers have new owners.
     Adopted(Vec<Adoption>),
     /// Apply a setting of the group. `None`: the group has none any more. The value is in jobs, milliseconds or

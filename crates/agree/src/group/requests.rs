@@ -25,6 +25,7 @@ impl Group {
         // like those of clients.
         let forwarded = reply.id.as_ref().is_some_and(is_forwarded);
         let by_member = forwarded && self.active.as_ref().is_some_and(|active| active.proofs.party(link).is_some());
+        self.is_in_use |= !matches!(&body, Body::Members(action) if matches!(**action, MembersAction::Admit(_)));
         let until = now + PATIENCE;
         let mut pending = PendingRequest { reply, body, until, by_member, may_be_done: false, is_gone: false };
         match pending.lease() {
@@ -45,7 +46,7 @@ impl Group {
             return self.refuse(
                 &pending,
                 ErrorCode::BadField,
-                "NAME is reserved for services; the task FLEET changes them",
+                "NAME is reserved for apps; the task FLEET changes them",
             );
         }
         if self.requests.len() >= most_waiting(&pending) {
@@ -79,6 +80,9 @@ impl Group {
             return self.refuse(&pending, ErrorCode::NoLeader, &self.twin_text());
         }
         if let Some(missing) = self.missing(now) {
+            if self.may_go_alone(&missing) {
+                return self.go_alone(pending, now);
+            }
             let detail = self.no_quorum_text(&missing);
             return self.refuse(&pending, ErrorCode::NoQuorum, &detail);
         }
@@ -234,6 +238,10 @@ impl Group {
         {
             return if confirmed { self.refused_or_waits(pending, &refusal, now) } else { self.read(pending, now) };
         }
+        // A second voter relies on having every entry that is committed after the one that gave it its vote.
+        if active.change.is_some_and(|index| index > active.ledger.index()) && active.voters().len() == 1 {
+            return self.requests.hold(pending);
+        }
         let removes = matches!(command, Command::Remove { .. });
         match active.engine.propose(command, now) {
             Ok((index, term)) => {
@@ -259,7 +267,8 @@ impl Group {
         let found = numbers.iter().find(|(id, _)| !alive(*id)).or(numbers.first());
         let (raft_id, member) = found.ok_or_else(|| (ErrorCode::NotFound, no_such_member(server_id)))?;
         if alive(*raft_id) && !force {
-            let detail = format!("member `{}` is ALIVE; it leaves by `node leave`, or with FORCE true", member.name);
+            let detail =
+                format!("member `{}` is ALIVE; it leaves by `node member leave`, or with FORCE true", member.name);
             return Err((ErrorCode::WrongState, detail));
         }
         if active.ledger.members().count() == 1 {
@@ -375,7 +384,9 @@ impl Group {
         for command in active.clock.due(now) {
             let Command::Expire { name, fence } = &command else { continue };
             let (name, fence) = (name.clone(), *fence);
-            if active.engine.propose(command, now).is_err() {
+            if active.fleet.keeps(&name, &active.ledger) {
+                active.clock.extend(&name, now);
+            } else if active.engine.propose(command, now).is_err() {
                 active.clock.unproposed(&name, fence, now);
             }
         }

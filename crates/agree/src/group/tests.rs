@@ -128,6 +128,45 @@ fn a_founder_alone_yields_to_a_group_and_a_joiner_does_not() {
     assert_eq!(joiner.view_of_seat().map(|view| view.group_id), Some(id("aaaaaaaa")));
 }
 
+/// Member 2, started without peers. Its log gives it a vote if it `votes`, and ends with these uncommitted commands.
+fn second_of_two(votes: bool, commands: Vec<Command>) -> Group {
+    let address = "10.0.0.2:9101".parse().unwrap();
+    let member = NewMember { server_id: master(2), state_id: id("00000002"), name: "m2".to_owned(), address };
+    let own = vec![RaftId(2)];
+    let mut items = vec![
+        LedgerItem::Command(Box::new(Command::Admit(member))),
+        LedgerItem::Change(mutirao_wire::VoterChange { add_learners: own.clone(), ..Default::default() }),
+    ];
+    items
+        .extend(votes.then(|| LedgerItem::Change(mutirao_wire::VoterChange { add_voters: own, ..Default::default() })));
+    let commit = 1 + items.len() as u64;
+    items.extend(commands.into_iter().map(|command| LedgerItem::Command(Box::new(command))));
+    let entries = items.into_iter().zip(2..).map(|(what, index)| LedgerEntry { index, term: 1, what }).collect();
+    let mut group = group(StoredGroup { snapshot: stored(1).snapshot, entries, commit, ..stored(2) });
+    group.configured_peers(0);
+    group
+}
+
+#[test]
+fn a_pair_is_given_up_only_by_a_master_without_peers_that_knows_that_nothing_was_agreed() {
+    let stays = |mut group: Group| {
+        look(&mut group, View::default(), 5000);
+        let reply = Reply { link: LinkId(4), id: None, turn: None };
+        group.asked(reply.link, reply, Body::LeaseQuestion { local: false, after: None }, at(5000));
+        group.view_of_seat().is_some_and(|view| view.group_id == id("aaaaaaaa"))
+    };
+    assert!(!stays(second_of_two(true, vec![])));
+    assert!(stays(second_of_two(false, vec![])), "the other one could commit alone");
+    let set = Command::Set { name: "capacity".to_owned(), value: Json::new("7").unwrap() };
+    assert!(stays(second_of_two(true, vec![set])), "the other one may know that this entry is committed");
+    let mut with_peer = second_of_two(true, vec![]);
+    with_peer.configured_peers(1);
+    assert!(stays(with_peer));
+    let mut restored = second_of_two(true, vec![]);
+    restored.restored(at(0));
+    assert!(stays(restored));
+}
+
 fn lease(action: LeaseAction) -> Body {
     Body::Lease(Box::new(LeaseRequest { name: "x".to_owned(), action }))
 }

@@ -97,7 +97,7 @@ impl Group {
         }
         if active.strangers.insert(other.clone()) && !(active.is_bare() && sight.presence.sees <= 1) {
             let detail = format!(
-                "{} at {} is in another group `{}`: {}, this one is {}; they stay separate until an operator runs `node join`",
+                "{} at {} is in another group `{}`: {}, this one is {}; they stay separate until an operator runs `node member join`",
                 sight.name,
                 sight.address,
                 self.own.group,
@@ -149,6 +149,9 @@ impl Group {
 
     /// If this node leads, takes the next step towards the right set of voters.
     fn update_voters(&mut self, now: Time) {
+        let prove = self.settings.heartbeat * 10;
+        // The only peer votes as soon as if both had started together. Only then can either of them go on alone later.
+        let promote = if self.peers == Some(1) && self.is_unused_pair() { prove } else { self.timeout * 3 };
         let Some(active) = self.active.as_mut().filter(|active| active.leads()) else { return };
         let known = active.known(&self.view);
         active.policy.look(&known, now);
@@ -168,7 +171,7 @@ impl Group {
             let same = member.name == name && member.address == address;
             (!same && !address.is_wildcard()).then_some(Command::Move { raft_id, name, address })
         };
-        let patience = Patience { prove: self.settings.heartbeat * 10, promote: self.timeout * 3, forget: self.forget };
+        let patience = Patience { prove, promote, forget: self.forget };
         let step = active
             .policy
             .step(&known, &sets, own, patience, now)

@@ -149,6 +149,14 @@ impl LeaseClock {
         self.ends_at(name, now + AGAIN);
     }
 
+    /// The EXPIRE of this lease is not proposed, and the lease gets its full TTL again.
+    pub(crate) fn extend(&mut self, name: &str, now: Time) {
+        let Some(term) = self.terms.get_mut(name) else { return };
+        term.is_over = false;
+        let ends = now + term.ttl;
+        self.ends_at(name, ends);
+    }
+
     /// This process did not run for `lost` and could not receive renewals. All leases that have not expired are
     /// extended by that time, which is always safe on the granting side.
     pub(crate) fn excuse(&mut self, lost: Duration) {

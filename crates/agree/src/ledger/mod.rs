@@ -16,7 +16,7 @@ mod leases;
 mod services;
 mod state;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod text;
 mod workers;
 
@@ -24,7 +24,8 @@ pub(crate) use clock::LeaseClock;
 pub(crate) use describe::describe;
 pub use holder::HeldLease;
 use mutirao_wire::{Adoption, Lease, RaftId, is_valid_name};
-pub(crate) use services::{Seat, Services, is_reserved};
+pub use services::is_reserved;
+pub(crate) use services::{Seat, Services};
 pub(crate) use state::Ledger;
 
 /// The result of an applied entry, the same on every member.

@@ -8,11 +8,12 @@
 //!
 //! An older master skips these `SET`s as unknown settings.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::fleet::{Endpoint, ServiceRecord, Stored};
-use mutirao_wire::{Command, Json, JsonReader, Object, ServiceName};
+use mutirao_wire::fleet::{Endpoint, MAX_FLEET, ServiceRecord, Spec, Stored};
+use mutirao_wire::{Command, Json, JsonReader, Lease, Object, ServiceName};
 
 use super::state::Ledger;
 use super::{Refusal, contradicts};
@@ -22,7 +23,7 @@ const READY: &str = "mutirao.ready:";
 const SEAT: &str = "mutirao.instance:";
 
 /// Whether only the leader itself may use this name for a setting or a lease.
-pub(crate) fn is_reserved(name: &str) -> bool {
+pub fn is_reserved(name: &str) -> bool {
     [RECORD, READY, SEAT].iter().any(|prefix| name.starts_with(prefix))
 }
 
@@ -31,6 +32,8 @@ pub(crate) fn is_reserved(name: &str) -> bool {
 pub struct Services {
     pub records: SortedMap<ServiceName, ServiceRecord>,
     ready: SortedMap<ServiceName, Vec<Endpoint>>,
+    /// The last [`MAX_FLEET`] services that were removed, oldest first. Their output can still be read.
+    removed: VecDeque<ServiceName>,
 }
 
 /// A valid `SET` about a service.
@@ -58,6 +61,23 @@ impl Services {
         self.ready.get(name).map_or(&[], Vec::as_slice)
     }
 
+    /// Whether this service exists, or was removed lately.
+    pub(crate) fn is_known(&self, name: &ServiceName) -> bool {
+        self.records.contains_key(name) || self.removed.contains(name)
+    }
+
+    /// Whether any service exists, or ever did.
+    pub fn knows_any(&self) -> bool {
+        !self.records.is_empty() || !self.removed.is_empty()
+    }
+
+    /// How the instance of a seat is run. `None` if its revision is neither the current one nor the fallback.
+    pub(crate) fn spec_of(&self, seat: &Seat) -> Option<&Spec> {
+        let record = self.records.get(&seat.service)?;
+        let mut revisions = [&record.current].into_iter().chain(&record.fallback);
+        revisions.find(|revision| revision.number == seat.revision).map(|revision| &revision.spec)
+    }
+
     /// The command that stores a record. `None` removes the service.
     pub(crate) fn set_record(name: &ServiceName, record: Option<&ServiceRecord>) -> Command {
         Command::Set { name: format!("{RECORD}{name}"), value: record.map_or_else(Json::null, Stored::to_json) }
@@ -68,6 +88,11 @@ impl Services {
     }
 
     pub(super) fn apply(&mut self, write: Write) {
+        if let Write::Record(name, record) = &write {
+            self.removed.retain(|other| other != name);
+            self.removed.extend(record.is_none().then(|| name.clone()));
+            self.removed.drain(..self.removed.len().saturating_sub(MAX_FLEET));
+        }
         match write {
             Write::Record(name, Some(record)) => drop(self.records.insert(name, *record)),
             Write::Record(name, None) => drop((self.records.remove(&name), self.ready.remove(&name))),
@@ -82,7 +107,8 @@ impl Services {
         }
         let records = self.records.iter().map(|(name, record)| (format!("{RECORD}{name}"), record.to_json()));
         let ready = self.ready.iter().map(|(name, ready)| (format!("{READY}{name}"), ready.to_json()));
-        object.each("SERVICES", &records.chain(ready).collect::<Vec<_>>(), |(name, value), out| {
+        let removed = self.removed.iter().map(|name| (format!("{RECORD}{name}"), Json::null()));
+        object.each("SERVICES", &records.chain(ready).chain(removed).collect::<Vec<_>>(), |(name, value), out| {
             out.push(b'\n');
             Object::begin(out).text("NAME", name).json("VALUE", value).close();
         })
@@ -130,6 +156,11 @@ impl Seat {
         Command::Acquire { name, holder, ttl: record.current.spec.lease, ahead: 0 }
     }
 
+    /// The command that ends it.
+    pub(crate) fn release(&self) -> Command {
+        Command::Release { name: self.lease.clone(), fence: self.grant }
+    }
+
     /// The id of the worker.
     pub(crate) fn worker(&self) -> &str {
         self.holder.split_once('/').map_or("", |(_, id)| id)
@@ -143,19 +174,26 @@ impl Ledger {
 
     /// The held seats of all services.
     pub(crate) fn seats(&self) -> impl Iterator<Item = Seat> {
-        self.leases.beginning_with(SEAT).filter_map(|lease| {
-            let (service, seat) = lease.name.strip_prefix(SEAT)?.split_once(':')?;
-            let (revision, holder) = lease.holder.as_ref()?.split_once('/')?;
-            Some(Seat {
-                service: ServiceName::new(service)?,
-                index: seat.strip_suffix(['a', 'b'])?.parse().ok()?,
-                revision: revision.parse().ok()?,
-                holder: holder.to_owned(),
-                grant: lease.fence,
-                fence: lease.fence.saturating_add(self.ahead_of(&lease.name)),
-                ttl: lease.ttl,
-                lease: lease.name.clone(),
-            })
+        self.leases.beginning_with(SEAT).filter_map(|lease| self.as_seat(&lease))
+    }
+
+    /// The seat that is this lease, if it is one and is held.
+    pub(crate) fn seat(&self, lease: &str) -> Option<Seat> {
+        self.as_seat(&self.lease(lease)?)
+    }
+
+    fn as_seat(&self, lease: &Lease) -> Option<Seat> {
+        let (service, seat) = lease.name.strip_prefix(SEAT)?.split_once(':')?;
+        let (revision, holder) = lease.holder.as_ref()?.split_once('/')?;
+        Some(Seat {
+            service: ServiceName::new(service)?,
+            index: seat.strip_suffix(['a', 'b'])?.parse().ok()?,
+            revision: revision.parse().ok()?,
+            holder: holder.to_owned(),
+            grant: lease.fence,
+            fence: lease.fence.saturating_add(self.ahead_of(&lease.name)),
+            ttl: lease.ttl,
+            lease: lease.name.clone(),
         })
     }
 }

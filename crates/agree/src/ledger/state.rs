@@ -96,6 +96,15 @@ impl Ledger {
         RaftId(self.next_raft_id)
     }
 
+    /// Whether it has no trace of a setting, a lease, a loan, an adoption or a service.
+    pub(crate) fn has_only_members(&self) -> bool {
+        self.settings.is_empty()
+            && self.ahead == 0
+            && self.leases == Leases::default()
+            && self.workers == WorkerRecords::default()
+            && self.services == Services::default()
+    }
+
     /// All settings by name, whether the group has set them or not.
     pub(crate) fn settings(&self) -> impl Iterator<Item = Setting> {
         SettingName::ALL.into_iter().map(|name| self.setting(name))

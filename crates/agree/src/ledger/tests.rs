@@ -41,13 +41,13 @@ fn set(name: &str, value: &str) -> Command {
 }
 
 /// A ledger and the next index.
-pub(super) struct Log {
-    pub(super) ledger: Ledger,
+pub(crate) struct Log {
+    pub(crate) ledger: Ledger,
     index: u64,
 }
 
 impl Log {
-    pub(super) fn founded() -> Log {
+    pub(crate) fn founded() -> Log {
         let mut log = Log { ledger: Ledger::default(), index: 0 };
         let found = Command::Found { group_id: id(1), group: "default".into(), member: member(1, 1) };
         assert_eq!(log.put(found), Applied::Admitted(RaftId(1)));

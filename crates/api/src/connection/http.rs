@@ -63,10 +63,10 @@ impl Connection {
         let address = self.address.clone();
         let wait = self.wait();
         let began = Instant::now();
-        let token =
-            self.credentials.login.as_ref().map(|it| format!("Authorization: Bearer {}\r\n", it.token().expose()));
+        let token = self.credentials.login.as_ref().map(|login| login.token());
+        let bearer = token.as_ref().map(|token| format!("Authorization: Bearer {}\r\n", token.expose()));
         let length = (!body.is_empty()).then(|| format!("Content-Length: {}\r\n", body.len()));
-        let fields: String = token.into_iter().chain(length).collect();
+        let fields: String = bearer.into_iter().chain(length).collect();
         self.write((http::request(method, target, &address, &fields) + body).as_bytes())?;
         let stream = &mut self.link.as_mut().expect("the request was written to it").stream;
         stream.until = Some(began + wait);
@@ -81,6 +81,9 @@ impl Connection {
         let mut body = Vec::new();
         head.read_body(&mut from, MAX_RESPONSE_BYTES, &mut body).map_err(failed)?;
         stream.until = None;
+        if let Some((login, token)) = self.credentials.login.as_ref().zip(token) {
+            login.answered(&token, if head.status == 401 { Err("it is not valid there") } else { Ok(()) });
+        }
         if !head.keep_alive {
             self.hang_up();
         }

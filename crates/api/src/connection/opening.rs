@@ -14,6 +14,8 @@ use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token}
 use super::{Connection, ConnectionError};
 use crate::ask::{is_denial, refusal};
 
+const OTHER_SECRET: &str = "the token was made with a secret that it does not have";
+
 impl Connection {
     /// Connects unless there is an open connection. Afterwards [`Connection::address`] is the master that was chosen.
     pub fn connect(&mut self) -> Result<(), ConnectionError> {
@@ -52,7 +54,7 @@ impl Connection {
     }
 
     fn open(&mut self) -> Result<(), ConnectionError> {
-        let opened = self.dial().and_then(|()| self.greet()).inspect_err(|_| self.hang_up());
+        let opened = self.log_in(true).inspect_err(|_| self.hang_up());
         self.masters.reached(&self.address, opened.is_ok());
         let opened = opened.and_then(|()| match self.newer_option {
             Some(option) if self.link.take_if(|link| !link.is_newer).is_some() => {
@@ -75,9 +77,23 @@ impl Connection {
         })
     }
 
-    fn greet(&mut self) -> Result<(), ConnectionError> {
+    /// Connects and greets. `may_retry`: if a renewed token is refused, the previous one is tried, and the reverse.
+    fn log_in(&mut self, may_retry: bool) -> Result<(), ConnectionError> {
+        self.dial()?;
+        let Some(login) = self.credentials.login.clone() else { return self.greet(None) };
+        let token = login.token();
+        let greeted = self.greet(Some(token.clone()));
+        let answer = match &greeted {
+            Ok(()) => Ok(()),
+            Err(ConnectionError::Login(_, error)) => Err(error.detail.as_str()),
+            Err(ConnectionError::Connect(_, error)) if error.to_string() == OTHER_SECRET => Err(OTHER_SECRET),
+            Err(_) => return greeted,
+        };
+        if login.answered(&token, answer) && may_retry { self.log_in(false) } else { greeted }
+    }
+
+    fn greet(&mut self, mut token: Option<Token>) -> Result<(), ConnectionError> {
         let are_several = self.masters.are_several();
-        let mut token = self.credentials.login.as_ref().map(|login| login.token());
         if let Some(own) = &token
             && (are_several || self.masters.is_protected())
             && !self.is_proved_for(own)?
@@ -113,7 +129,7 @@ impl Connection {
             Some(Body::AuthProof(answer)) if challenge.is_proved(Side::Callee, &answer.nonce, &answer.proof) => {
                 Ok(true)
             }
-            Some(Body::AuthProof(_)) => Err(self.stranger("the token was made with a secret that it does not have")),
+            Some(Body::AuthProof(_)) => Err(self.stranger(OTHER_SECRET)),
             _ if self.masters.is_protected() => Err(self.stranger("it has not proved the secret of the cluster")),
             _ => Ok(false),
         }

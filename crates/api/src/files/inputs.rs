@@ -39,7 +39,7 @@ pub enum Naming {
 /// The inputs of a command, by the paths under which its jobs find them.
 #[derive(Default)]
 pub struct Inputs {
-    items: BTreeMap<PathBuf, Item>,
+    pub(super) items: BTreeMap<PathBuf, Item>,
     /// Whether a file `params.json` takes the place of `PARAMS`.
     gives_params: bool,
     /// Whether the job may go to a worker of version 0.1, which drops the executable bit.
@@ -50,8 +50,8 @@ pub struct Inputs {
 /// keeps the set for 24 hours.
 #[must_use = "the set may be deleted between two jobs once this is dropped"]
 pub struct Hold {
-    remote: Remote,
-    _renewing: Sender<()>,
+    pub(super) remote: Remote,
+    pub(super) _renewing: Option<Sender<()>>,
 }
 
 impl Drop for Hold {
@@ -65,15 +65,21 @@ impl Drop for Hold {
 impl Inputs {
     /// Finds everything that these paths name. `-` is standard input, which is read to its end. Nothing is sent.
     pub fn find(paths: &[PathBuf], naming: Naming) -> io::Result<Inputs> {
+        Inputs::find_in(Path::new(""), paths, naming)
+    }
+
+    /// Like [`Inputs::find`], for paths that are relative to `base`.
+    pub(super) fn find_in(base: &Path, paths: &[PathBuf], naming: Naming) -> io::Result<Inputs> {
         let mut inputs = Inputs::default();
-        for path in paths {
+        for typed in paths {
+            let path = &base.join(typed);
             if is_dash(path) || !path.is_dir() {
-                let name = if is_dash(path) { STDIN_FILE.into() } else { name_of(path, naming)? };
+                let name = if is_dash(path) { STDIN_FILE.into() } else { name_of(typed, path, naming)? };
                 inputs.gives_params |= name == Path::new(PARAMS_FILE);
                 inputs.add(open(name, path).map_err(at(path))?)?;
                 continue;
             }
-            let name = name_of(path, naming)?;
+            let name = name_of(typed, path, naming)?;
             if !name.as_os_str().is_empty() {
                 inputs.add(member(&name, path).map_err(at(path))?)?;
             }
@@ -182,7 +188,7 @@ impl Inputs {
                 let _: io::Result<()> = holder.hold(true);
             }
         })?;
-        Ok(Some(Hold { remote, _renewing: renewing }))
+        Ok(Some(Hold { remote, _renewing: Some(renewing) }))
     }
 
     fn upload(self, remote: &Remote, set: &str, options: &mut JobOptions) -> io::Result<()> {
@@ -246,8 +252,8 @@ fn new_set() -> String {
 }
 
 /// The path under which a job finds an input. It is empty for `.`, whose content is then the job's directory.
-fn name_of(path: &Path, naming: Naming) -> io::Result<PathBuf> {
-    let typed = inside(path).filter(|name| naming == Naming::AsTyped || name.as_os_str().is_empty());
+fn name_of(typed: &Path, path: &Path, naming: Naming) -> io::Result<PathBuf> {
+    let typed = inside(typed).filter(|name| naming == Naming::AsTyped || name.as_os_str().is_empty());
     let last = || Some(PathBuf::from(path.file_name()?));
     let real = || Some(PathBuf::from(fs::canonicalize(path).ok()?.file_name()?));
     typed.or_else(last).or_else(real).ok_or_else(|| at(path)(io::Error::other("expected a path that has a name")))

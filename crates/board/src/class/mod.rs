@@ -14,7 +14,8 @@ use mutirao_sorted::SortedMap;
 use report::{Loan, Report};
 use serde_json::Value;
 
-use super::{Event, Jobs, Master, State, THROUGHPUT_STEP, Worker};
+use super::sentences::is_routine;
+use super::{Event, Jobs, Master, State, THROUGHPUT_STEP, Totals, Worker};
 
 /// Seconds of silence after which a farm is stale, in TIMEOUT, and forgotten. It should report every 10 s.
 const STALE: u64 = 15;
@@ -119,7 +120,7 @@ impl Class {
         note(old.saturated && !new.saturated, "RELEASED", "is no longer saturated".into());
         note(new.hot && !old.hot, "HOT", format!("is hot: CPU at {} %", new.cpu.unwrap_or(0)));
         note(old.hot && !new.hot, "COOL", "is no longer hot".into());
-        if let Some((before, after)) = old.workers.zip(new.workers) {
+        if let Some((before, after)) = old.owned.zip(new.owned) {
             let kind = if after > before { "WORKER_JOINED" } else { "WORKER_LEFT" };
             note(before != after, kind, format!("now has {}", workers(after)));
         }
@@ -148,7 +149,15 @@ impl Class {
     }
 
     fn record(&mut self, farm: &str, kind: &str, text: String, time: u64) {
-        let event = Event { time, master: farm.into(), about: farm.into(), kind: kind.into(), text };
+        let event = Event {
+            time,
+            master: farm.into(),
+            about: farm.into(),
+            kind: kind.into(),
+            text,
+            routine: is_routine(kind),
+            ..Event::default()
+        };
         self.events.insert(self.events_seen, event);
         self.events_seen += 1;
         if self.events.len() > MAX_EVENTS {
@@ -179,6 +188,8 @@ impl Class {
         let (events, throughput) = (self.events.clone(), self.throughput.clone());
         let mut state = State { now, masters, events, throughput, ..State::default() };
         self.farms.iter().for_each(|farm| self.add_loans(farm, &mut state));
+        self.farms.iter().for_each(|farm| farm.count_unlisted(&mut state));
+        state.totals = Totals::of(&state);
         state
     }
 
@@ -186,7 +197,10 @@ impl Class {
     fn add_loans(&self, farm: &Farm, state: &mut State) {
         let mut counts = SortedMap::new();
         for loan in &farm.report.loans {
-            let peer = match self.peer(farm, loan, state.now) {
+            let other = self.peer(farm, loan, state.now);
+            // Ids tell workers apart only if both sides report them.
+            let has_ids = other.is_none_or(|other| other.report.loans.iter().all(|it| !it.worker.is_empty()));
+            let peer = match other {
                 // The side that still reports knows better.
                 Some(peer) if farm.is_stale(state.now) && !peer.is_stale(state.now) => continue,
                 Some(peer) => peer.key.clone(),
@@ -198,22 +212,33 @@ impl Class {
                 Master { name: loan.peer_name.clone(), status: "UNKNOWN".into(), reason, ..Master::default() }
             });
             let (home, at) = if loan.out { (farm.key.clone(), peer) } else { (peer, farm.key.clone()) };
-            let kind = format!("{home}/{at}/{}", loan.worker);
+            let kind = format!("{home}/{at}/{}", if has_ids { &loan.worker } else { "" });
             let number = counts.entry(kind.clone()).and_modify(|count| *count += 1).or_insert(1);
-            let (id, name, status) = (loan.worker.clone(), loan.worker_name.clone(), "LENT".into());
-            let worker = Worker { id, name, home, at, status, ..Worker::default() };
+            let worker = Worker { home, at, status: "LENT".into(), ..Worker::default() };
             let worker = state.workers.entry(format!("{kind}/{number}")).or_insert(worker);
-            if !loan.out
-                && let Some(master) = state.masters.get_mut(&farm.key)
-            {
+            // Often only one side knows who the worker is.
+            if worker.name.is_empty() && worker.id.is_empty() {
+                worker.id.clone_from(&loan.worker);
+                worker.name.clone_from(&loan.worker_name);
+            }
+            if !loan.out {
                 worker.status.clear();
-                master.unlisted = master.unlisted.saturating_sub(1);
             }
         }
     }
 }
 
 impl Farm {
+    /// Counts the workers that are here and are not listed. A borrower may list a worker that its owner still reports
+    /// as at home.
+    fn count_unlisted(&self, state: &mut State) {
+        let listed_lent = state.workers.values().filter(|it| it.home == self.key).count() as u64;
+        let listed_guests = state.workers.values().filter(|it| it.at == self.key).count() as u64;
+        let home = self.report.home.unwrap_or(0).saturating_sub(listed_lent.saturating_sub(self.report.lent));
+        let guests = self.report.received.saturating_sub(listed_guests);
+        state.masters.entry(self.key.clone()).and_modify(|master| master.unlisted = home + guests);
+    }
+
     fn is_stale(&self, now: u64) -> bool {
         now - self.heard >= STALE
     }
@@ -229,7 +254,6 @@ impl Farm {
             reason: if self.is_stale(now) { "expected a report every 10 s".into() } else { self.report.gaps() },
             stale: self.is_stale(now).then_some(self.heard),
             oldest: self.report.oldest.map(|age| self.heard.saturating_sub(age)),
-            unlisted: self.report.workers.unwrap_or(0),
             // Reports do not name services.
             services: [("all".into(), jobs)].into(),
             ..Master { cpu, hot, saturated, waiting, running, capacity, release, ..Master::default() }

@@ -25,8 +25,14 @@ pub(super) struct Report {
     pub(super) release: Option<u64>,
     /// Seconds that the oldest job has waited.
     pub(super) oldest: Option<u64>,
-    /// Workers that are there, including borrowed ones.
-    pub(super) workers: Option<u64>,
+    /// Its own workers that are there.
+    pub(super) home: Option<u64>,
+    /// Its own workers that are elsewhere.
+    pub(super) lent: u64,
+    /// Workers of others that are there.
+    pub(super) received: u64,
+    /// Its own workers, wherever they are.
+    pub(super) owned: Option<u64>,
     pub(super) loans: Vec<Loan>,
     /// Which counters do not add up. Empty if all do.
     pub(super) mistakes: String,
@@ -39,8 +45,9 @@ pub(super) struct Loan {
     /// The id of the other master.
     pub(super) peer: String,
     pub(super) peer_name: String,
-    /// The id and the name of the worker are empty before generation 2026/2.
+    /// The id of the worker is empty before generation 2026/2.
     pub(super) worker: String,
+    /// Empty if the report does not tell it.
     pub(super) worker_name: String,
 }
 
@@ -59,7 +66,8 @@ impl Report {
         if id.is_empty() {
             return Err("it does not name its master; expected `server_uuid` or `source.node_id`".into());
         }
-        let (label, hostname) = (text(find(source, &["node_label"])), text(find(json, &["hostname"])));
+        let label = text(if source.is_object() { find(source, &["node_label"]) } else { &json["node_label"] });
+        let hostname = text(find(json, &["hostname"]));
         let name = match Uuid::try_parse(&id) {
             _ if !label.is_empty() => label,
             Ok(_) => format!("{hostname} {id:.8}").trim().to_owned(),
@@ -69,8 +77,13 @@ impl Report {
         let exceeds = |value: Option<u64>, limit| value.zip(limit).is_some_and(|(value, limit)| value > limit);
         let cpu = number(find(find(json, &["cpu"]), &["usage_percent"])).or_else(|| figure(&["cpu_percent"]));
         let (waiting, capacity) = (figure(&["tasks_pending"]), figure(&["max_task", "saturation_threshold"]));
-        let received = figure(&["workers_received", "workers_recieved"]).unwrap_or(0);
         let loans = find(json, &["borrowed_workers", "loans"]).as_array().into_iter().flatten();
+        let loans: Vec<Loan> = loans.filter_map(|loan| Loan::read(loan, &id)).take(MAX_LOANS).collect();
+        let count = |out, keys| figure(keys).unwrap_or(0).max(loans.iter().filter(|it| it.out == out).count() as u64);
+        let lent = count(true, &["workers_lent", "workers_borrowed"]);
+        let received = count(false, &["workers_received", "workers_recieved"]);
+        let present = figure(&["workers_active_here", "workers_alive", "total_registered"]);
+        let home = figure(&["workers_home"]).or(present.map(|present| present.saturating_sub(received)));
         let report = Report {
             hot: exceeds(cpu, figure(&["warn_cpu_percent"])),
             saturated: exceeds(waiting, capacity),
@@ -79,9 +92,7 @@ impl Report {
             failed: figure(&["tasks_failed"]),
             release: figure(&["release_task", "release_threshold"]),
             oldest: figure(&["oldest_task_age_s"]).filter(|_| waiting > Some(0)),
-            workers: figure(&["workers_active_here", "workers_alive", "total_registered"])
-                .or_else(|| Some(figure(&["workers_home"])? + received)),
-            loans: loans.filter_map(|loan| Loan::read(loan, &id)).take(MAX_LOANS).collect(),
+            owned: figure(&["workers_owned"]).or(home.map(|home| home + lent)),
             cpu: cpu.map(|percent| percent.min(100)),
             mistakes: super::counters::mistakes(json),
             id,
@@ -89,15 +100,19 @@ impl Report {
             hostname,
             waiting,
             capacity,
+            home,
+            lent,
+            received,
+            loans,
         };
-        let any = cpu.or(waiting).or(report.running).or(report.completed).or(report.workers);
+        let any = cpu.or(waiting).or(report.running).or(report.completed).or(home);
         any.ok_or_else(|| format!("{} sends no figures; expected numbers such as `tasks_pending`", report.name))?;
         Ok(report)
     }
 
     /// Names the main figures that are missing, or else the mistakes. Empty if all is well.
     pub(super) fn gaps(&self) -> String {
-        let figures = [("tasks_pending", self.waiting), ("tasks_running", self.running), ("its workers", self.workers)];
+        let figures = [("tasks_pending", self.waiting), ("tasks_running", self.running), ("its workers", self.home)];
         let missing: Vec<_> = figures.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| *name).collect();
         if missing.is_empty() {
             self.mistakes.clone()
@@ -124,6 +139,7 @@ impl Loan {
         let peer_name = if peer_name.is_empty() { peer.clone() } else { peer_name };
         let has_moved = !matches!(word("loan_state").as_str(), "offered" | "waiting_worker");
         let [worker, worker_name] = node("worker");
+        let worker_name = if worker_name.is_empty() { word("worker_label") } else { worker_name };
         (has_moved && !peer.is_empty()).then_some(Loan { out, peer, peer_name, worker, worker_name })
     }
 }

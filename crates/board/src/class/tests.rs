@@ -65,6 +65,30 @@ fn a_loan_is_shown_once_and_ends_when_only_a_silent_farm_claims_it() {
 }
 
 #[test]
+fn a_lent_worker_is_counted_once_and_has_not_left_whoever_reports_first() {
+    let report = |id: &str, home: u64, loans: Value| {
+        // Like this program, it counts a worker as alive while only its slots are lent.
+        json!({"server_uuid": id, "node_label": id.to_uppercase(), "workers_alive": 2, "workers_home": home, "borrowed_workers": loans})
+    };
+    let owner = report("a", 1, json!([{"direction": "out", "peer_uuid": "b", "worker_label": "ana"}]));
+    let borrower = report("b", 2, json!([{"direction": "in", "peer_uuid": "a"}]));
+    for order in [[&owner, &borrower], [&borrower, &owner]] {
+        let mut class = Class::default();
+        send(&mut class, 1, report("a", 2, json!([])), T).unwrap();
+        send(&mut class, 1, report("b", 2, json!([])), T).unwrap();
+        for next in order {
+            send(&mut class, 1, next.clone(), T).unwrap();
+            let state = class.tick(T);
+            assert_eq!((state.masters["1"].unlisted, state.masters["2"].unlisted, state.workers.len()), (1, 2, 1));
+        }
+        assert_eq!(places(&class.tick(T)), ["ana:A>B:"]);
+        assert!(!kinds(&mut class).iter().any(|kind| ["WORKER_LEFT", "WORKER_JOINED"].contains(kind)));
+        send(&mut class, 1, report("b", 1, json!([])), T).unwrap();
+        assert_eq!(kinds(&mut class), ["WORKER_LEFT", "LOAN_ENDED"]);
+    }
+}
+
+#[test]
 fn a_named_worker_moves_when_its_loan_is_committed() {
     let node = |id: &str| json!({"node_id": id, "node_label": id.to_uppercase()});
     let mut class = Class::default();

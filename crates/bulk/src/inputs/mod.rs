@@ -1,4 +1,4 @@
-//! The inputs of `node each`: lines, combinations of lists, or the rows of a table, each made into a line for `sh`.
+//! The inputs of `node each`: lines, combinations of lists, or the rows of a table, each made into a line for the shell.
 //!
 //! An input is read only when it is asked for, so memory does not grow with their number. Warnings go to standard error.
 
@@ -14,7 +14,7 @@ use std::path::Path;
 pub use lists::LIST;
 use mutirao_wire::text::{Decoder, Lines, not_utf8, one_line};
 use mutirao_wire::{Json, MAX_JSON_BYTES};
-pub use template::quoted;
+pub use template::{Command, Shell, quoted};
 
 use self::lists::Combinations;
 use self::rows::Rows;
@@ -28,7 +28,7 @@ type Values = Vec<Vec<u8>>;
 pub struct Input {
     /// Its place among the inputs, from 1.
     pub number: u64,
-    /// The finished line for `sh`.
+    /// The finished line for the shell.
     pub line: String,
     /// The `ROW` of its job: `{"N":1,"INPUTS":{"name":"value"}}`.
     pub row: Json,
@@ -45,7 +45,7 @@ pub struct Inputs {
 
 impl Inputs {
     fn new(
-        command: &str,
+        command: Command<'_>,
         origin: Origin,
         names: Vec<String>,
         values: impl Iterator<Item = Result<Values, String>> + Send + 'static,
@@ -56,7 +56,7 @@ impl Inputs {
     }
 
     /// An input for each line that is not blank.
-    pub fn lines(command: &str, source: impl Read + Send + 'static) -> Result<Inputs, String> {
+    pub fn lines(command: Command<'_>, source: impl Read + Send + 'static) -> Result<Inputs, String> {
         let mut has_warned = false;
         let lines = Lines::new(Decoder::of_names(source), MAX_JSON_BYTES).map(move |line| {
             let line = line.map_err(|error| format!("the input cannot be read: {error}"))?;
@@ -77,7 +77,7 @@ impl Inputs {
     }
 
     /// An input for each name that ends with a NUL byte. Nothing is decoded.
-    pub fn names(command: &str, source: impl Read + Send + 'static) -> Result<Inputs, String> {
+    pub fn names(command: Command<'_>, source: impl Read + Send + 'static) -> Result<Inputs, String> {
         let mut source = BufReader::new(source);
         let mut is_first = true;
         let names = iter::from_fn(move || {
@@ -99,7 +99,7 @@ impl Inputs {
     }
 
     fn of_single_values(
-        command: &str,
+        command: Command<'_>,
         values: impl Iterator<Item = Result<Vec<u8>, String>> + Send + 'static,
     ) -> Result<Inputs, String> {
         let values = values.filter(|value| !value.as_ref().is_ok_and(Vec::is_empty)).map(|value| Ok(vec![value?]));
@@ -107,7 +107,7 @@ impl Inputs {
     }
 
     /// An input for each combination. `words` are the lists, each of which begins with [`LIST`].
-    pub fn lists(command: &str, words: &[Vec<u8>]) -> Result<Inputs, String> {
+    pub fn lists(command: Command<'_>, words: &[Vec<u8>]) -> Result<Inputs, String> {
         let mut warnings = Vec::new();
         let combinations = Combinations::new(words, &mut warnings)?;
         warnings.iter().for_each(|warning| warn(warning));
@@ -116,7 +116,7 @@ impl Inputs {
     }
 
     /// An input for each row of a table; `-` is standard input. A regular file is checked to its end first.
-    pub fn table(command: &str, path: &Path) -> Result<Inputs, String> {
+    pub fn table(command: Command<'_>, path: &Path) -> Result<Inputs, String> {
         let place = format!("--csv {}", path.display());
         let fault = move |what: String| format!("{place}: {what}");
         let mut total = None;
@@ -211,6 +211,10 @@ fn warn(warning: &str) {
 mod tests {
     use super::*;
 
+    fn sh(line: &str) -> Command<'_> {
+        Command { line, shell: Shell::Sh }
+    }
+
     fn lines(inputs: Result<Inputs, String>) -> Vec<String> {
         inputs.unwrap().map(|input| input.map_or_else(|error| error, |input| input.line)).collect()
     }
@@ -218,33 +222,33 @@ mod tests {
     #[test]
     fn empty_lines_have_no_number() {
         let text = "\u{feff}a\r\n\r\n \t\r\nb\r\n".as_bytes();
-        assert_eq!(lines(Inputs::lines("echo {#} {}", text)), ["echo 1 a", "echo 2 b"]);
-        assert_eq!(lines(Inputs::names("echo {#} {}", &b"\xef\xbb\xbfa\0\0b"[..])), ["echo 1 a", "echo 2 b"]);
+        assert_eq!(lines(Inputs::lines(sh("echo {#} {}"), text)), ["echo 1 a", "echo 2 b"]);
+        assert_eq!(lines(Inputs::names(sh("echo {#} {}"), &b"\xef\xbb\xbfa\0\0b"[..])), ["echo 1 a", "echo 2 b"]);
     }
 
     #[test]
     fn a_name_that_is_not_utf8_passes_but_a_list_in_a_code_page_of_windows_does_not() {
-        let name = Inputs::lines("ls", &b"S\xe3o\n"[..]).unwrap().next().unwrap().unwrap();
+        let name = Inputs::lines(sh("ls"), &b"S\xe3o\n"[..]).unwrap().next().unwrap().unwrap();
         assert_eq!(name.line, r#"_in0='S'"$(printf '\343')"'o'; ls "$_in0""#);
         assert_eq!(name.row.as_str(), r#"{"N":1,"INPUTS":{"input":"S\\xe3o"}}"#);
-        let list = lines(Inputs::lines("ls", &b"a\r\nS\xe3o\r\nb\r\n"[..]));
+        let list = lines(Inputs::lines(sh("ls"), &b"a\r\nS\xe3o\r\nb\r\n"[..]));
         assert!(matches!(&list[..], [_, error] if error.starts_with("line 2") && error.contains("1252")), "{list:?}");
     }
 
     #[test]
     fn an_endless_line_is_an_error() {
-        assert!(lines(Inputs::lines("ls", io::repeat(b'a')))[0].contains("longer than"));
-        assert!(lines(Inputs::names("ls", io::repeat(b'a')))[0].contains("longer than"));
+        assert!(lines(Inputs::lines(sh("ls"), io::repeat(b'a')))[0].contains("longer than"));
+        assert!(lines(Inputs::names(sh("ls"), io::repeat(b'a')))[0].contains("longer than"));
     }
 
     #[test]
     fn a_file_with_a_table_is_checked_before_its_first_row_is_given_out() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "z,a\n1,2\n").unwrap();
-        let mut inputs = Inputs::table("echo {a}", file.path()).unwrap();
+        let mut inputs = Inputs::table(sh("echo {a}"), file.path()).unwrap();
         assert_eq!(inputs.total(), Some(1));
         assert_eq!(inputs.next().unwrap().unwrap().row.as_str(), r#"{"N":1,"INPUTS":{"z":"1","a":"2"}}"#);
         std::fs::write(&file, "z,a\n1,2\n3\n").unwrap();
-        assert!(Inputs::table("echo {a}", file.path()).is_err_and(|error| error.contains("line 3")));
+        assert!(Inputs::table(sh("echo {a}"), file.path()).is_err_and(|error| error.contains("line 3")));
     }
 }

@@ -1,7 +1,9 @@
-//! Puts the values of an input of `node each` into a line for `sh`.
+//! Puts the values of an input of `node each` into a line for `sh`, or for `cmd.exe` (see `cmd.rs`).
 //!
 //! A value with special characters is assigned to a variable, and its placeholder becomes a reference to that. The shell
 //! therefore never reads an input as code, even where this module misjudges the quotes around a placeholder.
+
+mod cmd;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::quote;
@@ -15,6 +17,36 @@ const FOREIGN: [&str; 12] = ["%", "##", "0#", "0%", "..", "...", "/..", "/...", 
 
 /// Stands for the innermost parenthesis of `$(( ))` among the open quotes.
 const ARITHMETIC: char = '+';
+
+/// The shell that reads the lines on the workers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shell {
+    Sh,
+    /// The `cmd.exe` of Windows.
+    Cmd,
+}
+
+impl Shell {
+    /// The program and the arguments that come before a line.
+    pub fn words(self) -> &'static [&'static str] {
+        match self {
+            Shell::Sh => &["sh", "-c"],
+            Shell::Cmd => &["cmd", "/D", "/V:OFF", "/S", "/C"],
+        }
+    }
+
+    /// Takes the meaning from the next character, in the shell and before a placeholder.
+    fn escape(self) -> char {
+        if self == Shell::Cmd { '^' } else { '\\' }
+    }
+}
+
+/// What the user has typed, with its placeholders.
+#[derive(Clone, Copy, Debug)]
+pub struct Command<'a> {
+    pub line: &'a str,
+    pub shell: Shell,
+}
 
 /// Where the inputs come from, which decides what a placeholder is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +75,7 @@ struct Gap {
 /// A command with its placeholders.
 #[derive(Debug)]
 pub(super) struct Template {
+    shell: Shell,
     start: String,
     gaps: Vec<Gap>,
     /// What looks like a placeholder but is none, each as a sentence.
@@ -52,8 +85,10 @@ pub(super) struct Template {
 impl Template {
     /// Finds the placeholders for values with these names. Without any, the values are the last arguments. Fails if the
     /// command clearly asks for a column that the table lacks.
-    pub(super) fn new(command: &str, origin: Origin, names: &[String]) -> Result<Template, String> {
-        let mut template = Template { start: String::new(), gaps: Vec::new(), warnings: Vec::new() };
+    pub(super) fn new(command: Command<'_>, origin: Origin, names: &[String]) -> Result<Template, String> {
+        let Command { line: command, shell } = command;
+        let escape = shell.escape();
+        let mut template = Template { shell, start: String::new(), gaps: Vec::new(), warnings: Vec::new() };
         // The characters that will close the open quotes and parentheses.
         let mut open = Vec::new();
         let mut is_escaped = false;
@@ -63,7 +98,7 @@ impl Template {
             let within = open.last().copied();
             let is_quoted = matches!(within, Some('\'' | '"'));
             if let Some(name) = braced(before, rest) {
-                let has_backslash = (before.len() - before.trim_end_matches('\\').len()) % 2 == 1;
+                let has_backslash = (before.len() - before.trim_end_matches(escape).len()) % 2 == 1;
                 match placeholder(name, origin, names) {
                     // Outside quotes, the shell removes the backslash.
                     Some(_) if has_backslash && is_quoted => _ = template.text().pop(),
@@ -74,18 +109,20 @@ impl Template {
                         continue;
                     }
                     None => {
-                        let warning = doubt(name, before, is_quoted, origin, names)?;
+                        let warning = doubt(name, before, is_quoted, escape, origin, names)?;
                         template.warnings.extend(warning.filter(|warning| !template.warnings.contains(warning)));
                     }
                 }
             }
             match (within, letter) {
                 _ if is_escaped => is_escaped = false,
+                // `cmd.exe` has only double quotes, and no escapes within them.
+                _ if shell == Shell::Cmd && letter != '"' && (within.is_some() || letter != escape) => {}
                 (Some(ARITHMETIC), ')') => _ = open.pop(),
                 (_, ARITHMETIC) => {}
                 _ if within == Some(letter) => _ = open.pop(),
                 (Some('\''), _) => {}
-                (_, '\\') => is_escaped = true,
+                _ if letter == escape => is_escaped = true,
                 (_, '(') if before.ends_with('$') => open.push(')'),
                 (Some('"'), '(' | '\'') => {}
                 (_, '(') if before.ends_with("$(") || within == Some(ARITHMETIC) => open.push(ARITHMETIC),
@@ -112,6 +149,9 @@ impl Template {
     /// The line for the job with this number. There is a value for each name, with any bytes but NUL. Fails if the shell
     /// would evaluate a value as an expression.
     pub(super) fn fill(&self, number: u64, values: &[Vec<u8>]) -> Result<String, String> {
+        if self.shell == Shell::Cmd {
+            return self.fill_for_cmd(number, values);
+        }
         let mut assignments = SortedMap::new();
         let mut line = self.start.clone();
         let number = [number.to_string().into_bytes()];
@@ -183,6 +223,7 @@ fn doubt(
     text: &str,
     before: &str,
     is_quoted: bool,
+    escape: char,
     origin: Origin,
     names: &[String],
 ) -> Result<Option<String>, String> {
@@ -211,7 +252,7 @@ fn doubt(
     let lack = format!("the first row of the table names the columns {}", quote(&names.join(", "), 200));
     match is_quoted {
         true => Ok(Some(format!("{shown} stays as it is: {lack}"))),
-        false => Err(format!("{shown} is no column: {lack}; write \\{shown} to keep it as it is")),
+        false => Err(format!("{shown} is no column: {lack}; write {escape}{shown} to keep it as it is")),
     }
 }
 
@@ -255,13 +296,17 @@ pub fn quoted(bytes: &[u8]) -> String {
     word + "'"
 }
 
-#[cfg(test)]
+#[cfg(all(test, not(windows)))]
 mod tests {
     use super::*;
 
     fn template(command: &str, origin: Origin) -> Result<Template, String> {
         let names: &[&str] = if origin == Origin::Lines { &["input"] } else { &["file", "print", "a rate"] };
-        Template::new(command, origin, &names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())
+        Template::new(
+            Command { line: command, shell: Shell::Sh },
+            origin,
+            &names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(),
+        )
     }
 
     fn line(command: &str, input: &str) -> String {

@@ -1,7 +1,8 @@
-//! `node webserver`: a web server on loopback that says who has answered. Each connection has a thread.
+//! `node tool webserver`: a web server that says who has answered. Each connection has a thread.
 
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::thread::sleep;
 use std::time::{Duration, SystemTime};
@@ -20,18 +21,20 @@ static REQUESTS: AtomicU64 = AtomicU64::new(0);
 static RUNNING: AtomicU64 = AtomicU64::new(0);
 /// One for each open connection.
 static THREADS: AtomicU64 = AtomicU64::new(0);
+/// Tells this process from others with the same name.
+static RUN: LazyLock<String> = LazyLock::new(|| uuid::Uuid::new_v4().to_string());
 
-/// Serves on this port of 127.0.0.1, for ever. `id` is the name in every response. Prints errors, and returns the exit code.
-pub fn demo_server(port: u16, id: Option<String>) -> u8 {
+/// Serves at this address, for ever. `id` is the name in every response. Prints errors, and returns the exit code.
+pub fn demo_server(address: SocketAddr, id: Option<String>) -> u8 {
     let id = id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string()[..8].to_owned());
     if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_graphic()) {
         return exit::error(exit::USAGE, format!("--server-id {id:?}: expected ASCII without spaces"));
     }
-    let listener = match super::listen("--port", (Ipv4Addr::LOCALHOST, port).into()) {
+    let listener = match super::listen("--port", address) {
         Ok(listener) => listener,
         Err(code) => return code,
     };
-    let url = super::url(listener.local_addr().port());
+    let url = format!("http://{}", listener.local_addr());
     println!("listening on {url}");
     let id = &id;
     let url = &url;
@@ -84,6 +87,7 @@ fn respond(head: &Head<'_>, id: &str, url: &str) -> Response {
     match head.path {
         "/health" => Response::json(&json!({
             "status": "healthy", "server_id": id, "connections": RUNNING, "requests": REQUESTS, "threads": THREADS,
+            "run": *RUN,
         })),
         "/cluster/stats" => Response::json(&stats(id, url)),
         _ => counted(&RUNNING, || page(head, id)),
@@ -108,9 +112,13 @@ fn page(head: &Head<'_>, id: &str) -> Response {
 /// Asks the servers in `CLUSTER_NODES` for their counters.
 fn stats(id: &str, url: &str) -> Value {
     let nodes = env::var("CLUSTER_NODES").ok().and_then(|list| serde_json::from_str::<Vec<String>>(&list).ok());
+    let mut seen = Vec::new();
     let ask = |url: String| {
-        let address = url.strip_prefix("http://")?.parse().ok()?;
+        let address = url.strip_prefix("http://")?.trim_end_matches('/').parse().ok()?;
         let health: Value = Connection::new(address, Duration::from_secs(2)).get("/health").ok()?;
+        // One server may have several names, such as localhost and 127.0.0.1.
+        let server = health["run"].as_str().unwrap_or(&url).to_owned();
+        (!seen.contains(&server)).then(|| seen.push(server))?;
         Some((url, json!({"connections": health["connections"], "requests": health["requests"]})))
     };
     let stats: Map<String, Value> = nodes.into_iter().flatten().chain([url.to_owned()]).filter_map(ask).collect();

@@ -1,4 +1,4 @@
-//! `node cluster --nodes`: web servers and `node proxy` in front of them, run as a unit. `docs/web-cluster.md`
+//! `node tool cluster --nodes`: web servers and `node proxy` in front of them, run as a unit. `docs/proxy.md`
 //! describes it for users. This file turns the options into the commands of the members.
 
 mod demo_server;

@@ -73,8 +73,9 @@ impl Arrivals<'_> {
                     self.comm.reply(&reply, Body::NoTask);
                     return None;
                 }
-                // Some programs name their own master as owner. These workers are not guests.
-                alive.owner.take_if(|owner| alive.native.is_none() && self.directory().is_own(owner, reply.link));
+                if alive.native.is_none() {
+                    alive.owner = self.owner_of(&alive.worker, alive.owner.take(), reply.link, now);
+                }
                 let seen = self.worker_seen(reply.link, &alive, None, now);
                 Some(Arrival { reply, host, alive: *alive, wish: Wish::Welcome, seen })
             }
@@ -92,6 +93,25 @@ impl Arrivals<'_> {
                 None
             }
         }
+    }
+
+    /// The owner of a foreign worker, or `None` if it is this master's own. `said`: the owner that it names.
+    fn owner_of(&self, worker: &ServerId, said: Option<String>, link: LinkId, now: Time) -> Option<String> {
+        // Some programs always name their present master, and some name nobody. A promised worker is a guest even so.
+        said.filter(|owner| !self.directory().is_own(owner, link)).or_else(|| {
+            let lender = self.loans.as_ref()?.lender_of(worker, self.farm.own_since(worker), now)?;
+            Some(lender.to_string())
+        })
+    }
+
+    /// Whether a native worker without an epoch is here on a loan of a foreign master, which has no id. `lender`: its
+    /// owner, if that is a known master. A worker whose owner is alive is no orphan.
+    fn is_lent_by_stranger(&self, worker: &ServerId, lender: Option<&Party>, now: Time) -> bool {
+        let Some(loans) = self.loans.as_ref() else { return false };
+        let lives = |lender: &Party| {
+            self.registry.neighbours().iter().any(|it| it.peer == lender.peer && it.alive && !it.native)
+        };
+        loans.is_guest(worker) || loans.lender_of(worker, None, now).is_some() || lender.is_some_and(lives)
     }
 
     /// Tells the loans that a worker is here. `home`: the address of its owner, if it names one.
@@ -119,12 +139,14 @@ impl Arrivals<'_> {
             hint.is_some_and(|hint| hint.older)
         };
         let older = lender.as_ref().filter(older).map(|lender| lender.peer.clone());
+        let is_lent_by_stranger =
+            native.is_some() && epoch.is_none() && self.is_lent_by_stranger(&worker, lender.as_ref(), now);
         let Some(loans) = &mut self.loans else { return Seen { terms, ..Seen::default() } };
         if let Some(owner) = owner {
             older.into_iter().for_each(|lender| loans.speaks_older(&lender, true));
             // A native worker that has an owner elsewhere but no loan is an orphan, or has not heard of its new owner
             // yet.
-            let orphan = native.is_some_and(|native| native.loan_id.is_none());
+            let orphan = native.is_some_and(|native| native.loan_id.is_none()) && !is_lent_by_stranger;
             if fresh && orphan {
                 loans.gone(&worker, now);
             } else if fresh {
@@ -205,7 +227,7 @@ impl Arrivals<'_> {
             return None;
         }
         let owner = owner.or_else(|| home.as_ref().map(Address::to_string));
-        let owner = owner.filter(|owner| !self.directory().is_own(owner, reply.link));
+        let owner = self.owner_of(&worker, owner, reply.link, now);
         let listens = self.directory().checked_listen_address(listens.map(Into::into), host);
         let alive = WorkerAlive { worker, owner, listens, native: None };
         if self.is_impostor(host, &alive) {
@@ -679,6 +701,36 @@ mod tests {
         assert_eq!(fixture.alive(10, "W", None), [Body::NoTask]);
         assert_eq!(fixture.loans(), []);
         assert_eq!(fixture.node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 });
+    }
+
+    #[test]
+    fn a_loan_lasts_while_its_borrower_counts_as_alive_although_it_answers_no_heartbeat() {
+        let mut fixture = Fixture::pushed_away();
+        fixture.close(6);
+        fixture.pass(50_000);
+        assert_eq!(fixture.loans(), [("SERVER_2".to_owned(), LoanState::Active)]);
+        fixture.pass(10_000);
+        assert_eq!(fixture.loans(), [], "the borrower is TIMEOUT");
+    }
+
+    #[test]
+    fn a_stranger_borrows_and_gives_back_on_the_link_of_the_heartbeats_and_the_owner_calls_the_worker_home() {
+        let mut fixture = Fixture::new();
+        let peer = mutirao_machine::links::LinkOwner::Registry.link(0).0;
+        fixture.link(6, "10.0.0.9:40000");
+        fixture.native(6, "W");
+        fixture.asked(peer, "SERVER_2");
+        fixture.close(6);
+        fixture.link(10, "10.0.0.9:40001");
+        let own = fixture.node.description().presence(LinkId(10));
+        let presence = mutirao_wire::Presence { server_id: id("W"), role: mutirao_wire::Role::Worker, ..own };
+        let beat = mutirao_wire::Heartbeat { sender: None, presence: Some(Box::new(presence)), listens: None };
+        fixture.say(10, None, Body::Heartbeat(beat.clone()));
+        assert!(matches!(fixture.told(10)[..], [Body::HeartbeatAnswer(_)]));
+        fixture.say(peer, None, Body::Release(Box::new(Release { master: None, workers: vec![id("W")] })));
+        fixture.say(10, None, Body::Heartbeat(beat));
+        let told = fixture.told(10);
+        assert!(matches!(&told[..], [_, Body::Move(order)] if order.kind == MoveKind::Return), "{told:?}");
     }
 
     #[test]

@@ -2,7 +2,9 @@
 
 use mutirao_farm::calls::{CallKey, Candidate, Notice, Place};
 use mutirao_machine::links::Reply;
+use mutirao_machine::requests::Request;
 use mutirao_machine::{Outcome, Output, Run};
+use mutirao_wire::inner_call::Withdrawal;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, Broadcast, Call, ErrorAnswer, ErrorCode, INSTANCES_PAGE, Instance, JobOrder, MAX_HOPS, Message,
@@ -14,6 +16,8 @@ use super::subjects::Caller;
 /// A hot node redirects clients only to a peer whose score is lower by this much, in thousandths. Below that, the extra
 /// hop costs more than it saves.
 const REALLY_BETTER: u64 = 10_000;
+
+const WITHHELD: &str = "not called: a master that is open to other machines does not pass commands to it";
 
 impl Caller<'_> {
     pub(super) fn call(&mut self, reply: Reply, call: Call, now: Time) {
@@ -45,13 +49,18 @@ impl Caller<'_> {
         if !request.local {
             // All peers are asked, because the services in their last heartbeat may be out of date.
             let alive = self.registry.masters();
-            let peers = self.registry.view(now).into_iter();
+            let peers = self.members().entries(now).into_iter();
             let masters = peers.filter(|peer| peer.role == Some(Role::Master) && peer.status != Status::Left);
             for server_id in masters.filter_map(|peer| peer.server_id) {
+                let distant = self.members().distant(&server_id);
                 let place = match alive.iter().find(|peer| peer.presence.server_id == server_id) {
                     Some(peer) if !self.directory().withholds(&call, peer.link) => Ok(Place::Peer(peer.link)),
-                    Some(_) => Err("not called: a master that is open to other machines does not pass commands to it"),
-                    None => Err("not called: this master and its workers cannot be reached"),
+                    Some(_) => Err(WITHHELD),
+                    None => match distant {
+                        Some(_) if self.directory().withholds_from_distant(&call) => Err(WITHHELD),
+                        Some(profile) => Ok(Place::Distant(Box::new(profile.address.clone()))),
+                        None => Err("not called: this master and its workers cannot be reached"),
+                    },
                 };
                 targets.push((server_id, place));
             }
@@ -110,8 +119,9 @@ impl Caller<'_> {
         self.comm.reply(reply, Body::Redirect(Box::new(redirect)));
     }
 
-    /// Everybody who can serve a call: first this node, then its workers, then its peers by score.
-    fn candidates(&self, call: &Call) -> Vec<Candidate> {
+    /// Everybody who can serve a call: first this node, then its workers, then its peers by score. If none of them can,
+    /// the masters that only gossip knows.
+    pub(super) fn candidates(&self, call: &Call) -> Vec<Candidate> {
         let mut found = Vec::new();
         if let Some(idempotent) = offers(&self.own.offers, call) {
             let server_id = self.own.identity.server_id.clone();
@@ -129,6 +139,9 @@ impl Caller<'_> {
                     let server_id = neighbour.presence.server_id.clone();
                     found.push(Candidate { server_id, at: Place::Peer(neighbour.link), idempotent });
                 }
+            }
+            if found.is_empty() {
+                return self.distant_candidates(call);
             }
         }
         found
@@ -181,15 +194,17 @@ impl Caller<'_> {
     pub(super) fn on_calls(&mut self, notice: Notice, now: Time) {
         match notice {
             Notice::Try { call, at, request } => self.try_call(call, &at, request, now),
-            Notice::Pass { call, link, request } => {
-                self.comm
-                    .send(link, Message { id: RequestId::new(call.id()), body: Body::Broadcast(Box::new(request)) });
-            }
+            Notice::Pass { call, at, request } => self.pass_to(&at, call, Body::Broadcast(Box::new(request)), now),
             Notice::Stop { call, at } => match at {
                 Place::Here => self.comm.outputs.push_back(Output::StopRun { run: call.run() }),
                 Place::Worker(_) => self.farm.call_stop(&call.job_id()),
+                Place::Peer(link) if call.depth() > 0 => {
+                    let body = Body::Withdrawal(Box::new(Withdrawal { withdraw: true }));
+                    self.comm.send(link, Message { id: RequestId::new(call.id()), body });
+                }
                 // The peer stops the call by itself at the same deadline.
                 Place::Peer(_) => {}
+                Place::Distant(_) => self.distant_calls.cancel(|key| *key == call),
             },
         }
     }
@@ -211,10 +226,22 @@ impl Caller<'_> {
                     self.calls.refused(call, error, now);
                 }
             }
-            Place::Peer(link) => {
-                let request = Call { service, method, params, timeout, hops: hops + 1, ignored: None };
-                self.comm.send(link, Message { id: RequestId::new(call.id()), body: Body::Call(Box::new(request)) });
+            Place::Peer(_) | Place::Distant(_) => {
+                // This node knows all masters, so a distant one need not look further.
+                let hops = if matches!(at, Place::Peer(_)) { hops + 1 } else { MAX_HOPS };
+                let request = Call { service, method, params, timeout, hops, ignored: None };
+                self.pass_to(at, call, self.passed_on(call, request), now);
             }
+        }
+    }
+
+    /// Sends a call or a broadcast to another master.
+    fn pass_to(&mut self, master: &Place, call: CallKey, body: Body, now: Time) {
+        let message = Message { id: RequestId::new(call.id()), body };
+        match master {
+            Place::Peer(link) => self.comm.send(*link, message),
+            Place::Distant(address) => self.distant_calls.send((**address).clone(), Request::new(message, call), now),
+            Place::Here | Place::Worker(_) => unreachable!("only masters are asked with these messages"),
         }
     }
 }

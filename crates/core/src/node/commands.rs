@@ -6,6 +6,7 @@
 //! - A worker runs no commands for a master that is reachable from other machines.
 //! - Such a master passes no calls of `shell` to peers that serve only their own machine.
 
+use mutirao_agree::fleet::Session;
 use mutirao_machine::{LinkId, LogLevel, Outcome, Output, Run};
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::time::Time;
@@ -25,8 +26,10 @@ const OPTION: &str = "start the worker with --allow-exec-from-anybody to run the
 pub(super) struct Permits {
     /// Whether its master is reachable from other machines.
     pub(super) master_is_open: bool,
+    /// Whether its master has said that it serves other machines without asking for a token.
+    pub(super) master_serves_anybody: bool,
     /// Tells this process from others of the same worker. `None` if it cannot run instances.
-    pub(super) instance_session: Option<u64>,
+    pub(super) instance_session: Option<Session>,
 }
 
 impl Comm {
@@ -45,6 +48,7 @@ impl Work<'_> {
         let is_far = self.comm.links.get(link).is_some_and(|link| !link.remote.ip().to_canonical().is_loopback());
         // Masters of version 0.1 do not send `open`. For them, only the address of the connection counts.
         let open = (is_far && !self.own.protected) || welcome.open == Some(true);
+        self.permits.master_serves_anybody = welcome.open == Some(true);
         let news = std::mem::replace(&mut self.permits.master_is_open, open) != open;
         let offered = self.own.offers.iter().any(|offer| offer.name.as_str() == SHELL);
         if news && open && offered && !self.own.config.commands_for_anybody {
@@ -80,6 +84,11 @@ impl Directory<'_> {
     /// offers only to its own machine.
     pub(super) fn withholds(&self, call: &Call, link: LinkId) -> bool {
         call.service.as_str() == SHELL && self.would_expose(link)
+    }
+
+    /// The same for a master without a link, whose address may be a name for this machine.
+    pub(super) fn withholds_from_distant(&self, call: &Call) -> bool {
+        call.service.as_str() == SHELL && self.own.config.is_open() && !self.own.protected
     }
 
     /// Whether anybody can reach this node, while the peer on this link may serve only its own machine.

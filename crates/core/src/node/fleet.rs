@@ -2,13 +2,15 @@
 //! instances.
 //!
 //! A worker reports only to a master that has asked for that. So workers of a group without services send nothing, and
-//! older masters get no message that they do not know.
+//! older masters get no message that they do not know. Only a worker that still has instances reports to its own master
+//! unasked, because their service may have been stopped while the worker was cut off.
 
 use mutirao_agree::fleet::{Keeper, is_report};
+use mutirao_farm::worker::Worker;
 use mutirao_machine::LinkId;
-use mutirao_wire::fleet::FleetChange;
+use mutirao_wire::fleet::{FleetChange, FleetOrders};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, RequestId};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, literal};
 
 use super::subjects::{Agreement, Work};
 
@@ -31,6 +33,11 @@ impl Agreement<'_> {
                 said.drained = is_stranger || self.farm.is_drained(&said.worker);
                 // Anybody who reaches an unprotected member can join the group, and then lead it.
                 said.open |= !self.own.protected && self.group.as_ref().is_some_and(|group| group.has_far_member());
+                let elsewhere = self.group.as_ref().map(|group| group.majority_elsewhere(now)).unwrap_or_default();
+                if !elsewhere.is_empty() && !said.instances.is_empty() {
+                    let advice = literal!(FleetOrders { elsewhere, ..FleetOrders::default() });
+                    self.comm.send(link, Message::plain(Body::FleetOrders(Box::new(advice))));
+                }
             }
             Body::FleetSync(_) if !is_member => {
                 let detail = "only a worker may report its instances, on the connection on which it has registered";
@@ -56,31 +63,59 @@ impl Work<'_> {
             Body::FleetOrders(orders) => orders,
             // The next report is due soon anyway.
             Body::Error(_) if id.is_some_and(is_report) => return None,
+            Body::WorkerWelcome(welcome) => {
+                let is_home = |it: &Worker| it.native_link() == Some(link) && it.away_from_home().is_none();
+                if self.keeper.as_ref().is_some_and(|it| it.has_instances())
+                    && self.worker.as_deref().is_some_and(is_home)
+                {
+                    self.begin_reports(link, now);
+                }
+                return Some(Body::WorkerWelcome(welcome));
+            }
             other => return Some(other),
         };
         let worker = self.worker.as_mut().filter(|worker| worker.native_link() == Some(link))?;
-        let session =
-            self.permits.instance_session.filter(|_| self.own.offers.iter().any(|it| it.name.as_str() == "shell"))?;
+        let runs_commands = self.own.offers.iter().any(|it| it.name.as_str() == "shell");
+        let session = self.permits.instance_session.as_ref().filter(|_| runs_commands)?;
         if self.keeper.is_none() && worker.is_draining() {
             return None;
         }
-        let new = || Box::new(Keeper::new(&self.own.identity, session, self.own.config.commands_for_anybody));
+        let for_anybody = self.own.config.commands_for_anybody;
+        let new = || Box::new(Keeper::new(&self.own.identity, session, worker.capacity(), for_anybody));
         let keeper = self.keeper.get_or_insert_with(new);
         keeper.own.open = self.permits.master_is_open;
         match id {
-            Some(id) => keeper.answered(id, *orders, now),
-            None => {
-                let bound = Some(self.own.config.bind.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
-                keeper.invited(link, bound.unwrap_or(self.comm.links.get(link)?.local.ip()).to_canonical(), now);
+            Some(id) => {
+                worker.majority_answered();
+                keeper.answered(id, *orders, now);
+                self.book_instances(now);
             }
+            None if orders.elsewhere.is_empty() => self.begin_reports(link, now),
+            None => worker.master_misses(&orders.elsewhere, keeper.is_in_danger(now), now),
         }
         None
+    }
+
+    fn begin_reports(&mut self, link: LinkId, now: Time) {
+        let Some((keeper, session)) = self.keeper.as_mut().zip(self.comm.links.get(link)) else { return };
+        let bound = Some(self.own.config.bind.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
+        keeper.own.open = self.permits.master_is_open;
+        keeper.invited(link, bound.unwrap_or(session.local.ip()).to_canonical(), now);
+    }
+
+    /// Keeps from jobs what the instances need, and tells the keeper what they have got.
+    pub(super) fn book_instances(&mut self, now: Time) {
+        let Some((worker, keeper)) = self.worker.as_mut().zip(self.keeper.as_mut()) else { return };
+        for (fence, allotment) in worker.set_aside(&keeper.needs(), now) {
+            keeper.allotted(fence, allotment);
+        }
     }
 
     /// This worker is told to stop. It waits for its jobs and for its instances to move.
     pub(super) fn stop_worker(&mut self, now: Time) {
         let waits = self.keeper.as_mut().is_some_and(|keeper| keeper.leave(now));
         if let Some(worker) = &mut self.worker {
+            worker.overtime = self.keeper.as_ref().and_then(|keeper| keeper.time_to_leave()).unwrap_or_default();
             worker.linger(waits, now);
             worker.drain(now);
         }

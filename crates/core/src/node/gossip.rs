@@ -16,6 +16,8 @@ pub(super) enum Purpose {
     Gossip(Address, gossip::Purpose),
     Values(Address),
     Copies(mutirao_wire::ServerId),
+    /// The event loop, whose request had this id.
+    EventLoop(Option<mutirao_wire::RequestId>),
     Newcomer(Box<super::strangers::Newcomer>),
 }
 

@@ -154,6 +154,6 @@ mod tests {
             Output::Event(event) if event.kind == EventKind::Saturated => Some(event.detail),
             _ => None,
         });
-        assert_eq!(told.as_deref(), Some("6 pending, above the capacity of 5 for 0.0 s"));
+        assert_eq!(told.as_deref(), Some("6 waiting, above the capacity of 5 for 0.0 s"));
     }
 }

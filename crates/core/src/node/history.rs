@@ -1,10 +1,12 @@
 //! HISTORY: records ended jobs and events, and chooses the masters for a search.
 
+use mutirao_machine::LogLevel;
 use mutirao_machine::links::Reply;
 use mutirao_queue::history::classify;
 use mutirao_queue::history::search::Peer;
+use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, Event, HistoryQuery, Role, ServerId, Status, Unreached};
+use mutirao_wire::{Body, Event, HistoryQuery, Message, Role, ServerId, Status, Unreached};
 
 use super::subjects::Historian;
 
@@ -34,6 +36,21 @@ impl Historian<'_> {
         self.history.add_event(event.kind, node, &event.detail, self.own.now);
     }
 
+    /// Logs and records an event about a service, and sends it to the event streams.
+    pub(super) fn tell_incident(&mut self, mut incident: Incident) {
+        incident.seq = self.comm.events.next_seq();
+        let level = if incident.kind == IncidentKind::Moved { LogLevel::Info } else { LogLevel::Warn };
+        self.comm.log(level, format!("{}: {}", incident.kind.as_str(), incident.detail));
+        for link in self.comm.events.streams().collect::<Vec<_>>() {
+            self.comm.send(link, Message::plain(Body::Incident(Box::new(incident.clone()))));
+        }
+        self.record_jobs();
+        if let Some((worker, name)) = incident.worker.as_ref().zip(incident.name.as_ref()) {
+            self.history.learn_name(worker, name, |id| self.farm.is_borrowed(id).is_some());
+        }
+        self.history.add_incident(incident, self.own.now);
+    }
+
     /// Answers HISTORY.
     pub(super) fn search(&mut self, reply: Reply, query: HistoryQuery, now: Time) {
         let page = self.history.page(&query, &self.own.identity, &|number| self.queue.id(number), now);
@@ -47,7 +64,7 @@ impl Historian<'_> {
                 (Status::Unknown, _) => "it has never answered",
                 (Status::Timeout, _) => "it does not answer heartbeats",
                 (Status::Left, _) => "it has left",
-                (Status::Alive, None) => "it is another program, which does not know HISTORY",
+                (Status::Alive, None) => "it is another program, which keeps no history",
                 (Status::Alive, Some(_)) => "there is no connection to it",
             };
             let (name, address) = (peer.name.unwrap_or(peer.key), peer.address);

@@ -31,6 +31,9 @@ impl Peers<'_> {
             self.registry.heard(&presence, remote, now);
             if presence.role == Role::Worker {
                 self.farm.heard(&presence.server_id, now);
+                if let Some(order) = self.loans.as_ref().and_then(|loans| loans.way_home(&presence.server_id)) {
+                    self.comm.send(link, Message::plain(Body::Move(Box::new(order))));
+                }
             }
         }
     }

@@ -9,9 +9,10 @@ use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Batch;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, ServiceName};
+use mutirao_wire::{Address, Message, ServiceName};
 
 use super::Node;
+use super::gossip::Purpose;
 
 impl Node {
     /// Passes the wall-clock time since 1970, as read at `now`. A master needs it for fencing numbers and timetables.
@@ -33,6 +34,13 @@ impl Node {
     pub(super) fn add_peer(&mut self, address: &Address, now: Time) {
         let now = self.begin_input(now);
         self.registry.invite(address, now);
+        self.settle(now);
+    }
+
+    /// Like [`Node::handle`]: asks a master to which this node has no link.
+    pub(super) fn ask_distant(&mut self, address: Address, question: Message, now: Time) {
+        let now = self.begin_input(now);
+        self.requests.ask(address, question.body, Purpose::EventLoop(question.id), now);
         self.settle(now);
     }
 
@@ -65,6 +73,7 @@ impl Node {
         let now = self.begin_input(now);
         if let Some(keeper) = self.keeper.as_mut().filter(|_| !self.own.stopped) {
             keeper.heard(process, news, now);
+            self.work().book_instances(now);
         }
         self.settle(now);
     }

@@ -37,6 +37,9 @@ pub enum CoreInput {
     Packet(Box<Packet>),
     /// Call this address from now on, as if it had been configured.
     AddPeer(Box<Address>),
+    /// Send this question to a master to which there is no link. It may be sent twice. The answer, or an error, goes to the
+    /// link of the event loop.
+    AskDistant(Box<(Address, Message)>),
     /// These healthy web servers have registered here. The core tells the cluster.
     WebServers(Vec<WebServer>),
     /// The batch of [`CoreOutput::StoreValues`] is durable, or has failed for this reason.
@@ -53,6 +56,8 @@ pub enum CoreInput {
     Process(u64, ProcessNews),
     /// The command of a job has printed this so far.
     Progress(Box<mutirao_wire::Progress>),
+    /// A service asks for a call. Exactly one answer follows, on [`super::SERVICES_LINK`].
+    ServiceCall(Box<super::ServiceCall>),
     /// The files of [`CoreOutput::PushFiles`] are durable on the other master, or the push has failed for this reason.
     FilesPushed(Box<FilePush>, Result<(), String>),
 }
@@ -210,6 +215,7 @@ impl Core {
                 true => self.accepted_packets += 1,
                 false => self.rejected_packets += 1,
             },
+            CoreInput::AskDistant(question) => self.node.ask_distant(question.0, question.1, now),
             CoreInput::AddPeer(address) => {
                 self.node.settle(now);
                 self.node.add_peer(&address, now);
@@ -230,6 +236,7 @@ impl Core {
                 self.node.worker.iter_mut().for_each(|worker| worker.progress(progress.clone()));
                 self.node.settle(now);
             }
+            CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),
             CoreInput::FilesPushed(push, result) => {
                 self.node.settle(now);

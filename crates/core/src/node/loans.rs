@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use mutirao_farm::loans::{Asked, Candidate, Loans, Proposal, Unagreed};
 use mutirao_farm::slots::{Rule, Slots};
-use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
+use mutirao_machine::{LinkId, Machine};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, ErrorAnswer, ErrorCode, LoanAction, LoanAnswer, MAX_QUOTE, ReleaseAnswer, RequestId, ServerId, StatusAck,
-    quote,
+    Body, Epoch, ErrorAnswer, ErrorCode, LoanAction, LoanAnswer, MAX_QUOTE, ReleaseAnswer, RequestId, ServerId,
+    StatusAck, quote,
 };
 
 use super::comm::stopping;
@@ -91,9 +91,26 @@ impl Lending<'_> {
                     let guests = answer.loans.iter_mut().filter(|view| !view.out && !view.agreed);
                     guests.for_each(|view| view.agreed = group.holds(&view.loan_id));
                 }
+                // A loan of 2026/2 shows the epoch of its messages, which teams compare with their logs.
+                for record in self.course.book().lent.iter().chain(&self.course.book().borrowed) {
+                    let id = record.loan.id();
+                    if let Some(view) = answer.loans.iter_mut().find(|view| view.loan_id == id) {
+                        view.epoch = Some(Epoch { generation: 0, counter: record.loan.assignment_epoch });
+                    }
+                }
                 self.comm.reply(&reply, Body::LoansAnswer(Box::new(answer)));
             }
             _ => self.comm.unanswered(&reply),
+        }
+    }
+
+    /// Before a loan can run out, renews those of the strangers that count as ALIVE. Not all of them answer heartbeats.
+    pub(super) fn renew_for_strangers(&mut self, now: Time) {
+        let Some(loans) = self.loans.as_mut().filter(|loans| loans.deadline().is_some_and(|due| due <= now)) else {
+            return;
+        };
+        for neighbour in self.registry.neighbours().iter().filter(|it| it.alive && !it.native) {
+            loans.peer_alive(&neighbour.peer, now);
         }
     }
 
@@ -368,6 +385,22 @@ mod tests {
         let [_, Body::Move(order)] = told.as_slice() else { panic!("{told:?}") };
         assert_eq!(order.kind, MoveKind::Return);
         assert_eq!(order.native.as_ref().unwrap().loan_id.as_ref(), Some(&loan));
+    }
+
+    #[test]
+    fn a_promised_worker_is_a_guest_whatever_it_says_and_even_if_it_comes_late() {
+        let asked = Time::ZERO;
+        let late = Time::ZERO + Duration::from_secs(60);
+        for (owner, now) in [(None, asked), (Some("A"), asked), (None, late)] {
+            let mut node = master();
+            promised_for_nothing(&mut node, &LoanId::new("B-1").unwrap());
+            node.handle(Input::Tick, now);
+            let alive = WorkerAlive { worker: id("w"), owner: owner.map(str::to_owned), listens: None, native: None };
+            let message = Message::plain(Body::WorkerAlive(Box::new(alive)));
+            node.handle(Input::Message { link: LinkId(2), message }, now);
+            let is_borrowed = |output| matches!(output, Output::Event(it) if it.kind == EventKind::WorkerBorrowed);
+            assert!(std::iter::from_fn(|| node.poll_output()).any(is_borrowed), "{owner:?} at {now:?}");
+        }
     }
 
     #[test]

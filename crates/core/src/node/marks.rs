@@ -67,7 +67,7 @@ impl Operator<'_> {
             (false, false) => self.farm.set_drained(id, false),
         }
         if was_drained != self.marks.has_master(own_id) {
-            let text = if drained { "is drained: it accepts no jobs until `node resume`" } else { "is resumed" };
+            let text = if drained { "is drained: it accepts no jobs until `node member resume`" } else { "is resumed" };
             self.comm.log(LogLevel::Info, format!("this master {text}"));
             self.handover.due = Some(now);
         }

@@ -135,7 +135,7 @@ impl<'a> Members<'a> {
         self.gossip.as_ref()?.members().get(id).map(|member| &**member)
     }
 
-    fn other_members(self) -> impl Iterator<Item = &'a Member> {
+    pub(super) fn other_members(self) -> impl Iterator<Item = &'a Member> {
         let all = self.gossip.iter().flat_map(|gossip| gossip.members().iter());
         all.map(|member| &**member).filter(move |member| member.server_id != self.own.identity.server_id)
     }

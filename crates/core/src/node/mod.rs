@@ -18,6 +18,7 @@ mod copies;
 mod course;
 mod directory;
 mod dispatch;
+mod distant;
 mod favours;
 mod files;
 mod fleet;
@@ -27,6 +28,7 @@ mod group;
 mod history;
 mod ignored;
 mod info;
+mod inner_calls;
 mod inputs;
 mod intake;
 mod interface;
@@ -65,6 +67,7 @@ mod work;
 use std::collections::VecDeque;
 
 use comm::Comm;
+pub use inner_calls::{SERVICES_LINK, ServiceCall};
 pub use interface::{Core, CoreInput, CoreOutput, FilePush, Forbidden};
 use maintenance::Next;
 use mutirao_agree::fleet::Keeper;
@@ -114,6 +117,7 @@ machines::node! {
         copies: Option<Box<Copies>> = None => on_copies,
         farm: Farm = Farm::new(identity, config) => on_farm,
         calls: Calls = Calls::default() => on_calls in caller,
+        distant_calls: Requests<CallKey> = Requests::new(distant::POLICY) => on_distant_call in caller,
         searches: Searches = Searches::default() => nothing,
         /// `None` on a master.
         worker: Option<Box<Worker>> = work::machine(config, identity, seed, now) => on_worker,
@@ -151,6 +155,8 @@ machines::node! {
         progress: Progress = Progress::new(now + config.interval, now),
         /// Whether work that is done once for several inputs is still to be done. See [`Node::settle`].
         unsettled: bool,
+        /// How often a debug build has settled since it last checked the invariants.
+        unchecked: u64,
         history: History,
         throughput: statistics::Throughput,
         ignored: ignored::Ignored,
@@ -229,14 +235,29 @@ impl Node {
         let (link, turn, Message { id, body }) = match input {
             Input::Message { link, message } if is_batched(link, &message) => (link, None, message),
             Input::Request { link, turn, message } if is_batched(link, &message) => (link, Some(turn), message),
+            Input::Finished { run, outcome } => {
+                let Some(call) = CallKey::of_run(run) else {
+                    return self.handle(Input::Finished { run, outcome }, now);
+                };
+                let now = self.begin_one_of_many(now);
+                self.calls.ended(call, None, outcome, now);
+                self.carry_out_effects(now);
+                return;
+            }
             input => return self.handle(input, now),
         };
+        let now = self.begin_one_of_many(now);
+        self.serve(Reply { link, id, turn }, body, now);
+        self.carry_out_effects(now);
+    }
+
+    /// Like [`Node::begin_input`]. The work that earlier inputs have left is done first, if the time has changed.
+    #[inline]
+    fn begin_one_of_many(&mut self, now: Time) -> Time {
         if now != self.own.now {
             self.settle(now);
         }
-        let (now, reply) = (self.begin_input(now), Reply { link, id, turn });
-        self.serve(reply, body, now);
-        self.carry_out_effects(now);
+        self.begin_input(now)
     }
 
     /// Does the work that [`Node::handle_one_of_many`] has left, and queues its outputs.
@@ -250,6 +271,17 @@ impl Node {
         self.figures().report_if_due(now);
         self.unsettled = false;
         if cfg!(debug_assertions) {
+            self.check_invariants_if_due();
+        }
+    }
+
+    /// Checks the invariants after each change, but less often while many jobs are open. A check visits the jobs, so
+    /// during a large batch it could otherwise keep the master from answering its workers.
+    fn check_invariants_if_due(&mut self) {
+        const JOBS_FOR_EACH_CHANGE: u64 = 64;
+        self.unchecked += 1;
+        if self.unchecked * JOBS_FOR_EACH_CHANGE >= self.queue.pending() + self.queue.running() {
+            self.unchecked = 0;
             self.check_invariants();
         }
     }
@@ -291,6 +323,13 @@ impl Node {
             Input::Message { link, message } if LinkOwner::Requests.owns(link) => {
                 self.requests.answered(link, message, now);
             }
+            Input::LinkOpened { link, .. } if LinkOwner::Calls.owns(link) => self.distant_calls.opened(link),
+            Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } if LinkOwner::Calls.owns(link) => {
+                self.distant_calls.ended(link, &reason, now)
+            }
+            Input::Message { link, message } if LinkOwner::Calls.owns(link) => {
+                self.distant_calls.answered(link, message, now);
+            }
             Input::LinkOpened { link, local, remote } if LinkOwner::Slots.owns(link) => {
                 self.comm.links.opened(link, local, remote);
                 self.slots.iter_mut().for_each(|slots| slots.opened(link, now));
@@ -322,6 +361,7 @@ impl Node {
             Input::LinkClosed { link, reason } => {
                 self.forget_link(link, &reason, now);
                 self.peers().doubt_peer_on(link, now);
+                self.classroom().peer_hung_up(link);
                 match &mut self.worker {
                     Some(worker) if worker.is_session(link) => worker.closed(link, &reason, now),
                     _ => self.registry.closed(link, reason, now),
@@ -383,6 +423,7 @@ impl Node {
                 None => self.begin_to_stop(now),
             },
             Input::Tick => {
+                self.lending().renew_for_strangers(now);
                 self.tick_machines(now);
                 // Delayed jobs may be ready.
                 self.assignments.may_assign = true;
@@ -543,8 +584,8 @@ impl Node {
     }
 }
 
-/// Whether this is a new job or the result of one, after which the node need not settle at once.
+/// Whether this is a call, a new job or the result of one, after which the node need not settle at once.
 fn is_batched(link: LinkId, message: &Message) -> bool {
     let is_result = matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_some());
-    !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_)))
+    !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_)))
 }

@@ -4,13 +4,14 @@ use mutirao_agree::group;
 use mutirao_farm::calls::CallKey;
 use mutirao_farm::loans::{Counts, Party, Unagreed};
 use mutirao_farm::{course, farm, loans, worker};
-use mutirao_machine::LogLevel;
 use mutirao_machine::attempts::Process;
+use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::Outcome;
+use mutirao_machine::{LogLevel, Output};
 use mutirao_peers::{gossip, registry, values};
 use mutirao_queue::copies;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, EventKind, LoanAction, Message, ServerId, WorkerMove};
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, Message, ServerId, WorkerMove};
 
 use super::Node;
 use super::comm::FollowUp;
@@ -23,10 +24,10 @@ impl Node {
     pub(super) fn on_registry(&mut self, notice: registry::Notice, now: Time) {
         use registry::Notice;
         match notice {
-            Notice::Ask { link, .. } if self.classroom().beat_in_course(link, now) => {}
+            Notice::Ask { link, sequence } if self.classroom().beat_in_course(link, sequence, now) => {}
             Notice::Ask { link, sequence } => self.peers().send_heartbeat(link, sequence),
             Notice::Changed { kind, server_id, address, detail } => {
-                self.work().master_news(kind, &address, now);
+                self.work().master_news(kind, server_id.as_ref(), &address, now);
                 if let (EventKind::PeerTimeout | EventKind::PeerLeft, Some(peer), Some(loans)) =
                     (kind, &server_id, &mut self.loans)
                 {
@@ -144,6 +145,7 @@ impl Node {
             Notice::Answered { mark: ADOPTION, body } => self.ownership().adoption_answered(&body, now),
             Notice::Answered { mark, body } => self.lending().proposal_answered(mark, &body, now),
             Notice::Services => self.farm.links().into_iter().for_each(|link| self.invite(link, now)),
+            Notice::Incident(incident) => self.historian().tell_incident(*incident),
             Notice::LoansChanged => _ = self.ledger_check.due.get_or_insert(now + CHECK_AFTER),
         }
     }
@@ -279,6 +281,11 @@ impl Node {
     pub(super) fn on_outcome(&mut self, Outcome { request, answer }: Outcome<Purpose>, now: Time) {
         match request.purpose {
             _ if self.own.stopped => {}
+            Purpose::EventLoop(id) => {
+                let lost = |(_, reason)| Body::Error(Box::new(ErrorAnswer::new("", ErrorCode::Lost, reason)));
+                let message = Message { id, body: answer.unwrap_or_else(lost) };
+                self.comm.outputs.push_back(Output::Send { link: LinkOwner::EventLoop.link(0), message });
+            }
             Purpose::Copies(partner) => self.copier().copy_answered(&partner, answer.ok(), now),
             Purpose::Newcomer(newcomer) => {
                 if let Ok(answer) = answer {

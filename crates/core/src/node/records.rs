@@ -1,10 +1,12 @@
-//! Answers JOBS, RECORDS, BATCHES and QUEUES, and passes the shares of queues and the open batches from the shared values to the queue.
+//! Answers JOBS, RECORDS, BATCHES, QUEUES and TIMELINE, and passes the shares of queues and the open batches from the
+//! shared values to the queue.
 
 use std::ops::Bound;
 
 use mutirao_machine::QueueConfig;
 use mutirao_machine::links::Reply;
 use mutirao_wire::time::Time;
+use mutirao_wire::timeline::TimelineQuery;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, JobId, JobsAnswer, JobsQuery, OPEN_PREFIX, RecordsAnswer, RecordsQuery, SHARE_PREFIX,
     ServerId, ServiceName, Share, quote,
@@ -43,6 +45,13 @@ impl Jobs<'_> {
             }
         }
         page
+    }
+
+    /// Answers TIMELINE.
+    pub(super) fn timeline(&mut self, reply: &Reply, query: &TimelineQuery, now: Time) {
+        let name_of = |worker: &ServerId| self.history.known_name(worker);
+        let answer = self.queue.timeline(query, &name_of, now);
+        self.comm.reply(reply, Body::TimelineAnswer(Box::new(answer)));
     }
 
     /// Answers JOBS.

@@ -11,7 +11,7 @@
 use mutirao_farm::loans::{Counts, Loans};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::slots::Side;
-use mutirao_wire::{BorrowedWorker, Epoch, ServerId, Terms, WorkerAlive, WorkersReport};
+use mutirao_wire::{BorrowedWorker, Epoch, ReportNames, ServerId, Terms, WorkerAlive, WorkersReport};
 
 use super::subjects::Roster;
 
@@ -47,16 +47,29 @@ impl Roster<'_> {
     /// The native guests without a loan that have no order to go, each with its owner and epoch.
     pub(super) fn orphans(&self) -> Vec<(ServerId, ServerId, Epoch)> {
         let loan = |worker: &ServerId| self.loans.as_deref()?.terms(worker, self.own.now)?.loan_id;
-        self.farm.staying_guests().filter(|(worker, ..)| loan(worker).is_none()).collect()
+        // The loans of foreign owners have no id.
+        let is_guest = |worker: &ServerId| self.loans.as_deref().is_some_and(|loans| loans.is_guest(worker));
+        self.farm.staying_guests().filter(|(worker, ..)| loan(worker).is_none() && !is_guest(worker)).collect()
     }
 
     /// The figures for the supervisor.
     pub(super) fn report(&self) -> WorkersReport {
-        let lent = self.lent().map(|(_, borrower)| BorrowedWorker { out: true, peer: borrower.to_string() });
-        let guests: SortedMap<&ServerId, &str> = self.farm.owners().chain(self.arriving()).collect();
-        let guests = guests.into_values().map(|owner| BorrowedWorker { out: false, peer: owner.to_owned() });
-        let away_from_home = lent.chain(guests).collect();
+        let away_from_home = self.away_from_home().map(|(_, item)| item).collect();
         WorkersReport { home: self.counts().local, away_from_home, ..self.farm.figures(self.own.now) }
+    }
+
+    /// The names for the report. Those that only repeat an id are left out.
+    pub(super) fn report_names(&self) -> ReportNames {
+        let given = |id: &ServerId, name: &str| (name != id.short() && name != id.as_str()).then(|| name.to_owned());
+        let workers = self.away_from_home().map(|(id, _)| given(id, self.farm.name_of(id))).collect();
+        ReportNames { master: given(&self.own.identity.server_id, &self.own.identity.name), workers }
+    }
+
+    /// The lent workers, and then the borrowed ones.
+    fn away_from_home(&self) -> impl Iterator<Item = (&ServerId, BorrowedWorker)> {
+        let lent = self.lent().map(|(id, borrower)| (id, BorrowedWorker { out: true, peer: borrower.to_string() }));
+        let guests: SortedMap<&ServerId, &str> = self.farm.owners().chain(self.arriving()).collect();
+        lent.chain(guests.into_iter().map(|(id, owner)| (id, BorrowedWorker { out: false, peer: owner.to_owned() })))
     }
 
     /// Own workers that are reserved, on their way, at a borrower or running its jobs, each with its borrower.

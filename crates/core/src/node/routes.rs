@@ -12,8 +12,9 @@ use mutirao_wire::{
 
 use super::Node;
 use super::comm::stopping;
+use super::inner_calls::answers_inner_call;
 use super::intake::query_job;
-use super::work::not_a_master;
+use super::work::{as_order, not_a_master};
 
 impl Node {
     pub(super) fn message(&mut self, link: LinkId, message: Message, now: Time) {
@@ -21,6 +22,7 @@ impl Node {
         if let Body::Course(envelope) = body {
             return self.course_message(link, *envelope, now);
         }
+        let body = if self.worker.is_some() { as_order(body, &self.own.identity.server_id) } else { body };
         if self.is_session(link) && !matches!(body, Body::Heartbeat(_)) {
             return self.master_says(link, id, body, now);
         }
@@ -106,8 +108,15 @@ impl Node {
             Body::LoanAnswer(_) | Body::LoanDone(_) if link.is_outbound() => {
                 self.lending().late_answer(link, id.as_ref(), &body, now)
             }
+            Body::Move(order) if link.is_outbound() => self.work().order_after_heartbeat(link, *order, now),
+            // Only a foreign peer of an open node may use the link of this node's heartbeats for its own requests.
+            Body::LoanRequest(_) | Body::Release(_) | Body::Returned(_)
+                if link.is_outbound()
+                    && (self.own.protected || !self.registry.row_on(link).is_some_and(|row| row.is_stranger())) => {}
             Body::Query { user } if link.is_outbound() => self.work().task_after_heartbeat(link, &user, now),
-            Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_) | Body::Broadcast(_) if link.is_outbound() => {
+            Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_)
+                if link.is_outbound() =>
+            {
                 self.comm.refuse_work(link, id, &body)
             }
             request => {
@@ -119,6 +128,9 @@ impl Node {
 
     /// Handles a message on a link of this worker to its master.
     fn master_says(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) {
+        if answers_inner_call(id.as_ref(), &body) {
+            return self.caller().call_answered(id.as_ref(), body, now);
+        }
         if let Body::WorkerWelcome(welcome) = &body {
             self.work().welcomed(link, welcome);
         }
@@ -133,9 +145,9 @@ impl Node {
         self.worker.as_ref().is_some_and(|worker| worker.is_session(link))
     }
 
-    /// Asks the native worker on this link for reports, if there are services.
+    /// Asks the native worker on this link for reports, if there are services, or stopped ones whose lines it may have.
     pub(super) fn invite(&mut self, link: LinkId, now: Time) {
-        let has_services = self.group.as_ref().is_some_and(|group| !group.services().records.is_empty());
+        let has_services = self.group.as_ref().is_some_and(|group| group.services().knows_any());
         if has_services && self.farm.native_on(link).is_some() {
             // Its welcome comes first.
             self.carry_out_farm(now);
@@ -161,12 +173,20 @@ impl Node {
             Body::Kick(job) => self.jobs().change_job(reply, JobTask::Kick, &job, now),
             Body::Jobs(query) => self.jobs().list_jobs(&reply, &query, now),
             Body::Records(_) | Body::Batches(_) | Body::Queues(_) => self.jobs().records_request(&reply, &body, now),
+            Body::Timeline(query) => self.jobs().timeline(&reply, &query, now),
             Body::Copy(request) if !link.is_outbound() => self.copier().copy_request(reply, *request, now),
             Body::Disk(query) if query.disk => self.figures().disk(&reply, now),
-            Body::Doctor | Body::Disk(_) => self.figures().doctor(&reply),
+            // Only the event loop knows the credentials, so it fills in the answer.
+            Body::Expiry(query) if query.expiry => self.comm.reply(&reply, Body::ExpiryAnswer(Box::default())),
+            Body::Doctor | Body::Disk(_) | Body::Expiry(_) => self.figures().doctor(&reply),
             Body::Stats => self.figures().stats(&reply, now),
             Body::Call(call) => self.caller().call(reply, *call, now),
             Body::Broadcast(broadcast) => self.caller().broadcast(reply, &broadcast, now),
+            Body::InnerCall(call) => self.caller().inner_call(reply, *call, now),
+            Body::Withdrawal(withdrawal) if withdrawal.withdraw => {
+                self.calls.withdraw(&reply);
+                self.comm.unanswered(&reply);
+            }
             Body::Calls => self.caller().list_instances(&reply),
             Body::WhereTo { hops } => self.caller().where_to(&reply, hops),
             Body::Workers { after } => self.figures().workers(&reply, after.as_ref(), now),
@@ -224,8 +244,9 @@ impl Node {
             Body::Submit(_) | Body::SubmitWith(_) | Body::Query { .. } => is_worker().or_else(stops),
             Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) => is_worker().or_else(stops),
             Body::Copy(_) if !link.is_outbound() => is_worker().or_else(stops),
+            Body::InnerCall(_) => is_worker().or_else(stops),
             Body::Control(_) | Body::Broadcast(_) => stops().or_else(is_worker),
-            Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Queues(_) => is_worker(),
+            Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Queues(_) | Body::Timeline(_) => is_worker(),
             Body::Workers { .. } | Body::Stats | Body::History(_) | Body::Totals(_) => is_worker(),
             Body::Call(_) | Body::Gossip(_) => stops(),
             _ => None,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mutirao_agree::AgreementConfig;
+use mutirao_agree::fleet::Session;
 use mutirao_agree::group::{Entropy, Group, LocalNode};
 use mutirao_farm::course::{Book, Course, Settings};
 use mutirao_farm::loans::Loans;
@@ -39,8 +40,9 @@ pub struct Startup {
     default_copies: u32,
     is_protected: bool,
     gossip: Option<(u64, bool)>,
-    instance_session: Option<u64>,
+    instance_session: Option<Session>,
     stock: Option<Stock>,
+    fallback: Option<Address>,
     group: Option<(AgreementConfig, StoredGroup, [u8; 32], u64)>,
     snapshot_every: Option<u64>,
     loans: Option<(LoanConfig, u32, u64)>,
@@ -72,6 +74,7 @@ impl Startup {
             gossip: None,
             instance_session: None,
             stock: None,
+            fallback: None,
             group: None,
             snapshot_every: None,
             loans: None,
@@ -125,14 +128,19 @@ impl Startup {
         self.gossip = Some((run, has_udp));
     }
 
-    /// Declares that the event loop can run processes under guards. `session` must be random.
-    pub fn instances(&mut self, session: u64) {
+    /// Declares that the event loop can run processes under guards.
+    pub fn instances(&mut self, session: Session) {
         self.instance_session = Some(session);
     }
 
     /// Makes a worker tell what it has beside its slots. Without this call it gets no jobs with newer options.
     pub fn stock(&mut self, stock: Stock) {
         self.stock = Some(stock);
+    }
+
+    /// Names the master that a worker calls when nobody answers its discovery.
+    pub fn fallback(&mut self, master: Option<Address>) {
+        self.fallback = master;
     }
 
     /// Makes a master take part in agreement, starting from the stored state. `entropy` must come from the operating
@@ -183,10 +191,12 @@ impl Startup {
         let marks = self.values.iter().flatten().filter_map(|(_, entry)| entry.key.strip_prefix(OPEN_PREFIX));
         node.queue.set_open_batches(marks.filter_map(ServiceName::new));
         node.maintenance.grace = self.stop_grace;
-        // Other programs read numbers exactly only up to 2^53.
-        node.permits.instance_session = self.instance_session.map(|session| session >> 16);
+        node.permits.instance_session = self.instance_session;
         if let Some((worker, stock)) = node.worker.as_mut().zip(self.stock) {
             worker.set_stock(stock);
+        }
+        if let Some(worker) = &mut node.worker {
+            worker.set_fallback(self.fallback);
         }
         if let Some(history) = self.history {
             node.history = history;
@@ -251,7 +261,8 @@ impl Node {
             group: self.own.config.group.clone(),
         };
         let times = (self.own.config.timeout, self.own.config.forget);
-        let group = Group::new(settings, own, times, stored, Entropy::new(entropy), seed, now)?;
+        let mut group = Group::new(settings, own, times, stored, Entropy::new(entropy), seed, now)?;
+        group.configured_peers(self.own.config.peers.len());
         self.group = Some(Box::new(group));
         self.ledger_check.due = Some(now);
         self.registry.ask_doubles();

@@ -105,7 +105,12 @@ impl Figures<'_> {
         HelloAnswer {
             presence: self.description().presence(link),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            dialects: Dialect::ALL.iter().map(|it| it.as_str()).chain([NEWER_JOBS]).map(str::to_owned).collect(),
+            dialects: Dialect::ALL
+                .iter()
+                .map(|it| it.as_str())
+                .chain(["2026-2", NEWER_JOBS])
+                .map(str::to_owned)
+                .collect(),
             line_bytes: MAX_LINE_BYTES as u64,
             secret: self.own.protected,
             uptime: now.since(self.own.started),

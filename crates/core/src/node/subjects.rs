@@ -123,9 +123,9 @@ subjects! {
         }
         /// Serves calls, here or elsewhere.
         Caller as caller {
-            reads: own, load, registry, group, marks, maintenance;
-            changes: comm, farm, calls;
-            uses: availability, directory;
+            reads: own, load, registry, group, gossip, cluster, marks, maintenance;
+            changes: comm, farm, calls, distant_calls;
+            uses: availability, directory, members;
         }
         /// Speaks generation 2026/2 and the smaller dialects that have steps of their own.
         Classroom as classroom {
@@ -170,7 +170,7 @@ subjects! {
         }
         /// Connects the loans with other masters and with the ledger.
         Lending as lending {
-            reads: own, registry, worker, group, slots, marks, maintenance;
+            reads: own, registry, worker, group, slots, marks, maintenance, course;
             changes: comm, farm, loans, outgoing;
             uses: availability, directory, roster;
         }

@@ -182,6 +182,11 @@ impl<'a> CoreView<'a> {
         self.node().group_standing()
     }
 
+    /// Whether anybody uses agreement, so that people want to hear of leaders and majorities.
+    pub fn uses_agreement(self) -> bool {
+        self.node().group.as_ref().is_some_and(|group| group.is_in_use())
+    }
+
     /// A short description of the group for people. `None` if this node takes no part in agreement.
     pub fn group_summary(self, now: Time) -> Option<String> {
         self.node().group_summary(now)
@@ -195,6 +200,23 @@ impl<'a> CoreView<'a> {
     /// The ledger as text, in the form of a snapshot. `None` if this node belongs to no group.
     pub fn ledger_text(self) -> Option<String> {
         self.node().group.as_ref()?.ledger_text()
+    }
+
+    /// The sets of files that the current and the fallback revisions of services use.
+    pub fn service_inputs(self) -> impl Iterator<Item = &'a String> {
+        let records = self.node().group.iter().flat_map(|group| group.services().records.values());
+        records.flat_map(|it| it.fallback.iter().chain([&it.current])).filter_map(|it| it.spec.input.as_ref())
+    }
+
+    /// The addresses of the other members.
+    pub fn fellow_addresses(self) -> Vec<Address> {
+        let members = self.node().group.iter().filter_map(|group| group.members_answer()).flat_map(|it| it.members);
+        members.filter(|(it, _)| it.server_id != self.identity().server_id).map(|(it, _)| it.address).collect()
+    }
+
+    /// The group, which knows the services and what has happened to them. `None` on a worker.
+    pub fn group_of_services(self) -> Option<&'a mutirao_agree::group::Group> {
+        self.node().group.as_deref()
     }
 
     /// The instances that get requests, each with its service.
@@ -212,6 +234,11 @@ impl<'a> CoreView<'a> {
         self.node().farm_view(now)
     }
 
+    /// The names that belong to the report which the node has just put out.
+    pub fn report_names(self) -> mutirao_wire::ReportNames {
+        self.node().roster().report_names()
+    }
+
     /// A page of the workers, and whether more follow.
     pub fn workers_after(self, after: Option<&ServerId>, now: Time) -> (Vec<WorkerView>, bool) {
         self.node().farm.view(after, now)
@@ -227,6 +254,18 @@ impl<'a> CoreView<'a> {
         let node = self.node();
         let is_new = |offer: &ServiceOffer| !node.own.offers.iter().any(|own| own.name == offer.name);
         node.own.offers.iter().cloned().chain(node.farm.offers().into_iter().filter(is_new)).collect()
+    }
+
+    /// Whether a run serves the call of another service.
+    pub fn is_inner_call(self, run: mutirao_machine::RunId) -> bool {
+        self.node().depth_of(run) > 0
+    }
+
+    /// The calls that this node has answered, by method.
+    pub fn call_counts(
+        self,
+    ) -> impl Iterator<Item = (&'a mutirao_farm::calls::Counted, &'a mutirao_farm::calls::Tally)> {
+        self.node().calls.counts()
     }
 
     /// The number of own workers that are lent or promised, and of borrowed workers.
@@ -315,9 +354,24 @@ impl<'a> CoreView<'a> {
 
 /// A worker. Each is `None` on a master.
 impl<'a> CoreView<'a> {
+    /// The instances of services on this worker, once a master has asked for reports.
+    pub fn keeper(self) -> Option<&'a mutirao_agree::fleet::Keeper> {
+        self.node().keeper.as_deref()
+    }
+
     /// The master of this worker.
     pub fn master_address(self) -> Option<Address> {
         self.node().worker.as_ref()?.state().master
+    }
+
+    /// The link to the native master that this worker serves now.
+    pub fn native_master_link(self) -> Option<LinkId> {
+        self.node().worker.as_ref()?.native_link()
+    }
+
+    /// Whether that master serves other machines without asking for a token.
+    pub fn master_serves_anybody(self) -> bool {
+        self.node().permits.master_serves_anybody
     }
 
     /// The master for which this worker runs jobs now, and the link to it.

@@ -258,7 +258,7 @@ impl Explainer<'_> {
         );
         let drained = self.duties().why_retiring().map(|why| format!("{why}; ")).unwrap_or_default();
         format!(
-            "{drained}it is this master itself, {saturated}: {pending} jobs pending, capacity={capacity}, release={release}; \
+            "{drained}it is this master itself, {saturated}: {pending} jobs waiting, capacity={capacity}, release={release}; \
              for workers it {asks}"
         )
     }

@@ -5,7 +5,8 @@ use mutirao_machine::links::Reply;
 use mutirao_machine::{Config, Identity, LinkId, LogLevel, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Body, Datagram, ErrorAnswer, ErrorCode, EventKind, Host, Json, MasterOffer, StatusAck, WorkerMove,
+    Address, Body, Datagram, ErrorAnswer, ErrorCode, EventKind, Host, Json, MasterOffer, MoveKind, ServerId, StatusAck,
+    WorkerMove,
 };
 
 use super::subjects::Work;
@@ -23,6 +24,13 @@ impl Work<'_> {
         let Some(address) = self.registry.pause(link) else { return };
         if !worker.task_after_heartbeat(link, &address, user) {
             self.registry.go_on(link, now);
+        }
+    }
+
+    /// Handles an order to move on a link that this node has opened for its heartbeats.
+    pub(super) fn order_after_heartbeat(&mut self, link: LinkId, order: WorkerMove, now: Time) {
+        if let (Some(worker), Some(address)) = (&mut self.worker, self.registry.address_of(link)) {
+            worker.ordered_by(address, order, now);
         }
     }
 
@@ -74,14 +82,35 @@ impl Work<'_> {
     }
 
     /// Tells the worker if its master is alive, has timed out or has left.
-    pub(super) fn master_news(&mut self, kind: EventKind, address: &Address, now: Time) {
+    pub(super) fn master_news(&mut self, kind: EventKind, id: Option<&ServerId>, address: &Address, now: Time) {
         let Some(worker) = &mut self.worker else { return };
+        if let Some(id) = id {
+            worker.master_named(address, id);
+        }
         match kind {
             EventKind::PeerAlive => worker.master_alive(address, now),
             EventKind::PeerTimeout | EventKind::PeerLeft => worker.master_timeout(address, now),
             _ => {}
         }
     }
+}
+
+/// Some borrowers send `COMMAND_RELEASE` to the worker `own` itself. For it, that is an order to go home.
+pub(super) fn as_order(body: Body, own: &ServerId) -> Body {
+    if !matches!(&body, Body::Release(release) if release.workers.contains(own)) {
+        return body;
+    }
+    let kind = MoveKind::Return;
+    let order = WorkerMove {
+        kind,
+        target: None,
+        target_id: None,
+        target_name: None,
+        dialect: None,
+        registers: false,
+        native: None,
+    };
+    Body::Move(Box::new(order))
 }
 
 /// The state machine of a node that is a worker.

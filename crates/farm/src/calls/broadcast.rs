@@ -93,7 +93,9 @@ impl Calls {
                 Ok(at) => {
                     let call = self.new_key();
                     self.out.notice(match at {
-                        Place::Peer(link) => Notice::Pass { call, link, request: passed.clone() },
+                        Place::Peer(_) | Place::Distant(_) => {
+                            Notice::Pass { call, at: at.clone(), request: passed.clone() }
+                        }
                         _ => Notice::Try { call, at: at.clone(), request: request.call() },
                     });
                     gathering.parts.insert(call, (server_id, at));

@@ -10,17 +10,24 @@
 //!
 //! The executor, the farm and the registry know who offers a service. The node collects the candidates and passes them
 //! in. This state machine tracks the current calls, and the instances that failed recently.
+//!
+//! An *inner* call is one that a service makes. Its errors have `RETRY` whenever another attempt may succeed, because
+//! whether that is safe is decided for the job or call in which it is nested.
 
 mod breaker;
 mod broadcast;
+mod counts;
 
 use breaker::Breakers;
 use broadcast::Gathering;
+use counts::Counts;
+pub use counts::{Counted, Tally};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{LinkId, Machine, Outbox, Outcome, RunId};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::inner_call::{InnerCall, MAX_DEPTH};
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{Body, Broadcast, Call, CallAnswer, ErrorAnswer, ErrorCode, JobId, ServerId};
+use mutirao_wire::{Address, Attempt, Body, Broadcast, Call, CallAnswer, ErrorAnswer, ErrorCode, JobId, ServerId};
 
 use super::farm::WorkerKey;
 
@@ -30,11 +37,23 @@ const MAX_CALLS: usize = 65_536;
 /// Maximum number of instances that one call tries.
 const MAX_TRIES: usize = 4;
 
-/// Identifies a current call. Keys are never reused.
+/// The bits of a key above these hold the depth of its call.
+const NUMBER_BITS: u32 = 56;
+
+/// Identifies a current call, and tells its depth. Keys are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallKey(u64);
 
 impl CallKey {
+    fn nested(number: u64, depth: u32) -> CallKey {
+        CallKey(number | (u64::from(depth) << NUMBER_BITS))
+    }
+
+    /// In how many jobs and calls this one is nested: 0 for that of a client.
+    pub fn depth(self) -> u32 {
+        (self.0 >> NUMBER_BITS) as u32
+    }
+
     /// The run for this call on this node itself. It is odd; the runs of a worker's jobs are even.
     pub fn run(self) -> RunId {
         RunId(self.0 * 2 + 1)
@@ -45,14 +64,20 @@ impl CallKey {
         (run.0 % 2 == 1).then_some(CallKey(run.0 / 2))
     }
 
-    /// The job id with which workers get this call: `call-<n>`.
+    /// The job id with which workers get this call: `call-<n>`, or `call-<n>.<depth>` for an inner call.
     pub fn job_id(self) -> JobId {
-        JobId::new(format!("call-{}", self.0)).expect("short and without blanks")
+        let id = match self.depth() {
+            0 => format!("call-{}", self.0),
+            depth => format!("call-{}.{depth}", self.0 % (1 << NUMBER_BITS)),
+        };
+        JobId::new(id).expect("short and without blanks")
     }
 
     /// The call with this job id.
     pub fn of_job(id: &JobId) -> Option<CallKey> {
-        id.as_str().strip_prefix("call-")?.parse().ok().map(CallKey)
+        let rest = id.as_str().strip_prefix("call-")?;
+        let (number, depth) = rest.split_once('.').unwrap_or((rest, "0"));
+        Some(CallKey::nested(number.parse().ok()?, depth.parse().ok()?))
     }
 
     /// The `ID` with which a peer is asked: `c<n>`. The `ID`s of heartbeats are plain numbers.
@@ -80,8 +105,10 @@ pub struct Candidate {
 pub enum Place {
     Here,
     Worker(WorkerKey),
-    /// A native peer, on the registry's link to it.
+    /// A native peer, on the registry's link to it. For an inner call at a worker: its master, on their session.
     Peer(LinkId),
+    /// A master that only gossip knows, on a connection for this call alone.
+    Distant(Box<Address>),
 }
 
 /// What [`Calls`] tells the rest of the node.
@@ -90,9 +117,9 @@ pub enum Notice {
     /// Send the call to this instance. The node reports the result with [`Calls::ended`], [`Calls::lost`] or
     /// [`Calls::refused`].
     Try { call: CallKey, at: Place, request: Call },
-    /// Pass a broadcast on to the peer on this link. The node reports its answer with [`Calls::gathered`], and failures
+    /// Pass a broadcast on to this master. The node reports its answer with [`Calls::gathered`], and failures
     /// like those of a call.
-    Pass { call: CallKey, link: LinkId, request: Broadcast },
+    Pass { call: CallKey, at: Place, request: Broadcast },
     /// Stop the call, because nobody waits for it any more.
     Stop { call: CallKey, at: Place },
 }
@@ -101,6 +128,8 @@ pub enum Notice {
 struct Pending {
     reply: Reply,
     request: Call,
+    /// For an inner call at a worker: the order of its master in which it is nested.
+    origin: Option<Attempt>,
     begun: Time,
     deadline: Time,
     /// The instance that has the call now.
@@ -118,6 +147,7 @@ pub struct Calls {
     /// The calls by the links of their clients and instances, so that a closed link finds its calls quickly.
     on_links: SortedSet<(LinkId, CallKey)>,
     breakers: Breakers,
+    counts: Counts,
     broadcasts: Vec<Gathering>,
     next: u64,
     out: Outbox<Notice>,
@@ -127,12 +157,78 @@ impl Calls {
     /// Starts a call. `candidates`: the instances that offer the method, best first. `missing`: explains why there are
     /// none.
     pub fn begin(&mut self, reply: Reply, request: Call, candidates: Vec<Candidate>, missing: String, now: Time) {
+        self.admit(reply, request, 0, candidates, missing, now);
+    }
+
+    /// Like [`Calls::begin`], for the call of a service.
+    pub fn begin_inner(
+        &mut self,
+        reply: Reply,
+        mut request: InnerCall,
+        candidates: Vec<Candidate>,
+        missing: String,
+        now: Time,
+    ) {
+        let refusal = match (request.service.as_str(), request.method.as_str()) {
+            ("shell", _) | ("system", "invalidate") => "services may not call this method".to_owned(),
+            _ if request.depth > MAX_DEPTH => {
+                format!("calls are nested more than {MAX_DEPTH} deep, so services probably call each other without end")
+            }
+            _ => {
+                let origin = request.origin.take();
+                let depth = request.depth.max(1);
+                let call = self.admit(reply, request.into_call(), depth, candidates, missing, now);
+                if let Some(pending) = call.and_then(|call| self.pending.get_mut(&call)) {
+                    pending.origin = origin;
+                }
+                return;
+            }
+        };
+        self.out.error(reply, ErrorAnswer { retry: false, ..ErrorAnswer::new("CALL", ErrorCode::Failed, refusal) });
+    }
+
+    /// The order of this worker's master in which an inner call is nested.
+    pub fn origin(&self, call: CallKey) -> Option<&Attempt> {
+        self.pending.get(&call)?.origin.as_ref()
+    }
+
+    /// Stops the call that came with the same link and `ID` as this request, and answers it.
+    pub fn withdraw(&mut self, like: &Reply) {
+        let range = (like.link, CallKey(0))..=(like.link, CallKey(u64::MAX));
+        let found = self.on_links.range(range).find_map(|(_, call)| {
+            let reply = &self.pending.get(call)?.reply;
+            (reply.link == like.link && reply.id == like.id).then(|| (*call, reply.clone()))
+        });
+        if let Some((call, reply)) = found {
+            self.give_up(call);
+            let error = ErrorAnswer::new("CALL", ErrorCode::Failed, "stopped, because nobody waits for its result");
+            self.out.error(reply, ErrorAnswer { retry: true, ..error });
+        }
+    }
+
+    /// The answered calls of each method since the start.
+    pub fn counts(&self) -> impl Iterator<Item = (&Counted, &Tally)> {
+        self.counts.0.iter().map(|(counted, tally)| (counted, &**tally))
+    }
+
+    /// Starts a call, or answers why it cannot.
+    fn admit(
+        &mut self,
+        reply: Reply,
+        request: Call,
+        depth: u32,
+        candidates: Vec<Candidate>,
+        missing: String,
+        now: Time,
+    ) -> Option<CallKey> {
         if self.pending.len() >= MAX_CALLS {
             let detail = format!("{MAX_CALLS} calls are under way; try again later");
-            return self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::Busy, detail));
+            self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::Busy, detail));
+            return None;
         }
         if candidates.is_empty() {
-            return self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::NoService, missing));
+            self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::NoService, missing));
+            return None;
         }
         // Instances that failed recently are tried last. If all did, they are still better than none.
         let (mut order, failing): (Vec<Candidate>, Vec<Candidate>) =
@@ -140,7 +236,7 @@ impl Calls {
         order.extend(failing);
         order.truncate(MAX_TRIES);
         let at = order.remove(0);
-        let call = self.new_key();
+        let call = CallKey::nested(self.new_key().0, depth);
         let deadline = now + request.timeout;
         self.out.notice(Notice::Try { call, at: at.at.clone(), request: request.clone() });
         self.agenda.insert((deadline, call));
@@ -148,8 +244,9 @@ impl Calls {
         if let Place::Peer(link) = at.at {
             self.on_links.insert((link, call));
         }
-        self.pending
-            .insert(call, Box::new(Pending { reply, request, begun: now, deadline, at, next: order, tries: 1 }));
+        let pending = Pending { reply, request, origin: None, begun: now, deadline, at, next: order, tries: 1 };
+        self.pending.insert(call, Box::new(pending));
+        Some(call)
     }
 
     /// Handles the answer of an instance. `by`: the instance that served the call, if it is not the one that was asked.
@@ -166,7 +263,7 @@ impl Calls {
         match outcome {
             Outcome::Ok(result) => {
                 self.breakers.succeeded(&pending.at.server_id);
-                let Some(pending) = self.finish(call) else { return };
+                let Some(pending) = self.conclude(call, false, now) else { return };
                 let served_by = by.unwrap_or(pending.at.server_id);
                 let answer = CallAnswer { result, served_by, reason: pending.request.ignored };
                 self.out.answer(pending.reply, Body::CallAnswer(Box::new(answer)));
@@ -178,11 +275,11 @@ impl Calls {
                 if retry && pending.at.idempotent && self.try_next(call, now) {
                     return;
                 }
-                let Some(pending) = self.finish(call) else { return };
+                let Some(pending) = self.conclude(call, true, now) else { return };
                 // A field that was ignored may be the cause.
                 let ignored = pending.request.ignored.map(|ignored| format!("; {ignored}")).unwrap_or_default();
                 let mut error = ErrorAnswer::new("CALL", ErrorCode::Failed, detail + &ignored);
-                error.retry = retry && pending.at.idempotent;
+                error.retry = retry && (pending.at.idempotent || call.depth() > 0);
                 self.out.error(pending.reply, error);
             }
         }
@@ -201,7 +298,7 @@ impl Calls {
         if self.try_next(call, now) {
             return;
         }
-        let Some(pending) = self.finish(call) else { return };
+        let Some(pending) = self.conclude(call, true, now) else { return };
         self.out.error(pending.reply, ErrorAnswer { task: "CALL".to_owned(), ..error });
     }
 
@@ -217,10 +314,10 @@ impl Calls {
         if pending.at.idempotent && self.try_next(call, now) {
             return;
         }
-        let Some(pending) = self.finish(call) else { return };
+        let Some(pending) = self.conclude(call, true, now) else { return };
         let detail = format!("{} was lost while it served the call: {reason}", pending.at.server_id.tag());
         let mut error = ErrorAnswer::new("CALL", ErrorCode::Lost, detail);
-        error.retry = pending.at.idempotent;
+        error.retry = pending.at.idempotent || call.depth() > 0;
         self.out.error(pending.reply, error);
     }
 
@@ -272,9 +369,11 @@ impl Calls {
         self.breakers.failed(&pending.at.server_id, now);
         let waited = Seconds(now.since(pending.begun));
         let detail = format!("no answer from {} within {waited} s", pending.at.server_id.tag());
-        let reply = pending.reply.clone();
-        self.give_up(call);
-        self.out.error(reply, ErrorAnswer::new("CALL", ErrorCode::TimedOut, detail));
+        let Some(pending) = self.conclude(call, true, now) else { return false };
+        self.out.notice(Notice::Stop { call, at: pending.at.at });
+        let mut error = ErrorAnswer::new("CALL", ErrorCode::TimedOut, detail);
+        error.retry |= call.depth() > 0;
+        self.out.error(pending.reply, error);
         true
     }
 
@@ -282,6 +381,18 @@ impl Calls {
         if let Some(pending) = self.finish(call) {
             self.out.notice(Notice::Stop { call, at: pending.at.at });
         }
+    }
+
+    /// Removes and counts a call that is about to be answered.
+    fn conclude(&mut self, call: CallKey, is_error: bool, now: Time) -> Option<Box<Pending>> {
+        let pending = self.finish(call)?;
+        let place = match pending.at.at {
+            Place::Here => mutirao_wire::Place::Here,
+            Place::Worker(_) => mutirao_wire::Place::Worker,
+            Place::Peer(_) | Place::Distant(_) => mutirao_wire::Place::Peer,
+        };
+        self.counts.add(&pending.request, place, is_error, now.since(pending.begun));
+        Some(pending)
     }
 
     fn finish(&mut self, call: CallKey) -> Option<Box<Pending>> {

@@ -10,6 +10,7 @@
 mod book;
 mod exchanges;
 mod replies;
+mod trials;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,6 +26,7 @@ use mutirao_wire::course::{Envelope, LoanState, Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Address, Attempt, Body, ServerId, quote};
 pub use replies::{Asker, Seen};
+pub use trials::Trials;
 use uuid::Uuid;
 
 /// How long a request waits for its answer.
@@ -168,8 +170,11 @@ pub struct Course {
     pub neighbours: SortedMap<Address, Neighbour>,
     /// When to try this generation on links whose first heartbeat has no answer. `None`: peers are never tried.
     pub probes: Option<SortedMap<LinkId, Time>>,
+    pub trials: Trials,
     /// When an offer of this master expires, or when to ask the owner about a borrowed worker that is not here.
     pub loans_due: SortedMap<Uuid, Time>,
+    /// Since when the worker of an open borrowed loan is not here.
+    pub missed_since: SortedMap<Uuid, Time>,
     pub next_report: Time,
     /// Whether the last report was delivered.
     pub was_reported: Option<bool>,
@@ -197,7 +202,9 @@ impl Course {
             sessions: SortedMap::new(),
             neighbours: SortedMap::new(),
             probes: None,
+            trials: Trials::default(),
             loans_due: SortedMap::new(),
+            missed_since: SortedMap::new(),
             next_report: Time::ZERO,
             was_reported: None,
             is_durable: false,

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   ALIVE ───────────────> QUERY, or else NO_TASK at the end of the input (ACK for programs that then send TASK REQUEST)
-//!   ALIVE with a job ────> the same QUERY again: the worker restarted, or its STATUS was lost
+//!   ALIVE with a job ────> the same QUERY again, three times at most: the worker restarted, or its STATUS was lost
 //!   ALIVE after a push ──> nothing: the pushed QUERY is the answer
 //!   3 s of silence ──────> the worker waits to be pushed: it gets one QUERY unasked, and no more until it answers
 //!   STATUS on any link ──> matched by WORKER_UUID, or else by the link; ACK when the result is recorded
@@ -33,6 +33,10 @@ const QUERY: &str = "query";
 
 /// How long a worker that asks by heartbeats may have a job before it is sent the job again.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
+
+/// How often a job is sent again to a worker that asks without reporting it, and how many NOK without a job are
+/// acknowledged on one link.
+const MAX_REPEATS: u8 = 3;
 
 impl Farm {
     /// Handles an ALIVE from a foreign worker that asks for work.
@@ -151,18 +155,27 @@ impl Farm {
     pub(super) fn asks(&mut self, key: WorkerKey, reply: Reply, requested: bool) {
         // Answer its last question first, if it asked before within this input or was not answered yet.
         self.decline(key);
+        if self
+            .workers
+            .get(&key)
+            .and_then(Worker::foreign)
+            .is_some_and(|it| it.repeats >= MAX_REPEATS && !it.is_enrolled)
+        {
+            self.lose_job(key, "asks for work again and again, and does not report");
+        }
         let now = self.now;
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let awaited = worker.is_awaited();
-        let user = worker.running.values().find_map(|running| running.order.as_ref()).map(|order| user(&order.params));
+        let job = worker.running.values().find_map(|running| running.order.as_ref()).map(|order| query(&order.params));
         let Some(foreign) = worker.foreign_mut() else { return };
-        match (&mut foreign.stage, user) {
-            (Stage::Working { pushed }, Some(user)) if awaited => {
+        match (&mut foreign.stage, job) {
+            (Stage::Working { pushed }, Some(query)) if awaited => {
                 if pushed.take() == Some(reply.link) {
                     self.out.push(Effect::Unanswered { reply });
                 } else {
+                    foreign.repeats = foreign.repeats.saturating_add(1);
                     worker.running.iter_mut().for_each(|(_, running)| running.begun = now);
-                    self.out.answer(reply, Body::Query { user });
+                    self.out.answer(reply, query);
                 }
             }
             // Nobody waits for its last job any more, so it may get a new one.
@@ -179,17 +192,18 @@ impl Farm {
     /// Sends an attempt to a worker, as the answer to its question or unasked. The attempt must already be in the
     /// worker's table.
     pub(super) fn foreign_order(&mut self, key: WorkerKey, order: &JobOrder) {
-        let user = user(&order.params);
+        let query = query(&order.params);
         self.asking.remove(&key);
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let link = worker.link;
         let Some(foreign) = worker.foreign_mut() else { return };
+        foreign.repeats = 0;
         match std::mem::replace(&mut foreign.stage, Stage::Working { pushed: None }) {
-            Stage::Asking { reply, .. } => self.out.answer(reply, Body::Query { user }),
+            Stage::Asking { reply, .. } => self.out.answer(reply, query),
             _ => {
                 foreign.stage = Stage::Working { pushed: link };
                 if let Some(link) = link {
-                    self.out.send(link, Message::plain(Body::Query { user }));
+                    self.out.send(link, Message::plain(query));
                 }
             }
         }
@@ -229,6 +243,13 @@ impl Farm {
         true
     }
 
+    /// Counts a NOK of an unknown worker, and returns whether it gets an ACK. Some workers answer each ACK with a NOK.
+    pub(super) fn acknowledges_stray(&mut self, link: LinkId) -> bool {
+        let count = self.strays.entry(link).or_default();
+        *count = count.saturating_add(1);
+        *count <= MAX_REPEATS
+    }
+
     /// Gives the job of a worker to another one, because the worker has closed its connection and not reported in time.
     pub(super) fn give_up_report(&mut self, key: WorkerKey) {
         let now = self.now;
@@ -236,8 +257,14 @@ impl Farm {
         let overdue = |foreign: &&mut Foreign| foreign.reports_until().is_some_and(|until| until <= now);
         let Some(gone) = worker.foreign_mut().filter(overdue).and_then(|foreign| foreign.gone.take()) else { return };
         let silent = Seconds(now.since(gone));
+        self.lose_job(key, &format!("has closed its connection and has not reported for {silent} s"));
+    }
+
+    /// Counts the attempt of a worker as lost. `why` continues a sentence that begins with the worker.
+    fn lose_job(&mut self, key: WorkerKey, why: &str) {
+        let Some(worker) = self.workers.get_mut(&key) else { return };
         let id = worker.id.clone();
-        let reason = format!("worker {id} has closed its connection and has not reported for {silent} s");
+        let reason = format!("worker {id} {why}");
         for (attempt, running) in worker.running.iter_mut().filter(|(_, running)| !running.unwanted) {
             // If it reports after all, the first result counts.
             running.unwanted = true;
@@ -343,7 +370,12 @@ fn name_of(id: &ServerId) -> String {
     name
 }
 
-/// The `USER` of a job: that member of its `PARAMS`, or else all of them.
-fn user(params: &Json) -> Json {
-    params.member("USER").unwrap_or_else(|| params.clone())
+/// The QUERY for a job. Its `USER` is that member of the `PARAMS`, or else all of them.
+fn query(params: &Json) -> Body {
+    match params.member("USER") {
+        Some(_) if params.value().as_object().is_some_and(|members| members.len() > 1) => {
+            Body::QueryWith(params.clone())
+        }
+        user => Body::Query { user: user.unwrap_or_else(|| params.clone()) },
+    }
 }

@@ -305,7 +305,11 @@ fn merged(name: &ServiceName, offers: &[&ServiceOffer]) -> Option<ServiceOffer> 
             && (any || methods.contains(method))
     };
     let idempotent = twice.into_iter().filter(by_all).take(MAX_METHODS).cloned().collect();
-    Some(ServiceOffer { name: name.clone(), methods, idempotent })
+    // While workers have different versions, that of the first one is shown.
+    let described = offers.iter().find(|offer| offer.version().or(offer.description()).is_some());
+    let version = described.and_then(|offer| offer.version()).unwrap_or_default();
+    let description = described.and_then(|offer| offer.description()).unwrap_or_default();
+    Some(ServiceOffer { name: name.clone(), methods, idempotent }.described(version, description))
 }
 
 /// Merges offers with the same name.

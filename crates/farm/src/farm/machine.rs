@@ -38,6 +38,8 @@ pub struct Farm {
     /// Links on which foreign workers of this master were pushed an order to go, each with the worker and its host. The
     /// links are still open, and nothing has arrived on them since.
     pub(super) pushed: SortedMap<LinkId, (ServerId, IpAddr)>,
+    /// How many NOK without a job each open link has brought.
+    pub(super) strays: SortedMap<LinkId, u8>,
     /// The addresses that foreign workers gave in heartbeats.
     pub(super) listening: SortedMap<ServerId, Address>,
     /// Foreign workers that asked for work in the current input and have no answer yet.
@@ -108,6 +110,7 @@ impl Farm {
             by_link: SortedMap::new(),
             index: Index::default(),
             pushed: SortedMap::new(),
+            strays: SortedMap::new(),
             listening: SortedMap::new(),
             asking: SortedSet::new(),
             calls: SortedMap::new(),
@@ -195,6 +198,9 @@ impl Farm {
                 self.out.log_limited(LogLevel::Warn, "STATUS of a sender without an id", text);
                 self.out.push(Effect::Unanswered { reply });
             }
+            (_, None) if !status.ok && !self.acknowledges_stray(reply.link) => {
+                self.out.push(Effect::Unanswered { reply })
+            }
             (id, None) => {
                 let who = id.as_ref().map_or("a worker without WORKER_UUID", ServerId::as_str);
                 let text = format!("{who} has finished a job, but it has none here: acknowledged and ignored");
@@ -258,6 +264,7 @@ impl Farm {
     pub fn closed(&mut self, link: LinkId, now: Time) {
         self.advance(now);
         self.give_back(link);
+        self.strays.remove(&link);
         if let Some((worker, _)) = self.pushed.remove(&link) {
             self.out.notice(Notice::WentAway { worker });
         }

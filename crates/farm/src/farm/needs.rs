@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use mutirao_machine::attempts::Loss;
+use mutirao_machine::room::Room;
 use mutirao_machine::{JobNumber, LinkId};
 use mutirao_wire::needs::{JobNeeds, Stock};
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
@@ -14,7 +15,6 @@ use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceNam
 use super::machine::Farm;
 use super::worker::Worker;
 use super::{Notice, WorkerKey};
-use crate::room::Room;
 
 /// In `WORKERS`, this stands between the reason for the state of a worker and what the worker has.
 pub const HAS: &str = "; it has ";

@@ -252,10 +252,9 @@ impl Farm {
         let own = self.workers.values().filter(|worker| worker.owner.is_none());
         let own = own.filter(|worker| worker.foreign().is_none_or(|it| !it.only_asks));
         own.map(|worker| {
-            // A worker that answers unknown lines with an error would not understand an order to go.
             let quiet = worker.running.is_empty()
                 && worker.native().is_none_or(|native| native.offered == 0)
-                && worker.foreign().is_none_or(|it| !matches!(it.stage, Stage::Reported) && !it.objects);
+                && worker.foreign().is_none_or(|it| !matches!(it.stage, Stage::Reported));
             let remote = worker.link.and_then(|link| links.get(link)).map(|link| link.remote);
             Candidate {
                 worker: worker.id.clone(),
@@ -310,6 +309,11 @@ impl Farm {
     /// Whether a worker here belongs to another master. `None`: it is not here.
     pub fn is_borrowed(&self, worker: &ServerId) -> Option<bool> {
         Some(self.get(worker)?.owner.is_some())
+    }
+
+    /// Since when a foreign worker is here as one of this master's own.
+    pub fn own_since(&self, worker: &ServerId) -> Option<Time> {
+        Some(self.get(worker).filter(|it| it.owner.is_none())?.foreign()?.joined)
     }
 
     /// Whether a foreign worker has sent something on another link since then.

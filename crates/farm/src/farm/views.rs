@@ -2,7 +2,7 @@
 
 use mutirao_machine::LinkId;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Permille, ServerId, ServiceName, WorkerState, WorkersReport, quote};
+use mutirao_wire::{Attempt, Permille, ServerId, ServiceName, WorkerState, WorkersReport, quote};
 
 use super::WorkerKey;
 use super::machine::Farm;
@@ -26,6 +26,12 @@ impl Farm {
     /// How many slots a worker has. `None`: it is not known, or it drains and so reports none.
     pub fn slots_of(&self, id: &ServerId) -> Option<u32> {
         Some(self.get(id)?.native().map_or(1, |native| native.slots)).filter(|slots| *slots > 0)
+    }
+
+    /// Whether the native worker on this link has this attempt or call from this master.
+    pub fn has_ordered(&self, link: LinkId, order: &Attempt) -> bool {
+        let Some(worker) = self.by_link.get(&link).and_then(|key| self.workers.get(key)) else { return false };
+        worker.native().is_some_and(|it| it.calls.contains(&order.job_id) || worker.running.get(order).is_some())
     }
 
     /// Whether this worker is known and native.

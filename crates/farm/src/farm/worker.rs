@@ -133,12 +133,16 @@ pub(super) struct Foreign {
     pub(super) listens: Option<Address>,
     /// The state of the connection that orders it to go.
     pub(super) call: Call,
-    /// It answers NO_TASK and ACK with NOK. So it gets neither of them, nor an order to go.
+    /// It answers NO_TASK and ACK with NOK. So it gets neither of them.
     pub(super) objects: bool,
     /// When its connection closed, if it has a job.
     pub(super) gone: Option<Time>,
     /// The longest time so far between its order and a report on another connection.
     pub(super) slowest: Duration,
+    /// How often its job was sent again.
+    pub(super) repeats: u8,
+    /// When it joined the farm.
+    pub(super) joined: Time,
 }
 
 /// A connection from this master to a foreign worker.
@@ -165,6 +169,8 @@ impl Foreign {
             objects: false,
             gone: None,
             slowest: Duration::ZERO,
+            repeats: 0,
+            joined: now,
         }
     }
 

@@ -20,7 +20,7 @@
 //! - **At home, or without an owner**, it obeys every order with a higher epoch. It believes what a welcome says about
 //!   the owner, its address and the epoch.
 //! - **At a borrower**, it only obeys a RETURN that names its loan and is not lower than the order that it obeyed. It
-//!   goes to the home address that it already knows. It believes the remaining lease, within what its owner allowed.
+//!   goes to the home address that it already knows. A foreign borrower sends it home with any order. It believes the remaining lease, within what its owner allowed.
 //! - **At a master that took it as an orphan**, it obeys a RETURN without a loan, and a REDIRECT of a higher
 //!   generation, which means that it was adopted. It believes in a new owner of a higher generation. It believes a new
 //!   address of its owner only from the owner itself.
@@ -36,11 +36,16 @@ use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, Epoch, LoanId, MoveKind, NativeMove, ServerId, Terms, WorkerMove};
 
 use super::Standing;
+use super::masters::{ROUND_FIRST, backoff};
 use super::phases::{Owner, Place, Worker};
+use super::session::ANSWER;
 use crate::loans::longest_stay;
 
 /// How long a worker may finish its jobs after its lease has ended, so that jobs that are almost done are not repeated.
 const GRACE: Duration = Duration::from_secs(10);
+
+/// How many loans of a foreign owner may follow each other closely before the worker pauses between them.
+const HASTY_LOANS: u32 = 2;
 
 /// Where a worker belongs and works, as seen from outside.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -64,6 +69,10 @@ pub(super) struct Assignment {
     pub(super) owner: Option<ServerId>,
     /// The address of its owner.
     pub(super) home: Option<Address>,
+    /// The address of the last master that was no borrower, and the id in its answers to heartbeats.
+    named: Option<(Address, ServerId)>,
+    /// How often in a row a foreign owner has lent it again soon, and until when that would be soon.
+    haste: (u32, Time),
     /// Its current loan, or the one that it is moving for.
     pub(super) loan: Option<Loan>,
     /// A move that it starts when its jobs are done.
@@ -117,7 +126,11 @@ impl Assignment {
         let owner = || self.owner.as_ref().map(|owner| owner.as_str().to_owned());
         match &self.home {
             Some(home) if home == address => None,
-            Some(home) => owner().or_else(|| Some(home.to_string())),
+            Some(home) => {
+                // Borrowers look the owner up among their neighbours, which they know by this id.
+                let named = self.named.as_ref().filter(|(at, _)| at == home).map(|(_, id)| id.to_string());
+                owner().or(named).or_else(|| Some(home.to_string()))
+            }
             None => owner(),
         }
     }
@@ -136,6 +149,11 @@ impl Assignment {
     /// Whether the worker was lent to the master at `address`, which is not its home.
     pub(super) fn is_lent_to(&self, address: &Address) -> bool {
         self.loan.as_ref().is_some_and(|loan| loan.at == *address) && self.home.as_ref() != Some(address)
+    }
+
+    /// Whether an owner of 2025/2 or 2026/1 has lent the worker to the master at `address`.
+    pub(super) fn is_lent_by_stranger(&self, address: &Address) -> bool {
+        self.is_lent_to(address) && self.owner.is_none() && self.loan_at(address).is_none()
     }
 
     /// Whether the master at `address` is a borrower that its owner considers a stranger.
@@ -398,6 +416,32 @@ impl Worker {
         true
     }
 
+    /// Handles an order that the master at `address` gives on the link of the heartbeats. A foreign master may give any
+    /// there, and a native owner may call its worker home from a stranger.
+    pub fn ordered_by(&mut self, address: &Address, order: WorkerMove, now: Time) {
+        let Some(here) = self.tied().map(|tie| &tie.address) else { return };
+        let may = match &order.native {
+            None => here == address && !self.is_native_owner(),
+            Some(native) => {
+                order.kind == MoveKind::Return
+                    && self.assignment.is_lent_to_stranger(here)
+                    && self.assignment.home.as_ref() == Some(address)
+                    && self.assignment.owner.as_ref() == Some(&native.owner)
+            }
+        };
+        if may {
+            self.moved(order, now);
+            self.tick(now);
+        }
+    }
+
+    /// The master at `address` has this id in its answers to heartbeats.
+    pub fn master_named(&mut self, address: &Address, id: &ServerId) {
+        if self.tied().is_some_and(|tie| tie.address == *address) && !self.assignment.is_lent_to(address) {
+            self.assignment.named = Some((address.clone(), id.clone()));
+        }
+    }
+
     /// Handles an order without an epoch, from a foreign master. It may send its own workers anywhere, and other
     /// workers only home.
     fn moved_by_stranger(&mut self, here: &Address, is_home: bool, order: WorkerMove, now: Time) {
@@ -409,6 +453,8 @@ impl Worker {
                 let loan = Loan { id: None, lease, until, last, stranger, at, registers };
                 self.begin_move(target, Some(loan), Time::FAR, "its master lends it", now);
             }
+            // Some borrowers give a worker back with REDIRECT. Wherever it points, they have stopped using the worker.
+            (MoveKind::Redirect, _) if self.assignment.is_lent_to(here) => self.go_home(now),
             (MoveKind::Return, target) if !is_home => {
                 if let Some(home) = self.assignment.home.clone().or(target) {
                     self.begin_move(home, None, Time::FAR, "it is sent home", now);
@@ -434,7 +480,7 @@ impl Worker {
         self.begin_move(at, Some(loan), Time::FAR, "its master lends it", now);
     }
 
-    /// Follows the order of a borrower of that generation to go home.
+    /// Follows the order of a foreign borrower to go home.
     pub(super) fn go_home(&mut self, now: Time) {
         if let Some(home) = self.assignment.home.clone().filter(|_| self.assignment.moving.is_none()) {
             self.begin_move(home, None, Time::FAR, "it is sent home", now);
@@ -499,6 +545,19 @@ impl Worker {
         let Some(Moving { target, loan, .. }) = self.assignment.moving.take() else { return };
         self.assignment.loan = loan;
         self.say_goodbye(Place::Nowhere { due: now }, format!("goes to {target}"));
+        if self.assignment.is_lent_by_stranger(&target) {
+            // An owner may repeat its order each time that the worker comes back from a borrower that does not take it.
+            let (before, soon) = self.assignment.haste;
+            let count = if now < soon { before.saturating_add(1) } else { 0 };
+            let pause =
+                count.checked_sub(HASTY_LOANS).map_or(Duration::ZERO, |more| backoff(ROUND_FIRST, more, &mut self.rng));
+            self.assignment.haste = (count, now + pause + ANSWER);
+            if !pause.is_zero() {
+                self.assignment.next = Some(target);
+                self.place = Place::Nowhere { due: now + pause };
+                return;
+            }
+        }
         self.choose(target, None, now);
     }
 

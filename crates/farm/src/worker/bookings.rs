@@ -2,15 +2,19 @@
 //!
 //! A stopped run keeps what it has until the executor reports its end. The master frees it at once, so the next job may
 //! arrive earlier, and then waits here. Only a job without needs does not wait for another such job.
+//!
+//! What the instances of services take is not offered to any master. A new instance waits for the jobs that still have it.
 
 use std::sync::Arc;
 
+use mutirao_machine::room::Room;
 use mutirao_machine::{Run, RunId};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::needs::{Allotment, JobNeeds, Stock};
+use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Needs};
 
-use crate::room::Room;
+use super::phases::Worker;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Booking {
@@ -29,6 +33,8 @@ pub(super) struct Bookings {
     pub(super) announced: Option<Box<JobNeeds>>,
     /// The runs of attempts, except those without needs that simply run.
     runs: SortedMap<RunId, Booking>,
+    /// The instances with needs, by their fencing numbers, each with what it has got unless it waits.
+    instances: SortedMap<u64, (Needs, Option<Arc<Allotment>>)>,
 }
 
 impl Bookings {
@@ -49,10 +55,11 @@ impl Bookings {
     /// Whether a job fits beside the `held` runs that are not stopped.
     #[inline]
     pub(super) fn admits(&self, needs: &Needs, slots: u32, held: usize) -> bool {
-        if needs.is_plain() && self.runs.is_empty() {
+        if needs.is_plain() && self.runs.is_empty() && self.instances.is_empty() {
             return true;
         }
         let mut room = self.room(slots, held);
+        self.instances.values().for_each(|(needs, _)| room.take(needs));
         for booking in self.runs.values() {
             match booking {
                 Booking::Waiting(needs, _) => room.take(needs),
@@ -74,10 +81,46 @@ impl Bookings {
     }
 
     fn allotments(&self) -> impl Iterator<Item = &Allotment> {
-        self.runs.values().filter_map(|booking| match booking {
+        let of_runs = self.runs.values().filter_map(|booking| match booking {
             Booking::Started(allotment) | Booking::Stopped(Some(allotment)) => Some(&**allotment),
             _ => None,
-        })
+        });
+        of_runs.chain(self.instances.values().filter_map(|(_, allotment)| allotment.as_deref()))
+    }
+
+    /// What nothing uses now. `held` counts the runs that are not stopped, also those that wait.
+    fn unused(&self, slots: u32, held: usize) -> Room<'_> {
+        let mut room = self.room(slots, held);
+        self.allotments().for_each(|allotment| room.take(&allotment.needs));
+        self.runs.values().filter(|booking| **booking == Booking::Stopped(None)).for_each(|_| room.take_slots(1));
+        room
+    }
+
+    /// What the instances leave for jobs.
+    pub(super) fn for_jobs(&self, slots: u32) -> Room<'_> {
+        let mut room = Room::new(slots, self.stock.as_ref());
+        self.instances.values().for_each(|(needs, _)| room.take(needs));
+        room
+    }
+
+    /// Books exactly these instances. Returns whether that is a change.
+    pub(super) fn set_instances(&mut self, wanted: &SortedMap<u64, Needs>) -> bool {
+        let is_change = !self.instances.keys().eq(wanted.keys());
+        self.instances.retain(|fence, _| wanted.contains_key(fence));
+        for (fence, needs) in wanted.iter() {
+            self.instances.entry(*fence).or_insert((needs.clone(), None));
+        }
+        is_change
+    }
+
+    /// What a booked instance has got, if it has or can have it now.
+    pub(super) fn allot_instance(&mut self, fence: u64, slots: u32, held: usize) -> Option<Arc<Allotment>> {
+        let (needs, mut allotment) = self.instances.get(&fence)?.clone();
+        if allotment.is_none() && self.unused(slots, held).fits(&needs) {
+            allotment = Some(Arc::new(self.allot(needs.clone())));
+            self.instances.insert(fence, (needs, allotment.clone()));
+        }
+        allotment
     }
 
     /// A waiting run that can start now. `held` counts the runs that are not stopped, also those that wait.
@@ -86,9 +129,7 @@ impl Bookings {
         if self.runs.is_empty() {
             return None;
         }
-        let mut room = self.room(slots, held);
-        self.allotments().for_each(|allotment| room.take(&allotment.needs));
-        self.runs.values().filter(|booking| **booking == Booking::Stopped(None)).for_each(|_| room.take_slots(1));
+        let room = self.unused(slots, held);
         let fits = |booking: &Booking| matches!(booking, Booking::Waiting(needs, _) if room.fits(needs));
         let id = *self.runs.iter().find(|(_, booking)| fits(booking))?.0;
         let Some(Booking::Waiting(needs, run)) = self.runs.remove(&id) else { return None };
@@ -128,5 +169,33 @@ impl Bookings {
     #[inline]
     pub(super) fn end(&mut self, run: RunId) {
         self.runs.remove(&run);
+    }
+}
+
+impl Worker {
+    /// Sets what this worker has beside its slots. Must be called before the first input.
+    pub fn set_stock(&mut self, stock: Stock) {
+        self.jobs.bookings.stock = Some(stock);
+    }
+
+    /// Its slots, and what it has beside them.
+    pub fn capacity(&self) -> (u32, Option<&Stock>) {
+        (self.jobs.slots, self.jobs.bookings.stock.as_ref())
+    }
+
+    /// What a run has got, if its job has needs.
+    pub fn allotment(&self, run: RunId) -> Option<&Arc<Allotment>> {
+        self.jobs.bookings.allotment(run)
+    }
+
+    /// Keeps from jobs what these instances of services need, by their fencing numbers. Returns those that have got it.
+    pub fn set_aside(&mut self, wanted: &SortedMap<u64, Needs>, now: Time) -> Vec<(u64, Arc<Allotment>)> {
+        if self.jobs.bookings.set_instances(wanted) {
+            // If a welcome is on its way, the new amounts are sent after it.
+            self.tie().into_iter().for_each(|tie| tie.abridged = true);
+            self.refresh(now);
+            self.start_booked();
+        }
+        wanted.keys().filter_map(|fence| Some((*fence, self.jobs.allot_instance(*fence)?))).collect()
     }
 }

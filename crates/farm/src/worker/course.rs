@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Machine, Run};
+use mutirao_machine::{LogLevel, Machine, Run};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, Range, SUM_RANGE, TaskResult};
 use mutirao_wire::time::Time;
@@ -21,13 +21,16 @@ use super::jobs::Held;
 use super::phases::Worker;
 use super::session::Stage;
 use super::{Effect, Notice};
-use crate::course::{ANSWER_WITHIN, BEAT, SENDS, SILENCE, Settings, Stamper, Standing, TASK_TIME, trace};
+use crate::course::{ANSWER_WITHIN, BEAT, SENDS, SILENCE, Settings, Stamper, Standing, TASK_TIME, Trials, trace};
 
 /// The limits of the pause after `no_task`.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), BEAT);
 
 /// How often in a row a worker raises its epoch to find the one that its owner expects.
 const MAX_GUESSES: u32 = 64;
+
+/// A worker whose requests for tasks are refused registers anew after the first refusal, and then after this many.
+const MAX_REFUSALS: u32 = 6;
 
 /// What a worker keeps for this generation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -36,12 +39,16 @@ pub(super) struct Enrolment {
     pub(super) stamper: Stamper,
     /// Masters that have said who they are.
     met: SortedMap<Address, Master>,
+    /// `None` until the worker has its settings. Without them it tries this generation with nobody.
+    pub(super) trials: Option<Trials>,
     standing: Standing,
     /// The loan of the last `command_redirect`.
     loan: Option<Box<Loan>>,
     /// Selects the number of a label that nobody has chosen.
     choice: u8,
     guesses: u32,
+    /// How many requests for a task in a row were refused.
+    refusals: u32,
     /// The open request, and how often it was sent.
     request: Option<(Envelope, u32)>,
     /// When to send that again, or else when to ask for a task.
@@ -61,10 +68,12 @@ impl Enrolment {
             settings,
             stamper,
             met,
+            trials: None,
             standing,
             loan,
             choice: 0,
             guesses: 0,
+            refusals: 0,
             request,
             due,
             next_beat,
@@ -78,6 +87,7 @@ impl Worker {
     /// Passes in the settings, the stored state, and a reading of the wall clock.
     pub fn enrol(&mut self, settings: Settings, standing: Standing, wall: (Duration, Time)) {
         (self.course.settings, self.course.standing, self.course.stamper.wall) = (settings, standing, wall);
+        self.course.trials = Some(Trials::default());
     }
 
     /// The loan on which the worker is at its current master.
@@ -125,7 +135,9 @@ impl Worker {
 
     /// Registers on a new link. Returns false if the master is not known to speak this generation.
     pub(super) fn open_course(&mut self, now: Time) -> bool {
-        let is_told = self.tied().is_some_and(|tie| self.course.settings.speaks(&tie.address));
+        let Some(address) = self.tied().map(|tie| tie.address.clone()) else { return false };
+        let is_tried = self.course.trials.as_mut().is_some_and(|trials| trials.begins(&address, 0));
+        let is_told = self.course.settings.speaks(&address) || (is_tried && !self.assignment.is_lent_to(&address));
         // A native owner has said in which protocol its borrower speaks, and where the worker goes without it.
         let is_free = self.assignment.owner.is_none();
         let payload = match (self.visit(), self.course_master().filter(|_| is_free)) {
@@ -199,6 +211,12 @@ impl Worker {
                 self.jobs.task_reported();
                 self.out.notice(Notice::Deliver(address, Box::new(result)));
                 self.wait_until(now);
+            }
+            // A master that has only sprint 1 may ignore this request, but answers heartbeats.
+            Some((Envelope { payload: Payload::TaskRequest { .. }, .. }, _))
+                if now.since(contact) < ANSWER_WITHIN * SENDS && self.visit().is_none() =>
+            {
+                self.wait_until(now + BEAT)
             }
             Some((request, _)) => {
                 // Another program may be there now.
@@ -279,8 +297,20 @@ impl Worker {
             return;
         };
         let is_unknown = self.visit().is_none() && self.course_master().is_none_or(|it| it.party != answer.source);
+        if matches!(answer.payload, Payload::Assignment(_) | Payload::NoTask { .. }) {
+            self.course.refusals = 0;
+        }
         let pause = match (&request.payload, &answer.payload) {
-            (Payload::GetStatus { .. }, _) => return self.meets_course_master(answer.source.clone().at(address), now),
+            (Payload::GetStatus { .. }, _) => {
+                let is_doubted = self.course.trials.as_mut().and_then(|trials| trials.doubts(address)).is_some();
+                return match self.session().filter(|_| is_doubted) {
+                    Some((link, _)) => {
+                        self.course.request = None;
+                        self.begin_cycle(link, now)
+                    }
+                    None => self.meets_course_master(answer.source.clone().at(address), now),
+                };
+            }
             (_, Payload::Registered { accepted: true, assignment_epoch, .. }) => {
                 if self.visit().is_none() {
                     self.stand(*assignment_epoch, None);
@@ -309,7 +339,17 @@ impl Worker {
                 Duration::ZERO
             }
             (_, Payload::Error { error_message, .. }) => {
-                return self.give_up(&format!("refuses task_request: {}", quote(error_message, MAX_QUOTE)), now);
+                let why = format!("refuses task_request: {}", quote(error_message, MAX_QUOTE));
+                // A master that has only sprint 1 does not know the request, and registering anew would not help.
+                let may_help =
+                    self.course.refusals.is_multiple_of(MAX_REFUSALS) && !answer.payload.is_error("unsupported_type");
+                self.course.refusals = self.course.refusals.wrapping_add(1);
+                if may_help || self.visit().is_some() {
+                    return self.give_up(&why, now);
+                }
+                let text = format!("master {address} {why}; this worker stays, and asks again every 10 s");
+                self.out.log(if self.course.refusals <= 2 { LogLevel::Warn } else { LogLevel::Debug }, text);
+                BEAT
             }
             _ => return,
         };

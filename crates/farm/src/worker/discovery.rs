@@ -67,15 +67,20 @@ pub(super) struct Discovery {
     shunned: Option<String>,
     /// The native master that the worker has lost. It is asked for without pauses, and elected as soon as it answers.
     pub(super) awaited: Option<Address>,
+    /// The master that is called when nobody answers.
+    pub(super) fallback: Option<Address>,
 }
 
 impl Discovery {
     pub(super) fn new() -> Discovery {
-        Discovery { state: State::Idle, failures: 0, shunned: None, awaited: None }
+        Discovery { state: State::Idle, failures: 0, shunned: None, awaited: None, fallback: None }
     }
 
-    /// Begins a new discovery and drops earlier answers.
+    /// Begins a new discovery and drops earlier answers. A pause, in which the fallback may have been called, ends first.
     pub(super) fn begin(&mut self, now: Time) {
+        if matches!(self.state, State::Pausing { until } if until > now) {
+            return;
+        }
         let (repeat, until) = (Some(now + REPEAT), now + COLLECT);
         self.state = State::Collecting { asked: false, repeat, until, found: SortedMap::new() };
     }

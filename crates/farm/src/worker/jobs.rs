@@ -11,10 +11,12 @@
 //! A stopped run is forgotten at once. Run ids are never reused, so its end is ignored when the executor reports it.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_sorted::SortedMap;
+use mutirao_wire::needs::Allotment;
 use mutirao_wire::{
     Attempt, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName, StatusAck,
     Watch, WorkerStatus,
@@ -188,6 +190,11 @@ impl Jobs {
     #[inline]
     pub(super) fn next_start(&mut self) -> Option<Box<Run>> {
         self.bookings.next_start(self.slots, self.runs.len())
+    }
+
+    /// What an instance of a service has got, as soon as the jobs have left room for it.
+    pub(super) fn allot_instance(&mut self, fence: u64) -> Option<Arc<Allotment>> {
+        self.bookings.allot_instance(fence, self.slots, self.runs.len())
     }
 
     /// The run of a call that came on this link.
@@ -487,9 +494,9 @@ mod tests {
 
     #[test]
     fn a_stopped_run_keeps_its_gpu_until_it_has_ended_and_too_much_is_refused() {
-        use crate::room::tests::{named, stock};
+        let named = |text| mutirao_wire::Needs::default().with_named([text]).unwrap();
         let mut jobs = jobs(4);
-        jobs.bookings.stock = Some(stock(0, &["gpu=2"]));
+        jobs.bookings.stock.get_or_insert_default().named.add("gpu=2").unwrap();
         let take = |jobs: &mut Jobs, job| {
             let needs = mutirao_wire::needs::JobNeeds { attempt: attempt(job, 1), needs: named("gpu") };
             jobs.bookings.announced = Some(Box::new(needs));

@@ -22,6 +22,7 @@ use mutirao_wire::Address;
 mod assignment;
 mod bookings;
 mod course;
+mod detour;
 mod discovery;
 mod jobs;
 mod masters;
@@ -49,8 +50,7 @@ pub enum Notice {
     TaskReported(LinkId),
     /// Start this run if the master may order it, and call `finished` when it ends. Its id is even.
     Start(Box<Run>),
-    /// Send heartbeats to this master, and call `master_alive` and `master_timeout`. Only one master is watched at a
-    /// time.
+    /// Send heartbeats to this master, and call `master_alive` and `master_timeout`.
     Watch(Address),
     /// Stop the heartbeats to this master.
     Unwatch(Address),

@@ -21,6 +21,7 @@ use mutirao_wire::{
 
 use super::assignment::Assignment;
 use super::course::Enrolment;
+use super::detour::Detour;
 use super::discovery::Discovery;
 use super::jobs::{Ended, Held, Jobs};
 use super::masters::{Masters, ROUND_FIRST, backoff};
@@ -157,8 +158,11 @@ pub struct Worker {
     pub(super) draining: Option<Time>,
     /// Whether a drain waits for instances of services to move.
     lingers: bool,
+    /// How much longer than the grace period a drain may wait for that.
+    pub overtime: Duration,
     /// The native master that it has lost, and when to call it again at the latest.
     pub(super) awaited: Option<(Address, Time)>,
+    pub(super) detour: Detour,
     /// How long it took to open the last link.
     pub(super) dial_took: Duration,
     pub(super) reason: String,
@@ -200,7 +204,9 @@ impl Worker {
             listens: None,
             draining: None,
             lingers: false,
+            overtime: Duration::ZERO,
             awaited: None,
+            detour: Detour::default(),
             dial_took: Duration::ZERO,
             reason: "it has just started".to_owned(),
             rng: Rng::new(seed),
@@ -279,6 +285,7 @@ impl Worker {
                 tie.drops = 0;
             }
             let (joined, spare) = (tie.joined, std::mem::take(&mut tie.spare));
+            let address = tie.address.clone();
             self.hang_up_calls(link);
             let reason = quote(reason, MAX_QUOTE);
             if let Stage::Registering { .. } = stage {
@@ -290,6 +297,10 @@ impl Worker {
             } else if spare {
                 self.set_due(now);
             } else {
+                // A master that has served this worker before has shown that it reads its lines.
+                if self.owner != Some(Owner::Foreign(address.clone())) {
+                    self.course.trials.iter_mut().for_each(|trials| trials.hung_up(&address));
+                }
                 self.give_up(&format!("closed the link before it answered: {reason}"), now);
             }
         }
@@ -338,6 +349,16 @@ impl Worker {
         }
     }
 
+    /// The attempt or call of the master that a run belongs to.
+    pub fn order_of(&self, run: RunId) -> Option<&Attempt> {
+        self.jobs.attempt_of(run)
+    }
+
+    /// The native master that has welcomed this worker, and the link to it while that is open.
+    pub fn native_master(&self) -> Option<(&ServerId, LinkId)> {
+        self.native_owner().zip(self.native_link())
+    }
+
     /// Tells the master what a job has printed so far, also if the job has been stopped meanwhile.
     pub fn progress(&mut self, progress: Box<mutirao_wire::Progress>) {
         if let Some(link) = self.native_link() {
@@ -362,12 +383,14 @@ impl Worker {
         if let Some(tie) = self.tie().filter(|tie| tie.address == *address && tie.watched) {
             tie.beats = Some(true);
         }
+        self.detour.heard(address, Some(now));
         self.renewed_by_life(address, now);
         self.tick(now);
     }
 
     /// The master at this address has not answered heartbeats for the timeout.
     pub fn master_timeout(&mut self, address: &Address, now: Time) {
+        self.detour.heard(address, None);
         let native = self.native_owner().is_some();
         if let Some(tie) = self.tie().filter(|tie| tie.address == *address && tie.watched) {
             // Foreign masters may not answer heartbeats on the port for workers, so silence alone means nothing.
@@ -394,7 +417,7 @@ impl Worker {
             }
         } else if self.place != Place::Gone {
             // Called again: stop waiting.
-            self.draining = Some(now);
+            (self.draining, self.overtime) = (Some(now), Duration::ZERO);
         }
         self.tick(now);
     }
@@ -404,6 +427,11 @@ impl Worker {
         if std::mem::replace(&mut self.lingers, lingers) && !lingers {
             self.tick(now);
         }
+    }
+
+    /// When a drain ends at the latest.
+    fn drain_ends(&self) -> Option<Time> {
+        self.draining.map(|until| if self.lingers { until + self.overtime } else { until })
     }
 
     pub fn is_draining(&self) -> bool {
@@ -586,6 +614,7 @@ impl Worker {
             self.hang_up_calls(link);
             self.out.push(Effect::Close { link });
         }
+        self.watch_only([]);
         if tie.watched {
             self.out.notice(Notice::Unwatch(tie.address.clone()));
         }
@@ -695,12 +724,12 @@ impl Machine for Worker {
                 line.min(self.timeout_due(tie))
             }
         };
-        Some(due.min(self.draining.unwrap_or_else(|| self.assignment.deadline()))).filter(|due| *due < Time::FAR)
+        Some(due.min(self.drain_ends().unwrap_or_else(|| self.assignment.deadline()))).filter(|due| *due < Time::FAR)
     }
 
     fn tick(&mut self, now: Time) {
         for _ in 0..STEPS {
-            if let Some(until) = self.draining.filter(|_| self.place != Place::Gone) {
+            if let Some(until) = self.drain_ends().filter(|_| self.place != Place::Gone) {
                 if self.jobs.is_idle() && !self.lingers {
                     return self.leave("nothing runs, and every result is acknowledged");
                 }

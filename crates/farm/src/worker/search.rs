@@ -6,7 +6,7 @@
 use mutirao_machine::worker_timing::DIAL;
 use mutirao_machine::{LogLevel, Output};
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{Datagram, MAX_NAME_BYTES, quote};
+use mutirao_wire::{Address, Datagram, MAX_NAME_BYTES, quote};
 
 use super::discovery::Step;
 use super::masters::Next;
@@ -20,6 +20,13 @@ const RARE_ROUNDS: u32 = 30;
 const MAX_LISTED: usize = 20;
 
 impl Worker {
+    /// Names the master that is called when nobody answers a discovery.
+    pub fn set_fallback(&mut self, master: Option<Address>) {
+        if let Source::Discovery(discovery) = &mut self.source {
+            discovery.fallback = master;
+        }
+    }
+
     /// Connects to the next master, or starts a discovery.
     pub(super) fn call_next(&mut self, now: Time) {
         if let Some(address) = self.assignment.next.take() {
@@ -76,9 +83,18 @@ impl Worker {
                 self.out.output(Output::Datagram { to: None, datagram });
             }
             Some(Step::Nobody { pause }) => {
-                let text = format!("NO_MASTER_FOUND: nobody answered; discovery again in {} s", Seconds(pause));
+                let fallback = discovery.fallback.clone();
+                let meanwhile = fallback.as_ref().map(|it| format!(", unless a master is at {it}")).unwrap_or_default();
+                let text = format!(
+                    "NO_MASTER_FOUND: nobody answered; discovery again in {} s{meanwhile}. Name a master with --master \
+                     HOST:PORT, or start one with --discovery",
+                    Seconds(pause)
+                );
                 self.out.log(LogLevel::Warn, text);
                 self.reason = "no master answered its discovery".to_owned();
+                if let Some(address) = fallback {
+                    self.choose(address, None, now);
+                }
             }
             Some(Step::Elected { name, address, all }) => {
                 let more = if all.len() > MAX_LISTED { ", ..." } else { "" };

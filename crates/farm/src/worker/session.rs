@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_machine::worker_timing::refresh_within;
-use mutirao_machine::{LinkId, LogLevel, Machine, Output, RunId};
-use mutirao_wire::needs::{Allotment, Stock};
+use mutirao_machine::{LinkId, LogLevel, Machine, Output};
+use mutirao_wire::needs::Stock;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, Json, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE,
@@ -224,7 +224,7 @@ impl Worker {
     }
 
     /// Sends the first line on a link: the STATUS of a task that is done, or else ALIVE.
-    fn begin_cycle(&mut self, link: LinkId, now: Time) {
+    pub(super) fn begin_cycle(&mut self, link: LinkId, now: Time) {
         let here = self.is_foreign_owner();
         let Some(tie) = self.tie() else { return };
         let (ask_task, address) = (std::mem::take(&mut tie.ask_task), tie.address.clone());
@@ -251,7 +251,7 @@ impl Worker {
             _ => Some(FIRST_SERVICES_BYTES),
         };
         let services = room.map(|room| fitting(&self.services, room));
-        let abridged = services.as_ref().is_some_and(|told| told.len() < self.services.len());
+        let abridged = services.as_ref().is_some_and(|told| *told != self.services);
         if let Some(tie) = self.tie() {
             tie.abridged = abridged;
             // Answers to an ALIVE on another link will not come any more.
@@ -346,7 +346,9 @@ impl Worker {
         if let Some(tie) = self.tie() {
             tie.said.get_or_insert(now);
         }
-        if let Some((services, stock)) = services.as_mut().zip(self.jobs.bookings.stock.as_ref().map(Stock::as_offer)) {
+        let room = self.jobs.bookings.for_jobs(self.jobs.slots);
+        let slots = if self.takes_nothing() { 0 } else { room.slots() };
+        if let Some((services, stock)) = services.as_mut().zip(room.stock().as_ref().map(Stock::as_offer)) {
             if self.is_native_owner() || self.native_link().is_some() || stock.name.as_str().len() <= FIRST_STOCK_BYTES
             {
                 services.push(stock);
@@ -357,7 +359,7 @@ impl Worker {
         let here = self.tied().map(|tie| &tie.address);
         let native = services.map(|services| NativeWorker {
             name: self.name.clone(),
-            slots: if self.takes_nothing() { 0 } else { self.jobs.slots },
+            slots,
             services,
             jobs,
             epoch: self.assignment.epoch,
@@ -524,16 +526,6 @@ impl Worker {
         }
     }
 
-    /// Sets what this worker has beside its slots. Must be called before the first input.
-    pub fn set_stock(&mut self, stock: Stock) {
-        self.jobs.bookings.stock = Some(stock);
-    }
-
-    /// What a run has got, if its job has needs.
-    pub fn allotment(&self, run: RunId) -> Option<&Arc<Allotment>> {
-        self.jobs.bookings.allotment(run)
-    }
-
     /// Handles a message from a foreign master.
     fn foreign(&mut self, link: LinkId, said: Said, now: Time) {
         let Some((_, mut stage)) = self.session() else { return };
@@ -561,6 +553,9 @@ impl Worker {
         // Many masters close each link after one answer. Those links do not count as dropped.
         if let (Said::Query(_) | Said::NoTask | Said::Ack, Some(tie)) = (&said, self.tie()) {
             tie.drops = 0;
+        }
+        if let (Said::Query(_), Some(address)) = (&said, self.tied().map(|tie| tie.address.clone())) {
+            self.renewed_by_life(&address, now);
         }
         match (stage, said) {
             (_, Said::Query(_)) if self.takes_nothing() => {
@@ -714,6 +709,7 @@ impl Worker {
         let Some(tie) = self.tie() else { return };
         tie.away = None;
         let (news, address) = (!std::mem::replace(&mut tie.joined, true), tie.address.clone());
+        self.course.trials.iter_mut().for_each(|trials| trials.end(&address));
         if let Source::List(masters) = &mut self.source
             && !self.assignment.is_lent_to_stranger(&address)
         {
@@ -721,6 +717,10 @@ impl Worker {
         }
         if news {
             self.awaited = None;
+            // The owner needs a link on which it can call the worker home.
+            if self.assignment.owner.is_some() && self.assignment.is_lent_to_stranger(&address) {
+                self.watch_only(&self.assignment.home.clone());
+            }
             let (server_id, form) = match owner {
                 Owner::Native(id) => (Some(id), "native"),
                 Owner::Foreign(_) => (None, "foreign"),
@@ -769,12 +769,15 @@ fn fitting(services: &[ServiceOffer], mut room: usize) -> Vec<ServiceOffer> {
         let names = offer.methods.iter().chain(&offer.idempotent).map(|name| name.as_str().len() + 3);
         offer.name.as_str().len() + 48 + names.sum::<usize>()
     };
-    let fits = |offer: &&ServiceOffer| match room.checked_sub(bytes(offer)) {
+    // Descriptions must not take the room of services, even if JSON escapes each of their characters.
+    let is_crowded = services.iter().map(bytes).sum::<usize>() > room / 2;
+    let shown = |offer: &ServiceOffer| if is_crowded { offer.clone().described("", "") } else { offer.clone() };
+    let fits = |offer: &ServiceOffer| match room.checked_sub(bytes(offer)) {
         Some(rest) if offer.methods.len() <= MAX_METHODS => {
             room = rest;
             true
         }
         _ => false,
     };
-    services.iter().filter(fits).take(MAX_SERVICES).cloned().collect()
+    services.iter().map(shown).filter(fits).take(MAX_SERVICES).collect()
 }

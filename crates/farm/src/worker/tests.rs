@@ -11,6 +11,7 @@ use super::*;
 
 mod assignment;
 mod outages;
+mod strangers;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(6);
@@ -289,6 +290,20 @@ fn s21_ct03_nobody_answers() {
     harness.take();
     harness.pass(Duration::from_secs(1));
     assert!(harness.logged("DISCOVERY"), "again after a second");
+}
+
+#[test]
+fn the_fallback_is_called_when_nobody_answers_and_does_not_shorten_the_pause() {
+    let mut harness = Harness::new(&[]);
+    harness.worker.set_fallback(Some(at(1)));
+    harness.pass(Duration::from_secs(3));
+    assert!(harness.logged("--master") && harness.logged(&format!("CONNECTING to {}", at(1))));
+    harness.take();
+    harness.worker.give_up("refuses", harness.now);
+    harness.pass(Duration::from_millis(500));
+    assert!(!harness.logged("DISCOVERY"));
+    harness.pass(Duration::from_millis(500));
+    assert!(harness.logged("DISCOVERY"));
 }
 
 #[test]

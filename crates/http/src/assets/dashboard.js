@@ -1,29 +1,35 @@
 // Starts the dashboard: draws its header, and has the other parts drawn for each state.
 
 import { submitJobs } from './actions.js';
+import './apps.js';
+import { drawAttention, otherMasters } from './attention.js';
 import { $, h, render } from './dom.js';
 import { drawEvents } from './events.js';
 import { drawFarms } from './farms.js';
-import { drawFavours } from './favours.js';
+import './favours.js';
 import { count, duration, number } from './format.js';
 import './history.js';
+import './jobs.js';
 import { drawArrows } from './loans.js';
-import { aliveMasters, cluster, load, sum } from './model.js';
+import { aliveMasters, cluster, load } from './model.js';
 import { drawQueue } from './queue.js';
+import './schedules.js';
 import { drawSelection } from './selection.js';
 import { follow } from './stream.js';
+import './timeline.js';
+import './values.js';
+import { addView, drawView, viewTitle } from './views.js';
 
 function drawTotals() {
   const masters = aliveMasters();
-  const workers = cluster.workers.filter(worker => worker.at.alive && worker.status !== 'AWAY');
-  const lent = workers.filter(worker => worker.lent || worker.borrowers.length > 0).length;
+  const { workers, lent, waiting, running } = cluster.totals;
   const total = (label, value, bad) => h('div', {}, h('dt', {}, label), h('dd', { class: bad && 'failed' }, cluster.lost ? '?' : value));
   render($('totals'),
     total('masters', `${masters.length}/${cluster.masters.length}`, masters.length < cluster.masters.length),
-    total('workers', number(workers.length + (sum(masters, 'unlisted') ?? 0))),
+    total('workers', number(workers)),
     total('lent', number(lent)),
-    total('waiting', number(sum(masters, 'waiting'))),
-    total('running', number(sum(masters, 'running'))));
+    total('waiting', number(waiting)),
+    total('running', number(running)));
   // A screen reader announces only this, because the numbers change too often.
   const leader = masters.find(master => master.leader);
   render($('spoken'), cluster.lost ? 'No contact with the node.'
@@ -32,14 +38,13 @@ function drawTotals() {
 
 function drawConnection(age, lost) {
   const source = cluster.viewer?.name ?? location.host;
-  document.title = `${lost ? 'No contact · ' : ''}${source} · mutirão`;
   document.body.classList.toggle('lost', lost);
   document.body.classList.toggle('node', Boolean(cluster.viewer));
   // A node's notice says that it is busy, which may be over by now.
-  if (cluster.viewer) $('notice').hidden = lost || !(cluster.viewer.saturated || cluster.viewer.hot);
+  if (cluster.viewer) $('notice').hidden = lost || !cluster.viewer.saturated;
   $('submit').disabled = lost;
   render($('connection'), lost ? '✕ No contact' : `● Live from ${source}`);
-  render($('lost'), lost && [`No contact with ${source}. `, cluster.sent && `What you see is ${duration(age)} old. `, 'Reconnecting…',
+  render($('lost'), lost && [`No contact with ${source}. `, cluster.sent && `What you see is ${duration(age)} old. `, 'Reconnecting…', otherMasters(),
     cluster.protected && ' If your token has expired, reload the page.']);
 }
 
@@ -50,14 +55,24 @@ function drawProxies() {
     Object.entries(services).map(([name, servers]) => `${name} (${count(servers, 'registered server')})`).join(', '))));
 }
 
-function draw() {
-  for (const part of [drawTotals, drawFarms, drawProxies, drawQueue, drawEvents, drawFavours, drawSelection]) part();
+function drawOverview() {
+  for (const part of [drawFarms, drawProxies, drawQueue, drawEvents, drawSelection]) part();
 }
 
+/** Draws what stands above every view, and then the view. */
+function draw() {
+  drawTotals();
+  drawView();
+  drawAttention();
+  document.title = `${cluster.lost ? 'No contact · ' : ''}${viewTitle()}${cluster.viewer?.name ?? location.host} · mutirão`;
+}
+
+addView('overview', { draw: drawOverview, offered: () => true });
+addEventListener('hashchange', () => cluster.now && draw());
 $('submit').onclick = () => submitJobs();
 for (const button of document.querySelectorAll('dialog .close')) button.onclick = () => button.closest('dialog').close();
 document.addEventListener('nodeselected', draw);
-addEventListener('resize', drawArrows);
+addEventListener('resize', () => $('overview-view').hidden || drawArrows());
 follow((state, age, lost) => {
   if (state) load(state, age, lost);
   if (state || lost) drawConnection(age, lost);

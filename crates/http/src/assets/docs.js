@@ -166,7 +166,7 @@ function operationPanels(method, path, operation) {
   const title = ({ title = "", "x-permission": needs }) => (needs ? `${title} (permission: ${needs})` : title);
   const choice = el("select", bodies.map((body) => el("option", title(body))));
   const editor = el("textarea", [], { spellcheck: false, autocapitalize: "off" });
-  const [bodyRows, commands, status, button] = [el("div"), el("div"), el("output"), el("button.send", "Send")];
+  const [bodyRows, commands, status, button] = [el("div"), el("div"), el("output"), el("button.send.primary", "Send")];
   const view = el("pre.response", [], { tabIndex: 0 });
   const form = el("form", [
     el("h3", "Try it on this node"),
@@ -227,13 +227,29 @@ function operationPanels(method, path, operation) {
   return [el("div.panels", [reference, form])];
 }
 
-function operationRow({ method, path, operation }) {
-  const name = method.toUpperCase();
-  const summary = [el(`b.${method}`, `${name} `), el("code", `${path} `), el("span.muted", inline(operation.summary))];
-  const row = fold(summary, () => operationPanels(name, path, operation), "details.operation");
+// A task has one row for all its methods. `ways` begins with the one that is shown first.
+function operationRow(ways) {
+  const [{ path, operation }] = ways;
+  const methods = ways.map(({ method }) => el(`b.${method}`, `${method.toUpperCase()} `));
+  const purposes = [...new Set(ways.map((way) => way.operation.summary))].map((text, nth) => (nth ? text[0].toLowerCase() + text.slice(1) : text));
+  const summary = [el("span.methods", methods), el("code", `${path} `), el("span.muted", inline(purposes.join("; ")))];
+  const build = () => {
+    const choice = el("select", ways.map(({ method }) => el("option", method.toUpperCase())));
+    const panels = el("div");
+    choice.onchange = () => panels.replaceChildren(...operationPanels(choice.value, path, ways[choice.selectedIndex].operation));
+    choice.onchange();
+    return [ways.length > 1 && el("label.method", [el("span", "Method"), choice]), panels];
+  };
+  const row = fold(summary, build, "details.operation");
   row.id = operation.operationId;
+  row.dataset.ids = ways.map((way) => way.operation.operationId).join(" ");
   row.addEventListener("toggle", () => row.open && history.replaceState(null, "", `#${row.id}`));
   return row;
+}
+
+// GET of a task that only changes things merely tells its usage, which this page does better.
+function waysOfTask(ways) {
+  return ways.filter(({ operation }) => ways.length === 1 || !operation.summary.startsWith("Show how to use"));
 }
 
 function filter() {
@@ -248,7 +264,8 @@ function filter() {
 }
 
 function followLink() {
-  const target = document.getElementById(location.hash.slice(1));
+  const id = location.hash.slice(1);
+  const target = document.getElementById(id) ?? $(`[data-ids~="${CSS.escape(id)}"]`);
   if (target) Object.assign(target, { open: true }).scrollIntoView();
 }
 
@@ -256,17 +273,18 @@ try {
   const response = await fetch(`${location.origin}/openapi.json`);
   if (!response.ok) throw new Error(`the node answered ${response.status}`);
   api = await response.json();
-  $("#version").textContent = `Version ${api.info.version} ·`;
+  $("#version").textContent = `· version ${api.info.version}`;
   $("#about").append(...prose(api.info.description));
   $("#login").hidden = !api.components.securitySchemes;
-  const all = Object.entries(api.paths).flatMap(([path, item]) =>
-    Object.entries(item).map(([method, operation]) => ({ method, path, operation })),
-  );
+  const all = Object.entries(api.paths).flatMap(([path, item]) => {
+    const ways = Object.entries(item).map(([method, operation]) => ({ method, path, operation }));
+    return ways[0].operation["x-task"] ? [waysOfTask(ways)] : ways.map((way) => [way]);
+  });
   for (const { name, description } of api.tags) {
     const id = name.toLowerCase().replaceAll(" ", "-");
-    const rows = all.filter(({ operation }) => operation.tags.includes(name)).map(operationRow);
+    const rows = all.filter(([{ operation }]) => operation.tags.includes(name)).map(operationRow);
     $("nav").append(el("a", name, { href: `#${id}` }));
-    $("main").append(el("section", [el("h2", name), prose(description), rows], { id }));
+    $("main").append(el("section.panel", [el("h2", name), prose(description), el("div", rows)], { id }));
   }
   $("#filter").oninput = filter;
   addEventListener("hashchange", followLink);

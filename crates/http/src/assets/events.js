@@ -1,12 +1,9 @@
 // The events of the last hour, narrowed by the selected node and by the slider.
 
 import { $, h, render } from './dom.js';
-import { clock, count, tag } from './format.js';
-import { cluster, selected, selects } from './model.js';
+import { clock, count, tag, tone } from './format.js';
+import { cluster, selected } from './model.js';
 
-const UUID = /\b[\da-f]{8}-[\da-f-]{27}\b/g;
-// These repeat while a master is saturated, and would push the loans themselves out of view.
-const REQUESTS = ['LOAN_ASKED', 'LOAN_REFUSED'];
 const PAGE = 100;
 let limit = PAGE;
 // A time, not an age, so that the list stands still. Infinity follows the newest events.
@@ -32,7 +29,8 @@ export function drawEvents() {
   const node = selected();
   const events = cluster.events.filter(event => event.time <= until
     && (!node || [event.master, event.about].includes(node.key))
-    && ($('requests').checked || !REQUESTS.includes(event.kind)));
+    && (!event.echo || (event.master === node?.key && event.about !== node.key))
+    && (!event.routine || $('requests').checked || !cluster.viewer));
   drawRefusals();
   const position = until === Infinity ? 'Now' : clock(until);
   const more = () => { limit += PAGE; drawEvents(); };
@@ -45,14 +43,17 @@ export function drawEvents() {
     !events.length && h('li.empty', {}, until === Infinity ? 'No events yet.' : `No events before ${position}.`));
 }
 
-function row({ key, time, master, about, kind, text = '' }) {
-  const name = node => node && h('button.name', { ...selects(node), class: (node.home ?? node).colour }, node.name);
-  const readable = text.replace(UUID, id => cluster.masters.find(known => known.id === id)?.name ?? id.slice(0, 8));
-  // The figures that follow the first semicolon matter less.
-  const [main, figures] = readable.split(/(;.*)/s);
-  const subject = cluster.nodes.get(about);
-  const at = subject ? ` ${main.replace(/[`,:]/g, ' ')} `.indexOf(` ${subject.name} `) : -1;
-  const sentence = at < 0 ? main : [main.slice(0, at), name(subject), main.slice(at + subject.name.length)];
-  return h('li.entry', { key }, h('time', {}, clock(time)), h('span', {}, name(cluster.nodes.get(master))),
-    h('p', {}, tag(kind), ' ', sentence, h('span.muted', {}, figures)));
+/** A sentence that opens to show what the master has recorded. */
+function row({ key, time, master, about, kind, text = '', sentence = text }) {
+  const names = new Map([master, about].flatMap(key => cluster.nodes.get(key) ?? []).map(node => [node.name, node]));
+  for (const node of cluster.masters) names.set(node.name, node);
+  const coloured = word => {
+    const node = names.get(word);
+    return node ? h('b.name', { class: (node.home ?? node).colour }, word) : word;
+  };
+  const teller = cluster.nodes.get(master);
+  return h('li', { key }, h('details', {},
+    h('summary', {}, h('time', {}, clock(time)), h('i', { class: tone(kind) }), h('span', {}, sentence.split(/( )/).map(coloured))),
+    h('p', {}, tag(kind), teller && h('span.muted', {}, ` at ${teller.name}: `),
+      text.split('`').map((part, nth) => (nth % 2 ? h('code', {}, part) : part)))));
 }

@@ -11,6 +11,8 @@ const NAMED_IN_CLUSTER = 60;
 const SHORT_NAME = 6;
 const MAX_COUNTED = 100;
 const SYMBOLS = { ALIVE: '●', TIMEOUT: '✕', LEFT: '■' };
+// Workers with these statuses are shown, but not counted.
+const ABSENT = { AWAY: 'muted', LOST: 'failed' };
 const memories = new Map();
 
 export function drawFarms() {
@@ -50,7 +52,8 @@ function farm(master) {
   const lent = own.filter(worker => worker.lent);
   const sharing = own.filter(worker => worker.borrowers.length > 0);
   const helping = cluster.workers.filter(worker => worker.borrowers.includes(master));
-  const size = count(own.length + unlisted, 'worker');
+  const absent = Object.entries(ABSENT).map(([status, tone]) => [status, tone, own.filter(worker => worker.status === status).length]);
+  const size = count(own.filter(worker => !(worker.status in ABSENT)).length + unlisted, 'worker');
   const classes = [master.colour, !alive && 'down', alive && master.saturated && 'saturated', open && large && 'wide'];
   return h('article.farm', { key: master.key, class: classes, 'data-name': master.name },
     h('div.title', {},
@@ -64,6 +67,7 @@ function farm(master) {
       own.length + guests.length > 0
         ? h('button.toggle', { 'aria-expanded': String(open), 'aria-label': `${size} of ${master.name}`, onclick: toggle }, size)
         : h('span', {}, unlisted || master.native ? size : 'No workers reported'),
+      absent.map(([status, tone, many]) => many > 0 && h('span', { class: tone }, `${number(many)} ${status.toLowerCase()}`)),
       unlisted > 0 && own.length > 0 && h('span', {}, `${number(unlisted)} not listed`)),
     own.length > 0 && group(memory.own),
     unlisted > 0 && h('div.counted', {}, Array.from({ length: Math.min(unlisted, MAX_COUNTED) }, () => h('i'))),
@@ -80,19 +84,19 @@ export function partners(workers, side) {
   return masters.length > 2 ? count(masters.length, 'farm') : masters.map(master => master.name).join(' and ');
 }
 
-function condition({ alive, stale, saturated, hot, address, cpu }) {
+function condition({ alive, stale, saturated, address, cpu }) {
   if (!alive) {
-    return h('p.condition', {}, stale === undefined ? address : h('b', {}, `Last seen ${duration(cluster.now - stale)} ago`));
+    return h('p.condition', {}, h('span', {}, address),
+      stale !== undefined && h('b.end', {}, `Last seen ${duration(cluster.now - stale)} ago`));
   }
   return h('p.condition', {},
+    h('span', {}, address),
     saturated && h('span.badge.warn', {}, '▲ saturated'),
-    hot && h('span.badge.bad', {}, '◆ hot'),
-    !saturated && !hot && h('span', {}, address),
     cpu !== undefined && h('span.end', {}, `CPU ${cpu}%`));
 }
 
 /** The length of the queue, as a number and as a bar with both thresholds. */
-function queue({ waiting, running, capacity, release, oldest, stale }) {
+function queue({ waiting, running, startable = waiting, capacity, release, oldest, stale }) {
   if (waiting === undefined && running === undefined) return undefined;
   const x = jobs => `${Math.min(100, (100 * jobs) / (1.5 * capacity || 1))}%`;
   const mark = jobs => jobs !== undefined && h('line', { x1: x(jobs), x2: x(jobs), y2: '100%' });
@@ -100,7 +104,7 @@ function queue({ waiting, running, capacity, release, oldest, stale }) {
   return h('div', {},
     h('p.figures', {}, figure(waiting, ' waiting'), figure(running, ' running')),
     capacity !== undefined && h('svg.gauge', { 'aria-hidden': 'true' },
-      h('rect', { width: x(waiting ?? 0), height: '100%' }), mark(release), mark(capacity)),
+      h('rect', { width: x(startable ?? 0), height: '100%' }), mark(release), mark(capacity)),
     h('p.thresholds', {},
       h('span', {}, oldest !== undefined && `oldest ${duration((stale ?? cluster.now) - oldest)}`),
       h('span', {}, release !== undefined && `release <${number(release)}`),
@@ -112,8 +116,8 @@ function place(worker, master, named) {
   const gap = worker.at !== master;
   const guest = worker.home !== master;
   const off = !master.alive || (worker.status && worker.status !== 'LENT');
-  const shape = gap ? 'gap' : off ? 'off' : worker.running > 0 && 'busy';
-  const attributes = { key: worker.key, class: [worker.home.colour, shape, guest && 'guest'], [gap ? 'data-gap' : 'data-worker']: worker.key };
+  const shape = gap ? 'gap' : off ? 'off' : (worker.running > 0 || worker.instances > 0) && 'busy';
+  const attributes = { key: worker.key, class: [worker.home.colour, shape, guest && 'guest', worker.status === 'LOST' && 'gone'], [gap ? 'data-gap' : 'data-worker']: worker.key };
   if (!named) return h('i.dot', { ...attributes, title: worker.name });
   return h('button.worker', { ...attributes, ...selects(worker), 'data-name': worker.name },
     h('b', {}, worker.name),
@@ -122,9 +126,10 @@ function place(worker, master, named) {
     guest && h('span', {}, `from ${worker.home.name}`));
 }
 
-export function activity({ at, status, running, slots }) {
-  if (!at.alive) return 'unknown';
-  if (status) return status.toLowerCase() + (running ? ` ${running}` : '');
+export function activity({ at, status, running, instances, slots }) {
+  if (!at.alive && status !== 'LOST') return 'unknown';
+  if (status) return status.toLowerCase() + (running ? `, ${count(running, 'job')}` : '');
+  if (!running && instances) return count(instances, 'instance');
   if (!running && !slots) return 'present';
   return running ? `runs ${running}${slots > 1 ? `/${slots}` : ''}` : 'idle';
 }

@@ -3,8 +3,8 @@
 import { h } from './dom.js';
 
 const NUMBER = new Intl.NumberFormat('en');
-const BAD = /TIMEOUT|LOST|FAILED|NOK|BURIED|QUARANTINED|UNREACHABLE|TWINS|INCONSISTENT/;
-const NOTABLE = /SATURATED|HOT|SLOW|REFUSED/;
+const BAD = /TIMEOUT|LOST|FAILED|NOK|BURIED|QUARANTINED|UNREACHABLE|TWINS|INCONSISTENT|CRASHED|ROLLED_BACK/;
+const NOTABLE = /SATURATED|SLOW|REFUSED|DRAINED/;
 const LOAN = /LOAN|LENT|BORROWED|RETURNED|RECALLED/;
 
 export const number = value => (value === undefined ? '–' : NUMBER.format(value));
@@ -16,7 +16,10 @@ export function duration(seconds) {
   return `${Math.max(0, Math.floor(seconds / size))}\u00a0${unit}`;
 }
 
+/** The class that colours the kind of an event or the status of a job. */
+export const tone = word => (BAD.test(word) ? 'bad' : NOTABLE.test(word) ? 'warn' : LOAN.test(word) && 'loan');
+
 /** The kind of an event or the status of a job. */
 export function tag(word = '') {
-  return h('span.tag', { class: BAD.test(word) ? 'bad' : NOTABLE.test(word) ? 'warn' : LOAN.test(word) && 'loan' }, word);
+  return h('span.tag', { class: tone(word) }, word);
 }

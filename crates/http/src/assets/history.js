@@ -4,15 +4,28 @@ import { ask } from './api.js';
 import { $, h, render } from './dom.js';
 import { clock, count, tag } from './format.js';
 import { cluster } from './model.js';
+import { prose } from './parts.js';
+import { addView, addressOf } from './views.js';
 
 const PAGE = 25;
 let latest;
 
+// The filters are in the address, so that a search survives a reload.
+function enter({ query }) {
+  const inputs = [...$('search').elements].filter(input => input.name);
+  for (const input of inputs) input.value = query.get(input.name.toLowerCase()) ?? '';
+  render($('found'));
+  search({ TASK: 'HISTORY', LIMIT: PAGE, ...Object.fromEntries(inputs.filter(input => input.value).map(input => [input.name, input.value])) }, []);
+}
+
+addView('history', { enter });
+
 $('search').onsubmit = event => {
   event.preventDefault();
-  const filters = [...new FormData($('search'))].map(([name, value]) => [name, value.trim()]).filter(([, value]) => value);
-  render($('found'));
-  search({ TASK: 'HISTORY', LIMIT: PAGE, ...Object.fromEntries(filters) }, []);
+  const filters = [...new FormData($('search'))].map(([name, value]) => [name.toLowerCase(), value.trim()]);
+  const address = addressOf('history', '', Object.fromEntries(filters));
+  if (location.hash === address) enter({ query: new URLSearchParams(filters) });
+  else location.hash = address;
 };
 
 /** Shows one more page below the `earlier` rows. */
@@ -35,5 +48,5 @@ function row(entry) {
   const time = cluster.now - entry.AGE_MS / 1000;
   const day = new Date(time * 1000).toLocaleDateString('en', { month: 'short', day: 'numeric' });
   return h('li.entry', {}, h('time', {}, `${day}, ${clock(time)}`), h('b', {}, entry.MASTER_NAME),
-    h('p', {}, tag(entry.STATE), ' ', entry.DETAIL, ' ', h('code.muted', {}, entry.LOAN_ID ?? entry.ABOUT)));
+    h('p', {}, tag(entry.STATE), ' ', prose(entry.DETAIL ?? ''), ' ', h('code.muted', {}, entry.LOAN_ID ?? entry.ABOUT)));
 }

@@ -1,51 +1,74 @@
-// The dialog that lists jobs with the reasons why they wait or have failed.
+// The view of the jobs of the whole cluster, and that of one job.
 
-import { describeJob, retry } from './actions.js';
 import { ask } from './api.js';
-import { $, h, render } from './dom.js';
-import { clock } from './format.js';
-import { cluster } from './model.js';
+import { batchesPanel, queuesPanel } from './batches.js';
+import { h } from './dom.js';
+import { number } from './format.js';
+import { addAskingView, ago, bytes, facts, gather, hint, masterName, panel, printed, prose, span, state, stateWord, trail } from './parts.js';
+import { batchLink, hasFailed, isOpen, jobButton, jobsPanel, withoutCopies, work } from './records.js';
+import { commandLine, quote } from './shell.js';
 
-const STATUSES = { waiting: ['QUEUED', 'DELAYED'], running: ['RUNNING'], failed: ['NOK', 'BURIED'] };
-const PAGE = 10;
-let lists = [];
+/** @typedef {import('./parts.js').Fields} Fields */
 
-/** Shows the jobs behind one number of the queue. */
-export function listJobs(service, column, masters) {
-  lists = masters.flatMap(master => STATUSES[column].map(status => ({ master, service, status, jobs: [] })));
-  render($('jobs-title'), `${service}: ${column} jobs, as of ${clock(cluster.now)}`);
-  lists.forEach(extend);
-  draw();
-  $('jobs').showModal();
+addAskingView('jobs', async visit => {
+  if (visit.subject) return oneJob(visit.subject);
+  const jobs = jobsPanel(visit, hint('No master has a job. Click “Submit jobs”, or run:', 'submit', "sleep.run '{\"ms\":1000}'"));
+  if (visit.query.has('service') || visit.query.has('queue')) return jobs;
+  const [batches, queues] = await Promise.all([batchesPanel(visit), queuesPanel()]);
+  return [h('div.beside', { key: 'groups' }, batches, queues), await jobs];
+});
+
+/**
+ * The record of a job with its whole result, or nothing.
+ * @param {string} JOB_ID
+ * @param {import('./parts.js').Master} master
+ */
+async function recordAt(JOB_ID, master) {
+  /** @type {Fields[]} */
+  const jobs = (await ask({ TASK: 'RECORDS', JOB_ID }, master)).JOBS;
+  const job = jobs.find(found => found.JOB_ID === JOB_ID);
+  // An older master ignores JOB_ID and lists its first jobs.
+  const needsResult = job ? job.RESULT_OMITTED : jobs.length > 0;
+  if (!needsResult) return job ? [job] : [];
+  return ask({ TASK: 'RESULT', JOB_ID }, master).then(answer => [{ ...job, ...answer }], () => (job ? [job] : []));
 }
 
-async function extend(list) {
-  if (list.loading) return;
-  list.loading = true;
-  try {
-    const message = { TASK: 'JOBS', SERVICE: list.service, STATUS: list.status, AFTER: list.jobs.at(-1)?.JOB_ID };
-    const { JOBS = [], MORE } = await ask(message, list.master);
-    list.jobs.push(...JOBS.slice(0, PAGE));
-    [list.more, list.error] = [MORE || JOBS.length > PAGE, undefined];
-  } catch (error) {
-    list.error = error.message;
+/** @param {string} id */
+async function oneJob(id) {
+  const { entries, notes } = await gather(master => recordAt(id, master));
+  const [job] = withoutCopies(entries);
+  if (!job) {
+    return panel('job', trail('Jobs', id), '', notes,
+      h('p.empty', {}, 'This job was not found. Ended jobs are kept for a limited time; the ', h('a', { href: '#/history' }, 'history'), ' may have it.'));
   }
-  list.loading = false;
-  draw();
+  return [
+    panel('job', [...trail('Jobs', id), ' ', state(stateWord(job.STATUS))], jobButton(job),
+      job.SERVICE && printed('Command', work(job)),
+      job.REASON && h('p', { class: hasFailed(job) && 'error' }, prose(job.REASON)),
+      facts({
+        batch: batchLink(job), queue: job.QUEUE, master: masterName(job.master), worker: job.WORKER_NAME, owner: job.OWNER,
+        submitted: ago(job.AGE_MS), started: ago(job.STARTED_MS), took: span(job.DURATION_MS), attempt: job.ATTEMPT || '',
+        'exit code': job.EXIT, 'CPU time': span(job.CPU_MS), 'peak memory': bytes(job.PEAK_MEMORY), key: job.KEY,
+      }),
+      job.PAST && h('p.muted', {}, prose(job.PAST))),
+    panel('output', 'Output', '', output(job)),
+  ];
 }
 
-function draw() {
-  const filled = lists.filter(list => list.jobs.length || list.error);
-  render($('job-list'), filled.map(section),
-    lists.some(list => list.loading) ? h('p.empty', {}, 'Asking…') : !filled.length && h('p.empty', {}, 'There are no such jobs any more.'));
-}
-
-function section(list) {
-  const again = id => { $('jobs').close(); retry(id, list.master); };
-  return h('div', { key: `${list.master.key} ${list.status}` },
-    h('h3', {}, `At ${list.master.name}`),
-    h('ul', {}, list.jobs.map(job => h('li', {}, describeJob(job), STATUSES.failed.includes(job.STATUS)
-      && h('button', { 'aria-label': `Retry ${job.JOB_ID}`, onclick: () => again(job.JOB_ID) }, 'Retry')))),
-    list.error && h('p.error', {}, list.error),
-    list.more && h('button', { onclick: () => extend(list) }, 'More'));
+/** @param {Fields} job */
+function output(job) {
+  const { RESULT } = job;
+  const command = h('code', {}, `${commandLine('job show', job.master)} ${quote(job.JOB_ID)} --wait --follow`);
+  if (isOpen(job)) return h('div.hint', {}, h('p', {}, 'The output appears here when the job has ended. This shows it as it is printed:'), command);
+  if (RESULT === undefined) {
+    const isHidden = job.SERVICE && job.PARAMS === undefined;
+    return h('p.empty', {}, isHidden ? `There is none, or you may not read it here. That needs a token for ${job.SERVICE}.${job.METHOD}.` : 'There is none.');
+  }
+  if (typeof RESULT?.STDOUT !== 'string') return printed('Result', typeof RESULT === 'string' ? RESULT : JSON.stringify(RESULT, null, 2));
+  const streams = [['STDOUT', 'Standard output'], ['STDERR', 'Standard error']].filter(([field]) => RESULT[field]);
+  if (!streams.length) return h('p.empty', {}, 'The command has printed nothing.');
+  return streams.flatMap(([field, label]) => [
+    h('h3.muted', {}, label, RESULT[`${field}_LEFT_OUT`] > 0 && `, without its first ${number(RESULT[`${field}_LEFT_OUT`])} bytes`),
+    printed(label, String(RESULT[field])),
+  ]);
 }

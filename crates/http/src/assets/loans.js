@@ -6,6 +6,7 @@ import { cluster } from './model.js';
 
 const reducedMotion = matchMedia('(prefers-reduced-motion: reduce)');
 let whereabouts;
+let hasLent = false;
 
 /** Calls `draw`, and lets each worker that has changed its master travel from its old place to the new one. */
 export function withTravel(draw) {
@@ -32,7 +33,10 @@ export function withTravel(draw) {
 /** Draws the arrows above the farms if these stand in one row. Otherwise they would cross the names. */
 export function drawArrows() {
   const cards = [...$('farms').children].map(card => card.getBoundingClientRect());
-  const inRow = cards.length > 1 && cards.every(card => card.y === cards[0].y);
+  const isLending = cluster.workers.some(worker => worker.lent || worker.borrowers.length > 0);
+  // Once there has been a loan the room stays, so that loans do not move the page up and down.
+  hasLent ||= isLending;
+  const inRow = hasLent && cards.length > 1 && cards.every(card => card.y === cards[0].y);
   $('arrows').classList.toggle('shown', inRow);
   if (!inRow) return render($('arrows'));
   const { x: left, height } = $('arrows').getBoundingClientRect();

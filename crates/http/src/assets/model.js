@@ -4,7 +4,7 @@ const COLOURS = 6;
 const collator = new Intl.Collator('en', { numeric: true });
 
 export const byName = (a, b) => collator.compare(a.name, b.name);
-export const cluster = { masters: [], workers: [], nodes: new Map(), events: [], throughput: {}, now: 0 };
+export const cluster = { masters: [], workers: [], nodes: new Map(), events: [], attention: [], throughput: {}, now: 0 };
 
 /** The sum of a field, or undefined if no item has it. */
 export function sum(items, field) {
@@ -18,17 +18,18 @@ export function load(state, age, lost) {
     const stale = master.stale ?? (lost ? state.now : undefined);
     const status = master.status === 'ALIVE' && stale !== undefined ? 'UNKNOWN' : master.status ?? 'UNKNOWN';
     const alive = status === 'ALIVE';
+    const wasAlive = master.status === 'ALIVE' && master.stale === undefined;
     const name = master.name ?? master.address ?? master.id ?? 'unnamed';
     const takesActions = Boolean(alive && master.native && state.viewer);
     // Keys change when the node restarts, so whatever the page remembers refers to `identity`.
     // In a class, however, two teams may report the same id.
     const identity = `${state.viewer ? master.id : key} ${name}`;
-    return [key, { ...master, key, identity, name, stale, status, alive, takesActions, own: [], guests: [] }];
+    return [key, { ...master, key, identity, name, stale, status, alive, wasAlive, takesActions, own: [], guests: [] }];
   }));
   const workers = Object.entries(state.workers ?? {}).flatMap(([key, worker]) => {
     const home = masters.get(worker.home) ?? masters.get(worker.at);
     if (!home) return [];
-    const [at, name] = [masters.get(worker.at) ?? home, worker.name ?? worker.id ?? 'unnamed'];
+    const [at, name] = [masters.get(worker.at) ?? home, worker.name ?? worker.id ?? `worker of ${home.name}`];
     const identity = `${home.identity} ${(state.viewer && worker.id) || key}`;
     // These masters borrow slots of it, while it stays at home.
     const borrowers = Object.keys(worker.borrowers ?? {}).flatMap(borrower => masters.get(borrower) ?? []).sort(byName);
@@ -48,6 +49,8 @@ export function load(state, age, lost) {
     masters: [...masters.values()].sort(byName),
     nodes: new Map([...workers.map(worker => [worker.key, worker]), ...masters]),
     events: events.sort((a, b) => b.time - a.time || b.key - a.key),
+    attention: Object.keys(state.attention ?? {}).sort().map(key => ({ ...state.attention[key], key })),
+    totals: state.totals ?? {},
     proxies: Object.entries(state.proxies ?? {}),
     throughput: state.throughput ?? {},
   });

@@ -2,8 +2,8 @@
 
 import { $, h, render } from './dom.js';
 import { count, duration, number } from './format.js';
-import { listJobs } from './jobs.js';
 import { aliveMasters, byName, cluster, sum } from './model.js';
+import { addressOf } from './views.js';
 
 const COLUMNS = ['waiting', 'running', 'failed'];
 // As THROUGHPUT_STEP in board/state.rs.
@@ -30,9 +30,9 @@ function table(masters) {
     const found = shares.filter(share => share.name === service && share[column] > 0);
     const total = number(sum(found, column) ?? 0);
     const askable = found.map(share => share.master).filter(master => master.takesActions);
-    const onclick = () => listJobs(service, column, askable);
+    const href = addressOf('jobs', '', { service, state: column });
     return h('td', { class: found.length ? column : 'muted' },
-      askable.length ? h('button.link', { onclick, 'aria-label': `${total} ${column} in ${service}: show why` }, total) : total);
+      askable.length ? h('a.link', { href, 'aria-label': `${total} ${column} in ${service}: show why` }, total) : total);
   };
   return h('table', {},
     h('thead', {}, h('tr', {}, ['service', ...COLUMNS].map(name => h('th', { scope: 'col' }, name)))),
@@ -45,9 +45,20 @@ function throughput() {
   const first = cluster.sent - (cluster.sent % STEP) - (STEPS + (cluster.viewer ? 0 : 2)) * STEP;
   const rates = Array.from({ length: STEPS }, (_, index) => (cluster.throughput[first + index * STEP] ?? 0) / STEP);
   const peak = Math.max(...rates);
-  const bars = rates.map((rate, index) => `M${index + 0.5} 1v${-rate / (peak || 1)}`).join('');
+  const top = roundUp(peak);
+  const ticks = (axis, labels) => h('div.ticks', { class: axis }, labels.map(label => h('span', {}, label)));
+  const bars = rates.map((rate, index) => `M${index + 0.5} 1v${-rate / top}`).join('');
   return h('figure', {},
     h('figcaption.figures', {}, h('span', {}, h('b', {}, number(cluster.lost ? undefined : rates.at(-1))), ' jobs/s'),
-      h('span.end', {}, `last 5 min, peak ${number(peak)}`)),
-    h('svg.chart', { viewBox: `0 0 ${STEPS} 1`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }, h('path', { d: bars })));
+      h('span.end', {}, `peak ${number(peak)}`)),
+    h('div.plot', { 'aria-hidden': 'true' },
+      ticks('rates', [top, top / 2, 0].map(number)),
+      h('svg.chart', { viewBox: `0 0 ${STEPS} 1`, preserveAspectRatio: 'none' }, h('path', { d: bars })),
+      ticks('times', ['−5 min', '−4', '−3', '−2', '−1', 'now'])));
+}
+
+/** The end of an axis: a round number whose half is round too. */
+function roundUp(value) {
+  const unit = 10 ** Math.floor(Math.log10(Math.max(value, 1)));
+  return unit * [1, 2, 4, 6, 8, 10].find(times => times * unit >= value);
 }

@@ -16,6 +16,7 @@ document.addEventListener('nodeselected', () => {
   drawSelection();
   (selected() ? $('selection') : opener)?.focus({ preventScroll: true });
 });
+document.addEventListener('acted', () => { explanation.situation = undefined; });
 document.addEventListener('keydown', ({ key }) => {
   if (key === 'Escape' && selected() && !document.querySelector('dialog[open]')) select();
 });
@@ -27,12 +28,13 @@ export function drawSelection() {
   const master = node.at ?? node;
   explain(node, master);
   const button = (label, onclick, key = label) => h('button', { key, name: label, onclick }, label);
-  const verb = node.status === 'DRAINING' ? 'Resume' : 'Drain';
+  const verb = node.status === 'DRAINING' || explanation.isDrained ? 'Resume' : 'Drain';
   const shared = node.borrowers?.length > 0 && `slots lent to ${partners([node], 'borrowers')}`;
   const actions = node.at
     ? [button(verb, () => control(verb, node), 'drain'), (node.lent || shared) && button('Release', () => control('Release', node))]
-    : [button('Submit jobs', () => submitJobs(node)), !node.leader && button('Make leader', () => lead(node))];
-  const facts = node.at ? [`worker of ${node.home.name}`, node.lent && `lent to ${master.name}`, shared, activity(node)] : [node.status, node.address];
+    : [button('Submit jobs', () => submitJobs(node)), button(verb, () => control(verb, node), 'drain'),
+      !node.leader && button('Make leader', () => lead(node))];
+  const facts = node.at ? [`worker of ${node.home.name}`, node.lent && `lent to ${master.name}`, shared, activity(node)] : [node.status, explanation.isDrained && 'drained', node.address];
   render($('selection'),
     h('div', {},
       h('p', {}, h('b.name', { class: (node.home ?? node).colour }, node.name), ' ', facts.filter(Boolean).join(' · ')),
@@ -46,10 +48,13 @@ export function drawSelection() {
 async function explain(node, master) {
   const situation = [master.identity, master.status, master.saturated, node.status, node.borrowers?.length].join();
   if (explanation.situation === situation) return;
-  const mine = { situation };
+  const mine = { situation, isDrained: explanation.isDrained };
   explanation = mine;
   if (!master.takesActions) return;
   const question = ask({ TASK: 'WHY', [node.at ? 'WORKER_UUID' : 'PEER']: node.id }, node.status === 'LENT' ? node.home : master);
   mine.text = await question.then(answer => `At ${clock(cluster.now)}: ${answer.WHY}`, error => error.message);
+  if (!node.at) mine.isDrained = await ask({ TASK: 'KEYS', PREFIX: `mutirao.drain:${node.id}` }).then(holdsDrainOf(node), () => false);
   drawSelection();
 }
+
+const holdsDrainOf = master => ({ KEYS }) => KEYS.some(({ KEY }) => KEY === `mutirao.drain:${master.id}`);

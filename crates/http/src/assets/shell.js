@@ -15,18 +15,23 @@ function print(message, times) {
   return times > 1 ? `yes ${line} | head -n ${times}` : `printf '%s\\n' ${line}`;
 }
 
-export function netcat({ master, message, times }) {
+export function netcat({ master, message, times, note }) {
   const target = addressOf(master).replace(/[[\]]/g, '').split(/:(?=\d+$)/);
   const hello = `printf '{"TASK":"HELLO","TOKEN":"%s"}\\n' "$(cat my.token)"`;
   const input = cluster.protected ? `{ ${hello}; ${print(message, times)}; }` : print(message, times);
-  return `${input} | ${TLS ? 'ncat --ssl-verify --ssl-trustfile ca.pem' : 'nc'} ${operands(target)}`;
+  return `${input} | ${TLS ? 'ncat --ssl-verify --ssl-trustfile ca.pem' : 'nc -w 3'} ${operands(target)}${note ? `  # ${note}` : ''}`;
 }
 
 /** The options that a command needs for the server of this page. */
 export const credentials = needsToken => (needsToken ? ' --token-file my.token' : '') + (TLS ? ' --tls-ca ca.pem' : '');
 
+/** The beginning of a command that asks this master. `verb` is not quoted. */
+export function commandLine(verb, master = cluster.viewer) {
+  return `node ${verb} --to ${quote(addressOf(master))}${credentials(cluster.protected)}`;
+}
+
 export function command({ master, message: { TASK, ...job }, times, words: [verb, ...rest] }) {
-  const start = `node ${verb} --to ${quote(addressOf(master))}${credentials(cluster.protected)}`;
+  const start = commandLine(verb, master);
   // For `node submit`, `--` would begin a command to run.
   const needsFile = TASK === 'SUBMIT' && (times > 1 || operands(rest).startsWith('--'));
   return needsFile ? `${print(job, times)} | ${start} --file -` : `${start} ${operands(rest)}`;

@@ -59,7 +59,7 @@ impl<'a> Head<'a> {
             Status::Partial => return Err(Violation { status: 431, detail: "the head is longer than 16 KiB" }),
         };
         if memchr::memchr_iter(b'\n', &input[..bytes]).any(|at| !input[..at].ends_with(b"\r")) {
-            return Err(bad("a line ends with LF alone; expected CR LF, which netcat sends with -C"));
+            return Err(bad("a line ends with LF alone; expected CR LF, which printf writes for \\r\\n"));
         }
         let mut head = Head {
             method: request.method.unwrap_or_default(),

@@ -31,7 +31,10 @@ impl<'a> ResponseHead<'a> {
         let invalid = |detail| Violation { status: 502, detail };
         let input = &input[..input.len().min(MAX_HEAD_BYTES)];
         let mut response = httparse::Response::new(&mut []);
-        let bytes = match ParserConfig::default().parse_response_with_uninit_headers(&mut response, input, space) {
+        let mut parser = ParserConfig::default();
+        // A proxy must remove white space before a colon (RFC 9112 section 5.1). The names come without it.
+        parser.allow_spaces_after_header_name_in_responses(true);
+        let bytes = match parser.parse_response_with_uninit_headers(&mut response, input, space) {
             Ok(Status::Complete(bytes)) => bytes,
             Ok(Status::Partial) if input.len() < MAX_HEAD_BYTES => return Ok(None),
             Ok(Status::Partial) => return Err(invalid("the head is longer than 16 KiB")),

@@ -1,6 +1,6 @@
 //! The checker as a worker or client of the checked master. It sorts what arrives by kind, and so follows every dialect.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,9 @@ use super::{MOMENT, Outcome, Run, differs, failed, not_reached, object, within};
 use crate::socket::{Heard, Link, Server, TICK};
 
 /// A queue that is longer than this is not emptied.
-const MAX_TASKS: usize = 2000;
+pub(super) const MAX_TASKS: usize = 2000;
+/// The checker's workers listen above the ports that Linux gives to outgoing connections.
+const FIRST_PORT: u16 = 61_000;
 
 pub(super) struct Caller<'a> {
     run: &'a Run,
@@ -43,14 +45,30 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// The ids are the same in every check, because many masters never forget a worker and would lend a former one.
+    /// Many masters never forget a worker or its port, and would lend a former one. So each number has the same port in
+    /// every check of a master, and the id follows from the port. Number 0 is always a new worker.
     pub(super) fn worker(run: &'a Run, number: u8) -> Outcome<Caller<'a>> {
-        let port = run.listen(None, |link, order| {
-            link.send(&ack(order));
-            false
-        })?;
-        let id = format!("c4ec000{number}-0000-4000-8000-000000000000");
+        let listen = |port: u16| {
+            run.listen(Some((run.ip.get(), port).into()), |link, order| {
+                link.send(&ack(order));
+                false
+            })
+        };
+        let usual = FIRST_PORT + run.options.target.port() % 1000 * 4 + u16::from(number);
+        let port = listen(if number == 0 { 0 } else { usual }).or_else(|_| listen(0))?;
+        let id = format!("c4ec000{number}-0000-4000-8000-{:012}", port.address.port());
         Ok(Caller { id, port: Some(port), ..Caller::on(run, run.connect_to(run.options.for_workers())?) })
+    }
+
+    /// Whether a local worker gets a task or NO_TASK.
+    pub(super) fn is_served(run: &Run) -> bool {
+        let answer = Caller::worker(run, 1).and_then(|mut worker| {
+            let answer = worker.poll()?;
+            // The confirmation has cases of its own.
+            let _ = (kind(&answer) == "task").then(|| worker.finish(&answer, "OK"));
+            Ok(answer)
+        });
+        answer.is_ok_and(|answer| answer.is_object())
     }
 
     pub(super) fn reconnect(&mut self) -> Outcome {
@@ -90,7 +108,8 @@ impl<'a> Caller<'a> {
     /// Sends a message and waits for its answer. Tries a new connection if the master takes one message on each.
     pub(super) fn ask(&mut self, message: Value, kinds: &[&str]) -> Outcome<Value> {
         self.link.send(&self.run.style.get().write(message.clone()));
-        match (std::mem::replace(&mut self.used, true), self.hear(kinds, self.run.options.timeout)) {
+        let answer = self.run.patiently(kind(&message), |limit| self.hear(kinds, limit));
+        match (std::mem::replace(&mut self.used, true), answer) {
             (true, Err(finding)) if finding.key == "closed" => {
                 self.reconnect()?;
                 self.ask(message, kinds).inspect(|_| self.run.note(differs("one-per-connection")))
@@ -123,7 +142,7 @@ impl<'a> Caller<'a> {
     /// Asks for work. Returns a task, an order, NO_TASK, or null if the master is silent.
     pub(super) fn poll_once(&mut self) -> Outcome<Value> {
         const KINDS: [&str; 5] = ["ack", "idle", "task", "redirect", "release"];
-        if !self.inbox.is_empty() {
+        if self.inbox.iter().any(|message| KINDS.contains(&kind(message))) {
             return self.hear(&KINDS, Duration::ZERO);
         }
         let mut answer = self.ask(self.signed("WORKER", "ALIVE"), &KINDS);
@@ -133,15 +152,32 @@ impl<'a> Caller<'a> {
                 answer.inspect(|_| self.run.note(differs("other-message").with("TASK=REQUEST")))
             });
         }
+        let is_empty = answer.as_ref().map_or(true, |answer| kind(answer) != "task");
+        let since = self.run.empty_since.get().unwrap_or_else(Instant::now);
+        self.run.empty_since.set(is_empty.then_some(since));
         match answer {
             Err(finding) if finding.key == "no-answer" => Ok(Value::Null),
-            Err(finding) if self.run.is_lenient() && finding.key != "unreachable" => Err(not_reached("no-workers")),
-            answer => answer,
+            // Some masters hang up in place of NO_TASK.
+            Err(finding) if finding.key == "closed" && self.run.served.get() => self.reconnect().map(|()| Value::Null),
+            Err(finding) if self.run.is_lenient() && finding.key != "unreachable" => {
+                Err(if self.run.served.get() { finding.blocks() } else { not_reached("no-workers") })
+            }
+            answer => answer.inspect(|_| self.run.served.set(true)),
         }
     }
 
+    /// A task. Some masters answer NO_TASK to a worker that is new to them, and have one for it a moment later.
     pub(super) fn task(&mut self) -> Outcome<Value> {
-        Some(self.poll()?).filter(|answer| kind(answer) == "task").ok_or(not_reached("no-tasks"))
+        let mut answer = self.poll()?;
+        if kind(&answer) == "idle" {
+            answer = self.hear(&["task"], MOMENT).or_else(|_| self.poll())?;
+        }
+        match kind(&answer) {
+            "task" => Ok(answer),
+            "idle" => Err(not_reached("no-tasks")),
+            "" => Err(not_reached(if self.run.served.get() { "no-task-answer" } else { "no-workers" })),
+            _ => Err(not_reached("not-loaded")),
+        }
     }
 
     pub(super) fn result(&self, task: &Value, status: &str) -> Value {
@@ -154,6 +190,8 @@ impl<'a> Caller<'a> {
 
     /// Reports a result, and waits for its confirmation.
     pub(super) fn finish(&mut self, task: &Value, status: &str) -> Outcome {
+        self.run.overhear(task);
+        self.run.empty_since.set(None);
         // A master that pushes sends the next task instead.
         match self.ask(self.result(task, status), if self.run.is_lenient() { &["ack", "task"] } else { &["ack"] }) {
             Ok(answer) if kind(&answer) == "ack" => return Ok(()),

@@ -1,26 +1,53 @@
-//! Finds out which generation and style a program speaks. Unusual lines are sent only after the official one got no answer.
+//! Finds out which generation and style a program speaks. Unusual lines are sent only if the official one gets no quick answer.
+
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use super::caller::Caller;
 use super::dialect::{Style, field, kind};
-use super::{Generation, Outcome, Role, Run, failed, master, object, peer, stage, within};
-use crate::socket::TICK;
+use super::{Generation, MOMENT, Outcome, Role, Run, course, failed, master, object, peer, stage, within};
+use crate::socket::{Link, TICK};
 
-/// Sends each line on a connection of its own. Returns the first answer that `counts`, with the index of its line.
-fn probe(run: &Run, lines: &[Value], counts: fn(&Value) -> bool) -> Outcome<Option<(usize, Value)>> {
+/// Sends each line on a connection of its own: the first at once, and the others if that has no quick answer. Returns the
+/// answer that `counts` to the earliest line, with the index of that line.
+pub(super) fn probe(
+    run: &Run,
+    lines: &[Value],
+    counts: impl Fn(usize, &Value) -> bool,
+) -> Outcome<Option<(usize, Value)>> {
+    let timeout = run.options.timeout;
     let mut links = Vec::new();
-    for (at, line) in lines.iter().enumerate() {
-        links.push((at, run.connect().inspect(|link| link.send(line))?));
+    let mut found: Option<(usize, Value)> = None;
+    let mut listen = |links: &mut Vec<(usize, Link)>, limit, is_enough: bool| {
+        within(limit, || {
+            links.retain(|(at, link)| match object(link.receive(TICK)) {
+                Ok(answer) if counts(*at, &answer) && found.as_ref().is_none_or(|best| *at < best.0) => {
+                    found = Some((*at, answer));
+                    false
+                }
+                heard => heard.is_err_and(|finding| finding.key == "no-answer"),
+            });
+            links.retain(|(at, _)| found.as_ref().is_none_or(|best| *at < best.0));
+            Ok((links.is_empty() || is_enough && found.is_some()).then_some(()))
+        })
+        .map(|_| found.is_some())
+    };
+    let send = |at: usize| run.connect().inspect(|link| link.send(&lines[at])).map(|link| (at, link));
+    links.push(send(0)?);
+    if !listen(&mut links, timeout / 5, true)? {
+        let start = Instant::now();
+        links.extend((1..lines.len()).map(send).collect::<Outcome<Vec<_>>>()?);
+        if listen(&mut links, timeout, true)? {
+            // A slow program may answer several lines, in any order.
+            listen(&mut links, timeout.min(start.elapsed() * 2 + MOMENT), false)?;
+        } else {
+            // A program that serves one connection at a time gets to the next line only now.
+            links.iter().for_each(|(_, link)| link.stop_sending());
+            listen(&mut links, timeout / 5, false)?;
+        }
     }
-    let found = within(run.options.timeout, || {
-        let mut found = None;
-        links.retain(|(at, link)| match object(link.receive(TICK)) {
-            Ok(answer) if found.is_none() && counts(&answer) => found.replace((*at, answer)).is_some(),
-            heard => heard.is_err_and(|finding| finding.key == "no-answer"),
-        });
-        Ok((found.is_some() || links.is_empty()).then_some(found))
-    });
-    Ok(found?.flatten())
+    Ok(found)
 }
 
 /// Whether the message has an envelope of 2026/2.
@@ -36,20 +63,35 @@ pub(super) fn loans(run: &Run) -> Outcome<usize> {
         // A request for no workers moves none at most masters.
         let mut tries = vec![(own, 0), (own, 1), (Style::Upper, 1), (Style::Older, 1)];
         tries.truncate(if run.guessed.get() { 4 } else { 3 - usize::from(own == Style::Older) });
-        for tries in [&tries[..1], &tries[1..]] {
-            let lines: Vec<_> = tries.iter().map(|(style, count)| style.help(run.uuid(), from, *count, 150)).collect();
-            if let Some((at, answer)) = probe(run, &lines, |answer| matches!(kind(answer), "accepted" | "rejected"))? {
-                if !field(&answer, "worker_details workers_uuid")[0].is_null() {
-                    // A real worker is on its way, and must find somebody who sends it home.
-                    peer::desk(run)?.next("alive", "", run.options.timeout);
-                }
-                run.style.set(tries[at].0);
-                return Ok(Smallest(Some(tries[at].1)));
+        let lines: Vec<_> = tries.iter().map(|(style, count)| style.help(run.uuid(), from, *count, 150)).collect();
+        // A refusal in another form is how some programs answer every line that they do not know.
+        let keys = |at: usize| if tries[at].0 == Style::Older { "response task" } else { "type" };
+        let counts =
+            |at, answer: &Value| matches!(kind(answer), "accepted" | "rejected") && !field(answer, keys(at)).is_null();
+        if let Some((at, answer)) = probe(run, &lines, counts)? {
+            if !field(&answer, "worker_details workers_uuid")[0].is_null() {
+                // A real worker is on its way, and must find somebody who sends it home.
+                peer::desk(run)?.next("alive", "", run.options.timeout);
             }
+            run.style.set(tries[at].0);
+            return Ok(Smallest(Some(tries[at].1)));
         }
         Ok(Smallest(None))
     })?;
     smallest.0.ok_or_else(|| run.unless_guessed(failed("no-loans")))
+}
+
+/// Later programs may have kept the seed's key, but they also serve workers or answer a request for help.
+fn knows_only_heartbeats(run: &Run) -> Outcome<bool> {
+    let mut worker = Caller::worker(run, 1)?;
+    worker.link.send(&run.style.get().write(worker.signed("WORKER", "ALIVE")));
+    let mut is_served = |limit| {
+        let answer = worker.hear(&["ack", "idle", "task", "redirect", "release"], limit);
+        // The confirmation has cases of its own.
+        answer.inspect(|task| drop((kind(task) == "task").then(|| worker.finish(task, "OK")))).is_ok()
+    };
+    // One wait covers both questions.
+    Ok(!is_served(MOMENT) && loans(run).is_err() && !is_served(Duration::ZERO))
 }
 
 pub(super) fn generation(run: &Run) -> Outcome<Generation> {
@@ -66,22 +108,20 @@ pub(super) fn generation(run: &Run) -> Outcome<Generation> {
     if let Some(given @ (Generation::Seed | Generation::G2026_2)) = given {
         return Ok(given);
     }
-    let counts = |answer: &Value| kind(answer) == "heartbeat" || is_strict(answer);
-    let mut answer = probe(run, &[master::heartbeat(run)], counts)?;
-    if answer.is_none() {
-        let party = json!({"group_label": "grupo_99", "node_id": run.uuid(), "node_label": "grupo_99_master_01", "node_role": "master"});
-        let envelope = json!({"version": "sd_2026_2_v1", "type": "heartbeat", "message_id": run.uuid(), "request_id": run.uuid(),
-            "timestamp_ms": 1, "source": party, "destination": party, "payload": {"sequence": 1, "assignment_epoch": 0}});
-        answer = probe(run, &[envelope, Style::Lower.write(master::heartbeat(run))], counts)?;
-    }
-    let answer = answer.unwrap_or_default().1;
+    let counts = |_, answer: &Value| kind(answer) == "heartbeat" || is_strict(answer);
+    let mut lines = vec![master::heartbeat(run)];
+    lines.extend(course::greetings());
+    lines.extend([Style::Lower.write(master::heartbeat(run)), json!({"TASK": "HEARTBEAT"})]);
+    let (line, answer) = probe(run, &lines, counts)?.unwrap_or_default();
+    run.wants_no_name.set(line == lines.len() - 1);
     if Style::of(&answer) == Style::Lower {
         run.style.set(Style::Lower);
     }
+    let has_seed_key = answer.get("SERVER_ID").is_some() && answer.get("SERVER_UUID").is_none();
     Ok(match given {
         Some(given) => given,
         None if is_strict(&answer) => Generation::G2026_2,
-        None if answer.get("SERVER_ID").is_some() && answer.get("SERVER_UUID").is_none() => Generation::Seed,
+        None if has_seed_key && knows_only_heartbeats(run)? => Generation::Seed,
         None => {
             peer::desk(run)?;
             run.guessed.set(loans(run).is_err());

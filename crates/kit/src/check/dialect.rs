@@ -75,7 +75,11 @@ pub(super) fn text(message: &Value, keys: &str) -> String {
 fn form(message: &Value) -> (&'static str, &'static str) {
     let mark = |form: &'static str| form.split(' ').next()?.split_once('=');
     let fits = |form| mark(form).is_some_and(|(key, word)| text(message, key).eq_ignore_ascii_case(word));
-    FORMS.iter().copied().find(|row| fits(row.1)).unwrap_or_default()
+    let known = FORMS.iter().copied().find(|row| fits(row.1)).unwrap_or_default();
+    let has = |key| !field(message, key).is_null();
+    // Workers invent words such as ERROR or DONE.
+    let is_result = matches!(known.0, "task" | "") && has("status") && has("worker_uuid") && !has("user");
+    if is_result { ("result", "STATUS=OK TASK=QUERY WORKER_UUID") } else { known }
 }
 
 /// What a message means. Empty if no dialect has it.

@@ -2,6 +2,7 @@
 
 use std::thread::sleep;
 
+use mutirao_sorted::SortedSet;
 use serde_json::{Value, json};
 
 use super::Role::{Master, Peer};
@@ -39,21 +40,27 @@ pub(super) const CASES: &[Case] = &[
     case("S3-CT08", SINCE_2025_2, Peer, peer::dead_borrower),
     case("R-IDLE", SINCE_2025_2, Peer, peer::stays_quiet),
     // These may end a fragile program.
-    case("S3-CT09", ONLY_2026_1, Peer, |run| survives(run, &unknown_type(run).to_string(), true)),
-    case("R-CASE", SINCE_SEED, Master, |run| survives(run, r#"{"Task":"Heartbeat"}"#, false)),
-    case("R-MISSING", SINCE_SEED, Master, |run| survives(run, r#"{"WORKER":"ALIVE"}"#, false)),
-    case("R-GARBAGE", SINCE_SEED, Master, |run| survives(run, "this is not JSON", false)),
+    case("S3-CT09", ONLY_2026_1, Peer, |run| survives(run, &unknown_type(run).to_string(), "unknown-type")),
+    case("R-CASE", SINCE_SEED, Master, |run| survives(run, r#"{"Task":"Heartbeat"}"#, "closes-on-error")),
+    case("R-MISSING", SINCE_SEED, Master, |run| survives(run, r#"{"WORKER":"ALIVE"}"#, "closes-on-error")),
+    case("R-GARBAGE", SINCE_SEED, Master, |run| survives(run, "this is not JSON", "closes-on-error")),
 ];
 
 pub(super) fn unknown_type(run: &Run) -> Value {
     json!({"type": "not_in_the_plan", "request_id": run.uuid(), "payload": {}})
 }
 
-pub(super) fn heartbeat(run: &Run) -> Value {
+/// The heartbeat of the plan.
+fn official_heartbeat(run: &Run) -> Value {
     match run.generation() {
         Generation::Seed => json!({"TASK": "HEARTBEAT"}),
         _ => run.style.get().write(json!({"SERVER_UUID": NAME, "TASK": "HEARTBEAT"})),
     }
+}
+
+/// A heartbeat that the master answers.
+pub(super) fn heartbeat(run: &Run) -> Value {
+    if run.wants_no_name.get() { run.style.get().write(json!({"TASK": "HEARTBEAT"})) } else { official_heartbeat(run) }
 }
 
 fn beat(run: &Run, caller: &mut Caller) -> Outcome {
@@ -69,9 +76,13 @@ pub(super) fn living(run: &Run) -> Outcome<Caller<'_>> {
 
 fn heartbeats(run: &Run) -> Outcome {
     let ask = |message| Caller::client(run)?.ask(message, &["heartbeat"]);
-    let serves_workers = || Caller::worker(run, 1).and_then(|mut worker| worker.work(|_| true));
-    let answer = ask(heartbeat(run)).map_err(|finding| match finding.key {
-        "closed" | "no-answer" if run.is_lenient() && serves_workers().is_ok_and(|answer| answer.is_object()) => {
+    let answers_nameless = || ask(json!({"TASK": "HEARTBEAT"})).is_ok();
+    let answer = ask(official_heartbeat(run)).map_err(|finding| match finding.key {
+        "closed" | "no-answer" if run.generation() != Generation::Seed && answers_nameless() => {
+            run.wants_no_name.set(true);
+            differs("heartbeat-refused")
+        }
+        "closed" | "no-answer" if run.is_lenient() && run.options.worker_port.is_none() && Caller::is_served(run) => {
             not_reached("workers-only")
         }
         _ => finding,
@@ -82,6 +93,13 @@ fn heartbeats(run: &Run) -> Outcome {
         require(text(&named, "response") == "alive", failed("wrong-answer").with(answer))?;
         return Err(differs("heartbeat-refused"));
     }
+    let is_id = |(name, value): (&String, &Value)| {
+        let is_given = value.is_number() || value.as_str().is_some_and(|id| !id.is_empty());
+        is_given && ["id", "name", "master", "server"].iter().any(|part| name.to_lowercase().contains(part))
+    };
+    let objects = [&answer, field(&answer, "payload")].into_iter().filter_map(Value::as_object);
+    require(objects.flatten().any(is_id), failed("missing-key").with(key))?;
+    require(answer[key] != NAME, differs("echoed-id"))?;
     require(answer[key].is_string(), differs("other-keys").with(key))?;
     require(answer["RESPONSE"] == "ALIVE", differs("other-keys").with("RESPONSE=ALIVE"))
 }
@@ -95,23 +113,35 @@ fn framed(run: &Run, mistake: &'static str, answers: usize, shape: fn(&str) -> S
     living(run)?;
     run.log.take();
     let mut caller = Caller::client(run)?;
-    for (at, piece) in shape(&format!("{}\n", heartbeat(run))).split('\0').enumerate() {
-        sleep(MOMENT * at as u32);
-        caller.link.send_raw(piece);
-    }
+    caller.link.send_raw(&shape(&format!("{}\n", heartbeat(run))));
     for count in 0..answers {
         let cause = |end: Finding| {
             if count > 0 && end.key == "closed" { differs("one-per-connection") } else { failed(mistake) }
         };
-        caller.hear(&["heartbeat"], run.options.timeout).map_err(cause)?;
+        caller.hear(&["heartbeat"], run.repeated_wait()).map_err(cause)?;
     }
     Ok(())
 }
 
 fn silence(run: &Run) -> Outcome {
     living(run)?;
-    let _silent = run.connect().inspect(|link| link.send_raw("{"))?;
-    living(run).map(drop).map_err(|_| failed("one-at-a-time"))
+    let _silent = [run.connect()?, run.connect().inspect(|link| link.send_raw("{"))?];
+    let mut caller = Caller::client(run)?;
+    caller.link.send(&heartbeat(run));
+    let is_answered = caller.hear(&["heartbeat"], run.repeated_wait()).is_ok();
+    run.serves_many.set(Some(is_answered));
+    require(is_answered, failed("one-at-a-time"))
+}
+
+/// The precondition of the cases in which several workers keep their connections open.
+pub(super) fn serves_many(run: &Run) -> Outcome {
+    let port = run.options.for_workers();
+    if run.serves_many.get().is_none() && port == run.options.target && living(run).is_ok() {
+        let _silent = run.connect()?;
+        run.serves_many.set(Some(living(run).is_ok()));
+        run.log.take();
+    }
+    require(run.serves_many.get() != Some(false) || port != run.options.target, not_reached("one-at-a-time"))
 }
 
 fn reconnect(run: &Run) -> Outcome {
@@ -121,8 +151,8 @@ fn reconnect(run: &Run) -> Outcome {
     beat(run, &mut caller)
 }
 
-/// The program must outlive `line`. If the plan says to ignore it, so must the connection.
-fn survives(run: &Run, line: &str, ignored: bool) -> Outcome {
+/// The program must outlive `line`. No plan demands that of the connection, so its end is only the `habit`.
+fn survives(run: &Run, line: &str, habit: &'static str) -> Outcome {
     let lasts = |mut caller: Caller| {
         caller.link.send(&heartbeat(run));
         caller.hear(&["heartbeat"], run.options.timeout).is_ok()
@@ -134,18 +164,20 @@ fn survives(run: &Run, line: &str, ignored: bool) -> Outcome {
     caller.link.receive(MOMENT);
     let lasted = lasts(caller);
     living(run).map_err(|_| failed("crashed"))?;
-    if lasted || !keeps_connections {
-        return Ok(());
-    }
-    if ignored { run.mistake_of_2026("unknown-type") } else { Err(differs("closes-on-error")) }
+    require(lasted, differs(if keeps_connections { habit } else { "one-per-connection" }))
 }
 
 fn gives_task(run: &Run, mut worker: Caller) -> Outcome {
-    let answer = worker.poll()?;
-    if worker.borrowed && answer.is_null() && kind(&Caller::worker(run, 1)?.work(|_| true)?) == "task" {
-        return Err(run.unless_guessed(failed("no-answer")));
-    }
-    require(kind(&answer) == "task", not_reached("no-tasks"))?;
+    let answer = worker.task().or_else(|cause| {
+        if !worker.borrowed || cause.key == "not-loaded" || kind(&Caller::worker(run, 1)?.work(|_| true)?) != "task" {
+            return Err(cause);
+        }
+        // The local worker has just got a task, so the queue is probably not the cause.
+        let is_silent = |again: Finding| again.key == "no-task-answer";
+        let blame =
+            |silent| if silent { run.unless_guessed(failed("no-answer")) } else { not_reached("guest-unserved") };
+        worker.task().map_err(is_silent).map_err(blame)
+    })?;
     // The confirmation has cases of its own.
     let _ = worker.finish(&answer, "OK");
     require(!field(&answer, "user").is_null(), failed("missing-key").with("USER"))
@@ -165,23 +197,78 @@ fn duplicate(run: &Run) -> Outcome {
     worker.work(|_| true).map(drop)
 }
 
+/// Many masters draw USER from a few names, and some make up new tasks all the time. So two workers keep their tasks until
+/// the queue is empty, and only then die.
 fn lost_task(run: &Run) -> Outcome {
-    let mut victim = Caller::worker(run, 2)?;
-    let task = victim.task().map_err(Finding::blocks)?;
-    victim.link.close();
-    drop(victim);
+    serves_many(run)?;
+    let start = Instant::now();
+    let mut victims = [Caller::worker(run, 2)?, Caller::worker(run, 3)?];
+    let mut held = vec![victims[0].task().map_err(Finding::blocks)?];
+    held.extend(victims[1].task());
+    let count =
+        |tasks: &[Value], like: &Value| tasks.iter().filter(|it| field(it, "user") == field(like, "user")).count();
     let mut heir = Caller::worker(run, 1)?;
-    let same = |other: &Value| kind(other) == "task" && field(other, "user") == field(&task, "user");
-    let again = within(run.options.wait, || {
-        sleep(MOMENT);
-        Ok(Some(heir.work(same)?).filter(same))
+    let mut before = Vec::new();
+    let mut timed_out = false;
+    heir.work(|task| {
+        // The master may have given up on the silent workers already.
+        timed_out |= start.elapsed() > 8 * MOMENT && count(&held, task) > 0;
+        before.push(task.clone());
+        false
     })?;
-    require(again.is_some(), run.unless_guessed(failed("task-lost").with(field(&task, "user"))))
+    victims.iter().for_each(|victim| victim.link.close());
+    drop(victims);
+    let mut after = Vec::new();
+    let collect = |heir: &mut Caller, after: &mut Vec<Value>, pause| {
+        let known = after.len();
+        sleep(pause);
+        let last = heir.work(|task| {
+            after.push(task.clone());
+            false
+        });
+        last.map(|_| after.len() - known)
+    };
+    let missing = |after: &[Value]| held.iter().find(|task| count(after, task) < count(&held, task));
+    let name = |task: &Value| (text(task, "task_id id"), text(task, "user"));
+    // A task with a name of its own is recognised whichever of our workers gets it, so other cases may run meanwhile.
+    let are_named = before.len() >= 6 && before.iter().map(name).collect::<SortedSet<_>>().len() == before.len();
+    let mut heir = Some(heir);
+    let last_batch = within(run.options.wait, || {
+        let mut worker = heir.take().map_or_else(|| Caller::worker(run, 1), Ok)?;
+        let batch = collect(&mut worker, &mut after, MOMENT)?;
+        if missing(&after).is_none() {
+            return collect(&mut worker, &mut after, 4 * MOMENT).map(|_| Some(batch));
+        }
+        if are_named && run.has_company() {
+            // The other case needs the heir's id and port.
+            drop(worker);
+            after.extend(run.meanwhile()?);
+        } else {
+            heir = Some(worker);
+        }
+        Ok(None)
+    })?;
+    if let Some(task) = missing(&after) {
+        // A master may hand out the head of its queue until somebody has done it.
+        let repeats_head = count(&held, task) == 2 && count(&before, task) == 1 && count(&before[..1], task) == 1;
+        return Err(if timed_out || repeats_head {
+            not_reached("tasks-alike")
+        } else {
+            failed("task-lost").with(field(task, "user"))
+        });
+    }
+    let names: SortedSet<_> = before.iter().chain(&after).map(name).collect();
+    let are_unique = names.len() == before.len() + after.len() && names.len() >= 6;
+    let are_the_same = are_unique && held.iter().all(|task| after.iter().any(|it| name(it) == name(task)));
+    let came_alone = held.len() == 2 && last_batch == Some(2) && after.len() == 2;
+    require(are_the_same || came_alone, not_reached("tasks-alike"))
 }
 
 fn empty_queue(run: &Run) -> Outcome {
     let answer = Caller::worker(run, 1)?.work(|_| false)?;
     if answer.is_null() {
+        // Silence is also all that a master without sprint 2 says.
+        require(run.served.get() || !run.is_lenient(), not_reached("no-workers"))?;
         return run.mistake_of_2026("silent-when-idle");
     }
     require(kind(&answer) == "idle", not_reached("wrong-answer").with(answer))
@@ -219,10 +306,11 @@ const REPORT: &str = ": server_uuid hostname role task timestamp message_id payl
 fn supervisor(run: &Run) -> Outcome {
     let at = run.options.supervisor.ok_or(not_reached("needs-supervisor"))?;
     let server = run.listen(Some(at), |_, _| false)?;
-    let report = within(run.options.wait, || match server.next(MOMENT).map(|(_, heard)| heard) {
+    let waiting = || (0..2000).map_while(|_| server.next(Duration::ZERO)).find(|(_, heard)| *heard != Heard::Closed);
+    let report = within(run.options.wait, || match waiting().map(|(_, heard)| heard) {
         Some(Heard::Garbage(line)) if line.contains(" HTTP/1.") => Err(differs("http-report")),
         Some(Heard::Garbage(line)) if line.starts_with('\x16') => Err(not_reached("needs-supervisor")),
-        None | Some(Heard::Closed) => Ok(None),
+        None => run.meanwhile().map(|_| None),
         Some(heard) => object(heard).map(Some),
     });
     let report = report?.ok_or(failed("no-report").with(at))?;

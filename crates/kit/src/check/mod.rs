@@ -1,17 +1,19 @@
 //! The conformance checker: plays the other side of a classroom program, runs cases against it, and explains the results.
 //!
-//! A case is a function that talks through a [`Run`] and returns the [`Finding`] that ended it. Cases run one at a time, in
-//! the order of their tables, and each also works alone. A known dialect never fails. Nor does a case whose precondition the
+//! A case is a function that talks through a [`Run`] and returns the [`Finding`] that ended it. Each case also
+//! works alone. A known dialect never fails. Nor does a case whose precondition the
 //! checker cannot create: it is not reached.
 
 mod caller;
 pub mod course;
 mod detect;
 mod dialect;
+mod doubt;
 mod master;
 mod netcat;
 mod peer;
 pub mod report;
+mod schedule;
 mod stage;
 mod worker;
 
@@ -81,14 +83,34 @@ pub enum Verdict {
 }
 
 /// An observation. `key` is stable, and names its texts. `detail` replaces `{}` in them, so it must need no translation.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
 pub struct Finding {
     verdict: Verdict,
     key: &'static str,
     detail: String,
+    /// When it was made, which tells the line that it is about.
+    at: Instant,
+}
+
+impl PartialEq for Finding {
+    fn eq(&self, other: &Finding) -> bool {
+        (self.verdict, self.key, &self.detail) == (other.verdict, other.key, &other.detail)
+    }
 }
 
 impl Finding {
+    /// The first of these cases that has shown the same habit, and at least as gravely.
+    fn first_in(&self, earlier: &[Checked]) -> Option<&'static Case> {
+        // These failures have another cause in each case.
+        let is_general = self.verdict == Verdict::Failed && ["no-answer", "closed", "crashed"].contains(&self.key);
+        // After " = " comes a value, such as an id, that changes from message to message.
+        let same = |other: &Finding| {
+            let about_same = other.detail.contains(" = ") || other.detail == self.detail;
+            other.key == self.key && other.verdict >= self.verdict && about_same
+        };
+        earlier.iter().find(|result| !is_general && result.findings.iter().any(same)).map(|result| result.case)
+    }
+
     fn with(self, detail: impl ToString) -> Finding {
         Finding { detail: detail.to_string(), ..self }
     }
@@ -100,7 +122,7 @@ impl Finding {
 }
 
 fn failed(key: &'static str) -> Finding {
-    Finding { verdict: Verdict::Failed, key, detail: String::new() }
+    Finding { verdict: Verdict::Failed, key, detail: String::new(), at: Instant::now() }
 }
 
 fn differs(key: &'static str) -> Finding {
@@ -146,7 +168,7 @@ pub fn cases() -> impl Iterator<Item = &'static Case> {
     TABLES.iter().copied().flatten()
 }
 
-/// What to check. `node check --help` describes the fields.
+/// What to check. `node class check --help` describes the fields.
 pub struct Options {
     pub target: SocketAddr,
     pub worker_port: Option<u16>,
@@ -158,6 +180,7 @@ pub struct Options {
     pub seed: u64,
     pub timeout: Duration,
     pub wait: Duration,
+    pub time_limit: Duration,
 }
 
 impl Options {
@@ -170,6 +193,10 @@ impl Options {
 pub struct Run {
     options: Options,
     log: Log,
+    /// What comes to the supervisor's port, also while other cases run.
+    reports: Log,
+    schedule: schedule::Schedule,
+    doubts: doubt::Doubts,
     /// The address of this machine that the program reaches.
     ip: Cell<IpAddr>,
     /// The running case, and how many ids it has drawn.
@@ -177,6 +204,14 @@ pub struct Run {
     style: Cell<dialect::Style>,
     /// Whether nothing has told 2026/1 from 2025/2, which only loans do.
     guessed: Cell<bool>,
+    /// Whether the master has ever answered a request for work.
+    served: Cell<bool>,
+    /// Since when the master has had no task for any worker.
+    empty_since: Cell<Option<Instant>>,
+    /// Whether the master answers while another connection is open, once that has been tried.
+    serves_many: Cell<Option<bool>>,
+    /// Whether the master answers only heartbeats without a name.
+    wants_no_name: Cell<bool>,
     notes: RefCell<Vec<Finding>>,
     kept: RefCell<Vec<Rc<dyn Any>>>,
     /// Why no further case can run.
@@ -188,23 +223,63 @@ pub struct Checked {
     case: &'static Case,
     pub verdict: Verdict,
     findings: Vec<Finding>,
+    ended_by: Option<Finding>,
     steps: Vec<Step>,
     took: Duration,
+}
+
+impl Checked {
+    fn new(
+        case: &'static Case,
+        mut findings: Vec<Finding>,
+        ended_by: Option<Finding>,
+        steps: Vec<Step>,
+        took: Duration,
+    ) -> Checked {
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
+        let verdict = findings.first().map_or(Verdict::Passed, |finding| finding.verdict);
+        Checked { case, verdict, findings, ended_by, steps, took }
+    }
 }
 
 impl Run {
     /// Contacts the program, and detects its generation if that is `Auto`. The error is why nothing can be checked.
     pub fn start(options: Options) -> Outcome<Run> {
-        let (log, style, guessed, drawn, notes, kept, blocked) = Default::default();
-        let ip = Cell::new(options.target.ip());
-        let mut run = Run { ip, options, log, style, guessed, drawn, notes, kept, blocked };
+        schedule::start_clock(&options);
+        let mut run = Run {
+            ip: Cell::new(options.target.ip()),
+            options,
+            log: Log::default(),
+            reports: Log::default(),
+            schedule: Default::default(),
+            doubts: Default::default(),
+            drawn: Cell::default(),
+            style: Cell::default(),
+            guessed: Cell::default(),
+            served: Cell::default(),
+            empty_since: Cell::default(),
+            serves_many: Cell::default(),
+            wants_no_name: Cell::default(),
+            notes: RefCell::default(),
+            kept: RefCell::default(),
+            blocked: RefCell::default(),
+        };
         run.options.generation = detect::generation(&run)?;
         Ok(run)
     }
 
-    /// Never `Auto`.
+    /// Never `Auto`. A worker turns out to be of 2025/2 only when it obeys a redirect of that generation.
     pub fn generation(&self) -> Generation {
-        self.options.generation
+        if self.guessed.get() && self.style.get() == dialect::Style::Older {
+            Generation::G2025_2
+        } else {
+            self.options.generation
+        }
+    }
+
+    /// Whether the program has shown nothing that tells 2026/1 from 2025/2.
+    fn is_undecided(&self) -> bool {
+        self.guessed.get() && self.generation() == Generation::G2026_1
     }
 
     /// Runs one case.
@@ -216,12 +291,21 @@ impl Run {
         if case.role != Role::Worker {
             self.log.take();
         }
-        let outcome = match blocked {
+        let outcome = match schedule::in_time().err().or(blocked).or_else(|| self.awaited_in_vain(case)) {
             _ if !case.generations.contains(&self.generation()) => Err(not_applicable("other-generation")),
             Some(cause) => Err(cause.blocks()),
-            None => (case.play)(self),
+            None => {
+                let outcome = (case.play)(self);
+                // A case may have taken the end of its time for a failure.
+                schedule::in_time().inspect_err(|_| drop(self.notes.take())).and(outcome)
+            }
         };
-        let steps = self.log.take();
+        let ended_by = outcome.clone().err();
+        let mut steps = self.log.take();
+        if !self.is_waiting("S4") {
+            steps.extend(self.reports.take());
+            steps.sort_by_key(|step| step.at);
+        }
         let is_line =
             |step: &&Step| step.event == Event::Received && matches!(step.channel.way, Way::Dialled | Way::Accepted);
         // A report to the supervisor ends with its connection.
@@ -229,10 +313,7 @@ impl Run {
             self.note(differs("no-newline"));
         }
         outcome.unwrap_or_else(|finding| self.note(finding));
-        let mut findings = self.notes.take();
-        findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
-        let verdict = findings.first().map_or(Verdict::Passed, |finding| finding.verdict);
-        Checked { case, verdict, findings, steps, took: start.elapsed() }
+        Checked::new(case, self.notes.take(), ended_by, steps, start.elapsed())
     }
 
     /// Records a finding, once for each key. The case goes on.
@@ -304,12 +385,8 @@ impl Run {
         reflex: impl Fn(&Link, &Value) -> bool + Send + Sync + 'static,
     ) -> Outcome<Server> {
         let address = address.unwrap_or((self.ip.get(), 0).into());
-        Server::bind(address, &self.log, reflex).map_err(|error| cannot_listen(address, &error))
-    }
-
-    /// The next object, within `--timeout`.
-    fn answer(&self, link: &Link) -> Outcome<Value> {
-        object(link.receive(self.options.timeout))
+        let log = if Some(address) == self.options.supervisor { &self.reports } else { &self.log };
+        Server::bind(address, log, reflex).map_err(|error| cannot_listen(address, &error))
     }
 }
 
@@ -330,6 +407,7 @@ fn object(heard: Heard) -> Outcome<Value> {
 fn within<T>(limit: Duration, mut attempt: impl FnMut() -> Outcome<Option<T>>) -> Outcome<Option<T>> {
     let start = Instant::now();
     loop {
+        schedule::in_time()?;
         // One attempt begins after the limit, so that a stall of this process is not blamed on the program.
         let (last, found) = (start.elapsed() >= limit, attempt()?);
         if last || found.is_some() {

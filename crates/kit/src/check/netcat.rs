@@ -1,5 +1,8 @@
 //! Turns the steps of a case into one shell line that sends the same bytes in the same order, with one netcat per connection.
+//!
+//! A line ends by itself, and works with the netcats of OpenBSD, macOS and nmap and with the traditional one.
 
+use super::dialect::kind;
 use crate::socket::{Channel, Event, Step, Way};
 
 /// A longer conversation is cut after this many writes.
@@ -33,17 +36,30 @@ fn listener(steps: &[&Step], port: Channel) -> String {
         Event::Sent => format!("{}; sleep 0.3; ", printf(&step.text)),
         _ => "n; ".to_owned(),
     });
-    let (turns, flags) = (turns.collect::<String>(), if port.way == Way::Accepted { "-lk" } else { "-lu" });
-    let netcat = format!("timeout 15 nc {flags} {} {}", port.address.ip(), port.address.port());
+    let turns: String = turns.collect();
     let turns = turns.strip_prefix("n; ").unwrap_or(&turns);
-    format!("{NEXT}; d=$(mktemp -d); mkfifo $d/f; {netcat} <$d/f | (n; {turns}n) >$d/f; rm -r $d")
+    let (udp, keep) = if port.way == Way::Accepted { ("", "-k ") } else { ("u", "") };
+    let ip = port.address.ip();
+    // The traditional netcat takes the address in options, which the others refuse, and serves only one connection.
+    let address =
+        format!("$(nc -h 2>&1 | grep -q v1.10 && echo -s {ip} -p || echo {keep}{ip}) {}", port.address.port());
+    format!("({NEXT}; f=$(mktemp -u); mkfifo $f; (n; {turns}n) <$f | nc -l{udp} {address} >$f & {}; rm $f)", stop(15))
+}
+
+/// Ends the latest netcat after this many seconds. The netcats disagree on `-w` and `-q`, and macOS has no `timeout`.
+fn stop(seconds: u128) -> String {
+    format!("sleep {seconds}; kill $! 2>&-")
 }
 
 /// `None` if nothing was exchanged.
 pub(super) fn line(steps: &[Step]) -> Option<String> {
     let listens = |step: &&Step| matches!(step.channel.way, Way::Accepted | Way::UdpAnswered);
     let matters = |step: &&Step| !step.text.is_empty() && !step.text.contains("HEARTBEAT");
-    let heard: Vec<&Step> = steps.iter().filter(listens).filter(matters).collect();
+    // A master calls its neighbour in every case. That belongs to the case only if it is more than a request for help.
+    let dials = steps.iter().any(|step| step.event == Event::Sent && !listens(&step));
+    let is_routine =
+        |step: &&Step| dials && ["help", "rejected"].contains(&kind(&step.text.parse().unwrap_or_default()));
+    let heard: Vec<&Step> = steps.iter().filter(listens).filter(matters).filter(|step| !is_routine(step)).collect();
     let mut jobs: Vec<String> = heard.iter().map(|step| listener(&heard, step.channel)).collect();
     jobs.sort();
     jobs.dedup();
@@ -78,12 +94,13 @@ pub(super) fn line(steps: &[Step]) -> Option<String> {
         }
         let hung_up = steps.iter().any(|step| step.channel == channel && step.event == Event::HungUp);
         let idle = if hung_up { (now - start) / 10 + 1 } else { (clock - start) / 10 + 2 };
+        let stay = idle - (now - start) / 10;
         let flags = if channel.way == Way::UdpAsked { " -u" } else { "" };
         let (ip, port) = (channel.address.ip(), channel.address.port());
-        jobs.push(format!("{}({input}sleep 1) | nc{flags} -w {idle} {ip} {port}", sleep(start)));
+        jobs.push(format!("( {}({input}sleep {stay}) | nc{flags} {ip} {port} & {})", sleep(start), stop(idle)));
     }
     Some(match jobs.as_slice() {
         [only] => only.clone(),
-        _ => format!("( {}wait )", jobs.iter().map(|job| format!("{{ {job}; }} & ")).collect::<String>()),
+        _ => format!("( {}wait )", jobs.iter().map(|job| format!("{job} & ")).collect::<String>()),
     })
 }

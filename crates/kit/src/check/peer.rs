@@ -1,7 +1,7 @@
 //! The cases of loans before 2026/2. The checker is the neighbour of the checked master, and also the workers that move.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 
 use serde_json::json;
@@ -9,7 +9,7 @@ use serde_json::json;
 use super::caller::Caller;
 use super::dialect::{NAME, Style, ack, address, compare, field, kind, routine, text, usable};
 use super::*;
-use crate::socket::TICK;
+use crate::socket::{TICK, lock};
 
 const ANSWERS: &[&str] = &["accepted", "rejected"];
 /// The checker's own workers: two to be lent, and one that a master may keep.
@@ -20,14 +20,23 @@ pub(super) struct Desk {
     servers: Vec<Server>,
     /// Whether a case answers requests for help itself.
     attended: Arc<AtomicBool>,
+    /// When the master last asked for help, or else when the ports were opened.
+    asked_at: Arc<Mutex<Instant>>,
     has_lent: Cell<bool>,
+    /// The workers that have come home from a loan without a notice.
+    unannounced: RefCell<Vec<String>>,
 }
 
 pub(super) fn desk(run: &Run) -> Outcome<Rc<Desk>> {
     run.keep(|| {
         let (attended, home, id) = (Arc::new(AtomicBool::new(false)), run.options.for_workers(), run.uuid());
         let (left_to_case, registers) = (attended.clone(), Arc::new(AtomicBool::new(false)));
+        let asked_at = Arc::new(Mutex::new(Instant::now()));
+        let latest = asked_at.clone();
         let reflex = move |link: &Link, message: &Value| {
+            if kind(message) == "help" {
+                *lock(&latest) = Instant::now();
+            }
             match kind(message) {
                 "help" if !left_to_case.load(SeqCst) => link.send(&offer(message, None)),
                 "register" => {
@@ -42,7 +51,8 @@ pub(super) fn desk(run: &Run) -> Outcome<Rc<Desk>> {
         };
         let given = &run.options.neighbours;
         let servers = (0..given.len().max(1)).map(|at| run.listen(given.get(at).copied(), reflex.clone()));
-        Ok(Desk { servers: servers.collect::<Outcome<_>>()?, attended, has_lent: Cell::new(false) })
+        let servers = servers.collect::<Outcome<_>>()?;
+        Ok(Desk { servers, attended, asked_at, has_lent: Cell::default(), unannounced: RefCell::default() })
     })
 }
 
@@ -115,6 +125,8 @@ pub(super) fn silent_neighbour(run: &Run) -> Outcome {
         _ => alone && link.channel == first.channel,
     });
     first.close();
+    // With nobody else to ask, a master that has given up may look like one that still waits.
+    require(moved_on.is_some() || !alone, not_reached("one-neighbour"))?;
     if moved_on.is_some() { Ok(()) } else { run.mistake_of_2026("waits-for-ever") }
 }
 
@@ -122,9 +134,12 @@ pub(super) fn stays_quiet(run: &Run) -> Outcome {
     require(!run.options.neighbours.is_empty(), not_reached("needs-neighbour"))?;
     let (desk, mut worker) = (desk(run)?, Caller::worker(run, 1)?);
     worker.work(|_| false).map_err(Finding::blocks)?;
-    // A master may need a while to notice that its queue is empty.
-    let quiet =
-        within(run.options.wait, || Ok(desk.request(run, run.options.timeout).map(|(link, _)| link.close()).err()))?;
+    // A master may need a while to notice that its queue is empty. The quiet during earlier cases counts too.
+    let empty_since = run.empty_since.get().unwrap_or_else(Instant::now);
+    let quiet = within(run.options.wait, || {
+        sleep(MOMENT);
+        Ok((empty_since.max(*lock(&desk.asked_at)).elapsed() >= run.options.timeout).then_some(()))
+    })?;
     require(quiet.is_some() || kind(&worker.work(|_| true)?) != "task", not_reached("never-empty"))?;
     require(quiet.is_some(), failed("asks-when-idle"))
 }
@@ -144,8 +159,9 @@ fn response<'a>(run: &Run, (mut asker, id): (Caller<'a>, String)) -> Outcome<(Ca
 
 pub(super) fn refuses(run: &Run) -> Outcome {
     let (_, answer) = response(run, request(run, detect::loans(run)?, 150)?)?;
-    let loaded = run.style.get() == Style::Older || text(&answer, "reason") == "high_load";
-    require(kind(&answer) == "rejected" && loaded, not_reached("not-loaded"))
+    require(kind(&answer) == "rejected", not_reached("not-loaded"))?;
+    let reason = text(&answer, "reason");
+    require(run.style.get() == Style::Older || reason == "high_load", not_reached("other-reason").with(reason))
 }
 
 pub(super) fn two_requests(run: &Run) -> Outcome {
@@ -188,15 +204,17 @@ pub(super) fn registered(run: &Run) -> Outcome<Caller<'_>> {
     let mut worker = detect::loans(run).map_err(Finding::blocks).and_then(|_| guest(run))?;
     register(run, &mut worker).map(|()| worker).map_err(|finding| {
         // The registration is not the cause if a local worker fares no better.
-        let local = Caller::worker(run, 1).and_then(|mut local| local.work(|_| true));
-        if local.is_ok_and(|answer| answer.is_object()) { finding } else { not_reached("no-workers") }
+        if Caller::is_served(run) {
+            finding
+        } else {
+            not_reached(if run.served.get() { "no-task-answer" } else { "no-workers" })
+        }
     })
 }
 
 pub(super) fn employs(run: &Run) -> Outcome {
     let mut worker = registered(run).map_err(Finding::blocks)?;
-    let task =
-        worker.task().map_err(|cause| if cause.key == "no-tasks" { not_reached("not-loaded") } else { cause })?;
+    let task = worker.task()?;
     worker.finish(&task, "OK")
 }
 
@@ -211,15 +229,16 @@ pub(super) fn releases(run: &Run) -> Outcome {
     let blame = |key| if asked && !run.is_lenient() { failed(key) } else { not_reached(key) };
     sleep(MOMENT);
     register(run, &mut worker).map_err(Finding::blocks)?;
-    let order = within(wait, || {
+    let order = within(if asked { wait } else { wait / 3 }, || {
         sleep(MOMENT);
         Ok(Some(worker.work(|_| false)?).filter(|order| matches!(kind(order), "release" | "redirect")))
     });
     let order = order?.ok_or(blame("no-release"))?;
     let to = address(&order, "original_master return_to_master server_return server_redirect home_master");
     // Some masters serve workers one port higher.
-    let ports = [0, u16::from(run.is_lenient())].map(|step| desk.address(run).port().wrapping_add(step));
-    require(to.is_some_and(|to| ports.contains(&to.port)), blame("wrong-way-home").with(desk.address(run)))?;
+    let steps = [0, u16::from(run.is_lenient())];
+    let mut ports = desk.servers.iter().flat_map(|server| steps.map(|step| server.address.port().wrapping_add(step)));
+    require(to.is_some_and(|to| ports.any(|port| port == to.port)), blame("wrong-way-home").with(desk.address(run)))?;
     if let Ok(task) = worker.hear(&["task"], MOMENT) {
         // Only on one connection is it known which came first.
         if !worker.dialled {
@@ -228,7 +247,7 @@ pub(super) fn releases(run: &Run) -> Outcome {
         let _ = worker.finish(&task, "OK");
     }
     worker.link.close();
-    let limit = if asked { wait } else { run.options.timeout };
+    let limit = if asked { wait } else { run.options.timeout / 2 };
     let (_, notice) = desk.next("returned", &worker.id, limit).ok_or(blame("no-notice"))?;
     compare(run, &notice);
     Ok(())
@@ -250,7 +269,9 @@ fn borrow<'a>(run: &'a Run, crew: &mut [Caller], count: usize) -> Outcome<(Calle
     match accepted {
         Some(accepted) => Ok(accepted),
         None if busy > 1 => Err(not_reached("never-empty")),
-        None if reason != "high_load" && reason != "no_workers_available" => Err(not_reached("refused")),
+        None if reason != "high_load" && reason != "no_workers_available" => {
+            Err(not_reached(if desk(run)?.has_lent.get() { "refused-again" } else { "refused" }))
+        }
         None if desk(run)?.has_lent.get() => Err(failed("still-lent")),
         None if kind(&response(run, request(run, count, 1)?)?.1) == "accepted" => Err(failed("load-of-asker")),
         None => Err(failed("never-lends").with(reason)),
@@ -260,8 +281,9 @@ fn borrow<'a>(run: &'a Run, crew: &mut [Caller], count: usize) -> Outcome<(Calle
 /// Borrows workers and brings them home, with or without a notice. Returns the ids of those that moved.
 pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>> {
     let (desk, style) = (detect::loans(run).and_then(|_| desk(run))?, run.style.get());
+    master::serves_many(run)?;
     let mut crew = (1..=CREW).map(|number| Caller::worker(run, number)).collect::<Outcome<Vec<_>>>()?;
-    if master::living(run).is_ok() && style != Style::Older {
+    if master::living(run).is_ok() && style != Style::Older && !run.wants_no_name.get() {
         // Some masters learn a worker's port only from its heartbeat.
         crew.iter_mut().for_each(|worker| drop(worker.ask(worker.signed("TASK", "HEARTBEAT"), &["heartbeat"])));
     }
@@ -273,6 +295,7 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
         run.note(failed("heartbeat-as-worker"));
     }
     let (mut moved, mut away) = (Vec::new(), Vec::new());
+    let mut first_move = None;
     within(run.options.wait, || {
         sleep(MOMENT);
         require(asker.hear(&["redirect"], Duration::ZERO).is_err(), failed("redirect-to-master"))?;
@@ -296,7 +319,10 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
         }
         let real = desk.next("alive", "", Duration::ZERO);
         moved.extend(real.and_then(|(_, alive)| field(&alive, "worker_uuid").as_str().map(str::to_owned)));
-        Ok((!moved.is_empty() && offered.iter().all(|id| moved.iter().any(|gone| gone == id))).then_some(()))
+        // A master may also offer a worker of an earlier case, which never moves.
+        let is_late = !moved.is_empty() && first_move.get_or_insert_with(Instant::now).elapsed() > run.options.timeout;
+        let are_gone = !moved.is_empty() && offered.iter().all(|id| moved.iter().any(|gone| gone == id));
+        Ok((are_gone || is_late).then_some(()))
     })?;
     drop(asker);
     let stayed = crew.iter().any(|worker| offered.contains(&worker.id.as_str())) || offered.is_empty();
@@ -305,7 +331,11 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
         run.note(differs("fewer-workers"));
     }
     desk.has_lent.set(true);
-    for id in moved.iter().filter(|_| notify) {
+    // One of several workers comes home without a notice for S3-CT08, which saves that case a loan and the pause before it.
+    let spared = usize::from(moved.len() > 1 && run.is_queued("S3-CT08"));
+    let announced = if notify { moved.len() - spared } else { 0 };
+    desk.unannounced.borrow_mut().extend_from_slice(&moved[announced..]);
+    for id in &moved[..announced] {
         let older = json!({"SERVER_UUID": NAME, "TASK": "COMMAND_RELEASE", "WORKERS_UUID": [id]});
         let notice =
             style.loan("notify_worker_returned", run.uuid(), json!({"worker_id": id, "worker_uuid": id}), older);
@@ -320,14 +350,15 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
 
 /// The workers come home without a notice. One of them must be lent again, at the latest when all have had their turn.
 pub(super) fn dead_borrower(run: &Run) -> Outcome {
-    let mut returned = Vec::new();
     for _ in 0..=CREW {
+        let returned = desk(run)?.unannounced.borrow().clone();
         let moved =
             loan(run, CREW.into(), false).map_err(|end| if end.key == "still-lent" { end } else { end.blocks() })?;
+        // A master may try another spelling for a worker that seems not to have arrived. S3-CT01 judges the usual one.
+        run.notes.borrow_mut().retain(|note| note.key != "other-keys");
         if moved.iter().any(|id| returned.contains(id)) {
             return Ok(());
         }
-        returned.extend(moved);
     }
     Err(not_reached("other-workers"))
 }

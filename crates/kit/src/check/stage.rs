@@ -31,6 +31,9 @@ pub(super) struct Stage {
     pub(super) port: Cell<Option<SocketAddr>>,
     /// Whether the worker asks only once, and then waits for what is pushed.
     pub(super) passive: Cell<bool>,
+    /// Whether an ACK is the last that the worker has heard, and whether it has ever reported a result for one.
+    is_confirmed: Cell<bool>,
+    takes_ack_for_task: Cell<bool>,
     /// Whether the worker wants an ACK for ALIVE, and then sends REQUEST.
     pub(super) pulls: Cell<bool>,
 }
@@ -128,9 +131,10 @@ impl Stage {
         Ok(Some((master, link, message)))
     }
 
-    /// Says what a passive worker would not understand.
+    /// Sends ACK or NO_TASK. A passive worker gets only the ACK, and not even that if it would take it for a task.
     pub(super) fn reply(&self, run: &Run, link: &Link, message: Value) {
-        if !self.passive.get() {
+        self.is_confirmed.set(kind(&message) == "ack");
+        if !self.passive.get() || self.is_confirmed.get() && !self.takes_ack_for_task.get() {
             link.send(&run.style.get().write(message));
         }
     }
@@ -151,6 +155,10 @@ impl Stage {
                     return Ok(Some((link, message)));
                 }
                 "alive" | "register" => self.reply(run, &link, json!({"TASK": "NO_TASK"})),
+                "result" => {
+                    self.takes_ack_for_task.set(self.takes_ack_for_task.get() || self.is_confirmed.get());
+                    run.note(differs("stray-result"));
+                }
                 "" => run.note(differs("wrong-answer").with(message)),
                 _ => {}
             }
@@ -162,6 +170,13 @@ impl Stage {
     pub(super) fn comes(&self, run: &Run, master: usize, limit: Duration) -> Outcome<bool> {
         let found = self.until(run, master, &["alive", "register"], limit)?;
         Ok(found.map(|(link, message)| self.unread.replace(Some((master, link, message)))).is_some())
+    }
+
+    /// Whether the connection of the latest request at home lasts. A worker that later tires of waiting may end it.
+    pub(super) fn keeps(&self, run: &Run, link: &Link) -> Outcome<bool> {
+        let is_open = || self.requests[HOME].borrow().as_ref().is_some_and(|(open, _)| open.channel == link.channel);
+        within(6 * MOMENT, || Ok((self.comes(run, HOME, Duration::ZERO)? || !is_open()).then_some(())))?;
+        Ok(is_open())
     }
 
     /// Answers nothing, until the worker closes its connection or asks again.
@@ -180,10 +195,14 @@ impl Stage {
     pub(super) fn turn(&self, run: &Run, master: usize) -> Outcome<(Link, Value)> {
         let waits = self.passive.get() && self.requests[master].borrow().is_some();
         let kinds = ["alive", "register"];
-        if let Some(request) = self.until(run, master, &kinds, if waits { MOMENT } else { run.options.wait })? {
+        let request = self.until(run, master, &kinds, if waits { MOMENT } else { run.options.wait })?;
+        self.is_confirmed.set(false);
+        if let Some(request) = request {
             return Ok(request);
         }
-        let request = self.requests[master].borrow().clone().ok_or_else(|| run.give_up(not_reached("no-request")))?;
+        // A worker that has left the borrower may be at home, where the next case finds it.
+        let absent = || if master == HOME { run.give_up(not_reached("no-request")) } else { not_reached("no-request") };
+        let request = self.requests[master].borrow().clone().ok_or_else(absent)?;
         self.passive.set(true);
         run.note(differs("asks-once"));
         Ok(request)

@@ -16,9 +16,9 @@ const WINDOW: Duration = Duration::from_secs(3);
 const TASK: &str = "{\"TASK\":\"QUERY\",\"USER\":\"11111111111\"}\n";
 
 pub(super) const CASES: &[Case] = &[
-    case("S1", SINCE_SEED, Worker, heartbeats),
+    case("S1", &[Generation::Seed, Generation::G2026_1], Worker, heartbeats),
     case("S2-CT01", SINCE_2025_2, Worker, |run| does_task(run, HOME)),
-    case("S2-CT03", SINCE_2025_2, Worker, |run| goes_on(run, json!({"TASK": "NO_TASK"}), "stops")),
+    case("S2-CT03", SINCE_2025_2, Worker, |run| goes_on(run, json!({"TASK": "NO_TASK"}), "stops").map(drop)),
     case("S2-CT04", SINCE_2025_2, Worker, |run| ready(run).and_then(|()| result(run, HOME, TASK, "stops"))),
     case("R-EXTRA", SINCE_2025_2, Worker, |run| shaped(run, &TASK.replace('}', r#","X":["é"]}"#), "unknown-key")),
     case("S3-CT04", SINCE_2025_2, Worker, |run| lend(run).map(|dial| drop(release(run, dial)))),
@@ -32,8 +32,8 @@ pub(super) const CASES: &[Case] = &[
     case("S21-CT05", ONLY_2026_1, Worker, |run| elects(run, &[("MASTER_0", None), FIRST])),
     case("S21-CT03", ONLY_2026_1, Worker, |run| elects(run, &[])),
     // These may end a fragile program, or lose it.
-    case("S3-CT09", ONLY_2026_1, Worker, |run| goes_on(run, master::unknown_type(run), "unknown-type")),
-    case("R-SPLIT", SINCE_2025_2, Worker, |run| shaped(run, &TASK.replace(',', ",\0"), "split-line")),
+    case("S3-CT09", ONLY_2026_1, Worker, ignores_unknown),
+    case("R-SPLIT", SINCE_2025_2, Worker, split_task),
     case("R-SILENCE", ONLY_2026_1, Worker, |run| stage(run)?.falls_silent(run)),
     case("S2-CT05", SINCE_2025_2, Worker, fails_task),
     case("S3-CT08", SINCE_2025_2, Worker, dead_borrower),
@@ -44,8 +44,12 @@ const FIRST: (&str, Option<usize>) = ONE_MASTER[0];
 const SECOND: (&str, Option<usize>) = ("MASTER_2", Some(AWAY));
 
 fn heartbeats(run: &Run) -> Outcome {
-    let verdict = if run.generation() == Generation::Seed { failed } else { differs };
-    require(stage(run)?.until(run, HOME, &["heartbeat"], run.options.wait)?.is_some(), verdict("no-heartbeat"))
+    let missing = match run.generation() {
+        Generation::Seed => failed("no-heartbeat"),
+        _ if run.is_lenient() => not_applicable("heartbeat-optional"),
+        _ => differs("no-heartbeat"),
+    };
+    require(stage(run)?.until(run, HOME, &["heartbeat"], run.options.wait)?.is_some(), missing)
 }
 
 /// Gives the worker a task, in which NUL stands for a pause, and waits for the result.
@@ -54,10 +58,10 @@ fn unconfirmed(run: &Run, master: usize, task: &str, limit: Duration) -> Outcome
     if field(&request, "worker_uuid worker_id").is_null() {
         run.note(failed("missing-key").with("WORKER_UUID"));
     }
-    for (at, piece) in task.split('\0').enumerate() {
-        sleep(MOMENT * at as u32);
-        link.send_raw(&if run.style.get() == Style::Lower { piece.to_lowercase() } else { piece.to_owned() });
+    if request.get("SERVER_UUID").is_some() && text(&request, "server_uuid").is_empty() {
+        run.note(differs("empty-owner"));
     }
+    link.send_raw(&if run.style.get() == Style::Lower { task.to_lowercase() } else { task.to_owned() });
     stage(run)?.until(run, master, &["result"], limit)
 }
 
@@ -85,12 +89,27 @@ fn shaped(run: &Run, task: &str, mistake: &'static str) -> Outcome {
     result(run, HOME, task, mistake)
 }
 
-fn goes_on(run: &Run, message: Value, mistake: &'static str) -> Outcome {
+fn split_task(run: &Run) -> Outcome {
+    shaped(run, &TASK.replace(',', ",\0"), "split-line")?;
+    // A worker that reports a result for any line need not have understood this one.
+    require(run.is_new(&differs("stray-result")), not_reached("stray-result"))
+}
+
+/// Answers a request for work with `message`. Returns whether the worker keeps its connection.
+fn goes_on(run: &Run, message: Value, mistake: &'static str) -> Outcome<bool> {
     let stage = stage(run)?;
-    stage.turn(run, HOME)?.0.send(&run.style.get().write(message));
-    let Ok((link, request)) = stage.turn(run, HOME) else { return run.mistake_of_2026(mistake) };
+    let (first, _) = stage.turn(run, HOME)?;
+    first.send(&run.style.get().write(message));
+    let is_kept = stage.keeps(run, &first)?;
+    let Ok((link, request)) = stage.turn(run, HOME) else { return run.mistake_of_2026(mistake).map(|()| true) };
     stage.unread.replace(Some((HOME, link, request)));
-    Ok(())
+    Ok(is_kept)
+}
+
+/// As for a master, the end of the connection is only a habit. Some workers end it after every answer.
+fn ignores_unknown(run: &Run) -> Outcome {
+    let is_kept = goes_on(run, master::unknown_type(run), "stops")?;
+    require(is_kept || !goes_on(run, json!({"TASK": "NO_TASK"}), "stops")?, differs("unknown-type"))
 }
 
 fn fails_task(run: &Run) -> Outcome {
@@ -121,7 +140,16 @@ fn moves(run: &Run, from: usize, dial: bool, order: &Value, limit: Duration) -> 
         None if dial => None,
         None => Some(stage.turn(run, from)?.0),
     };
-    link.inspect(|link| link.send(order)).map_or(Ok(false), |_open| stage.comes(run, 1 - from, limit))
+    let Some(_open) = link.inspect(|link| link.send(order)) else { return Ok(false) };
+    let has_come = stage.comes(run, 1 - from, limit)?;
+    if has_come || stage.passive.get() || limit >= run.options.wait {
+        return Ok(has_come);
+    }
+    // A worker may sleep before it obeys. Only its next request shows where it is.
+    let is_request = |(.., message): &(usize, Link, Value)| matches!(kind(message), "alive" | "register");
+    let request = within(run.options.wait, || Ok(stage.next(run)?.filter(is_request)))?;
+    stage.unread.replace(request.clone());
+    Ok(request.is_some_and(|(master, ..)| master != from))
 }
 
 /// Sends the worker away, in each known way until one works. Returns whether it has to be dialled.
@@ -170,7 +198,10 @@ fn welcome(run: &Run) -> Outcome {
         run.note(failed("wrong-way-home").with(stage.address(run, HOME)));
     }
     if stage.comes(run, AWAY, MOMENT)? {
-        run.note(differs("asks-before-answer"));
+        // A worker that registers again has only tired of waiting.
+        if stage.unread.borrow().as_ref().is_some_and(|(.., next)| kind(next) == "alive") {
+            run.note(differs("asks-before-answer"));
+        }
     } else {
         stage.reply(
             run,
@@ -200,7 +231,7 @@ fn on_loan(run: &Run, play: fn(&Run) -> Outcome) -> Outcome {
 fn names_owner(run: &Run) -> Outcome {
     let (link, request) = stage(run)?.turn(run, AWAY)?;
     stage(run)?.reply(run, &link, json!({"TASK": "NO_TASK"}));
-    let named = kind(&request) == "register" || !field(&request, "server_uuid task").is_null();
+    let named = kind(&request) == "register" || !text(&request, "server_uuid task").is_empty();
     if named { Ok(()) } else { run.mistake_of_2026("no-owner") }
 }
 

@@ -91,7 +91,7 @@ impl Tally {
     }
 }
 
-/// The result of a run. `docs/load.md` explains the fields.
+/// The result of a run. `docs/classroom.md` explains the fields.
 #[derive(Serialize, Deserialize)]
 pub struct Report {
     pub target: String,

@@ -68,6 +68,8 @@ pub struct Head {
     pub keep_alive: bool,
     /// The value of `Location`.
     pub location: Option<String>,
+    /// The value of `Link`.
+    pub link: Option<String>,
 }
 
 impl Head {
@@ -85,8 +87,12 @@ impl Head {
             }
         }
         if let Ok(Some(parsed)) = ResponseHead::parse(&text, &mut field_space()) {
-            let location = parsed.fields.iter().find(|field| field.name.eq_ignore_ascii_case("location"));
-            head.location = location.map(|field| String::from_utf8_lossy(field.value).into_owned());
+            let value = |name| {
+                let field = parsed.fields.iter().find(|field| field.name.eq_ignore_ascii_case(name))?;
+                Some(String::from_utf8_lossy(field.value).into_owned())
+            };
+            head.location = value("location");
+            head.link = value("link");
             head.length = if matches!(head.status, ..200 | 204 | 304) { Some(Length::Fixed(0)) } else { parsed.length };
             head.keep_alive = parsed.keep_alive;
         }

@@ -3,5 +3,7 @@
 pub mod class;
 pub(crate) mod polls;
 pub(crate) mod questions;
+pub(crate) mod roll_calls;
+pub(crate) mod upward;
 pub(crate) mod viewers;
 pub(crate) mod web;

@@ -6,13 +6,15 @@
 use std::time::Duration;
 
 use mutirao_auth::{Rights, forbidden};
+use mutirao_core::CoreInput;
 use mutirao_http::{MAX_RELAYED_WAIT, Response};
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Outcome, Policy, Request, Requests, Unanswered};
 use mutirao_machine::{Effect, Input, LinkId, Machine};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
+use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
 
+use super::roll_calls::RollCalls;
 use crate::event_loop::reactor::Reactor;
 use crate::guard::hide_results;
 
@@ -31,12 +33,17 @@ const MAX_RELAYED: usize = 64;
 pub(crate) enum Purpose {
     /// The dashboard, which asks this master.
     Board(ServerId),
-    /// The HTTP client on this link.
-    Relay(LinkId),
+    /// The same, for its survey of this master.
+    Survey(ServerId),
+    /// The HTTP client on this link. Without `shows_commands`, it gets no commands or their output, whatever its rights.
+    Relay { client: LinkId, shows_commands: bool },
+    /// The roll call with this number, which asks the master with this key.
+    RollCall(u64, String),
 }
 
 pub(crate) struct Questions {
     pub(crate) requests: Requests<Purpose>,
+    pub(super) roll_calls: RollCalls,
     /// How many were sent.
     count: u64,
 }
@@ -44,7 +51,7 @@ pub(crate) struct Questions {
 impl Default for Questions {
     fn default() -> Questions {
         let policy = Policy { owner: LinkOwner::EventLoop, shares: true, patience: Some(ANSWER_WITHIN) };
-        Questions { requests: Requests::new(policy), count: 0 }
+        Questions { requests: Requests::new(policy), roll_calls: RollCalls::default(), count: 0 }
     }
 }
 
@@ -60,7 +67,8 @@ impl Questions {
 
     /// When [`Reactor::deliver_answers`] has something to do.
     pub(crate) fn deadline(&self) -> Time {
-        if self.requests.has_effects() { Time::ZERO } else { self.requests.deadline().unwrap_or(Time::FAR) }
+        let late = self.requests.deadline().unwrap_or(Time::FAR).min(self.roll_calls.deadline());
+        if self.requests.has_effects() { Time::ZERO } else { late }
     }
 }
 
@@ -76,6 +84,18 @@ impl Reactor {
             let request = Request::new(Message::plain(body), purpose);
             return self.questions.requests.fail(request, Unanswered::Failed, "there is no link");
         };
+        let message = self.expect_answer(link, body, purpose);
+        if link == OWN_LINK { self.tell(Input::Message { link, message }) } else { self.send(link, &message) }
+    }
+
+    /// Has the core ask a master to which there is no link. The request must be safe to repeat.
+    pub(super) fn ask_distant(&mut self, master: Address, body: Body, purpose: Purpose) {
+        let message = self.expect_answer(OWN_LINK, body, purpose);
+        self.tell_core(CoreInput::AskDistant(Box::new((master, message))));
+    }
+
+    /// Numbers a request whose answer comes on this link.
+    fn expect_answer(&mut self, link: LinkId, body: Body, purpose: Purpose) -> Message {
         if self.questions.count == 0 {
             let here = self.node.view().config().bind;
             self.tell(Input::LinkOpened { link: OWN_LINK, local: here, remote: here });
@@ -83,7 +103,7 @@ impl Reactor {
         self.questions.count += 1;
         let message = Message { id: RequestId::new(format!("{MARK}{}", self.questions.count)), body };
         self.questions.requests.expect(link, Request::new(message.clone(), purpose), self.now);
-        if link == OWN_LINK { self.tell(Input::Message { link, message }) } else { self.send(link, &message) }
+        message
     }
 
     /// Passes on the answers that have come, and gives up those that are late.
@@ -97,12 +117,18 @@ impl Reactor {
         // An answer may lead to the next request. If that ends at once, it waits for the next turn of the loop.
         for effect in std::iter::from_fn(|| self.questions.requests.poll_effect()).collect::<Vec<_>>() {
             let Effect::Notice(Outcome { request, answer }) = effect else { continue };
-            match (request.purpose, answer.ok()) {
-                (Purpose::Board(master), answer) => self.board_answered(master, answer),
-                (Purpose::Relay(client), mut answer) => {
+            match request.purpose {
+                Purpose::Board(master) => self.board_answered(master, answer.ok()),
+                Purpose::Survey(master) => self.board_surveyed(master, answer.ok()),
+                Purpose::RollCall(number, master) => {
+                    self.roll_call_answered(number, &master, answer.map_err(|(_, reason)| reason));
+                }
+                Purpose::Relay { client, shows_commands } => {
+                    let mut answer = answer.ok();
                     if let Some(page) = &mut answer {
-                        // What commands have printed is not passed on in lists, whoever asks.
-                        hide_results(page, &Rights::Open);
+                        if !shows_commands {
+                            hide_results(page, &Rights::Open);
+                        }
                         self.hide_results_from(client, page);
                     }
                     if let Some(slot) = self.connections.find(client) {
@@ -111,12 +137,17 @@ impl Reactor {
                 }
             }
         }
+        self.end_late_roll_calls();
     }
 
     /// Passes the request of an HTTP client on to another master. The client has the permission of the request.
     pub(crate) fn relay(&mut self, slot: usize, client: LinkId, master: &ServerId, request: Body) {
         match self.relay_link(slot, master, &request) {
-            Ok(link) => self.ask(Some(link), request, Purpose::Relay(client)),
+            Ok(link) => {
+                // A master that serves only its own machine must not be read by everybody through an open one.
+                let shows_commands = matches!(request, Body::Records(_)) && !self.node.view().would_expose(link);
+                self.ask(Some(link), request, Purpose::Relay { client, shows_commands });
+            }
             Err(error) => self.respond(client, Response::from(error)),
         }
     }
@@ -144,7 +175,7 @@ impl Reactor {
         if may_touch_commands && (!self.rights(slot).has_all_methods() || self.node.view().would_expose(link)) {
             return Err(forbidden("only an admin may do this through another node; ask that master directly"));
         }
-        let relayed = self.questions.requests.purposes().filter(|(_, it)| matches!(it, Purpose::Relay(_)));
+        let relayed = self.questions.requests.purposes().filter(|(_, it)| matches!(it, Purpose::Relay { .. }));
         if relayed.count() >= MAX_RELAYED {
             return Err(ErrorAnswer::new("", ErrorCode::Busy, "too many requests to other masters are waiting"));
         }

@@ -114,15 +114,33 @@ impl Reactor {
         board.publish_at = Some(now + ANSWERS_WITHIN);
         for master in self.known_masters().into_iter().filter_map(|known| known.entry.server_id) {
             if let Some(request) = self.board.as_mut().and_then(|board| board.collector.begin(&master)) {
-                self.ask(self.link_to(&master), request, Purpose::Board(master));
+                self.ask(self.link_to(&master), request, Purpose::Board(master.clone()));
+            }
+            let is_own = master == self.node.view().identity().server_id;
+            let survey = self.board.as_mut().and_then(|it| it.collector.begin_survey(&master, is_own, wall_clock()));
+            if let Some(request) = survey {
+                self.ask(self.link_to(&master), request, Purpose::Survey(master));
             }
         }
     }
 
     pub(crate) fn board_answered(&mut self, master: ServerId, answer: Option<Body>) {
         let Some(board) = &mut self.board else { return };
-        match board.collector.answered(&master, answer, wall_clock()) {
-            Some(request) => self.ask(self.link_to(&master), request, Purpose::Board(master)),
+        let request = board.collector.answered(&master, answer, wall_clock());
+        self.ask_on(master, request, Purpose::Board);
+    }
+
+    pub(crate) fn board_surveyed(&mut self, master: ServerId, answer: Option<Body>) {
+        let Some(board) = &mut self.board else { return };
+        let request = board.collector.surveyed(&master, answer);
+        self.ask_on(master, request, Purpose::Survey);
+    }
+
+    /// Sends the next request to a master. When nothing is left to ask of any, the state is published at once.
+    fn ask_on(&mut self, master: ServerId, request: Option<Body>, purpose: fn(ServerId) -> Purpose) {
+        let Some(board) = &mut self.board else { return };
+        match request {
+            Some(request) => self.ask(self.link_to(&master), request, purpose(master)),
             None if board.collector.is_idle() => board.publish_at = board.publish_at.map(|_| self.now),
             None => {}
         }

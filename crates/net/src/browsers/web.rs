@@ -20,6 +20,9 @@ use crate::metrics::Metrics;
 use crate::sockets::connection::Phase;
 use crate::sockets::lifecycle::canonical;
 
+/// The most tokens and certificates in the metrics. The most urgent ones are shown.
+const MAX_CREDENTIALS: usize = 1000;
+
 /// Enough for hundreds of small requests, and far below the timeouts of elections.
 const SLICE: Duration = Duration::from_millis(2);
 
@@ -42,6 +45,8 @@ pub(crate) struct Web {
     pub(crate) api: Api,
     /// The number of HTTP connections.
     pub(crate) connections: usize,
+    /// The number of requests that this worker has passed on to its master, and that wait.
+    pub(super) upward: usize,
     /// Slots that wait for a time slice, by [`Queue`].
     queues: [VecDeque<usize>; 2],
     slice_ends: Time,
@@ -153,6 +158,8 @@ impl Reactor {
                 Some(Need::Core(request)) => self.ask_core(slot, link, None, request),
                 Some(Need::Peer(master, request)) => self.ask_core(slot, link, Some(&master), request),
                 Some(Need::Board { streams }) => self.add_viewer(slot, link, streams),
+                Some(Need::RollCall(call)) => self.begin_roll_call(link, call),
+                Some(Need::Master(request)) => self.pass_to_master(link, *request),
                 Some(Need::Resolve(registration)) => self.register(link, *registration),
                 Some(Need::Transfer(transfer)) => return self.hand_over(slot, link, transfer, input),
                 Some(Need::Metrics) => {
@@ -166,6 +173,8 @@ impl Reactor {
     /// `at`: the master to pass the request on to.
     fn ask_core(&mut self, slot: usize, link: LinkId, at: Option<&ServerId>, request: Body) {
         let (turn, mut message) = (Turn::ANY, Message::plain(request));
+        // Without a guard nothing is admitted, but a proxy may still report its certificate.
+        self.note_caller(slot, &message.body);
         if self.introduce(slot) && (!self.guard.is_active || self.admit(slot, Some(turn), &mut message)) {
             match at {
                 Some(master) => self.relay(slot, link, master, message.body),
@@ -180,7 +189,9 @@ impl Reactor {
         if let Some(services) = &self.services {
             self.metrics.cache(services.cache_counts());
         }
-        self.metrics.render(self.node.view(), self.connections.inbound(), self.now)
+        self.metrics.free_bytes = self.free_bytes();
+        let credentials = crate::expiry::metrics(&self.lifetimes(true, MAX_CREDENTIALS));
+        self.metrics.render(self.node.view(), self.connections.inbound(), self.now) + &credentials
     }
 
     /// Responds to the request that waits on this link, if the link still exists.

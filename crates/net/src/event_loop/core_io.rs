@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_core::{CoreInput, CoreOutput};
+use mutirao_core::{CoreInput, CoreOutput, SERVICES_LINK};
 use mutirao_machine::{
     GroupWrite, Input, JobWrite, LinkId, LogLevel, LogTicket, Outcome, Output, Run, StoredState, Ticket,
 };
@@ -34,7 +34,7 @@ impl Reactor {
         #[cfg(test)]
         self.heard.push(input.clone());
         self.worked |= !matches!(input, Input::Tick);
-        let may_be_postponed = matches!(input, Input::Message { .. } | Input::Request { .. });
+        let may_be_postponed = matches!(input, Input::Message { .. } | Input::Request { .. } | Input::Finished { .. });
         self.node.handle(input.into(), self.now);
         if may_be_postponed {
             self.node.handle(CoreInput::Settle, self.now);
@@ -69,7 +69,7 @@ impl Reactor {
 
     /// Makes the node do the work that it postponed while many inputs arrived.
     pub(crate) fn settle_node(&mut self) {
-        if std::mem::take(&mut self.unsettled) {
+        while std::mem::take(&mut self.unsettled) {
             self.node.handle(CoreInput::Settle, self.now);
             self.carry_out();
         }
@@ -130,13 +130,21 @@ impl Reactor {
         count > 0
     }
 
+    /// The free space on the disk of the state, if there is one and the system tells it.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        crate::os::free_bytes(&self.state_dir.as_ref()?.join("."))
+    }
+
     /// Carries out one output.
     pub(crate) fn perform(&mut self, mut output: Output) {
-        if let Output::Send { message, .. } | Output::Answer { message: Some(message), .. } = &mut output {
+        if let Output::Send { link, message } | Output::Answer { link, message: Some(message), .. } = &mut output {
             match &mut message.body {
                 Body::DoctorAnswer(answer) => self.complete_diagnosis(answer),
-                Body::DiskAnswer(answer) => {
-                    answer.free = self.state_dir.as_ref().and_then(|dir| crate::os::free_bytes(&dir.join(".")));
+                Body::FleetOrders(answer) => self.add_tickets(answer),
+                Body::DiskAnswer(answer) => answer.free = self.free_bytes(),
+                Body::ExpiryAnswer(answer) => {
+                    let with_callers = *link == OWN_LINK || self.may_read(*link);
+                    answer.credentials = self.lifetimes(with_callers, mutirao_wire::expiry::MAX_LISTED);
                 }
                 _ => {}
             }
@@ -144,6 +152,7 @@ impl Reactor {
         match output {
             Output::Send { link: OWN_LINK, message } => _ = self.questions.take_answer(OWN_LINK, &message, self.now),
             Output::Send { link: INSIDE_LINK, message } => self.inside.answer(message),
+            Output::Send { link: SERVICES_LINK, message } => self.open_calls.answer(message),
             Output::Send { link, mut message } => {
                 self.add_files(&mut message.body);
                 if self.guard.is_active {
@@ -202,7 +211,7 @@ impl Reactor {
             }
             Output::Report(report) => {
                 if let Some(reporter) = &self.reporter {
-                    reporter.offer(report);
+                    reporter.offer(report, self.node.view().report_names());
                 }
             }
             Output::Stopped => self.node_stopped(),
@@ -307,6 +316,17 @@ impl Reactor {
         }
         let Some(run) = self.start_with_files(run) else { return };
         match &self.services {
+            Some(services) if run.attempt.is_none() && self.node.view().is_inner_call(run.run) => {
+                services.run_inner(run)
+            }
+            // The end of a job may have to wait for its output and its files. That of a call has neither.
+            Some(services) if run.attempt.is_none() => {
+                let id = run.run;
+                if let Some(outcome) = services.run_at_once(run) {
+                    self.answer_core(Input::Finished { run: id, outcome }.into());
+                    self.unsettled = true;
+                }
+            }
             Some(services) => services.run(run),
             None => {
                 let detail = "this node was started without services".to_owned();

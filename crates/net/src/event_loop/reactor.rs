@@ -78,6 +78,7 @@ pub(crate) struct Reactor {
     /// Events for the watcher at the end of the turn.
     pub(crate) new_events: Vec<Event>,
     pub(crate) inside: super::inside::Teller,
+    pub(crate) open_calls: crate::work::services::OpenCalls,
 
     pub(crate) connections: Connections,
     pub(crate) pool: Pool,
@@ -188,7 +189,7 @@ impl Reactor {
         let now = clock.now();
         let prepared = Prepared::new(&identity.server_id);
         let web = Web::new(&security, &config);
-        let Protocols { no_udp, course, reporting, slots, neighbour_logins, mut stock } = protocols;
+        let Protocols { no_udp, course, reporting, slots, neighbour_logins, mut stock, fallback } = protocols;
         let guard = Guard::new(security.clone(), neighbour_logins, storage.dir.clone())?;
         let files = Files::new(&storage, &config);
         let poll = Poll::new()?;
@@ -200,8 +201,8 @@ impl Reactor {
         startup.stop_grace(settings.stop_grace);
         startup.default_copies(storage.copies);
         startup.protected(guard.authority.is_protected());
-        if launcher.is_some() {
-            startup.instances(random().rotate_left(16));
+        if launcher.is_some() && role == Role::Worker {
+            startup.instances(crate::work::session::begin(storage.dir.as_ref(), random()));
         }
         if let Some(stored) = settings.stored_group {
             startup.group(settings.agreement, stored, settings.entropy, seed.rotate_left(32));
@@ -215,6 +216,7 @@ impl Reactor {
                 stock.memory = mutirao_service::usable_memory();
             }
             startup.stock(stock);
+            startup.fallback(fallback);
         }
         let state_dir = storage.dir;
         let master_dir = state_dir.as_ref().filter(|_| role == Role::Master);
@@ -236,7 +238,7 @@ impl Reactor {
         let alarm = os::Alarm::new(poll.registry(), tokens::ALARM)?;
         let mailbox = Mailbox::new(poll.registry(), tokens::WAKER)?;
         listener.brake().set(mailbox.post.stopper());
-        let sampler = Sampler::start(mailbox.post.clone())?;
+        let sampler = Sampler::start(mailbox.post.clone(), state_dir.as_ref().map(|dir| dir.join(".")))?;
         let dialer = Dialer::new(Resolver::new(mailbox.post.clone()));
         let udp = discovery.map(|discovery| Udp::new(discovery, listener.local_addr(), poll.registry())).transpose()?;
         let reporter = supervisor.map(|it| Reporter::start(it, reporting, mailbox.post.clone())).transpose()?;
@@ -270,6 +272,7 @@ impl Reactor {
             later: Vec::new(),
             new_events: Vec::new(),
             inside: Default::default(),
+            open_calls: Default::default(),
             connections: Connections::default(),
             pool: Pool::default(),
             printing: Vec::new(),
@@ -485,6 +488,7 @@ impl Reactor {
             self.busy_poll.waited(self.now.since(begun));
         }
         self.follow_rotation();
+        self.follow_expiry();
         for event in &*events {
             match tokens::source(event.token()) {
                 Source::Connection(slot) => self.ready(slot, event, buffer),
@@ -574,6 +578,9 @@ impl Reactor {
 
     /// Shows the events of this turn to the watcher, and the registry if it is due.
     fn show(&mut self, watcher: &mut dyn Watcher) {
+        if self.node.view().uses_agreement() {
+            watcher.agreement_is_used();
+        }
         for event in self.new_events.drain(..) {
             watcher.event(&event);
             self.registry_skips = 0;

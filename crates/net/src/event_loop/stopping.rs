@@ -37,7 +37,8 @@ impl Reactor {
 
     /// Sets the deadline by which the loop ends, whatever the core does.
     pub(crate) fn begin_to_stop(&mut self) {
-        let end = self.now + self.stop_within;
+        let overtime = self.node.view().keeper().and_then(|keeper| keeper.time_to_leave()).unwrap_or_default();
+        let end = self.now + self.stop_within + overtime;
         self.stopping = Stopping::Told(end);
         self.timers.arm(end, TimerOwner::Stop);
         if !self.serves_to_the_end {

@@ -7,12 +7,14 @@
 //!   worker   fetches the inputs before a run, and delivers the outputs after it
 //!   after    gives a job the outputs of the jobs that it has waited for
 //!   cache    keeps the inputs of a batch on its worker
+//!   fleet    keeps the inputs of services on every master, and gives each instance a copy
 //!   tree     packs and unpacks directories; also for the command line
 //! ```
 
 mod after;
 mod cache;
 mod client;
+pub(crate) mod fleet;
 mod server;
 pub mod tree;
 mod worker;
@@ -71,6 +73,7 @@ pub(super) struct Files {
     runs: SortedMap<RunId, worker::FileRun>,
     cache: Arc<cache::Cache>,
     tidy_at: Time,
+    pub(super) fleet: fleet::FleetFiles,
 }
 
 impl Files {
@@ -91,6 +94,7 @@ impl Files {
             store: Arc::new(FileStore::new(dir, seal, max_bytes, config.queue.durability == Durability::Fsync)),
             cache: Arc::new(cache::Cache::new(scratch.join("cache"), storage.max_cache_bytes)),
             tidy_at: Time::ZERO,
+            fleet: fleet::FleetFiles::default(),
             scratch,
             serving: 0,
             pushing: 0,
@@ -156,18 +160,25 @@ impl Reactor {
         }
         if self.files.sweep_at <= self.now {
             self.files.sweep_at = self.now + SWEEP_PAUSE;
+            self.tend_service_inputs();
             self.sweep();
         }
+        self.remove_unused_copies();
         if self.files.tidy_at <= self.now {
             self.files.tidy_at = self.now + TIDY_PAUSE;
             self.tidy_cache();
         }
     }
 
-    fn push_set(&mut self, set: ServiceName, to: Address) {
+    /// A set on another master, with a ticket for this folder.
+    fn on_master(&self, to: &Address, set: &ServiceName, folder: &str) -> Remote {
         let is_open = to.socket().is_some_and(|socket| self.guard.basic_rights(socket.ip(), false) == Rights::Open);
         let tls = self.guard.certificates.clone().filter(|own| own.has_authority() && !is_open);
-        let remote = Remote::of_node(to.clone(), tls, set.as_str(), self.ticket(&set, "*", HOUR));
+        Remote::of_node(to.clone(), tls, set.as_str(), self.ticket(set, folder, HOUR))
+    }
+
+    fn push_set(&mut self, set: ServiceName, to: Address) {
+        let remote = self.on_master(&to, &set, "*");
         let (store, id) = (Arc::clone(&self.files.store), set.to_string());
         // The set of a batch may have the outputs of thousands of other jobs.
         let jobs = self.node.view().jobs_to_push(&set, &to, self.now);
@@ -214,6 +225,7 @@ impl Reactor {
             let (mut unused, store) = (found.unwrap_or_default(), Arc::clone(&reactor.files.store));
             if !unused.is_empty() {
                 reactor.node.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
+                unused.retain(|set, _| !reactor.may_serve_a_service(set));
             }
             let remove = move || {
                 let due = unused.iter().filter(|(set, is_abandoned)| **is_abandoned || !store.is_held(set));

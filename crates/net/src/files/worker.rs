@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Sender, bounded};
 use mutirao_auth::nonce;
-use mutirao_machine::{Input, Outcome, Run, RunId};
+use mutirao_machine::{Input, LinkId, Outcome, Run, RunId};
 use mutirao_service::{Failure, Workspace};
 use mutirao_wire::files::{
     EXECUTABLES, FILE_NAME, FOR_ONE_JOB, FileOrder, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, Listing, MAX_FILES,
@@ -22,6 +22,7 @@ use serde_json::Value;
 use super::Remote;
 use super::cache::{Cache, Inputs, Stamps};
 use super::tree::{Item, Parcel, fits_archive, plain_name, refused, walk};
+use crate::Certificates;
 use crate::event_loop::reactor::Reactor;
 
 /// A longer file of parameters is not read into memory. The service gets only its path.
@@ -62,16 +63,13 @@ impl Reactor {
             self.later.push(Input::Finished { run: id, outcome: Failure::refused(detail).into() });
             return None;
         };
-        let slot = link.and_then(|link| self.connections.find(link));
-        let is_plain = slot.and_then(|slot| self.connections.get(slot)).is_some_and(|it| !it.stream.is_encrypted());
-        let tls = self.guard.certificates.clone().filter(|_| !is_plain);
         let borrower = order.master.as_deref().and_then(|address| borrower_at(address, master));
         let is_guest = borrower.is_some();
         let source = borrower.unwrap_or_else(|| master.clone());
         // The name of a set includes that of its user.
         let set = if is_optional { "_" } else { &order.set };
         let cached_as = (!set.ends_with(FOR_ONE_JOB)).then(|| format!("{source} {set}"));
-        let mut remote = Remote::of_node(source, tls, &order.set, order.ticket);
+        let mut remote = Remote::of_node(source, self.tls_like(link), &order.set, order.ticket);
         let (wanted, stop) = bounded(0);
         // A borrower that this worker has never reached may be out of its reach, and is not waited for.
         (remote.stop, remote.is_known) = (stop, (!is_guest).into());
@@ -108,6 +106,13 @@ impl Reactor {
             },
         );
         None
+    }
+
+    /// The certificates for a transfer, unless this link to the master does without them.
+    pub(super) fn tls_like(&mut self, link: Option<LinkId>) -> Option<Certificates> {
+        let slot = link.and_then(|link| self.connections.find(link));
+        let is_plain = slot.and_then(|slot| self.connections.get(slot)).is_some_and(|it| !it.stream.is_encrypted());
+        self.guard.certificates.clone().filter(|_| !is_plain)
     }
 
     fn run_with_files(&mut self, run: Run, fetched: Fetched) {

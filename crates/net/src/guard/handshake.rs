@@ -6,7 +6,7 @@
 //!          ──── PROVE ────>          the callee grants rights
 //! ```
 //!
-//! A caller that switches to another secret repeats this on its open connections, which go on working meanwhile.
+//! A caller that switches to another secret or token repeats this on its open connections, which go on working meanwhile.
 
 use std::io;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use mutirao_wire::gossip::Bits;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
 
+use super::renewal::REPORT_ID;
 use super::{Access, describe};
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
@@ -31,6 +32,8 @@ use crate::sockets::transport::Stream;
 const PROOF_WITHIN: Duration = Duration::from_secs(5);
 
 const UNPROVED: &str = "it did not prove the secret; give it the same --secret-file, or name it in --allow-open";
+
+const OTHER_SECRET: &str = "it was made with a secret that the node does not have";
 
 /// How far the handshake of a connection has come. `Bits` are the fingerprint of its secret, unless it uses a token.
 #[derive(Default)]
@@ -68,7 +71,7 @@ impl Reactor {
     /// the other end.
     pub(crate) fn secure(&self, socket: TcpStream, link: LinkId, address: &Address) -> io::Result<(Stream, bool)> {
         if let Some(neighbour) = self.guard.neighbour_at(link, address) {
-            return Ok(match &self.guard.neighbours[neighbour].login.certificates {
+            return Ok(match &self.guard.neighbours[neighbour].certificates {
                 Some(tls) => (Stream::Layered(tls.connect_to_neighbour(socket, &address.host)?), true),
                 None => (Stream::Plain(socket), true),
             });
@@ -112,15 +115,14 @@ impl Reactor {
         self.guard.keys = keys;
     }
 
-    fn challenge(&mut self, slot: usize, until: Option<Time>) {
+    pub(super) fn challenge(&mut self, slot: usize, until: Option<Time>) {
         let neighbour = self.called_neighbour(slot);
         let is_open = self.rights(slot) == Rights::Open;
-        let authority = &self.guard.authority;
-        let (secret, token) = match neighbour {
-            Some(neighbour) => (None, Some(&self.guard.neighbours[neighbour].login.token)),
-            None => (authority.secret.as_ref().map(|secret| secret.current()), authority.token.as_ref()),
-        };
-        let (key, claims) = match (&secret, token) {
+        let secret =
+            self.guard.authority.secret.as_ref().filter(|_| neighbour.is_none()).map(|secret| secret.current());
+        // A connection that works without the proof loses nothing by trying a token that was refused before.
+        let token = self.guard.shown_to(neighbour).0.map(|it| if until.is_none() { it.newest() } else { it.token() });
+        let (key, claims) = match (&secret, &token) {
             (Some(secret), _) => (secret.node_key(), None),
             (None, Some(token)) => (token.clone(), Some(auth::unsigned(token).to_owned())),
             (None, None) => return,
@@ -139,6 +141,8 @@ impl Reactor {
         let challenge = Challenge::new(&key, &nonce, &text(&to));
         if let Some(access) = self.access(slot) {
             access.handshake = Handshake::Challenged(Box::new(challenge), until, secret.map(|it| it.fingerprint));
+            access.shown.token = token;
+            access.shown.retry_at = None;
         }
         self.send(link, &Message::plain(Body::Auth(Box::new(Auth::Challenge { nonce, claims, to }))));
     }
@@ -148,13 +152,11 @@ impl Reactor {
         let neighbour = self.called_neighbour(slot);
         let open = self.connections.get(slot).filter(|it| it.link.is_outbound() && it.phase == Phase::Open);
         let Some((link, Some(access))) = open.map(|it| (it.link, it.access.as_mut())) else { return false };
-        let body = if let Decoded::Message(message) = decoded { Some(&message.body) } else { None };
-        if let (Some(neighbour), Some(Body::Error(error))) = (neighbour, body)
-            && matches!(error.code, ErrorCode::Unauthorized | ErrorCode::Busy)
-        {
-            self.turned_away(slot, neighbour, Some(error));
+        let message = if let Decoded::Message(message) = decoded { Some(message) } else { None };
+        if message.and_then(|it| it.id.as_ref()).is_some_and(|id| id.as_str() == REPORT_ID) {
             return true;
         }
+        let body = message.map(|message| &message.body);
         match (&access.handshake, body) {
             (Handshake::Optional, Some(Body::HeartbeatAnswer(answer))) if answer.presence.is_some() => {
                 self.challenge(slot, None);
@@ -165,6 +167,7 @@ impl Reactor {
             {
                 let (proof, secret) = (challenge.proof(Side::Caller, &answer.nonce), *secret);
                 access.handshake = Handshake::None;
+                self.token_answered(slot, Ok(()));
                 self.send(link, &Message::plain(Body::Auth(Box::new(Auth::Prove { proof }))));
                 // A neighbour knows only its token, not our secret, so its proof gives it no more rights.
                 if neighbour.is_none() {
@@ -172,10 +175,33 @@ impl Reactor {
                 }
                 self.introduce(slot);
             }
-            (Handshake::Challenged(_, Some(_), _), Some(Body::Error(error)))
-                if matches!(error.code, ErrorCode::Unauthorized | ErrorCode::Busy) =>
+            (Handshake::Challenged(_, None, _), Some(Body::AuthProof(_))) => {
+                access.handshake = Handshake::None;
+                self.token_answered(slot, Err(OTHER_SECRET));
+            }
+            (Handshake::Challenged(_, None, _), Some(Body::Error(error))) if error.task == "AUTH" => {
+                access.handshake = Handshake::None;
+                // Other errors come from a neighbour that takes this token only on a new connection.
+                if error.code == ErrorCode::Unauthorized {
+                    self.token_answered(slot, Err(&quote(&error.detail, 200)));
+                }
+            }
+            (handshake, Some(Body::Error(error)))
+                if (neighbour.is_some() || handshake.deadline().is_some())
+                    && matches!(error.code, ErrorCode::Unauthorized | ErrorCode::Busy) =>
             {
-                self.close(slot, &format!("it refuses this node: {}", quote(&error.detail, 200)));
+                let detail = quote(&error.detail, 200);
+                if handshake.deadline().is_some() && error.code == ErrorCode::Unauthorized {
+                    self.token_answered(slot, Err(&detail));
+                }
+                match neighbour {
+                    Some(_) => self.turned_away(slot, Some(error)),
+                    None => self.close(slot, &format!("it refuses this node: {detail}")),
+                }
+            }
+            (Handshake::Challenged(_, Some(_), _), Some(Body::AuthProof(_))) => {
+                self.token_answered(slot, Err(OTHER_SECRET));
+                self.unproved(slot);
             }
             (Handshake::Challenged(_, Some(_), _), _) => self.unproved(slot),
             (_, Some(Body::AuthProof(_) | Body::AuthAnswer(_))) => {}
@@ -188,7 +214,7 @@ impl Reactor {
     /// Closes a connection whose other side has not given its proof.
     pub(crate) fn unproved(&mut self, slot: usize) {
         match self.called_neighbour(slot) {
-            Some(neighbour) => self.turned_away(slot, neighbour, None),
+            Some(_) => self.turned_away(slot, None),
             None => self.close(slot, UNPROVED),
         }
     }

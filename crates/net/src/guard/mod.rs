@@ -2,10 +2,11 @@
 //! send, over lines and over HTTP alike. Others are answered `UNAUTHORIZED` or `FORBIDDEN` and change nothing.
 //!
 //! `handshake` authenticates connections between nodes, `neighbours` those with other clusters, and `revoke` stores and
-//! spreads revocations. `users` keeps users apart.
+//! spreads revocations. `users` keeps users apart. `renewal` follows credentials that change or expire.
 
 mod handshake;
 mod neighbours;
+mod renewal;
 mod revoke;
 mod users;
 
@@ -28,7 +29,7 @@ use mutirao_wire::{
 };
 
 pub use self::neighbours::NeighbourLogin;
-use super::{Certificates, Security};
+use super::{Certificates, Security, TokenFile};
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 
@@ -39,7 +40,10 @@ pub(super) struct Guard {
     pub(super) authority: Authority,
     pub(super) certificates: Option<Certificates>,
     allow_open: Vec<IpNet>,
-    neighbours: Vec<neighbours::Called>,
+    /// The token of a worker that does not have the secret.
+    token: Option<TokenFile>,
+    neighbours: Vec<NeighbourLogin>,
+    callers: renewal::Callers,
     saves: revoke::Saves,
     /// The accepted secrets, as of the last check of all connections.
     keys: Arc<[Key]>,
@@ -53,6 +57,7 @@ pub(super) struct Access {
     pub(super) handshake: Handshake,
     /// `Some` while a master does not know whether it has called its own cluster, with the revocations that have come.
     withheld: Option<Revocations>,
+    shown: renewal::Shown,
 }
 
 /// Where the answer to a request goes.
@@ -67,10 +72,11 @@ struct Asker {
 impl Guard {
     /// Fails if the stored revocations cannot be read.
     pub(super) fn new(security: Security, logins: Vec<NeighbourLogin>, state_dir: Option<Dir>) -> io::Result<Guard> {
-        let Security { secret, token, allow_open, certificates, .. } = security;
+        let Security { secret, token, token_file, allow_open, certificates, .. } = security;
         let dir = state_dir.filter(|_| secret.is_some());
         let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
-        let authority = Authority { secret, token, revoked };
+        let token = token.map(|token| token_file.map_or_else(|| TokenFile::follow(token, None), Ok)).transpose()?;
+        let authority = Authority { secret, has_token: token.is_some(), revoked };
         let demands_tls = certificates.as_ref().is_some_and(Certificates::has_authority);
         let is_active = authority.is_protected() || demands_tls || !logins.is_empty();
         Ok(Guard {
@@ -78,7 +84,9 @@ impl Guard {
             authority,
             certificates,
             allow_open,
-            neighbours: logins.into_iter().map(neighbours::Called::new).collect(),
+            token,
+            neighbours: logins,
+            callers: renewal::Callers::default(),
             saves: revoke::Saves::new(dir),
             keys: Arc::default(),
         })
@@ -109,6 +117,7 @@ impl Reactor {
                 proved: None,
                 handshake: Handshake::None,
                 withheld: is_unsure.then(Default::default),
+                shown: renewal::Shown::default(),
             })
         }))
     }
@@ -133,6 +142,7 @@ impl Reactor {
             return false;
         }
         let is_protected = self.guard.authority.is_protected();
+        self.note_caller(slot, &message.body);
         users::sign(&rights, &mut message.body);
         let confine = |user| users::confine(&rights, user, &mut message.body, self.node.view(), self.now);
         let checked = match rights.user().map_or(Ok(None), confine) {
@@ -228,11 +238,21 @@ impl Reactor {
         }
     }
 
+    /// Whether the client on this link may look at the cluster.
+    pub(super) fn may_read(&mut self, link: LinkId) -> bool {
+        !self.guard.is_active || self.connections.find(link).is_some_and(|slot| self.rights(slot).has(Permission::Read))
+    }
+
     /// Whether the client on this link must not get this message, which answers no request.
     pub(super) fn is_withheld(&mut self, link: LinkId, body: &Body) -> bool {
-        let Body::Event(event) = body else { return false };
+        let event = match body {
+            Body::Event(event) => Some(event),
+            Body::Incident(_) => None,
+            _ => return false,
+        };
         let rights = self.connections.find(link).map(|slot| self.rights(slot));
-        rights.as_ref().and_then(Rights::user).is_some_and(|user| !users::may_hear(user, event, self.node.view()))
+        let may_hear = |user| event.is_some_and(|event| users::may_hear(user, event, self.node.view()));
+        rights.as_ref().and_then(Rights::user).is_some_and(|user| !may_hear(user))
     }
 
     /// Ends a line connection whose token has expired or was revoked, so that it gets no more events or jobs.
@@ -250,7 +270,7 @@ impl Reactor {
 fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
     match rights {
         Rights::All => return Ok(()),
-        Rights::Neighbour(_) => return neighbours::permits(body),
+        Rights::Neighbour(claims) => return neighbours::permits(claims.as_deref(), body),
         // `users::confine` has checked the task.
         Rights::User(_) => {}
         _ => rights.require(body.permission())?,
@@ -258,7 +278,9 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
     let method = |service: &ServiceName, name: &ServiceName| rights.require_method(service.as_str(), name.as_str());
     let job = |job: &JobRef| node.method_of(job).map_or(Ok(()), |(service, name)| method(service, name));
     match body {
-        Body::Login(_) | Body::Auth(_) | Body::Doctor | Body::Disk(_) if *rights == Rights::Unencrypted => {
+        Body::Login(_) | Body::Auth(_) | Body::Doctor | Body::Disk(_) | Body::Expiry(_)
+            if *rights == Rights::Unencrypted =>
+        {
             rights.require(Permission::Read)
         }
         Body::Auth(_) if *rights == Rights::Open && body.permission() != Permission::Public => {
@@ -274,6 +296,7 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
             submit.key.clone().map_or(Ok(()), |key| job(&JobRef::Key(key)))
         }),
         Body::Call(call) => method(&call.service, &call.method),
+        Body::InnerCall(call) => method(&call.service, &call.method),
         Body::Broadcast(call) => method(&call.service, &call.method),
         Body::FleetChange(_) | Body::FleetLogs(_) => rights.require_method("shell", "run"),
         // The answer has the environment of services.

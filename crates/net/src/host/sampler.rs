@@ -1,6 +1,7 @@
 //! The thread that measures the machine, so that no request waits for a measurement.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -8,6 +9,7 @@ use std::thread;
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use mutirao_machine::{Input, LoadSample};
 use mutirao_wire::Permille;
+use mutirao_wire::doctor::{FULL_BELOW, LOW_BELOW};
 use sysinfo::{CpuRefreshKind, MINIMUM_CPU_UPDATE_INTERVAL, MemoryRefreshKind, System};
 
 use crate::event_loop::mailbox::{Note, Post};
@@ -24,8 +26,8 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Starts the thread.
-    pub(crate) fn start(post: Post) -> io::Result<Sampler> {
+    /// Starts the thread. It also warns when the disk of the directory `state` fills up.
+    pub(crate) fn start(post: Post, state: Option<PathBuf>) -> io::Result<Sampler> {
         let (alive, ended) = bounded::<()>(0);
         let is_slow = Arc::new(AtomicBool::new(false));
         let sampler = Sampler { _alive: alive, is_slow: Arc::clone(&is_slow) };
@@ -35,12 +37,19 @@ impl Sampler {
             measure(&mut system);
             // Take the first sample early, because LOAD may be requested right after the start.
             let (mut wait, mut intervals) = (MINIMUM_CPU_UPDATE_INTERVAL, 1);
+            let mut warns_below = LOW_BELOW;
             while ended.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
                 // One sample for each interval, so that the average follows as fast as ever.
                 let sample = measure(&mut system);
                 (0..intervals).for_each(|_| post.offer(Note::Input(Input::LoadSample(sample))));
                 intervals = if is_slow.load(Ordering::Relaxed) { SLOW_INTERVALS } else { 1 };
                 wait = SAMPLE_INTERVAL * intervals;
+                if let Some((dir, free)) = state.as_ref().and_then(|dir| Some((dir, crate::os::free_bytes(dir)?)))
+                    && let Some(fault) = judge_disk(free, &mut warns_below)
+                {
+                    let dir = dir.components().as_path().display();
+                    log::warn!(target: crate::LOG, "the disk of {dir} is {fault}: {} KiB are free; free space there, and the node goes on by itself", free >> 10);
+                }
             }
         })?;
         Ok(sampler)
@@ -50,6 +59,18 @@ impl Sampler {
     pub(crate) fn set_slow(&self, is_slow: bool) {
         self.is_slow.store(is_slow, Ordering::Relaxed);
     }
+}
+
+/// Says once that a disk is nearly full and once that it is full, and again only after it has had ample room.
+fn judge_disk(free: u64, warns_below: &mut u64) -> Option<&'static str> {
+    let (next, fault) = match free {
+        _ if free >= 2 * LOW_BELOW => (LOW_BELOW, None),
+        _ if free >= *warns_below => return None,
+        0..FULL_BELOW => (0, Some("full")),
+        _ => (FULL_BELOW, Some("nearly full")),
+    };
+    *warns_below = next;
+    fault
 }
 
 fn measure(system: &mut System) -> LoadSample {
@@ -70,6 +91,14 @@ mod tests {
     use crate::event_loop::mailbox::Mailbox;
 
     #[test]
+    fn a_disk_that_stays_at_a_limit_is_logged_once() {
+        let mut warns_below = LOW_BELOW;
+        let faults =
+            [200, 63, 65, 63, 0, 2, 0, 200, 0].map(|mib| judge_disk(mib << 20, &mut warns_below).unwrap_or(""));
+        assert_eq!(faults, ["", "nearly full", "", "", "full", "", "", "", "full"]);
+    }
+
+    #[test]
     fn shares_are_thousandths_and_survive_any_numbers() {
         assert_eq!(Permille::of(1, 4).get(), 250);
         assert_eq!(Permille::of(0, 0).get(), 0);
@@ -81,7 +110,7 @@ mod tests {
     fn the_machine_has_memory_in_use_and_the_thread_ends_when_told() {
         let mut poll = Poll::new().unwrap();
         let mailbox = Mailbox::new(poll.registry(), Token(0)).unwrap();
-        let sampler = Sampler::start(mailbox.post.clone()).unwrap();
+        let sampler = Sampler::start(mailbox.post.clone(), None).unwrap();
         let mut events = mio::Events::with_capacity(1);
         let give_up = Instant::now() + Duration::from_secs(20);
         let sample = loop {

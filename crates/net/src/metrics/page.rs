@@ -3,38 +3,14 @@
 use std::fmt;
 use std::time::Duration;
 
+use mutirao_machine::histogram::BOUNDS;
+pub use mutirao_machine::histogram::Histogram;
 use mutirao_wire::Permille;
 use mutirao_wire::time::micros;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
-
-/// The upper bounds of the buckets, in microseconds. One more bucket takes everything above.
-const BOUNDS: [u64; 12] =
-    [250, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000, 30_000_000];
-
-/// A histogram of durations.
-#[derive(Clone, Debug, Default)]
-pub struct Histogram {
-    buckets: [u64; BOUNDS.len() + 1],
-    /// In microseconds.
-    sum: u64,
-}
-
-impl Histogram {
-    #[inline]
-    pub(crate) fn record(&mut self, duration: Duration) {
-        let duration = micros(duration);
-        self.buckets[BOUNDS.iter().take_while(|bound| **bound < duration).count()] += 1;
-        self.sum = self.sum.saturating_add(duration);
-    }
-
-    pub(crate) fn merge(&mut self, other: &Histogram) {
-        self.buckets.iter_mut().zip(other.buckets).for_each(|(own, other)| *own += other);
-        self.sum = self.sum.saturating_add(other.sum);
-    }
-}
 
 /// The value of a sample. All samples of a metric have the same variant.
 #[derive(Debug)]

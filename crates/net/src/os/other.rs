@@ -1,11 +1,9 @@
 //! Windows, and other systems that are not Unix.
 
 use std::io;
-use std::sync::LazyLock;
-use std::time::Instant;
 
 use mio::{Registry, Token};
-use mutirao_wire::time::{Time, micros};
+pub(crate) use mutirao_service::tree::now;
 use socket2::{Socket, TcpKeepalive};
 
 use super::super::limits::{CONNECTIONS, KEEPALIVE_IDLE};
@@ -23,13 +21,6 @@ pub(crate) const ACCEPTED_INHERIT: bool = false;
 
 /// On Windows the option of this name lets another process steal the port.
 pub(crate) const REUSE_ADDRESS: bool = false;
-
-static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-
-/// Time since the first call, plus a microsecond.
-pub(crate) fn now() -> Time {
-    Time::from_micros(1 + micros(START.elapsed()))
-}
 
 /// Allows several programs to use a UDP port. This is the only option for it here.
 pub(crate) fn share_port(socket: &Socket) -> io::Result<()> {

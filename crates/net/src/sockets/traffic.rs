@@ -137,7 +137,7 @@ impl Reactor {
         while !input.is_empty() {
             let length = piece(input);
             let mut rest = &input[..length];
-            // The rest of the piece as text, once a job has come. More are likely to follow, and checking the encoding
+            // The rest of the piece as text, once a job or call has come. More are likely to follow, and checking the encoding
             // of all at once is cheaper.
             let mut jobs = None;
             loop {
@@ -160,7 +160,7 @@ impl Reactor {
                         (
                             None,
                             Decoded::Message(Message {
-                                body: Body::Submit(_) | Body::SubmitWith(_) | Body::WorkerStatus(_),
+                                body: Body::Submit(_) | Body::SubmitWith(_) | Body::WorkerStatus(_) | Body::Call(_),
                                 ..
                             }),
                         ) => str::from_utf8(rest).ok(),

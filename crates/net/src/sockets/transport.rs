@@ -5,6 +5,7 @@ use std::net::Shutdown;
 use std::ops::{Deref, DerefMut};
 
 use mio::net::TcpStream;
+use mutirao_wire::expiry::Lifetime;
 
 use crate::os;
 
@@ -18,12 +19,20 @@ pub trait Transport: Read + Write + Send {
     /// Ends the sending direction, once everything is written.
     fn end(&mut self) -> io::Result<()>;
 
+    /// Says that the output stays incomplete, so that a layer does not announce an orderly end.
+    fn cut_off(&mut self) {}
+
     /// Whether a read that does not fill the buffer has taken everything, so that the next event tells of more.
     fn short_read_drains(&self) -> bool;
 
     /// Whether the layer cannot carry data yet.
     fn is_handshaking(&self) -> bool {
         false
+    }
+
+    /// When the certificate is valid that the other side has shown.
+    fn peer_lifetime(&self) -> Option<Lifetime> {
+        None
     }
 }
 

@@ -21,7 +21,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use delivery::Courier;
 use machine::Machine;
 use mutirao_machine::Input;
-use mutirao_wire::{Address, MasterReport, Report, ServerId, encode_report};
+use mutirao_wire::{Address, MasterReport, Report, ReportNames, ServerId, encode_named_report};
 pub use tls::{Tls, TlsError};
 use uuid::Uuid;
 
@@ -55,8 +55,8 @@ pub(super) struct Reporter {
     stale: Receiver<Dated>,
 }
 
-/// A report, and the time of its figures since 1970.
-type Dated = (Box<MasterReport>, Duration);
+/// A report, its names, and the time of its figures since 1970.
+type Dated = (Box<MasterReport>, ReportNames, Duration);
 
 impl Reporter {
     /// Starts the thread. It ends when this is dropped, after the report that it is sending.
@@ -68,11 +68,13 @@ impl Reporter {
             let mut machine = Machine::new(supervisor.directory);
             let mut courier = Courier::new(supervisor.address, supervisor.tls);
             let mut line = Vec::new();
-            while let Ok((mut master, taken)) = inbox.recv() {
+            while let Ok((mut master, mut names, taken)) = inbox.recv() {
+                // A name that was given for the supervisor goes first.
+                names.master.take_if(|_| reporting.name.is_some());
                 master.server_id = reporting.name.clone().unwrap_or(master.server_id);
                 let report = Report { master: *master, machine: machine.measure(), taken, message_id: Uuid::new_v4() };
                 line.clear();
-                encode_report(&report, &mut line);
+                encode_named_report(&report, &names, &mut line);
                 let outcome = match &reporting.path {
                     Some(path) => courier.post(path, &line),
                     None => courier.deliver(&line),
@@ -89,10 +91,10 @@ impl Reporter {
     }
 
     /// Queues a report. It replaces one that is still waiting.
-    pub(super) fn offer(&self, report: Box<MasterReport>) {
+    pub(super) fn offer(&self, report: Box<MasterReport>, names: ReportNames) {
         // Only this function adds to the channel, so after removing the waiting report there is room.
         let _ = self.stale.try_recv();
-        let _ = self.outbox.try_send((report, wall_clock()));
+        let _ = self.outbox.try_send((report, names, wall_clock()));
     }
 }
 
@@ -139,12 +141,12 @@ mod tests {
         let (outbox, inbox) = bounded(1);
         let reporter = Reporter { outbox, stale: inbox.clone() };
         for pending in 0..5 {
-            reporter.offer(report(pending));
+            reporter.offer(report(pending), ReportNames::default());
         }
         assert_eq!(inbox.try_recv().unwrap().0.tasks.pending, 4);
         assert!(inbox.try_recv().is_err(), "no other waits");
         drop(inbox);
-        reporter.offer(report(5));
+        reporter.offer(report(5), ReportNames::default());
     }
 
     #[test]
@@ -157,7 +159,7 @@ mod tests {
         let reporter = Reporter::start(supervisor, Reporting::default(), mailbox.post.clone()).unwrap();
         let mut ids = Vec::new();
         for pending in [7, 8] {
-            reporter.offer(report(pending));
+            reporter.offer(report(pending), ReportNames::default());
             let (mut stream, _) = listener.accept().unwrap();
             stream.set_read_timeout(Some(PATIENCE)).unwrap();
             let mut text = String::new();
@@ -174,7 +176,7 @@ mod tests {
         }
         assert_ne!(ids[0], ids[1]);
         drop(listener);
-        reporter.offer(report(9));
+        reporter.offer(report(9), ReportNames::default());
         let reason = outcome(&mut poll, &mailbox).unwrap_err();
         assert!(reason.contains("cannot connect to"), "{reason}");
     }

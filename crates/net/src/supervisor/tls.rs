@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mutirao_wire::Host;
-use rustls::{ClientConfig, ClientConnection, Error, RootCertStore};
+use rustls::{ClientConfig, ClientConnection, Error};
 
 use super::delivery::unsent;
 use crate::blocking::Stream;
-use crate::tls::{add_authorities, client_builder, explain, read, server_name};
+use crate::tls::{Trust, client_config, explain, read, server_name};
 
 /// The certificates that are accepted from a supervisor.
 #[derive(Clone)]
@@ -51,18 +51,18 @@ impl Tls {
     /// `own` cannot be used, or there is no trusted authority at all.
     pub fn new(own: Option<&Path>) -> Result<Tls, TlsError> {
         let system = rustls_native_certs::load_native_certs();
-        let mut roots = RootCertStore::empty();
+        let mut trust = Trust::new();
         // Some systems have a broken certificate among good ones: ignore it.
-        roots.add_parsable_certificates(system.certs);
+        trust.roots.add_parsable_certificates(system.certs);
         if let Some(path) = own {
-            let added = read(path).and_then(|pem| add_authorities(&mut roots, &pem));
+            let added = read(path).and_then(|pem| trust.add(&pem));
             added.map_err(|what| TlsError::File { path: path.to_owned(), what })?;
         }
-        if roots.is_empty() {
+        if trust.roots.is_empty() {
             let what = system.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
             return Err(TlsError::NoRoots { what });
         }
-        Ok(Tls(Arc::new(client_builder().with_root_certificates(roots).with_no_client_auth())))
+        Ok(Tls(client_config(trust, None)))
     }
 
     /// Sends the line to the host, which must show a certificate for its name or address, and then closes the TLS
@@ -89,7 +89,7 @@ impl Tls {
 fn unagreed(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match inner {
-        Some(error) => explain(error, "--supervisor-ca"),
+        Some(error) => explain(error, "--supervisor-ca FILE"),
         None if error.kind() == io::ErrorKind::UnexpectedEof => {
             "it closed the connection during the TLS handshake".to_owned()
         }

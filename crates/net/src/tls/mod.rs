@@ -3,12 +3,18 @@
 //! [`Certificates`] holds what was last read from the files. A thread reads them again, so that the event loop never
 //! waits for a disk. New connections use the new certificates; open ones stay as they are.
 //!
-//! - `configs`: reads the files, and decides which certificates are accepted.
-//! - `stream`: one encrypted connection, and the explanations of its failures.
+//! - `configs`: reads the files.
+//! - `dates`: when certificates are valid.
+//! - `stream`: one encrypted connection.
+//! - `trust`: decides which certificates are accepted.
+//! - `words`: explains failures.
 
 mod configs;
+mod dates;
 mod one_way;
 mod stream;
+mod trust;
+mod words;
 
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
@@ -17,20 +23,29 @@ use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 pub use configs::ANY_MASTER;
+pub(crate) use configs::client_config;
 pub use configs::read;
 use configs::{Configs, Contents};
-pub use configs::{add_authorities, client_builder};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use mio::net::TcpStream;
 use mutirao_wire::Host;
+use mutirao_wire::expiry::Lifetime;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
-pub use stream::{TlsStream, explain};
+pub use stream::TlsStream;
+pub(crate) use trust::Trust;
+pub(crate) use words::explain;
 
+use crate::expiry::Warned;
 use crate::sockets::transport::Transport;
 
 /// Time between two looks at the files. A change counts once two looks agree, since files are replaced one by one.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
+
+type Configure = fn(&CertificateFiles, &Contents) -> Result<Configs, CertificateError>;
+
+/// Says what has failed on a connection to a server, with the options that help.
+type Explain = fn(&rustls::Error) -> String;
 
 /// The files of [`Certificates`], all in PEM form.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,11 +81,17 @@ impl CertificateFiles {
     /// # Errors
     /// A file cannot be read or used, or the key does not belong to the certificate.
     pub fn load(self) -> Result<Certificates, CertificateError> {
+        self.load_with(Configs::new, words::explain_for_node)
+    }
+
+    fn load_with(self, configure: Configure, explain: Explain) -> Result<Certificates, CertificateError> {
         let contents = Contents::read(&self)?;
         let (_end, ended) = bounded(0);
-        let shared = Arc::new(Shared { configs: Mutex::new(Configs::new(&self, &contents)?), files: self, _end });
+        let shared = Arc::new(Shared { configs: Mutex::new(configure(&self, &contents)?), files: self, explain, _end });
         let weak = Arc::downgrade(&shared);
-        let thread = thread::Builder::new().name("certificates".into()).spawn(move || reload(&weak, &ended, contents));
+        let thread = thread::Builder::new()
+            .name("certificates".into())
+            .spawn(move || reload(&weak, &ended, contents, configure));
         thread.map_err(|error| CertificateError(format!("cannot watch the certificate files: {error}")))?;
         Ok(Certificates(shared))
     }
@@ -88,6 +109,7 @@ pub struct Certificates(Arc<Shared>);
 struct Shared {
     files: CertificateFiles,
     configs: Mutex<Configs>,
+    explain: Explain,
     /// Dropped to end the thread.
     _end: Sender<()>,
 }
@@ -107,9 +129,27 @@ impl Certificates {
     /// For calling web servers. Their certificates must come from `authority`, or else from one that the system trusts.
     #[doc(hidden)]
     pub fn for_servers(authority: Option<PathBuf>) -> Result<Certificates, CertificateError> {
-        let configs = Mutex::new(Configs::for_servers(authority.as_deref())?);
         let files = CertificateFiles { authority, ..CertificateFiles::default() };
-        Ok(Certificates(Arc::new(Shared { files, configs, _end: bounded(0).0 })))
+        let loaded = files.load_with(Configs::for_servers, |error| explain(error, "--backend-ca FILE"));
+        loaded.map_err(|error| CertificateError(error.0.replacen("--tls-", "--backend-", 1)))
+    }
+
+    /// Like `for_servers`, for calling an MQTT broker. `identity`: the certificate and the key of this side.
+    #[doc(hidden)]
+    pub fn for_broker(
+        authority: Option<PathBuf>,
+        identity: Option<(PathBuf, PathBuf)>,
+    ) -> Result<Certificates, CertificateError> {
+        let explain = |error: &_| explain(error, "--mqtt-ca FILE") + &words::advice(error, "--mqtt-");
+        let files = CertificateFiles { authority, identity, clients_optional: false };
+        let loaded = files.load_with(Configs::for_servers, explain);
+        loaded.map_err(|error| CertificateError(error.0.replacen("--tls-", "--mqtt-", 1)))
+    }
+
+    /// When the certificate and the authority are valid, without holders.
+    #[doc(hidden)]
+    pub fn lifetimes(&self) -> Vec<Lifetime> {
+        self.configs().lifetimes.to_vec()
     }
 
     /// Whether there is a certificate, so that a node can accept TLS.
@@ -125,6 +165,12 @@ impl Certificates {
     /// Whether everybody who connects with TLS must show a certificate of the authority.
     pub fn authenticates_clients(&self) -> bool {
         self.serves() && self.has_authority() && !self.0.files.clients_optional
+    }
+
+    /// Certificates that trust the same authority, but show none. Reads its file again.
+    pub(crate) fn without_identity(&self) -> io::Result<Certificates> {
+        let files = CertificateFiles { authority: self.0.files.authority.clone(), ..CertificateFiles::default() };
+        files.load().map_err(io::Error::other)
     }
 
     /// Serves TLS on an accepted socket, from which `first` was read already. The caller must then read and flush
@@ -146,7 +192,7 @@ impl Certificates {
     /// Like `connect`. Errors name the parts of `--neighbour` instead of the options for TLS.
     pub(crate) fn connect_to_neighbour(&self, socket: TcpStream, host: &Host) -> io::Result<Box<dyn Transport>> {
         let mut stream = self.client(socket, host)?;
-        stream.explain = stream::explain_for_neighbour;
+        stream.explain = words::explain_for_neighbour;
         Ok(Box::new(stream))
     }
 
@@ -154,7 +200,9 @@ impl Certificates {
     pub(crate) fn client<S: Read + Write>(&self, socket: S, host: &Host) -> io::Result<TlsStream<S>> {
         let config = self.configs().client.ok_or_else(|| invalid("calling a node with TLS needs --tls-ca".into()))?;
         let connection = ClientConnection::new(config, server_name(host).map_err(invalid)?);
-        Ok(TlsStream::new(socket, connection.map_err(io::Error::other)?.into()))
+        let mut stream = TlsStream::new(socket, connection.map_err(io::Error::other)?.into());
+        stream.explain = self.0.explain;
+        Ok(stream)
     }
 
     fn configs(&self) -> Configs {
@@ -163,7 +211,8 @@ impl Certificates {
 }
 
 /// Follows changes of the files until nobody uses the certificates any more.
-fn reload(shared: &Weak<Shared>, ended: &Receiver<()>, loaded: Contents) {
+fn reload(shared: &Weak<Shared>, ended: &Receiver<()>, loaded: Contents, configure: Configure) {
+    let mut warned = [Warned::default(), Warned::default()];
     let (mut seen, mut is_handled) = (Ok(loaded), true);
     while ended.recv_timeout(RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let Some(shared) = shared.upgrade() else { return };
@@ -171,13 +220,19 @@ fn reload(shared: &Weak<Shared>, ended: &Receiver<()>, loaded: Contents) {
         if contents != seen {
             (seen, is_handled) = (contents, false);
         } else if !std::mem::replace(&mut is_handled, true) {
-            match contents.and_then(|contents| Configs::new(&shared.files, &contents)) {
+            match contents.and_then(|contents| configure(&shared.files, &contents)) {
                 Ok(configs) => {
                     *shared.configs.lock().unwrap_or_else(PoisonError::into_inner) = configs;
                     log::info!(target: super::LOG, "tls: reloaded the certificates");
                 }
                 Err(error) => log::warn!(target: super::LOG, "tls: {error}; the previous certificates stay in use"),
             }
+        }
+        let paths = shared.files.identity.iter().map(|(chain, _)| chain).chain(&shared.files.authority);
+        for ((lifetime, path), warned) in
+            Certificates(Arc::clone(&shared)).lifetimes().into_iter().zip(paths).zip(&mut warned)
+        {
+            warned.follow(&lifetime.of(&format!("this process ({})", path.display())), crate::wall_clock().as_secs());
         }
     }
 }

@@ -7,8 +7,10 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
 
 use mio::net::TcpStream;
-use rustls::{AlertDescription as Alert, CertificateError, Connection, Error};
+use mutirao_wire::expiry::Lifetime;
+use rustls::{Connection, Error};
 
+use super::dates::Dated;
 use crate::os;
 use crate::sockets::transport::Transport;
 
@@ -24,14 +26,25 @@ pub struct TlsStream<S: Read + Write> {
     unannounced: bool,
     /// Whether any plaintext was written.
     has_written: bool,
+    /// Whether the output is incomplete, so that no `close_notify` may follow it.
+    is_cut_off: bool,
     /// Says what has failed, and what helps.
     pub(super) explain: fn(&Error) -> String,
 }
 
 impl<S: Read + Write> TlsStream<S> {
     pub(super) fn new(socket: S, tls: Connection) -> TlsStream<S> {
-        let explain = |error: &Error| explain(error, "--tls-ca") + advice(error);
-        TlsStream { socket, tls, plain: Vec::new(), ended: false, unannounced: true, has_written: false, explain }
+        let explain = super::words::explain_for_node;
+        TlsStream {
+            socket,
+            tls,
+            plain: Vec::new(),
+            ended: false,
+            unannounced: true,
+            has_written: false,
+            is_cut_off: false,
+            explain,
+        }
     }
 
     pub(crate) fn is_handshaking(&self) -> bool {
@@ -92,7 +105,7 @@ impl<S: Read + Write> TlsStream<S> {
 
     /// Tells the other side that the output is complete, if it is and if the socket has room.
     fn notify_close(&mut self) {
-        if !self.is_handshaking() && !self.tls.wants_write() {
+        if !self.is_cut_off && !self.is_handshaking() && !self.tls.wants_write() {
             self.tls.send_close_notify();
             let _ = self.send();
         }
@@ -148,57 +161,19 @@ impl Transport for TlsStream<TcpStream> {
         self.socket.shutdown(Shutdown::Write)
     }
 
+    fn cut_off(&mut self) {
+        self.is_cut_off = true;
+    }
+
     fn is_handshaking(&self) -> bool {
         self.tls.is_handshaking()
     }
 
+    fn peer_lifetime(&self) -> Option<Lifetime> {
+        Some(Dated::read(self.tls.peer_certificates()?.first()?)?.lifetime)
+    }
+
     fn short_read_drains(&self) -> bool {
         os::SHORT_READ_DRAINS && !self.unannounced
-    }
-}
-
-/// Explains a failure to people; "it" is the other side. `option` names the trusted authorities of this side.
-pub fn explain(error: &Error, option: &str) -> String {
-    match error {
-        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            format!(
-                "its certificate comes from an authority that is not trusted here; name the authority with {option} FILE"
-            )
-        }
-        Error::InvalidCertificate(error) => format!("its certificate was rejected: {error}"),
-        Error::InvalidMessage(error) => format!("it does not speak TLS ({error:?})"),
-        error => format!("the TLS handshake failed: {error}"),
-    }
-}
-
-/// Explains a failure between a master and the neighbour that it calls.
-pub(super) fn explain_for_neighbour(error: &Error) -> String {
-    let advice = match error {
-        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            return "its certificate comes from an authority that is not trusted here; name the authority with \
-                    ca=FILE in --neighbour"
-                .to_owned();
-        }
-        Error::InvalidMessage(_) => "; ca=none in --neighbour calls it without TLS",
-        Error::AlertReceived(_) => "; give a certificate from its authority with ca=, cert= and key= in --neighbour",
-        _ => "",
-    };
-    explain(error, "ca=") + advice
-}
-
-/// What helps against a failure between nodes and their clients.
-fn advice(error: &Error) -> &'static str {
-    match error {
-        Error::InvalidMessage(_) => "; a node needs --tls-cert and --tls-key for that",
-        Error::NoCertificatesPresented => "; --tls-client-auth optional admits clients without one",
-        Error::AlertReceived(Alert::CertificateRequired) => "; give a certificate with --tls-cert and --tls-key",
-        Error::AlertReceived(Alert::CertificateExpired) => "; renew the certificate in --tls-cert, or check the clocks",
-        Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
-            "; it does not trust the authority of the certificate in --tls-cert"
-        }
-        Error::AlertReceived(Alert::BadCertificate | Alert::UnsupportedCertificate | Alert::CertificateUnknown) => {
-            "; it rejects the certificate in --tls-cert: check its names and its extended key usage"
-        }
-        _ => "",
     }
 }

@@ -116,6 +116,44 @@ fn a_file_that_cannot_be_used_is_named_with_the_reason() {
     }
 }
 
+/// Writes `NAME.pem` like `openssl req -x509`: self-signed, and marked as an authority.
+fn own_authority(dir: &Path, name: &str, change: fn(&mut rcgen::CertificateParams)) -> CertificateFiles {
+    let mut params = rcgen::CertificateParams::new(["lab".to_owned()]).unwrap();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    change(&mut params);
+    let key = rcgen::KeyPair::generate().unwrap();
+    let path = dir.join(format!("{name}.pem"));
+    fs::write(&path, key.serialize_pem() + &params.self_signed(&key).unwrap().pem()).unwrap();
+    Certificates::files().identity(&path, &path).authority(path)
+}
+
+#[test]
+fn a_certificate_that_is_its_own_authority_is_accepted_only_if_it_is_trusted_and_fit() {
+    let dir = tempfile::tempdir().unwrap();
+    let good = own_authority(dir.path(), "good", |_| {});
+    let call = |client: &CertificateFiles, server: &CertificateFiles, host| {
+        transfer(&client.clone().load().unwrap(), &server.clone().load().unwrap(), host, b"x")
+    };
+    assert_eq!(call(&good, &good, "lab").unwrap(), b"x");
+    assert!(call(&good, &good, "other").unwrap_err().to_string().contains("subjectAltName=DNS:other"));
+    let mail = |params: &mut rcgen::CertificateParams| {
+        params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::EmailProtection];
+    };
+    for (bad, expected) in [
+        (own_authority(dir.path(), "old", |it| it.not_after = rcgen::date_time_ymd(2001, 1, 1)), "renew it"),
+        (own_authority(dir.path(), "new", |it| it.not_before = rcgen::date_time_ymd(3001, 1, 1)), "check the clocks"),
+        (own_authority(dir.path(), "mail", mail), "extendedKeyUsage="),
+        (own_authority(dir.path(), "stranger", |_| {}).authority(dir.path().join("good.pem")), "not trusted here"),
+    ] {
+        let trusting = CertificateFiles { authority: bad.authority.clone(), ..good.clone() };
+        let showing = CertificateFiles { authority: good.authority.clone(), ..bad };
+        for refusal in [call(&trusting, &showing, "lab"), call(&showing, &trusting, "lab")] {
+            let refusal = refusal.unwrap_err().to_string();
+            assert!(refusal.contains(expected), "{refusal}");
+        }
+    }
+}
+
 #[test]
 fn a_pem_file_that_powershell_has_saved_is_read_as_utf8() {
     let file = tempfile::NamedTempFile::new().unwrap();

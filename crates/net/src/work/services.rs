@@ -1,9 +1,11 @@
-//! Passes the reports of the service executor to the event loop.
+//! Passes the reports of the service executor to the event loop, and the answers to its calls back.
 
-use mutirao_core::CoreInput;
+use mutirao_core::{CoreInput, SERVICES_LINK, ServiceCall};
 use mutirao_machine::{Input, Outcome, RunId};
-use mutirao_service::Report;
-use mutirao_wire::{Progress, ServiceOffer, Stream};
+use mutirao_service::{Answer, Failure, Report};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::inner_call::Withdrawal;
+use mutirao_wire::{Body, Call, Message, Progress, RequestId, ServiceOffer, Stream};
 
 use crate::event_loop::background::Continuation;
 use crate::event_loop::mailbox::{Note, Post};
@@ -26,5 +28,52 @@ impl Report for Post {
 
     fn offers(&self, offers: Vec<ServiceOffer>) {
         self.send(Note::Input(Input::Offers(offers)));
+    }
+
+    fn call(&self, run: RunId, call: Call, answer: Answer) {
+        let ask = move |reactor: &mut Reactor| reactor.ask_for_service(run, call, answer);
+        self.send(Note::Continue(Continuation(Box::new(ask))));
+    }
+
+    fn withdraw_calls(&self, run: RunId) {
+        let withdraw = move |reactor: &mut Reactor| reactor.withdraw_calls(run);
+        self.send(Note::Continue(Continuation(Box::new(withdraw))));
+    }
+}
+
+/// The calls of services that the core has not answered yet. The executor limits their number.
+#[derive(Default)]
+pub(crate) struct OpenCalls {
+    open: SortedMap<RequestId, (RunId, Answer)>,
+    last_id: u64,
+}
+
+impl OpenCalls {
+    /// Passes an answer of the core to the service that waits for it.
+    pub(crate) fn answer(&mut self, message: Message) {
+        let Some((_, answer)) = message.id.and_then(|id| self.open.remove(&id)) else { return };
+        answer(match message.body {
+            Body::CallAnswer(answer) => Ok(answer.result),
+            Body::Error(error) if !error.retry => Err(Failure::refused(error.detail)),
+            Body::Error(error) => Err(Failure::broken(error.detail)),
+            _ => Err(Failure::broken("the call got an unexpected answer")),
+        });
+    }
+}
+
+impl Reactor {
+    fn ask_for_service(&mut self, run: RunId, call: Call, answer: Answer) {
+        self.open_calls.last_id += 1;
+        let id = RequestId::new(self.open_calls.last_id.to_string()).expect("a number is short");
+        self.open_calls.open.insert(id.clone(), (run, answer));
+        self.tell_core(CoreInput::ServiceCall(Box::new(ServiceCall { run, id, call })));
+    }
+
+    fn withdraw_calls(&mut self, run: RunId) {
+        let open = self.open_calls.open.iter().filter(|(_, (asker, _))| *asker == run);
+        for id in open.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            let body = Body::Withdrawal(Box::new(Withdrawal { withdraw: true }));
+            self.tell(Input::Message { link: SERVICES_LINK, message: Message { id: Some(id), body } });
+        }
     }
 }

@@ -1,5 +1,5 @@
 //! The proxy's own routes: its status, its metrics, its page, and changes to its backends. Nothing here blocks.
-//! `docs/proxy-operations.md` describes them for users.
+//! `docs/proxy.md` describes them for users.
 
 mod report;
 
@@ -22,6 +22,7 @@ use super::{ChangeError, LocalRoutes, Shared};
 pub struct Admin {
     shared: Arc<Shared>,
     gate: Gate,
+    more_metrics: Box<dyn Fn() -> String + Send + Sync>,
 }
 
 enum Resource {
@@ -56,7 +57,12 @@ struct Change {
 impl Admin {
     /// Without a secret, it serves only callers on this machine.
     pub fn new(shared: Arc<Shared>, secret: Option<Secret>) -> Admin {
-        Admin { shared, gate: Gate::new(secret) }
+        Admin { shared, gate: Gate::new(secret), more_metrics: Box::new(String::new) }
+    }
+
+    /// Adds what this function renders to each scrape. It must not block.
+    pub fn with_metrics(self, more_metrics: Box<dyn Fn() -> String + Send + Sync>) -> Admin {
+        Admin { more_metrics, ..self }
     }
 
     fn handle(&self, head: &Head<'_>, body: &[u8], peer: IpAddr) -> Result<Response, Response> {
@@ -75,7 +81,10 @@ impl Admin {
                 let status = report::status(&self.shared, self.gate.is_protected(), now);
                 Response::new(JSON, format!("{status:#}\n").into_bytes())
             }
-            Resource::Metrics => Response::new(Metrics::CONTENT_TYPE, report::metrics(&self.shared, now).into_bytes()),
+            Resource::Metrics => Response::new(
+                Metrics::CONTENT_TYPE,
+                (report::metrics(&self.shared, now) + &(self.more_metrics)()).into_bytes(),
+            ),
             Resource::Backends => self.change(body, peer, now)?,
             Resource::Document(document) => document,
         })

@@ -2,6 +2,9 @@
 //!
 //! The event loop calls [`Client::read`] and then [`Client::write`] whenever one of the client's sockets is ready. An error
 //! means that the connection is over, and the loop calls [`Client::close`].
+//!
+//! A client that has left looks like one that has only finished sending, until something is written to it. So while its
+//! backend is silent, it gets *probes*: single bytes of its response, ahead of time. One that has left answers with a reset.
 
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
@@ -28,6 +31,9 @@ const LINGER: Duration = Duration::from_secs(5);
 /// When the proxy stops, a connection that was used this recently may still send one more request.
 const LAST_CALL: Duration = Duration::from_millis(250);
 
+/// The silence before the first probe. It doubles for each further one.
+const FIRST_PROBE: Duration = Duration::from_millis(250);
+
 pub(super) struct Client {
     key: usize,
     pub(super) socket: Socket,
@@ -36,6 +42,10 @@ pub(super) struct Client {
     phase: Phase,
     /// When the phase began, or output last moved.
     since: Instant,
+    /// The number of probes since output last moved.
+    probes: u8,
+    /// Whether these probes are the start of a head, which must not be sent again.
+    is_head_begun: bool,
     /// Whether the event loop has it in its list for this turn.
     pub(super) is_scheduled: bool,
 }
@@ -60,7 +70,17 @@ impl Client {
         let peer = Peer::new(socket.peer_addr()?.ip(), cx.common.tls.is_some());
         let phase = if peer.encrypted { Phase::Opening } else { Phase::Idle };
         let socket = Socket::new(Stream::Plain(socket));
-        Ok(Client { key, socket, peer, output: Buffer::default(), phase, since: cx.now, is_scheduled: false })
+        Ok(Client {
+            key,
+            socket,
+            peer,
+            output: Buffer::default(),
+            phase,
+            since: cx.now,
+            probes: 0,
+            is_head_begun: false,
+            is_scheduled: false,
+        })
     }
 
     pub(super) fn is_opening(&self) -> bool {
@@ -157,7 +177,7 @@ impl Client {
         }
         *input = &input[head.bytes..];
         match Transfer::new(&head, &self.peer, self.key, cx) {
-            Ok(transfer) => self.phase = Phase::Transfer(transfer),
+            Ok(transfer) => self.enter(Phase::Transfer(transfer), cx),
             Err(failure) => return self.refuse(&failure, Some(&head), cx),
         }
         self.drive(cx, |transfer, _, cx| {
@@ -214,7 +234,10 @@ impl Client {
         let exchange = &mut transfer.exchange;
         match failure {
             None => {}
-            Some(_) if exchange.may_miss_truncation() => return self.enter(Phase::Aborted, cx),
+            // Some clients would take a leading zero for the last chunk.
+            Some(_) if exchange.may_miss_truncation() || (self.probes > 0 && !self.is_head_begun) => {
+                return self.enter(Phase::Aborted, cx);
+            }
             Some(_) if exchange.has_response() => exchange.keeps_client = false,
             Some(failure) => {
                 let (connection, counters) = (exchange.connection_field(), &cx.common.shared.counters);
@@ -245,7 +268,14 @@ impl Client {
             transfer.write(cx);
             Ok(())
         });
+        if self.probes > 0 && self.output.unsent() > 0 {
+            self.output.sent = if self.is_head_begun { self.probes.into() } else { 0 };
+            self.probes = 0;
+        }
         let is_flushed = self.socket.send(&mut self.output)?;
+        let is_open_ended = matches!(&self.phase, Phase::Transfer(it) if it.exchange.may_miss_truncation());
+        let is_unfinished = !is_flushed || matches!(self.phase, Phase::Aborted);
+        self.socket.set_resets(is_open_ended || (self.socket.resets && is_unfinished));
         if self.output.sent > 0 {
             self.since = cx.now;
             if let Phase::Transfer(transfer) = &mut self.phase {
@@ -267,11 +297,24 @@ impl Client {
         !self.socket.is_shut_down() && (self.output.unsent() > 0 || !self.socket.writable)
     }
 
+    /// The byte of the next probe, and when it is due.
+    fn next_probe(&self) -> Option<(u8, Instant)> {
+        let Phase::Transfer(transfer) = &self.phase else { return None };
+        if !self.socket.hung_up || self.has_output() {
+            return None;
+        }
+        let byte = *transfer.exchange.foreseeable().get(usize::from(self.probes))?;
+        Some((byte, self.since + FIRST_PROBE * (1 << self.probes)))
+    }
+
     pub(super) fn deadline(&self, cx: &Context) -> Instant {
         let settings = &cx.table.forwarding;
         self.since
             + match &self.phase {
-                Phase::Transfer(transfer) => return transfer.deadline(settings),
+                Phase::Transfer(transfer) => {
+                    let end = transfer.deadline(settings);
+                    return self.next_probe().map_or(end, |(_, due)| due.min(end));
+                }
                 _ if self.has_output() => settings.timeout,
                 Phase::Opening | Phase::Idle | Phase::Closing if cx.stop_by.is_some() => LAST_CALL,
                 Phase::Opening | Phase::Idle => settings.idle_timeout,
@@ -282,6 +325,15 @@ impl Client {
 
     /// Handles the deadline.
     pub(super) fn expire(&mut self, cx: &mut Context) -> io::Result<()> {
+        let due_probe = self.next_probe().filter(|(_, due)| *due <= cx.now);
+        if let (Some((byte, _)), Phase::Transfer(transfer)) = (due_probe, &self.phase) {
+            // It bypasses the output, because it must not move the deadline of the backend.
+            let mut probe = Buffer { bytes: vec![byte], sent: 0 };
+            self.socket.send(&mut probe)?;
+            self.probes += u8::from(probe.sent > 0);
+            self.is_head_begun = !transfer.exchange.has_response();
+            return Ok(());
+        }
         match self.phase {
             Phase::Transfer(_) => self.drive(cx, |transfer, output, cx| transfer.expire(output.has_room(), cx)),
             Phase::Head | Phase::Local(_) => {
@@ -293,13 +345,14 @@ impl Client {
     }
 
     pub(super) fn close(mut self, cx: &mut Context) {
-        let mut is_cut_off = matches!(self.phase, Phase::Aborted) || self.output.unsent() > 0;
+        let mut is_cut_off = matches!(self.phase, Phase::Aborted) || self.has_output() || self.probes > 0;
         if let Phase::Transfer(transfer) = &mut self.phase {
             transfer.end(Some(&Failure::of_request(499, "the client's connection ended")), cx);
             is_cut_off |= transfer.exchange.may_miss_truncation();
         }
         if is_cut_off {
-            let _ = socket2::SockRef::from(&*self.socket.stream.socket()).set_linger(Some(Duration::ZERO));
+            self.socket.stream.cut_off();
+            self.socket.set_resets(true);
         }
     }
 }

@@ -24,6 +24,8 @@ pub(super) struct Exchange {
     /// The status of the last head that was forwarded, which may be an interim one.
     pub(super) status: Option<u16>,
     request: Body,
+    /// Whether the client gets the body of the response in chunks.
+    is_chunked: bool,
     /// `None` before the final head.
     response: Option<Body>,
 }
@@ -49,6 +51,7 @@ impl Exchange {
             keeps_backend: false,
             status: None,
             request: Body { copier: BodyCopier::new(Some(head.length), head.length == Length::Chunked), hop },
+            is_chunked: false,
             response: None,
         }
     }
@@ -72,6 +75,16 @@ impl Exchange {
     /// Whether the client would take the end of its connection for the end of the response.
     pub(super) fn may_miss_truncation(&self) -> bool {
         self.is_http_10 && self.has_response() && !self.is_response_done()
+    }
+
+    /// Bytes that the client can be sent before the backend has said more: the start of every head, or leading zeros for
+    /// the size of the next chunk. Within any other body there are none.
+    pub(super) fn foreseeable(&self) -> &'static [u8] {
+        match self.response {
+            None => b"HTTP/1.1 ",
+            Some(_) if self.is_chunked && !self.is_tunnel() => b"00000000",
+            Some(_) => b"",
+        }
     }
 
     /// Moves bytes of the request's body to `out`.
@@ -179,6 +192,7 @@ impl Exchange {
         }
         put!(out, self.connection_field());
         let length = if has_body { head.length } else { Some(Length::Fixed(0)) };
-        BodyCopier::new(length, declared == Some(Length::Chunked))
+        self.is_chunked = declared == Some(Length::Chunked);
+        BodyCopier::new(length, self.is_chunked)
     }
 }

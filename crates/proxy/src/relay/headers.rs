@@ -146,6 +146,14 @@ pub(super) fn write_length(length: Length, out: &mut Vec<u8>) {
     }
 }
 
+/// Changes `Host` in a request from [`write_request`], which has it on its second line.
+pub(super) fn replace_host(request: &mut Vec<u8>, host: &str) {
+    let mut lines = request.split_inclusive(|byte| *byte == b'\n').map(<[u8]>::len);
+    if let Some((start, length)) = lines.next().zip(lines.next()) {
+        request.splice(start..start + length, format!("Host: {host}\r\n").into_bytes());
+    }
+}
+
 /// Writes the whole head.
 pub(super) fn write_request(
     head: &Head<'_>,

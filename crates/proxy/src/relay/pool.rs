@@ -22,7 +22,7 @@ pub(super) const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 const MAX_IDLE: usize = 512;
 
 /// Time between two searches for idle connections that should be closed.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 pub(super) struct Pool {
@@ -59,7 +59,12 @@ impl Pool {
         now: Instant,
     ) -> Option<usize> {
         let idle = self.idle.get_mut(&backend.id)?;
-        let key = idle.pop_if(|key| self.connections[*key].is_fresher_than(max_idle, now))?;
+        let key = idle.pop()?;
+        if !self.connections[key].is_fresher_than(max_idle, now) {
+            // A new connection takes its place, for which the backend may have no room otherwise.
+            self.close(key);
+            return None;
+        }
         self.connections[key].user = User::Client(client);
         Some(key)
     }
@@ -102,7 +107,7 @@ impl Pool {
     pub(super) fn release(&mut self, key: usize, now: Instant) {
         let connection = &mut self.connections[key];
         let idle = self.idle.entry(connection.backend.id).or_default();
-        if idle.len() < MAX_IDLE && connection.is_wanted() && connection.socket.is_quiet() {
+        if idle.len() < MAX_IDLE && connection.is_wanted(idle.len() + 1, now) && connection.socket.is_quiet() {
             connection.user = User::IdleSince(now);
             idle.push(key);
         } else {
@@ -134,10 +139,11 @@ impl Pool {
     /// Closes idle connections that are too old or no longer wanted.
     pub(super) fn sweep(&mut self, now: Instant) {
         self.idle.retain(|_, idle| {
+            let unused = idle.len();
             idle.retain(|key| {
                 let connection = &self.connections[*key];
                 debug_assert!(matches!(connection.user, User::IdleSince(_)), "a connection in use is not listed");
-                let stays = connection.is_wanted() && connection.is_fresher_than(MAX_IDLE_TIME, now);
+                let stays = connection.is_wanted(unused, now) && connection.is_fresher_than(MAX_IDLE_TIME, now);
                 if !stays {
                     self.connections.remove(*key);
                 }
@@ -159,7 +165,7 @@ impl Connection {
         matches!(self.user, User::IdleSince(since) if now < since + limit)
     }
 
-    fn is_wanted(&self) -> bool {
-        !self.backend.is_retired() && self.backend.address() == Some(self.address)
+    fn is_wanted(&self, unused: usize, now: Instant) -> bool {
+        self.backend.keeps(self.address, unused, now)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::io::{self, ErrorKind};
+use std::time::Duration;
 
 use mio::event::Event;
 use mio::net::TcpStream;
@@ -22,13 +23,15 @@ pub(super) struct Socket {
     readable: bool,
     pub(super) writable: bool,
     /// Whether the end of the input was announced. No further event will tell of it.
-    hung_up: bool,
+    pub(super) hung_up: bool,
     /// Whether the connection was reset or refused.
     pub(super) failed: bool,
     /// Whether a write was told of a reset. The system tells only once, so reading would see an orderly end.
     was_reset: bool,
     /// Whether the sending direction was ended.
     shut_down: bool,
+    /// Whether closing it resets the connection.
+    pub(super) resets: bool,
 }
 
 pub(super) enum Input<'a> {
@@ -49,6 +52,7 @@ impl Socket {
             failed: false,
             was_reset: false,
             shut_down: false,
+            resets: false,
         }
     }
 
@@ -145,6 +149,13 @@ impl Socket {
         if !std::mem::replace(&mut self.shut_down, true) {
             // If the connection is gone, the next read says so.
             let _ = self.stream.end();
+        }
+    }
+
+    /// Chooses whether closing resets the connection. The system does that even if this process is killed.
+    pub(super) fn set_resets(&mut self, resets: bool) {
+        if std::mem::replace(&mut self.resets, resets) != resets {
+            let _ = socket2::SockRef::from(&*self.stream.socket()).set_linger(resets.then_some(Duration::ZERO));
         }
     }
 

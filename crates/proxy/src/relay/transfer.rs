@@ -14,11 +14,11 @@ use super::access_log::{Entry, Request};
 use super::event_loop::Context;
 use super::exchange::Exchange;
 use super::failure::Failure;
-use super::headers::{Origin, Peer};
+use super::headers::{Origin, Peer, replace_host};
 use super::pool::MAX_IDLE_TIME;
 use super::queue::{Demand, Grant, Ticket};
 use super::socket::{Buffer, Input, WINDOW};
-use crate::{Backend, Forwarding, Lease};
+use crate::{Backend, Forwarding, Lease, Waiting};
 
 /// A request that cannot be repeated only takes a connection that was idle for less than this. Servers close idle
 /// connections after 2 s or more, and a request that crosses the close is lost.
@@ -66,6 +66,8 @@ struct Attempt {
     is_established: bool,
     /// Whether the connection comes from the pool and has been silent since. The backend may have closed it meanwhile.
     may_be_stale: bool,
+    /// Until the first byte of a response on a new connection.
+    waiting: Option<Waiting>,
     /// Whether everything in `outgoing` has left.
     is_flushed: bool,
     begun: Instant,
@@ -146,7 +148,11 @@ impl Transfer {
                 Err(error) => return self.try_another(lease, Failure::of_connection(&error), cx),
             };
         let (is_established, may_be_stale) = (pooled.is_some(), pooled.is_some());
+        if self.demand.route.rewrites_host {
+            replace_host(&mut self.outgoing.bytes, &lease.authority);
+        }
         self.stage = Stage::Assigned(Attempt {
+            waiting: pooled.is_none().then(|| lease.backend().called(cx.now)),
             lease,
             connection,
             is_established,
@@ -253,6 +259,7 @@ impl Transfer {
             Input::End => return Err(lost(ErrorKind::UnexpectedEof.into())),
         };
         attempt.may_be_stale = false;
+        attempt.waiting = None;
         self.exchange.keeps_client &= cx.stop_by.is_none();
         let (mut rest, out) = (&*bytes, cx.spare.equip(output));
         let (before, had_response, secure) = (out.len(), self.exchange.has_response(), self.exchange.origin.secure);

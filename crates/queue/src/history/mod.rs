@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use mutirao_machine::JobNumber;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceName, quote};
 
@@ -55,6 +56,10 @@ pub enum What {
     Event {
         kind: EventKind,
         loan: Option<LoanId>,
+    },
+    Incident {
+        kind: IncidentKind,
+        service: ServiceName,
     },
 }
 
@@ -142,6 +147,7 @@ impl History {
             What::Job { .. } => 0,
             What::Event { kind, .. } if kind.is_change() => 1,
             What::Event { .. } => 2,
+            What::Incident { .. } => 1,
         };
         let (ring, capacity) = (&mut self.rings[index], RINGS[index].1);
         if ring.len() >= capacity {
@@ -156,6 +162,10 @@ impl History {
     pub fn add_event(&mut self, kind: EventKind, node: Option<ServerId>, detail: &str, now: Time) {
         let loan = node.as_ref().and_then(|worker| self.loan_of(kind, worker, detail));
         self.add(node, What::Event { kind, loan }, brief(detail), now);
+    }
+
+    pub fn add_incident(&mut self, Incident { kind, service, worker, detail, .. }: Incident, now: Time) {
+        self.add(worker, What::Incident { kind, service }, brief(&detail), now);
     }
 
     /// The loan that an event belongs to. The events that begin and end a loan name it, and those in between do not.

@@ -27,6 +27,7 @@ impl Record {
         match self.what {
             What::Job { status, .. } => (HistoryKind::Job, status.as_str(), true),
             What::Event { kind, .. } => (classify(kind).0, kind.as_str(), classify(kind).1),
+            What::Incident { kind, .. } => (kind.history_kind(), kind.as_str(), true),
         }
     }
 }
@@ -87,6 +88,7 @@ impl History {
             }
             What::Job { number, .. } => begins(job_id(*number).as_str(), text),
             What::Event { loan, .. } => loan.as_ref().is_some_and(|loan| begins(loan.as_str(), text)),
+            What::Incident { service, .. } => service.as_str() == text,
         };
         let is_about = |text: &str| is_node(text) || has_id(text);
         let is_owned = |text: &str| {
@@ -95,7 +97,9 @@ impl History {
         };
         query.kind.is_none_or(|wanted| wanted == kind)
             && query.state.is_none_or(|wanted| wanted == state)
-            && query.service.as_ref().is_none_or(|it| matches!(what, What::Job { service, .. } if service == it))
+            && query.service.as_ref().is_none_or(
+                |it| matches!(what, What::Job { service, .. } | What::Incident { service, .. } if service == it),
+            )
             && query.worker.as_deref().is_none_or(|text| is_worker && is_node(text))
             && query
                 .about
@@ -120,7 +124,7 @@ impl History {
                 let colon = if text.is_empty() { "" } else { ": " };
                 let of = owner.as_ref().map(|owner| format!(" of {owner}")).unwrap_or_default();
                 let detail = format!("{service}.{method}{of} is {state}{on} after {took} s{colon}{text}");
-                (Some(job_id(*number).to_string()), None, Some((service.clone(), method.clone())), detail)
+                (Some(job_id(*number).to_string()), None, (Some(service.clone()), Some(method.clone())), detail)
             }
             What::Event { kind, loan } => {
                 let detail = match (text.strip_prefix("this node "), named) {
@@ -129,10 +133,13 @@ impl History {
                     (_, Some((id, name))) => text.replacen(id, name, 1),
                     (_, None) => text.to_string(),
                 };
-                (named.map(|(id, _)| id.to_owned()), loan.clone(), None, detail)
+                (named.map(|(id, _)| id.to_owned()), loan.clone(), (None, None), detail)
+            }
+            What::Incident { service, .. } => {
+                (Some(service.to_string()), None, (Some(service.clone()), None), text.to_string())
             }
         };
-        let (service, method) = task.unzip();
+        let (service, method) = task;
         HistoryEntry {
             kind,
             state: state.to_owned(),

@@ -161,7 +161,7 @@ impl Searches {
                 search.add(master, *page, now);
             }
             Body::Error(error) if error.code != ErrorCode::UnknownTask => search.fail(link, &error.detail),
-            _ => search.fail(link, "it is too old to know HISTORY"),
+            _ => search.fail(link, "it is too old to keep a history"),
         }
         self.tick(now);
     }

@@ -392,7 +392,7 @@ impl Queue {
         let state = if self.after.open.contains(name) {
             format!(
                 "batch `{text}` is still being submitted; if that was interrupted, run its command again, or declare \
-                 the batch complete with `node publish --delete {OPEN_PREFIX}{text}`"
+                 the batch complete with `node value rm {OPEN_PREFIX}{text}`"
             )
         } else if standing.jobs == 0 {
             format!("this master has no job or batch `{text}`; cancel it if that is lost")
@@ -411,7 +411,7 @@ impl Queue {
             failed.iter().find_map(|it| Some((*it, self.table.get(*it).filter(|job| job.has_failed())?)))?;
         let id = self.id(number);
         if self.named_job(name).is_some() {
-            return Some(format!("job {id} has failed; to go on: node kick {id}"));
+            return Some(format!("job {id} has failed; to go on: node job retry {id}"));
         }
         let batch = shown(name, job.owner());
         let others = if failed.len() > 1 { format!(" and {} more", failed.len() - 1) } else { String::new() };

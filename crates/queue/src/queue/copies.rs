@@ -234,7 +234,7 @@ impl Queue {
             Some(master) => format!("waits: master {master} runs it; this master has a copy, in case that one is lost"),
             None if self.copied.is_cut_off => {
                 "waits: this master is cut off from the majority of its group, which may be \
-                 running it; it goes on when the majority is back, or after `node recover`"
+                 running it; it goes on when the majority is back, or after `node member recover`"
                     .into()
             }
             None => {

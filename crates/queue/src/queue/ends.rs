@@ -17,6 +17,10 @@ type NotedEnd = (Option<ServerId>, What, Box<str>);
 pub(super) struct Ends(Option<Vec<NotedEnd>>);
 
 impl Ends {
+    pub(super) fn has_history(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Notes a job if it has ended, and that is not reported yet.
     #[inline]
     pub(super) fn note(&mut self, number: JobNumber, job: &Job, names: &Names) {

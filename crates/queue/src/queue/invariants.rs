@@ -6,9 +6,10 @@ use super::job::{Job, State};
 use super::machine::Queue;
 
 impl Queue {
-    /// Panics if the tables contradict each other. With more than a thousand jobs, only some of them are checked.
+    /// Panics if the tables contradict each other. With more than 256 jobs, only some of them are checked: the cost of
+    /// checking all after each change grows with the square of their number.
     pub(super) fn check_tables(&self) {
-        const WHOLE: u64 = 1000;
+        const WHOLE: u64 = 256;
         let counts = self.counts();
         assert_eq!(self.lanes.len(), counts.queued, "each QUEUED job is in a lane");
         assert_eq!(

@@ -17,6 +17,18 @@ const LOOK_AT: usize = 10_000;
 /// How many jobs it examines until it finds the first one, so that each page makes progress.
 const LOOK_AT_MOST: usize = 1_000_000;
 
+/// The longest result in a list of the newest jobs, in bytes. Such lists are asked for again and again.
+const SHORT_RESULT: usize = 2048;
+
+/// Which jobs a listing examines.
+#[derive(Clone, Copy)]
+enum Walk {
+    OldestFirst,
+    /// The page ends when it has this many.
+    NewestFirst(usize),
+    Only(JobNumber),
+}
+
 impl Queue {
     /// A page of jobs in the order of their acceptance, and whether there may be more. If the job in `AFTER` is gone,
     /// the list continues where it was. If it belongs to another master, the list is empty.
@@ -29,7 +41,7 @@ impl Queue {
     /// Like [`Queue::list`], with only the jobs of the owner if one is given.
     pub fn list_of(&self, owner: Option<&str>, query: &JobsQuery, now: Time) -> (Vec<JobView>, bool) {
         let fits = |job: &Job| owner.is_none() || job.owner() == owner;
-        self.page(query, fits, |number, job| Some((self.listed(number, job, now)?, 0)))
+        self.page(query, Walk::OldestFirst, fits, |number, job| Some((self.listed(number, job, now)?, 0)))
     }
 
     /// Like [`Queue::list`], with all that is known about each job. `name_of` gives the name of a worker.
@@ -40,6 +52,12 @@ impl Queue {
         now: Time,
     ) -> RecordsAnswer {
         let RecordsQuery { status, service, batch, queue, owner, worker, max_age, min_age, after, .. } = query.clone();
+        let walk = match (query.job_id.as_ref().map(|id| self.number(id)), query.newest) {
+            (Some(None), _) => return RecordsAnswer { jobs: Vec::new(), more: false },
+            (Some(Some(number)), _) => Walk::Only(number),
+            (None, Some(most)) => Walk::NewestFirst(most as usize),
+            (None, None) => Walk::OldestFirst,
+        };
         let fits = |job: &Job| {
             let age = Moment::at(now).since(job.accepted);
             let ran =
@@ -53,7 +71,7 @@ impl Queue {
                 && min_age <= Some(age)
                 && max_age.is_none_or(|most| age <= most)
         };
-        let (jobs, more) = self.page(&JobsQuery { list: true, status, service, after }, fits, |number, job| {
+        let (jobs, more) = self.page(&JobsQuery { list: true, status, service, after }, walk, fits, |number, job| {
             let (view, run) = (self.listed(number, job, now)?, job.last_run(Moment::at(now)));
             let usage = job.usage().filter(|_| view.status.is_ended());
             let mut record = literal!(JobRecord {
@@ -72,6 +90,9 @@ impl Queue {
                 past: self.past(number, now),
                 view,
             });
+            if query.newest.is_some() {
+                record.result_omitted = record.view.result.take_if(|it| it.as_str().len() > SHORT_RESULT).is_some();
+            }
             let size = record.fit();
             Some((record, size))
         });
@@ -82,6 +103,7 @@ impl Queue {
     fn page<T>(
         &self,
         query: &JobsQuery,
+        walk: Walk,
         also: impl Fn(&Job) -> bool,
         show: impl Fn(JobNumber, &Job) -> Option<(T, usize)>,
     ) -> (Vec<T>, bool) {
@@ -96,9 +118,15 @@ impl Queue {
         if service.is_some_and(|name| !self.names.has_service(name)) {
             return (Vec::new(), false);
         }
+        let jobs: Box<dyn Iterator<Item = (JobNumber, &Job)>> = match walk {
+            Walk::OldestFirst => Box::new(self.table.after(after, query.status)),
+            Walk::NewestFirst(_) => Box::new(self.table.before(after, query.status)),
+            Walk::Only(number) => Box::new(self.table.get(number).map(|job| (number, job)).into_iter()),
+        };
+        let most = if let Walk::NewestFirst(most) = walk { most.min(JOBS_PAGE) } else { JOBS_PAGE };
         let (mut page, mut bytes) = (Vec::new(), 0);
-        for (looked, (number, job)) in self.table.after(after, query.status).enumerate() {
-            let is_full = page.len() == JOBS_PAGE || bytes > MAX_LINE_BYTES;
+        for (looked, (number, job)) in jobs.enumerate() {
+            let is_full = page.len() == most || bytes > MAX_LINE_BYTES;
             if is_full || looked >= LOOK_AT_MOST || looked >= LOOK_AT && !page.is_empty() {
                 return (page, true);
             }

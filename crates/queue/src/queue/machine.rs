@@ -8,6 +8,7 @@ use mutirao_machine::attempts::Loss;
 use mutirao_machine::timeline::{Timeline, earlier};
 use mutirao_machine::{JobNumber, LogLevel, Machine, Outbox, Outcome, QueueConfig};
 use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{
     Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JobId, JobRef, JobStatus, JobTask, JobView, MAX_QUOTE,
     ServerId, ServiceName, quote,
@@ -67,6 +68,7 @@ pub struct Queue {
     pub(super) copied: super::copies::Copied,
     pub(super) shares: super::shares::Shares,
     pub(super) ends: super::ends::Ends,
+    pub(super) earlier: super::spans::Earlier,
     pub(super) out: Outbox<Notice>,
     /// How many jobs were removed since the start: those that were OK, and those that were NOK or BURIED.
     pub(super) forgotten: (u64, u64),
@@ -95,6 +97,7 @@ impl Queue {
             copied: Default::default(),
             shares: Default::default(),
             ends: Default::default(),
+            earlier: Default::default(),
             out: Outbox::default(),
             forgotten: (0, 0),
             mute: false,
@@ -176,6 +179,7 @@ impl Queue {
             Some(before) => clipped(format!("somebody buried it; before that: {before}")),
             None => "somebody buried it".into(),
         };
+        self.note_span(number, AttemptState::Failed, now);
         self.end(number, End::new(status, worker, result), attempt, Some(reason), None, now);
         Ok(())
     }
@@ -197,6 +201,7 @@ impl Queue {
             return full(format!("the queue is full: jobs of {MAX_LANES} methods wait or run, which is the limit"));
         }
         let pair = job.pair;
+        self.note_span(number, AttemptState::Failed, now);
         self.withdraw(number);
         self.open_lane(pair);
         self.table.change(number, |job| {
@@ -396,6 +401,7 @@ impl Queue {
         {
             let (attempt, worker) = (Attempt { job_id: self.id(number), attempt }, worker.clone());
             self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
+            self.note_span(number, AttemptState::Cancelled, now);
         }
 
         let change = |job: &mut Job| {
@@ -413,6 +419,12 @@ impl Queue {
 
     /// Handles the failure of attempt `nth`: the job is tried again, at once or after a pause, or it is buried.
     pub(super) fn fail(&mut self, number: JobNumber, nth: u32, failure: Failure<'_>, why: String, now: Time) {
+        let state = match failure {
+            Failure::Reported(_) | Failure::Overdue => AttemptState::Failed,
+            Failure::Lost { .. } => AttemptState::Lost,
+            Failure::TakenAway => AttemptState::Recalled,
+        };
+        self.note_span(number, state, now);
         let Some(job) = self.table.get(number) else { return };
         let taken = failure == Failure::TakenAway;
         let limit = job.limit();

@@ -42,6 +42,7 @@ mod past;
 mod progress;
 mod retention;
 mod shares;
+mod spans;
 mod starts;
 mod table;
 #[cfg(test)]

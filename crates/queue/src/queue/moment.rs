@@ -28,6 +28,15 @@ impl Moment {
         Duration::from_micros(u64::try_from(self.0.saturating_sub(earlier.0)).unwrap_or_default())
     }
 
+    /// The moment as a number for a cursor.
+    pub(super) fn to_bits(self) -> u64 {
+        self.0.cast_unsigned()
+    }
+
+    pub(super) fn from_bits(bits: u64) -> Moment {
+        Moment(bits.cast_signed())
+    }
+
     /// Converts back. Moments before the start of the clock become [`Time::ZERO`].
     pub(super) fn time(self) -> Time {
         Time::from_micros(u64::try_from(self.0).unwrap_or_default())

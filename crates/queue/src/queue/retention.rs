@@ -85,6 +85,27 @@ impl Retention {
         self.shelves[shelf as usize].contains(&(since, number)) || self.pinned.contains(&number)
     }
 
+    /// The first `most` jobs from this end and number on, in order. Pinned jobs are left out. `of_batches`: so may be
+    /// those that belong to no batch.
+    pub(super) fn ended_from(
+        &self,
+        from: (Moment, JobNumber),
+        most: usize,
+        of_batches: bool,
+    ) -> Vec<(Moment, JobNumber)> {
+        let first = if of_batches { Shelf::Batch } else { Shelf::Ended };
+        let shelves = self.shelves[first as usize..].iter();
+        let mut ended: Vec<_> = shelves.flat_map(|shelf| shelf.starting_at(from, most)).copied().collect();
+        ended.sort();
+        ended.truncate(most);
+        ended
+    }
+
+    /// The end and number from which on no shelf has much more than `count` jobs. `None` if all have fewer.
+    pub(super) fn start_of_last(&self, count: usize) -> Option<(Moment, JobNumber)> {
+        self.shelves.iter().filter_map(|shelf| shelf.start_of_last(count)).max().copied()
+    }
+
     /// Stops removals until `until`.
     pub(super) fn rest(&mut self, until: Time) {
         self.rests = until;

@@ -34,6 +34,12 @@ impl Page {
         Box::new(Page { jobs: [const { None }; PAGE as usize], with: [0; STATUSES] })
     }
 
+    /// One bit for each accepted job, or for each with this status.
+    fn accepted(&self, status: Option<JobStatus>) -> u64 {
+        let all = self.with[..STATUSES - 1].iter().fold(0, |all, bits| all | bits);
+        status.map_or(all, |status| self.with[column(Some(status))])
+    }
+
     fn is_empty(&self) -> bool {
         self.with.iter().all(|bits| *bits == 0)
     }
@@ -209,8 +215,7 @@ impl Table {
         let first = after.map_or(0, |number| number.0.saturating_add(1));
         let (begin, skip) = place(JobNumber(first));
         self.pages(begin).flat_map(move |(at, page)| {
-            let all = page.with[..STATUSES - 1].iter().fold(0, |all, bits| all | bits);
-            let mut bits = status.map_or(all, |status| page.with[column(Some(status))]);
+            let mut bits = page.accepted(status);
             if at == begin {
                 bits &= u64::MAX << skip;
             }
@@ -218,6 +223,26 @@ impl Table {
                 let slot = bits.trailing_zeros() as usize;
                 bits &= bits.checked_sub(1)?;
                 Some((JobNumber(at * PAGE + slot as u64), page.jobs[slot].as_deref()?))
+            })
+        })
+    }
+
+    /// Like [`Table::after`], but backwards from the job before `before`, or from the newest.
+    pub(super) fn before(
+        &self,
+        before: Option<JobNumber>,
+        status: Option<JobStatus>,
+    ) -> impl Iterator<Item = (JobNumber, &Job)> {
+        let (end, keep) = place(before.unwrap_or(JobNumber(u64::MAX)));
+        self.pages(0).rev().skip_while(move |(at, _)| *at > end).flat_map(move |(at, page)| {
+            let mut bits = page.accepted(status);
+            if at == end {
+                bits &= (1 << keep) - 1;
+            }
+            std::iter::from_fn(move || {
+                let slot = bits.checked_ilog2()?;
+                bits ^= 1 << slot;
+                Some((JobNumber(at * PAGE + u64::from(slot)), page.jobs[slot as usize].as_deref()?))
             })
         })
     }

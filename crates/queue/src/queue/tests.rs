@@ -16,6 +16,7 @@ use mutirao_wire::{
 use super::{Finish, Notice, Queue, Submitted};
 
 mod after;
+mod spans;
 mod starts;
 
 const SECOND: Duration = Duration::from_secs(1);

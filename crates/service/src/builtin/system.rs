@@ -21,7 +21,7 @@ const FRESH: Duration = Duration::from_secs(1);
 /// | method | answers |
 /// |---|---|
 /// | `info`, `get_system_info` | `OS`, `HOST`, `CORES`, `MEMORY` (bytes), `VERSION` of mutirão, `PID` |
-/// | `health` | `STATUS` `ok`, `UPTIME_MS` |
+/// | `health`, `health_check` | `STATUS` `ok`, `UPTIME_MS` |
 /// | `metrics`, `get_system_metrics` | `UPTIME_MS`; `RUNS`, `RUNS_OK`, `RUNS_FAILED`, `RUNNING`; `MEMORY`, `MEMORY_USED` (bytes); `CACHE_MEMORY_HITS`, `CACHE_REDIS_HITS`, `CACHE_MISSES`, `CACHE_REDIS_ERRORS` |
 /// | `features` | `FEATURES`: `lent-slots`. A master lends slots only of workers that offer this method. |
 /// | `echo` | its PARAMS |
@@ -71,8 +71,17 @@ impl Default for System {
 
 impl Service for System {
     fn offer(&self) -> ServiceOffer {
-        let methods =
-            ["info", "health", "metrics", "echo", "invalidate", "get_system_info", "get_system_metrics", FEATURES];
+        let methods = [
+            "info",
+            "health",
+            "metrics",
+            "echo",
+            "invalidate",
+            "get_system_info",
+            "get_system_metrics",
+            "health_check",
+            FEATURES,
+        ];
         offer("system", &methods, &methods)
     }
 
@@ -83,7 +92,7 @@ impl Service for System {
             "echo" => Ok(params.clone()),
             "invalidate" => invalidate(&Json::of(params), context),
             FEATURES => Ok(json!({ "FEATURES": ["lent-slots"] })),
-            "health" => Ok(json!({ "STATUS": "ok", "UPTIME_MS": uptime })),
+            "health" | "health_check" => Ok(json!({ "STATUS": "ok", "UPTIME_MS": uptime })),
             "metrics" | "get_system_metrics" => {
                 let (total, used) = self.memory();
                 let cache = counts.cache.counts();

@@ -6,6 +6,7 @@
 
 mod memory;
 mod redis;
+mod redis_link;
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,8 +22,8 @@ use mutirao_wire::{Json, MAX_QUOTE, ServiceName, quote};
 use ring::digest::{SHA256, digest};
 use serde_json::value::RawValue;
 
-pub use self::redis::Redis;
 use self::redis::{Lookup, RedisCache, Stamp};
+pub use self::redis_link::Redis;
 
 /// Longest cache time.
 pub(super) const MAX_CACHE_TIME: Duration = Duration::from_secs(24 * 3600);

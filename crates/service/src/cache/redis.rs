@@ -5,61 +5,38 @@
 //! call, and is valid only while they are unchanged. So neither a slow call on another node nor a delayed write can undo an
 //! invalidation. The server's `run_id` is a fifth generation, because a server may restart from an old snapshot.
 //!
+//! A Redis Cluster reads keys together only if they are in one slot. There the entries are spread over [`PARTS`] by their
+//! parameters. Each part has its own slot and its own generations, and an invalidation goes to all parts.
+//!
 //! After a failure, calls bypass Redis until the thread has reconnected. If an invalidation may have been lost, the thread
 //! first invalidates everything.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use std::{fmt, io, thread};
+use std::{io, thread};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 use mutirao_wire::{Json, MAX_JSON_BYTES};
-use redis::{
-    Client, Connection, InfoDict, IntoConnectionInfo, Pipeline, RedisResult, Value, cmd, from_redis_value, pipe,
-};
+use redis::{ConnectionAddr, RedisResult, cmd, from_redis_value, pipe};
 
+use super::redis_link::{Link, Redis, TIMEOUT, exchange};
 use super::{Filter, Key, MAX_CACHE_TIME};
 
-/// Time limit for a request, and for the wait of a lookup in the queue.
-const TIMEOUT: Duration = Duration::from_millis(500);
+/// The number of slots that the cache uses in a Redis Cluster. All nodes must agree on it.
+const PARTS: u8 = 16;
+
+/// The transaction of [`look_up`] as one command, which a cluster can redirect. It also names the server that has answered.
+const LOOK_UP: &str = "
+    for n = 1, 4 do redis.call('SET', KEYS[n], ARGV[1], 'NX', 'PX', ARGV[n + 1]) end
+    return {redis.call('MGET', unpack(KEYS, 1, 4)), redis.call('GET', KEYS[5]), redis.call('PTTL', KEYS[5]),
+        redis.call('TIME'), redis.call('INFO', 'server'):match('run_id:(%w+)')}";
 
 /// Time between attempts to connect, and between checks of the connection.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Calls bypass Redis while this many requests are queued.
 const MAX_QUEUED: usize = 256;
-
-/// The address and credentials of a Redis server, version 6.2 or later. `Debug` shows only the address.
-#[derive(Clone)]
-pub struct Redis(Client);
-
-impl Redis {
-    /// Reads a URL such as `redis://host:6379/0`, without connecting. `password` replaces the one in the URL.
-    ///
-    /// # Errors
-    /// The URL is invalid or asks for TLS. The error does not quote it, because it may contain a password.
-    pub fn new(url: &str, password: Option<String>) -> io::Result<Redis> {
-        let client = url.into_connection_info().and_then(|info| {
-            let mut settings = info.redis_settings().clone().set_skip_set_lib_name();
-            if let Some(password) = password {
-                settings = settings.set_password(password);
-            }
-            Client::open(info.set_redis_settings(settings))
-        });
-        let detail = match url.starts_with("rediss:") {
-            true => "TLS to Redis (rediss://) is not supported",
-            false => "the Redis URL is invalid; expected redis://HOST[:PORT][/DATABASE] or unix:///PATH",
-        };
-        client.map(Redis).map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, detail))
-    }
-}
-
-impl fmt::Debug for Redis {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Redis at {}", self.0.get_connection_info().addr())
-    }
-}
 
 /// What Redis said before a call began.
 pub(super) struct Stamp {
@@ -96,7 +73,8 @@ impl RedisCache {
         let ((requests, queue), (tried, first_attempt)) = (unbounded(), bounded::<()>(0));
         let cache = RedisCache { requests, health: Arc::default() };
         let health = Arc::clone(&cache.health);
-        let mut session = Session { redis, health, connection: None, is_stale: false, warned: None };
+        let mut session =
+            Session { redis, health, connection: None, servers: Vec::new(), is_stale: false, warned: None };
         thread::Builder::new().name("redis".into()).spawn(move || {
             session.check();
             // The previous process of this node may have accepted an invalidation during the same outage.
@@ -125,17 +103,17 @@ impl RedisCache {
     pub(super) fn get(&self, key: Key, expires: Instant, then: impl FnOnce(Lookup) + Send + 'static) {
         let queued = Instant::now();
         self.queue(move |session| {
-            let ask = || session.ask(|connection, run_id| look_up(connection, run_id, &key, expires));
+            let ask = || session.ask(|link| look_up(link, &key, expires));
             then((queued.elapsed() < TIMEOUT).then(ask).flatten().unwrap_or(Lookup::Miss(None)));
         });
     }
 
     pub(super) fn put(&self, key: &Key, stamp: &Stamp, result: &Json) {
         if self.is_ready() {
-            let (mut write, value) = (pipe(), format!("{}{result}", stamp.generations));
-            write.cmd("SET").arg(result_key(key)).arg(value).arg("PXAT").arg(stamp.expires);
-            write.cmd("PEXPIREAT").arg(generation_key(&key.path)).arg(stamp.expires);
-            self.queue(move |session| _ = session.ask(|connection, _| exchange(connection, &write)));
+            let key = key.clone();
+            let value = format!("{}{result}", stamp.generations);
+            let expires = stamp.expires;
+            self.queue(move |session| _ = session.ask(|link| store(link, &key, &value, expires)));
         }
     }
 
@@ -144,7 +122,7 @@ impl RedisCache {
         let scope: Vec<String> = filter.0.iter().map_while(Clone::clone).collect();
         let (confirm, confirmed) = bounded(1);
         self.queue(move |session| {
-            let is_done = session.ask(|connection, _| invalidate(connection, &scope)).is_some();
+            let is_done = session.ask(|link| invalidate(link, &scope)).is_some();
             session.is_stale |= !is_done;
             let _ = confirm.send(is_done);
         });
@@ -156,8 +134,9 @@ impl RedisCache {
 struct Session {
     redis: Redis,
     health: Arc<Health>,
-    /// The connection, and the `run_id` of its server.
-    connection: Option<(Connection, String)>,
+    connection: Option<Link>,
+    /// The servers of a cluster, as of the last connection. They are asked if the one in the URL is down.
+    servers: Vec<ConnectionAddr>,
     /// Whether Redis may have missed an invalidation.
     is_stale: bool,
     /// When a failure was last logged.
@@ -184,31 +163,27 @@ impl Session {
     /// Connects, or checks an idle connection.
     fn check(&mut self) {
         if self.connection.is_some() {
-            self.ask(|connection, _| cmd("PING").exec(connection));
+            self.ask(Link::ping);
         } else if let Err(error) = self.connect() {
             self.failed(&error);
         }
     }
 
     fn connect(&mut self) -> RedisResult<()> {
-        let mut connection = self.redis.0.get_connection_with_timeout(TIMEOUT)?;
-        connection.set_read_timeout(Some(TIMEOUT))?;
-        connection.set_write_timeout(Some(TIMEOUT))?;
-        let info: InfoDict = cmd("INFO").arg("server").query(&mut connection)?;
-        let run_id = info.get("run_id").ok_or_else(|| io::Error::other("its INFO has no run_id"))?;
+        let mut link = self.redis.connect(&mut self.servers)?;
         if self.is_stale {
-            invalidate(&mut connection, &[])?;
+            invalidate(&mut link, &[])?;
         }
-        (self.connection, self.is_stale) = (Some((connection, run_id)), false);
+        self.connection = Some(link);
+        self.is_stale = false;
         self.health.is_up.store(true, Ordering::Relaxed);
         log::debug!("connected to {:?}", self.redis);
         Ok(())
     }
 
     /// Makes a request. `None` if it fails, or if there is no connection.
-    fn ask<T>(&mut self, request: impl FnOnce(&mut Connection, &str) -> RedisResult<T>) -> Option<T> {
-        let (connection, run_id) = self.connection.as_mut()?;
-        request(connection, run_id).map_err(|error| self.failed(&error)).ok()
+    fn ask<T>(&mut self, request: impl FnOnce(&mut Link) -> RedisResult<T>) -> Option<T> {
+        request(self.connection.as_mut()?).map_err(|error| self.failed(&error)).ok()
     }
 
     fn failed(&mut self, error: &redis::RedisError) {
@@ -223,43 +198,83 @@ impl Session {
     }
 }
 
-fn generation_key(scope: &[String]) -> String {
-    format!("mutirao:generation:{}", scope.join(":"))
+/// The beginning of all keys in one part of a cluster. The braces select its slot.
+fn part_prefix(part: u8) -> String {
+    format!("mutirao:{{{part}}}")
 }
 
-fn result_key(key: &Key) -> String {
-    format!("mutirao:result:{}:{}", key.path.join(":"), key.version)
+/// The beginning of the keys of an entry and of its generations.
+fn prefix_of(link: &Link, key: &Key) -> String {
+    match link {
+        Link::Single(..) => "mutirao".to_owned(),
+        Link::Cluster(_) => part_prefix(key.path[2].bytes().fold(0, u8::wrapping_add) % PARTS),
+    }
 }
 
-fn invalidate(connection: &mut Connection, scope: &[String]) -> RedisResult<()> {
-    cmd("DEL").arg(generation_key(scope)).exec(connection)
+fn generation_key(prefix: &str, scope: &[String]) -> String {
+    format!("{prefix}:generation:{}", scope.join(":"))
 }
 
-/// Sends commands and returns the last reply. Stops at the first error, whereas [`Pipeline::query`] would wait for the
-/// timeout once for each command.
-fn exchange(connection: &mut Connection, commands: &Pipeline) -> RedisResult<Value> {
-    connection.send_packed_command(&commands.get_packed_pipeline())?;
-    commands.cmd_iter().try_fold(Value::Nil, |_, _| connection.recv_response()?.extract_error())
+fn result_key(prefix: &str, key: &Key) -> String {
+    format!("{prefix}:result:{}:{}", key.path.join(":"), key.version)
+}
+
+fn invalidate(link: &mut Link, scope: &[String]) -> RedisResult<()> {
+    let prefixes = match link {
+        Link::Single(..) => vec!["mutirao".to_owned()],
+        Link::Cluster(_) => (0..PARTS).map(part_prefix).collect(),
+    };
+    let mut delete = pipe();
+    for prefix in prefixes {
+        delete.cmd("DEL").arg(generation_key(&prefix, scope));
+    }
+    link.execute(&delete)
+}
+
+/// `expires`: milliseconds since 1970.
+fn store(link: &mut Link, key: &Key, value: &str, expires: u64) -> RedisResult<()> {
+    let prefix = prefix_of(link, key);
+    let mut write = pipe();
+    write.cmd("SET").arg(result_key(&prefix, key)).arg(value).arg("PXAT").arg(expires);
+    write.cmd("PEXPIREAT").arg(generation_key(&prefix, &key.path)).arg(expires);
+    link.execute(&write)
 }
 
 /// Reads an entry and its generations in one transaction, which also creates the generations that are missing.
-fn look_up(connection: &mut Connection, run_id: &str, key: &Key, expires: Instant) -> RedisResult<Lookup> {
-    let (asked, fresh) = (Instant::now(), uuid::Uuid::new_v4().simple().to_string());
+fn look_up(link: &mut Link, key: &Key, expires: Instant) -> RedisResult<Lookup> {
+    let asked = Instant::now();
+    let fresh = uuid::Uuid::new_v4().simple().to_string();
     let life = expires.saturating_duration_since(asked).as_millis() as u64;
-    let scopes = [0, 1, 2, 3].map(|parts| generation_key(&key.path[..parts]));
+    let prefix = prefix_of(link, key);
+    let scopes = [0, 1, 2, 3].map(|parts| generation_key(&prefix, &key.path[..parts]));
+    let entry = result_key(&prefix, key);
     // A generation that expires only causes misses. The wide ones are few, so they may stay long.
     let long = 30 * MAX_CACHE_TIME.as_millis() as u64;
-    let mut read = pipe();
-    read.cmd("MULTI");
-    for (scope, life) in scopes.iter().zip([long, long, long, life.max(1)]) {
-        read.cmd("SET").arg(scope).arg(&fresh).arg("NX").arg("PX").arg(life);
-    }
-    read.cmd("MGET").arg(&scopes[..]).cmd("GET").arg(result_key(key)).cmd("PTTL").arg(result_key(key)).cmd("TIME");
-    type Replies = ((), (), (), (), Vec<Option<String>>, Vec<u8>, i64, (u32, u32));
-    let (.., generations, value, left, (seconds, micros)): Replies =
-        from_redis_value(exchange(connection, read.cmd("EXEC"))?)?;
+    let lives = [long, long, long, life.max(1)];
+    type Replies = (Vec<Option<String>>, Vec<u8>, i64, (u32, u32), String);
+    let (generations, value, left, (seconds, micros), run_id): Replies = match link {
+        Link::Single(connection, run_id) => {
+            let mut read = pipe();
+            read.cmd("MULTI");
+            for (scope, life) in scopes.iter().zip(lives) {
+                read.cmd("SET").arg(scope).arg(&fresh).arg("NX").arg("PX").arg(life);
+            }
+            read.cmd("MGET").arg(&scopes[..]).cmd("GET").arg(&entry).cmd("PTTL").arg(&entry).cmd("TIME");
+            let ((), (), (), (), generations, value, left, time) =
+                from_redis_value(exchange(connection, read.cmd("EXEC"))?)?;
+            (generations, value, left, time, run_id.clone())
+        }
+        Link::Cluster(cluster) => cmd("EVAL")
+            .arg(LOOK_UP)
+            .arg(5)
+            .arg(&scopes[..])
+            .arg(&entry)
+            .arg(&fresh)
+            .arg(&lives[..])
+            .query(&mut **cluster)?,
+    };
     let Some(generations) = generations.into_iter().collect::<Option<String>>() else { return Ok(Lookup::Miss(None)) };
-    let generations = generations + run_id;
+    let generations = generations + &run_id;
     let text = str::from_utf8(&value).ok().and_then(|value| value.strip_prefix(&generations));
     Ok(match (text.filter(|text| text.len() <= MAX_JSON_BYTES).and_then(Json::new), u32::try_from(left)) {
         // Redis counts whole milliseconds, so the last one may be nearly over.
@@ -269,18 +284,4 @@ fn look_up(connection: &mut Connection, run_id: &str, key: &Key, expires: Instan
             Lookup::Miss(Some(Stamp { generations, expires }))
         }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn passwords_appear_neither_in_debug_output_nor_in_errors() {
-        let redis = Redis::new("redis://me:hidden@127.0.0.1:1/2", Some("hidden".to_owned())).unwrap();
-        assert_eq!(format!("{redis:?}"), "Redis at 127.0.0.1:1");
-        for url in ["hidden", "http://:hidden@localhost", "redis://localhost/hidden", "rediss://:hidden@localhost"] {
-            assert!(!format!("{:?}", Redis::new(url, None).unwrap_err()).contains("hidden"));
-        }
-    }
 }

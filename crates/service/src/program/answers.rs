@@ -10,6 +10,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::Json;
 use serde_json::value::RawValue;
 
+use super::calls::{self, Asked, Wanted};
 use super::lines::{Line, leading_number};
 use crate::output::head;
 
@@ -30,6 +31,8 @@ pub(super) enum Parsed {
         /// The whole text.
         text: String,
     },
+    /// The program asks for a call.
+    Call(Asked),
     /// A line that is not an answer.
     Other(String),
 }
@@ -129,6 +132,11 @@ fn read(text: &str, said: &mut Vec<Parsed>) {
 
 fn of_object(fields: &SortedMap<String, &RawValue>, text: &str) -> Parsed {
     let keys: Vec<&str> = fields.keys().map(String::as_str).collect();
+    if calls::asks(&keys)
+        && let Some(asked) = as_call(text, || calls::read(text))
+    {
+        return Parsed::Call(asked);
+    }
     if !looks_like_answer(&keys) {
         return Parsed::Other(text.to_owned());
     }
@@ -176,8 +184,21 @@ fn quoted(why: &str, text: &str) -> String {
     format!("its answer is invalid: {why}. It printed: {}", head(text, QUOTED))
 }
 
-/// Describes a text that cannot be parsed, if it looks like an answer.
-fn unreadable(text: &str, why: impl FnOnce() -> String) -> Option<Parsed> {
+/// The call that a text asks for, if it does. The text need not be valid JSON. `read` parses it.
+pub(super) fn as_call(text: &str, read: impl FnOnce() -> Result<Wanted, String>) -> Option<Asked> {
+    let members = Outline::of(text).members;
+    let keys: Vec<&str> = members.iter().map(|(key, _)| *key).collect();
+    let call_id = members.iter().find(|(key, _)| *key == "CALL_ID");
+    let call_id = call_id.and_then(|(_, value)| leading_number(value.trim_start_matches(['"', '\''])));
+    let invalid = |why| format!("the line that asks for a call is invalid: {why}. It is: {}", head(text, QUOTED));
+    calls::asks(&keys).then(|| Asked { call_id: call_id.unwrap_or(0), call: read().map_err(invalid) })
+}
+
+/// Describes a text that cannot be parsed, if it looks like an answer or asks for a call.
+fn unreadable(text: &str, why: impl Fn() -> String) -> Option<Parsed> {
+    if let Some(asked) = as_call(text, || Err(why())) {
+        return Some(Parsed::Call(asked));
+    }
     let members = Outline::of(text).members;
     let keys: Vec<&str> = members.iter().map(|(key, _)| *key).collect();
     let id = members.iter().find(|(key, _)| key.eq_ignore_ascii_case("ID"));
@@ -336,6 +357,27 @@ mod tests {
             let begin: String = lines.chars().take(5).collect();
             assert!(detail.contains(why) && detail.contains(&head(&begin, 9)), "{lines}: {detail}");
             assert_eq!(*found, id, "{lines}");
+        }
+    }
+
+    #[test]
+    fn a_line_that_asks_for_a_call_is_recognised_even_if_it_is_invalid() {
+        let wanted = Wanted { request: 7, method: "a.b".into(), params: Json::new("[1]").unwrap(), timeout: None };
+        let line = r#"{"ID":"7","CALL":"a.b","PARAMS":[1],"CALL_ID":3}"#;
+        assert_eq!(said(line), [Parsed::Call(Asked { call_id: 3, call: Ok(wanted) })]);
+        for (line, why) in [
+            (r#"{"ID":"7","CALL":"a.b","CALL_ID":3,"PARAMS":NaN}"#, "JSON does not support NaN"),
+            ("{'ID': '7', 'CALL': 'a.b', 'CALL_ID': 3}", "json.dumps"),
+            (r#"{"CALL":"a.b","CALL_ID":3}"#, "missing field `ID`"),
+            (r#"{"ID":"7","CALL":5,"CALL_ID":3}"#, "expected a string"),
+        ] {
+            let said = said(line);
+            let [Parsed::Call(Asked { call_id: 3, call: Err(detail) })] = said.as_slice() else { panic!("{said:?}") };
+            assert!(detail.contains(why), "{line}: {detail}");
+        }
+        assert_eq!(said(r#"{"ID":"7","CALL":"a.b","RESULT":1}"#), [ok(7, "1")]);
+        for line in [r#"{"id":"7","call":"a.b"}"#, r#"{"CALL":"a.b"}"#] {
+            assert_eq!(said(line), [other(line)]);
         }
     }
 

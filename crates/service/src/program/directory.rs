@@ -1,4 +1,8 @@
 //! Monitors the directory of manifests, so that services can be added and removed while the node runs.
+//!
+//! A manifest is `X.toml`, `NAME/NAME.toml` or `NAME/service.toml`. Other names in folders do not count, because projects
+//! have such files of their own, and people put manifests into a folder to switch them off. Whatever belongs to no service
+//! is reported once.
 
 use std::fs;
 use std::io;
@@ -13,6 +17,9 @@ use super::manifest::Manifest;
 /// Largest manifest. Normal ones have a few lines.
 const MAX_BYTES: u64 = 64 * 1024;
 
+/// How many unused files or folders one message names.
+const MAX_NAMED: usize = 10;
+
 /// A directory, with its state at the last check.
 #[derive(Debug)]
 pub(super) struct Directory {
@@ -20,6 +27,8 @@ pub(super) struct Directory {
     seen: SortedMap<PathBuf, Seen>,
     /// Files whose names almost end in `.toml`. Each causes one warning.
     misnamed: SortedSet<PathBuf>,
+    /// Other files and folders that belong to no service. Each is reported once.
+    unused: SortedSet<PathBuf>,
     /// Whether the last check failed to read the directory.
     is_gone: bool,
 }
@@ -46,29 +55,37 @@ pub(super) struct Changes {
     pub(super) manifests: Vec<(Manifest, bool)>,
     /// New problems.
     pub(super) warnings: Vec<String>,
+    /// Names the new files that belong to no service. They may well be modules or data, so this is no warning.
+    pub(super) note: Option<String>,
 }
 
 impl Directory {
     /// Creates the state for a directory that was not checked yet.
     pub(super) fn new(path: PathBuf) -> Directory {
-        Directory { path, seen: SortedMap::new(), misnamed: SortedSet::new(), is_gone: false }
+        Directory { path, seen: SortedMap::new(), misnamed: SortedSet::new(), unused: SortedSet::new(), is_gone: false }
     }
 
     /// Checks the directory. If it cannot be read, the state does not change.
     pub(super) fn look(&mut self) -> io::Result<Changes> {
         let mut files = SortedSet::new();
         let mut misnamed = SortedSet::new();
-        for entry in fs::read_dir(&self.path)? {
-            let path = entry?.path();
-            // Ignore hidden files, such as backups of editors.
-            let is_hidden = path.file_name().is_none_or(|name| name.as_encoded_bytes().starts_with(b"."));
-            if is_hidden {
-                continue;
-            }
-            if path.extension().is_some_and(|extension| extension == "toml") {
+        let mut others = SortedSet::new();
+        for path in entries(&self.path)? {
+            if path.is_dir() {
+                let manifests = manifests_in(&path);
+                if manifests.is_empty() {
+                    others.insert(path);
+                    continue;
+                }
+                let inside = entries(&path).unwrap_or_default().into_iter();
+                others.extend(inside.filter(|file| is_nearly_toml(file) && !manifests.contains(file)));
+                files.extend(manifests);
+            } else if path.extension().is_some_and(|extension| extension == "toml") {
                 files.insert(path);
             } else if is_nearly_toml(&path) {
                 misnamed.insert(path);
+            } else {
+                others.insert(path);
             }
         }
         let mut changes = Changes::default();
@@ -94,7 +111,23 @@ impl Directory {
             names.insert(name.clone(), path);
             changes.manifests.push((good.manifest.clone(), is_new));
         }
+        self.report_unused(others, &mut changes);
         Ok(changes)
+    }
+
+    /// Reports those of these files and folders that no manifest names, unless they were reported before.
+    fn report_unused(&mut self, mut unused: SortedSet<PathBuf>, changes: &mut Changes) {
+        let good = self.seen.values().filter_map(|seen| seen.good.as_ref());
+        let used = good.flat_map(|good| good.files.keys().chain([&good.manifest.dir]));
+        let used: Vec<PathBuf> = used.flat_map(std::path::absolute).collect();
+        let is_used = |path: PathBuf| used.iter().any(|used| used.starts_with(&path));
+        unused.retain(|path| !std::path::absolute(path).is_ok_and(is_used));
+        let (folders, files): (Vec<_>, Vec<_>) = unused.difference(&self.unused).partition(|path| path.is_dir());
+        let rule = "a service in the folder NAME needs the manifest NAME.toml or service.toml there";
+        changes.warnings.extend(listed(&folders).map(|folders| format!("ignoring {folders}: {rule}")));
+        changes.note =
+            listed(&files).map(|files| format!("these files are not manifests, and no `command` names them: {files}"));
+        self.unused = unused;
     }
 
     /// Repeats the check. If the directory cannot be read, this logs one warning.
@@ -130,6 +163,33 @@ impl Directory {
         seen.good = good;
         is_new
     }
+}
+
+/// What is in a directory, except for hidden files, such as backups of editors, and the cache of Python.
+fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        if !name.as_encoded_bytes().starts_with(b".") && name != "__pycache__" {
+            paths.push(entry.path());
+        }
+    }
+    Ok(paths)
+}
+
+/// The manifests in the folder of a service.
+fn manifests_in(folder: &Path) -> Vec<PathBuf> {
+    let mut own = folder.file_name().unwrap_or_default().to_owned();
+    own.push(".toml");
+    [folder.join(own), folder.join("service.toml")].into_iter().filter(|file| file.is_file()).collect()
+}
+
+/// The first paths, and how many follow. `None` if there are none.
+fn listed(paths: &[&PathBuf]) -> Option<String> {
+    let mut names: Vec<String> = paths.iter().take(MAX_NAMED).map(|path| path.display().to_string()).collect();
+    names.extend((paths.len() > MAX_NAMED).then(|| format!("and {} more", paths.len() - MAX_NAMED)));
+    (!names.is_empty()).then(|| names.join(", "))
 }
 
 /// Whether a name is `x.TOML`, or `x.toml.txt`, as Windows may save a file that it displays as `x.toml`. Names such as
@@ -210,6 +270,34 @@ mod tests {
         assert!(warnings.len() == 2 && warnings[0].contains("a.TOML: the name"), "{warnings:?}");
         assert!(warnings[1].contains("b.toml.txt: the name of a manifest must end in .toml"), "{warnings:?}");
         assert!(directory.look().unwrap().warnings.is_empty(), "said once");
+    }
+
+    #[test]
+    fn services_may_have_folders_and_what_belongs_to_none_is_reported_once() {
+        let place = tempfile::tempdir().unwrap();
+        for (file, name) in [
+            ("a/a.toml", "a"),
+            ("a/run.sh", ""),
+            ("b/service.toml", "b"),
+            ("b/second.toml", "second"),
+            ("c.toml", "c"),
+            ("run.sh", ""),
+            ("off/d.toml", "d"),
+            ("forgotten.py", ""),
+        ] {
+            let file = place.path().join(file);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, manifest(name)).unwrap();
+        }
+        let mut directory = Directory::new(place.path().to_owned());
+        let changes = directory.look().unwrap();
+        assert_eq!(found(&changes), [("a", true), ("b", true), ("c", true)]);
+        assert_eq!(changes.manifests[0].0.dir, place.path().join("a"));
+        assert!(changes.warnings.len() == 1 && changes.warnings[0].contains("off: a service in"), "{changes:?}");
+        let note = changes.note.unwrap();
+        assert!(note.contains("second.toml") && note.contains("forgotten.py") && !note.contains("run.sh"), "{note}");
+        let again = directory.look().unwrap();
+        assert!(again.warnings.is_empty() && again.note.is_none(), "{again:?}");
     }
 
     #[test]

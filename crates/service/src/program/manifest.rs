@@ -11,7 +11,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::text::typographic_quote;
 use mutirao_wire::time::{parse_duration, split_unit};
-use mutirao_wire::{MAX_METHODS, ServiceName, ServiceOffer};
+use mutirao_wire::{MAX_DESCRIPTION, MAX_METHODS, MAX_VERSION, ServiceName, ServiceOffer, quote};
 use ring::digest;
 use toml::{Table, Value};
 
@@ -28,6 +28,8 @@ name         name of the service: 1 to 64 letters, digits, _ and -
 command      the program and its arguments: a list of strings. If the program contains a /, its path is relative to the
              manifest; otherwise it is searched in PATH
 methods      the methods of the service: a list of 1 to 64 names
+version      shown in lists of services: a text of at most 32 characters. Default: none
+description  the same, of at most 200 characters. Default: none
 idempotent   the methods that are safe to repeat. Default: none
 concurrency  maximum number of simultaneous requests, 1 to 1024. Default 1
 timeout      time limit for one request, such as \"10s\" or \"500ms\". Default: only the limit of the request
@@ -103,6 +105,14 @@ impl Manifest {
         if let Some(method) = idempotent.iter().find(|method| !methods.contains(method)) {
             return Err(format!("`idempotent` contains {method}; expected only names from `methods`"));
         }
+        let mut words = |key, most| {
+            let expected = format!("a text in quotes, of one line and at most {most} characters");
+            keys.take(key, &expected, |value| {
+                value.as_str().filter(|text| quote(text, most) == *text).map(str::to_owned)
+            })
+        };
+        let version = words("version", MAX_VERSION)?.unwrap_or_default();
+        let description = words("description", MAX_DESCRIPTION)?.unwrap_or_default();
         let concurrency = keys.take("concurrency", "1 to 1024", |value| number(value, 1, 1024))?.unwrap_or(1);
         let is_time = "a time from 1 ms to 365 days, such as \"10s\"";
         let (ms, second, hour) = (Duration::from_millis(1), Duration::from_secs(1), Duration::from_secs(3600));
@@ -124,20 +134,22 @@ impl Manifest {
         let cache =
             keys.take("cache", is_cache, |value| value.as_table()?.iter().map(cached).collect())?.unwrap_or_default();
         if let Some(key) = keys.0.keys().next() {
-            let known = "name, command, methods, idempotent, concurrency, timeout, memory, output, health, interval, \
-                         dir, cache, env";
+            let known = "name, command, methods, version, description, idempotent, concurrency, timeout, memory, \
+                         output, health, interval, dir, cache, env";
             return Err(format!("unknown key `{key}`; expected {known}"));
         }
         let output = output.map_or(OUTPUT, |bytes| bytes as usize);
         let dir = dir.unwrap_or_else(|| beside.to_owned());
-        let (offer, file) = (ServiceOffer { name, methods, idempotent }, file.to_owned());
+        let offer = ServiceOffer { name, methods, idempotent }.described(&version, &description);
+        let file = file.to_owned();
         Ok(Manifest { file, offer, command, concurrency, timeout, memory, output, health, interval, dir, cache, env })
     }
 
     /// Creates the command, with pipes for all standard streams.
     pub(super) fn command(&self) -> Command {
         let mut command = child_command(self.program());
-        command.args(&self.command[1..]).current_dir(&self.dir).envs(&self.env);
+        command.args(&self.command[1..]).current_dir(&self.dir);
+        command.env("MUTIRAO_CONCURRENCY", self.concurrency.to_string()).envs(&self.env);
         command
     }
 
@@ -279,6 +291,8 @@ mod tests {
             ("health = 1", "`health` is 1; expected a method"),
             ("cache = { c = 1 }", "`cache` is { c = 1 }; expected a table of names from `methods`"),
             ("cache = { a = \"25h\" }", "each with a time from 1 ms to 24 h"),
+            ("version = 1.5", "`version` is 1.5; expected a text in quotes"),
+            ("description = \"a\\tb\"", "expected a text in quotes, of one line and at most 200 characters"),
             ("dir = 1", "`dir` is 1; expected a directory"),
             ("env = { A = 1 }", "`env` is { A = 1 }; expected a table of texts"),
             ("metods = []", "unknown key `metods`; expected name, command"),

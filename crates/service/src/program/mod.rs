@@ -6,6 +6,8 @@
 //!   node ──> {"ID":"7","METHOD":"count","PARAMS":{...},"JOB_ID":"...","ATTEMPT":1,"TIMEOUT_MS":30000}
 //!   node <── {"ID":"7","RESULT":{...}}
 //!   node <── {"ID":"7","ERROR":"one sentence","RETRY":false,"RESULT":{...}}      RETRY and RESULT are optional
+//!   node <── {"ID":"7","CALL":"text.reverse","PARAMS":{...},"CALL_ID":1}         see `calls`
+//!   node ──> {"CALL_ID":1,"RESULT":{...}}
 //! ```
 //!
 //! `JOB_ID` and `ATTEMPT` are only sent for jobs, not for calls. Answers may come in any order. A line that looks like an
@@ -16,11 +18,13 @@
 //! Programs are started with the node, not on first use, so that a broken program is known before it gets work.
 
 mod answers;
+mod calls;
 mod directory;
 mod lines;
 mod log_limiter;
 mod manifest;
 mod process;
+mod python;
 mod supervisor;
 
 use std::path::PathBuf;
@@ -36,6 +40,7 @@ use manifest::Manifest;
 pub use manifest::manifest_help;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
+pub use python::PYTHON_MODULE;
 use supervisor::{Command, Supervisor};
 
 use super::Failure;
@@ -164,6 +169,7 @@ impl Shared {
     /// Starts, changes and removes programs to match the directory.
     fn apply(self: &Arc<Shared>, changes: Changes) {
         changes.warnings.iter().for_each(|warning| log::warn!("{warning}"));
+        changes.note.iter().for_each(|note| log::info!("{note}"));
         let mut wanted = SortedSet::new();
         for (manifest, is_new) in changes.manifests {
             let name = manifest.offer.name.clone();

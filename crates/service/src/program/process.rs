@@ -8,6 +8,7 @@ use mutirao_wire::Stream;
 
 use super::lines::{Line, read_lines};
 use super::manifest::Manifest;
+use super::python;
 use crate::STOP_GRACE;
 use crate::output::{Tail, head};
 use crate::shell::said;
@@ -49,6 +50,8 @@ pub(super) struct Process {
     /// Whether the process has answered a request.
     pub(super) has_answered: bool,
     stderr: Tail,
+    /// The directory with the Python module, which is deleted with the process.
+    _module: Option<tempfile::TempDir>,
 }
 
 impl Process {
@@ -62,7 +65,9 @@ impl Process {
         let (stderr, errors) = io::pipe()?;
         let streams = [Some(input.into()), Some(output.into()), Some(errors.into())];
         let rules = Rules { address_space: manifest.memory, ..Rules::with_grace(STOP_GRACE) };
-        let (tree, mut ending) = Tree::spawn(&manifest.command(), streams, rules)?;
+        let mut command = manifest.command();
+        let module = python::provide(manifest, &mut command);
+        let (tree, mut ending) = Tree::spawn(&command, streams, rules)?;
         let Some(id) = ending.started() else {
             return Err(ending.wait().err().unwrap_or_else(|| io::Error::other("its guard process was killed")));
         };
@@ -84,7 +89,17 @@ impl Process {
         })?;
         let stderr = Tail::new(STDERR_KEPT);
         let started = Instant::now();
-        Ok(Process { tree, id, end, requests: Some(requests), notes, started, has_answered: false, stderr })
+        Ok(Process {
+            tree,
+            id,
+            end,
+            requests: Some(requests),
+            notes,
+            started,
+            has_answered: false,
+            stderr,
+            _module: module,
+        })
     }
 
     /// Queues a line for the standard input.
@@ -93,6 +108,11 @@ impl Process {
             // This fails if the process no longer reads. Its end will be reported.
             let _ = requests.send(line);
         }
+    }
+
+    /// How many lines wait for room in the standard input.
+    pub(super) fn unwritten(&self) -> usize {
+        self.requests.as_ref().map_or(0, Sender::len)
     }
 
     /// Closes the standard input after all queued lines were written.

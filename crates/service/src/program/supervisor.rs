@@ -9,6 +9,9 @@
 //!
 //! A program is restarted without a pause if it hung in a request or if its only request was stopped. Otherwise, clients
 //! with short time limits could slow it down for others.
+//!
+//! While a program waits for a call, it gets the calls of other services beyond its `concurrency`. Otherwise services that
+//! call each other would wait for ever.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -16,14 +19,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, never, select};
+use crossbeam_channel::{Receiver, Sender, never, select, unbounded};
 use mutirao_machine::{Outcome, RunId};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Stream;
 use mutirao_wire::time::{Backoff, spoken};
 
 use super::Shared;
-use super::answers::{AnswerParser, Parsed};
+use super::answers::{AnswerParser, Parsed, as_call};
+use super::calls::{self, Asked, Wanted};
 use super::lines::{self, Line};
 use super::log_limiter::LogLimiter;
 use super::manifest::Manifest;
@@ -32,7 +36,7 @@ use crate::output::head;
 use crate::running::{Running, Why};
 use crate::runs::Runs;
 use crate::start_error::{cause, explain_start_error};
-use crate::{Failure, STOP_GRACE};
+use crate::{Failure, STOP_GRACE, inner_call};
 
 /// The pauses before a crashed program is restarted.
 const RESTARTS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
@@ -75,6 +79,18 @@ const HEALTH: Duration = Duration::from_secs(5);
 /// Time limit for the first health check of a process, which may still be starting.
 const STARTING: Duration = Duration::from_secs(30);
 
+/// A program that asks for a call while this many lines wait for it does not read its input. Its requests and open calls
+/// alone are fewer.
+const MAX_UNWRITTEN: usize = 4096;
+
+/// The answer to a call of the program.
+struct Called {
+    /// The start of the process that has asked.
+    process: Instant,
+    request: u64,
+    line: Vec<u8>,
+}
+
 /// A command for the thread of a program.
 pub(super) enum Command {
     /// Execute this run.
@@ -96,6 +112,8 @@ struct Flight {
     running: Option<Arc<Running>>,
     is_health: bool,
     deadline: Instant,
+    /// How many of its calls have no answer yet. `None` if it has never asked for one.
+    open_calls: Option<usize>,
 }
 
 /// Phase of a process.
@@ -126,6 +144,8 @@ pub(super) struct Supervisor {
     waiting: VecDeque<Arc<Running>>,
     flights: SortedMap<u64, Flight>,
     last_id: u64,
+    /// Brings the answers to the program's calls to this thread.
+    called: (Sender<Called>, Receiver<Called>),
     /// Parser for the standard output.
     answers: AnswerParser,
     /// Time limit for the rest of an incomplete answer.
@@ -167,6 +187,7 @@ impl Supervisor {
             waiting: VecDeque::new(),
             flights: SortedMap::new(),
             last_id: 0,
+            called: unbounded(),
             answers: AnswerParser::default(),
             rest_by: None,
             unreadable: Vec::new(),
@@ -189,6 +210,7 @@ impl Supervisor {
 
     /// Runs until the program was told to end and has ended.
     pub(super) fn run(mut self, commands: &Receiver<Command>) {
+        let called = self.called.1.clone();
         while let Some(deadline) = self.advance(Instant::now()) {
             let notes = self.process.as_ref().map_or_else(never, |process| process.notes.clone());
             let wait = deadline.saturating_duration_since(Instant::now());
@@ -196,6 +218,7 @@ impl Supervisor {
                 // An error means that all senders are gone, so no further command can arrive.
                 recv(commands) -> command => self.obey(command.unwrap_or_else(|_| Command::End(Instant::now()))),
                 recv(notes) -> note => if let Ok(note) = note { self.handle(note) },
+                recv(called) -> called => if let Ok(called) = called { self.pass_answer(called) },
                 default(wait) => {}
             }
         }
@@ -323,6 +346,10 @@ impl Supervisor {
         if self.fail_at.is_some_and(|at| now >= at) {
             self.fail_unreadable();
         }
+        if self.manifest.concurrency == 1 && self.flights.values().all(|it| it.running.is_none() && !it.is_health) {
+            // The program was spared for the sake of other requests, and none of them is left.
+            self.flights.values_mut().for_each(|flight| flight.deadline = flight.deadline.min(now + STOP_GRACE));
+        }
         let hangs = self.flights.values().find(|flight| flight.running.is_none() && now >= flight.deadline);
         if let Some(flight) = hangs {
             if flight.is_health {
@@ -337,6 +364,10 @@ impl Supervisor {
         if leaves && self.flights.is_empty() {
             return self.end_gracefully(now);
         }
+        // Also before a restart, because the open requests may wait for these.
+        while let Some(running) = self.next_inner_call() {
+            self.ask(running, now);
+        }
         if self.change.is_some() || self.end_by.is_some() {
             return;
         }
@@ -346,6 +377,53 @@ impl Supervisor {
         while self.is_up() && self.flights.len() < self.manifest.concurrency {
             let Some(running) = self.waiting.pop_front() else { break };
             self.ask(running, now);
+        }
+    }
+
+    /// The call of another service, if the program waits for a call of its own and so has room for one. Requests that have
+    /// ever asked do not count: in a program with one thread, they may lie beneath the one that waits.
+    fn next_inner_call(&mut self) -> Option<Arc<Running>> {
+        let waits = self.flights.values().any(|flight| flight.open_calls.is_some_and(|open| open > 0));
+        let working = || self.flights.values().filter(|flight| flight.open_calls.is_none()).count();
+        if !waits || working() >= self.manifest.concurrency {
+            return None;
+        }
+        let at = self.waiting.iter().position(|running| running.is_inner)?;
+        self.waiting.remove(at)
+    }
+
+    /// Asks the node for the call that the program wants, or answers why not.
+    fn call(&mut self, Asked { call_id, call }: Asked) {
+        let Some(process) = &self.process else { return };
+        if process.unwritten() >= MAX_UNWRITTEN {
+            let reason = "the program asks for calls and does not read their answers".to_owned();
+            return self.end_process(reason, Next::AfterPause, Instant::now());
+        }
+        let asked = call.map_err(Failure::refused).and_then(|Wanted { request, method, params, timeout }| {
+            let Some(Flight { running: Some(running), open_calls, .. }) = self.flights.get_mut(&request) else {
+                let detail = format!("request {request} is answered or stopped, or is a health check; it cannot call");
+                return Err(Failure::refused(detail));
+            };
+            let tell = self.called.0.clone();
+            let process = process.started;
+            inner_call::ask(running, &method, params, timeout, move |result| {
+                // This fails only if the program was removed.
+                let _ = tell.send(Called { process, request, line: calls::answer(call_id, result) });
+            })?;
+            *open_calls.get_or_insert(0) += 1;
+            Ok(())
+        });
+        if let Err(failure) = asked {
+            process.write(calls::answer(call_id, Err(failure)));
+        }
+    }
+
+    fn pass_answer(&mut self, called: Called) {
+        if let Some(process) = self.process.as_ref().filter(|process| process.started == called.process) {
+            process.write(called.line);
+        }
+        if let Some(open) = self.flights.get_mut(&called.request).and_then(|flight| flight.open_calls.as_mut()) {
+            *open -= 1;
         }
     }
 
@@ -366,7 +444,10 @@ impl Supervisor {
         self.last_id += 1;
         let patience = self.patience();
         process.write(lines::health_request(self.last_id, method.as_str(), patience.as_millis() as u64));
-        self.flights.insert(self.last_id, Flight { running: None, is_health: true, deadline: now + patience });
+        self.flights.insert(
+            self.last_id,
+            Flight { running: None, is_health: true, deadline: now + patience, open_calls: None },
+        );
     }
 
     fn ask(&mut self, running: Arc<Running>, now: Instant) {
@@ -381,7 +462,8 @@ impl Supervisor {
             left.max(1),
         ));
         let deadline = running.deadline;
-        self.flights.insert(self.last_id, Flight { running: Some(running), is_health: false, deadline });
+        self.flights
+            .insert(self.last_id, Flight { running: Some(running), is_health: false, deadline, open_calls: None });
     }
 
     fn fall_ill(&mut self, reason: String, now: Instant) {
@@ -443,12 +525,16 @@ impl Supervisor {
         {
             return self.runs.finish(run, running.stopped(running.why().unwrap_or(Why::Stopped)).into());
         }
+        let is_shared = self.manifest.concurrency > 1 || self.flights.len() > 1;
         let is_meant = |flight: &&mut Flight| flight.running.as_ref().is_some_and(|running| running.run.run == run);
         let Some(flight) = self.flights.values_mut().find(is_meant) else { return };
         let Some(running) = flight.running.clone() else { return };
         let why = running.why().unwrap_or(Why::Stopped);
-        let is_shared = self.manifest.concurrency > 1;
-        if why == Why::Stopped && is_shared {
+        if flight.open_calls.is_some() {
+            // Its calls fail now, and the program gets the time to notice that.
+            flight.deadline = flight.deadline.max(now + STOP_GRACE);
+        }
+        if flight.open_calls.is_some() || (why == Why::Stopped && is_shared) {
             // Do not disturb the other requests. The program can take another one after the answer, or after the time
             // limit.
             flight.running = None;
@@ -520,6 +606,7 @@ impl Supervisor {
                 self.show(Stream::Out, &text);
                 self.take_unreadable(id, detail);
             }
+            Parsed::Call(asked) => self.call(asked),
             Parsed::Other(line) => {
                 self.remark = Some(head(line.trim(), REMARK)).filter(|line| !line.is_empty()).or(self.remark.take());
                 self.show(Stream::Out, &line);
@@ -593,6 +680,10 @@ impl Supervisor {
 
     /// Processes a line that was too long.
     fn read_cut(&mut self, text: &str) {
+        let too_long = || Err(format!("it is longer than {} bytes, the limit `output`", self.manifest.output));
+        if let Some(asked) = as_call(text, too_long) {
+            return self.call(asked);
+        }
         let only = if self.flights.len() == 1 { self.flights.keys().next().copied() } else { None };
         let id = lines::id_of_head(text).filter(|id| self.flights.contains_key(id)).or(only);
         let flight = id.filter(|_| text.trim_start().starts_with('{')).and_then(|id| self.flights.remove(&id));

@@ -100,6 +100,10 @@ impl Members {
         meant.take(NAMED).map(|(id, entry)| format!("{id} {}", entry.name)).collect()
     }
 
+    pub(super) fn ids(&self) -> Vec<i32> {
+        self.find().into_keys().collect()
+    }
+
     fn find(&self) -> SortedMap<i32, Entry> {
         let mut found = SortedMap::new();
         // A process whose parent ends during the first search has become a root by the second one.

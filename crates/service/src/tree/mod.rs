@@ -16,7 +16,8 @@
 //! - **Linux**: all, because the guard adopts those that lose their parent. If the guard itself is killed, the owner
 //!   finds them by their process group and by a mark in their environment.
 //! - **Other Unix systems**: the process group. Processes that create their own group escape.
-//! - **Windows**: the members of a job object, which takes the place of the guard. There is no TERM.
+//! - **Windows**: the members of a job object, which takes the place of the guard. A thread of the owner watches the
+//!   lease. There is no TERM, so they end at the time of TERM.
 //!
 //! In a program that has not called [`use_guards`], the guard is a thread. It cannot adopt orphans, so it relies on the
 //! group and the mark, and it cannot stop anything after the program was killed.
@@ -61,7 +62,7 @@ pub use this_process::{is_ignored, now};
 #[cfg(unix)]
 pub use unix::{Ending, Tree};
 #[cfg(windows)]
-pub use windows::{Ending, Tree};
+pub use windows::{Ending, Tree, now};
 
 /// Lets commands and service programs be ended even if this program is killed. Call it first in `main`.
 ///
@@ -82,9 +83,10 @@ pub struct Rules {
     pub grace: Duration,
     /// Time between TERM and KILL when the owner has died.
     pub grace_without_owner: Duration,
-    /// The tree is stopped when this lease runs out. Needs Unix.
+    /// The tree is stopped when this lease runs out.
     pub lease: Option<Lease>,
-    /// The process group that the first process joins. `None`: it leads its own. Needs Linux.
+    /// The process group that the first process joins. With `None`, it starts a new group. This works on Linux and
+    /// Windows only. Windows ignores the number, and keeps the process in the group of its owner.
     pub group: Option<i32>,
     /// The limit for the address space of each process, in bytes. Needs Linux.
     pub address_space: Option<u64>,

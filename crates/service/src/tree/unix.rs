@@ -171,6 +171,12 @@ impl Tree {
         if state.socket.is_some() { state.members.unstoppable() } else { Vec::new() }
     }
 
+    /// The ids of its processes. Needs Linux.
+    pub fn members(&self) -> Vec<i32> {
+        let state = self.shared.state();
+        if state.socket.is_some() { state.members.ids() } else { Vec::new() }
+    }
+
     /// Waits until every process has ended, but at most for `time`.
     pub fn wait(&self, time: Duration) {
         drop(self.shared.ended.wait_timeout_while(self.shared.state(), time, |state| state.socket.is_some()));
@@ -218,7 +224,7 @@ impl Ending {
     }
 
     /// Waits until the first process has ended. Others may still be using their grace time.
-    pub(crate) fn wait_for_first(&mut self) {
+    pub fn wait_for_first(&mut self) {
         while self.has_first && self.end.is_none() {
             self.listen();
         }

@@ -1,28 +1,73 @@
 //! Trees on Windows. Each is a job object, whose processes the system ends when it is closed or its owner dies. There
-//! is no TERM, so a stop ends them at once.
+//! is no TERM, so a stop ends them at once, and so does a lease at its time for TERM.
 
+use std::ffi::{OsStr, OsString};
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
-use std::os::windows::io::AsRawHandle;
+use std::os::windows::io::{AsHandle, AsRawHandle};
+use std::os::windows::process::CommandExt;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{RecvTimeoutError, bounded};
 use mutirao_wire::Stream;
+use mutirao_wire::time::{Time, micros};
+use process_wrap::std::resume_process;
 use win32job::{ExtendedLimitInfo, Job};
 
-use super::{End, Rules, Streams, small_thread};
+use super::{End, Lease, Rules, Streams, small_thread};
 
 /// How often to check whether a command that prints nothing has ended.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
+/// How often a lease is checked at least, because a sleep stands still while the machine is suspended.
+const CHECK_LEASE: Duration = Duration::from_millis(100);
+
+const CREATE_SUSPENDED: u32 = 0x4;
+/// A process with this flag does not get the Ctrl-C that is meant for its owner.
+const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
+
+/// Returns the time since the first call, including any suspension. A microsecond is added, so that it is never zero.
+pub fn now() -> Time {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    Time::from_micros(1 + micros(START.elapsed()))
+}
+
+struct State {
+    /// `None` when it is closed.
+    job: Option<Job>,
+    /// When the lease runs out.
+    until: Time,
+}
+
 #[derive(Clone)]
-struct SharedJob(Arc<Mutex<Option<Job>>>);
+struct SharedJob(Arc<Mutex<State>>);
 
 impl SharedJob {
+    fn state(&self) -> MutexGuard<'_, State> {
+        // The data is consistent even after a panic.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Ends all processes. Returns false if that was done before.
     fn close(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take().is_some()
+        self.state().job.take().is_some()
+    }
+
+    /// The rest of the lease. `None` if it has run out, or if the job is closed.
+    fn time_left(&self) -> Option<Duration> {
+        let state = self.state();
+        Some(state.until.since(now())).filter(|left| state.job.is_some() && !left.is_zero())
+    }
+
+    /// Closes the job when its lease runs out.
+    fn watch_lease(self) {
+        while let Some(left) = self.time_left() {
+            thread::sleep(left.min(CHECK_LEASE));
+        }
+        self.close();
     }
 }
 
@@ -37,7 +82,7 @@ pub struct Tree(SharedJob);
 
 impl Tree {
     /// Starts the program with the arguments, variables and directory of `command`.
-    pub fn spawn(command: &Command, streams: Streams, _: Rules) -> io::Result<(Tree, Ending)> {
+    pub fn spawn(command: &Command, streams: Streams, rules: Rules) -> io::Result<(Tree, Ending)> {
         let mut first = Command::new(command.get_program());
         for (name, value) in command.get_envs() {
             match value {
@@ -48,17 +93,26 @@ impl Tree {
         if let Some(dir) = command.get_current_dir() {
             first.current_dir(dir);
         }
+        copy_arguments(command, &mut first);
         let [input, output, errors] = streams.map(|stream| stream.map_or_else(Stdio::null, Stdio::from));
         let job = Job::create_with_limit_info(ExtendedLimitInfo::new().limit_kill_on_job_close());
         let job = job.map_err(io::Error::other)?;
-        let mut child = first.args(command.get_args()).stdin(input).stdout(output).stderr(errors).spawn()?;
-        if let Err(error) = job.assign_process(child.as_raw_handle() as isize)
-            && child.try_wait()?.is_none()
-        {
+        // The process runs only when it is in the job, so that none of its children is outside.
+        first.creation_flags(CREATE_SUSPENDED | if rules.group.is_none() { CREATE_NEW_PROCESS_GROUP } else { 0 });
+        let mut child = first.stdin(input).stdout(output).stderr(errors).spawn()?;
+        if let Err(error) = job.assign_process(child.as_raw_handle() as isize) {
             child.kill()?;
             return Err(io::Error::other(error));
         }
-        let job = SharedJob(Arc::new(Mutex::new(Some(job))));
+        let until = rules.lease.map_or(Time::FAR, |lease| lease.term_at);
+        let job = SharedJob(Arc::new(Mutex::new(State { job: Some(job), until })));
+        if job.time_left().is_some() {
+            resume_process(child.as_handle())?;
+        }
+        if rules.lease.is_some() {
+            let watched = job.clone();
+            small_thread("lease", move || watched.watch_lease())?;
+        }
         Ok((Tree(job.clone()), Ending { job, child }))
     }
 
@@ -66,6 +120,52 @@ impl Tree {
     pub fn stop(&self, _grace: Duration) {
         self.0.close();
     }
+
+    /// Ends every process at once.
+    pub fn stop_by(&self, _kill_at: Time) {
+        self.0.close();
+    }
+
+    /// Extends the lease, unless the tree has ended.
+    pub fn extend(&self, lease: Lease) {
+        let mut state = self.0.state();
+        state.until = state.until.max(lease.term_at);
+    }
+
+    /// Has no effect, because there are no signals.
+    pub fn pass(&self, _signal: i32) {}
+
+    /// Ends every process at once.
+    pub fn abandon_guard(&self) {
+        self.0.close();
+    }
+
+    /// Is empty, because a job object ends the processes of all users.
+    pub fn unstoppable(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Returns no process ids, because only code for Linux needs them.
+    pub fn members(&self) -> Vec<i32> {
+        Vec::new()
+    }
+
+    /// Returns at once, because Windows kills the processes without a grace time.
+    pub fn wait(&self, _time: Duration) {}
+}
+
+/// Gives `to` the arguments of `from`. The line in `cmd ... /C LINE` is passed as it is, because `cmd.exe` does not know
+/// the backslashes with which other programs expect their quotes. It only removes the outer pair.
+fn copy_arguments(from: &Command, to: &mut Command) {
+    let program = Path::new(from.get_program()).file_name().unwrap_or_default();
+    let is_cmd = ["cmd", "cmd.exe"].iter().any(|name| program.eq_ignore_ascii_case(name));
+    let arguments: Vec<&OsStr> = from.get_args().collect();
+    match &arguments[..] {
+        [options @ .., last, line] if is_cmd && last.eq_ignore_ascii_case("/C") => {
+            to.args(options).arg(last).raw_arg(OsString::from_iter([OsStr::new("\""), line, OsStr::new("\"")]))
+        }
+        _ => to.args(arguments),
+    };
 }
 
 /// Waits for the end of a tree. Dropping it kills the tree.
@@ -81,7 +181,7 @@ impl Ending {
     }
 
     /// Waits until the first process has ended.
-    pub(crate) fn wait_for_first(&mut self) {
+    pub fn wait_for_first(&mut self) {
         // An error shows again in `wait`.
         let _ = self.child.wait();
     }

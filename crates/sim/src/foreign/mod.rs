@@ -1,8 +1,12 @@
 //! Simulated masters and workers of other authors, which lend and borrow with their own dialects and habits.
 
 mod behaviour;
+#[cfg(test)]
+mod classroom;
 mod flood;
 mod master;
+#[cfg(test)]
+mod partner;
 mod worker;
 
 pub(super) use behaviour::Behaviour;

@@ -61,7 +61,8 @@ pub fn label(from: impl Read) -> io::Result<Label> {
 fn read_label(entries: &mut tar::Entries<'_, impl Read>) -> io::Result<Label> {
     let first = entries.next().and_then(Result::ok).filter(|entry| *entry.path_bytes() == *LABEL.as_bytes());
     let note = first.and_then(|entry| serde_json::from_reader(entry.take(MAX_NOTE_BYTES)).ok());
-    let note: serde_json::Value = note.ok_or_else(|| invalid("it is not a backup that `node backup` has written"))?;
+    let note: serde_json::Value =
+        note.ok_or_else(|| invalid("it is not a backup that `node admin backup` has written"))?;
     if note["format"] != FORMAT {
         return Err(invalid(&format!("it has format {}; this version reads format {FORMAT}", note["format"])));
     }

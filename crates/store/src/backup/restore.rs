@@ -112,7 +112,7 @@ pub(crate) fn check_complete(dir: &Path, fresh: bool) -> Result<(), StateError> 
     if !file.exists() || (fresh && remove(&file).is_ok()) {
         return Ok(());
     }
-    Err(StateError::Damaged { file, what: "a restore was interrupted; run `node restore` again".to_owned() })
+    Err(StateError::Damaged { file, what: "a restore was interrupted; run `node admin restore` again".to_owned() })
 }
 
 /// Adds the revoked tokens of the states that backups have replaced. What cannot be read is tried again at the next start.

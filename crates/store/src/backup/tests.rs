@@ -177,7 +177,7 @@ fn no_master_starts_on_an_interrupted_restore_until_it_is_repeated() {
     fs::create_dir(path.join("restoring")).unwrap();
     fs::remove_dir_all(path.join("jobs")).unwrap();
     let error = lock(base.path()).unlock(None, false).unwrap_err();
-    assert!(error.to_string().contains("run `node restore` again"), "{error}");
+    assert!(error.to_string().contains("run `node admin restore` again"), "{error}");
     restore(&lock(base.path()), &backup[..], None).unwrap();
     assert_eq!(Master::start(base.path(), None).found.jobs.len(), 1);
 }

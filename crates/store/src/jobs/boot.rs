@@ -163,7 +163,7 @@ fn step(before: &Start, is_copy: bool, now: u64) -> u32 {
 }
 
 /// What a file keeps when it is renamed or gets another owner, and what a copy of it does not have.
-fn describe(path: &Path) -> Option<String> {
+pub(crate) fn describe(path: &Path) -> Option<String> {
     let metadata = fs::metadata(path).ok()?;
     #[cfg(unix)]
     let inode = std::os::unix::fs::MetadataExt::ino(&metadata);

@@ -47,7 +47,7 @@ use std::io;
 use std::path::Path;
 
 pub use boot::caught_up;
-pub(super) use boot::{BOOT, remove_witnesses};
+pub(super) use boot::{BOOT, describe, remove_witnesses};
 use mutirao_machine::{Lineage, StoredJob, StoredState, Ticket};
 use mutirao_wire::{Durability, JobStatus, ServerId};
 pub(super) use recover::convert;

@@ -1,4 +1,4 @@
-//! Encryption at rest. `docs/encryption.md` gives the formats.
+//! Encryption at rest. `docs/contributing/formats.md` gives the formats.
 //!
 //! ```text
 //!   mod       Seal encrypts one piece of data;  Dir: a directory with its Seal, and its small files

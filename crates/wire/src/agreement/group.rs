@@ -269,8 +269,8 @@ declare! {
 
 /// `LEDGER`: the version of ledger entries that a master can read. Version 1 belongs to release 0.1 and is left out on
 /// the wire. It ignores `AHEAD` of an ACQUIRE and `BACK` of a TICK. So these two fields are written only once all
-/// members read version 2. Version 3 stores services.
-pub const LEDGER_VERSION: u64 = 3;
+/// members read version 2. Version 3 stores services, and version 4 all their settings.
+pub const LEDGER_VERSION: u64 = 4;
 
 declare! {
     /// The proof, between two members on one connection, that both know the group key. Each end sends a random

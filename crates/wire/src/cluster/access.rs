@@ -43,6 +43,9 @@ impl Body {
             Body::Auth(auth) if matches!(**auth, Auth::Revoke { .. }) => Permission::Admin,
             Body::Auth(auth) if matches!(**auth, Auth::Revoked { .. }) => Permission::Node,
 
+            // The core checks that the worker really has this order.
+            Body::InnerCall(call) if call.origin.is_some() => Permission::Work,
+
             // These have several dialects, and so no declaration.
             Body::Heartbeat(heartbeat) if heartbeat.listens.is_some() => Permission::Node,
             Body::Heartbeat(heartbeat) if heartbeat.presence.is_none() && heartbeat.sender.is_some() => {

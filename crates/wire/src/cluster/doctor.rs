@@ -9,6 +9,12 @@ use crate::{Address, ServerId};
 /// The longest datagram on the port of gossip.
 pub const MAX_DATAGRAM_BYTES: usize = 1399;
 
+/// With fewer free bytes a disk counts as full. The logs may still have room that they have reserved earlier.
+pub const FULL_BELOW: u64 = 1 << 20;
+
+/// With fewer free bytes a disk gets a warning.
+pub const LOW_BELOW: u64 = 64 << 20;
+
 words! {
     /// Whether a node gossips over UDP, or why not.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

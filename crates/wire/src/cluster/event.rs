@@ -66,9 +66,9 @@ kinds! {
     PeerReplaced = "PEER_REPLACED";
     /// The registry dropped a peer that was gone.
     PeerForgotten = "PEER_FORGOTTEN";
-    /// The node is saturated: its pending jobs stayed above the capacity for the hold time.
+    /// The node is saturated: its waiting jobs stayed above the capacity for the hold time.
     Saturated = "SATURATED" is Farm;
-    /// The node is no longer saturated: its pending jobs stayed below the release threshold for the hold time.
+    /// The node is no longer saturated: its waiting jobs stayed below the release threshold for the hold time.
     Released = "RELEASED" is Farm;
     /// The CPU is above its threshold.
     Hot = "HOT";

@@ -3,7 +3,9 @@
 pub(crate) mod access;
 pub mod doctor;
 pub(crate) mod event;
+pub mod expiry;
 pub mod gossip;
+pub mod incident;
 pub(crate) mod nodes;
 pub mod shared;
 pub(crate) mod why;

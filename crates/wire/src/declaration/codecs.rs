@@ -37,6 +37,8 @@ codec! {
             field("NAME", ServiceName::SCHEMA, ""),
             field("METHODS", Schema::Optional(&Vec::<ServiceName>::SCHEMA), "Absent if it accepts any method."),
             field("IDEMPOTENT", Schema::Optional(&Vec::<ServiceName>::SCHEMA), "Methods that can safely run twice."),
+            field("VERSION", Schema::Optional(&Schema::TEXT), "The version of the service, for people."),
+            field("DESCRIPTION", Schema::Optional(&Schema::TEXT), "What the service does, for people."),
         ])]))))
         read(parts, key) { Ok(valid(parts.value(key)?, MAX_SERVICES, offer)) }
         write(offers, key, object) {
@@ -44,9 +46,24 @@ codec! {
                 return object;
             }
             let room = object.length() + SERVICES_BYTES;
+            if is_crowded(offers) {
+                let bare: Vec<_> = offers.iter().map(|offer| offer.clone().described("", "")).collect();
+                return object.list(key, room, &bare, push_offer).0;
+            }
             object.list(key, room, offers, push_offer).0
         }
     }
+}
+
+/// Whether versions and descriptions would take the room of services.
+fn is_crowded(offers: &[ServiceOffer]) -> bool {
+    if offers.iter().all(|offer| offer.version().or(offer.description()).is_none()) {
+        return false;
+    }
+    let mut json = Vec::new();
+    offers.iter().for_each(|offer| push_offer(offer, &mut json));
+    // The list also has commas, brackets and a key.
+    json.len() + offers.len() + 32 > SERVICES_BYTES
 }
 
 /// The valid items of a JSON list, at most `most`. Empty if the field is absent or no list.
@@ -65,11 +82,13 @@ fn offer(json: &str) -> Option<ServiceOffer> {
         let names: Vec<String> = Vec::read_json(parts.value(key).ok()??)?;
         Some(names.into_iter().filter_map(ServiceName::new).take(MAX_METHODS).collect())
     };
-    Some(ServiceOffer {
+    let text = |key: &str| parts.value(key).ok().flatten().and_then(string).unwrap_or_default();
+    let offer = ServiceOffer {
         name: ServiceName::read_json(parts.value("NAME").ok()??)?,
         methods: names("METHODS").unwrap_or_default(),
         idempotent: names("IDEMPOTENT").unwrap_or_default(),
-    })
+    };
+    Some(offer.described(&text("VERSION"), &text("DESCRIPTION")))
 }
 
 /// Appends a service as JSON: only its name if it accepts any method, else an object.
@@ -78,9 +97,15 @@ fn push_offer(offer: &ServiceOffer, out: &mut Vec<u8>) {
         return offer.name.write_json(out);
     }
     let mut object = Object::begin(out).text("NAME", offer.name.as_str());
-    for (key, names) in [("METHODS", &offer.methods), ("IDEMPOTENT", &offer.idempotent)] {
-        if !names.is_empty() {
-            object = object.texts(key, names.iter().map(ServiceName::as_str));
+    if !offer.methods.is_empty() {
+        object = object.texts("METHODS", offer.methods.iter().map(ServiceName::as_str));
+    }
+    if offer.idempotent_methods().next().is_some() {
+        object = object.texts("IDEMPOTENT", offer.idempotent_methods().map(ServiceName::as_str));
+    }
+    for (key, text) in [("VERSION", offer.version()), ("DESCRIPTION", offer.description())] {
+        if let Some(text) = text {
+            object = object.text(key, text);
         }
     }
     object.close();

@@ -11,7 +11,7 @@ use crate::declaration::fields::Fields;
 use crate::declaration::parts::{Fault, Manner, Parts};
 use crate::{
     Attempt, Body, JobId, Json, Listens, LoanId, MAX_JSON_BYTES, NativeWorker, ServerId, StatusAck, WorkerAlive,
-    WorkerStatus,
+    WorkerStatus, quote,
 };
 
 const LOAN_FORM: &str = "1 to 64 printable characters without blanks";
@@ -156,12 +156,39 @@ fn native(fields: &Fields, worker: &ServerId) -> Option<NativeWorker> {
     Some(native)
 }
 
-/// Whether the line is `STATUS` `OK` or `NOK`.
+/// Values of `STATUS` that describe a worker or a task that has not ended.
+const NO_RESULT: [&str; 12] = [
+    "ALIVE",
+    "ASSIGNED",
+    "BUSY",
+    "HEARTBEAT",
+    "IDLE",
+    "NEW",
+    "PENDING",
+    "PROCESSING",
+    "QUEUED",
+    "READY",
+    "RUNNING",
+    "WORKING",
+];
+
+/// Whether the line reports a result: `STATUS` `OK` or `NOK`, or another word of a foreign worker, which counts as `NOK`.
 pub(super) fn is_status(fields: &Fields) -> bool {
-    is_word(status(fields), &["OK", "NOK"])
+    let said = status(fields).filter(|(word, _)| !word.is_empty());
+    let is_about_query = || match task(fields) {
+        None => worker(fields).is_some() && either(fields, "TYPE", "type").is_none(),
+        task => is_word(task, &["QUERY"]) && (worker(fields).is_some() || either(fields, "USER", "user").is_none()),
+    };
+    is_word(said, &["OK", "NOK"])
+        || (said.is_some() && !is_word(said, &NO_RESULT) && is_about_query() && !is_alive(fields) && !is_native(fields))
 }
 
-/// Reads `STATUS` `OK` or `NOK`. `None` if the ID of the worker or the attempt is invalid, or if the result is longer than [`MAX_JSON_BYTES`].
+/// Whether a result comes from a native worker.
+fn is_native(fields: &Fields) -> bool {
+    !fields.is_absent("JOB_ID") && fields.text("JOB_ID") != Some("")
+}
+
+/// Reads a result. `None` if the ID or the attempt of a native worker is invalid, or if the result is longer than [`MAX_JSON_BYTES`].
 ///
 /// `before` is the worker that last reported on this link. Its ID is reused instead of copied.
 pub(super) fn worker_status(fields: &Fields, before: Option<&ServerId>) -> Option<(Body, Shape)> {
@@ -171,13 +198,12 @@ pub(super) fn worker_status(fields: &Fields, before: Option<&ServerId>) -> Optio
         _ => worker(fields),
     };
     let silent = worker.is_none() && fields.is_absent("WORKER_UUID") && fields.is_absent("worker_uuid");
-    if worker.is_none() && !silent {
-        return None;
-    }
     let attempt = attempt(fields);
-    if attempt.is_none() && !fields.is_absent("JOB_ID") {
+    if is_native(fields) && (attempt.is_none() || (worker.is_none() && !silent)) {
         return None;
     }
+    let is_known = word.eq_ignore_ascii_case("OK") || word.eq_ignore_ascii_case("NOK");
+    let unknown = || format!("the worker answered `{}`, which is neither OK nor NOK", quote(word, 40));
     let result = match fields.raw("RESULT") {
         Some(result) if result.len() > MAX_JSON_BYTES => return None,
         Some(result) => Some(Json::trusted(result)),
@@ -188,7 +214,7 @@ pub(super) fn worker_status(fields: &Fields, before: Option<&ServerId>) -> Optio
         worker,
         ok: word.eq_ignore_ascii_case("OK"),
         result,
-        detail: fields.text("DETAIL").map(str::to_owned),
+        detail: if is_known { fields.text("DETAIL").map(str::to_owned) } else { Some(unknown()) },
         retry: fields.flag("RETRY").unwrap_or(true),
         attempt,
     };
@@ -201,7 +227,7 @@ pub(super) fn worker_status(fields: &Fields, before: Option<&ServerId>) -> Optio
 /// `None` if the line is valid, or if the worker is foreign and may not expect an error.
 pub(super) fn native_fault(fields: &Fields) -> Option<Fault> {
     let native = match is_status(fields) {
-        true => !fields.is_absent("JOB_ID"),
+        true => is_native(fields),
         false => is_alive(fields) && !fields.is_absent("SLOTS"),
     };
     let check = |line: &Parts| {

@@ -54,8 +54,9 @@ pub(super) fn read(kind: Kind, text: &str, fields: &Fields) -> Result<(Message, 
         return Err(loose::STANDS_TWICE);
     }
     let mut said = Loose::read(text).ok_or("it is no JSON object")?;
-    let payload = said.maybe(&["payload"], |raw| Parts::read(raw).ok(), "an envelope whose `payload` is no object")?;
+    let payload = said.maybe(&["payload"], |raw| Parts::read(raw).ok())?;
     let id = mark(&said, fields)?;
+    let shape = shape(&said, fields);
     // Look for each field in the payload first, then beside it.
     if let Some(payload) = payload {
         said.0.insert(0, payload);
@@ -71,27 +72,37 @@ pub(super) fn read(kind: Kind, text: &str, fields: &Fields) -> Result<(Message, 
         Kind::Returned => Body::Returned(Box::new(returned(&said, line)?)),
         Kind::Ack => Body::StatusAck(Box::new(StatusAck { worker: said.id(WORKER)?, attempt: None })),
     };
-    Ok((Message { id, body }, shape(fields)))
+    Ok((Message { id, body }, shape))
 }
 
 /// The request ID and the shape of an envelope. Both can be read even if the rest is invalid.
 pub(super) fn outside(text: &str, fields: &Fields) -> (Option<RequestId>, Shape) {
-    (Loose::read(text).and_then(|around| mark(&around, fields).ok().flatten()), shape(fields))
+    let around = Loose::read(text).unwrap_or(Loose(Vec::new()));
+    (mark(&around, fields).ok().flatten(), shape(&around, fields))
 }
 
 fn mark(around: &Loose, fields: &Fields) -> Result<Option<RequestId>, Why> {
-    let id = around.value(&["request_id"])?.and_then(loose::text).and_then(RequestId::new);
+    let id = around.0.iter().find_map(|line| line.any_case("request_id").transpose()).transpose();
+    // Even an empty one is repeated in the answer.
+    let id = id.map_err(|_| loose::STANDS_TWICE)?.and_then(loose::text).and_then(RequestId::new);
     Ok(id.or_else(|| RequestId::new(fields.text("ID")?)))
 }
 
-fn shape(fields: &Fields) -> Shape {
-    if fields.is_absent("type") { Shape::UpperEnvelope } else { Shape::Envelope }
+fn shape(around: &Loose, fields: &Fields) -> Shape {
+    let payload = around.maybe(&["payload"], |raw| Parts::read(raw).ok()).ok().flatten();
+    let has = |is_case: fn(char) -> bool| payload.iter().flat_map(Parts::all).any(|(key, _)| key.contains(is_case));
+    if fields.is_absent("type") {
+        Shape::UpperEnvelope
+    } else if has(char::is_uppercase) && !has(char::is_lowercase) {
+        Shape::UpperPayload
+    } else {
+        Shape::Envelope
+    }
 }
 
 /// A name. An invalid one counts as absent.
 fn name(said: &Loose, keys: &[&str]) -> Result<Option<String>, Why> {
-    let name = said.value(keys)?.and_then(loose::text);
-    Ok(name.filter(|name| is_valid_name(name)).map(|name| name.into_owned()))
+    said.maybe(keys, |raw| loose::text(raw).filter(|name| is_valid_name(name)).map(|name| name.into_owned()))
 }
 
 /// The keys for the ID of the master that speaks.
@@ -99,22 +110,15 @@ const MASTER: &[&str] = &["master_id", "master_uuid", "server_uuid"];
 const WORKER: &[&str] = &["worker_id", "worker_uuid"];
 
 const REQUESTER: Why = "a request_help whose `master_id` is no string of 1 to 128 bytes without control characters";
-const LOAD: Why = "a request_help whose `current_load` is no whole number";
-const CAPACITY: Why = "a request_help whose `capacity` is no whole number";
-const NEEDED: Why = "a request_help whose `workers_needed` is no whole number";
 
 fn request_help(said: &Loose, line: &Parts) -> Result<LoanRequest, Why> {
-    let number = |keys: &[&str], why| said.maybe(keys, loose::whole, why);
+    let number = |keys: &[&str]| said.maybe(keys, loose::whole);
     let address = said.address(
         &["master_address", "reply_address"],
         &[("master_host", "master_port"), ("host", "port"), ("target_host", "target_port")],
     )?;
-    let has_host = said.value(&["master_host", "host", "target_host"])?.is_some();
-    let port = match address.is_none() && !has_host {
-        true => said.port(&["master_port", "port", "target_port"])?,
-        false => None,
-    };
-    let needed = number(&["workers_needed", "needed"], NEEDED)?.unwrap_or(1);
+    let port = said.maybe(&["master_port", "port", "target_port"], loose::port)?.filter(|_| address.is_none());
+    let needed = number(&["workers_needed", "needed"])?.unwrap_or(1);
     let mut master = said.need(MASTER, loose::id, REQUESTER)?;
     let name = name(said, &["master_name"])?;
     // Some masters send their name as `master_id`, and their ID as `master_uuid`.
@@ -129,8 +133,8 @@ fn request_help(said: &Loose, line: &Parts) -> Result<LoanRequest, Why> {
         name,
         address,
         port,
-        load: number(&["current_load"], LOAD)?.unwrap_or_default(),
-        capacity: number(&["capacity", "saturation_threshold"], CAPACITY)?.unwrap_or_default(),
+        load: number(&["current_load"])?.unwrap_or_default(),
+        capacity: number(&["capacity", "saturation_threshold"])?.unwrap_or_default(),
         needed: u32::try_from(needed.clamp(1, most)).unwrap_or(MAX_WORKERS_NEEDED),
         dialect: None,
         native: native_request(line)?,
@@ -149,16 +153,12 @@ fn native_request(line: &Parts) -> Result<Option<NativeLoanRequest>, Why> {
     Ok(Some(NativeLoanRequest { services: items.unwrap_or_default().into_iter().filter_map(service).collect(), group }))
 }
 
-const DETAILS: Why = "a response_accepted whose `worker_details` is no list of workers";
 const OFFERED: Why = "a response_accepted without `workers_offered` and `worker_details`; expected a number and a list";
 
 fn accepted(said: &Loose, line: &Parts) -> Result<LoanAnswer, Why> {
-    let details = said.maybe(
-        &["worker_details", "workers_uuid", "workers"],
-        |raw| loose::list(raw, MAX_WORKERS_NEEDED as usize),
-        DETAILS,
-    )?;
-    let offered = said.maybe(&["workers_offered"], loose::whole, OFFERED)?;
+    let details = said
+        .maybe(&["worker_details", "workers_uuid", "workers"], |raw| loose::list(raw, MAX_WORKERS_NEEDED as usize))?;
+    let offered = said.maybe(&["workers_offered"], loose::whole)?;
     if details.is_none() && offered.is_none() {
         return Err(OFFERED);
     }
@@ -196,8 +196,7 @@ fn terms(line: &Parts) -> Result<Vec<(ServerId, OfferTerms)>, Why> {
 }
 
 fn rejected(said: &Loose) -> Result<LoanAnswer, Why> {
-    let why = "a response_rejected without `reason`; expected a string";
-    let reason = said.need(&["reason"], loose::text, why)?.into_owned();
+    let reason = said.maybe(&["reason"], loose::text)?.unwrap_or("refused".into()).into_owned();
     Ok(LoanAnswer::Rejected { master: said.id(MASTER)?, reason })
 }
 
@@ -230,10 +229,9 @@ fn release(said: &Loose, line: &Parts) -> Result<WorkerMove, Why> {
         ("original_master_ip", "original_master_port"),
     ];
     let target = said.address(&whole, &halves)?;
-    // The order names a master, but its address is invalid. Without a target the worker would go home, so reject the order.
-    if target.is_none()
-        && said.value(&["original_master_address", "return_to_master_host", "original_master_host"])?.is_some()
-    {
+    let native = native_move(line)?;
+    // A native order without a target tells a worker at home to stay, so one with an invalid address is rejected.
+    if native.is_some() && target.is_none() && said.has(&["original_master_address", "return_to_master_host"])? {
         return Err(HOME);
     }
     Ok(WorkerMove {
@@ -243,7 +241,7 @@ fn release(said: &Loose, line: &Parts) -> Result<WorkerMove, Why> {
         target_name: name(said, &["original_master_name", "return_to_master_name"])?,
         dialect: None,
         registers: false,
-        native: native_move(line)?,
+        native,
     })
 }
 

@@ -29,10 +29,7 @@ pub(crate) fn why_ignored(line: &[u8]) -> &'static str {
     } else if fields.duplicate().is_some() {
         "a field stands twice in it"
     } else if cycle::is_status(&fields) {
-        match nameless && !absent(["WORKER_UUID", "worker_uuid"]) {
-            true => "a STATUS whose WORKER_UUID is no string of 1 to 128 bytes without control characters",
-            false => "a STATUS with a RESULT of more than 60 KiB",
-        }
+        "a STATUS with a RESULT of more than 60 KiB"
     } else if cycle::is_alive(&fields) {
         match (nameless, absent(["WORKER_UUID", "worker_uuid"])) {
             (true, true) => "WORKER ALIVE without WORKER_UUID; expected the id of the worker",
@@ -89,7 +86,6 @@ mod tests {
             (r#"{"WORKER":"Alive","SERVER_UUID":"Master_B"}"#, "without WORKER_UUID"),
             (r#"{"WORKER":"ALIVE","WORKER_UUID":""}"#, "WORKER_UUID is no string"),
             (r#"{"WORKER":"ALIVE","WORKER_UUID":["W"]}"#, "WORKER_UUID is no string"),
-            (r#"{"STATUS":"OK","TASK":"QUERY","WORKER_UUID":{}}"#, "STATUS whose WORKER_UUID"),
             (r#"{"type":"request_kitchen","payload":{}}"#, "a `type` that is not known"),
             (r#"{"type":"a","type":"b"}"#, "stands twice"),
             (r#"{"TASK":"REDIRECT","SERVER_REDIRECT":{"ip":"127.0.0.1","port":0}}"#, "SERVER_REDIRECT"),

@@ -2,7 +2,8 @@
 //!
 //! Keys may have any letter case, and may be in the payload or beside it. Numbers may be strings. An address may be one field or two.
 //!
-//! No error is sent in reply. A missing or invalid field is described in one sentence for the log.
+//! An empty, null or unusable field counts as absent, so the next key that may hold the value is tried. No error is sent in reply: a
+//! required field that is absent is described in one sentence for the log.
 
 use std::borrow::Cow;
 
@@ -26,60 +27,45 @@ impl<'a> Loose<'a> {
         Some(Loose(vec![Parts::read(text).ok()?]))
     }
 
-    /// The first of `keys` that is present, as the ID of a master or a worker. An invalid one counts as absent.
-    pub(super) fn id(&self, keys: &[&str]) -> Result<Option<ServerId>, Why> {
-        Ok(self.value(keys)?.and_then(id))
-    }
-
-    /// The value of the first of `keys` that is present, as written.
-    pub(super) fn value(&self, keys: &[&str]) -> Result<Option<&'a str>, Why> {
+    /// The first value of `keys` that `read` accepts.
+    pub(super) fn maybe<T>(&self, keys: &[&str], read: impl Fn(&'a str) -> Option<T>) -> Result<Option<T>, Why> {
         for key in keys {
             for parts in &self.0 {
-                if let Some(raw) = parts.any_case(key).map_err(|Twice| STANDS_TWICE)? {
-                    return Ok(Some(raw));
+                let raw = parts.any_case(key).map_err(|Twice| STANDS_TWICE)?;
+                if let Some(value) = raw.filter(|raw| *raw != "\"\"").and_then(&read) {
+                    return Ok(Some(value));
                 }
             }
         }
         Ok(None)
     }
 
-    /// Reads the first of `keys` that is present. Fails with `why` if `read` returns `None`.
-    pub(super) fn maybe<T>(
-        &self,
-        keys: &[&str],
-        read: impl FnOnce(&'a str) -> Option<T>,
-        why: Why,
-    ) -> Result<Option<T>, Why> {
-        self.value(keys)?.map(|raw| read(raw).ok_or(why)).transpose()
+    /// Like [`Loose::maybe`], but fails with `why` if there is no such value.
+    pub(super) fn need<T>(&self, keys: &[&str], read: impl Fn(&'a str) -> Option<T>, why: Why) -> Result<T, Why> {
+        self.maybe(keys, read)?.ok_or(why)
     }
 
-    /// Like [`Loose::maybe`], but also fails with `why` if none of `keys` is present.
-    pub(super) fn need<T>(&self, keys: &[&str], read: impl FnOnce(&'a str) -> Option<T>, why: Why) -> Result<T, Why> {
-        self.maybe(keys, read, why)?.ok_or(why)
+    /// Whether one of `keys` has a value of any type.
+    pub(super) fn has(&self, keys: &[&str]) -> Result<bool, Why> {
+        Ok(self.maybe(keys, Some)?.is_some())
     }
 
-    /// The first valid address among the fields `whole`, or else among the pairs of host and port in `halves`.
-    ///
-    /// An invalid address counts as absent.
+    /// The ID of a master or a worker.
+    pub(super) fn id(&self, keys: &[&str]) -> Result<Option<ServerId>, Why> {
+        self.maybe(keys, id)
+    }
+
+    /// The first address among the fields `whole`, or else among the pairs of host and port in `halves`.
     pub(super) fn address(&self, whole: &[&str], halves: &[(&str, &str)]) -> Result<Option<Address>, Why> {
-        for key in whole {
-            if let Some(address) = self.value(&[key])?.and_then(address) {
-                return Ok(Some(address));
-            }
+        if let Some(address) = self.maybe(whole, address)? {
+            return Ok(Some(address));
         }
-        for (host, port) in halves {
-            if let (Some(host), Some(port)) = (self.value(&[host])?, self.value(&[port])?)
-                && let (Some(host), Some(port)) = (text(host).and_then(|text| text.parse().ok()), self::port(port))
-            {
+        for (host_key, port_key) in halves {
+            if let (Some(host), Some(port)) = (self.maybe(&[host_key], host)?, self.maybe(&[port_key], port)?) {
                 return Ok(Some(Address { host, port }));
             }
         }
         Ok(None)
-    }
-
-    /// The first of `keys` that is present, as a port. An invalid port counts as absent.
-    pub(super) fn port(&self, keys: &[&str]) -> Result<Option<u16>, Why> {
-        Ok(self.value(keys)?.and_then(port))
     }
 }
 
@@ -109,23 +95,27 @@ pub(super) fn whole(raw: &str) -> Option<u64> {
     text.parse().ok().filter(|_| !text.starts_with('+'))
 }
 
-fn port(raw: &str) -> Option<u16> {
+fn host(raw: &str) -> Option<Host> {
+    text(raw)?.parse().ok()
+}
+
+pub(super) fn port(raw: &str) -> Option<u16> {
     whole(raw).and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0)
 }
 
 /// An address: a string `host:port`, or an object with `ip` and `port`.
 pub(super) fn address(raw: &str) -> Option<Address> {
     if raw.starts_with('{') {
-        let parts = Loose::read(raw)?;
-        let host = parts.value(&["ip", "host", "address"]).ok()??;
-        let host: Host = text(host)?.parse().ok()?;
-        return Some(Address { host, port: parts.port(&["port"]).ok()?? });
+        return Loose::read(raw)?.address(&[], &[("ip", "port"), ("host", "port"), ("address", "port")]).ok()?;
     }
     text(raw)?.trim().parse().ok()
 }
 
-/// The first items of a list, at most `most`.
+/// The first items of a list, at most `most`. A single worker counts as a list of one.
 pub(super) fn list(raw: &str, most: usize) -> Option<Vec<&str>> {
+    if raw.starts_with(['"', '{']) {
+        return worker(raw).map(|_| vec![raw]);
+    }
     let items: Vec<&RawValue> = serde_json::from_str(raw).ok()?;
     Some(items.into_iter().take(most).map(RawValue::get).collect())
 }

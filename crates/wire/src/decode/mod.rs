@@ -62,6 +62,8 @@ pub(super) enum Shape {
     Envelope,
     /// An envelope of 2026/1 with upper-case keys.
     UpperEnvelope,
+    /// An envelope of 2026/1 in which only the keys inside `payload` are in upper case.
+    UpperPayload,
     /// A line about loans in the form of 2025/2.
     Older,
     /// A line about loans in the form of the drafts of 2025/2.

@@ -32,6 +32,9 @@ const TASKS: [(&str, Kind); 4] = [
     ("COMMAND_RELEASE", Kind::CommandRelease),
 ];
 
+/// The keys for a list of workers.
+const WORKERS: &[&str] = &["WORKERS_UUID", "WORKERS", "WORKER_UUID"];
+
 const RESPONSES: [(&str, Kind); 4] = [
     ("AVAILABLE", Kind::Available),
     ("UNAVAILABLE", Kind::Unavailable),
@@ -69,7 +72,7 @@ pub(super) fn of_lower_task(task: &str, fields: &Fields) -> Option<Kind> {
 /// The shape of a request for workers. It can be read even if the request is invalid.
 pub(super) fn shape_of_request(text: &str, fields: &Fields) -> Shape {
     let line = Loose::read(text);
-    let has = |key: &str| line.as_ref().is_some_and(|line| line.value(&[key]).is_ok_and(|value| value.is_some()));
+    let has = |key: &str| line.as_ref().is_some_and(|line| line.has(&[key]) == Ok(true));
     let draft = !has("REQUESTOR_INFO") && has("WORKERS_NEEDED");
     shape(if draft { Shape::Draft } else { Shape::Older }, fields)
 }
@@ -90,7 +93,7 @@ pub(super) fn read(kind: Kind, text: &str, fields: &Fields) -> Result<(Body, Sha
     let body = match kind {
         Kind::WorkerRequest => return worker_request(&line).map(|(body, found)| (body, shape(found, fields))),
         Kind::WorkerResponse => return Ok((worker_response(&line)?, shape(Shape::Draft, fields))),
-        Kind::Available => Body::LoanAnswer(Box::new(available(&line, &["WORKERS_UUID", "WORKERS"])?)),
+        Kind::Available => Body::LoanAnswer(Box::new(available(&line)?)),
         Kind::Unavailable => Body::LoanAnswer(Box::new(unavailable(&line)?)),
         Kind::Redirect => Body::Move(Box::new(redirect(&line)?)),
         Kind::Return => Body::Move(Box::new(back(&line)?)),
@@ -110,24 +113,16 @@ fn master(line: &Loose) -> Result<Option<ServerId>, Why> {
 }
 
 fn worker_request(line: &Loose) -> Result<(Body, Shape), Why> {
-    let why = "a WORKER_REQUEST whose `REQUESTOR_INFO` is no object of ip, port and needed";
-    let info = line.maybe(&["REQUESTOR_INFO"], Loose::read, why)?;
+    let info = line.maybe(&["REQUESTOR_INFO"], Loose::read)?;
     let is_draft = info.is_none();
-    if is_draft && line.value(&["WORKERS_NEEDED"])?.is_none() {
+    if is_draft && !line.has(&["WORKERS_NEEDED"])? {
         return Err("a WORKER_REQUEST without `REQUESTOR_INFO`; expected an object of ip, port and needed");
     }
-    let (mut address, mut port, mut needed) = (None, None, None);
-    if let Some(info) = &info {
-        address = info.address(&[], &[("ip", "port"), ("host", "port"), ("address", "port")])?;
-        let has_host = info.value(&["ip", "host", "address"])?.is_some();
-        port = if address.is_none() && !has_host { info.port(&["port"])? } else { None };
-        needed = info.value(&["needed", "workers_needed"])?;
-    }
-    if needed.is_none() {
-        needed = line.value(&["WORKERS_NEEDED", "NEEDED"])?;
-    }
-    let why = "a WORKER_REQUEST that needs no whole number of workers";
-    let needed = needed.map(|raw| loose::whole(raw).ok_or(why)).transpose()?.unwrap_or(1);
+    let info = info.unwrap_or(Loose(Vec::new()));
+    let address = line.address(&["REQUESTOR_INFO"], &[])?;
+    let port = info.maybe(&["port"], loose::port)?.filter(|_| address.is_none());
+    let needed = info.maybe(&["needed", "workers_needed"], loose::whole)?;
+    let needed = needed.or(line.maybe(&["WORKERS_NEEDED", "NEEDED"], loose::whole)?).unwrap_or(1);
     let request = LoanRequest {
         master: master(line)?,
         name: None,
@@ -147,23 +142,23 @@ fn worker_response(line: &Loose) -> Result<Body, Why> {
     let why = "a WORKER_RESPONSE whose `STATUS` is not ACK or NACK";
     let status = line.need(&["STATUS"], loose::text, why)?;
     let answer = match () {
-        () if status.eq_ignore_ascii_case("ACK") => available(line, &["WORKERS", "WORKERS_UUID"])?,
+        () if status.eq_ignore_ascii_case("ACK") => available(line)?,
         () if status.eq_ignore_ascii_case("NACK") => unavailable(line)?,
         () => return Err(why),
     };
     Ok(Body::LoanAnswer(Box::new(answer)))
 }
 
-fn available(line: &Loose, keys: &[&str]) -> Result<LoanAnswer, Why> {
+fn available(line: &Loose) -> Result<LoanAnswer, Why> {
     let why = "an offer of workers whose `WORKERS_UUID` is no list of their ids";
-    let workers = line.need(keys, |raw| loose::ids(raw, MAX_WORKERS_NEEDED as usize), why)?;
+    let workers = line.need(WORKERS, |raw| loose::ids(raw, MAX_WORKERS_NEEDED as usize), why)?;
     let offered = u32::try_from(workers.len()).unwrap_or(MAX_WORKERS_NEEDED);
     let workers = workers.into_iter().map(|worker| OfferedWorker { worker, address: None, terms: None }).collect();
     Ok(LoanAnswer::Accepted { master: master(line)?, offered, workers, dialect: Some(LoanForm::Older) })
 }
 
 fn unavailable(line: &Loose) -> Result<LoanAnswer, Why> {
-    let reason = line.value(&["REASON"])?.and_then(loose::text);
+    let reason = line.maybe(&["REASON"], loose::text)?;
     let reason = reason.map_or_else(|| "UNAVAILABLE".to_owned(), |reason| reason.into_owned());
     Ok(LoanAnswer::Rejected { master: master(line)?, reason })
 }
@@ -175,13 +170,7 @@ fn redirect(line: &Loose) -> Result<WorkerMove, Why> {
 }
 
 fn back(line: &Loose) -> Result<WorkerMove, Why> {
-    let keys = ["SERVER_RETURN", "HOME_MASTER", "TARGET_MASTER"];
-    let target = line.address(&keys, &[])?;
-    // The order names a master, but its address is invalid. Without a target the worker would go home, so reject the order.
-    if target.is_none() && line.value(&keys)?.is_some() {
-        return Err("a RETURN whose `SERVER_RETURN` is no object of ip and port");
-    }
-    Ok(moved(MoveKind::Return, target))
+    Ok(moved(MoveKind::Return, line.address(&["SERVER_RETURN", "HOME_MASTER", "TARGET_MASTER"], &[])?))
 }
 
 fn moved(kind: MoveKind, target: Option<crate::Address>) -> WorkerMove {
@@ -193,5 +182,5 @@ fn workers(line: &Loose) -> Result<Vec<ServerId>, Why> {
     // As many IDs as fit into a line. A master that has lent more workers sends several lines.
     let most = MAX_LINE_BYTES;
     let why = "a release of workers without `WORKERS_UUID`; expected a list of their ids";
-    line.need(&["WORKERS_UUID", "WORKERS"], |raw| loose::ids(raw, most), why)
+    line.need(WORKERS, |raw| loose::ids(raw, most), why)
 }

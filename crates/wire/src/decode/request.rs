@@ -222,6 +222,8 @@ impl Request<'_, '_> {
             (Some(_), _, _) => Shape::Native,
             (None, Some(_), _) => Shape::Uuid,
             (None, None, Some(_)) => Shape::Id,
+            // A sender that has no usable id yet still reads the answer under the key of its generation.
+            (None, None, None) if self.fields.stands("SERVER_UUID") || self.fields.stands("WORKER_UUID") => Shape::Uuid,
             (None, None, None) => Shape::Plain,
         };
         let listens = if presence.is_none() { cycle::listening(self.fields) } else { None };

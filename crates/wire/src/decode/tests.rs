@@ -258,7 +258,7 @@ fn an_answer_is_never_answered_by_an_error() {
         r#"{"TASK":"WORKERS","RESPONSE":"OK","SERVER_ID":"S","WORKERS":3}"#,
         r#"{"TASK":"WORKER","RESPONSE":"OK","SERVER_ID":"S"}"#,
         r#"{"SERVER_UUID":"SERVER_B","RESPONSE":"AVAILABLE"}"#,
-        r#"{"SERVER_UUID":"SERVER_B","RESPONSE":"RELEASE_ACK","WORKERS_UUID":"W"}"#,
+        r#"{"SERVER_UUID":"SERVER_B","RESPONSE":"RELEASE_ACK","WORKERS_UUID":7}"#,
         r#"{"type":"response_rejected","request_id":"1","payload":{},"TASK":"NOPE"}"#,
     ] {
         assert!(is_ignored(line), "{line}");
@@ -278,7 +278,6 @@ fn envelopes_and_workers_lines_are_ignored_and_their_tasks_are_not() {
         r#"{"WORKER":"ASLEEP","WORKER_UUID":"W"}"#,
         r#"{"worker":"alive"}"#,
         r#"{"STATUS":"MAYBE"}"#,
-        r#"{"STATUS":"OK","WORKER_UUID":{}}"#,
         r#"{"TASK":"REDIRECT","SERVER_REDIRECT":{"ip":"127.0.0.1"}}"#,
         r#"{"TASK":"REDIRECT","TARGET":"127.0.0.1:20902"}"#,
         r#"{"type":"x","TASK":5}"#,

@@ -62,12 +62,10 @@ pub(super) fn meaning(body: &Body, outbound: bool, works: bool) -> Meaning {
         (Body::Pong { .. } | Body::ElectionAck { .. }, true, _) => Meaning::Stray,
         // Some masters give out work in reply to a heartbeat.
         (Body::Query { .. }, true, false) => Meaning::Message,
-        // Questions about loans come on accepted links, and answers on links that this node opened.
-        (Body::LoanRequest(_) | Body::Register(_) | Body::Release(_) | Body::Returned(_), true, _) => Meaning::Stray,
+        // A foreign master may ask about loans and give orders on any link, and the core checks whether it may. Answers come on links
+        // that this node opened.
+        (Body::Register(_), true, _) | (Body::LoanRequest(_) | Body::Returned(_), true, true) => Meaning::Stray,
         (Body::LoanAnswer(_), false, _) => Meaning::Stray,
-        // On a link that this node opened, only a worker gets orders to move. On an accepted link, they are for a worker that listens.
-        // A node that is no worker does not answer them.
-        (Body::Move(_), true, false) => Meaning::Stray,
         // This is a foreign master's order to its worker. The master would not understand an answer.
         (Body::WhereTo { .. }, true, true) => Meaning::Stray,
         _ => Meaning::Message,
@@ -109,7 +107,7 @@ pub(super) fn shown(form: Option<Form>, body: &Body, shape: Shape) -> Option<For
         Shape::Plain if matches!(body, Body::Piggyback(_)) => Form::Piggyback,
         Shape::Plain if matches!(body, Body::Version1(_)) => Form::Version1,
         Shape::Plain | Shape::Id | Shape::Uuid => return form,
-        Shape::Envelope | Shape::UpperEnvelope => return form,
+        Shape::Envelope | Shape::UpperEnvelope | Shape::UpperPayload => return form,
         Shape::Older | Shape::Draft | Shape::LowerOlder | Shape::LowerDraft => return form,
     };
     if form == Some(Form::Native) && !matches!(body, Body::WorkerAlive(_)) {

@@ -3,11 +3,11 @@
 use super::cycle::{self, Form, Meaning};
 use super::loans::{self, Held, Known};
 use super::opening::{self, Opening};
-use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen2026_1, native, seed};
+use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen2026_1, native, seed, spelling};
 use crate::classroom::version1;
 use crate::course::{Envelope, VERSION};
 use crate::decode::{Shape, Undecoded, jobs, read_from, refusal, why_ignored, wrong_answer};
-use crate::encode::encode;
+use crate::encode::{encode, query};
 use crate::framing::line::{Framed, Lines, is_blank};
 use crate::time::Time;
 use crate::{
@@ -52,6 +52,8 @@ pub struct Edge {
     form: Option<Form>,
     /// The form of messages about loans on this link, once it is known.
     loan_form: Option<LoanForm>,
+    /// The shape of the last envelope received.
+    envelope: Option<Shape>,
     /// The ID that recurs on this link: that of the worker that last reported here, which is kept for reuse. In the form
     /// `Piggyback` it is that of this node, for the answers.
     usual_id: Option<Box<ServerId>>,
@@ -109,6 +111,7 @@ impl Edge {
             spoken: None,
             form: cycle::of_dialect(ours),
             loan_form: None,
+            envelope: None,
             usual_id: None,
             held: None,
         }
@@ -254,6 +257,13 @@ impl Edge {
             Body::Query { user } if self.form == Some(Form::Piggyback) => {
                 Piggyback::Ack(Some(user.clone())).write(self.usual_id.as_deref(), out)
             }
+            Body::QueryWith(params) => {
+                let start = out.len();
+                self.render_in_form(&Message { id: message.id.clone(), body: query::plain(params) }, out);
+                if self.form != Some(Form::Piggyback) {
+                    query::add_other_keys(params, start, out);
+                }
+            }
             Body::NoTask if self.form == Some(Form::Piggyback) => {
                 Piggyback::Ack(None).write(self.usual_id.as_deref(), out)
             }
@@ -263,11 +273,13 @@ impl Edge {
                     self.side = Side::Works;
                 }
                 let known = Known { shown: self.loan_form, told: self.ours, cycle: self.form };
-                match loans::render(message, known, out) {
-                    // Until the other side answers, the first message about loans decides the form.
-                    Some(form) => self.loan_form = self.loan_form.or(Some(form)),
-                    None => cycle::render(message, self.form, out),
-                }
+                let start = out.len();
+                let Some(form) = loans::render(message, known, out) else {
+                    return cycle::render(message, self.form, out);
+                };
+                spelling::respell(body, self.envelope, start, out);
+                // Until the other side answers, the first message about loans decides the form.
+                self.loan_form = self.loan_form.or(Some(form));
             }
         }
     }
@@ -461,6 +473,8 @@ impl Edge {
             body => {
                 self.form = cycle::shown(self.form, body, shape);
                 self.loan_form = LoanForm::of(shape).or(self.loan_form);
+                self.envelope =
+                    matches!(shape, Shape::Envelope | Shape::UpperPayload).then_some(shape).or(self.envelope);
                 // 2025/2 and 2026/1 have the same heartbeats. Only the messages about loans show that it is 2025/2.
                 if matches!(shape, Shape::Older | Shape::Draft | Shape::LowerOlder | Shape::LowerDraft)
                     && self.spoken != Some(Dialect::Native)
@@ -519,7 +533,7 @@ impl Edge {
             Shape::Lower => gen2026_1::lower_alive(&answer.server_id, id, out),
             Shape::Native => encode(message, out),
             // Heartbeats never have these forms.
-            Shape::Envelope | Shape::UpperEnvelope => encode(message, out),
+            Shape::Envelope | Shape::UpperEnvelope | Shape::UpperPayload => encode(message, out),
             Shape::Older | Shape::Draft | Shape::LowerOlder | Shape::LowerDraft => encode(message, out),
         }
     }

@@ -18,7 +18,7 @@ impl LoanForm {
     /// The form that the shape of a line shows. `None` if the line is not about loans.
     pub(super) fn of(shape: Shape) -> Option<LoanForm> {
         match shape {
-            Shape::Envelope => Some(LoanForm::Envelope),
+            Shape::Envelope | Shape::UpperPayload => Some(LoanForm::Envelope),
             Shape::UpperEnvelope => Some(LoanForm::UpperEnvelope),
             Shape::Older => Some(LoanForm::Older),
             Shape::Draft => Some(LoanForm::Draft),
@@ -168,7 +168,7 @@ fn borrowed_alive(registration: &Registration, out: &mut Vec<u8>) {
 /// Changes the letter case of all keys in a line, and of the values of the keys in `words`.
 ///
 /// The line must be compact and have no escapes in its keys, as lines have that were just written.
-fn recase(line: &mut [u8], turn: fn(&mut [u8]), words: &[&str]) {
+pub(super) fn recase(line: &mut [u8], turn: fn(&mut [u8]), words: &[&str]) {
     let mut at = 0;
     let mut is_word = false;
     while let Some(begin) = line[at..].iter().position(|byte| *byte == b'"').map(|quote| at + quote + 1) {
@@ -501,7 +501,7 @@ mod tests {
     fn a_request_that_cannot_be_read_is_refused_in_the_form_in_which_it_came() {
         for (line, mark, refusal) in [
             (
-                r#"{"type":"request_help","request_id":"r","payload":{"master_id":"A","workers_needed":-1}}"#,
+                r#"{"type":"request_help","request_id":"r","payload":{"master_id":[]}}"#,
                 Some("r"),
                 r#"{"type":"response_rejected","request_id":"r","payload":{"reason":"refused"}}"#,
             ),
@@ -516,7 +516,11 @@ mod tests {
                 r#"{"type":"response_rejected","payload":{"reason":"refused"}}"#,
             ),
             (r#"{"TASK":"WORKER_REQUEST","REQUESTOR_INFO":7}"#, None, r#"{"RESPONSE":"UNAVAILABLE"}"#),
-            (r#"{"TASK":"WORKER_REQUEST","WORKERS_NEEDED":-1}"#, None, r#"{"TASK":"WORKER_RESPONSE","STATUS":"NACK"}"#),
+            (
+                r#"{"TASK":"WORKER_REQUEST","WORKERS_NEEDED":1,"WORKERS_NEEDED":2}"#,
+                None,
+                r#"{"RESPONSE":"UNAVAILABLE"}"#,
+            ),
             (r#"{"task":"worker_request"}"#, None, r#"{"response":"unavailable"}"#),
         ] {
             let mut link = Link::new(Edge::inbound());
@@ -582,7 +586,7 @@ mod tests {
     #[test]
     fn who_speaks_first_does_so_in_the_form_that_it_was_told() {
         let older = r#"{"TASK":"WORKER_REQUEST","REQUESTOR_INFO":{"ip":"10.0.0.1","port":8000,"needed":2},"WORKERS_NEEDED":2,"SERVER_UUID":"A"}"#;
-        let envelope = r#"{"type":"request_help","request_id":"r","payload":{"master_id":"A","current_load":150,"capacity":100,"workers_needed":2,"master_address":"10.0.0.1:8000","master_host":"10.0.0.1","master_port":8000,"master_uuid":"A"}}"#;
+        let envelope = r#"{"type":"request_help","request_id":"r","payload":{"master_id":"A","current_load":150,"capacity":100,"workers_needed":2,"master_address":"10.0.0.1:8000","master_host":"10.0.0.1","master_port":8000,"host":"10.0.0.1","port":8000,"master_uuid":"A","MASTER_ID":"A","CURRENT_LOAD":150,"CAPACITY":100,"WORKERS_NEEDED":2,"MASTER_ADDRESS":"10.0.0.1:8000"}}"#;
         let (old, new) = (Some(Dialect::Gen2025_2), Some(Dialect::Gen2026_1));
         let (older_form, newer_form) = (Some(LoanForm::Older), Some(LoanForm::Envelope));
         for (told, named, said) in [
@@ -613,8 +617,8 @@ mod tests {
 
     #[test]
     fn an_order_has_the_form_that_it_names_or_that_its_worker_has_shown() {
-        let redirect = r#"{"type":"command_redirect","request_id":"r","payload":{"new_master_address":"10.0.0.1:8000","new_master_host":"10.0.0.1","new_master_port":8000,"new_master_id":"A","new_master_uuid":"A"}}"#;
-        let release = r#"{"type":"command_release","request_id":"r","payload":{"original_master_address":"10.0.0.1:8000","return_to_master_host":"10.0.0.1","return_to_master_port":8000,"original_master_id":"A","original_master_uuid":"A"}}"#;
+        let redirect = r#"{"type":"command_redirect","request_id":"r","payload":{"new_master_address":"10.0.0.1:8000","new_master_host":"10.0.0.1","new_master_port":8000,"new_master_id":"A","new_master_uuid":"A","NEW_MASTER_ADDRESS":"10.0.0.1:8000","NEW_MASTER_HOST":"10.0.0.1","NEW_MASTER_PORT":8000}}"#;
+        let release = r#"{"type":"command_release","request_id":"r","payload":{"original_master_address":"10.0.0.1:8000","return_to_master_host":"10.0.0.1","return_to_master_port":8000,"original_master_id":"A","original_master_uuid":"A","ORIGINAL_MASTER_ADDRESS":"10.0.0.1:8000","RETURN_TO_MASTER_HOST":"10.0.0.1","RETURN_TO_MASTER_PORT":8000}}"#;
         let old = Some(LoanForm::Older);
         let mut link = Link::new(Edge::inbound());
         link.feed(&format!("{ALIVE}\n"));
@@ -714,7 +718,8 @@ mod tests {
             lines.iter().filter_map(understood).collect()
         };
         assert_eq!(hears(Edge::inbound), ["LoanRequest", "Move", "Release", "ReleaseAnswer", "Returned", "Loans"]);
-        assert_eq!(hears(|| Edge::outbound(None)), ["LoanAnswer", "ReleaseAnswer", "Loans"]);
+        let all = ["LoanRequest", "LoanAnswer", "Move", "Release", "ReleaseAnswer", "Returned", "StatusAck", "Loans"];
+        assert_eq!(hears(|| Edge::outbound(None)), [&all[..6], &all[7..]].concat());
         let works = || {
             let mut edge = Edge::outbound(None);
             let (worker, home, owner, listens) = (id("W"), None, None, None);
@@ -722,14 +727,14 @@ mod tests {
             edge.render(&Message::plain(Body::Register(Box::new(registration))), &mut Vec::new());
             edge
         };
-        assert_eq!(hears(works), ["LoanAnswer", "Move", "ReleaseAnswer", "StatusAck", "Loans"]);
+        assert_eq!(hears(works), ["LoanAnswer", "Move", "Release", "ReleaseAnswer", "StatusAck", "Loans"]);
         let told = || {
             let mut edge = Edge::outbound(None);
             let returned = Returned { worker: id("W"), loan_id: None };
             edge.render(&Message::plain(Body::Returned(Box::new(returned))), &mut Vec::new());
             edge
         };
-        assert_eq!(hears(told), ["LoanAnswer", "ReleaseAnswer", "StatusAck", "Loans"]);
+        assert_eq!(hears(told), all);
         // No error answers any of these lines.
         for (_, line) in lines {
             for mut link in [Link::new(Edge::inbound()), Link::new(Edge::outbound(None)), Link::new(works())] {
@@ -752,7 +757,7 @@ mod tests {
         assert_eq!(said(Some(Dialect::Gen2025_2)), r#"{"WORKER":"ALIVE","WORKER_UUID":"W","SERVER_UUID":"B"}"#);
         assert_eq!(
             said(None),
-            r#"{"type":"register_temporary_worker","request_id":"r","payload":{"worker_id":"W","worker_uuid":"W","original_master_address":"10.0.0.2:8000","original_master_id":"B"}}"#
+            r#"{"type":"register_temporary_worker","request_id":"r","payload":{"worker_id":"W","worker_uuid":"W","original_master_address":"10.0.0.2:8000","original_master_id":"B","WORKER_ID":"W","ORIGINAL_MASTER_ADDRESS":"10.0.0.2:8000"}}"#
         );
         // The answers of a foreign master to a registration are read as usual.
         let mut link = Link::new(Edge::outbound(None));

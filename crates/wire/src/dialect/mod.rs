@@ -13,6 +13,7 @@ mod memory;
 mod native;
 pub(super) mod opening;
 mod seed;
+mod spelling;
 
 pub use edge::Edge;
 pub use error_counts::ErrorCounts;

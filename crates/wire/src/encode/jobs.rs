@@ -21,7 +21,7 @@ fn usage(task: JobTask) -> (&'static str, &'static str) {
             r#"{"TASK":"CANCEL","JOB_ID":"3fa9c1d2-7-42"}"#,
         ),
         JobTask::Bury => (
-            "BURY puts the job with a JOB_ID or a KEY, which waits, aside until it is kicked.",
+            "BURY puts the job with a JOB_ID or a KEY, which waits, aside until it is retried.",
             r#"{"TASK":"BURY","JOB_ID":"3fa9c1d2-7-42"}"#,
         ),
         JobTask::Kick => (

@@ -62,7 +62,10 @@ pub(crate) fn loan_request(asked: &LoanRequest, id: Option<&RequestId>, out: &mu
             .number("workers_needed", u64::from(asked.needed));
         let payload = match (&asked.address, asked.port) {
             (Some(address), _) => {
-                payload.address("master_address", address).host_and_port("master_host", "master_port", address)
+                let payload =
+                    payload.address("master_address", address).host_and_port("master_host", "master_port", address);
+                // Some foreign lenders read only these two.
+                if asked.native.is_none() { payload.host_and_port("host", "port", address) } else { payload }
             }
             (None, Some(port)) => payload.number("master_port", u64::from(port)),
             (None, None) => payload,

@@ -9,13 +9,14 @@ mod jobs;
 pub(super) mod loans;
 mod nodes;
 mod object;
+pub(crate) mod query;
 mod report;
 #[cfg(test)]
 pub(super) mod tests;
 
 pub use object::{Object, push_number};
 pub(super) use object::{push_decimal, push_text, push_thousandths};
-pub use report::encode_report;
+pub use report::{ReportNames, encode_named_report, encode_report};
 
 use super::message::write_declared;
 use super::{Body, Message, Proof, RequestId};
@@ -37,6 +38,7 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
             }
         }
         Body::Event(event) => put_request("EVENTS", event, id, out),
+        Body::Incident(incident) => put_request("EVENTS", incident, id, out),
         Body::Error(error) => response(&error.task, "ERROR", id, out).error(error).end(),
 
         Body::Usage(task) => request(task.as_str(), id, out).end(),
@@ -54,6 +56,11 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
         Body::WorkerWelcome(welcome) => put_answer("WORKER", welcome, id, out),
         Body::TaskRequest { worker } => request("REQUEST", id, out).worker_uuid(worker.as_ref()).end(),
         Body::Query { user } => request("QUERY", id, out).json("USER", user).end(),
+        Body::QueryWith(params) => {
+            let start = out.len();
+            encode(&Message { id: id.cloned(), body: query::plain(params) }, out);
+            query::add_other_keys(params, start, out);
+        }
         Body::NoTask => request("NO_TASK", id, out).end(),
         Body::Job(order) => Object::begin(out).constant("TASK", "JOB").id(id).all(&**order).end(),
         Body::JobNeeds(needs) => put_request("NEEDS", needs, id, out),

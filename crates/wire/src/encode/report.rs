@@ -17,11 +17,25 @@ const NEIGHBOURS_END: usize = MAX_LINE_BYTES - 4 * 1024;
 /// Most bytes of the name of a machine or of another master, as JSON.
 const NAME_BYTES: usize = 1024;
 
+/// The names that people gave, which a [`Report`] lacks.
+#[derive(Clone, Debug, Default)]
+pub struct ReportNames {
+    /// `node_label`: the name of the master.
+    pub master: Option<String>,
+    /// `worker_label`: the name of each worker in [`WorkersReport::away_from_home`], in that order.
+    pub workers: Vec<Option<String>>,
+}
+
 /// Appends the report as one line, newline included. Its lists are cut so that the line is at most [`MAX_LINE_BYTES`] long.
 pub fn encode_report(report: &Report, out: &mut Vec<u8>) {
+    encode_named_report(report, &ReportNames::default(), out);
+}
+
+/// Like [`encode_report`], with names.
+pub fn encode_named_report(report: &Report, names: &ReportNames, out: &mut Vec<u8>) {
     let Report { master, machine, taken, message_id } = report;
     let farm = |farm: Object<'_>| {
-        let farm = farm.object("workers", |it| workers(it, &master.workers));
+        let farm = farm.object("workers", |it| workers(it, &master.workers, &names.workers));
         farm.object("tasks", |it| tasks(it, &master.tasks)).close();
     };
     let performance = |it: Object<'_>| {
@@ -33,6 +47,7 @@ pub fn encode_report(report: &Report, out: &mut Vec<u8>) {
     Object::begin(out)
         .text("server_uuid", master.server_id.as_str())
         .cut_text("hostname", &machine.hostname, NAME_BYTES)
+        .maybe("node_label", names.master.as_deref())
         .text("role", "master")
         .text("task", "performance_report")
         .text("timestamp", &Iso8601(*taken).to_string())
@@ -67,11 +82,12 @@ fn system(it: Object<'_>, machine: &MachineReport, usage: Permille) {
         .close();
 }
 
-fn workers(it: Object<'_>, workers: &WorkersReport) {
+fn workers(it: Object<'_>, workers: &WorkersReport, names: &[Option<String>]) {
     let count = |out| workers.away_from_home.iter().filter(|one| one.out == out).count() as u64;
-    let one = |one: &BorrowedWorker, out: &mut Vec<u8>| {
+    let one = |(nth, one): (usize, &BorrowedWorker), out: &mut Vec<u8>| {
         let it = Object::begin(out).text("direction", if one.out { "out" } else { "in" });
-        it.cut_text("peer_uuid", &one.peer, NAME_BYTES).close();
+        let name = names.get(nth).and_then(Option::as_deref);
+        it.cut_text("peer_uuid", &one.peer, NAME_BYTES).maybe("worker_label", name).close();
     };
     it.number("total_registered", workers.registered)
         .share("workers_utilization", workers.utilization)
@@ -82,7 +98,7 @@ fn workers(it: Object<'_>, workers: &WorkersReport) {
         .number("workers_failed", workers.failed)
         .number("workers_home", workers.home)
         .number("workers_available_capacity", workers.available)
-        .list("borrowed_workers", LENT_BYTES, &workers.away_from_home, one)
+        .list("borrowed_workers", LENT_BYTES, workers.away_from_home.iter().enumerate(), one)
         .0
         .close();
 }

@@ -8,6 +8,7 @@ use crate::declaration::declare::{Sparse, Value, codec, declare, words};
 use crate::declaration::parts::string;
 use crate::declaration::schema::Schema;
 use crate::encode::push_text;
+use crate::incident::IncidentKind;
 use crate::{Address, EventKind, JobStatus, LoanId, ServerId, ServiceName};
 
 /// The largest `LIMIT` of `HISTORY`.
@@ -42,7 +43,7 @@ declare! {
         pub kind: Option<HistoryKind> = "KIND",
         /// `ABOUT`: the id of a job, loan, worker or node, its beginning, or the name of a worker or node.
         pub about: Option<String> = "ABOUT" as Id,
-        /// `SERVICE` of the jobs.
+        /// `SERVICE` of the jobs, or the service that the events are about.
         pub service: Option<ServiceName> = "SERVICE",
         /// `WORKER`: the id or name of a worker.
         pub worker: Option<String> = "WORKER" as Id,
@@ -89,7 +90,7 @@ declare! {
         pub about: Option<String> = "ABOUT",
         /// `LOAN_ID` of a loan.
         pub loan: Option<LoanId> = "LOAN_ID",
-        /// `SERVICE` of a job.
+        /// `SERVICE` of a job, or the service that the event is about.
         pub service: Option<ServiceName> = "SERVICE",
         /// `METHOD` of a job.
         pub method: Option<ServiceName> = "METHOD",
@@ -126,11 +127,13 @@ impl HistoryQuery {
 }
 
 const STATES: &[(&str, &str)] = &{
-    let (mut words, mut at) = ([("", ""); JobStatus::ALL.len() + EventKind::ALL.len()], 0);
+    let mut words = [("", ""); JobStatus::ALL.len() + EventKind::ALL.len() + IncidentKind::ALL.len()];
+    let mut at = 0;
     while at < words.len() {
         words[at] = match at.checked_sub(JobStatus::ALL.len()) {
             None => (JobStatus::ALL[at].as_str(), "The status of a job."),
-            Some(at) => (EventKind::ALL[at].as_str(), EventKind::ALL[at].about()),
+            Some(at) if at < EventKind::ALL.len() => (EventKind::ALL[at].as_str(), EventKind::ALL[at].about()),
+            Some(at) => (IncidentKind::ALL[at - EventKind::ALL.len()].as_str(), "An event about a service."),
         };
         at += 1;
     }

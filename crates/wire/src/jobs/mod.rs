@@ -11,4 +11,5 @@ mod newer;
 pub(crate) mod records;
 pub(crate) mod stats;
 pub(crate) mod target;
+pub mod timeline;
 pub mod usage;

@@ -58,6 +58,12 @@ impl<const MOST: usize> Amounts<MOST> {
         &self.0
     }
 
+    /// The same names with these counts, in order, and without those of which none is left.
+    pub fn reduced_to(&self, counts: &[u32]) -> Amounts<MOST> {
+        let left = self.0.iter().zip(counts).filter(|(_, left)| **left > 0);
+        Amounts(left.map(|((name, count), left)| (name.clone(), count.and(Some(*left)))).collect())
+    }
+
     fn texts(&self) -> impl Iterator<Item = String> {
         self.0.iter().map(|(name, count)| count.map_or_else(|| name.to_string(), |count| format!("{name}={count}")))
     }
@@ -141,6 +147,13 @@ impl Needs {
         Needs::of(NeedsFields { memory: Some(bytes), ..self.fields() })
     }
 
+    /// The same with this many bytes of memory, or without any.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_memory_or_none(&self, memory: Option<u64>) -> Needs {
+        Needs::of(NeedsFields { memory, ..self.fields() })
+    }
+
     /// The same with these names in place of the former ones. Each is `NAME` or `NAME=COUNT`.
     ///
     /// # Errors
@@ -198,7 +211,7 @@ impl Needs {
 impl fmt::Display for Needs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let NeedsFields { slots, memory, named } = self.fields();
-        let slots = slots.map(|slots| format!("{slots} slots"));
+        let slots = slots.filter(|slots| *slots > 0).map(|slots| format!("{slots} slots"));
         let memory = memory.map(|bytes| format!("{} of memory", size_text(bytes)));
         let parts: Vec<String> = slots.into_iter().chain(memory).chain(named.texts()).collect();
         f.write_str(&if parts.is_empty() { "1 slot".to_owned() } else { parts.join(", ") })

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::job_options::Label;
-use crate::declaration::codecs::{Id, OrElse, Passed};
+use crate::declaration::codecs::{Id, OrElse, Passed, Within};
 use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, declare};
-use crate::{JobCounts, JobId, JobOptions, JobStatus, JobView, Json, MAX_LINE_BYTES, ServiceName, quote};
+use crate::{JOBS_PAGE, JobCounts, JobId, JobOptions, JobStatus, JobView, Json, MAX_LINE_BYTES, ServiceName, quote};
 
 /// The shared value `mutirao.queue:NAME` holds the [`Share`] of a queue as JSON.
 pub const SHARE_PREFIX: &str = "mutirao.queue:";
@@ -33,6 +33,10 @@ declare! {
         pub min_age: Option<Duration> = "MIN_AGE_MS",
         /// `AFTER`: the last `JOB_ID` of the previous page.
         pub after: Option<JobId> = "AFTER",
+        /// `JOB_ID`: only this job.
+        pub job_id: Option<JobId> = "JOB_ID",
+        /// `NEWEST`: at most this many jobs, 1 to 100, newest first, and without results of more than 2 KiB.
+        pub newest: Option<u32> = "NEWEST" as Within<1, { JOBS_PAGE as u64 }>,
     }
 
     /// Everything that a master knows about a job.
@@ -41,7 +45,7 @@ declare! {
     pub struct JobRecord {
         /// The job as `JOBS` lists it.
         pub view: JobView = "" as Flat,
-        /// `RESULT_OMITTED`: the result does not fit beside the parameters. The task `RESULT` gives it.
+        /// `RESULT_OMITTED`: the result does not fit beside the parameters, or is too long for `NEWEST`. The task `RESULT` gives it.
         pub result_omitted: bool = "RESULT_OMITTED" as Sparse,
         /// `PARAMS`. Above 4 KiB they are not kept once the job is OK or CANCELLED.
         pub params: Option<Json> = "PARAMS" as Passed,
@@ -70,7 +74,7 @@ declare! {
     /// The answer to `RECORDS`.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct RecordsAnswer {
-        /// `JOBS`, in the order of their acceptance.
+        /// `JOBS`, in the order of their acceptance, or the reverse with `NEWEST`.
         pub jobs: Vec<JobRecord> = "JOBS" as Page,
         /// `MORE`: whether more may follow.
         pub more: bool = "MORE" as More,

@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::declaration::codecs::{AtMost, UpTo, Within};
 use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, declare, words};
 use crate::declaration::schema::Schema;
-use crate::{Address, Json, ServerId, ServiceName};
+use crate::needs::{MAX_MEMORY, Nested, Stock};
+use crate::{Address, Json, MAX_SLOTS, Needs, ServerId, ServiceName};
 
 /// The most services of a group.
 pub const MAX_FLEET: usize = 100;
@@ -16,6 +17,9 @@ pub const MAX_COPIES: u32 = 100;
 
 /// The longest name of a service. It is part of the names of leases.
 pub const MAX_FLEET_NAME: usize = 32;
+
+/// The default `LEASE_MS`. It is long enough for a worker to go to another master, or for a lone master to restart.
+pub const DEFAULT_LEASE: Duration = Duration::from_secs(20);
 
 /// The longest [`Spec`] as JSON. Two of them fit into an entry of the ledger.
 pub const MAX_SPEC_BYTES: usize = 7000;
@@ -65,6 +69,20 @@ declare! {
         pub start_within: Option<Duration> = "START_WITHIN_MS" as Within<100, 3_600_000>,
         /// `LEASE_MS`: how long a worker may be silent before its instances move. Default 20 s.
         pub lease: Option<Duration> = "LEASE_MS" as Within<1000, 3_600_000>,
+        /// `KEEP_RUNNING`: instances go on while their worker reaches no majority of the masters. Default false.
+        pub keep_running: Option<bool> = "KEEP_RUNNING",
+        /// `PORT` on which the program listens. Default, or if 0: each instance gets a free one.
+        pub port: Option<u32> = "PORT" as Within<0, 65_535>,
+        /// `STOP_WITHIN_MS`: the time between TERM and KILL. Default 10 s.
+        pub stop_within: Option<Duration> = "STOP_WITHIN_MS" as Within<100, 3_600_000>,
+        /// `SLOTS`: how many slots of its worker an instance takes. Default 0.
+        pub slots: Option<u32> = "SLOTS" as Within<0, { MAX_SLOTS as u64 }>,
+        /// `MEMORY`: how many bytes are set aside for an instance. Default, or if 0: none, and no limit.
+        pub memory: Option<u64> = "MEMORY" as Within<0, MAX_MEMORY>,
+        /// `NEEDS`: at most 8 names that its worker must have, each as `NAME` or `NAME=COUNT`.
+        pub needs: Option<Vec<String>> = "NEEDS",
+        /// `INPUT`: the set of files that each instance gets. Default, or if empty: none.
+        pub input: Option<String> = "INPUT",
         /// `ENV`: variables, each as `NAME=VALUE`.
         pub env: Option<Environment> = "ENV",
         /// `DRY_RUN`: only say what would change.
@@ -81,6 +99,8 @@ declare! {
         pub revision: u64 = "REVISION",
         /// `CHANGES`: with `DRY_RUN`, a line for each difference. It names variables, but not their values.
         pub changes: Vec<String> = "CHANGES" as Page,
+        /// `NEWER`: the request had a setting that older masters ignore, and it has reached the leader.
+        pub newer: bool = "NEWER" as Sparse,
     }
 
     /// Asks for the services and their instances.
@@ -119,6 +139,8 @@ declare! {
         pub settled: bool = "SETTLED",
         /// `NOTE`: why the last update was rolled back.
         pub note: Option<String> = "NOTE",
+        /// `WARNING`: a risk that is no failure, such as all instances on one machine.
+        pub warning: Option<String> = "WARNING",
         /// `INSTANCES`, by index.
         pub instances: Vec<InstanceView> = "INSTANCES",
     }
@@ -153,6 +175,8 @@ declare! {
         pub restarts: u32 = "RESTARTS" as Sparse,
         /// `FAILURES`: how many of these failures came in a row.
         pub failures: u32 = "FAILURES" as Sparse,
+        /// `TOLD`, only in reports: how many of its restarts a leader has heard of. Older workers leave it out.
+        pub told: Option<u32> = "TOLD",
         /// `REASON` why it does not run, or why it last failed.
         pub reason: Option<String> = "REASON" as Sentence<200>,
     }
@@ -179,6 +203,8 @@ declare! {
         pub through: u64 = "THROUGH",
         /// `MORE`: whether further lines are waiting.
         pub more: bool = "MORE",
+        /// `COLLECTING`: the leader is new, and some workers may not have sent their lines yet.
+        pub collecting: bool = "COLLECTING" as Sparse,
         /// `LINES`, oldest first.
         pub lines: Vec<LogLine> = "LINES",
     }
@@ -195,6 +221,9 @@ declare! {
         pub session: u64 = "SESSION",
         /// `SEQ`: counts the lines of that session.
         pub seq: u64 = "SEQ",
+        /// `NTH`: counts the lines of this service and index in that session, from 1. A gap means that lines were dropped.
+        /// Older versions leave it out.
+        pub nth: u64 = "NTH" as Sparse,
         /// `TEXT`.
         pub text: String = "TEXT",
     }
@@ -209,6 +238,14 @@ declare! {
         pub worker: ServerId = "FROM",
         /// `ON`: its name.
         pub name: String = "ON" as crate::declaration::declare::Name,
+        /// `FOLLOWS`: the sessions of its last starts, which have ended.
+        pub follows: Vec<u64> = "FOLLOWS" as Sparse,
+        /// `MACHINE`: a number that the workers of one machine share. Older workers leave it out.
+        pub machine: Option<u64> = "MACHINE",
+        /// `SLOTS` of the worker.
+        pub slots: u32 = "SLOTS" as Sparse,
+        /// `HAS`: its memory and named amounts.
+        pub stock: Option<Stock> = "HAS",
         /// `DRAINED`: set by its master. Its instances move when another worker can take them.
         pub drained: bool = "DRAINED" as Sparse,
         /// `STOPPING`: it is about to end.
@@ -237,6 +274,8 @@ declare! {
         pub logged: u64 = "LOGGED" as Sparse,
         /// `ORDERS`: all leases that the worker holds. It stops any other instance.
         pub orders: Vec<Order> = "ORDERS" as AtMost<256>,
+        /// `ELSEWHERE`, only without an `ID`: the master misses these voters, which may have a majority without it.
+        pub elsewhere: Vec<Address> = "ELSEWHERE" as Sparse,
     }
 
     /// A renewed lease for one instance.
@@ -257,6 +296,8 @@ declare! {
         pub stop: bool = "STOP" as Sparse,
         /// `SPEC`, if the report did not name the instance.
         pub spec: Option<Spec> = "SPEC",
+        /// `TICKET`: with a `SPEC` that has `INPUT`, a protected master allows the worker to read these files.
+        pub ticket: Option<String> = "TICKET",
     }
 
     /// How the instances of one revision are run.
@@ -273,6 +314,18 @@ declare! {
         pub start_within: Duration = "START_WITHIN_MS",
         /// `LEASE_MS`.
         pub lease: Duration = "LEASE_MS",
+        /// `KEEP_RUNNING`.
+        pub keep_running: bool = "KEEP_RUNNING" as Sparse,
+        /// `PORT`. Left out if each instance gets a free one.
+        pub port: Option<u32> = "PORT" as Within<1, 65_535>,
+        /// `STOP_WITHIN_MS`. Left out for the default.
+        pub stop_within: Option<Duration> = "STOP_WITHIN_MS",
+        /// `SLOTS` of its worker that an instance keeps from jobs.
+        pub slots: u32 = "SLOTS" as Sparse,
+        /// `WITH`: the memory and the named amounts that an instance takes.
+        pub needs: Needs = "WITH" as Nested,
+        /// `INPUT`: the set of files that each instance gets.
+        pub input: Option<String> = "INPUT",
         /// `OPEN`: anybody may have declared it.
         pub open: bool = "OPEN",
         /// `ENV`. It comes last, because older masters show readers the beginning of a record.
@@ -350,6 +403,18 @@ impl Environment {
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|entry| entry.split_once('=').unwrap_or((entry, "")))
     }
+
+    /// Fails if it has a variable that the worker would replace.
+    #[doc(hidden)]
+    pub fn check_names(&self) -> Result<(), String> {
+        let own = ["SERVICE", "INDEX", "REVISION", "FENCE", "HOST", "FILES", "RUN"];
+        let is_own = |name: &str| name.strip_prefix("MUTIRAO_").is_some_and(|rest| own.contains(&rest));
+        match self.pairs().map(|(name, _)| name).find(|name| *name == "PORT" || is_own(name)) {
+            Some("PORT") => Err("the worker sets PORT; remove that variable, or give its number as --port".to_owned()),
+            Some(name) => Err(format!("the worker sets {name}; remove that variable")),
+            None => Ok(()),
+        }
+    }
 }
 
 impl fmt::Debug for Environment {
@@ -371,6 +436,40 @@ impl Value for Environment {
     }
 }
 
+impl Declaration {
+    /// Whether it has a setting that masters of older versions would ignore.
+    #[doc(hidden)]
+    pub fn is_newer(&self) -> bool {
+        let numbers = [self.port.map(u64::from), self.slots.map(u64::from), self.memory];
+        self.keep_running == Some(true)
+            || numbers.into_iter().flatten().any(|number| number > 0)
+            || self.stop_within.is_some()
+            || self.input.as_ref().is_some_and(|set| !set.is_empty())
+            || self.needs.as_ref().is_some_and(|names| !names.is_empty())
+    }
+}
+
+impl Spec {
+    /// All that an instance takes of its worker, if it takes anything. Unlike a job, it may take no slot.
+    #[doc(hidden)]
+    pub fn takes(&self) -> Option<Needs> {
+        (self.slots > 0 || self.needs.is_large()).then(|| self.needs.clone().with_slots(self.slots))
+    }
+
+    /// The option of a setting that masters and workers of older versions would ignore, if it has one.
+    #[doc(hidden)]
+    pub fn newer_option(&self) -> Option<&'static str> {
+        let options = [
+            ("--keep-running", self.keep_running),
+            ("--port", self.port.is_some()),
+            ("--input", self.input.is_some()),
+            ("--stop-within", self.stop_within.is_some()),
+            ("--slots, --memory or --needs", self.takes().is_some()),
+        ];
+        options.into_iter().find_map(|(option, is_set)| is_set.then_some(option))
+    }
+}
+
 impl FleetChange {
     /// The service that it changes.
     pub fn name(&self) -> &ServiceName {
@@ -380,9 +479,18 @@ impl FleetChange {
         }
     }
 
+    /// The settings that it gives, if it gives any.
+    #[doc(hidden)]
+    pub fn wish(&self) -> Option<&Declaration> {
+        match self {
+            FleetChange::Run(it) | FleetChange::Update(it) | FleetChange::Apply(it) => Some(it),
+            FleetChange::Scale { .. } | FleetChange::Stop { .. } => None,
+        }
+    }
+
     #[doc(hidden)]
     pub fn is_dry_run(&self) -> bool {
-        matches!(self, FleetChange::Run(it) | FleetChange::Update(it) | FleetChange::Apply(it) if it.dry_run)
+        self.wish().is_some_and(|wish| wish.dry_run)
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod control;
 pub(crate) mod farm;
 pub mod favours;
 pub mod fleet;
+pub mod inner_call;
 pub(crate) mod loan;
 pub(crate) mod service;
 pub mod slots;

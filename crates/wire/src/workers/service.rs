@@ -8,7 +8,7 @@ use crate::declaration::codecs::{AtMost, Ignored, Method, Offers, Opaque, OrElse
 use crate::declaration::declare::{Sparse, declare, words};
 use crate::declaration::scan::all_bytes;
 use crate::message::small;
-use crate::{DEFAULT_CALL, Json, MAX_CALL, MAX_NAME_BYTES, Role, ServerId};
+use crate::{DEFAULT_CALL, Json, MAX_CALL, MAX_DESCRIPTION, MAX_NAME_BYTES, MAX_VERSION, Role, ServerId, quote};
 
 /// The name of a service or of a method: 1 to 64 ASCII letters, digits, `_` and `-`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -28,6 +28,11 @@ impl ServiceName {
     /// Any text in place of a name. It must never go on the wire as one.
     pub(crate) fn unchecked(text: &str) -> ServiceName {
         ServiceName(small(text))
+    }
+
+    /// The version and the description, if this is the entry of [`ServiceOffer::described`].
+    fn about(&self) -> Option<(&str, &str)> {
+        self.0.split_once('\n')
     }
 
     /// `run`, the default method.
@@ -52,6 +57,7 @@ pub struct ServiceOffer {
     /// `METHODS`, at most 64. If empty, the service accepts any method.
     pub methods: Vec<ServiceName>,
     /// `IDEMPOTENT`: methods that can safely run twice. A CALL of such a method is tried elsewhere if it gets lost.
+    /// [`ServiceOffer::described`] adds one entry, which is not a valid name and so equals no method.
     pub idempotent: Vec<ServiceName>,
 }
 
@@ -59,6 +65,32 @@ impl ServiceOffer {
     /// Whether the service accepts this method.
     pub fn has(&self, method: &ServiceName) -> bool {
         self.methods.is_empty() || self.methods.contains(method)
+    }
+
+    /// Sets `VERSION` and `DESCRIPTION`, which lists of services show to people. They are cut to 32 and 200 characters,
+    /// and lose their control characters. An empty text means none.
+    #[must_use]
+    pub fn described(mut self, version: &str, description: &str) -> ServiceOffer {
+        // Programs write this struct as a literal, so it cannot get further fields.
+        self.idempotent.retain(|name| name.about().is_none());
+        let about = format!("{}\n{}", quote(version, MAX_VERSION), quote(description, MAX_DESCRIPTION));
+        self.idempotent.extend((about != "\n").then(|| ServiceName::unchecked(&about)));
+        self
+    }
+
+    /// `VERSION`, if the service has one.
+    pub fn version(&self) -> Option<&str> {
+        Some(self.idempotent.iter().find_map(ServiceName::about)?.0).filter(|text| !text.is_empty())
+    }
+
+    /// `DESCRIPTION`, if the service has one.
+    pub fn description(&self) -> Option<&str> {
+        Some(self.idempotent.iter().find_map(ServiceName::about)?.1).filter(|text| !text.is_empty())
+    }
+
+    /// The methods in `idempotent`.
+    pub(crate) fn idempotent_methods(&self) -> impl Iterator<Item = &ServiceName> {
+        self.idempotent.iter().filter(|name| name.about().is_none())
     }
 }
 

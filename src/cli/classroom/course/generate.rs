@@ -1,4 +1,4 @@
-//! `node generate` and `node compare`: the load of the course's test case CT_14.
+//! `node class generate` and `node class compare`: the load of the course's test case CT_14.
 //!
 //! The protocol has no question about a task. So only a native master, where tasks are jobs, can tell when they have ended.
 
@@ -22,7 +22,7 @@ use mutirao_wire::{Address, Body, JobAnswer, JobRef, Permille, ServerId, Workers
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{exchange, identify, probe, request, say};
+use super::{exchange, identify, imported, probe, read_partly, request, say, shown};
 use crate::cli::node_args::NodeArgs;
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -42,7 +42,7 @@ struct Load {
 }
 
 #[derive(Args, Debug)]
-#[command(after_long_help = "Examples:\n  node generate\n  node generate --to 10.0.0.8:9101 --seed 45")]
+#[command(after_long_help = "Examples:\n  node class generate\n  node class generate --to 10.0.0.8:9101 --seed 45")]
 pub(crate) struct GenerateArgs {
     #[command(flatten)]
     node: NodeArgs,
@@ -54,7 +54,7 @@ pub(crate) struct GenerateArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(after_long_help = "Examples:\n  node compare\n  node compare --work 100ms")]
+#[command(after_long_help = "Examples:\n  node class compare\n  node class compare --work 100ms")]
 pub(crate) struct CompareArgs {
     #[command(flatten)]
     load: Load,
@@ -66,19 +66,23 @@ pub(crate) struct CompareArgs {
 
 pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> Outcome<()> {
     let (talk, seed) = (&mut node.to().open(), seed.unwrap_or_else(|| Uuid::new_v4().as_fields().0));
-    let master = match identify(talk, &Party::unknown()) {
+    let listed = imported().into_iter().filter_map(|file| read_partly(&file).ok()).flat_map(|(it, _)| it.masters);
+    let listed =
+        listed.filter(|it| it.address() == *talk.address()).map(|it| it.party).next().unwrap_or_else(Party::unknown);
+    let (master, may_be_native) = match identify(talk, &listed) {
         Err(error) if error.is_unreachable() => return Err(error.into()),
-        // A master without loans may ignore the question.
-        answer => answer.ok(),
+        // A master may ignore a worker that has not registered.
+        Err(_) => (listed, false),
+        Ok((answer, line)) => (answer.source.clone(), answer.line() == line.trim_end()),
     };
-    // Other programs ignore or refuse the first line, so their first answer is an envelope.
-    let lines = format!("{}\n{}", json!({"TASK": "WORKERS"}), probe(&Party::unknown()).line());
-    let is_native = master.is_some() && talk.ask(&lines).is_ok_and(|answer| answer.contains("\"WORKERS\":["));
+    // Only a master that writes byte for byte like a native one is asked. For any other, this is a probe with one more key.
+    let question = probe(&master).line().replacen('{', r#"{"TASK":"WORKERS","#, 1);
+    let is_native = may_be_native && talk.ask(&question).is_ok_and(|answer| answer.contains("\"WORKERS\":["));
     talk.hang_up();
     if is_native && job(talk, seed, 0, Duration::ZERO).is_ok() {
         return Err(format!("this master already has the tasks of seed {seed}; choose another --seed").into());
     }
-    let started = load.send(talk, &master.unwrap_or_else(Party::unknown), seed)?;
+    let started = load.send(talk, &master, seed)?;
     say(format!("sent {} tasks in {:.1} s, seed {seed}", load.tasks, started.elapsed().as_secs_f64()));
     let unknown = "this master cannot be asked when they end; see tasks_completed at the collector";
     say(if is_native { load.wait(talk, seed, started)?.1 } else { unknown.to_owned() });
@@ -114,7 +118,7 @@ impl Load {
                 // The protocol allows three sends of the same bytes.
                 let why = match (0..2).fold(exchange(talk, &task), |last, _| last.or_else(|_| exchange(talk, &task))) {
                     Ok((answer, _)) if matches!(answer.payload, Payload::Submitted { accepted: true, .. }) => continue,
-                    Ok((_, shown)) => format!("the answer is {shown}"),
+                    Ok((answer, line)) => format!("the answer is {}", shown(&answer, &line)),
                     Err(error) => error.to_string(),
                 };
                 failure.get_or_init(|| format!("cannot submit {id}: {why}; accepted tasks stay at the master"));
@@ -136,7 +140,7 @@ impl Load {
                 workers.push(job.worker);
             } else {
                 let task = task_id(seed, number);
-                return Err(format!("{task} ended without the right sum; see `node result {}`", job.job_id).into());
+                return Err(format!("{task} ended without the right sum; see `node job show {}`", job.job_id).into());
             }
         }
         let seconds = started.elapsed().as_secs_f64();

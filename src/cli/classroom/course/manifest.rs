@@ -1,4 +1,4 @@
-//! `node manifest`: creates, checks and imports the files that teams exchange.
+//! `node class manifest`: creates, checks and imports the files that teams exchange.
 
 use std::fs;
 use std::net::IpAddr;
@@ -19,13 +19,15 @@ use crate::cli::path;
 #[derive(Debug, Subcommand)]
 pub(crate) enum ManifestCommand {
     /// Write and import the manifest of your team. An existing one keeps its ids, and gives the defaults except for --host
-    #[command(after_long_help = "Examples:\n  node manifest create --group-label 7 --collector 10.0.0.5:9100")]
+    #[command(after_long_help = "Examples:\n  node class manifest create --group-label 7 --collector 10.0.0.5:9100")]
     Create(CreateArgs),
     /// Name every problem of some manifests, with its fix
-    #[command(after_long_help = "Examples:\n  node manifest check grupo_08.json\n  node manifest check --ask")]
+    #[command(
+        after_long_help = "Examples:\n  node class manifest check grupo_08.json\n  node class manifest check --ask"
+    )]
     Check(CheckArgs),
     /// Check manifests, and keep them for all nodes that you start with --group-label on this machine
-    #[command(after_long_help = "Examples:\n  node manifest import grupo_08.json")]
+    #[command(after_long_help = "Examples:\n  node class manifest import grupo_08.json")]
     #[command(mut_arg("files", |files| files.required(true).help("The manifests")))]
     Import {
         #[command(flatten)]
@@ -127,7 +129,7 @@ fn reachable_host() -> Option<Host> {
 /// Prints the problems of each file, alone and next to the others and the imported ones. Fails if there are any.
 fn check(args: CheckArgs, force: bool) -> Result<Vec<Manifest>, String> {
     let files = [args.files, imported()].into_iter().find(|files| !files.is_empty());
-    let files = files.ok_or("no manifest is imported; name a file, or run `node manifest create`")?;
+    let files = files.ok_or("no manifest is imported; name a file, or run `node class manifest create`")?;
     let given = files.iter().map(|file| read_partly(file)).collect::<Result<Vec<_>, _>>()?;
     let mut kept: Vec<Manifest> = imported().iter().flat_map(|file| read(file)).collect();
     // A new edition shares an id with the old one. Otherwise two teams may have chosen one label.
@@ -150,7 +152,8 @@ fn check(args: CheckArgs, force: bool) -> Result<Vec<Manifest>, String> {
 
 /// The problem, unless the master answers as the manifest lists it.
 fn ask(master: &Master) -> Option<String> {
-    match identify(&mut Connection::new(master.address(), Duration::from_secs(5)), &master.party) {
+    let answer = identify(&mut Connection::new(master.address(), Duration::from_secs(5)), &master.party);
+    match answer.map(|(answer, _)| answer.source) {
         Ok(it) if it == master.party => None,
         Ok(it) if it == Party::unknown() => Some(format!("{master} does not answer in 2026/2; check the port")),
         Ok(it) => Some(format!("{master} answers as {it} ({}); restart it with this manifest", it.node_id)),

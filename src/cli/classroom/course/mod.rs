@@ -13,9 +13,10 @@ use std::time::Instant;
 use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_net::wall_clock;
 use mutirao_store::default_base;
-use mutirao_wire::course::{Envelope, Manifest, Party, Payload};
+use mutirao_wire::course::{Envelope, Manifest, Party, Payload, TaskResult};
 use mutirao_wire::text::printable;
 use mutirao_wire::{ServerId, quote, text};
+use serde_json::json;
 use uuid::Uuid;
 
 use crate::cli::exit;
@@ -55,12 +56,22 @@ fn request(master: &Party, payload: Payload) -> Envelope {
     Envelope { message_id, request_id, timestamp_ms, source, destination, payload, digest: Uuid::nil() }
 }
 
-/// A request that changes nothing.
+/// The one valid request that changes nothing and needs no registration: the late result of a task that nobody knows.
 fn probe(master: &Party) -> Envelope {
-    request(master, Payload::GetStatus { loan_id: Uuid::new_v4() })
+    let result = TaskResult {
+        task_id: "who-are-you".to_owned(),
+        task_label: "task-0000".to_owned(),
+        attempt_id: format!("attempt-{}", Uuid::new_v4()),
+        assignment_epoch: 0,
+        loan_id: None,
+        status: "ok".to_owned(),
+        result: Some(json!({"sum": 0})),
+        error_code: None,
+    };
+    request(master, Payload::Result(result))
 }
 
-/// Sends a request on a connection of its own. Returns the answer, and its content for people.
+/// Sends a request on a connection of its own. Returns the answer and its line.
 fn exchange(talk: &mut Connection, request: &Envelope) -> Result<(Envelope, String), ConnectionError> {
     talk.hang_up();
     talk.send_bytes((request.line() + "\n").as_bytes())?;
@@ -68,19 +79,30 @@ fn exchange(talk: &mut Connection, request: &Envelope) -> Result<(Envelope, Stri
     loop {
         let line = talk.answer(Some(deadline))?;
         let answer = Envelope::decode(line.as_bytes());
-        let shown = match &answer.payload {
-            Payload::Heartbeat { .. } => continue,
-            Payload::Unreadable { detail, .. } => format!("not valid in 2026/2 ({detail}): {line}"),
-            payload => payload.json(),
-        };
-        talk.hang_up();
-        return Ok((answer, quote(&shown, 400)));
+        if !matches!(answer.payload, Payload::Heartbeat { .. }) {
+            talk.hang_up();
+            return Ok((answer, line));
+        }
     }
 }
 
-/// Asks a master who it is. A refusal shows that, too.
-fn identify(talk: &mut Connection, expected: &Party) -> Result<Party, ConnectionError> {
-    exchange(talk, &probe(expected)).map(|(answer, _)| answer.source)
+/// The content of an answer, for people.
+fn shown(answer: &Envelope, line: &str) -> String {
+    match &answer.payload {
+        Payload::Unreadable { detail, .. } => quote(&format!("not valid in 2026/2 ({detail}): {line}"), 400),
+        payload => quote(&payload.json(), 400),
+    }
+}
+
+/// Asks a master who it is. Returns its answer and the line. A refusal names the master, too.
+fn identify(talk: &mut Connection, expected: &Party) -> Result<(Envelope, String), ConnectionError> {
+    match exchange(talk, &probe(expected)) {
+        // A master of sprint 1 may know nothing but heartbeats.
+        Err(error) if !error.is_unreachable() => {
+            exchange(talk, &request(expected, Payload::Heartbeat { sequence: 1, assignment_epoch: 0 }))
+        }
+        answer => answer,
+    }
 }
 
 /// Prints a line that may quote a stranger.

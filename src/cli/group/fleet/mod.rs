@@ -1,7 +1,10 @@
-//! `node run`, `scale`, `stop`, `apply`, `ps` and `logs`: services that the group keeps running.
+//! `node app run`, `ls`, `scale`, `rm`, `apply` and `logs`: apps that the group keeps running.
 
+mod dotenv;
+mod logs;
 mod settings;
 mod show;
+pub(crate) mod why;
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -11,13 +14,18 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
+use mutirao_api::files::fleet::Archive;
 use mutirao_api::question::{AGREEMENT, question};
-use mutirao_wire::fleet::{Declaration, FleetChange, FleetChanged, InstanceState, MAX_COPIES, ServiceView};
+use mutirao_wire::fleet::{
+    DEFAULT_LEASE, Declaration, FleetChange, FleetChanged, InstanceState, MAX_COPIES, ServiceView,
+};
 use mutirao_wire::text::printable;
+use mutirao_wire::time::Seconds;
 use mutirao_wire::{Body, ServiceName, literal};
-use settings::{Settings, parse_name};
+use serde_json::json;
+use settings::{Settings, Wish, parse_name};
 
-use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::{exit, path};
 
@@ -25,14 +33,18 @@ use crate::cli::{exit, path};
 const NO_WORKER: Duration = Duration::from_secs(3);
 const AWAY: Duration = Duration::from_secs(60);
 
+/// Follows a rollback, because such a program fails beside its old instance.
+const OWN_PORT: &str = "a program that always listens on the same port needs --port";
+
 #[derive(Args, Debug)]
+#[command(mut_arg("json", |arg| arg.help("Print a line of JSON with the state of each app")))]
 pub(crate) struct ChangeArgs {
     /// Return as soon as the group has stored the change
     #[arg(long, short)]
     detach: bool,
 
     #[command(flatten)]
-    to: ToArgs,
+    request: RequestArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -40,7 +52,7 @@ pub(crate) enum FleetCommand {
     /// Keep instances of a command running on the workers, or update them one by one
     #[command(after_long_help = RUN)]
     Run {
-        /// Name of the service
+        /// Name of the app
         #[arg(value_parser = parse_name)]
         name: ServiceName,
 
@@ -54,34 +66,35 @@ pub(crate) enum FleetCommand {
         #[command(flatten)]
         settings: Box<Settings>,
     },
-    /// Change the number of instances of a service
-    #[command(after_long_help = "Examples:\n  node scale web 5")]
+    /// Change the number of instances of an app
+    #[command(after_long_help = "Examples:\n  node app scale web 5")]
     Scale {
-        /// Name of the service
+        /// Name of the app
         #[arg(value_parser = parse_name)]
         name: ServiceName,
 
         /// Number of instances, 0 to 100
-        #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_COPIES)))]
+        #[arg(value_name = "INSTANCES", value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_COPIES)))]
         copies: u32,
 
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Stop all instances of a service, and forget it
-    #[command(after_long_help = "Examples:\n  node stop web")]
+    /// Stop all instances of an app, and forget it
+    #[command(after_long_help = "Examples:\n  node app rm web")]
+    #[command(name = "rm")]
     Stop {
-        /// Name of the service
+        /// Name of the app
         #[arg(value_parser = parse_name)]
         name: ServiceName,
 
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Show how the services in a file differ from those that run, and apply the differences
+    /// Show how the apps in a file differ from those that run, and apply the differences
     #[command(after_long_help = APPLY)]
     Apply {
-        /// The services (TOML)
+        /// The apps (TOML)
         #[arg(value_parser = path::parser())]
         file: PathBuf,
 
@@ -89,51 +102,54 @@ pub(crate) enum FleetCommand {
         #[arg(long)]
         dry_run: bool,
 
-        /// Also stop the services that are not in the file
+        /// Also stop the apps that are not in the file
         #[arg(long)]
         prune: bool,
 
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Show the instances of services, and why they do not run
-    #[command(after_long_help = "Examples:\n  node ps\n  node ps web --json")]
+    /// Show the instances of apps, and why they do not run
+    #[command(after_long_help = "Examples:\n  node app ls\n  node app ls web --json")]
+    #[command(name = "ls")]
     Ps {
-        /// Only this service
+        /// Only this app
         #[arg(value_parser = parse_name)]
         name: Option<ServiceName>,
 
         #[command(flatten)]
         request: RequestArgs,
     },
-    /// Print the latest output of the instances of a service
-    #[command(after_long_help = "Examples:\n  node logs web --follow\n  node logs web --index 0 --tail 20")]
-    Logs(show::LogsArgs),
+    /// Print the latest output of the instances of an app
+    #[command(after_long_help = "Examples:\n  node app logs web --follow\n  node app logs web --index 0 --tail 20")]
+    Logs(logs::LogsArgs),
 }
 
 const RUN: &str = "\
 Examples:
-  node run web --copies 3 --health http://:PORT/health -- ./web.py
-  node run web --update -- ./web.py --new
-  node run mailer --env-file mail.env -- sh -c 'exec ./mailer $MUTIRAO_INDEX'
+  node app run web --instances 3 --keep-running --health http://:PORT/health -- ./web.py
+  node app run web --update -- ./web.py --new
+  node app run docs --input site --workdir site --port 8080 -- python3 -m http.server 8080
+  node app run mailer --env-file mail.env -- sh -c 'exec ./mailer $MUTIRAO_INDEX'
 
-Workers need --allow-exec, and the program must exist on their machines. Each
-instance gets PORT, MUTIRAO_INDEX and MUTIRAO_FENCE in its environment.
+Workers need --allow-exec, and the program must exist on their machines or come
+with --input. It must stay in the foreground. Each instance gets PORT,
+MUTIRAO_INDEX and MUTIRAO_FENCE in its environment.
 
 The command waits until all instances are ready. The exit code is 1 if one fails
 or an update is rolled back, and 6 if no worker takes them. The group goes on
-trying until `node stop`.";
+trying until `node app rm`.";
 
 const APPLY: &str = "\
 Examples:
-  node apply fleet.toml --dry-run
-  node apply fleet.toml --prune
+  node app apply apps.toml --dry-run
+  node app apply apps.toml --prune
 
-The file has a table for each service. Its keys are the options of `node run`:
+The file has a table for each app. Its keys are the options of `node app run`:
 
-    [services.web]
+    [apps.web]
     command = [\"./web.py\"]
-    copies = 3
+    instances = 3
     health = \"http://:PORT/health\"";
 
 type Outcome = Result<u8, Box<dyn Error>>;
@@ -141,7 +157,10 @@ type Outcome = Result<u8, Box<dyn Error>>;
 pub(crate) fn run(command: FleetCommand) -> Outcome {
     let (change, args) = match command {
         FleetCommand::Run { name, update, args, settings } => match settings.declaration(name, update, "".as_ref()) {
-            Ok(wish) => (if update { FleetChange::Update(wish) } else { FleetChange::Run(wish) }, args),
+            Ok((wish, archive)) => {
+                let change = if update { FleetChange::Update(wish) } else { FleetChange::Run(wish) };
+                return carry_out(vec![change], archive.as_slice(), &args);
+            }
             Err(why) => return Ok(exit::error(exit::USAGE, why)),
         },
         FleetCommand::Scale { name, copies, args } => (FleetChange::Scale { name, copies }, args),
@@ -155,29 +174,37 @@ pub(crate) fn run(command: FleetCommand) -> Outcome {
         FleetCommand::Ps { name, request } => {
             let (services, form) = (show::services(&mut request.to.open(), name.as_ref()), Form::here(request.json));
             let text = |services: Vec<ServiceView>| match name {
-                Some(name) if services.is_empty() => CommandOutput::error(format!("there is no service `{name}`")),
+                Some(name) if services.is_empty() => {
+                    CommandOutput::error(format!("there is no app `{name}`; `node app ls` lists them"))
+                }
                 _ => show::table(&services, form).into(),
             };
             return Ok(CommandOutput::answer(services, form, text).print());
         }
-        FleetCommand::Logs(args) => return Ok(show::logs(&args)?),
+        FleetCommand::Logs(args) => return Ok(logs::logs(&args)?),
     };
-    carry_out(vec![change], &args)
+    carry_out(vec![change], &[], &args)
 }
 
-fn say(text: impl Into<String>) -> u8 {
-    CommandOutput::line(text, exit::OK).print()
+impl ChangeArgs {
+    /// Prints what has become of an app. `state` is the word for programs.
+    fn say(&self, name: &ServiceName, state: &str, text: String) -> u8 {
+        self.request.form().either(&text, &json!({"NAME": name.as_str(), "STATE": state, "DETAIL": text})).print()
+    }
 }
 
 fn ask(master: &mut Connection, change: &FleetChange) -> Result<FleetChanged, AskError> {
     Ok(question(master, Body::FleetChange(Box::new(change.clone())), AGREEMENT)?.1)
 }
 
-/// Nothing is changed before the leader has checked every service of the file.
-fn apply(wishes: Vec<Declaration>, dry_run: bool, prune: bool, args: &ChangeArgs) -> Outcome {
-    let (mut master, mut changes) = (args.to.open(), Vec::new());
+/// Nothing is changed before the leader has checked every app of the file.
+fn apply(wishes: Vec<Wish>, dry_run: bool, prune: bool, args: &ChangeArgs) -> Outcome {
+    let (mut master, mut changes) = (args.request.to.open(), Vec::new());
     let mut others = show::services(&mut master, None)?.1;
-    for wish in wishes {
+    let mut archives = Vec::new();
+    for (wish, archive) in wishes {
+        // Also for an unchanged app, in case the masters have lost its files.
+        archives.extend(archive);
         let check = FleetChange::Apply(literal!(Declaration { dry_run: true, ..wish.clone() }));
         let lines = ask(&mut master, &check).map_err(|error| format!("{}: {error}", wish.name))?.changes;
         let is_new = others.extract_if(.., |service| service.name == wish.name).count() == 0;
@@ -187,36 +214,77 @@ fn apply(wishes: Vec<Declaration>, dry_run: bool, prune: bool, args: &ChangeArgs
             (false, false) => "changed",
         };
         let details: String = lines.iter().map(|line| format!("\n  {}", printable(line))).collect();
-        say(format!("{}: {verdict}{details}", wish.name));
+        args.say(&wish.name, verdict, format!("{}: {verdict}{details}", wish.name));
         changes.extend((!lines.is_empty()).then_some(FleetChange::Apply(wish)));
     }
     for ServiceView { name, .. } in others {
-        say(format!("{name}: not in the file, {}", if prune { "so it is stopped" } else { "--prune would stop it" }));
+        args.say(
+            &name,
+            "unlisted",
+            format!("{name}: not in the file, {}", if prune { "so it is stopped" } else { "--prune would stop it" }),
+        );
         changes.extend(prune.then_some(FleetChange::Stop { name }));
     }
-    if dry_run { Ok(exit::OK) } else { carry_out(changes, args) }
+    if dry_run { Ok(exit::OK) } else { carry_out(changes, &archives, args) }
 }
 
-/// Makes the changes, and waits for their results.
-fn carry_out(changes: Vec<FleetChange>, args: &ChangeArgs) -> Outcome {
-    let (mut master, mut codes) = (args.to.open(), Vec::new());
+/// Fails if a master would ignore a setting. Older masters skip the fields that they do not know.
+fn check_versions(master: &mut Connection, changes: &[FleetChange]) -> Result<(), Box<dyn Error>> {
+    for change in changes {
+        let Some(wish) = change.wish().filter(|wish| wish.is_newer()) else { continue };
+        let check = literal!(Declaration { dry_run: true, ..wish.clone() });
+        let is_update = matches!(change, FleetChange::Update(_));
+        if !ask(master, &if is_update { FleetChange::Update(check) } else { FleetChange::Apply(check) })?.newer {
+            let why = "a master runs an older version, which would ignore an option; nothing was changed";
+            return Err(format!("{}: {why}; update the masters first", wish.name).into());
+        }
+    }
+    Ok(())
+}
+
+/// Says what the default costs, unless the user has decided about `--keep-running`.
+fn tell_risk(change: &FleetChange) {
+    if let FleetChange::Run(wish) | FleetChange::Apply(wish) = change
+        && wish.keep_running.is_none()
+    {
+        let silence = Seconds(wish.lease.unwrap_or(DEFAULT_LEASE) / 10 * 7);
+        let name = &wish.name;
+        eprintln!(
+            "note: {name} stops after {silence} s without a majority of the masters; --keep-running prevents that"
+        );
+    }
+}
+
+/// Sends the inputs, makes the changes, and waits for their results.
+fn carry_out(changes: Vec<FleetChange>, archives: &[Archive], args: &ChangeArgs) -> Outcome {
+    let (mut master, mut codes) = (args.request.to.open(), Vec::new());
+    check_versions(&mut master, &changes)?;
+    let holds: Result<Vec<_>, _> = archives.iter().map(|archive| archive.send(&mut master)).collect();
+    let holds = holds.map_err(|error| format!("the inputs were not sent, and nothing was changed: {error}"))?;
     let revisions = changes.iter().map(|change| Ok(ask(&mut master, change)?.revision));
-    for (change, revision) in changes.iter().zip(revisions.collect::<Result<Vec<u64>, AskError>>()?) {
+    let revisions = revisions.collect::<Result<Vec<u64>, AskError>>()?;
+    drop(holds);
+    for (change, revision) in changes.iter().zip(revisions) {
+        tell_risk(change);
         codes.push(match args.detach {
-            true => say(format!("{}: the change is stored; `node ps` shows how it goes", change.name())),
-            false => await_result(&mut master, change.name(), revision)?,
+            true => args.say(
+                change.name(),
+                "stored",
+                format!("{}: the change is stored; `node app ls` shows how it goes", change.name()),
+            ),
+            false => await_result(&mut master, change.name(), revision, args)?,
         });
     }
     Ok(codes.into_iter().filter(|code| *code != exit::OK).min().unwrap_or(exit::OK))
 }
 
-/// Waits until a service is settled or has failed, and tells its progress on standard error.
-fn await_result(master: &mut Connection, name: &ServiceName, revision: u64) -> Result<u8, AskError> {
+/// Waits until an app is settled or has failed, and tells its progress on standard error.
+fn await_result(master: &mut Connection, name: &ServiceName, revision: u64, args: &ChangeArgs) -> Result<u8, AskError> {
     let (mut told, mut answered, mut placed, mut restarts) = (String::new(), Instant::now(), Instant::now(), None);
     loop {
         let service = match show::services(master, Some(name)).map(|(_, mut services)| services.pop()) {
             Ok(Some(service)) => service,
-            Ok(None) => return Ok(say(format!("{name} is stopped"))),
+            Ok(None) => return Ok(args.say(name, "removed", format!("{name} is stopped"))),
             Err(error) if error.retry() && answered.elapsed() < AWAY => {
                 master.hang_up();
                 sleep(Duration::from_millis(250));
@@ -233,18 +301,21 @@ fn await_result(master: &mut Connection, name: &ServiceName, revision: u64) -> R
             let (index, report) = current().find(|(_, report)| report.state == state && report.reason.is_some())?;
             Some(format!("{name}.{index}: {}", printable(report.reason.as_ref()?)))
         };
-        // Earlier failures of a service that is only scaled are no news.
+        // Earlier failures of an app that is only scaled are no news.
         let count: u64 = current().map(|(_, report)| u64::from(report.restarts)).sum();
         let has_failed = count > *restarts.get_or_insert(count) || current().any(|(_, it)| it.failures > 1);
-        let more = format!("`node logs {name}` shows its output");
+        let more = format!("`node app logs {name}` shows its output");
         if service.revision < revision {
-            return Ok(exit::error(exit::FAILURE, format!("{summary}; {more}")));
+            return Ok(exit::error(exit::FAILURE, format!("{summary}; {more}; {OWN_PORT}")));
         } else if service.revision > revision {
             return Ok(exit::error(exit::FAILURE, format!("{name} was changed again meanwhile")));
         } else if service.settled {
-            return Ok(say(summary));
+            return Ok(args.say(name, "ready", summary));
         } else if let Some(why) = trouble(InstanceState::Backoff).filter(|_| has_failed && !service.updating) {
-            return Ok(exit::error(exit::FAILURE, format!("{why}; it is restarted until `node stop {name}`; {more}")));
+            return Ok(exit::error(
+                exit::FAILURE,
+                format!("{why}; it is restarted until `node app rm {name}`; {more}"),
+            ));
         }
         match trouble(InstanceState::Pending) {
             Some(why) if placed.elapsed() >= NO_WORKER => {
@@ -253,7 +324,10 @@ fn await_result(master: &mut Connection, name: &ServiceName, revision: u64) -> R
             Some(_) => {}
             None => placed = Instant::now(),
         }
-        if told != summary {
+        // When all instances are ready, this summary is about to be printed as the result, so it is not shown twice.
+        let ready = current().filter(|(_, report)| report.state == InstanceState::Ready).count();
+        let is_complete = ready == service.instances.len() && ready == service.copies as usize && !service.updating;
+        if told != summary && !is_complete {
             eprintln!("{summary}");
             told = summary;
         }

@@ -1,4 +1,4 @@
-//! The settings of a service, from the command line or from a file.
+//! The settings of an app, from the command line or from a file.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,25 +6,32 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use mutirao_api::files::fleet::Archive;
+use mutirao_bulk::fields::parse_memory;
 use mutirao_command::values::Span;
 use mutirao_wire::fleet::{Declaration, Environment, MAX_COPIES, MAX_FLEET_NAME, MAX_SPEC_BYTES};
-use mutirao_wire::{LEASE_TTL, ServiceName, literal, text};
+use mutirao_wire::{LEASE_TTL, MAX_SLOTS, Needs, ServiceName, literal, text};
 use serde::Deserialize;
 
-use crate::cli::path;
+use super::dotenv::{self, is_variable};
+use crate::cli::{path, toml_error};
+
+/// The settings of an app as the masters get them, and the files that they name.
+pub(super) type Wish = (Declaration, Option<Archive>);
 
 #[derive(Args, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct Settings {
     /// Number of instances, 0 to 100 [default: 1]
     #[arg(long, value_name = "COUNT")]
+    #[serde(alias = "instances")]
     copies: Option<u32>,
 
     /// Health check on the port of each instance, such as http://:PORT/health, or none [default: none]
     #[arg(long, value_name = "URL")]
     health: Option<String>,
 
-    /// File with environment variables, NAME=VALUE on each line. It is read here, and its values are never shown
+    /// File with environment variables, as for dotenv: NAME=VALUE on each line. It is read here, and its values are never shown
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     env_file: Option<PathBuf>,
@@ -32,7 +39,13 @@ pub(crate) struct Settings {
     #[arg(skip)]
     env: BTreeMap<String, String>,
 
-    /// Working directory on the workers [default: that of each worker]
+    /// Send this file or directory to the workers, such as the program itself; can be repeated. Each instance runs in a
+    /// directory with a copy [default: none]
+    #[arg(long, value_name = "PATH", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml_list")]
+    input: Option<Vec<PathBuf>>,
+
+    /// Working directory on the workers [default: that with the inputs, or else that of each worker]
     #[arg(long, value_name = "DIR")]
     dir: Option<String>,
 
@@ -45,6 +58,34 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "SECONDS")]
     lease: Option<Span>,
 
+    /// Let the instances go on while no majority of the masters can be reached. For a while, an instance may then run
+    /// twice. Turn it off with --keep-running=false
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    keep_running: Option<bool>,
+
+    /// The port on which the program always listens. A machine then runs one instance, and an update stops it before
+    /// the new one starts [default: 0, a free port for each instance]
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
+
+    /// How long an instance may take to end after SIGTERM, before it gets SIGKILL [default: 10]
+    #[arg(long, value_name = "SECONDS")]
+    stop_within: Option<Span>,
+
+    /// Keep this many slots of its worker from jobs for each instance [default: 0]
+    #[arg(long, value_name = "COUNT")]
+    slots: Option<u32>,
+
+    /// Set this much memory aside for each instance, such as 512M or 8G, or none. One that uses more is restarted
+    /// [default: none]
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<String>,
+
+    /// Run only on workers that were started with --has NAME, and take one or COUNT if they count them; repeat it for
+    /// more names [default: none]
+    #[arg(long, value_name = "NAME[=COUNT]", value_delimiter = ',')]
+    needs: Vec<String>,
+
     /// The program and its arguments
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -56,14 +97,21 @@ pub(super) fn parse_name(text: &str) -> Result<ServiceName, String> {
 }
 
 impl Settings {
-    /// Checks the settings, and reads the file of variables, whose path is relative to `base`.
-    pub(super) fn declaration(self, name: ServiceName, update: bool, base: &Path) -> Result<Declaration, String> {
+    /// Checks the settings, and reads the inputs and the file of variables, whose paths are relative to `base`.
+    pub(super) fn declaration(self, name: ServiceName, update: bool, base: &Path) -> Result<Wish, String> {
         if self.command.is_empty() && !update {
-            return Err(format!("the command is missing, as in `node run {name} -- ./server`"));
+            return Err(format!("the command is missing, as in `node app run {name} -- ./server`"));
         }
         if let Some(copies) = self.copies.filter(|copies| *copies > MAX_COPIES) {
-            return Err(format!("copies is {copies}; expected 0 to {MAX_COPIES}"));
+            return Err(format!("{copies} instances are too many; expected 0 to {MAX_COPIES}"));
         }
+        if let Some(slots) = self.slots.filter(|slots| *slots > MAX_SLOTS) {
+            return Err(format!("slots is {slots}; expected 0 to {MAX_SLOTS}"));
+        }
+        let memory = self.memory.map(|size| if size == "none" { Ok(0) } else { parse_memory(&size) });
+        let needs = Some(self.needs).filter(|names| !names.is_empty());
+        let needs = needs.map(|names| if names == ["none"] { Vec::new() } else { names });
+        Needs::default().with_named(needs.iter().flatten()).map_err(|why| format!("needs: {why}"))?;
         let within = |option: &str, span: Option<Span>, least: Duration| match span {
             Some(span) if !(least..=LEASE_TTL.1).contains(&span.0) => {
                 Err(format!("{option} is {span}; expected {least:?} to 1 h"))
@@ -72,10 +120,16 @@ impl Settings {
         };
         let mut variables = BTreeMap::new();
         if let Some(file) = &self.env_file {
-            let read = read(&base.join(file)).and_then(|text| parse_variables(&text));
+            let file = std::path::absolute(base.join(file)).unwrap_or_else(|_| file.clone());
+            let read = read(&file).and_then(|text| dotenv::parse(&text));
             variables = read.map_err(|why| format!("env-file {}: {why}", file.display()))?;
         }
         variables.extend(self.env);
+        let has_env = self.env_file.is_some() || !variables.is_empty();
+        // The instance gets this PORT anyway.
+        variables.retain(|name, value| {
+            name != "PORT" || self.port.is_none_or(|port| port == 0 || value.parse() != Ok(port))
+        });
         if let Some(name) = variables.keys().find(|name| !is_variable(name)) {
             return Err(format!("env has {name:?}; expected a name of letters, digits and `_`"));
         }
@@ -85,7 +139,12 @@ impl Settings {
                 "the command and its environment are too long; expected at most {MAX_SPEC_BYTES} bytes"
             ));
         }
-        Ok(literal!(Declaration {
+        let env = Environment(env);
+        env.check_names()?;
+        let paths = self.input.as_ref().filter(|paths| !paths.iter().all(|path| path == Path::new("none")));
+        let archive =
+            paths.map(|paths| Archive::of(base, paths)).transpose().map_err(|error| format!("input: {error}"))?;
+        let declaration = literal!(Declaration {
             name,
             copies: self.copies,
             command: Some(self.command).filter(|command| !command.is_empty()),
@@ -93,10 +152,18 @@ impl Settings {
             health: self.health.as_deref().map(health_path).transpose()?,
             start_within: within("start-within", self.start_within, Duration::from_millis(100))?,
             lease: within("lease", self.lease, LEASE_TTL.0)?,
-            env: (self.env_file.is_some() || !env.is_empty()).then_some(Environment(env)),
+            keep_running: self.keep_running,
+            port: self.port.map(u32::from),
+            stop_within: within("stop-within", self.stop_within, Duration::from_millis(100))?,
+            slots: self.slots,
+            memory: memory.transpose().map_err(|why| format!("memory: {why}"))?,
+            needs,
+            input: self.input.map(|_| archive.as_ref().map(|it| it.set.clone()).unwrap_or_default()),
+            env: has_env.then_some(env),
             dry_run: false,
             open: false,
-        }))
+        });
+        Ok((declaration, archive))
     }
 }
 
@@ -113,39 +180,19 @@ fn read(file: &Path) -> Result<String, String> {
     text::decode(fs::read(file).map_err(|error| format!("cannot read the file: {error}"))?)
 }
 
-fn is_variable(name: &str) -> bool {
-    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-}
-
-/// Reads lines of `NAME=VALUE`. An error does not quote the line, which may be a secret.
-fn parse_variables(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
-    let variable = |(line, number): (&str, u32)| {
-        let pair = line.strip_prefix("export ").unwrap_or(line).split_once('=');
-        let pair = pair.map(|(name, value)| (name.trim(), value.trim())).filter(|(name, _)| is_variable(name));
-        let (name, value) = pair.ok_or_else(|| format!("line {number}: expected NAME=VALUE"))?;
-        let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
-        Ok((name.to_owned(), unquoted.unwrap_or(value).to_owned()))
-    };
-    lines.map(variable).collect()
-}
-
-/// Reads the file of `node apply`.
-pub(super) fn read_fleet(file: &Path) -> Result<Vec<Declaration>, String> {
+/// Reads the file of `node app apply`.
+pub(super) fn read_fleet(file: &Path) -> Result<Vec<Wish>, String> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Fleet {
-        services: BTreeMap<String, Settings>,
+        #[serde(alias = "services")]
+        apps: BTreeMap<String, Settings>,
     }
     let text = read(file)?;
-    // The usual message would quote the line.
-    let fleet: Fleet = toml::from_str(&text).map_err(|error| {
-        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-        format!("line {}: {}", before.filter(|byte| *byte == b'\n').count() + 1, error.message())
-    })?;
+    let fleet: Fleet = toml::from_str(&text).map_err(|error| toml_error::without_values(error, &text))?;
     let declaration = |(name, settings): (String, Settings)| {
         let wish = parse_name(&name).and_then(|name| settings.declaration(name, false, file.parent().unwrap_or(file)));
-        wish.map_err(|why| format!("service {name:?}: {why}"))
+        wish.map_err(|why| format!("app {name:?}: {why}"))
     };
-    fleet.services.into_iter().map(declaration).collect()
+    fleet.apps.into_iter().map(declaration).collect()
 }

@@ -1,48 +1,17 @@
-//! `node ps` and `node logs`.
+//! `node app ls`.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, Write};
-use std::thread::sleep;
-use std::time::Duration;
-
-use clap::Args;
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
-use mutirao_api::question::{AGREEMENT, Told, all_pages, question};
-use mutirao_wire::fleet::{FleetAnswer, FleetLines, FleetLogs, FleetQuery, InstanceState, InstanceView, ServiceView};
+use mutirao_api::question::{AGREEMENT, Told, all_pages};
+use mutirao_wire::fleet::{FleetAnswer, FleetQuery, InstanceState, InstanceView, ServiceView};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ServiceName, literal};
 
-use super::settings::parse_name;
-use crate::cli::exit;
-use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{Form, unwritten};
+use crate::cli::output::command_output::Form;
 use crate::cli::output::table::{Columns, grid};
 
-#[derive(Args, Debug)]
-pub(crate) struct LogsArgs {
-    /// Name of the service
-    #[arg(value_parser = parse_name)]
-    name: ServiceName,
-
-    /// Go on printing new lines until Ctrl-C
-    #[arg(long, short)]
-    follow: bool,
-
-    /// Only the instance with this index
-    #[arg(long, value_name = "INDEX")]
-    index: Option<u32>,
-
-    /// Begin with the last lines only
-    #[arg(long, value_name = "COUNT")]
-    tail: Option<usize>,
-
-    #[command(flatten)]
-    to: ToArgs,
-}
-
-/// Asks for one service, or for all.
+/// Asks for one app, or for all.
 pub(super) fn services(
     master: &mut Connection,
     name: Option<&ServiceName>,
@@ -52,7 +21,7 @@ pub(super) fn services(
     Ok((lines, pages.into_iter().flat_map(|page| page.services).collect()))
 }
 
-/// One line about a service.
+/// One line about an app.
 pub(super) fn summary(ServiceView { name, copies, revision, updating, note, instances, .. }: &ServiceView) -> String {
     let counts = |it: &&InstanceView| it.report.state == InstanceState::Ready && it.revision == *revision;
     let mut text =
@@ -75,10 +44,11 @@ const INSTANCES: Columns = Columns {
 /// The summaries, the table of all instances, and their reasons, which are too long for a column.
 pub(super) fn table(services: &[ServiceView], form: Form) -> String {
     if services.is_empty() {
-        return "no services; `node run` starts one".to_owned();
+        return "no apps; `node app run` starts one".to_owned();
     }
     let (mut rows, mut reasons) = (Vec::new(), Vec::new());
     for service in services {
+        reasons.extend(service.warning.iter().map(|text| format!("{}: warning: {}", service.name, printable(text))));
         for InstanceView { index, revision, worker, report, .. } in &service.instances {
             let (name, cell) = (format!("{}.{index}", service.name), |text: Option<String>| text.unwrap_or("-".into()));
             let when = if report.state == InstanceState::Ready && report.restarts > 0 { "last failure: " } else { "" };
@@ -99,48 +69,4 @@ pub(super) fn table(services: &[ServiceView], form: Form) -> String {
     let table = if rows.is_empty() { Vec::new() } else { grid(&INSTANCES, &rows, form.room()) };
     let parts = [services.iter().map(summary).collect(), table, reasons];
     parts.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
-}
-
-pub(super) fn logs(args: &LogsArgs) -> Result<u8, AskError> {
-    let mut master = args.to.open();
-    let mut query = literal!(FleetLogs { name: args.name.clone(), term: 0, through: 0 });
-    // A new leader repeats lines. This is the last one of each worker.
-    let mut seen = BTreeMap::<u64, u64>::new();
-    let (mut waiting, mut tail, mut is_failing, mut rounds) = (VecDeque::new(), args.tail, false, 0_u64);
-    loop {
-        let answer = match question::<FleetLines>(&mut master, Body::FleetLogs(Box::new(query.clone())), AGREEMENT) {
-            Ok((_, answer)) => answer,
-            Err(error) if error.retry() && args.follow && rounds > 0 => {
-                if !std::mem::replace(&mut is_failing, true) {
-                    eprintln!("warning: {error}; trying again");
-                }
-                master.hang_up();
-                sleep(Duration::from_millis(500));
-                continue;
-            }
-            Err(error) => return Err(error),
-        };
-        (query.term, query.through, is_failing, rounds) = (answer.term, answer.through, false, rounds + 1);
-        for line in answer.lines {
-            let last = seen.entry(line.session).or_default();
-            if line.seq > *last && args.index.is_none_or(|index| index == line.index) {
-                waiting.push_back(format!("{}.{} | {}", line.name, line.index, printable(&line.text)));
-            }
-            *last = line.seq.max(*last);
-        }
-        // The whole log has fewer pages, but a service may print faster than they are read.
-        if answer.more && rounds < 16 {
-            continue;
-        }
-        let skipped = tail.take().map_or(0, |tail| waiting.len().saturating_sub(tail));
-        if let Err(error) = waiting.drain(..).skip(skipped).try_for_each(|line| writeln!(io::stdout(), "{line}")) {
-            return Ok(unwritten(&error, exit::OK));
-        }
-        if !args.follow {
-            return Ok(exit::OK);
-        }
-        if !answer.more {
-            sleep(Duration::from_millis(200));
-        }
-    }
 }

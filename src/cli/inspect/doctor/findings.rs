@@ -3,7 +3,8 @@
 use std::fmt::Display;
 
 use mutirao_api::ask::AskError;
-use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, MAX_DATAGRAM_BYTES, UdpState};
+use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_DATAGRAM_BYTES, UdpState};
+use mutirao_wire::expiry::{Lifetime, Urgency};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::{Address, ErrorCode, NodeEntry, ServerId, Status};
 use serde::Serialize;
@@ -12,12 +13,6 @@ use super::Visit;
 
 /// Seconds by which two clocks may differ. Clocks that follow NTP are far closer.
 const MAX_SKEW: f64 = 1.0;
-
-/// With fewer free bytes a disk counts as full. The logs may still have room that they have reserved earlier.
-const FULL_BELOW: u64 = 1 << 20;
-
-/// With fewer free bytes a disk gets a warning.
-const LOW_BELOW: u64 = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "UPPERCASE")]
@@ -53,7 +48,7 @@ fn problem(detail: impl Display, solution: &'static str) -> Finding {
 }
 
 pub(super) fn unfinished() -> Finding {
-    problem("some checks did not end in time", "allow more time with --patience")
+    problem("some checks did not end in time", "allow more time with --timeout")
 }
 
 pub(super) fn out_of_reach() -> Finding {
@@ -150,7 +145,7 @@ pub(super) fn clock(ahead: f64, error: f64, other: impl Display) -> Finding {
         return ok(format!("within {:.3} s of {other}", ahead.abs() + error));
     }
     let detail = format!("{:.1} s {} {other}", ahead.abs(), if ahead > 0.0 { "ahead of" } else { "behind" });
-    problem(detail, "synchronise both clocks with NTP; tokens, timetables and shared values depend on them")
+    problem(detail, "synchronise both clocks with NTP; tokens, schedules and shared values depend on them")
 }
 
 /// `None` if there is nothing to judge.
@@ -160,12 +155,26 @@ pub(super) fn disk(disk: &DiskAnswer) -> Option<Finding> {
         Some(free) if free < FULL_BELOW => problem(format!("the disk is full: {} KiB are free", free >> 10), make_room),
         _ if !disk.writes => problem(
             "the disk refuses to write, or is very slow",
-            "see `node jobs` and its log for the error, then free space or repair the disk",
+            "see `node job ls --summary` and its log for the error, then free space or repair the disk",
         ),
         Some(free) if free < LOW_BELOW => warning(format!("only {} MiB are free", free >> 20), make_room),
         Some(_) => ok("it has room, and no write fails"),
         None => return None,
     })
+}
+
+/// A finding for each credential that must be renewed, or else one for the next that expires. `now`: seconds since 1970.
+pub(super) fn expiry(lifetimes: &[Lifetime], now: u64) -> Vec<Finding> {
+    let judge = |it: &Lifetime| match it.urgency(now) {
+        Urgency::Distant => None,
+        Urgency::Soon | Urgency::Imminent => Some(warning(it.describe(now), it.remedy())),
+        Urgency::Expired => Some(problem(it.describe(now), it.remedy())),
+    };
+    let urgent: Vec<_> = lifetimes.iter().filter_map(judge).collect();
+    match lifetimes.first() {
+        Some(next) if urgent.is_empty() => vec![ok(format!("nothing needs renewal yet; {}", next.describe(now)))],
+        _ => urgent,
+    }
 }
 
 pub(super) fn own_secrets(secrets: &[Bits]) -> Finding {

@@ -5,6 +5,7 @@
 
 mod findings;
 
+use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::thread;
@@ -21,8 +22,9 @@ use mutirao_command::credentials;
 use mutirao_net::wall_clock;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
-use mutirao_wire::{Address, Body, NodeEntry, NodesAnswer, NodesQuery, Role, Status, quote};
-use serde_json::json;
+use mutirao_wire::{Address, Body, Message, NodeEntry, NodesAnswer, NodesQuery, Role, Status, decode, quote};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
 
 use crate::cli::exit;
 use crate::cli::node_args::NodeArgs;
@@ -31,6 +33,9 @@ use crate::cli::output::command_output::CommandOutput;
 /// Every network carries this, and every answer to an echo is shorter.
 const SMALL_ECHO_BYTES: usize = 320;
 const ECHO_TRIES: u32 = 4;
+
+/// A node passes on this many requests at a time.
+const MAX_PASSED_ON: usize = 64;
 
 /// Options of `node doctor`.
 #[derive(Args, Debug)]
@@ -83,6 +88,9 @@ pub(crate) fn run(args: &DoctorArgs) -> u8 {
         all.push(Finding { node: named.clone(), check: "time", ..findings::unfinished() });
     }
     all.sort_by_key(|it| (it.node != named, it.node.clone(), it.check));
+    // Several masters may know of the same credential.
+    let mut expiring = HashSet::new();
+    all.retain(|it| it.check != "expiry" || expiring.insert(it.detail.clone()));
     let count = |level| all.iter().filter(|it| it.level == level).count();
     let (problems, warnings) = (count(Level::Problem), count(Level::Warning));
     let text = if args.json {
@@ -134,6 +142,26 @@ impl Doctor {
         }
     }
 
+    /// Reports the credentials of the node `named` or of its `peer`, and those of their callers. Only a caller with a token
+    /// is told the latter, so the named node passes the question on. Reports nothing about a node that is too old to tell.
+    fn check_expiry(&self, named: &Address, peer: Option<&NodeEntry>) {
+        let at = peer.map_or(named, |peer| &peer.address);
+        let id =
+            peer.and_then(|peer| peer.server_id.as_ref()).map(|id| utf8_percent_encode(id.as_str(), NON_ALPHANUMERIC));
+        let target = format!("/tasks/doctor?expiry=true{}", id.map(|id| format!("&at={id}")).unwrap_or_default());
+        let mut talk = Connection::new(named.clone(), self.wait).showing(credentials::current());
+        let line = talk.post::<Value>(&target, &json!({})).ok().map(|answer| answer.to_string()).or_else(|| {
+            let is_in_reach = !at.is_loopback() || named.is_loopback();
+            is_in_reach.then(|| self.connect_without_token(at).ask(r#"{"TASK":"DOCTOR","EXPIRY":true}"#).ok())?
+        });
+        if let Some(Ok(Message { body: Body::ExpiryAnswer(answer), .. })) = line.map(|line| decode(line.as_bytes())) {
+            let found = findings::expiry(&answer.credentials, wall_clock().as_secs());
+            for finding in found.into_iter().filter(|it| peer.is_none() || it.level != Level::Ok) {
+                self.report(at, "expiry", finding);
+            }
+        }
+    }
+
     fn visit(&self, at: &Address) -> Result<Visit, AskError> {
         let mut talk = self.connect_without_token(at);
         let before = wall_clock().as_secs_f64();
@@ -156,6 +184,12 @@ impl Doctor {
         peers.sort_by_cached_key(|peer| (peer.status == Status::Alive, random.hash_one(&peer.key)));
         if !peers.is_empty() {
             self.report(at, "peers", findings::ok(format!("{} of {} checked", sample.min(peers.len()), peers.len())));
+        }
+        let alive = peers.iter().filter(|peer| peer.status == Status::Alive && peer.server_id.is_some());
+        let asked = alive.take(if sample == 0 { 0 } else { MAX_PASSED_ON }).cloned();
+        for peer in asked.map(Some).chain([None]) {
+            let at = at.clone();
+            self.spawn(move |doctor| doctor.check_expiry(&at, peer.as_ref()));
         }
         for peer in peers.into_iter().take(sample) {
             let node = node.clone();

@@ -12,6 +12,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
+use clap::Args;
 use crossbeam_channel::{Receiver, bounded, never, select};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
@@ -22,14 +23,28 @@ use serde_json::Value;
 use view::{Action, View};
 
 use crate::cli::exit;
-use crate::cli::node_args::ToArgs;
+use crate::cli::node_args::{NodeArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, Form};
 
 const STATE: &str = "/cluster/state";
 const EVERY: Duration = Duration::from_secs(1);
 
+#[derive(Args, Debug)]
+pub(crate) struct TopArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Print the state of the cluster once, as one line of JSON
+    #[arg(long)]
+    json: bool,
+}
+
 /// Shows the cluster until the user quits. Without a terminal, prints it once.
-pub(crate) fn run(to: &ToArgs) -> u8 {
+pub(crate) fn run(args: &TopArgs) -> u8 {
+    let to = &args.node.to();
+    if args.json {
+        return open(to).get(STATE).map_or_else(CommandOutput::error, |state: Value| state.to_string().into()).print();
+    }
     let form = Form::here(false);
     let locale = ["LC_ALL", "LC_CTYPE", "LANG"].iter().find_map(|key| env::var(key).ok().filter(|it| !it.is_empty()));
     let unicode = locale.map_or(cfg!(windows), |name| name.to_lowercase().contains("utf"));

@@ -3,25 +3,40 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_board::{Jobs, Master, State, THROUGHPUT_STEP, Worker};
+use mutirao_board::{Concern, Jobs, LOST, Master, State, THROUGHPUT_STEP, Worker, counted};
 use mutirao_wire::time::age_text;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ratatui::style::Color;
 
+use crate::cli::node_args::DEFAULT_NODE;
+
 /// The title of each pane, which stands above the names, and the heads of its other columns.
-pub(super) const TITLES: [(&str, &str); 3] = [
+pub(super) const TITLES: [(&str, &str); PANES] = [
+    ("ATTENTION", ""),
     ("FARMS", "WORKERS  RUN   WAIT OLDEST CAP/REL STATE"),
     ("QUEUE", " FAILED  RUN   WAIT SERVICE"),
+    ("WORK", " FAILED  RUN   WAIT STATE"),
     ("EVENTS", "UTC      NEWEST FIRST"),
 ];
+
+pub(super) const PANES: usize = 5;
+
+/// The places of panes in [`TITLES`].
+pub(super) const ATTENTION: usize = 0;
+pub(super) const FARMS: usize = 1;
+pub(super) const WORK: usize = 3;
+pub(super) const EVENTS: usize = 4;
 
 #[derive(Clone, Default)]
 pub(super) struct Row {
     /// The key of its master and its own key, by which the selection follows it.
     pub(super) key: (String, String),
+    /// Empty if the text takes the whole line.
     pub(super) name: String,
     pub(super) text: String,
     pub(super) colour: Color,
+    /// What is shown below it on request, if no target has to be asked.
+    pub(super) detail: String,
     /// The HTTP targets that explain it.
     pub(super) why: Vec<String>,
 }
@@ -30,6 +45,10 @@ pub(super) struct Row {
 #[derive(Default)]
 pub(super) struct Source {
     pub(super) state: State,
+    /// The node that is asked for it.
+    pub(super) address: String,
+    /// Whether routine events are listed too.
+    pub(super) routine: bool,
     /// Whether the node that sent the state has stopped answering.
     pub(super) lost: bool,
     /// A part of a name, or empty.
@@ -39,14 +58,14 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// The rows of each pane. `open`: whether farms list their workers by default.
-    pub(super) fn rows(&self, open: bool) -> [Vec<Row>; 3] {
+    /// The rows of each pane. `open`: whether farms list their workers by default. `roomy`: whether each remedy
+    /// gets a row of its own.
+    pub(super) fn rows(&self, open: bool, roomy: bool) -> [Vec<Row>; PANES] {
         let (mut farms, mut queue) = (Vec::new(), Vec::new());
         let mut masters: Vec<_> = self.state.masters.iter().collect();
         let mut workers: Vec<_> = self.state.workers.iter().collect();
-        // Shorter names first, so that w2 comes before w10.
-        masters.sort_by_key(|(_, master)| (master.name.len(), &master.name));
-        workers.sort_by_key(|(_, worker)| (worker.name.len(), &worker.name));
+        masters.sort_by_cached_key(|(_, master)| natural(&master.name));
+        workers.sort_by_cached_key(|(_, worker)| natural(&worker.name));
         for (key, master) in masters {
             let fits = |name: &str| self.fits(name) || self.fits(&master.name);
             let own: Vec<_> = workers.iter().filter(|(_, it)| it.home == *key && fits(&it.name)).collect();
@@ -64,15 +83,77 @@ impl Source {
                     text: format!("{failed:>7} {running:>4} {waiting:>6} {service}{}", self.staleness(master)),
                     colour: if *failed > 0 { Color::Yellow } else { Color::Reset },
                     why: ["QUEUED", "DELAYED", "NOK", "BURIED"].into_iter().filter_map(list).collect(),
+                    ..Row::default()
                 });
             }
         }
-        [farms, queue, self.events()]
+        [self.attention(roomy), farms, queue, self.work(), self.events()]
+    }
+
+    fn attention(&self, roomy: bool) -> Vec<Row> {
+        let mut rows = Vec::new();
+        for (key, Concern { urgent, text, remedy, command, to, .. }) in &self.state.attention {
+            let to = if to.is_empty() { &self.address } else { to };
+            let needs_address = to != DEFAULT_NODE && !command.ends_with("--help");
+            let to = if needs_address { format!(" --to {to}") } else { String::new() };
+            let remedy = format!("{remedy}: node {command}{to}");
+            let row = Row {
+                key: (key.clone(), String::new()),
+                text: format!("{} {text}.", if *urgent { "!!" } else { " !" }),
+                colour: if *urgent { Color::Red } else { Color::Yellow },
+                detail: remedy.clone(),
+                ..Row::default()
+            };
+            rows.push(row);
+            if roomy {
+                rows.push(Row { key: (key.clone(), "remedy".into()), text: format!("   {remedy}"), ..Row::default() });
+            }
+        }
+        rows
+    }
+
+    /// A row for each app, schedule, batch and queue.
+    fn work(&self) -> Vec<Row> {
+        let State { apps, schedules, batches, queues, now, .. } = &self.state;
+        let mut rows = Vec::new();
+        let mut add = |kind: &str, name: &String, jobs: Option<&Jobs>, state: String, is_bad: bool| {
+            let figures = jobs.map(|it| format!("{:>7} {:>4} {:>6}", it.failed, it.running, it.waiting));
+            rows.push(Row {
+                key: (kind.to_owned(), name.clone()),
+                name: name.clone(),
+                text: format!("{:19} {kind}{state}", figures.unwrap_or_default()),
+                colour: if is_bad { Color::Yellow } else { Color::Reset },
+                ..Row::default()
+            });
+        };
+        let clause = |text: &str| if text.is_empty() { String::new() } else { format!(", {text}") };
+        for (name, app) in apps {
+            let state = format!(", {} of {} ready{}", app.ready, app.wanted, clause(&app.trouble));
+            add("app", name, None, state, !app.trouble.is_empty());
+        }
+        for (name, schedule) in schedules {
+            let next = schedule.next.map_or("stopped".into(), |at| format!("next in {}", age(at.saturating_sub(*now))));
+            let state = format!("{}, {next}{}", clause(&schedule.result), clause(&schedule.when));
+            add("schedule", name, None, state, schedule.is_failing());
+        }
+        for (name, batch) in batches {
+            add("batch", name, Some(&batch.jobs), format!(", {} done", batch.done), batch.jobs.failed > 0);
+        }
+        for (name, queue) in queues {
+            let state = match queue.limit {
+                Some(0) => ", paused".to_owned(),
+                Some(limit) => format!(", limit {limit}"),
+                None => String::new(),
+            };
+            add("queue", name, Some(&queue.jobs), state, queue.limit == Some(0));
+        }
+        rows.retain(|row| self.fits(&row.name));
+        rows
     }
 
     fn master(&self, key: &str, master: &Master) -> Row {
-        let count =
-            |own, here| self.state.workers.values().filter(|it| (it.home == key, it.at == key) == (own, here)).count();
+        let present = || self.state.workers.values().filter(|worker| worker.is_present());
+        let count = |own, here| present().filter(|it| (it.home == key, it.at == key) == (own, here)).count();
         let signed = |sign, count| if count > 0 { format!("{sign}{count}") } else { String::new() };
         let own = master.unlisted.saturating_add((count(true, true) + count(true, false)) as u64);
         let workers = format!("{own}{}{}", signed('-', count(true, false)), signed('+', count(false, true)));
@@ -82,46 +163,53 @@ impl Source {
         let (limits, was) = (format!("{capacity}/{release}"), if self.lost { "was " } else { "" });
         let mut text = format!("{workers:>7} {running:>4} {waiting:>6} {oldest:>6} {limits:>7} {was}{}", master.status);
         text += &self.staleness(master);
-        let flags = [(master.leader, " leader"), (master.saturated, " saturated"), (master.hot, " hot")];
+        let flags = [(master.leader, " leader"), (master.saturated, " saturated")];
         text.extend(flags.into_iter().filter_map(|(is, word)| is.then_some(word)));
-        text.extend(master.lent_slots.map(|count| format!(", lends {}", slots(count))));
-        text.extend(master.borrowed_slots.map(|count| format!(", borrows {}", slots(count))));
+        text.extend(master.lent_slots.map(|count| format!(", lends {}", counted(count, "slot"))));
+        text.extend(master.borrowed_slots.map(|count| format!(", borrows {}", counted(count, "slot"))));
         text.extend(master.cpu.map(|cpu| format!(", CPU {cpu}%")));
         text.extend((!master.reason.is_empty()).then(|| format!(": {}", master.reason)));
         let colour = match self.is_current(master) {
-            true if master.saturated || master.hot => Color::Yellow,
+            true if master.saturated => Color::Yellow,
             true => Color::Green,
             false => Color::Red,
         };
         let why = self.target(key, "/tasks/why?peer", &master.id).into_iter().collect();
-        Row { key: (key.to_owned(), String::new()), name: master.name.clone(), text, colour, why }
+        Row { key: (key.to_owned(), String::new()), name: master.name.clone(), text, colour, why, ..Row::default() }
     }
 
     fn worker(&self, key: &str, worker: &Worker) -> Row {
-        let Worker { id, name, home, at, status, running, slots, borrowers } = worker;
+        let Worker { id, name, home, at, status, running, instances, slots, borrowers } = worker;
         let helps = at != home || !borrowers.is_empty();
         let was = if self.state.masters.get(at).is_some_and(|master| self.is_current(master)) { "" } else { "was " };
+        let is_busy = *running > 0 || *instances > 0;
         let (status, colour) = match status.as_str() {
-            "" => (if *running > 0 { "busy" } else { "idle" }, if helps { Color::Cyan } else { Color::Reset }),
+            "" => (if is_busy { "busy" } else { "idle" }, if helps { Color::Cyan } else { Color::Reset }),
+            LOST => (LOST, Color::Red),
             other => (other, Color::Yellow),
         };
-        let mut text = format!("{:>12} {was}{status}", format!("{running}/{slots}"));
+        let load = if status == LOST { "-".to_owned() } else { format!("{running}/{slots}") };
+        let mut text = format!("{load:>12} {:21} {was}{status}", "");
+        text.extend((*instances > 0).then(|| format!(", {}", counted(u64::from(*instances), "instance"))));
         text.extend((at != home).then(|| format!(", lent to {}", self.name(at))));
         let borrowers: Vec<&str> = borrowers.keys().map(|key| self.name(key)).collect();
         text.extend((!borrowers.is_empty()).then(|| format!(", slots lent to {}", borrowers.join(", "))));
         let why = self.target(at, "/tasks/why?worker_uuid", id).into_iter().collect();
-        Row { key: (home.clone(), key.to_owned()), name: format!("  {name}"), text, colour, why }
+        Row { key: (home.clone(), key.to_owned()), name: format!("  {name}"), text, colour, why, ..Row::default() }
     }
 
     fn events(&self) -> Vec<Row> {
         let mut events: Vec<_> = self.state.events.iter().collect();
+        events.retain(|(_, event)| !event.echo && (self.routine || !event.routine));
         events.retain(|(_, it)| [self.name(&it.master), self.name(&it.about), &it.text].iter().any(|it| self.fits(it)));
         events.sort_by_key(|(_, event)| event.time);
         let rows = events.into_iter().rev().map(|(key, event)| {
             let (hour, minute, second) = (event.time / 3600 % 24, event.time / 60 % 60, event.time % 60);
-            let text = format!("{hour:02}:{minute:02}:{second:02} {} {}", event.kind, event.text);
-            let name = self.name(&event.master).to_owned();
-            Row { key: (event.master.clone(), key.to_string()), name, text, ..Row::default() }
+            let sentence = if event.sentence.is_empty() { &event.text } else { &event.sentence };
+            let text = format!("{hour:02}:{minute:02}:{second:02} {sentence}");
+            let detail = format!("{} {}", event.kind, event.text);
+            let name = if event.master.is_empty() { "-" } else { self.name(&event.master) }.to_owned();
+            Row { key: (event.master.clone(), key.to_string()), name, text, detail, ..Row::default() }
         });
         rows.collect()
     }
@@ -138,7 +226,7 @@ impl Source {
     }
 
     fn is_current(&self, master: &Master) -> bool {
-        !self.lost && master.status == "ALIVE" && master.stale.is_none()
+        !self.lost && master.is_alive()
     }
 
     fn staleness(&self, master: &Master) -> String {
@@ -165,8 +253,12 @@ impl Source {
     }
 }
 
-fn slots(count: u64) -> String {
-    if count == 1 { "1 slot".to_owned() } else { format!("{count} slots") }
+/// Orders names as the page does: whatever their case, and with numbers by their value, so that w2 comes before w10.
+fn natural(name: &str) -> Vec<u8> {
+    let name = name.to_lowercase();
+    let parts = name.as_bytes().chunk_by(|left, right| left.is_ascii_digit() == right.is_ascii_digit());
+    let padding = |part: &[u8]| if part[0].is_ascii_digit() { 20usize.saturating_sub(part.len()) } else { 0 };
+    parts.flat_map(|part| std::iter::repeat_n(b'0', padding(part)).chain(part.iter().copied())).collect()
 }
 
 pub(super) fn age(seconds: u64) -> String {

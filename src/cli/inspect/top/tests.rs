@@ -59,8 +59,8 @@ fn shows(view: &mut View, keys: &[KeyCode], expected: &[&str]) -> String {
 #[test]
 fn a_small_cluster_fits_on_one_screen_and_old_data_says_so() {
     let view = &mut view_of(cluster(3, 3), true);
-    shows(view, &[], &["m0 3+1 4 150 12 s 100/60 ALIVE leader saturated hot", "m2 3-1", "w8 0/1 idle, lent to m0"]);
-    shows(view, &[], &["▁█▅ 5.0 jobs/s, peak 10.0", "m0 2 4 150 sleep", "m0 00:16:30 WORKER_JOINED hello"]);
+    shows(view, &[], &["m0 3+1 4 150 12 s 100/60 ALIVE leader saturated", "m2 3-1", "w8 0/1 idle, lent to m0"]);
+    shows(view, &[], &["▁█▅ 5.0 jobs/s, peak 10.0", "m0 2 4 150 sleep", "m0 00:16:30 hello"]);
     shows(view, &[], &["TIMEOUT (data 30 s old)", "w3 0/1 was idle"]);
     let lost = draw(view, (80, 24), 9);
     assert!(lost.contains("is LOST; this data is 9 s old"), "{lost}");
@@ -76,7 +76,7 @@ fn a_worker_whose_slots_are_lent_stays_in_its_farm() {
     (worker.running, worker.slots) = (3, 4);
     worker.borrowers = [("m0".to_owned(), true), ("m1".to_owned(), true)].into_iter().collect();
     state.masters.get_mut("m2").unwrap().lent_slots = Some(3);
-    shows(&mut view_of(state, true), &[], &["6, 2 lent", "ALIVE, lends 3 slots", "w4 3/4 busy, slots lent to m0, m1"]);
+    shows(&mut view_of(state, true), &[], &["4, 2 lent", "ALIVE, lends 3 slots", "w4 3/4 busy, slots lent to m0, m1"]);
 }
 
 #[test]
@@ -84,13 +84,42 @@ fn a_large_cluster_is_folded_scrolled_and_filtered() {
     let view = &mut view_of(cluster(20, 50), true);
     shows(view, &[End], &[">m19 50-1", "of 20)"]);
     shows(view, &[Char(' ')], &[">m19", "w950"]);
-    shows(view, &[End], &["> w999", "of 70)", "sleep", "SATURATED"]);
+    shows(view, &[End], &["> w999", "of 70)", "sleep", "full"]);
     shows(view, &[Char(' ')], &[">m19"]);
-    let filtered = shows(view, &[Char('/'), Char('W'), Char('1'), Enter], &["w10 ", "WORKER_JOINED"]);
-    assert!(!filtered.contains("SATURATED"));
-    shows(view, &[Esc, Tab], &["SATURATED"]);
+    let filtered = shows(view, &[Char('/'), Char('W'), Char('1'), Enter], &["w10 ", "hello"]);
+    assert!(!filtered.contains("full"));
+    shows(view, &[Esc, Tab], &["full"]);
     let Some(Action::Ask(targets)) = view.press(Enter.into()) else { panic!("nothing is asked") };
     assert_eq!(targets[2], "/jobs?status=NOK&service=sleep&at=a%26b");
+}
+
+#[test]
+fn concerns_come_first_with_their_remedy_and_long_lines_end_in_an_ellipsis() {
+    let mut state = serde_json::to_value(cluster(3, 1)).unwrap();
+    let text = format!("App mailer keeps crashing: {}", "why ".repeat(30));
+    state["attention"]["3:mailer"] =
+        json!({"urgent": true, "text": text, "remedy": "Read", "command": "app logs mailer"});
+    state["apps"]["mailer"] = json!({"wanted": 2, "ready": 1});
+    state["workers"]["w0"]["instances"] = json!(1);
+    let view = &mut view_of(serde_json::from_value(state).unwrap(), true);
+    let remedy = "Read: node app logs mailer --to here:1";
+    let screen = shows(view, &[], &[remedy, "…", "mailer app, 1 of 2 ready", "w0 0/1 busy, 1 instance"]);
+    assert!(screen.find("!! App mailer").unwrap() < screen.find("FARMS").unwrap());
+    shows(view, &[BackTab, Enter], &["why .", remedy]);
+}
+
+#[test]
+fn it_sorts_and_hides_as_the_page_does() {
+    let mut state = serde_json::to_value(cluster(3, 1)).unwrap();
+    for (key, name) in [("m0", "lab10"), ("m1", "Lab9"), ("m2", "alphabet")] {
+        state["masters"][key]["name"] = json!(name);
+    }
+    state["events"]["1"]["routine"] = json!(true);
+    state["events"]["2"]["echo"] = json!(true);
+    let view = &mut view_of(serde_json::from_value(state).unwrap(), true);
+    let screen = shows(view, &[], &[]);
+    assert!(["alphabet 1", "Lab9 1", "lab10 1"].map(|name| screen.find(name).unwrap()).is_sorted(), "{screen}");
+    assert!(!screen.contains("hello") && !shows(view, &[Char('a')], &["hello"]).contains("full"));
 }
 
 #[test]
@@ -100,7 +129,7 @@ fn any_name_is_plain_text_at_any_size() {
     state.events.get_mut(&1).unwrap().text = "\x07\r\nç".to_owned();
     for unicode in [false, true] {
         let view = &mut view_of(state.clone(), unicode);
-        shows(view, &[], &["-end 1+1", "saturated hot"]);
+        shows(view, &[], &["-end 1+1", "saturated"]);
         let screens = [(1, 1), (9, 4), (40, 8), (300, 90)].map(|size| draw(view, size, 0)).concat();
         let all = screens + &view.text(state.clone()).replace('\n', " ");
         assert!(!all.contains(char::is_control) && all.is_ascii() != unicode, "{all}");

@@ -1,8 +1,8 @@
-//! The screen of `node top`: three panes that scroll, or the reasons for one row. All text passes [`View::safe`].
+//! The screen of `node top`: panes that scroll, or the reasons for one row. All text passes [`View::safe`].
 
 use std::time::Instant;
 
-use mutirao_board::State;
+use mutirao_board::{Master, State, Totals};
 use mutirao_wire::text::one_line;
 use ratatui::Frame;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -12,13 +12,16 @@ use ratatui::style::{Color, Stylize};
 use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Wrap};
 
-use super::rows::{Row, Source, TITLES, age};
+use super::rows::{ATTENTION, EVENTS, FARMS, PANES, Row, Source, TITLES, WORK, age};
 
 /// Seconds without an answer after which the node counts as lost.
 const LOST_AFTER: u64 = 4;
 
 /// Columns that the figures and the state of a master need. Names may take the rest.
 const FIGURES: usize = 64;
+
+/// The head of the concerns if there is no room for their remedies.
+const REMEDIES: &str = "(Shift-Tab, then Enter shows the remedy)";
 
 /// What a key asks of the caller.
 #[derive(Debug, PartialEq)]
@@ -40,7 +43,6 @@ struct Pane {
 
 #[derive(Default)]
 pub(super) struct View {
-    address: String,
     colour: bool,
     unicode: bool,
     source: Source,
@@ -48,7 +50,7 @@ pub(super) struct View {
     pub(super) heard: Option<Instant>,
     /// Why no state has arrived since.
     pub(super) failure: Option<String>,
-    panes: [Pane; 3],
+    panes: [Pane; PANES],
     focus: usize,
     /// Whether keys go into the filter.
     typing: bool,
@@ -59,7 +61,7 @@ pub(super) struct View {
 
 impl View {
     pub(super) fn new(address: String, colour: bool, unicode: bool) -> View {
-        View { address, colour, unicode, ..View::default() }
+        View { source: Source { address, ..Source::default() }, colour, unicode, focus: FARMS, ..View::default() }
     }
 
     pub(super) fn update(&mut self, state: State, now: Instant) {
@@ -67,7 +69,7 @@ impl View {
     }
 
     pub(super) fn press(&mut self, key: KeyEvent) -> Option<Action> {
-        let (pane, Source { filter, toggled, .. }) = (&mut self.panes[self.focus], &mut self.source);
+        let (pane, Source { filter, toggled, routine, .. }) = (&mut self.panes[self.focus], &mut self.source);
         let (row, last) = (pane.rows.get(pane.selected), pane.rows.len().saturating_sub(1));
         match (key.code, &mut self.explained) {
             (code, _) if key.modifiers == KeyModifiers::CONTROL => return code.is_char('c').then_some(Action::Quit),
@@ -80,8 +82,9 @@ impl View {
             (_, Some(_)) => return self.explained.take().map(|_| Action::StopAsking),
             (KeyCode::Enter, _) => {
                 self.explained = Some((row?.key.clone(), 0));
-                self.answer = vec!["asking...".to_owned()];
-                return Some(Action::Ask(row?.why.clone()));
+                let asks = !row?.why.is_empty();
+                self.answer = vec![if asks { "asking...".to_owned() } else { row?.detail.clone() }];
+                return Some(Action::Ask(row?.why.clone())).filter(|_| asks);
             }
             (KeyCode::Char('/') | KeyCode::Esc, _) => (*filter, self.typing) = (String::new(), !key.code.is_esc()),
             (KeyCode::Char('f'), _) => row?.name.trim().clone_into(filter),
@@ -91,8 +94,9 @@ impl View {
                 }
                 pane.top = pane.selected;
             }
-            (KeyCode::Tab, _) => self.focus = (self.focus + 1) % 3,
-            (KeyCode::BackTab, _) => self.focus = (self.focus + 2) % 3,
+            (KeyCode::Char('a'), _) => *routine = !*routine,
+            (KeyCode::Tab, _) => self.move_focus(1),
+            (KeyCode::BackTab, _) => self.move_focus(PANES - 1),
             (KeyCode::Down | KeyCode::Char('j'), _) => pane.selected = last.min(pane.selected + 1),
             (KeyCode::Up | KeyCode::Char('k'), _) => pane.selected = pane.selected.saturating_sub(1),
             (KeyCode::PageDown, _) => pane.selected = last.min(pane.selected + pane.height),
@@ -104,24 +108,35 @@ impl View {
         None
     }
 
+    /// Goes this many panes down, again and again until it reaches one that is shown.
+    fn move_focus(&mut self, step: usize) {
+        self.focus = (self.focus + step) % PANES;
+        if !is_shown(self.focus, &self.panes[self.focus].rows) {
+            self.move_focus(step);
+        }
+    }
+
     pub(super) fn draw(&mut self, frame: &mut Frame<'_>, now: Instant) {
         let silent = self.heard.map_or(0, |heard| now.duration_since(heard).as_secs());
         self.source.lost = self.failure.is_some() || silent >= LOST_AFTER;
         let [head, body, foot] = Layout::vertical([Length(2), Fill(1), Length(1)]).areas(frame.area());
         let colour = if self.source.lost { Color::Red } else { Color::Reset };
-        let [title, below] = self.head(silent).map(|text| self.line(&text, colour));
+        let [title, below] = self.head(silent).map(|text| self.line(&self.cut(&text, head), colour));
         frame.render_widget(Paragraph::new(vec![title.bold(), below]), head);
         let keys = match self.source.filter.as_str() {
             _ if self.explained.is_some() => "q quit  Up/Down scroll  Esc back".to_owned(),
-            "" if !self.typing => {
-                "q quit  Tab pane  Up/Down select  Enter why  Space fold  / filter  f this name".into()
-            }
+            "" if !self.typing => "q quit  Tab pane  Enter why  Space fold  / filter  f this name  a all events".into(),
             filter if self.typing => format!("filter: {filter}_  Enter keep  Esc clear"),
             filter => format!("filter: {filter}  Esc clear  q quit  Tab pane  Enter why"),
         };
-        frame.render_widget(self.line(&keys, Color::Reset), foot);
-        let State { masters, workers, .. } = &self.source.state;
-        let rows = self.source.rows(masters.len() + workers.len() <= usize::from(body.height) * 2 / 3);
+        frame.render_widget(self.line(&self.cut(&keys, foot), Color::Reset), foot);
+        let State { masters, workers, attention, .. } = &self.source.state;
+        let room = usize::from(body.height);
+        let farms_fit = masters.len() + workers.len() + attention.len() * 2 <= room * 2 / 3;
+        let rows = self.source.rows(farms_fit, attention.len() * 2 <= room / 3);
+        if !is_shown(self.focus, &rows[self.focus]) {
+            self.focus = FARMS;
+        }
         let Some((key, scroll)) = &self.explained else { return self.draw_panes(frame, body, rows) };
         let row = rows[self.focus].iter().find(|row| row.key == *key);
         let row = row.map_or("no longer listed".to_owned(), |row| format!("{}  {}", row.name, row.text.trim()));
@@ -130,24 +145,29 @@ impl View {
         frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: true }).scroll((*scroll, 0)), body);
     }
 
-    fn draw_panes(&mut self, frame: &mut Frame<'_>, area: Rect, rows: [Vec<Row>; 3]) {
+    fn draw_panes(&mut self, frame: &mut Frame<'_>, area: Rect, rows: [Vec<Row>; PANES]) {
         let room = usize::from(area.height);
         let width = self.name_width(&rows).min(usize::from(area.width).saturating_sub(FIGURES).max(8));
-        // Each pane gets up to a fifth of the room. The rest goes to those that need it, first to the one in focus.
-        let mut heights = rows.each_ref().map(|rows| (rows.len() + 1).min(room / 5));
-        for nth in [self.focus, 0, 1, 2] {
-            heights[nth] = (rows[nth].len() + 1).min(heights[nth] + room - heights.iter().sum::<usize>());
+        // Each pane gets up to a seventh of the room. The rest goes to those that need it: to the concerns up to half of
+        // the room, then to the pane in focus.
+        let needs: [usize; PANES] = std::array::from_fn(|nth| rows[nth].len() + usize::from(is_shown(nth, &rows[nth])));
+        let mut heights = needs.map(|need| need.min(room / 7));
+        let claims = [(ATTENTION, room / 2), (self.focus, room)].into_iter().chain((0..PANES).map(|nth| (nth, room)));
+        for (nth, most) in claims {
+            heights[nth] = needs[nth].min(most).min(heights[nth] + room - heights.iter().sum::<usize>());
         }
-        let areas: [Rect; 3] = Layout::vertical(heights.map(|height| Length(height as u16))).areas(area);
+        let areas: [Rect; PANES] = Layout::vertical(heights.map(|height| Length(height as u16))).areas(area);
         for (nth, rows) in rows.into_iter().enumerate() {
             self.panes[nth].fill(rows, heights[nth].saturating_sub(1));
             let (Pane { rows, selected, top, height }, (title, heads)) = (&self.panes[nth], TITLES[nth]);
-            let mut title = format!(" {title:width$} {heads}");
+            let hint =
+                if nth == ATTENTION && rows.len() == self.source.state.attention.len() { REMEDIES } else { heads };
+            let mut title = format!(" {title:width$} {hint}");
             title.extend((rows.len() > *height).then(|| format!("  ({}-{} of {})", top + 1, top + height, rows.len())));
             let mut lines = vec![Line::from(format!("{title:0$}", usize::from(area.width))).reversed()];
             for (at, row) in rows.iter().enumerate().skip(*top).take(*height) {
                 let mark = if (nth, at) == (self.focus, *selected) { '>' } else { ' ' };
-                let line = self.line(&format!("{mark}{}", self.row(row, width)), row.colour);
+                let line = self.line(&self.cut(&format!("{mark}{}", self.row(row, width)), area), row.colour);
                 lines.push(if mark == '>' { line.bold() } else { line });
             }
             frame.render_widget(Paragraph::new(lines), areas[nth]);
@@ -157,38 +177,47 @@ impl View {
     /// One frame as plain text, with all workers and the latest events.
     pub(super) fn text(&mut self, state: State) -> String {
         self.update(state, Instant::now());
-        let mut rows = self.source.rows(true);
-        rows[2].truncate(20);
+        let mut rows = self.source.rows(true, true);
+        rows[EVENTS].truncate(20);
         let (mut lines, width) = (self.head(0).to_vec(), self.name_width(&rows));
-        for (rows, (title, heads)) in rows.iter().zip(TITLES) {
-            lines.push(format!("\n{title:width$} {heads}"));
+        for (nth, rows) in rows.iter().enumerate().filter(|(nth, rows)| is_shown(*nth, rows)) {
+            let (title, heads) = TITLES[nth];
+            lines.push(format!("\n{title:width$} {heads}").trim_end().to_owned());
             lines.extend(rows.iter().map(|row| self.row(row, width)));
         }
         lines.join("\n")
     }
 
     fn head(&self, silent: u64) -> [String; 2] {
-        let (address, State { masters, workers, .. }) = (&self.address, &self.source.state);
+        let Source { address, state, .. } = &self.source;
         if self.heard.is_none() {
             return [format!("{address}  waiting for its first answer"), String::new()];
         }
         if self.source.lost {
             let why = self.failure.as_deref().unwrap_or("it does not answer");
-            return [format!("{address} is LOST; this data is {} old; trying again", age(silent)), why.to_owned()];
+            let is_other = |(key, it): &(&String, &Master)| **key != state.viewer && it.native && it.is_alive();
+            let other = state.masters.iter().find(is_other);
+            let below = other.map_or(why.to_owned(), |(_, it)| format!("try `node top {}`; {why}", it.address));
+            return [format!("{address} is LOST; this data is {} old; trying again", age(silent)), below];
         }
-        let alive = masters.values().filter(|master| master.status == "ALIVE").count();
-        let lent = workers.values().filter(|worker| worker.at != worker.home || !worker.borrowers.is_empty()).count();
-        let title =
-            format!("{address}  masters: {alive} of {} ALIVE  workers: {}, {lent} lent", masters.len(), workers.len());
+        // A master of an older version sends no totals.
+        let Totals { alive, workers, lent, waiting, running } = Totals::of(state);
+        let mut title =
+            format!("{address}  masters: {alive} of {} ALIVE  workers: {workers}, {lent} lent", state.masters.len());
+        title.extend(waiting.map(|jobs| format!("  {jobs} wait")));
+        title.extend(running.map(|jobs| format!(", {jobs} run")));
         [title, self.source.throughput(self.unicode)]
     }
 
-    fn name_width(&self, rows: &[Vec<Row>; 3]) -> usize {
+    fn name_width(&self, rows: &[Vec<Row>; PANES]) -> usize {
         rows.iter().flatten().map(|row| Line::from(self.safe(&row.name)).width()).max().unwrap_or(0).clamp(6, 80)
     }
 
     /// A name that is wider than `width` loses its middle, because names often differ only at their end.
     fn row(&self, row: &Row, width: usize) -> String {
+        if row.name.is_empty() {
+            return self.safe(&row.text);
+        }
         let mut name = self.safe(&row.name);
         let (letters, mut half) = (name.chars().collect::<Vec<_>>(), width / 2);
         while Line::from(name.as_str()).width() > width {
@@ -196,6 +225,19 @@ impl View {
             name = letters[..half].iter().chain(&['.', '.']).chain(&letters[letters.len() - half..]).collect();
         }
         format!("{name}{} {}", " ".repeat(width - Line::from(name.as_str()).width()), self.safe(&row.text))
+    }
+
+    /// Ends a text that is too wide for the area with an ellipsis.
+    fn cut(&self, text: &str, area: Rect) -> String {
+        let mut text = self.safe(text);
+        let room = usize::from(area.width);
+        let width = |text: &str| Line::from(text).width();
+        if width(&text) <= room {
+            return text;
+        }
+        let ellipsis = if self.unicode { "…" } else { "..." };
+        while width(&text) + width(ellipsis) > room && text.pop().is_some() {}
+        text + ellipsis
     }
 
     fn line(&self, text: &str, colour: Color) -> Line<'static> {
@@ -206,6 +248,11 @@ impl View {
     fn safe(&self, text: &str) -> String {
         one_line(text).replace(|letter: char| !self.unicode && !letter.is_ascii(), "?")
     }
+}
+
+/// The panes that most clusters have nothing for take no room while they are empty.
+fn is_shown(pane: usize, rows: &[Row]) -> bool {
+    !rows.is_empty() || !matches!(pane, ATTENTION | WORK)
 }
 
 impl Pane {

@@ -1,5 +1,6 @@
 //! `node proxy`: runs the load balancer and reloads its configuration file, until Ctrl-C.
 
+mod expiry;
 mod settings;
 
 use std::path::PathBuf;
@@ -72,7 +73,7 @@ pub(crate) struct ProxyArgs {
     data_dir: Option<PathBuf>,
 
     /// How much to log
-    #[arg(long, value_name = "LEVEL", default_value = "info")]
+    #[arg(long, value_name = "LEVEL", ignore_case = true, default_value = "info")]
     log_level: LogLevel,
 
     #[command(flatten, next_help_heading = "Backends")]
@@ -81,7 +82,7 @@ pub(crate) struct ProxyArgs {
     #[command(flatten, next_help_heading = "Forwarding")]
     forwarding: ForwardingArgs,
 
-    /// Certificate chain (PEM) for HTTPS. It is also shown to a registry that demands one
+    /// Certificate chain (PEM) for HTTPS
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     tls_cert: Option<PathBuf>,
 
@@ -96,6 +97,16 @@ pub(crate) struct ProxyArgs {
     /// Ask the registry with TLS, and trust the certificate authorities in this file (PEM)
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     tls_ca: Option<PathBuf>,
+
+    /// Certificate chain (PEM) for a registry that demands one [default: that of --tls-cert]
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    #[arg(requires_all = ["registry_key", "tls_ca"])]
+    registry_cert: Option<PathBuf>,
+
+    /// Private key (PEM) of --registry-cert
+    #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
+    #[arg(requires = "registry_cert")]
+    registry_key: Option<PathBuf>,
 
     /// File with the token for a protected registry [default: the token in NODE_TOKEN]
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
@@ -120,12 +131,12 @@ pub(crate) fn run(args: &ProxyArgs) -> u8 {
 
 fn serve(args: &ProxyArgs) -> Result<u8, Failure> {
     let usage = |text: String| Failure::Options(OptionError(text));
-    let load = |ca| credentials::certificates(args.tls_cert.clone(), args.tls_key.clone(), ca, false);
-    let tls = load(None).map_err(Failure::Options)?;
+    let tls = credentials::certificates(args.tls_cert.clone(), args.tls_key.clone(), None, false);
+    let tls = tls.map_err(Failure::Options)?;
     let secret = args.secret_file.as_deref().map(read_secret).transpose().map_err(Failure::Options)?;
     let credentials = Credentials {
         login: CredentialArgs::login_with(args.token_file.clone(), secret.clone()).map_err(Failure::Options)?,
-        certificates: args.tls_ca.clone().map_or(Ok(None), |ca| load(Some(ca))).map_err(Failure::Options)?,
+        certificates: args.registry_certificates().map_err(usage)?,
     };
     let text = args.read_file().map_err(usage)?;
     let config = args.resolve(&text, secret.as_ref()).map_err(usage)?;
@@ -135,6 +146,7 @@ fn serve(args: &ProxyArgs) -> Result<u8, Failure> {
     // At other levels, lines that differ only in a number count as repeats, such as those of two backends.
     let console = Console::start(Output::None, LogLevel::Debug, false, "").map_err(Failure::Console)?;
     log::set_max_level(filter_of(args.log_level));
+    let others = [tls.clone(), config.backend_ca.clone()];
     let shared = Shared::new(config).map_err(|error| usage(error.to_string()))?;
     let run = || -> io::Result<u8> {
         let hangup = Arc::new(AtomicBool::new(false));
@@ -148,7 +160,8 @@ fn serve(args: &ProxyArgs) -> Result<u8, Failure> {
             discovery::follow(Arc::clone(&shared), connection, own)?;
         }
         let cores = thread::available_parallelism().map_or(1, |cores| cores.get().min(8));
-        let admin = Arc::new(Admin::new(Arc::clone(&shared), secret.clone()));
+        let metrics = expiry::publish(&args.registry, &credentials, others)?;
+        let admin = Arc::new(Admin::new(Arc::clone(&shared), secret.clone()).with_metrics(metrics));
         let relay = Relay::start(listener, Arc::clone(&shared), admin, tls, args.threads.map_or(cores, usize::from))?;
         log::info!("proxy listening on {address}");
         args.watch(text, &stop, &hangup, |text| {
@@ -173,6 +186,16 @@ fn finish(relay: Relay, grace: Span, stop: &Receiver<()>) -> io::Result<u8> {
 }
 
 impl ProxyArgs {
+    /// What the proxy trusts and shows when it asks a registry. `None`: it asks without TLS.
+    fn registry_certificates(&self) -> Result<Option<Certificates>, String> {
+        let Some(authority) = self.tls_ca.clone() else { return Ok(None) };
+        let certificate = self.registry_cert.clone().or(self.tls_cert.clone());
+        let key = self.registry_key.clone().or(self.tls_key.clone());
+        // The files of the site have been loaded before, so a mistake is in the others.
+        credentials::certificates(certificate, key, Some(authority), false)
+            .map_err(|error| error.0.replace("--tls-cert", "--registry-cert").replace("--tls-key", "--registry-key"))
+    }
+
     /// The text of the configuration file; empty if there is none.
     fn read_file(&self) -> Result<String, String> {
         self.config.as_ref().map_or(Ok(String::new()), |path| read_text("--config", path).map_err(|error| error.0))
@@ -196,7 +219,7 @@ impl ProxyArgs {
         let backend_ca = backend_ca.map_err(|error| error.to_string().replace("--tls-ca", "--backend-ca"))?;
         match (settings::resolve(text, &self.route, &self.forwarding, &key), &self.config) {
             (Err(error), Some(path)) => Err(format!("--config {}: {error}", path.display())),
-            (config, _) => Ok(Config { backend_ca, ..config? }),
+            (config, _) => Ok(Config { backend_ca, serves_tls: self.tls_cert.is_some(), ..config? }),
         }
     }
 

@@ -8,7 +8,7 @@ use mutirao_auth::Secret;
 use mutirao_command::options::list;
 use mutirao_command::values::Span;
 use mutirao_proxy::{Algorithm, Checks, Config, Forwarding, RouteConfig, Target};
-use mutirao_wire::Host;
+use mutirao_wire::{Address, Host};
 use serde::Deserialize;
 
 use crate::cli::job::work::parse_service;
@@ -54,6 +54,14 @@ pub(super) struct RouteArgs {
     /// Running requests for each backend; further ones wait [default: no limit]
     #[arg(long, value_name = "N")]
     max_connections: Option<NonZeroU32>,
+
+    /// Send each backend its own name as Host, instead of the name that the client has used
+    #[arg(long, action = clap::ArgAction::SetTrue)]
+    rewrite_host: Option<bool>,
+
+    /// Host that health checks ask for [default: that of the route, or else the backend's own]
+    #[arg(long, value_name = "HOST")]
+    health_host: Option<String>,
 
     /// Path that health checks ask for, or none [default: /health]
     #[arg(long, value_name = "PATH")]
@@ -137,7 +145,7 @@ pub(super) fn resolve(
     if routes.is_empty() {
         return Err("there are no backends; expected --backends, --service, or --config with a [[route]]".to_owned());
     }
-    Ok(Config { forwarding: file.forwarding.resolve(forwarding)?, routes, backend_ca: None })
+    Ok(Config { forwarding: file.forwarding.resolve(forwarding)?, routes, ..Config::default() })
 }
 
 /// A duration that must not be 0.
@@ -164,6 +172,11 @@ impl RouteArgs {
         if !path.is_empty() && !path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_segment)) {
             return Err(format!("path {path:?}: expected a prefix in ASCII without patterns or escapes, such as /api"));
         }
+        let health_host = self.health_host.clone().or(options.health_host.clone());
+        let is_host = |text: &str| text.parse::<Address>().or_else(|_| format!("{text}:80").parse()).is_ok();
+        if let Some(text) = health_host.as_ref().filter(|it| !is_host(it) || it.contains(char::is_whitespace)) {
+            return Err(format!("health-host {text:?}: expected a name with an optional port, such as shop.example"));
+        }
         let backends = self.backends.iter().map(|text| text.parse()).collect::<Result<Vec<Target>, _>>()?;
         let usual = if backends.iter().all(|it| it.weight == 1) { Algorithm::RoundRobin } else { Algorithm::Weighted };
         let name = Some(self.name.clone().unwrap_or(format!("{host}{path}"))).filter(|name| !name.is_empty());
@@ -175,6 +188,8 @@ impl RouteArgs {
             service: self.service.as_deref().map(parse_service).transpose().map_err(|it| format!("service: {it}"))?,
             algorithm: self.algorithm.or(options.algorithm).unwrap_or(usual),
             max_connections: self.max_connections.or(options.max_connections).map(u32::from),
+            rewrites_host: self.rewrite_host.or(options.rewrite_host).unwrap_or(false),
+            health_host,
             checks: self.checks(options)?,
             sticky: self.sticky_sessions.or(options.sticky_sessions).unwrap_or(false).then(key).transpose()?,
         })
@@ -195,6 +210,7 @@ impl RouteArgs {
             rise: self.health_rise.or(options.health_rise).map_or(usual.rise, u32::from),
             fall: self.health_fall.or(options.health_fall).map_or(usual.fall, u32::from),
             slow_start: self.slow_start.or(options.slow_start).map_or(usual.slow_start, |span| span.0),
+            client: usual.client,
         })
     }
 }
@@ -251,6 +267,8 @@ mod tests {
             ("path = '/a/*'", "route 1: path"),
             ("path = '/a/..'", "route 1: path"),
             ("health-path = '/a b'", "health-path"),
+            ("health-host = 'a b'", "health-host"),
+            ("health-host = \"a\\r\\nB: c\"", "health-host"),
             ("health-interval = 0", "too short"),
             ("[[route]]\npath = '/'\nname = 'b'\nservice = 'b'", "route 2 has the same"),
             ("[[route]]\npath = '/a'", "neither"),

@@ -6,11 +6,14 @@
 //! ```
 //!
 //! While the worker of an open loan is not here, its owner is asked for the status every 5 s. That repairs every lost message
-//! and every restart.
+//! and every restart. After ten minutes without the worker, the loan is given up, whatever the owner answers.
+
+use std::time::Duration;
 
 use mutirao_farm::course::{ANSWER_WITHIN, Asker, Purpose, Record, SENDS};
 use mutirao_farm::loans;
 use mutirao_farm::loans::{Guest, Token};
+use mutirao_machine::LogLevel;
 use mutirao_wire::course::{Loan, LoanState, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, LoanAnswer, OfferedWorker, ServerId};
@@ -20,8 +23,8 @@ use super::sessions::{Admission, registered};
 use super::sum_range;
 use crate::node::subjects::Classroom;
 
-/// A loan is closed if its owner does not answer and it has not changed for this long.
-const GIVE_UP_MS: u64 = 600_000;
+/// A loan is given up if its worker has not been here for this long.
+const GIVE_UP: Duration = Duration::from_secs(600);
 
 impl Classroom<'_> {
     /// The loans ask a master for workers. Returns whether it speaks this generation, and so is asked here.
@@ -98,6 +101,7 @@ impl Classroom<'_> {
         self.course.loans_due.insert(loan_id, now + ANSWER_WITHIN);
         if !state.is_open() {
             self.course.loans_due.remove(&loan_id);
+            self.course.missed_since.remove(&loan_id);
             if let Some((&link, _)) = self.course.sessions.iter().find(|(_, it)| it.loan_id == Some(loan_id)) {
                 self.close_session(link, "its loan has ended", now);
             }
@@ -125,7 +129,6 @@ impl Classroom<'_> {
             }
             Some(Payload::Status { loan_state, .. }) => loan_state,
             Some(error) if is_offer && error.is_error("reservation_expired") => LoanState::Expired,
-            _ if record.since_ms.saturating_add(GIVE_UP_MS) <= self.course.stamper.unix_ms(now) => LoanState::Unknown,
             _ if is_offer && count == 1 => {
                 let purpose = Purpose::Loan(loan_id, token, count + 1);
                 return self.ask_master(&record.loan.home_master, Payload::GetStatus { loan_id }, purpose);
@@ -267,6 +270,14 @@ impl Classroom<'_> {
         let open = self.course.book().borrowed.iter().filter(|it| it.state.is_open());
         for (loan_id, owner) in open.map(|it| (it.loan.loan_id, it.loan.home_master.clone())).collect::<Vec<_>>() {
             let is_here = self.course.sessions.values().any(|session| session.loan_id == Some(loan_id));
+            if is_here {
+                self.course.missed_since.remove(&loan_id);
+            } else if *self.course.missed_since.entry(loan_id).or_insert(now) + GIVE_UP <= now {
+                let text = format!("the loan {loan_id} is given up: its worker has not been here for ten minutes");
+                self.comm.log(LogLevel::Warn, text);
+                self.set_borrowed(loan_id, LoanState::Unknown, now);
+                continue;
+            }
             let is_asked = self.course.purposes().any(|it| matches!(it, Purpose::Loan(id, ..) if *id == loan_id));
             let is_due = !is_here && !is_asked && self.course.loans_due.get(&loan_id).is_none_or(|due| *due <= now);
             if is_due {

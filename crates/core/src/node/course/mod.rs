@@ -30,7 +30,10 @@ pub(super) fn sum_range() -> ServiceName {
 impl Node {
     pub(super) fn course_message(&mut self, link: LinkId, envelope: Envelope, now: Time) {
         use Payload::*;
-        if self.registry.peer_of_link(link) {
+        if let Some(row) = self.registry.row_on(link) {
+            if let Some(sequence) = self.course.trials.doubts(&row.address) {
+                return self.peers().send_heartbeat(link, sequence);
+            }
             return self.classroom().peer_answered(link, &envelope, now);
         }
         self.apply(trace("received", &envelope), Node::on_course, now);

@@ -18,14 +18,18 @@ use crate::node::subjects::Classroom;
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 
 impl Classroom<'_> {
-    /// A heartbeat is due on this link. Returns whether the peer speaks this generation, and so has got it here.
-    pub(in crate::node) fn beat_in_course(&mut self, link: LinkId, now: Time) -> bool {
+    /// A heartbeat is due on this link. Returns whether the peer speaks this generation or is tried, and so has got it here.
+    pub(in crate::node) fn beat_in_course(&mut self, link: LinkId, sequence: u64, now: Time) -> bool {
         let Some(row) = self.registry.row_on(link) else { return false };
         if row.status != Status::Alive {
             // Another program may be there now.
             self.course.neighbours.remove(&row.address);
+        } else {
+            self.course.trials.end(&row.address);
         }
-        let speaks = self.course.neighbours.contains_key(&row.address) || self.course.settings.speaks(&row.address);
+        let speaks = self.course.neighbours.contains_key(&row.address)
+            || self.course.settings.speaks(&row.address)
+            || self.course.trials.begins(&row.address, sequence);
         if speaks {
             self.send_probe(link, &row.address.clone());
         } else if let Some(probes) = self.course.probes.as_mut().filter(|_| row.status != Status::Alive) {
@@ -33,6 +37,14 @@ impl Classroom<'_> {
             self.course.check_later(now);
         }
         speaks
+    }
+
+    /// The other side has closed this link, perhaps in place of an answer to the first heartbeat.
+    pub(in crate::node) fn peer_hung_up(&mut self, link: LinkId) {
+        let is_first = self.worker.is_none() && self.course.probes.as_ref().is_some_and(|it| it.contains_key(&link));
+        if let Some(row) = self.registry.row_on(link).filter(|row| is_first && row.status != Status::Alive) {
+            self.course.trials.hung_up(&row.address);
+        }
     }
 
     pub(super) fn probe_peers(&mut self, now: Time) {

@@ -189,7 +189,7 @@ impl Classroom<'_> {
     pub(super) fn resume_request(&mut self, pending: Pending, body: Option<Body>, now: Time) {
         let (answer, asker) = match (pending, body) {
             (Pending::Nobody, _) => return,
-            (Pending::Task(asker), Some(Body::Query { .. })) => {
+            (Pending::Task(asker), Some(Body::Query { .. } | Body::QueryWith(_))) => {
                 (self.assigned_task(asker.reply.link, now).map_or(NO_TASK, Payload::Assignment), asker)
             }
             (Pending::Task(asker), _) => (NO_TASK, asker),

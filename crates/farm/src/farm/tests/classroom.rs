@@ -133,7 +133,7 @@ fn a_report_without_a_job_answers_a_line_that_its_worker_does_not_know() {
     let mut world = World::new();
     assert_eq!(said(&world.alive(0, "W")), [Some(&Body::NoTask)]);
     assert_eq!(said(&world.status(0, None, None, false)), [None]);
-    assert!(!world.farm.own(&Links::default()).any(|own| own.idle), "it would not understand an order to go");
+    assert!(world.farm.own(&Links::default()).any(|own| own.idle), "it can still be lent");
     assert_eq!(said(&world.alive(0, "W")), [None], "it is not told NO_TASK again");
     world.wait(PAUSE_BEFORE_PUSH);
     assert!(world.give(order("j", "query", CPF)).is_some());
@@ -145,6 +145,35 @@ fn a_report_without_a_job_answers_a_line_that_its_worker_does_not_know() {
     let mut world = World::new();
     world.alive(0, "W");
     assert!(is_ack(said(&world.status(2, Some("W"), None, false))[0]));
+}
+
+#[test]
+fn a_stranger_that_answers_each_ack_with_nok_gets_three() {
+    let mut world = World::new();
+    let acks = (0..10).filter(|_| is_ack(said(&world.status(0, Some("W"), None, false))[0])).count();
+    assert_eq!(acks, 3);
+}
+
+#[test]
+fn a_worker_that_asks_again_and_again_without_a_report_loses_its_attempt() {
+    let mut world = World::new();
+    world.alive_from(here(), 0, "W", None);
+    world.give(order("j", "query", CPF));
+    world.end();
+    for _ in 0..3 {
+        assert_eq!(said(&world.alive(0, "W")), [Some(&query(r#""11111111111""#))]);
+    }
+    let effects = world.alive(0, "W");
+    assert_eq!((lost(&effects), said(&effects)), (vec![&attempt("j", 1)], vec![Some(&Body::NoTask)]));
+}
+
+#[test]
+fn the_other_keys_of_a_job_go_with_its_user() {
+    let mut world = World::new();
+    let params = r#"{"USER":"u","A":1}"#;
+    world.alive_from(here(), 0, "W", None);
+    world.give(order("j", "query", params));
+    assert_eq!(said(&world.end()), [Some(&Body::QueryWith(Json::new(params).unwrap()))]);
 }
 
 #[test]

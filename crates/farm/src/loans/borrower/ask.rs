@@ -56,7 +56,7 @@ pub(super) struct RequestForm {
 }
 
 impl RequestForm {
-    fn form(self) -> Option<LoanForm> {
+    pub(super) fn form(self) -> Option<LoanForm> {
         FORMS[self.failed % FORMS.len()]
     }
 }
@@ -269,7 +269,7 @@ impl Loans {
         let Some((whom, needed)) = self.borrower.next_of_round() else { return self.end_round(now) };
         let (pending, capacity) = (self.borrower.load.pending, self.borrower.load.capacity);
         let (name, count) = (&whom.name, workers(needed as usize));
-        let detail = format!("{name} is asked for {count}: {pending} jobs pending, capacity={capacity}");
+        let detail = format!("{name} is asked for {count}: {pending} jobs waiting, capacity={capacity}");
         self.ctx.record_decision(whom.peer.as_str(), detail.clone());
         self.ctx.event(EventKind::LoanAsked, None, Some(&whom.peer), detail);
         self.ask(whom, needed, now);
@@ -378,6 +378,12 @@ impl Loans {
         let listed = named.len();
         let mut got = 0;
         for OfferedWorker { worker, terms, .. } in named {
+            // A lender may send more workers than it was asked for.
+            if self.borrower.lenders.len() >= MAX_PROMISED {
+                let oldest = self.borrower.lenders.values().map(|(_, asked)| *asked).min();
+                self.borrower.lenders.retain(|_, (_, asked)| Some(*asked) != oldest);
+            }
+            self.borrower.lenders.insert(worker.clone(), (ask.whom.peer.clone(), ask.sent));
             let room = got < ask.needed && self.borrower.awaits() < MAX_PROMISED;
             if !room || self.borrower.promises.contains_key(&worker) {
                 continue;
@@ -481,9 +487,9 @@ impl Loans {
             let (pending, capacity, hold) = (load.pending, load.capacity, span(load.hold));
             return match pending > capacity {
                 true => format!(
-                    "asks nobody yet: {pending} jobs pending are above capacity={capacity}, but not yet for {hold}"
+                    "asks nobody yet: {pending} jobs waiting are above capacity={capacity}, but not yet for {hold}"
                 ),
-                false => format!("asks nobody: {pending} jobs pending, saturated above capacity={capacity}"),
+                false => format!("asks nobody: {pending} jobs waiting, saturated above capacity={capacity}"),
             };
         }
         if let Some(promise) = self.borrower.promises.values().next() {

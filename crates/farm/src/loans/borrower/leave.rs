@@ -167,13 +167,16 @@ impl Loans {
             stay: None,
             grace,
         });
+        // On a new connection a worker has not shown its spelling, so that of its owner counts.
+        let of_owner = self.borrower.request_forms.get(&visit.owner.peer).and_then(|asked| asked.form());
+        let upper = of_owner.filter(|form| *form == LoanForm::UpperEnvelope);
         let order = WorkerMove {
             kind: MoveKind::Return,
             target: visit.home.clone().or_else(|| visit.owner.address.clone()),
             target_id: Some(visit.owner.peer.clone()),
             target_name: None,
             native,
-            dialect: visit.asks_back.then_some(LoanForm::Older),
+            dialect: visit.asks_back.then_some(LoanForm::Older).or(upper),
             registers: false,
         };
         self.ctx.trace_sent("command_release", None, worker.as_str());

@@ -43,6 +43,10 @@ const MAX_SILENT: usize = 1024;
 /// Maximum number of masters that are remembered as speaking protocol 2025/2.
 const MAX_OLDER: usize = 1024;
 
+/// How long after a request a promised worker is taken for a guest. Some workers get their order only when they next
+/// ask for work, long after this master has stopped waiting for them.
+const PROMISE_COUNTS: Duration = Duration::from_secs(120);
+
 /// The borrower's side.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Borrower {
@@ -52,6 +56,8 @@ pub(super) struct Borrower {
     recalled: u32,
     round: Option<Round>,
     promises: SortedMap<ServerId, Promise>,
+    /// Who has promised each worker lately, and when it was asked. At most [`MAX_PROMISED`].
+    lenders: SortedMap<ServerId, (ServerId, Time)>,
     /// Workers that were promised without their names.
     unnamed: Unnamed,
     /// The earliest time of the next round.
@@ -241,6 +247,21 @@ impl Loans {
             loan_id: visit.loan_id.clone(),
             lease: visit.lease.map(|lease| lease.since(now)),
         })
+    }
+
+    /// The master that has promised this foreign worker. `own_since`: since when this master takes it for its own. One
+    /// that was here before the request only has the same id.
+    pub fn lender_of(&self, worker: &ServerId, own_since: Option<Time>, now: Time) -> Option<&ServerId> {
+        if let Some(visit) = self.borrower.guests.get(worker).filter(|visit| visit.invited && !visit.native) {
+            return Some(&visit.owner.peer);
+        }
+        let (lender, asked) = self.borrower.lenders.get(worker).filter(|_| !self.has_lent(worker))?;
+        (now < *asked + PROMISE_COUNTS && own_since.is_none_or(|since| since >= *asked)).then_some(lender)
+    }
+
+    /// Whether this worker is here as a guest.
+    pub fn is_guest(&self, worker: &ServerId) -> bool {
+        self.borrower.guests.contains_key(worker)
     }
 
     /// The guests, each with its owner.

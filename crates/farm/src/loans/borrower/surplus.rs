@@ -91,7 +91,7 @@ impl Loans {
             }
         }
         let pending = self.borrower.load.pending;
-        let why = format!("no job has needed this worker for {}: {pending} jobs pending", span(patience));
+        let why = format!("no job has needed this worker for {}: {pending} jobs waiting", span(patience));
         self.let_go(going, &why, now);
     }
 
@@ -116,7 +116,7 @@ impl Loans {
         };
         all.retain(|(_, visit)| kept(visit).is_none());
         let going = all.into_iter().rev().map(|(worker, _)| worker.clone()).collect();
-        let why = format!("{} jobs pending, below release={}", self.borrower.load.pending, self.borrower.load.release);
+        let why = format!("{} jobs waiting, below release={}", self.borrower.load.pending, self.borrower.load.release);
         self.let_go(going, &why, now);
     }
 }

@@ -8,8 +8,8 @@ use mutirao_machine::links::Reply;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, Epoch, EventKind, Host, LoanDone, LoanForm, LoanId, MAX_WORKERS_NEEDED, Release, ReleaseAnswer, RequestId,
-    Returned, ServerId,
+    Body, Epoch, EventKind, Host, LoanDone, LoanForm, LoanId, MAX_WORKERS_NEEDED, MoveKind, NativeMove, Release,
+    ReleaseAnswer, RequestId, Returned, ServerId, WorkerMove,
 };
 
 use super::{Lent, OrderForm, Renewal, Stage, margin};
@@ -351,6 +351,25 @@ impl Loans {
         }
     }
 
+    /// The order to come home for a native worker that a stranger has given back. Some strangers never tell the worker.
+    pub fn way_home(&self, worker: &ServerId) -> Option<WorkerMove> {
+        let is_given_back =
+            |loan: &&Lent| matches!(loan.stage, Stage::Returning { .. }) && loan.renewal != Renewal::Lease;
+        let loan = self.owner.lent.get(worker).filter(is_given_back)?;
+        let order = loan.order(&self.ctx, Duration::ZERO);
+        let native = Some(NativeMove { lease: None, stay: None, ..order.native? });
+        let kind = MoveKind::Return;
+        Some(WorkerMove {
+            kind,
+            target: None,
+            target_id: None,
+            target_name: None,
+            dialect: None,
+            registers: false,
+            native,
+        })
+    }
+
     /// This master sent a heartbeat. That renews its loans if it is a stranger.
     pub(in crate::loans) fn borrower_alive(&mut self, peer: &ServerId, now: Time) {
         for worker in self.owner.by_borrower.get(peer).cloned().unwrap_or_default() {
@@ -414,9 +433,10 @@ impl Lent {
         speaker == Some(&self.borrower.peer) || (self.is_at(from) && self.renewal != Renewal::Lease)
     }
 
-    /// Whether the borrower's address has this host.
+    /// Whether the borrower has asked from this host, or its address has it.
     fn is_at(&self, from: IpAddr) -> bool {
         let host = self.borrower.address.as_ref().map(|address| &address.host);
-        matches!(host, Some(Host::Ip(ip)) if ip.to_canonical() == from.to_canonical())
+        self.asked_from == Some(from.to_canonical())
+            || matches!(host, Some(Host::Ip(ip)) if ip.to_canonical() == from.to_canonical())
     }
 }

@@ -19,6 +19,7 @@ mod record;
 mod request;
 mod views;
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 pub(in crate::loans) use decide::{Borrows, obstacle, well};
@@ -51,6 +52,8 @@ struct Lent {
     /// The borrower's id, as it names itself.
     said: Option<ServerId>,
     borrower: Party,
+    /// The host from which the borrower has asked. It may differ from the one in its address.
+    asked_from: Option<IpAddr>,
     /// The borrower's name, for display.
     name: String,
     /// The form of the borrower's request. A foreign worker gets its order in the same form.

@@ -26,7 +26,7 @@ impl Loans {
             if wanted == 0 {
                 break;
             }
-            let why = format!("its owner is saturated itself: {pending} jobs pending, capacity={capacity}");
+            let why = format!("its owner is saturated itself: {pending} jobs waiting, capacity={capacity}");
             wanted -= u32::from(self.want_back(&worker, &why, now));
         }
     }

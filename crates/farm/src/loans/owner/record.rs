@@ -160,6 +160,7 @@ impl Loans {
             services: Vec::new(),
             said: Some(loan.borrower.clone()),
             borrower: Party { peer: loan.borrower.clone(), address: None },
+            asked_from: None,
             name,
             dialect: None,
             ordered: loan.epoch,

@@ -1,6 +1,7 @@
 //! Handles a request for workers: the decision, the agreement of the group, the answer to the borrower, and then the
 //! orders to the workers.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use mutirao_machine::LinkId;
@@ -94,7 +95,7 @@ impl Loans {
                     (_, None) => Renewal::Unheard,
                 };
                 let terms = Terms { borrower, name, said, renewal, dialect: request.dialect };
-                self.promise(reply, terms, chosen, now);
+                self.promise(reply, from, terms, chosen, now);
             }
         }
     }
@@ -119,7 +120,7 @@ impl Loans {
     }
 
     /// Reserves workers, and asks the group to agree.
-    fn promise(&mut self, reply: Reply, terms: Terms, chosen: Vec<Candidate>, now: Time) {
+    fn promise(&mut self, reply: Reply, from: IpAddr, terms: Terms, chosen: Vec<Candidate>, now: Time) {
         let deal = self.owner.next_deal;
         self.owner.next_deal += 1;
         let native = terms.renewal == Renewal::Lease;
@@ -129,7 +130,8 @@ impl Loans {
             let epoch = Epoch { generation, counter };
             let learned = self.owner.order_forms.get(&worker).filter(|_| !native).map(|order| order.form);
             let loan = terms.clone().loan(&self.ctx, epoch, Stage::Proposed { deal }, now);
-            let loan = Lent { native, services, dialect: learned.or(terms.dialect), ..loan };
+            let asked_from = Some(from.to_canonical());
+            let loan = Lent { native, services, asked_from, dialect: learned.or(terms.dialect), ..loan };
             self.ctx.out.notice(Notice::Reserve { worker: worker.clone() });
             self.owner.begin(&worker, loan);
             self.record_lend(&worker);
@@ -258,6 +260,7 @@ impl Terms {
             services: Vec::new(),
             said,
             borrower,
+            asked_from: None,
             name,
             dialect,
             ordered: epoch,

@@ -79,7 +79,7 @@ fn guests_for_which_nothing_waits_go_after_a_while_however_full_the_queue_is() {
     assert_eq!(pass_renewed(&mut harness, 25_000, 29_500), [""; 0], "between two jobs of a burst");
     assert_eq!(pass_renewed(&mut harness, 30_000, 30_000), ["w1"]);
     let why = harness.loans.why(&id("w1"), &[], at(30_000)).unwrap();
-    assert!(why.ends_with("no job has needed this worker for 10.0 s: 120 jobs pending"), "{why}");
+    assert!(why.ends_with("no job has needed this worker for 10.0 s: 120 jobs waiting"), "{why}");
     assert_eq!(pass_renewed(&mut harness, 30_500, 34_500), [""; 0]);
     assert_eq!(pass_renewed(&mut harness, 35_000, 35_000), ["w2"]);
     // Neighbours that run none of the needed services are not asked, and the reason is given.
@@ -378,10 +378,10 @@ fn during_the_hold_it_is_said_that_the_hold_is_not_over() {
     harness.loans.load(calm(150), at(0));
     assert_eq!(
         harness.loans.why_asks(at(0)),
-        "asks nobody yet: 150 jobs pending are above capacity=100, but not yet for 2.0 s"
+        "asks nobody yet: 150 jobs waiting are above capacity=100, but not yet for 2.0 s"
     );
     harness.loans.load(calm(100), at(0));
-    assert_eq!(harness.loans.why_asks(at(0)), "asks nobody: 100 jobs pending, saturated above capacity=100");
+    assert_eq!(harness.loans.why_asks(at(0)), "asks nobody: 100 jobs waiting, saturated above capacity=100");
     harness.loans.load(saturated(150, 4), at(2_000));
     harness.loans.neighbours(Vec::new(), at(2_000));
     assert!(harness.loans.why_asks(at(2_000)).ends_with("no other master is known"));

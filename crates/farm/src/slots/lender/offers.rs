@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use mutirao_machine::LinkId;
+use mutirao_machine::room::Room;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::{Hello, MAX_OFFERED_AGAIN, Method, Offered, SlotMessage, Want};
 use mutirao_wire::time::{Seconds, Time};
@@ -13,7 +14,6 @@ use mutirao_wire::{Needs, ServerId, ServiceOffer};
 
 use super::{Borrower, MAX_UNCONFIRMED};
 use crate::Lend;
-use crate::room::Room;
 use crate::slots::links::Links;
 use crate::slots::{Notice, Rule, Slots};
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_machine::attempts::{Gate, Loss};
+use mutirao_machine::room::Room;
 use mutirao_machine::{Effect, LinkId, Machine, Outcome, Output};
 use mutirao_wire::slots::{Hello, Method, Side, SlotMessage};
 use mutirao_wire::time::Time;
@@ -12,7 +13,6 @@ use mutirao_wire::{
 };
 
 use crate::LoanConfig;
-use crate::room::Room;
 use crate::slots::{Acquaintance, Candidate, Lane, Neighbour, Notice, Policy, SlotConfig, Slots, Spare, Waiting};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(6);

@@ -153,7 +153,7 @@ pub(super) fn reply(to: &Value, kind: &str, payload: Value) -> Value {
 }
 
 /// The id follows from the label, so that every check is the same node to a program.
-fn node(group: &str, label: String, role: &str) -> Value {
+pub(super) fn node(group: &str, label: String, role: &str) -> Value {
     let id = Builder::from_random_bytes(Uuid::new_v5(&Uuid::nil(), label.as_bytes()).into_bytes()).into_uuid();
     json!({"group_label": group, "node_id": id, "node_label": label, "node_role": role})
 }

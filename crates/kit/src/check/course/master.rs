@@ -1,34 +1,72 @@
 //! The checker as the workers and the load generator of a master.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedSet;
 use mutirao_wire::Address;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::catalogue::{envelope, located, number, own_master, pick, text, worker_of};
+use super::catalogue::{GROUP, envelope, located, node, number, own_master, pick, text, validate, worker_of};
 use super::talk::{PLACE, Talk, is_refusal, payload, reason, same};
 use super::{MOMENT, version};
-use crate::check::{Outcome, Run, differs, failed, not_reached, require, within};
+use crate::check::detect::probe;
+use crate::check::{Finding, Outcome, Run, differs, failed, not_reached, require, within};
+use crate::socket::Event;
 
-/// The checked master, and the last known epochs of the checker's two workers there.
-struct Known(Value, [Cell<u64>; 2]);
+/// How many workers the checker plays. The third is needed only while a case waits with one of the others.
+const CREW: usize = 3;
 
-fn known(run: &Run) -> Outcome<std::rc::Rc<Known>> {
+/// What the cases know about the checked master.
+#[derive(Default)]
+pub(super) struct Known {
+    master: Value,
+    /// The last known epochs of the checker's workers.
+    epochs: [Cell<u64>; CREW],
+    /// The ids of the workers that a waiting case needs for itself.
+    pub(super) held: RefCell<Vec<Value>>,
+    /// When a long queue was emptied, unless the master has shown since that it is calm.
+    pub(super) emptied: Cell<Option<Instant>>,
+    /// For how long a worker has listened in another case, and the heartbeat that it got.
+    pub(super) listened: RefCell<(Duration, Option<Value>)>,
+    /// Why the master lends nothing, once that has been waited for.
+    pub(super) refusal: RefCell<Option<Finding>>,
+}
+
+impl Known {
+    /// The number of this worker, if the checker plays it.
+    pub(super) fn number_of(&self, worker: &Value) -> Option<usize> {
+        (0..CREW).find(|number| worker_of(&self.master, *number)["node_id"] == worker["node_id"])
+    }
+}
+
+/// Envelopes that make a master name itself, if only in a refusal. No manifest has their senders, so the master learns
+/// nothing about a neighbour.
+pub(in crate::check) fn greetings() -> [Value; 3] {
+    let home = own_master(0);
+    let asker = worker_of(&own_master(0), 8);
+    let beat = json!({"sequence": 1, "assignment_epoch": 0});
+    [
+        envelope("get_loan_status", &asker, &home, json!({"loan_id": Uuid::new_v4()})),
+        envelope("heartbeat", &asker, &home, beat.clone()),
+        envelope("heartbeat", &own_master(2), &home, beat),
+    ]
+}
+
+pub(super) fn known(run: &Run) -> Outcome<std::rc::Rc<Known>> {
     run.keep(|| {
-        // A refusal names its sender, too. No manifest has this asker, so nothing is learnt about a neighbour.
-        let (link, asker) = (run.connect()?, worker_of(&own_master(0), 8));
-        link.send(&envelope("get_loan_status", &asker, &own_master(0), json!({"loan_id": Uuid::new_v4()})));
-        let got = run.answer(&link).map_err(|_| run.give_up(failed("ct-no-answer").with("get_loan_status")))?;
-        version(&got).map(|()| Known(located(&got["source"], &Address::of(run.options.target)), Default::default()))
+        let got = probe(run, &greetings(), |_, _| true)?;
+        let (_, got) = got.ok_or_else(|| run.give_up(not_reached("ct-nameless")))?;
+        version(&got)?;
+        Ok(Known { master: located(&got["source"], &Address::of(run.options.target)), ..Known::default() })
     })
 }
 
 pub(super) fn dial<'a>(run: &'a Run, me: &Value) -> Outcome<Talk<'a>> {
     let known = known(run)?;
-    Ok(Talk::new(run, run.connect()?, me, &known.0))
+    Ok(Talk::new(run, run.connect()?, me, &known.master))
 }
 
 pub(super) fn register<'a>(run: &'a Run, me: &Value, place: &Value) -> Outcome<(Talk<'a>, Value)> {
@@ -38,10 +76,18 @@ pub(super) fn register<'a>(run: &'a Run, me: &Value, place: &Value) -> Outcome<(
     Ok((talk, got))
 }
 
-/// Registers worker 0 or 1. Earlier checks may have raised its epoch, which a refusal does not tell, or left it lent.
+/// Registers the first or second worker that no waiting case holds.
 pub(super) fn enrol(run: &Run, index: usize) -> Outcome<Talk<'_>> {
     let known = known(run)?;
-    let (me, epoch) = (worker_of(&known.0, index), &known.1[index]);
+    let is_free = |number: &usize| !known.held.borrow().contains(&worker_of(&known.master, *number)["node_id"]);
+    enrol_number(run, (0..CREW).filter(is_free).nth(index).ok_or(not_reached("ct-not-alone"))?)
+}
+
+/// Registers a worker. Earlier checks may have raised its epoch, which a refusal does not tell, or left it lent.
+pub(super) fn enrol_number(run: &Run, index: usize) -> Outcome<Talk<'_>> {
+    let known = known(run)?;
+    let me = worker_of(&known.master, index);
+    let epoch = &known.epochs[index];
     for guess in epoch.get()..epoch.get() + 500 {
         let (mut talk, mut got) = register(run, &me, &json!({"assignment_epoch": guess}))?;
         if reason(&got) == "redirect_pending" {
@@ -56,14 +102,19 @@ pub(super) fn enrol(run: &Run, index: usize) -> Outcome<Talk<'_>> {
     Err(not_reached("ct-worker-refused").with("stale_epoch"))
 }
 
-/// Returns the ids of the new tasks.
-pub(super) fn submit(run: &Run, count: usize) -> Outcome<SortedSet<String>> {
-    let talk = dial(run, &worker_of(&known(run)?.0, 8))?;
-    let one = |id: String| {
-        let task = json!({"task_id": id, "task_kind": "sum_range", "parameters": {"start": 1, "end": 1000}});
-        same(&payload(&talk.ask("task_submit", task.clone())?, "task_submit_ack")?, &task, "task_id").map(|()| id)
+/// Submits tasks while they `are_wanted`, at most `count`. Returns their ids.
+pub(super) fn submit(run: &Run, count: usize, are_wanted: impl Fn() -> bool) -> Outcome<SortedSet<String>> {
+    let as_node = |me: &Value| -> Outcome<SortedSet<String>> {
+        let talk = dial(run, me)?;
+        let one = |id: String| {
+            let task = json!({"task_id": id, "task_kind": "sum_range", "parameters": {"start": 1, "end": 1000}});
+            same(&payload(&talk.ask("task_submit", task.clone())?, "task_submit_ack")?, &task, "task_id").map(|()| id)
+        };
+        (0..count).take_while(|_| are_wanted()).map(|_| Uuid::new_v4().to_string()).map(one).collect()
     };
-    (0..count).map(|_| Uuid::new_v4().to_string()).map(one).collect()
+    // Teams disagree on the role of a load generator, and some fill their queue in another way.
+    let client = node(GROUP, format!("{GROUP}_client_01"), "client");
+    as_node(&worker_of(&known(run)?.master, 8)).or_else(|cause| as_node(&client).map_err(|_| cause.blocks()))
 }
 
 /// Asks for a task, and returns its result, not yet sent.
@@ -91,6 +142,10 @@ pub(super) fn drain(workers: &[Talk]) -> Outcome<SortedSet<String>> {
     while done.len() < 10_000 {
         let results = workers.iter().map(take).collect::<Outcome<Vec<_>>>()?;
         if results.iter().all(Option::is_none) {
+            // Up to three waiting tasks count as a short queue.
+            if done.len() > 3 {
+                known(workers[0].run)?.emptied.set(Some(Instant::now()));
+            }
             return Ok(done);
         }
         for (worker, result) in workers.iter().zip(results).filter_map(|it| Some((it.0, it.1?))) {
@@ -109,9 +164,25 @@ fn poll(worker: &Talk) -> Outcome<Option<Value>> {
 fn busy(run: &Run) -> Outcome<(Talk<'_>, Value)> {
     let worker = enrol(run, 0)?;
     drain(std::slice::from_ref(&worker))?;
-    submit(run, 1)?;
+    submit(run, 1, || true)?;
     let result = within(run.options.timeout, || poll(&worker))?.ok_or(not_reached("ct-not-alone"))?;
     Ok((worker, result))
+}
+
+/// A master sends a heartbeat every 10 s. What a worker of another case has heard, or has not, counts too.
+pub(super) fn heartbeats(run: &Run) -> Outcome {
+    let worker = enrol(run, 0)?;
+    let (listened, heard) = known(run)?.listened.take();
+    let limit = run.options.wait / 2;
+    match heard {
+        Some(heartbeat) => {
+            run.log.add(worker.link.channel, Event::Received, &format!("{heartbeat}\n"));
+            validate(&heartbeat).into_iter().for_each(|finding| run.note(finding));
+            worker.beat()
+        }
+        None if listened >= limit => worker.beat().and(Err(differs("ct-not-sent").with("heartbeat"))),
+        None => super::heartbeats(&worker, limit),
+    }
 }
 
 pub(super) fn identities(run: &Run) -> Outcome {
@@ -122,8 +193,11 @@ pub(super) fn identities(run: &Run) -> Outcome {
     let mut again = first.message("register_worker", pick(&first.place, PLACE, json!({"home_master": first.other})));
     same(&first.exchange(&again)?, &first.exchange(&again)?, "type payload")?;
     for key in ["node_id", "node_label"] {
-        let twin = pick(&second.me, key, worker_of(&first.other, 2));
-        require(is_refusal(&register(run, &twin, &second.place)?.1), failed("ct-taken-identity").with(key))?;
+        let twin = pick(&second.me, key, worker_of(&first.other, CREW));
+        match register(run, &twin, &second.place) {
+            Err(end) if end.key == "closed" => run.note(differs("ct-no-error").with("identity_conflict")),
+            answer => require(is_refusal(&answer?.1), failed("ct-taken-identity").with(key))?,
+        }
     }
     first.beat().and(second.beat())?;
     again["payload"]["loan_id"] = json!(Uuid::new_v4());
@@ -132,7 +206,9 @@ pub(super) fn identities(run: &Run) -> Outcome {
 }
 
 pub(super) fn many_tasks(run: &Run) -> Outcome {
-    let (workers, mut left) = ([enrol(run, 0)?, enrol(run, 1)?], submit(run, 200)?);
+    // The workers come afterwards, because they answer no heartbeat while a slow master takes the tasks.
+    let mut left = submit(run, 200, || true)?;
+    let workers = [enrol(run, 0)?, enrol(run, 1)?];
     let done = within(run.options.timeout, || {
         let drained = drain(&workers)?;
         left.retain(|task| !drained.contains(task));
@@ -156,8 +232,15 @@ pub(super) fn worker_dies(run: &Run) -> Outcome {
     let ((first, late), second) = (busy(run)?, enrol(run, 1)?);
     first.link.close();
     // The timeout on top covers a master that waits for the task's own limit of 30 s.
-    let again = within(run.options.wait + run.options.timeout, || poll(&second))?;
-    let is_stale = is_refusal(&enrol(run, 0)?.exchange(&late)?);
+    let again = within(run.options.wait + run.options.timeout, || match poll(&second)? {
+        Some(other) if other["payload"]["task_id"] != late["payload"]["task_id"] => {
+            deliver(&second, &other).map(|_| None)
+        }
+        same_task => Ok(same_task),
+    })?;
+    let answer = enrol(run, 0)?.exchange(&late)?;
+    // A duplicate shows that one of the master's own workers has done the task.
+    let is_stale = is_refusal(&answer) || reason(&answer).contains("duplicate");
     let again = again.ok_or(if is_stale { not_reached("ct-not-alone") } else { failed("ct-task-lost") })?;
     require(is_stale, failed("ct-late-result")).and(deliver(&second, &again).map(drop))
 }

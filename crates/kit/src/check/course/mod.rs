@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use self::catalogue::{VERSION, text};
 use self::loans::{Lending, Twist};
 use self::master::enrol;
+pub(super) use self::master::greetings;
 use self::talk::{Talk, is_refusal, payload, reason};
 use self::worker::visited;
 use super::Role::{Master, Peer, Worker};
@@ -25,7 +26,7 @@ const MOMENT: Duration = Duration::from_millis(250);
 
 pub(super) const CASES: &[Case] = &[
     case("R-ENVELOPE", ONLY, Master, |run| any_dialect(enrol(run, 0).and_then(|it| extended(&it)))),
-    case("R-HEARTBEAT", ONLY, Master, |run| heartbeats(&enrol(run, 0)?)),
+    case("R-HEARTBEAT", ONLY, Master, master::heartbeats),
     case("CT_01", ONLY, Master, |run| framing(&enrol(run, 0)?).and_then(|()| enrol(run, 0)?.beat())),
     case("CT_02", ONLY, Master, master::identities),
     case("CT_03", ONLY, Master, |run| nonsense(&enrol(run, 0)?)),
@@ -39,16 +40,16 @@ pub(super) const CASES: &[Case] = &[
     case("CT_10", ONLY, Peer, |run| Lending::play(run, Lending::expiry)),
     case("CT_11-LEND", ONLY, Peer, |run| Lending::play(run, Lending::lost_answer)),
     case("CT_11-BORROW", ONLY, Peer, |run| loans::borrow(run, Twist::LostAnswer)),
-    case("CT_12-LEND", ONLY, Peer, |run| Lending::play(run, Lending::old_epoch)),
-    case("CT_12-BORROW", ONLY, Peer, |run| loans::borrow(run, Twist::EarlyWorker)),
+    case("CT_12-LEND", ONLY, Peer, |run| Lending::play(run, Lending::whole)),
+    case("CT_12-BORROW", ONLY, Peer, |run| loans::borrow(run, Twist::None)),
     case("CT_13", ONLY, Peer, |run| Lending::play(run, Lending::repeated_return)),
     case("CT_14-RECOVER", ONLY, Peer, loans::recovery),
     case("CT_14-REPORT", ONLY, Master, |run| loans::report(run, &[], |_| true).map(drop)),
     case("CT_14-LEND", ONLY, Peer, |run| loans::collector(run).and_then(|_| Lending::play(run, Lending::reported))),
     case("CT_14-BORROW", ONLY, Peer, |run| loans::collector(run).and_then(|_| loans::borrow(run, Twist::Reported))),
-    case("R-SPELLING", ONLY, Peer, |run| Lending::play(run, Lending::spelling)),
+    case("R-SPELLING", ONLY, Peer, loans::spelling),
     case("R-ENVELOPE", ONLY, Worker, |run| any_dialect(visited(run, |talk, _| extended(talk)))),
-    case("R-HEARTBEAT", ONLY, Worker, |run| visited(run, |talk, _| heartbeats(talk))),
+    case("R-HEARTBEAT", ONLY, Worker, |run| visited(run, |talk, _| heartbeats(talk, talk.run.options.wait))),
     case("CT_01", ONLY, Worker, |run| visited(run, |talk, _| framing(talk))),
     case("CT_02", ONLY, Worker, |run| visited(run, worker::identity)),
     case("CT_03", ONLY, Worker, |run| visited(run, |talk, _| nonsense(talk))),
@@ -75,20 +76,16 @@ fn extended(talk: &Talk) -> Outcome {
     require(talk.exchange(&beat).is_ok_and(|got| !is_refusal(&got)), differs("ct-intolerant"))
 }
 
-fn heartbeats(talk: &Talk) -> Outcome {
+fn heartbeats(talk: &Talk, limit: Duration) -> Outcome {
     let listen = || talk.beat().and_then(|()| talk.wait(8 * MOMENT, |got| got["type"] == "heartbeat"));
-    require(super::within(talk.run.options.wait, listen)?.is_some(), differs("ct-not-sent").with("heartbeat"))
+    require(super::within(limit, listen)?.is_some(), differs("ct-not-sent").with("heartbeat"))
 }
 
 fn framing(talk: &Talk) -> Outcome {
     talk.beat()?;
     let [split, first, second, mut long] = [(); 4].map(|()| talk.heartbeat());
     let answered = |beat| talk.answer(beat).and_then(|got| payload(&got, "heartbeat_ack"));
-    let line = format!("{split}\n");
-    // The first key is ASCII.
-    talk.link.send_raw(&line[..5]);
-    sleep(MOMENT);
-    talk.link.send_raw(&line[5..]);
+    talk.link.send_raw(&format!("{split}\n").replacen(':', "\0:", 1));
     answered(&split).map_err(|_| failed("ct-split"))?;
     talk.link.send_raw(&format!("{first}\n{second}\n"));
     answered(&first).and_then(|_| answered(&second)).map_err(|_| failed("ct-joined"))?;
@@ -101,15 +98,20 @@ fn framing(talk: &Talk) -> Outcome {
 
 fn nonsense(talk: &Talk) -> Outcome {
     talk.link.send_raw("{\"version\": broken\n");
+    // Joined lines have a case of their own.
+    sleep(MOMENT);
     talk.beat()?;
     let faults = [("payload", json!({})), ("type", json!("small_talk")), ("version", json!("sd_2026_2_v9"))];
     for ((key, value), code) in faults.into_iter().zip(["invalid_message", "unsupported_type", "unsupported_version"]) {
         let mut bad = talk.heartbeat();
         bad[key] = value;
         talk.link.send(&bad);
+        sleep(MOMENT);
         talk.beat()?;
         let got = talk.wait(MOMENT, |got| got["request_id"] == bad["request_id"])?;
         if !got.is_some_and(|got| reason(&got).contains(code)) {
+            // An answer to a heartbeat without a sequence cannot have a valid one.
+            talk.run.notes.borrow_mut().retain(|note| !note.detail.starts_with("heartbeat_ack.sequence"));
             talk.run.note(differs("ct-no-error").with(code));
         }
     }

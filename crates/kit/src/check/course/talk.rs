@@ -2,7 +2,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -12,6 +14,10 @@ use crate::socket::{Heard, Link, Server, TICK};
 
 /// The keys that say for whom a worker works.
 pub(super) const PLACE: &str = "assignment_epoch loan_id";
+
+/// The time between the heartbeats of a worker that no case attends to.
+const PULSE: Duration = Duration::from_secs(2);
+const MAX_EARLY: usize = 256;
 
 /// Answers as a master without tasks, loans or workers to spare.
 pub(super) fn answer_plainly(link: &Link, got: &Value) {
@@ -136,16 +142,53 @@ impl<'a> Talk<'a> {
             if if self.desk.is_some() { is_about_tasks(&got) && !is(&got) } else { got["type"] == "heartbeat" } {
                 answer_plainly(&self.link, &got);
             }
-            if !is(&got) && !is_about_tasks(&got) && early.len() < 256 {
+            if !is(&got) && !is_about_tasks(&got) && early.len() < MAX_EARLY {
                 early.push(got.clone());
             }
             Ok(Some(got).filter(&is))
         })
     }
 
-    /// A message that the program sends by itself, within `--wait`.
+    /// Keeps this worker alive while `work` runs. Later waits see the orders and heartbeats that came meanwhile.
+    pub(super) fn unattended<T>(&self, work: impl FnOnce() -> T) -> T {
+        let Talk { link, me, other, place, .. } = self;
+        let is_over = AtomicBool::new(false);
+        let mut sequence = self.beats.get();
+        let mut heard = Vec::new();
+        let result = thread::scope(|scope| {
+            scope.spawn(|| {
+                let mut due = Instant::now();
+                while !is_over.load(SeqCst) {
+                    if due <= Instant::now() {
+                        due = Instant::now() + PULSE;
+                        sequence += 1;
+                        let payload = pick(place, "assignment_epoch", json!({"sequence": sequence}));
+                        link.send(&envelope("heartbeat", me, other, payload));
+                    }
+                    match link.receive(TICK) {
+                        Heard::Closed => return,
+                        Heard::Object(got) if got["type"] != "heartbeat_ack" && heard.len() < MAX_EARLY => {
+                            if got["type"] == "heartbeat" {
+                                answer_plainly(link, &got);
+                            }
+                            heard.push(got);
+                        }
+                        _ => {}
+                    }
+                }
+            });
+            let result = work();
+            is_over.store(true, SeqCst);
+            result
+        });
+        self.beats.set(sequence);
+        self.early.borrow_mut().extend(heard);
+        result
+    }
+
+    /// A message that the program sends by itself, within `--within`.
     pub(super) fn hear(&self, kind: &str) -> Outcome<Value> {
-        self.wait(self.run.options.wait, |got| got["type"] == kind)?.ok_or(failed("ct-not-sent").with(kind))
+        self.wait(self.run.patience(), |got| got["type"] == kind)?.ok_or(failed("ct-not-sent").with(kind))
     }
 
     pub(super) fn answer(&self, request: &Value) -> Outcome<Value> {

@@ -424,13 +424,8 @@ fn what_is_not_whole_is_ignored_and_the_reason_names_the_field() {
         (r#"{"type":"request_help","request_id":"1","payload":{}}"#, "master_id"),
         (r#"{"type":"request_help","payload":{"master_id":""}}"#, "master_id"),
         (r#"{"type":"request_help","payload":{"master_id":{"a":1}}}"#, "master_id"),
-        (r#"{"type":"request_help","payload":[{"master_id":"A"}]}"#, "payload"),
-        (r#"{"type":"request_help","payload":"{}"}"#, "payload"),
-        (r#"{"type":"request_help","payload":{"master_id":"A","current_load":-1}}"#, "current_load"),
-        (r#"{"type":"request_help","payload":{"master_id":"A","current_load":true}}"#, "current_load"),
-        (r#"{"type":"request_help","payload":{"master_id":"A","capacity":[]}}"#, "capacity"),
-        (r#"{"type":"request_help","payload":{"master_id":"A","workers_needed":"some"}}"#, "workers_needed"),
-        (r#"{"type":"request_help","payload":{"master_id":"A","workers_needed":1.5}}"#, "workers_needed"),
+        (r#"{"type":"request_help","payload":[{"master_id":"A"}]}"#, "master_id"),
+        (r#"{"type":"request_help","payload":"{}"}"#, "master_id"),
         (r#"{"type":"request_help","payload":{"master_id":"A","master_id":"B"}}"#, "twice"),
         (r#"{"type":"request_help","payload":{},"payload":{"master_id":"A"}}"#, "twice"),
         (r#"{"type":"request_help","type":"request_help","payload":{"master_id":"A"}}"#, "twice"),
@@ -438,10 +433,7 @@ fn what_is_not_whole_is_ignored_and_the_reason_names_the_field() {
         (r#"{"type":"request_help","GROUP":"g","SERVICES":"a","payload":{"master_id":"A"}}"#, "SERVICES"),
         (r#"{"type":"response_accepted","payload":{}}"#, "workers_offered"),
         (r#"{"type":"response_accepted","payload":{"workers_offered":"all"}}"#, "workers_offered"),
-        (r#"{"type":"response_accepted","payload":{"workers_offered":1,"worker_details":{}}}"#, "worker_details"),
         (r#"{"type":"response_accepted","LOANS":[{}],"payload":{"workers_offered":1}}"#, "LOANS"),
-        (r#"{"type":"response_rejected","payload":{}}"#, "reason"),
-        (r#"{"type":"response_rejected","payload":{"reason":["high_load"]}}"#, "reason"),
         (r#"{"type":"command_redirect","payload":{}}"#, "new_master_address"),
         (r#"{"type":"command_redirect","payload":{"new_master_address":"10.0.0.1"}}"#, "new_master_address"),
         (r#"{"type":"command_redirect","OWNER":"B","payload":{"new_master_address":"10.0.0.1:1"}}"#, "EPOCH"),
@@ -450,23 +442,63 @@ fn what_is_not_whole_is_ignored_and_the_reason_names_the_field() {
         (r#"{"type":"command_release","OWNER":"B","EPOCH":[0,9007199254740992],"payload":{}}"#, "EPOCH"),
         (r#"{"type":"command_release","OWNER":"B","EPOCH":[0,1],"LEASE_MS":"x","payload":{}}"#, "LEASE_MS"),
         (r#"{"type":"command_release","OWNER":"B","EPOCH":[0,1],"LOAN_ID":"a b","payload":{}}"#, "LOAN_ID"),
-        (r#"{"type":"command_release","payload":{"original_master_address":"home"}}"#, "original_master_address"),
+        (
+            r#"{"type":"command_release","OWNER":"B","EPOCH":[0,1],"payload":{"original_master_address":"home"}}"#,
+            "original_master_address",
+        ),
         (r#"{"type":"register_temporary_worker","payload":{"original_master_address":"10.0.0.2:1"}}"#, "worker_id"),
         (r#"{"type":"notify_worker_returned","payload":{}}"#, "worker_id"),
         (r#"{"type":"notify_worker_returned","LOAN_ID":7,"payload":{"worker_id":"W"}}"#, "LOAN_ID"),
         (r#"{"TASK":"WORKER_REQUEST"}"#, "REQUESTOR_INFO"),
         (r#"{"TASK":"WORKER_REQUEST","REQUESTOR_INFO":7}"#, "REQUESTOR_INFO"),
-        (r#"{"TASK":"WORKER_REQUEST","WORKERS_NEEDED":"many"}"#, "whole number"),
         (r#"{"RESPONSE":"AVAILABLE","WORKERS_UUID":7}"#, "WORKERS_UUID"),
         (r#"{"TASK":"COMMAND_RELEASE","SERVER_UUID":"A"}"#, "WORKERS_UUID"),
         (r#"{"TASK":"COMMAND_RELEASE","WORKERS_UUID":[],"WORKERS_UUID":[]}"#, "twice"),
         (r#"{"RESPONSE":"RELEASE_ACK"}"#, "WORKERS_UUID"),
-        (r#"{"TASK":"RETURN","SERVER_RETURN":{"ip":"127.0.0.1","port":0}}"#, "SERVER_RETURN"),
         (r#"{"TASK":"WORKER_RESPONSE","STATUS":"PERHAPS"}"#, "STATUS"),
     ] {
         assert!(is_ignored(line), "{line}");
         assert!(why_ignored(line.as_bytes()).contains(field), "{line}: {}", why_ignored(line.as_bytes()));
     }
+}
+
+#[test]
+fn an_empty_null_or_unusable_field_counts_as_absent() {
+    for line in [
+        r#"{"type":"request_help","payload":{"master_id":?,"master_uuid":"A"}}"#,
+        r#"{"type":"request_help","payload":?,"master_id":"A"}"#,
+        r#"{"type":"request_help","payload":{"master_id":"A","current_load":?,"capacity":?,"workers_needed":?}}"#,
+        r#"{"type":"request_help","payload":{"master_id":"A","master_address":?,"master_host":?,"master_port":7}}"#,
+        r#"{"type":"response_accepted","payload":{"workers_offered":1,"worker_details":?}}"#,
+        r#"{"type":"response_accepted","payload":{"workers_offered":?,"worker_details":["W"]}}"#,
+        r#"{"type":"response_rejected","payload":{"reason":?}}"#,
+        r#"{"type":"command_release","payload":{"original_master_address":?}}"#,
+        r#"{"type":"register_temporary_worker","payload":{"worker_id":?,"worker_uuid":"W","original_master_id":?}}"#,
+        r#"{"TASK":"WORKER_REQUEST","REQUESTOR_INFO":{"ip":?,"port":7,"needed":?},"WORKERS_NEEDED":2}"#,
+        r#"{"TASK":"RETURN","SERVER_RETURN":{"ip":?,"port":?}}"#,
+        r#"{"TASK":"COMMAND_RELEASE","SERVER_UUID":?,"WORKERS_UUID":?,"WORKER_UUID":"W"}"#,
+        r#"{"WORKER":"ALIVE","WORKER_UUID":"W","SERVER_UUID":?,"WORKER_PORT":?}"#,
+        r#"{"STATUS":"OK","TASK":"QUERY","WORKER_UUID":?}"#,
+    ] {
+        // A key with an appended `x` is unknown.
+        let absent = body(&line.replace("\":?", "x\":0").replace(r#","WORKER_UUIDx":0"#, ""));
+        for value in ["null", r#""""#, "{}", "true"] {
+            assert_eq!(body(&line.replace('?', value)), absent, "{line} with {value}");
+        }
+    }
+}
+
+#[test]
+fn a_result_that_is_neither_ok_nor_nok_is_a_failure() {
+    for line in [
+        r#"{"STATUS":"ERROR","TASK":"QUERY","WORKER_UUID":"W","USER":"u"}"#,
+        r#"{"STATUS":"FAILED","TASK":"QUERY"}"#,
+        r#"{"status":"error","worker_uuid":"W"}"#,
+    ] {
+        assert!(matches!(body(line), Body::WorkerStatus(status) if !status.ok && status.retry), "{line}");
+    }
+    assert!(matches!(body(r#"{"TASK":"QUERY","USER":"u","WORKER_UUID":"W","STATUS":"PENDING"}"#), Body::Query { .. }));
+    assert!(matches!(body(r#"{"WORKER":"ALIVE","WORKER_UUID":"W","STATUS":"FREE"}"#), Body::WorkerAlive(_)));
 }
 
 #[test]

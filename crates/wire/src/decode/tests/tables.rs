@@ -8,7 +8,7 @@ use crate::declaration::parts::{Fault, Parts};
 use crate::*;
 
 const PROTOCOL: &str = include_str!("../../../../../protocol.md");
-const DOCTOR: &str = include_str!("../../../../../docs/doctor.md");
+const DOCTOR: &str = include_str!("../../../../../docs/monitoring.md");
 const GOSSIP: &str = include_str!("../../../../../docs/protocol/gossip.md");
 const AGREEMENT: &str = include_str!("../../../../../docs/protocol/agreement.md");
 const LOANS: &str = include_str!("../../../../../docs/protocol/loans.md");
@@ -73,9 +73,15 @@ const OF_BATCHES: &[Table] = &[
     ("## RECORDS", 0, &[of::<RecordsQuery>()], &[]),
     ("## RECORDS", 1, &[of::<JobRecord>(), of::<JobOptions>()], &["RESULT", "FILES"]),
     ("## BATCHES and QUEUES", 0, &[of::<NamesQuery>()], &[]),
+    ("## TIMELINE", 0, &[of::<crate::timeline::TimelineQuery>()], &[]),
+    ("## TIMELINE", 1, &[of::<crate::timeline::TimelineAnswer>()], &[]),
+    ("## TIMELINE", 2, &[of::<crate::timeline::AttemptKind>()], &[]),
 ];
-const OF_DOCTOR: &[Table] =
-    &[("## Messages", 0, &[of::<doctor::DoctorAnswer>()], &[]), ("## Messages", 1, &[of::<doctor::DiskAnswer>()], &[])];
+const OF_DOCTOR: &[Table] = &[
+    ("## Messages", 0, &[of::<doctor::DoctorAnswer>()], &[]),
+    ("## Messages", 1, &[of::<doctor::DiskAnswer>()], &[]),
+    ("## Messages", 2, &[of::<crate::expiry::Lifetime>()], &[]),
+];
 const OF_GOSSIP: &[Table] = &[
     ("## Rumors", 0, &[of::<gossip::Rumor>()], &[]),
     ("## Rumors", 1, &[of::<gossip::Profile>(), of::<LoadReport>()], &[]),

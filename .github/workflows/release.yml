@@ -1,0 +1,84 @@
+# Makes a release from a tag such as v0.2.0: an archive for each system, and Debian packages for Linux.
+name: release
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  pack:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          # The programs need a C library as new as the one that they are built with, so Linux builds on Debian 12.
+          - {system: ubuntu-24.04, container: "rust:1-bookworm", tuned: true}
+          - {system: ubuntu-24.04-arm, container: "rust:1-bookworm"}
+          - {system: macos-latest}
+          - {system: windows-latest}
+    runs-on: ${{ matrix.system }}
+    container: ${{ matrix.container }}
+    timeout-minutes: 120
+    env:
+      # Without this, the programs need a runtime of Visual C++ that Windows does not come with.
+      CARGO_TARGET_X86_64_PC_WINDOWS_MSVC_RUSTFLAGS: -C target-feature=+crt-static
+      MAINTAINER: ${{ vars.MAINTAINER }}
+    steps:
+      - uses: actions/checkout@v4
+      # In a container, the checkout belongs to another user.
+      - if: runner.os == 'Linux'
+        run: git config --global --add safe.directory "$PWD"
+      - if: runner.os != 'Linux'
+        run: rustup toolchain install stable --profile minimal --no-self-update && rustup default stable
+      - name: Check that the tag is the version
+        run: |
+          version=$(cargo pkgid --locked -p mutirao | sed 's/.*[#@]//')
+          if [ "$GITHUB_REF_NAME" != "v$version" ]; then
+            echo "::error::The tag is $GITHUB_REF_NAME, but the version in Cargo.toml is $version."
+            exit 1
+          fi
+      - if: matrix.tuned
+        run: |
+          rustup component add llvm-tools
+          packaging/tune.sh
+          packaging/pack.sh target/x86_64-unknown-linux-gnu/dist
+      - if: ${{ !matrix.tuned }}
+        run: |
+          cargo build --locked --profile dist -p mutirao --bins
+          packaging/pack.sh
+      - name: Run the demo from the unpacked archive
+        run: |
+          packages=$PWD/target/packages
+          cd "$(mktemp -d)"
+          if [ "$RUNNER_OS" = Windows ]; then unzip -q "$packages"/*.zip; else tar -xzf "$packages"/*.tar.gz; fi
+          cd mutirao-*
+          ./node demo
+      - name: Run the demo from the installed package
+        if: runner.os == 'Linux'
+        run: dpkg -i target/packages/*.deb && cd / && mutirao demo
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.system }}
+          path: target/packages
+          if-no-files-found: error
+
+  release:
+    needs: pack
+    runs-on: ubuntu-latest
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          merge-multiple: true
+      - run: cat ./*.sha256 >SHA256SUMS && rm ./*.sha256 && sha256sum -c SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes ./*
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}

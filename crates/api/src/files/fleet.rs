@@ -1,0 +1,71 @@
+//! The inputs of a service: packs them into one archive, and uploads that to the masters of a group.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+
+use mutirao_net::files::tree::Parcel;
+use mutirao_wire::files::{OF_SERVICE, archive_name};
+use mutirao_wire::{Address, Body, MembersAnswer, Status};
+use ring::digest::{Context, SHA256};
+
+use super::inputs::{Hold, Inputs, Naming};
+use super::{note, remote, showing};
+use crate::connection::Connection;
+use crate::question::{AGREEMENT, question};
+
+/// Files that are ready to be sent.
+pub struct Archive {
+    /// The name of their set. It depends only on their names, their content and their executable bits.
+    pub set: String,
+    /// A copy, so that a file that changes meanwhile cannot arrive under the name of its former content.
+    file: File,
+}
+
+impl Archive {
+    /// Packs what these paths name. They are relative to `base`.
+    pub fn of(base: &Path, paths: &[PathBuf]) -> io::Result<Archive> {
+        // Errors name the whole path.
+        let base = std::path::absolute(Path::new(".").join(base))?;
+        let packed = Inputs::find_in(&base, paths, Naming::AsTyped)?.items.into_values().collect();
+        let part = Parcel { packed, ..Parcel::default() }.into_parts(Some(u64::MAX), &[])?.pop();
+        let mut part = part.ok_or_else(|| io::Error::other("the directory is empty"))?;
+        let mut file = tempfile::tempfile()?;
+        let mut hash = Context::new(&SHA256);
+        let mut buffer = vec![0; 1 << 16];
+        while let count @ 1.. = part.read(&mut buffer)? {
+            hash.update(&buffer[..count]);
+            file.write_all(&buffer[..count])?;
+        }
+        let digits: String = hash.finish().as_ref().iter().take(20).map(|byte| format!("{byte:02x}")).collect();
+        Ok(Archive { set: format!("{OF_SERVICE}{digits}"), file })
+    }
+
+    /// Uploads it to this master, which must succeed, and to the other members of its group. Keep the result until the
+    /// service is stored.
+    pub fn send(&self, master: &mut Connection) -> io::Result<Vec<Hold>> {
+        // A master that has just started has no group yet.
+        let group = question::<MembersAnswer>(master, Body::MembersQuestion, AGREEMENT).map(|(_, group)| group);
+        let mut holds = vec![self.send_to(master, master.address())?];
+        let others = group.iter().flat_map(|group| group.members.iter().filter(|it| it.0.server_id != group.server_id));
+        for (member, _) in others.filter(|(member, _)| member.status == Status::Alive) {
+            match self.send_to(master, &member.address) {
+                Ok(hold) => holds.push(hold),
+                Err(error) => note(&format!("a master has to fetch the inputs from the others later: {error}")),
+            }
+        }
+        Ok(holds)
+    }
+
+    fn send_to(&self, master: &Connection, address: &Address) -> io::Result<Hold> {
+        let mut master = master.another();
+        master.move_to(address);
+        let remote = remote(&master, format!("/files/{}", self.set));
+        remote.hold(true)?;
+        let hold = Hold { remote, _renewing: None };
+        let name = archive_name(1);
+        let bytes = self.file.metadata()?.len();
+        showing(&hold.remote, &name, bytes).upload_missing(&hold.remote.list()?, &name, bytes, &mut &self.file)?;
+        Ok(hold)
+    }
+}

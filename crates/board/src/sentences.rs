@@ -1,0 +1,103 @@
+//! Says an entry of the history in one short sentence, without ids, epochs and figures.
+//!
+//! All masters that report one happening get the same sentence for it, which is how their reports are recognised as
+//! one. Masters of older versions tell most facts only in words, so these are taken from the entry's `DETAIL`.
+
+use mutirao_wire::EventKind::{self, *};
+use mutirao_wire::incident::IncidentKind;
+use mutirao_wire::{HistoryEntry, LoanView};
+
+use super::key_of;
+
+/// Whether events of this kind are steps or repeats that are shown only on request.
+pub(super) fn is_routine(kind: &str) -> bool {
+    matches!(EventKind::parse(kind), Some(LoanAsked | LoanAccepted | LoanRefused | PeerLearnt | Hot | Cool))
+}
+
+/// Whether a new member says this before it has the ledger. It and the others then say the same with names.
+pub(super) fn is_preliminary(entry: &HistoryEntry) -> bool {
+    match EventKind::parse(&entry.state) {
+        Some(GroupJoined) => entry.detail.contains(" has admitted "),
+        Some(Leader) => entry.detail.contains("the ledger has not arrived"),
+        _ => false,
+    }
+}
+
+pub(super) fn sentence(entry: &HistoryEntry) -> String {
+    let master = entry.master_name.as_str();
+    let detail = entry.detail.as_str();
+    // The details about peers and workers begin with their name.
+    let subject = entry.worker_name.as_deref().unwrap_or_else(|| before(detail, ": "));
+    let sentence = match EventKind::parse(&entry.state) {
+        Some(PeerAlive) => Some(format!("{subject} is alive")),
+        Some(PeerTimeout) => Some(format!("{subject} does not answer")),
+        Some(PeerLeft) => Some(format!("{subject} has stopped")),
+        Some(Stopping) => Some(format!("{master} has stopped")),
+        Some(PeerReplaced) => Some(format!("Another master answers at the address of {subject}")),
+        Some(PeerForgotten) => Some(format!("{subject} is no longer listed")),
+        Some(Saturated) => Some(format!("{master} is saturated")),
+        Some(Released) => Some(format!("{master} is no longer saturated")),
+        Some(Hot) => Some(format!("The CPU of {master} is busy")),
+        Some(Cool) => Some(format!("The CPU of {master} has room again")),
+        Some(WorkerJoined) => Some(format!("{subject} has joined {master}")),
+        Some(WorkerLeft) => Some(format!("{subject} has left {master}")),
+        Some(WorkerLost) => Some(format!("{master} has lost {subject}")),
+        Some(WorkerQuarantined) => Some(format!("{subject} fails too often, and gets no jobs for a while")),
+        Some(WorkerAdopted) => Some(format!("{} is adopted by another master", worker(entry))),
+        Some(kind @ (WorkerLent | WorkerBorrowed | WorkerRecalled | WorkerReturned | LoanEnded)) => loan(kind, entry),
+        Some(StoreFailed) => Some(format!("The disk of {master} fails")),
+        Some(StoreSlow) => Some(format!("The disk of {master} is slow")),
+        Some(StoreWell) => Some(format!("The disk of {master} works again")),
+        Some(Leader) if is_preliminary(entry) => Some(format!("{master} has found the leader")),
+        Some(Leader) => Some(format!("{} leads the group", before(before(detail, " leads at term"), " at "))),
+        Some(GroupJoined) if detail.contains(" has founded ") => Some(format!("{master} has founded the group")),
+        Some(GroupJoined) if detail.contains(" has admitted ") => Some(format!("{master} is admitted to the group")),
+        Some(MemberAdmitted) => between(detail, "`", "`").map(|name| format!("{name} has joined the group")),
+        Some(GroupLeft) => Some(format!("{master} has left the group")),
+        Some(MemberRemoved) => Some("The group has removed a master".to_owned()),
+        Some(QuorumLost) => Some("The group has lost its majority".to_owned()),
+        Some(QuorumBack) => Some("The group has a majority again".to_owned()),
+        None if entry.state == IncidentKind::Crashed.as_str() => Some(before(detail, ": ").to_owned()),
+        _ => None,
+    };
+    sentence.unwrap_or_else(|| before(detail, "; ").replace('`', ""))
+}
+
+/// Owner and borrower word a step of a loan differently. Both sentences name only the worker and the borrower.
+fn loan(kind: EventKind, entry: &HistoryEntry) -> Option<String> {
+    let detail = entry.detail.as_str();
+    let worker = worker(entry);
+    let as_the_owner_says = [
+        (" goes to ", " on loan "),
+        (" are lent to ", " on loan "),
+        (" are back from ", ": loan "),
+        (" is recalled from ", ": "),
+    ];
+    let named = as_the_owner_says.iter().find_map(|(start, end)| between(detail, start, end));
+    let named = named.or_else(|| between(detail.split_once(": loan ")?.1, " to ", ": "));
+    let borrower = key_of(named.unwrap_or(&entry.master_name));
+    let is_of_slots = detail.contains(&format!(" loan {}", LoanView::OF_SLOTS));
+    Some(match kind {
+        WorkerLent | WorkerBorrowed if is_of_slots => format!("{worker} helps {borrower}"),
+        WorkerLent | WorkerBorrowed => format!("{worker} is lent to {borrower}"),
+        WorkerReturned if is_of_slots => format!("{worker} no longer helps {borrower}"),
+        WorkerReturned => format!("{worker} is back from {borrower}"),
+        WorkerRecalled if detail.contains(" goes back: ") => {
+            format!("{worker} stops a job of {} to run its own", between(detail, " of ", " goes back: ")?)
+        }
+        WorkerRecalled => format!("{worker} is recalled from {borrower}"),
+        _ => format!("The loan of {worker} has ended"),
+    })
+}
+
+fn worker(entry: &HistoryEntry) -> String {
+    entry.worker_name.clone().or_else(|| entry.about.as_deref().map(key_of)).unwrap_or_else(|| "A worker".to_owned())
+}
+
+fn before<'t>(text: &'t str, end: &str) -> &'t str {
+    text.split_once(end).map_or(text, |(head, _)| head)
+}
+
+fn between<'t>(text: &'t str, start: &str, end: &str) -> Option<&'t str> {
+    Some(text.split_once(start)?.1.split_once(end)?.0)
+}

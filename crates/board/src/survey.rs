@@ -1,0 +1,213 @@
+//! Asks one master for what changes slowly: batches, queues, jobs that cannot start, its majority, disk and credentials.
+//!
+//! A survey is a chain of requests like a round of the collector, but runs beside it, so that a slow answer never makes
+//! a master look silent. Only the node itself is asked for apps and shared values: the answer about apps waits for a
+//! majority, and would hold up the heartbeats on a link to another master.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::doctor::{DiskAnswer, DiskQuery};
+use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
+use mutirao_wire::fleet::{FleetQuery, ServiceView};
+use mutirao_wire::shared::{KeyPage, Keys, RUN_PREFIX, Read, SCHEDULE_PREFIX, Version};
+use mutirao_wire::{
+    BatchView, Body, DRAIN_PREFIX, ElectAnswer, ErrorCode, JobStatus, JobView, JobsQuery, NamesQuery, QueueView,
+    ServiceName, StatsAnswer, literal,
+};
+use serde_json::Value;
+
+use super::collector::{MAX_LISTED, append};
+
+/// Rounds begin every second, so every second one begins a survey.
+const PAUSE: Duration = Duration::from_millis(1500);
+
+/// A job that has waited for a shorter time may only be ahead of its worker.
+const STUCK_AFTER: Duration = Duration::from_secs(3);
+
+/// Services of which the oldest waiting jobs are looked at.
+const MAX_PROBED: usize = 8;
+
+/// A longer shared value is not a record of this program.
+const MAX_RECORD_BYTES: u64 = 4096;
+
+/// The answers of one survey.
+#[derive(Default)]
+pub(super) struct Findings {
+    pub(super) batches: Vec<BatchView>,
+    pub(super) queues: Vec<QueueView>,
+    /// For each service, the oldest job that no worker could run even if it were free.
+    pub(super) stuck: Vec<JobView>,
+    pub(super) group: Option<ElectAnswer>,
+    pub(super) disk: Option<DiskAnswer>,
+    pub(super) credentials: Vec<Lifetime>,
+    /// As they were last told. They cannot be asked for without a majority.
+    pub(super) apps: Option<Vec<ServiceView>>,
+    /// The shared values about schedules and drained members, by key.
+    pub(super) records: SortedMap<String, (Version, Value)>,
+}
+
+#[derive(Default)]
+pub(super) struct Survey {
+    /// Those of the last complete survey.
+    pub(super) findings: Findings,
+    partial: Findings,
+    /// The first one waits for its answer.
+    requests: VecDeque<Body>,
+    /// Tasks that the master is too old for. They are not sent again, because it counts errors.
+    unknown: SortedSet<String>,
+    is_own: bool,
+    due: Duration,
+}
+
+impl Survey {
+    /// The first request, if a survey is due.
+    pub(super) fn begin(&mut self, is_own: bool, now: Duration) -> Option<Body> {
+        // The wall clock may have been set back.
+        if !self.is_idle() || (now < self.due && self.due <= now + PAUSE) {
+            return None;
+        }
+        self.due = now + PAUSE;
+        self.is_own = is_own;
+        self.requests.extend([
+            Body::Batches(Box::default()),
+            Body::Queues(Box::default()),
+            Body::Stats,
+            Body::Disk(Box::new(DiskQuery { disk: true })),
+            Body::Expiry(Box::new(ExpiryQuery { expiry: true, own: Vec::new() })),
+        ]);
+        if is_own {
+            self.requests.extend([DRAIN_PREFIX, RUN_PREFIX, SCHEDULE_PREFIX].map(|prefix| keys(prefix, None)));
+        }
+        self.requests.push_back(Body::ElectQuestion);
+        self.next_request()
+    }
+
+    /// Takes the answer to the last request, and returns the next request. Without an answer the survey is dropped.
+    pub(super) fn answered(&mut self, answer: Option<Body>) -> Option<Body> {
+        let request = self.requests.pop_front()?;
+        let Some(answer) = answer else {
+            // The master may come back as a newer version.
+            *self = Survey { findings: std::mem::take(&mut self.findings), ..Survey::default() };
+            return None;
+        };
+        self.take(request, answer);
+        self.next_request()
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    fn next_request(&mut self) -> Option<Body> {
+        self.requests.retain(|request| !self.unknown.contains(request.task()));
+        if self.requests.is_empty() {
+            let last = std::mem::replace(&mut self.findings, std::mem::take(&mut self.partial));
+            self.findings.apps = self.findings.apps.take().or(last.apps);
+        }
+        self.requests.front().cloned()
+    }
+
+    fn take(&mut self, request: Body, answer: Body) {
+        let found = &mut self.partial;
+        let after = |name: &ServiceName| Box::new(NamesQuery { name: None, after: Some(name.clone()) });
+        let apps = |after| Body::Fleet(Box::new(literal!(FleetQuery { name: None, after })));
+        match (request, answer) {
+            (_, Body::BatchesAnswer(page)) => {
+                let last = append(&mut found.batches, page.batches, page.more);
+                self.requests.extend(last.map(|last| Body::Batches(after(&last.name))));
+            }
+            (_, Body::QueuesAnswer(page)) => {
+                let last = append(&mut found.queues, page.queues, page.more);
+                self.requests.extend(last.map(|last| Body::Queues(after(&last.name))));
+            }
+            (_, Body::StatsAnswer(stats)) => self.requests.extend(probes(*stats)),
+            (_, Body::JobsAnswer(page)) => found.stuck.extend(page.jobs.into_iter().flatten().find(is_stuck)),
+            (_, Body::DiskAnswer(disk)) => found.disk = Some(*disk),
+            (_, Body::ExpiryAnswer(answer)) => found.credentials = answer.credentials,
+            (_, Body::ElectAnswer(group)) => {
+                // Without a leader, a request can make a master found a group of its own. Looking must change nothing.
+                let may_ask = self.is_own && group.quorum && group.leader.is_some();
+                self.requests.extend(may_ask.then(|| apps(None)));
+                found.group = Some(*group);
+            }
+            (_, Body::FleetAnswer(page)) => {
+                let last = append(found.apps.get_or_insert_default(), page.services, page.more);
+                self.requests.extend(last.map(|last| apps(Some(last.name.clone()))));
+            }
+            (Body::Keys(query), Body::KeysAnswer(page)) => self.take_keys(&query.prefix, *page),
+            (_, Body::ReadAnswer(entry)) => {
+                let mut record: Value = entry.value.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
+                // A schedule that fails stays failing while its next run is under way.
+                if let (Some(fields), Some((_, last))) = (record.as_object_mut(), self.findings.records.get(&entry.key))
+                    && fields.get("RESULT") == Some(&Value::Null)
+                {
+                    fields.insert("RESULT".to_owned(), last["RESULT"].clone());
+                }
+                found.records.insert(entry.key, (entry.version, record));
+            }
+            (request, Body::Error(error)) if error.code == ErrorCode::UnknownTask => {
+                self.unknown.insert(request.task().to_owned());
+            }
+            _ => {}
+        }
+    }
+
+    /// Keeps the records that have not changed, and asks for the others.
+    fn take_keys(&mut self, prefix: &str, page: KeyPage) {
+        let has_room = self.partial.records.len() + self.requests.len() < MAX_LISTED;
+        let last = page.keys.last().filter(|_| page.more && has_room);
+        self.requests.extend(last.map(|last| keys(prefix, Some(last.key.clone()))));
+        for entry in page.keys.into_iter().filter(|entry| entry.size <= MAX_RECORD_BYTES) {
+            match self.findings.records.get(&entry.key).filter(|(version, _)| *version == entry.version) {
+                Some(record) => _ = self.partial.records.insert(entry.key, record.clone()),
+                None => self.requests.push_back(Body::Read(Box::new(Read { key: entry.key, offset: 0, whole: true }))),
+            }
+        }
+    }
+}
+
+fn keys(prefix: &str, after: Option<String>) -> Body {
+    Body::Keys(Box::new(Keys { prefix: prefix.to_owned(), after }))
+}
+
+/// The requests for the oldest waiting jobs. Services of which nothing runs come first.
+fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
+    stats.services.retain(|service| service.waiting > 0 && stats.oldest >= Some(STUCK_AFTER));
+    stats.services.sort_by_key(|service| service.running);
+    stats.services.into_iter().filter_map(|service| ServiceName::new(service.name)).take(MAX_PROBED).map(|name| {
+        let query = JobsQuery { list: true, status: Some(JobStatus::Queued), service: Some(name), after: None };
+        Body::Jobs(Box::new(query))
+    })
+}
+
+/// Masters of all versions tell this only in words.
+fn is_stuck(job: &JobView) -> bool {
+    let reason = job.reason.as_deref().unwrap_or_default();
+    let is_unoffered = reason.contains("no worker offers");
+    // A busy lender may have a worker that fits.
+    let is_unfit = reason.contains("can run it, because") && !reason.contains("no free slot for it");
+    (is_unoffered || is_unfit) && job.age >= Some(STUCK_AFTER)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_busy_lender_is_a_hope_only_for_a_service_that_somebody_offers() {
+        let is_stuck_with = |cause: &str| {
+            let reason = format!("waits: {cause}; beta is asked, and has no free slot for it");
+            let job = json!({"TASK": "RESULT", "RESPONSE": "OK", "SERVER_ID": "a", "JOB_ID": "a-1-0", "STATUS": "QUEUED", "AGE_MS": 9000, "REASON": reason});
+            let Body::JobAnswer(answer) = mutirao_wire::decode(job.to_string().as_bytes()).unwrap().body else {
+                panic!("no answer about a job")
+            };
+            is_stuck(&answer.job)
+        };
+        assert!(is_stuck_with("no worker offers the service `render`"));
+        assert!(!is_stuck_with("no worker of this master can run it, because none has what it needs: gpu"));
+    }
+}

@@ -1,0 +1,127 @@
+//! Adds the apps, schedules, batches and queues to a [`State`], in brief. The views of the page ask for the rest.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::fleet::{InstanceState, InstanceView, ServiceView};
+use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX};
+use mutirao_wire::{DEFAULT_QUEUE, JobCounts, Share, quote};
+
+use super::survey::Findings;
+use super::{App, Batch, Jobs, Queue, Schedule, State};
+
+/// Of each kind in a state.
+const MAX_SHOWN: usize = 100;
+
+/// A batch that has ended and is older is left out, and its failures no longer need attention.
+const RECENT: Duration = Duration::from_secs(24 * 3600);
+
+/// An instance that has failed several times in a row has recovered when it has been ready this long.
+const RECOVERED_AFTER: Duration = Duration::from_secs(10);
+
+/// Nobody follows a schedule whose next run is overdue by this many seconds.
+const OVERDUE: u64 = 60;
+
+const MAX_CHARS: usize = 120;
+
+/// Adds what the node itself knows about its group.
+pub(super) fn add_group(state: &mut State, own: &Findings) {
+    for app in own.apps.iter().flatten().take(MAX_SHOWN) {
+        let ready = app.instances.iter().filter(|it| it.report.state == InstanceState::Ready && !crashes(it)).count();
+        state.apps.insert(app.name.to_string(), App { wanted: app.copies, ready, trouble: trouble_of(app) });
+        for name in app.instances.iter().filter_map(|instance| instance.worker.as_ref()) {
+            // Instances name their worker only by its name, which several may have.
+            let namesakes = state.workers.values_mut().filter(|worker| worker.name == *name);
+            if let Some(worker) = namesakes.min_by_key(|worker| worker.instances) {
+                worker.instances += 1;
+            }
+        }
+    }
+    let plans = own.records.iter().filter_map(|(key, (_, plan))| Some((key.strip_prefix(SCHEDULE_PREFIX)?, plan)));
+    for (name, plan) in plans.take(MAX_SHOWN) {
+        let Some(when) = plan["SCHEDULE"].as_str() else { continue };
+        let run = own.records.get(&format!("{RUN_PREFIX}{name}")).map(|(_, run)| run);
+        let is_running = run.is_some_and(|run| run["DURATION_MS"].is_null());
+        let schedule = Schedule {
+            when: quote(when, MAX_CHARS),
+            next: plan["NEXT_RUN"].as_u64().filter(|next| is_running || next.saturating_add(OVERDUE) > state.now),
+            result: quote(run.and_then(|run| run["RESULT"].as_str()).unwrap_or_default(), MAX_CHARS),
+        };
+        state.schedules.insert(name.to_owned(), schedule);
+    }
+}
+
+fn crashes(InstanceView { report, .. }: &InstanceView) -> bool {
+    let has_recovered = report.state == InstanceState::Ready && report.age >= RECOVERED_AFTER;
+    report.failures >= 2 && !has_recovered && report.state != InstanceState::Unknown
+}
+
+fn trouble_of(app: &ServiceView) -> String {
+    let crashing = app.instances.iter().find(|it| crashes(it)).map(|it| ("keeps crashing", it));
+    let is_unplaced = |it: &&InstanceView| it.worker.is_none() && it.report.reason.is_some();
+    let unplaced = || app.instances.iter().find(is_unplaced).map(|it| ("lacks a worker", it));
+    match crashing.or_else(unplaced).map(|(what, instance)| (what, &instance.report.reason)) {
+        Some((what, Some(reason))) => format!("{what}: {}", quote(cause_in(reason), MAX_CHARS)),
+        Some((what, None)) => what.to_owned(),
+        None => String::new(),
+    }
+}
+
+/// The cause in the reason of an instance, without the advice behind it.
+fn cause_in(reason: &str) -> &str {
+    let reason = reason.strip_prefix("no worker takes it: ").unwrap_or(reason);
+    reason.split_once("; ").map_or(reason, |(cause, _)| cause)
+}
+
+/// Adds up the batches and queues of these masters.
+pub(super) fn add_jobs<'a>(state: &mut State, masters: impl Iterator<Item = &'a Findings>) {
+    let mut batches: SortedMap<String, (Duration, Batch)> = SortedMap::new();
+    let mut queues: SortedMap<String, Queue> = SortedMap::new();
+    for findings in masters {
+        for view in &findings.batches {
+            let (age, batch) = batches.entry(view.name.to_string()).or_default();
+            *age = view.age.max(*age);
+            batch.done = batch.done.saturating_add(view.counts.ok);
+            add_counts(&mut batch.jobs, &view.counts);
+        }
+        for view in &findings.queues {
+            let name = view.name.as_str();
+            // Each batch has a queue of its name, which tells nothing new unless it was set up.
+            let is_implied = name == DEFAULT_QUEUE || batches.contains_key(name);
+            let is_open = view.counts.queued > 0 || view.counts.delayed > 0 || view.counts.running > 0;
+            if view.share != Share::default() || (is_open && !is_implied) {
+                let queue = queues.entry(name.to_owned()).or_default();
+                queue.limit = view.share.limit;
+                add_counts(&mut queue.jobs, &view.counts);
+            }
+        }
+    }
+    let mut batches: Vec<_> = batches.into_iter().collect();
+    batches.retain(|(_, (age, batch))| batch.jobs.is_open() || (batch.jobs.failed > 0 && *age < RECENT));
+    batches.sort_by_key(|(_, (age, _))| *age);
+    state.batches = batches.into_iter().take(MAX_SHOWN).map(|(name, (_, batch))| (name, batch)).collect();
+    let mut queues: Vec<_> = queues.into_iter().collect();
+    queues.sort_by_key(|(_, queue)| Reverse(queue.jobs.waiting));
+    state.queues = queues.into_iter().take(MAX_SHOWN).collect();
+}
+
+fn add_counts(jobs: &mut Jobs, counts: &JobCounts) {
+    jobs.waiting = jobs.waiting.saturating_add(counts.queued).saturating_add(counts.delayed);
+    jobs.running = jobs.running.saturating_add(counts.running);
+    jobs.failed = jobs.failed.saturating_add(counts.nok).saturating_add(counts.buried);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::cause_in;
+
+    #[test]
+    fn the_trouble_of_an_app_names_only_the_cause() {
+        assert_eq!(
+            cause_in("no worker takes it: b1 lacks a GPU; `node member ls` shows what it has"),
+            "b1 lacks a GPU"
+        );
+        assert_eq!(cause_in("exit code 1"), "exit code 1");
+    }
+}

@@ -1,0 +1,99 @@
+//! Puts the values of an input into a line for `cmd.exe`, which must run it with `/V:OFF`, so that `!` is text.
+//!
+//! A value with special characters stands within double quotes. Variables would not protect it, because `cmd.exe` reads
+//! each side of a pipe a second time. A value that quotes cannot protect is refused.
+
+use mutirao_wire::quote;
+
+use super::{Placeholder, Template, part_of};
+
+impl Template {
+    /// The line for the job with this number. There is a value for each name. Fails if `cmd.exe` could read a value
+    /// as code.
+    pub(super) fn fill_for_cmd(&self, number: u64, values: &[Vec<u8>]) -> Result<String, String> {
+        let mut line = self.start.clone();
+        let number = [number.to_string().into_bytes()];
+        for gap in &self.gaps {
+            let (part, chosen) = match gap.placeholder {
+                Placeholder::Number => (0, &number[..]),
+                Placeholder::Part(part, Some(index)) => (part, &values[index..=index]),
+                Placeholder::Part(part, None) => (part, values),
+            };
+            for (nth, value) in chosen.iter().enumerate() {
+                line += if nth > 0 { " " } else { "" };
+                let text = String::from_utf8(part_of_path(value, part)).map_err(|_| "a value is not UTF-8")?;
+                let is_plain =
+                    !text.is_empty() && text.chars().all(|it| it.is_alphanumeric() || r"_-+./:@\".contains(it));
+                if !is_plain {
+                    check(&text, &line)?;
+                }
+                // A digit would become the number of a stream in `{}>out`.
+                let needs_quotes = gap.within.is_none() && (!is_plain || gap.after.starts_with(['<', '>']));
+                if needs_quotes {
+                    double_last_backslashes(&mut line);
+                    line.push('"');
+                }
+                line += &text;
+                if needs_quotes || (nth + 1 == chosen.len() && gap.after.starts_with('"')) {
+                    double_last_backslashes(&mut line);
+                }
+                line += if needs_quotes { "\"" } else { "" };
+            }
+            line += &gap.after;
+        }
+        Ok(line)
+    }
+}
+
+/// Fails if double quotes do not keep `text` as it is, when it follows `before`.
+fn check(text: &str, before: &str) -> Result<(), String> {
+    let why = if text.contains(|it: char| it.is_control() || "\"%".contains(it)) {
+        "it has a double quote, a percent sign or a control character"
+    } else if before.contains("^\"") {
+        // The second reading of a pipe takes that for the start of a quotation.
+        "it follows ^\" in the command"
+    } else {
+        return Ok(());
+    };
+    Err(format!("cmd.exe could read `{}` as code, because {why}; pass it in a file", quote(text, 40)))
+}
+
+/// Prepares `line` for a double quote. Programs take a single backslash before one for an escape.
+fn double_last_backslashes(line: &mut String) {
+    let count = line.len() - line.trim_end_matches('\\').len();
+    *line += &"\\".repeat(count);
+}
+
+/// Like [`part_of`], but a backslash separates directories too.
+fn part_of_path(path: &[u8], part: usize) -> Vec<u8> {
+    let slashed: Vec<u8> = path.iter().map(|byte| if *byte == b'\\' { b'/' } else { *byte }).collect();
+    let found = part_of(&slashed, part);
+    // Only a part at the beginning can have separators.
+    if slashed.starts_with(found) { path[..found.len()].to_vec() } else { found.to_vec() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Command, Origin, Shell};
+    use super::*;
+
+    fn line(command: &str, input: &str) -> Result<String, String> {
+        let command = Command { line: command, shell: Shell::Cmd };
+        Template::new(command, Origin::Lines, &["input".to_owned()])?.fill(7, &[input.into()])
+    }
+
+    #[test]
+    fn values_with_special_characters_are_quoted_or_refused() {
+        assert_eq!(line("type {}", "a & b").unwrap(), r#"type "a & b""#);
+        assert_eq!(line(r#"type "x {}""#, "a & b").unwrap(), r#"type "x a & b""#);
+        assert_eq!(line("echo it's {}", "a|b").unwrap(), r#"echo it's "a|b""#);
+        for input in ["%PATH%", "a\"b", "a\nb"] {
+            assert!(line("type {}", input).is_err_and(|error| error.contains("as code")), "{input}");
+        }
+    }
+
+    #[test]
+    fn a_backslash_separates_directories_and_a_caret_keeps_braces() {
+        assert_eq!(line(r"copy {} small\{/} ^{}", r"a\b.jpg").unwrap(), r"copy a\b.jpg small\b.jpg ^{}");
+    }
+}

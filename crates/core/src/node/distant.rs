@@ -1,0 +1,55 @@
+//! Reaches the *distant* masters: those that gossip knows, but that this node sends no heartbeats, as in other groups.
+//!
+//! There is no link to them. A call gets a connection of its own, because it may take an hour, and closing that stops it.
+
+use mutirao_farm::calls::{CallKey, Candidate, Place};
+use mutirao_machine::links::LinkOwner;
+use mutirao_machine::requests::{Outcome, Policy, Unanswered};
+use mutirao_wire::gossip::Profile;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Call, ErrorAnswer, ErrorCode, ServerId, Status};
+
+use super::subjects::{Caller, Members};
+
+pub(super) const POLICY: Policy = Policy { owner: LinkOwner::Calls, shares: false, patience: None };
+
+impl<'a> Members<'a> {
+    /// What gossip says of a master that is alive and distant. `None` for any other.
+    pub(super) fn distant(self, master: &ServerId) -> Option<&'a Profile> {
+        let is_called = self.registry.rows_of(master).any(|row| row.status != Status::Unknown);
+        let is_other = *master != self.own.identity.server_id;
+        let member = self.member(master).filter(|member| member.state.is_live() && is_other && !is_called)?;
+        Some(&member.profile)
+    }
+}
+
+impl Caller<'_> {
+    /// The distant masters that offer the service of a call, the least busy first. Gossip does not tell their methods.
+    pub(super) fn distant_candidates(&self, call: &Call) -> Vec<Candidate> {
+        if self.directory().withholds_from_distant(call) {
+            return Vec::new();
+        }
+        let members = self.members();
+        let masters = members.other_members().map(|member| &member.server_id);
+        let in_service = masters.filter(|master| !self.marks.has_master(master));
+        let mut offering: Vec<_> = in_service.filter_map(|master| Some((master, members.distant(master)?))).collect();
+        offering.retain(|(_, profile)| profile.services.contains(&call.service));
+        offering.sort_by_key(|(_, profile)| profile.load.cpu);
+        let candidate = |(master, profile): (&ServerId, &Profile)| Candidate {
+            server_id: master.clone(),
+            at: Place::Distant(Box::new(profile.address.clone())),
+            idempotent: false,
+        };
+        offering.into_iter().map(candidate).collect()
+    }
+
+    pub(super) fn on_distant_call(&mut self, Outcome { request, answer }: Outcome<CallKey>, now: Time) {
+        match answer {
+            Ok(body) => self.call_answered(request.message.id.as_ref(), body, now),
+            Err((Unanswered::Refused, reason)) => {
+                self.calls.refused(request.purpose, ErrorAnswer::new("CALL", ErrorCode::NoService, reason), now);
+            }
+            Err((_, reason)) => self.calls.lost(request.purpose, &reason, now),
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The current time, and an alarm on a clock that includes suspended time, so that a due alarm rings as soon as the
+//! machine wakes up.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use mio::{Events, Poll, Token, Waker};
+use mutirao_net as net;
+use mutirao_wire::time::Time;
+
+use super::{Moment, os};
+
+/// The current time on both clocks.
+pub(super) fn now() -> Moment {
+    // With a clock before 1970, no tick is due.
+    let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+    Moment { at: net::now(), unix }
+}
+
+/// When this process started, if called early. Until then it has only computed, so its CPU time is its age.
+pub(super) fn process_start() -> Moment {
+    // CPU time is inherited over `exec`, so more than loading takes belongs to an earlier program.
+    const LOADING: Duration = Duration::from_millis(10);
+    let age = os::cpu_time().min(LOADING);
+    let now = now();
+    Moment { at: now.at - age, unix: now.unix.saturating_sub(age) }
+}
+
+/// Shortest time until an alarm rings. It limits the CPU load if something is always due.
+const SOON: Duration = Duration::from_millis(1);
+
+/// Longest wait on systems whose timeouts may stand still while the machine is suspended.
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
+
+/// Calls a function on its own thread at the chosen time.
+pub(super) struct Alarm {
+    /// When it rings, in microseconds; [`Time::FAR`] if it is not set.
+    at: Arc<AtomicU64>,
+    /// Tells the thread that the time has changed.
+    waker: Waker,
+}
+
+impl Alarm {
+    /// Creates an alarm that is not set.
+    pub(super) fn new(mut ring: impl FnMut() + Send + 'static) -> io::Result<Alarm> {
+        let mut poll = Poll::new()?;
+        let waker = Waker::new(poll.registry(), Token(0))?;
+        let mut timer = net::Alarm::new(poll.registry(), Token(1))?;
+        let at = Arc::new(AtomicU64::new(Time::FAR.as_micros()));
+        let due = Arc::clone(&at);
+        let wait = move || {
+            let mut events = Events::with_capacity(4);
+            loop {
+                let (at, now) = (due.load(Ordering::SeqCst), net::now());
+                if Time::from_micros(at) <= now {
+                    let far = Time::FAR.as_micros();
+                    // If it was set to another time meanwhile, that one counts.
+                    if due.compare_exchange(at, far, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
+                        ring();
+                    }
+                    continue;
+                }
+                let timeout = timer.arm(Time::from_micros(at), now).map(|left| left.min(LOOK_AGAIN));
+                // An interrupted wait only causes an extra turn.
+                if poll.poll(&mut events, timeout).is_ok() && events.iter().any(|event| event.token() == Token(1)) {
+                    timer.rang();
+                }
+            }
+        };
+        thread::Builder::new().name("alarm".to_owned()).spawn(wait)?;
+        Ok(Alarm { at, waker })
+    }
+
+    /// Sets the time of the alarm, or turns it off with `None`. A past time rings almost at once.
+    pub(super) fn set(&self, at: Option<Time>) {
+        let soon = net::now() + SOON;
+        self.at.store(at.map_or(Time::FAR, |at| at.max(soon)).as_micros(), Ordering::SeqCst);
+        if let Err(error) = self.waker.wake() {
+            // Cannot happen, because the thread lives as long as this process.
+            log::error!("timer: {error}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crossbeam_channel::unbounded;
+
+    use super::*;
+
+    #[test]
+    fn it_rings_at_its_time_and_not_when_it_was_set_to_later() {
+        let (rings, rang) = unbounded();
+        let alarm = Alarm::new(move || rings.send(net::now()).unwrap()).unwrap();
+        for pause in [0, 5, 30] {
+            let at = net::now() + Duration::from_millis(pause);
+            alarm.set(Some(at));
+            assert!(rang.recv_timeout(Duration::from_secs(20)).unwrap() >= at);
+        }
+        alarm.set(Some(net::now() + Duration::from_millis(20)));
+        alarm.set(None);
+        assert!(rang.recv_timeout(Duration::from_millis(60)).is_err());
+        alarm.set(Some(Time::from_micros(1)));
+        assert!(rang.recv_timeout(Duration::from_secs(20)).is_ok(), "what is over rings at once");
+    }
+}

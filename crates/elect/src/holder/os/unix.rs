@@ -1,0 +1,110 @@
+//! How the holder of a lock receives signals, checks programs and reads their output on Unix.
+
+use std::io::{self, IsTerminal, PipeReader, Read};
+use std::os::fd::AsFd;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::thread;
+use std::time::Duration;
+
+use crossbeam_channel::Sender;
+use mutirao_net as net;
+use mutirao_service::tree::Streams;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{Access, access};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+use signal_hook::iterator::SignalsInfo;
+use signal_hook::iterator::exfiltrator::WithOrigin;
+use signal_hook::low_level::siginfo::Cause;
+
+use crate::holder::{Exit, Input};
+
+pub(in crate::holder) fn exit_of(status: ExitStatus) -> Exit {
+    let code = status.code().and_then(|code| u8::try_from(code & 0xff).ok());
+    status.signal().map_or(Exit::Code(code.unwrap_or(mutirao_command::exit::FAILURE)), Exit::Signal)
+}
+
+/// The CPU time that this process has used.
+pub(in crate::holder) fn cpu_time() -> Duration {
+    Duration::try_from(rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime)).unwrap_or_default()
+}
+
+/// Copies of the standard streams of this process.
+pub(in crate::holder) fn own_streams() -> io::Result<Streams> {
+    Ok([
+        Some(io::stdin().as_fd().try_clone_to_owned()?),
+        Some(io::stdout().as_fd().try_clone_to_owned()?),
+        Some(io::stderr().as_fd().try_clone_to_owned()?),
+    ])
+}
+
+/// The process group of this process, if the command shall join it.
+pub(in crate::holder) fn shared_group() -> Option<i32> {
+    // On other systems, only a process group identifies the process tree, so the command needs its own.
+    let shares = cfg!(target_os = "linux") && io::stdin().is_terminal();
+    shares.then(|| rustix::process::getpgrp().as_raw_nonzero().get())
+}
+
+/// Receives signals from now on. Signals that were ignored at the start stay ignored. `shares`: the command gets the signals
+/// of the terminal, too.
+pub(in crate::holder) fn watch_signals(events: Sender<Input>, shares: bool) -> io::Result<()> {
+    let wanted = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
+    let wanted = wanted.into_iter().filter(|signal| !net::is_ignored(*signal));
+    let mut signals = SignalsInfo::<WithOrigin>::new(wanted)?;
+    let wait = move || {
+        for origin in signals.forever() {
+            let delivered = shares && matches!(origin.cause, Cause::Kernel);
+            if events.send(Input::Signal { signal: origin.signal, delivered }).is_err() {
+                return;
+            }
+        }
+    };
+    thread::Builder::new().name("signals".to_owned()).spawn(wait).map(drop)
+}
+
+/// Whether this process may signal processes of all users: with the capability KILL on Linux, as root elsewhere.
+pub(in crate::holder) fn may_signal_all() -> bool {
+    const KILL: u64 = 1 << 5;
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    match capabilities.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()) {
+        Some(capabilities) => capabilities & KILL != 0,
+        None => rustix::process::geteuid().is_root(),
+    }
+}
+
+pub(in crate::holder) fn is_executable(path: &Path) -> bool {
+    access(path, Access::EXEC_OK).is_ok()
+}
+
+pub(in crate::holder) fn why_not_executable(path: &Path) -> String {
+    format!("`chmod +x` sets the missing bit of {}", path.display())
+}
+
+/// The file that the path of a program stands for.
+pub(in crate::holder) fn with_ending(path: PathBuf) -> PathBuf {
+    path
+}
+
+/// A pipe that can be waited for with a time limit.
+pub(in crate::holder) struct Pipe(PipeReader);
+
+impl Pipe {
+    /// One read returns at most this many bytes.
+    pub(in crate::holder) const BYTES: usize = 8192;
+
+    #[allow(clippy::unnecessary_wraps, reason = "it can fail on Windows")]
+    pub(in crate::holder) fn new(reader: PipeReader) -> io::Result<Pipe> {
+        Ok(Pipe(reader))
+    }
+
+    /// Waits for bytes or for the end. Returns true if neither has come within `time`.
+    pub(in crate::holder) fn stays_silent(&self, time: Duration) -> bool {
+        poll(&mut [PollFd::new(&self.0, PollFlags::IN)], time.try_into().ok().as_ref()) == Ok(0)
+    }
+
+    pub(in crate::holder) fn read(&mut self, buffer: &mut [u8; Pipe::BYTES]) -> io::Result<usize> {
+        self.0.read(buffer)
+    }
+}

@@ -1,0 +1,105 @@
+//! How the holder of a lock receives Ctrl-C, finds programs and reads their output on Windows.
+//! Each item is documented in `unix.rs`.
+
+use std::io::{self, PipeReader, Read};
+use std::os::windows::io::AsHandle;
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::thread;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Select, Sender, bounded};
+use mutirao_service::tree::Streams;
+
+use crate::holder::{Exit, Input};
+
+/// The number of the signal INT, as which Ctrl-C counts.
+const INT: i32 = 2;
+
+/// The exit code of a process that Ctrl-C has ended.
+const STATUS_CONTROL_C_EXIT: i32 = 0xC000_013A_u32.cast_signed();
+
+/// The endings of the files that can be started, in the order in which `cmd.exe` tries them.
+const ENDINGS: [&str; 4] = ["com", "exe", "bat", "cmd"];
+
+/// An exit code that does not fit into a byte becomes 255, so that a failure never becomes a success.
+pub(in crate::holder) fn exit_of(status: ExitStatus) -> Exit {
+    match status.code() {
+        Some(STATUS_CONTROL_C_EXIT) => Exit::Signal(INT),
+        code => Exit::Code(code.and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX)),
+    }
+}
+
+/// It is not measured here.
+pub(in crate::holder) fn cpu_time() -> Duration {
+    Duration::ZERO
+}
+
+pub(in crate::holder) fn own_streams() -> io::Result<Streams> {
+    Ok([
+        Some(io::stdin().as_handle().try_clone_to_owned()?),
+        Some(io::stdout().as_handle().try_clone_to_owned()?),
+        Some(io::stderr().as_handle().try_clone_to_owned()?),
+    ])
+}
+
+/// The command always shares it, because Ctrl-C cannot be passed on. Its number is not needed.
+pub(in crate::holder) fn shared_group() -> Option<i32> {
+    Some(0)
+}
+
+pub(in crate::holder) fn watch_signals(events: Sender<Input>, shares: bool) -> io::Result<()> {
+    ctrlc::set_handler(move || drop(events.send(Input::Signal { signal: INT, delivered: shares })))
+        .map_err(io::Error::other)
+}
+
+/// A job object ends its processes, whatever their user is.
+pub(in crate::holder) fn may_signal_all() -> bool {
+    true
+}
+
+pub(in crate::holder) fn is_executable(path: &Path) -> bool {
+    path.extension().is_some_and(|ending| ENDINGS.iter().any(|known| ending.eq_ignore_ascii_case(known)))
+}
+
+pub(in crate::holder) fn why_not_executable(path: &Path) -> String {
+    format!("Windows starts only .com, .exe, .bat and .cmd files, so write the interpreter before {}", path.display())
+}
+
+/// Adds the first ending with which the file exists, unless the path has one.
+pub(in crate::holder) fn with_ending(path: PathBuf) -> PathBuf {
+    let mut files = ENDINGS.iter().filter(|_| !is_executable(&path)).map(|ending| {
+        let mut file = path.clone();
+        file.as_mut_os_string().push(format!(".{ending}"));
+        file
+    });
+    files.find(|file| file.is_file()).unwrap_or(path)
+}
+
+/// Pipes cannot be polled here, so a thread reads this one.
+pub(in crate::holder) struct Pipe(Receiver<Vec<u8>>);
+
+impl Pipe {
+    pub(in crate::holder) const BYTES: usize = 8192;
+
+    pub(in crate::holder) fn new(mut reader: PipeReader) -> io::Result<Pipe> {
+        let (tell, pieces) = bounded(1);
+        thread::Builder::new().name("instance-pipe".to_owned()).spawn(move || {
+            let mut bytes = [0; Pipe::BYTES];
+            while let Ok(count @ 1..) = reader.read(&mut bytes)
+                && tell.send(bytes[..count].to_vec()).is_ok()
+            {}
+        })?;
+        Ok(Pipe(pieces))
+    }
+
+    pub(in crate::holder) fn stays_silent(&self, time: Duration) -> bool {
+        let mut pieces = Select::new();
+        pieces.recv(&self.0);
+        pieces.ready_timeout(time).is_err()
+    }
+
+    pub(in crate::holder) fn read(&mut self, buffer: &mut [u8; Pipe::BYTES]) -> io::Result<usize> {
+        self.0.recv().unwrap_or_default().as_slice().read(buffer)
+    }
+}

@@ -1,0 +1,105 @@
+//! Checks the user's command before it is started, and finds it in the same way as a shell.
+
+use std::env;
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::path::{self, Path};
+
+use mutirao_service::start_error;
+
+use super::os::{self, is_executable, may_signal_all};
+
+/// Exit code of a shell for a missing command.
+const NOT_FOUND: u8 = 127;
+/// Exit code of a shell for a file that cannot be executed.
+const NOT_EXECUTABLE: u8 = 126;
+
+/// Checks before waiting for the lease that the program exists and is executable. Returns the name by which it is
+/// started. The error is the exit code of a shell and a message.
+pub(super) fn check(program: &OsStr) -> Result<OsString, (u8, String)> {
+    check_in(program, &env::current_dir().unwrap_or_default(), env::var_os("PATH"), "")
+}
+
+/// Like [`check`], for a process with this absolute directory and this `PATH`. The `hint` follows if the file is missing.
+pub(super) fn check_in(
+    program: &OsStr,
+    dir: &Path,
+    places: Option<OsString>,
+    hint: &str,
+) -> Result<OsString, (u8, String)> {
+    let shown = program.to_string_lossy();
+    // Default of the system if PATH is not set.
+    let places = places.unwrap_or_else(|| "/bin:/usr/bin".into());
+    let find = |name: &OsStr| {
+        let files = env::split_paths(&places)
+            .map(|place| os::with_ending(dir.join(place).join(name)))
+            .filter(|path| path.is_file());
+        files.min_by_key(|file| !is_executable(file))
+    };
+    // PATH comes last, because long reasons are cut.
+    let searched = format!("PATH is {}", places.display());
+    let is_path = shown.contains(path::is_separator);
+    let here = os::with_ending(dir.join(program));
+    let path = match if is_path { Some(here.components().collect()) } else { find(program) } {
+        Some(path) => path,
+        None if here.is_file() => {
+            return Err((
+                NOT_FOUND,
+                format!("{shown}: command not found; write ./{shown} for the file in {}", dir.display()),
+            ));
+        }
+        None => return Err((NOT_FOUND, format!("{shown}: command not found{hint}; {searched}"))),
+    };
+    let (code, why) = match path.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            (NOT_FOUND, format!("no such file in {}{hint}", path.parent().unwrap_or(dir).display()))
+        }
+        Err(error) => (NOT_EXECUTABLE, format!("{}: {error}", path.display())),
+        Ok(found) if found.is_dir() => (NOT_EXECUTABLE, "is a directory".to_owned()),
+        Ok(_) if !is_executable(&path) => {
+            (NOT_EXECUTABLE, format!("not executable; {}", os::why_not_executable(&path)))
+        }
+        Ok(_) => match (start_error::cause(&path), start_error::named_by_env(&path)) {
+            (Some(cause), _) => (NOT_FOUND, cause),
+            (None, Some(name)) if find(name.as_ref()).is_none() => {
+                (NOT_FOUND, format!("its first line names the interpreter `{name}`, which is not found; {searched}"))
+            }
+            // Windows would search by other rules, and in the directory of this process.
+            _ => return Ok(if cfg!(windows) { path.into() } else { program.to_owned() }),
+        },
+    };
+    Err((code, format!("{shown}: {why}")))
+}
+
+/// Programs that run another program as a different user.
+const CHANGE_USER: [&str; 9] = ["sudo", "su", "doas", "pkexec", "run0", "runuser", "setpriv", "gosu", "su-exec"];
+
+/// Finds a program in the command, or in a shell line within it, that changes the user. Returns `None` if this process
+/// may signal all users. Scripts are not searched.
+pub(super) fn changes_user(command: &[OsString]) -> Option<&'static str> {
+    if may_signal_all() {
+        return None;
+    }
+    let is_border = |letter: char| letter.is_whitespace() || ";|&()`".contains(letter);
+    let words = |text: &OsString| text.to_string_lossy().split(is_border).map(str::to_owned).collect::<Vec<_>>();
+    let name = |word: &String| word.rsplit('/').next().unwrap_or_default().to_owned();
+    let names: Vec<String> = command.iter().flat_map(words).map(|word| name(&word)).collect();
+    CHANGE_USER.into_iter().find(|program| names.iter().any(|name| name == program))
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_cannot_be_run_is_told_with_the_codes_of_a_shell() {
+        let check = |program: &str| check(OsStr::new(program)).map(drop).map_err(|(code, _)| code);
+        assert_eq!((check("sh"), check("/bin/sh")), (Ok(()), Ok(())));
+        for missing in ["", "no-such-command-here", "/no/such/file", "./no-such-file"] {
+            assert_eq!(check(missing), Err(NOT_FOUND), "{missing}");
+        }
+        for useless in ["/", "/etc/passwd", "/etc/"] {
+            assert_eq!(check(useless), Err(NOT_EXECUTABLE), "{useless}");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Publishes the records of a timetable, in order and on a thread of its own, so that no run waits for them.
+
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
+use mutirao_api::Client;
+use mutirao_api::ask::AskError;
+use mutirao_api::connection::Connection;
+use mutirao_command::credentials;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::Address;
+use mutirao_wire::time::Time;
+use serde::Serialize;
+
+use super::alarm::now;
+use super::runner::say;
+use super::{End, Exit};
+use crate::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
+
+/// Time limit for each master, and for the last records when the process exits.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Pause after all masters have failed.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// A value to publish at one of these masters.
+struct Write {
+    key: String,
+    value: String,
+    nodes: Vec<Address>,
+    /// No attempt begins later, because it could replace the record of the next holder.
+    until: Instant,
+}
+
+/// Keeps the records of one timetable up to date.
+pub(super) struct Recorder {
+    name: String,
+    ttl: Duration,
+    schedule: ScheduleRecord,
+    /// The run that has not ended, and when it started.
+    run: Option<(RunRecord, Time)>,
+    writes: Sender<Write>,
+    /// Disconnected when the thread has ended.
+    done: Receiver<()>,
+}
+
+impl Recorder {
+    /// Starts the thread for the lease `name`. `schedule` is the text to show.
+    pub(super) fn start(name: &str, ttl: Duration, schedule: String) -> io::Result<Recorder> {
+        let ((writes, queue), (alive, done)) = (unbounded(), bounded(0));
+        let own = (format!("{SCHEDULE_PREFIX}{name}"), schedule.clone());
+        thread::Builder::new().name("records".to_owned()).spawn(move || {
+            publish_all(&queue, own);
+            drop(alive);
+        })?;
+        let schedule = ScheduleRecord { schedule, fence: 0, next_run: 0 };
+        Ok(Recorder { name: name.to_owned(), ttl, schedule, run: None, writes, done })
+    }
+
+    /// Records the next run, if it has changed. Here and below, `nodes` are the masters to try, in order.
+    pub(super) fn planned(&mut self, fence: u64, next_run: u64, nodes: Vec<Address>) {
+        if (self.schedule.fence, self.schedule.next_run) != (fence, next_run) {
+            (self.schedule.fence, self.schedule.next_run) = (fence, next_run);
+            self.write(SCHEDULE_PREFIX, &self.schedule, nodes);
+        }
+    }
+
+    /// Records the start of a run.
+    pub(super) fn started(&mut self, tick: u64, fence: u64, holder: String, nodes: Vec<Address>) {
+        let (now, fence, holder) = (now(), Some(fence), Some(holder));
+        let run = RunRecord { tick, fence, holder, started: Some(now.unix.as_secs()), ..RunRecord::default() };
+        self.write(RUN_PREFIX, &run, nodes);
+        self.run = Some((run, now.at));
+    }
+
+    /// Records the result of the run.
+    pub(super) fn ended(&mut self, end: &End, nodes: Vec<Address>) {
+        let Some((run, started)) = self.run.take() else { return };
+        let (exit, result) = match end {
+            End::Itself(Exit::Code(0)) => (Some(0), "ok".to_owned()),
+            End::Itself(how) => (Some(how.code()), how.to_string()),
+            End::Stopped => (None, "stopped: lease lost".to_owned()),
+            End::GuardLost => (None, "stopped: guard died".to_owned()),
+            End::NotStarted(why) => (None, format!("not started: {why}")),
+        };
+        let duration_ms = now().at.since(started).as_millis().try_into().ok();
+        self.write(RUN_PREFIX, &RunRecord { duration_ms, exit, result: Some(result), ..run }, nodes);
+    }
+
+    /// Waits briefly for the records that are not published yet.
+    pub(super) fn finish(self) {
+        drop(self.writes);
+        let _ = self.done.recv_timeout(PATIENCE);
+    }
+
+    fn write(&self, prefix: &str, record: &impl Serialize, nodes: Vec<Address>) {
+        let value = serde_json::to_string(record).expect("a record has only texts and numbers");
+        let key = format!("{prefix}{}", self.name);
+        let _ = self.writes.send(Write { key, value, nodes, until: Instant::now() + self.ttl });
+    }
+}
+
+/// Publishes the latest value of each key until the queue is closed. `own`: key and text of this process's schedule.
+fn publish_all(queue: &Receiver<Write>, own: (String, String)) {
+    let mut pending = SortedMap::new();
+    let mut own = Some(own);
+    let (mut is_open, mut has_warned) = (true, false);
+    while is_open {
+        let first = if pending.is_empty() { queue.recv().map_err(Into::into) } else { queue.recv_timeout(PAUSE) };
+        is_open = !matches!(first, Err(RecvTimeoutError::Disconnected));
+        pending.extend(first.into_iter().chain(queue.try_iter()).map(|write| (write.key.clone(), write)));
+        pending.retain(|_, write| {
+            let mut error = "no time was left".to_owned();
+            for node in write.nodes.iter().take_while(|_| Instant::now() < write.until) {
+                match publish(node, write, &mut own) {
+                    Ok(()) => return false,
+                    Err(failure) => error = failure.to_string(),
+                }
+            }
+            let retries = Instant::now() + PAUSE * 2 < write.until;
+            if !retries && !std::mem::replace(&mut has_warned, true) {
+                say(&format!("warning: `node schedule ls` may not show this schedule correctly: {error}"));
+            }
+            retries
+        });
+    }
+}
+
+/// Publishes a value. Before the first one, it reports if the previous holder had another schedule than `own`.
+fn publish(node: &Address, write: &Write, own: &mut Option<(String, String)>) -> Result<(), AskError> {
+    let mut client = Client::over(Connection::new(node.clone(), PATIENCE).showing(credentials::current()));
+    if let Some((key, schedule)) = own {
+        let before = client.read(key)?.and_then(|value| serde_json::from_slice::<ScheduleRecord>(&value).ok());
+        if let Some(before) = before.filter(|before| before.schedule != *schedule) {
+            say(&format!("the schedule is now `{schedule}`; the previous holder had `{}`", before.schedule));
+        }
+        *own = None;
+    }
+    client.publish(&write.key, &write.value).map(drop)
+}

@@ -1,0 +1,78 @@
+//! Asks all masters for their workers, for `GET /cluster/nodes`. Each client gets its response within [`ANSWERS_WITHIN`].
+
+use std::time::Duration;
+
+use mutirao_http::{Response, RollCall, View};
+use mutirao_machine::LinkId;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, ErrorCode};
+
+use super::questions::Purpose;
+use crate::event_loop::clock::wall_clock;
+use crate::event_loop::reactor::Reactor;
+
+const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+
+/// Roll calls at a time. More could delay the heartbeats on the same links.
+const MAX_ROLL_CALLS: usize = 64;
+
+/// The roll calls that wait for answers.
+#[derive(Default)]
+pub(crate) struct RollCalls {
+    /// Each with its client and its deadline, by number. So the first one is due first.
+    open: SortedMap<u64, (LinkId, Time, Box<RollCall>)>,
+    count: u64,
+}
+
+impl RollCalls {
+    pub(super) fn deadline(&self) -> Time {
+        self.open.values().next().map_or(Time::FAR, |(_, due, _)| *due)
+    }
+}
+
+impl Reactor {
+    pub(super) fn begin_roll_call(&mut self, client: LinkId, call: Box<RollCall>) {
+        let calls = &mut self.questions.roll_calls;
+        if calls.open.len() >= MAX_ROLL_CALLS {
+            let detail = "too many lists of all nodes are being made; try again later";
+            return self.respond(client, Response::error(ErrorCode::Busy, detail));
+        }
+        calls.count += 1;
+        let number = calls.count;
+        let masters = call.awaited().to_vec();
+        let question = call.question();
+        calls.open.insert(number, (client, self.now + ANSWERS_WITHIN, call));
+        for master in masters {
+            let purpose = Purpose::RollCall(number, master.key);
+            match master.server_id.and_then(|id| self.link_to(&id)) {
+                None => self.ask_distant(master.address, question.clone(), purpose),
+                link => self.ask(link, question.clone(), purpose),
+            }
+        }
+    }
+
+    pub(super) fn roll_call_answered(&mut self, number: u64, master: &str, answer: Result<Body, String>) {
+        let view = View { node: self.node.view(), authority: &self.guard.authority, now: self.now, wall: wall_clock() };
+        let Some((_, _, call)) = self.questions.roll_calls.open.get_mut(&number) else { return };
+        call.answered(master, answer, view);
+        if call.is_complete() {
+            self.end_roll_call(number);
+        }
+    }
+
+    pub(super) fn end_late_roll_calls(&mut self) {
+        while self.questions.roll_calls.deadline() <= self.now
+            && let Some(number) = self.questions.roll_calls.open.keys().next().copied()
+        {
+            self.end_roll_call(number);
+        }
+    }
+
+    fn end_roll_call(&mut self, number: u64) {
+        let Some((client, _, call)) = self.questions.roll_calls.open.remove(&number) else { return };
+        if let Some(slot) = self.connections.find(client) {
+            self.with_http(slot, |session, api, view, out| session.respond(api, view, call.response(view), out));
+        }
+    }
+}

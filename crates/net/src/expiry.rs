@@ -1,0 +1,56 @@
+//! Tells of tokens and certificates that expire soon, in the log and in metrics.
+
+use std::cmp::Reverse;
+use std::collections::HashSet;
+
+use mutirao_wire::expiry::{Lifetime, Urgency};
+
+use crate::metrics::page::Page;
+use crate::metrics::page::Value::Gauge;
+use crate::wall_clock;
+
+/// The log target of all that concerns the renewal of credentials. Commands that have no log show only this.
+pub const LOG: &str = "mutirao::expiry";
+
+/// Enough for a process that changes between two tokens because a node refuses both.
+const REMEMBERED: usize = 8;
+
+/// The last warnings about one credential: when it was to expire, and how urgent that was.
+#[derive(Default)]
+pub(crate) struct Warned(Vec<(u64, Urgency)>);
+
+impl Warned {
+    /// Logs a warning each time the credential becomes more urgent, so at most three times.
+    pub(crate) fn follow(&mut self, lifetime: &Lifetime, now: u64) {
+        let warning = (lifetime.expires, lifetime.urgency(now));
+        if lifetime.urgency(now) >= Urgency::Soon && !self.0.contains(&warning) {
+            self.0.insert(0, warning);
+            self.0.truncate(REMEMBERED);
+            log::warn!(target: LOG, "{}; {}", lifetime.describe(now), lifetime.remedy());
+        }
+    }
+}
+
+/// The metrics of these credentials, in the Prometheus text format. No two may have the same holder and kind.
+pub fn metrics(lifetimes: &[Lifetime]) -> String {
+    let now = wall_clock().as_secs();
+    let mut page = Page::default();
+    let mut add = |name, help, value: &dyn Fn(&Lifetime) -> u64| {
+        let metric = page.metric(name, help);
+        for lifetime in lifetimes {
+            metric.add(&[("kind", lifetime.kind.as_str()), ("holder", &lifetime.holder)], Gauge(value(lifetime)));
+        }
+    };
+    add("credential_expiry_timestamp_seconds", "When a token or certificate expires.", &|it| it.expires);
+    add("credential_expires_soon", "1 if it should be renewed now.", &|it| (it.urgency(now) >= Urgency::Soon).into());
+    page.into_text()
+}
+
+/// Keeps one lifetime for each holder and kind, because names need not be unique. The most urgent are first.
+pub fn most_urgent_of_each(mut all: Vec<Lifetime>) -> Vec<Lifetime> {
+    let now = wall_clock().as_secs();
+    let mut seen = HashSet::new();
+    all.sort_by_key(|it| (Reverse(it.urgency(now)), it.expires));
+    all.retain(|it| seen.insert((it.holder.clone(), it.kind)));
+    all
+}

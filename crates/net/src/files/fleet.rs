@@ -1,0 +1,196 @@
+//! The inputs of services. Each is a set with one archive, whose hash is in the name of the set.
+//!
+//! The client uploads it to the masters that it reaches. A master keeps the sets that its ledger names, and fetches those
+//! that it lacks from the other members. A worker downloads a set from its own master into its cache. Each instance gets a
+//! copy, which stays while the instance is restarted in place.
+
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, mem};
+
+use crossbeam_channel::Receiver;
+use mutirao_agree::fleet::Launch;
+use mutirao_auth::nonce;
+use mutirao_sorted::SortedMap;
+use mutirao_store::files::FileStore;
+use mutirao_wire::ServiceName;
+use mutirao_wire::files::{INPUTS, OF_SERVICE, archive_name};
+use mutirao_wire::fleet::FleetOrders;
+use mutirao_wire::time::Time;
+
+use super::cache::Inputs;
+use super::tree::read_download;
+use super::{HOUR, Remote};
+use crate::event_loop::reactor::Reactor;
+
+/// A set outlives its last use by this time, because the ledger of a master may be a little behind.
+const KEPT_FOR: Duration = Duration::from_secs(5);
+
+/// The time limit for a connection, and the pause of a worker before it reports a failed download.
+const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// No folder can have this name, so a ticket for it only allows reading the inputs.
+const NO_FOLDER: &str = "-.";
+
+/// The inputs of services on one node.
+#[derive(Default)]
+pub(crate) struct FleetFiles {
+    /// On a master: the sets that are in use, or were so a moment ago.
+    sets: SortedMap<ServiceName, Stored>,
+    is_fetching: bool,
+    /// On a worker: the directories of instances, by their fencing numbers.
+    copies: SortedMap<u64, Directory>,
+}
+
+#[derive(Default)]
+struct Stored {
+    used: Time,
+    is_complete: bool,
+    has_warned: bool,
+}
+
+/// The copy of an instance. Its set stays in the cache as long as this exists.
+struct Directory {
+    path: PathBuf,
+    inputs: Inputs,
+}
+
+/// A master.
+impl Reactor {
+    /// Lets the worker that gets these orders read the inputs of its new instances.
+    pub(crate) fn add_tickets(&self, answer: &mut FleetOrders) {
+        for order in &mut answer.orders {
+            let set = order.spec.as_ref().and_then(|spec| ServiceName::new(spec.input.as_ref()?));
+            // The worker gets no second ticket, however long it has to try.
+            order.ticket = set.and_then(|set| self.ticket(&set, NO_FOLDER, HOUR * 24 * 30));
+        }
+    }
+
+    fn knows_leader(&self) -> bool {
+        self.node.view().group_view().is_some_and(|group| group.leader.is_some())
+    }
+
+    /// Whether a service uses this set, or the ledger may be too far behind to tell.
+    pub(super) fn may_serve_a_service(&self, set: &str) -> bool {
+        let view = self.node.view();
+        let is_behind = || view.uptime(self.now) < KEPT_FOR || !self.knows_leader();
+        set.starts_with(OF_SERVICE) && (is_behind() || view.service_inputs().any(|used| used == set))
+    }
+
+    /// Releases the sets that no service uses any more, and fetches those that this master lacks.
+    pub(super) fn tend_service_inputs(&mut self) {
+        let used = Vec::from_iter(self.node.view().service_inputs().filter_map(ServiceName::new));
+        let released = self.files.released.extract_if(.., |set| set.as_str().starts_with(OF_SERVICE));
+        for set in released.chain(used.iter().cloned()) {
+            self.files.fleet.sets.entry(set).or_default().used = self.now;
+        }
+        let mut sets = mem::take(&mut self.files.fleet.sets);
+        sets.retain(|set, it| {
+            let is_kept = self.now < it.used + KEPT_FOR || self.may_serve_a_service(set.as_str());
+            self.files.released.extend((!is_kept).then(|| set.clone()));
+            is_kept
+        });
+        let missing = Vec::from_iter(used.into_iter().filter(|set| sets.get(set).is_some_and(|it| !it.is_complete)));
+        self.files.fleet.sets = sets;
+        if !missing.is_empty() && !mem::replace(&mut self.files.fleet.is_fetching, true) {
+            self.fetch_sets(missing);
+        }
+    }
+
+    fn fetch_sets(&mut self, sets: Vec<ServiceName>) {
+        let fellows = self.node.view().fellow_addresses();
+        let sources = |set| Vec::from_iter(fellows.iter().map(|at| self.on_master(at, set, NO_FOLDER)));
+        let work = Vec::from_iter(sets.iter().map(|set| (set.clone(), sources(set))));
+        let store = Arc::clone(&self.files.store);
+        let fetch = move |(set, sources): (ServiceName, _)| (fetch_set(&store, set.as_str(), sources), set);
+        let fetch_all = move || Ok(Vec::from_iter(work.into_iter().map(fetch)));
+        self.in_background(fetch_all, |reactor, results| {
+            reactor.files.fleet.is_fetching = false;
+            for (result, set) in results.unwrap_or_default() {
+                let Some(stored) = reactor.files.fleet.sets.get_mut(&set) else { continue };
+                stored.is_complete = result.is_ok();
+                if let Some(error) = result.err().filter(|_| !mem::replace(&mut stored.has_warned, true)) {
+                    log::warn!(target: crate::LOG, "the files of an app are missing here, and are asked for again: {error}");
+                }
+            }
+        });
+    }
+}
+
+/// Makes sure that the store has a set. The error is that of the last source.
+fn fetch_set(store: &FileStore, set: &str, sources: Vec<Remote>) -> io::Result<()> {
+    let name = archive_name(1);
+    let fetch = |mut remote: Remote| {
+        remote.patience = CONNECT_WITHIN;
+        let bytes = remote.list()?.files.remove(&name).ok_or_else(|| io::Error::other("no other master has them"))?;
+        let mut upload = store.write(set, INPUTS, &name, 0, Some(bytes))?;
+        read_download(&remote, &name, &mut |from| {
+            super::client::pass_on(io::Read::take(from, bytes), |piece| upload.append(piece))?
+        })?;
+        upload.end().map(drop)
+    };
+    sources.into_iter().fold(store.read(set, INPUTS, &name).map(drop), |done, source| done.or_else(|_| fetch(source)))
+}
+
+/// A worker.
+impl Reactor {
+    /// The directory of an instance that has got its inputs, unless somebody has deleted it.
+    pub(crate) fn directory_of(&self, fence: u64) -> Option<PathBuf> {
+        self.files.fleet.copies.get(&fence).map(|copy| copy.path.clone()).filter(|path| path.exists())
+    }
+
+    /// Tries once to give an instance its directory, and then calls `then`. Dropping the sender of `stop` cuts that short.
+    pub(crate) fn fetch_for_instance(
+        &mut self,
+        launch: &Launch,
+        stop: Receiver<()>,
+        then: impl FnOnce(&mut Reactor, io::Result<()>) + Clone + Send + 'static,
+    ) {
+        let set = launch.spec.input.clone().unwrap_or_default();
+        let master = self.node.view().current_master().map(|(at, link)| (at.clone(), link));
+        let remote = master.map(|(at, link)| Remote::of_node(at, self.tls_like(link), &set, launch.ticket.clone()));
+        let cache = Arc::clone(&self.files.cache);
+        let path = self.files.scratch.join(nonce());
+        let fetch = move || {
+            let provide = |mut remote: Remote| {
+                (remote.stop, remote.patience) = (stop.clone(), CONNECT_WITHIN);
+                let listing = remote.list()?;
+                if listing.files.is_empty() {
+                    let kind = if listing.partial.is_empty() { ErrorKind::NotFound } else { ErrorKind::ResourceBusy };
+                    return Err(io::Error::new(kind, "its master lacks them; send them again with --update --input"));
+                }
+                cache.provide(&remote, &listing, None, Some(set), &path)
+            };
+            let inputs = remote.ok_or_else(|| io::Error::other("the worker has no master")).and_then(provide);
+            if inputs.is_err() {
+                // What remains is deleted when the node ends.
+                let _ = fs::remove_dir_all(&path);
+                let _ = stop.recv_timeout(PAUSE);
+            }
+            Ok(Directory { path, inputs: inputs? })
+        };
+        let fence = launch.fence;
+        self.in_background(fetch, move |reactor, copy| {
+            let result = copy.map(|copy| drop(reactor.files.fleet.copies.insert(fence, copy)));
+            then(reactor, result);
+        });
+    }
+
+    /// Deletes the directories of the instances that have left this worker.
+    pub(super) fn remove_unused_copies(&mut self) {
+        let is_unused = |fence: &u64| !self.node.view().keeper().is_some_and(|keeper| keeper.keeps(*fence));
+        for fence in Vec::from_iter(self.files.fleet.copies.keys().copied().filter(is_unused)) {
+            let Some(Directory { path, inputs }) = self.files.fleet.copies.remove(&fence) else { continue };
+            let cache = Arc::clone(&self.files.cache);
+            let remove = move || {
+                cache.take_back(inputs, &path);
+                fs::remove_dir_all(&path)
+            };
+            // What remains is deleted when the node ends.
+            self.in_background(remove, |_, _| {});
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! The metrics of the services that the group keeps running.
+
+use mutirao_core::CoreView;
+
+use super::page::Page;
+use super::page::Value::{Counter, Gauge};
+
+const METRICS: [(&str, &str); 5] = [
+    ("service_instances_wanted", "Instances that shall run."),
+    ("service_instances_ready", "Instances that get requests."),
+    ("service_restarts", "Failures of instances while this master was leader."),
+    ("service_moves", "Moves of instances to another worker while this master was leader."),
+    ("service_rollbacks", "Updates that were rolled back while this master was leader."),
+];
+
+pub(super) fn add_to(page: &mut Page, node: CoreView<'_>) {
+    let Some(group) = node.group_of_services() else { return };
+    let mut metrics = METRICS.map(|_| Vec::new());
+    for (name, record) in &group.services().records {
+        let tally = group.tally(name);
+        let values = [
+            Gauge(record.copies.into()),
+            Gauge(group.services().ready(name).len() as u64),
+            Counter(tally.restarts),
+            Counter(tally.moves),
+            Counter(tally.rollbacks),
+        ];
+        metrics.iter_mut().zip(values).for_each(|(samples, value)| samples.push((name, value)));
+    }
+    for ((name, help), samples) in METRICS.into_iter().zip(metrics) {
+        let metric = page.metric(name, help);
+        for (service, value) in samples {
+            metric.add(&[("service", service.as_str())], value);
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Reads when certificates are valid. The TLS library checks these dates, but does not tell them.
+
+use mutirao_wire::expiry::{CredentialKind, Lifetime};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+/// The first byte of the optional field `version`.
+const VERSION_TAG: u8 = 0xA0;
+
+/// Some fields of a certificate. Names are in DER.
+pub(super) struct Dated {
+    pub(super) lifetime: Lifetime,
+    issuer: Vec<u8>,
+    subject: Vec<u8>,
+}
+
+impl Dated {
+    /// `None` if it is damaged.
+    pub(super) fn read(certificate: &[u8]) -> Option<Dated> {
+        let mut fields = elements(elements(certificate)?.first()?)?;
+        fields.retain(|field| field.first() != Some(&VERSION_TAG));
+        let [_serial, _algorithm, issuer, validity, subject, ..] = &fields[..] else { return None };
+        let [begins, expires] = &elements(validity)?[..] else { return None };
+        let lifetime = Lifetime::new(CredentialKind::Certificate, seconds(begins), seconds(expires)?);
+        Some(Dated { lifetime, issuer: issuer.clone(), subject: subject.clone() })
+    }
+}
+
+fn elements(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
+    yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|element| element.read_der())).ok()
+}
+
+fn seconds(time: &[u8]) -> Option<u64> {
+    let short = yasna::parse_der(time, |reader| Ok(reader.read_utctime()?.datetime().unix_timestamp()));
+    let any =
+        short.or_else(|_| yasna::parse_der(time, |it| Ok(it.read_generalized_time()?.datetime().unix_timestamp())));
+    any.ok().map(|seconds| seconds.try_into().unwrap_or(0))
+}
+
+/// The lifetimes of a chain and of its authority, both in PEM form. Either may be empty.
+///
+/// Of several authorities, the one that has issued the chain counts, or else the one that lasts longest. So one that is
+/// no longer needed causes no warning.
+pub(super) fn lifetimes(chain: &[u8], authorities: &[u8]) -> Vec<Lifetime> {
+    let read = |pem| CertificateDer::pem_slice_iter(pem).filter_map(|it| Dated::read(&it.ok()?));
+    let chain: Vec<Dated> = read(chain).collect();
+    let is_issuer = |authority: &Dated| chain.iter().any(|it| it.issuer == authority.subject);
+    let authority = read(authorities).max_by_key(|it| (is_issuer(it), it.lifetime.expires));
+    let authority = authority.map(|it| Lifetime { kind: CredentialKind::Authority, ..it.lifetime });
+    chain.into_iter().map(|it| it.lifetime).min_by_key(|it| it.expires).into_iter().chain(authority).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A certificate that has signed itself, and expires at the beginning of this year.
+    fn pem(name: &str, year: i32) -> String {
+        let mut params = rcgen::CertificateParams::default();
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem()
+    }
+
+    #[test]
+    fn a_chain_ends_with_its_first_certificate_and_its_own_authority_counts() {
+        let ends = |chain: &str, authorities: &str| -> Vec<u64> {
+            lifetimes(chain.as_bytes(), authorities.as_bytes()).iter().map(|it| it.expires).collect()
+        };
+        // Dates after 2049 have another form.
+        let authorities = pem("a", 2030) + &pem("b", 2050);
+        assert_eq!(ends(&(pem("a", 2050) + &pem("c", 2000)), &authorities), [946_684_800, 1_893_456_000]);
+        assert_eq!(ends("", &authorities), [2_524_608_000]);
+    }
+
+    #[test]
+    fn a_damaged_certificate_causes_no_panic() {
+        let whole = CertificateDer::from_pem_slice(pem("a", 2050).as_bytes()).unwrap().to_vec();
+        for at in 0..whole.len() {
+            assert!(Dated::read(&whole[..at]).is_none());
+            for byte in [0, b'0', b'9', 0xFF] {
+                Dated::read(&[&whole[..at], &[byte], &whole[at + 1..]].concat());
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Says what is wrong with a certificate, a file or a handshake, and what to change. "It" is the other side, or the file.
+
+use memchr::memmem;
+use rustls::{AlertDescription as Alert, CertificateError as Fault, Error};
+
+/// Explains a failed handshake. `option` names the trusted authorities of this side.
+pub(crate) fn explain(error: &Error, option: &str) -> String {
+    let untrusted =
+        format!("its certificate comes from an authority that is not trusted here; name the authority with {option}");
+    match error {
+        Error::InvalidCertificate(Fault::UnknownIssuer) => {
+            untrusted + ". If an intermediate authority has signed it, append that one to the file of the certificate"
+        }
+        Error::InvalidCertificate(Fault::BadSignature) => {
+            untrusted + ". If that is done, an RSA key in its chain has fewer than 2048 bits and must be replaced"
+        }
+        _ if cause(error) == Some(&webpki::Error::CaUsedAsEndEntity) => format!(
+            "its certificate is marked as an authority (CA:TRUE) and is not trusted here; name this very certificate \
+             with {option}, or issue it again with basicConstraints=CA:FALSE"
+        ),
+        Error::InvalidCertificate(_) => format!("its certificate was rejected: {}", remedy(error)),
+        Error::InvalidMessage(error) => format!("it does not speak TLS ({error:?})"),
+        Error::PeerIncompatible(_) | Error::AlertReceived(Alert::HandshakeFailure) => format!(
+            "the TLS handshake failed: {error}; both sides need TLS 1.2 or 1.3, keys of type {KEYS}, and a \
+             certificate if the other demands one"
+        ),
+        error => format!("the TLS handshake failed: {error}"),
+    }
+}
+
+/// The kinds of keys that can be used.
+pub(super) const KEYS: &str = "P-256, P-384, Ed25519, or RSA with 2048 to 4096 bits";
+
+/// What is wrong with a certificate, and how to make one that is right.
+pub(super) fn remedy(error: &Error) -> String {
+    let Error::InvalidCertificate(fault) = error else { return error.to_string() };
+    match (fault, cause(error)) {
+        (Fault::NotValidForNameContext { expected, .. }, _) => {
+            let kind = if matches!(expected, rustls::pki_types::ServerName::IpAddress(_)) { "IP" } else { "DNS" };
+            let name = expected.to_str();
+            format!("{fault}; issue it again with subjectAltName={kind}:{name}, as the common name (CN) does not count")
+        }
+        (Fault::Expired | Fault::ExpiredContext { .. }, _) => format!("{fault}; renew it, or check the clocks"),
+        (Fault::NotValidYetContext { .. }, _) => format!("{fault}; check the clocks, also where it was issued"),
+        (Fault::InvalidPurpose | Fault::InvalidPurposeContext { .. }, _) => {
+            "its extended key usage does not allow this use; issue it again with extendedKeyUsage=serverAuth,clientAuth"
+                .to_owned()
+        }
+        (Fault::UnsupportedSignatureAlgorithmContext { .. }, _)
+        | (Fault::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }, _) => format!(
+            "it is signed with a weak or unknown algorithm, such as SHA-1; issue it again with -sha256, by an \
+             authority with a key of type {KEYS}"
+        ),
+        (_, Some(webpki::Error::UnsupportedCertVersion)) => {
+            "it is an X.509 version 1 certificate, which has no extensions; issue it again with a subjectAltName, as \
+             in `openssl x509 -req -extfile FILE` with the line subjectAltName=DNS:NAME in that file"
+                .to_owned()
+        }
+        (_, Some(webpki::Error::EndEntityUsedAsCa | webpki::Error::PathLenConstraintViolated)) => {
+            "an intermediate certificate may not sign it; issue that one again with basicConstraints=CA:TRUE, and \
+             check the pathlen of those above it"
+                .to_owned()
+        }
+        (_, Some(cause)) => format!("it breaks a rule of X.509 ({cause}); issue it again as docs/security.md shows"),
+        _ => format!("it breaks a rule of X.509 ({fault}); issue it again as docs/security.md shows"),
+    }
+}
+
+/// The reason for refusing a certificate, where `rustls` has no name of its own for it.
+pub(super) fn cause(error: &Error) -> Option<&webpki::Error> {
+    let Error::InvalidCertificate(Fault::Other(other)) = error else { return None };
+    other.0.downcast_ref()
+}
+
+/// Explains a failure between nodes and their clients.
+pub(super) fn explain_for_node(error: &Error) -> String {
+    let advice = match error {
+        Error::InvalidMessage(_) => "; a node needs --tls-cert and --tls-key for that".to_owned(),
+        Error::NoCertificatesPresented => "; --tls-client-auth optional admits clients without one".to_owned(),
+        _ => advice(error, "--tls-"),
+    };
+    explain(error, "--tls-ca FILE") + &advice
+}
+
+/// Explains a failure between a master and the neighbour that it calls.
+pub(super) fn explain_for_neighbour(error: &Error) -> String {
+    let advice = match error {
+        Error::InvalidMessage(_) => "; ca=none in --neighbour calls it without TLS",
+        Error::AlertReceived(_) => "; give a certificate from its authority with ca=, cert= and key= in --neighbour",
+        _ => "",
+    };
+    explain(error, "ca=FILE in --neighbour") + advice
+}
+
+/// What helps if the other side refuses the certificate of this one.
+/// With `--tls-` as `options`, the text names `--tls-cert`.
+pub(super) fn advice(error: &Error, options: &str) -> String {
+    let Error::AlertReceived(alert) = error else { return String::new() };
+    match alert {
+        Alert::CertificateRequired => format!("; give a certificate with {options}cert and {options}key"),
+        Alert::CertificateExpired => format!("; renew the certificate in {options}cert, or check the clocks"),
+        Alert::UnknownCA | Alert::DecryptError => format!(
+            "; it does not trust the authority of the certificate in {options}cert, or that file lacks an \
+             intermediate certificate, or one in it is signed with SHA-1 or a small RSA key"
+        ),
+        Alert::BadCertificate | Alert::UnsupportedCertificate | Alert::CertificateUnknown => format!(
+            "; it rejects the certificate in {options}cert: check its subjectAltName, its extendedKeyUsage, and that \
+             it has CA:FALSE or is itself trusted there"
+        ),
+        _ => String::new(),
+    }
+}
+
+/// How to convert a file that is not in the expected form, if its form is a known one. `tool` is the command of
+/// `openssl` for what is expected.
+pub(super) fn conversion(file: &[u8], tool: &str) -> Option<String> {
+    let has = |text: &str| memmem::find(file, text.as_bytes()).is_some();
+    Some(match file {
+        [0x30, 0x82, _, _, 2, 1, 3, ..] | [0x30, 0x80, 2, 1, 3, ..] => {
+            "it is a PKCS#12 file; convert it with `openssl pkcs12 -nodes -in FILE -out NEW`".to_owned()
+        }
+        [0x30, ..] if !has("-----BEGIN") => {
+            format!("it is in DER form; convert it with `openssl {tool} -inform der -in FILE -out NEW`")
+        }
+        _ if tool == "pkey" && has("ENCRYPTED") => {
+            "the key has a password; remove it with `openssl pkey -in FILE -out NEW`".to_owned()
+        }
+        _ if has("CERTIFICATE REQUEST-----") => {
+            "it is a request for a certificate; have it signed with `openssl x509 -req`".to_owned()
+        }
+        _ => return None,
+    })
+}

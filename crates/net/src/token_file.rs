@@ -1,0 +1,210 @@
+//! Follows the file of a token, so that a process outlives the token that it was started with.
+//!
+//! Only a node that has the secret can tell whether a new token is valid. So the one that was last accepted is kept, and
+//! is used again if a node refuses the newest.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use std::{fmt, io, thread};
+
+use mutirao_auth::{AnyClaims, TokenRole};
+use mutirao_wire::expiry::Lifetime;
+use mutirao_wire::{Iso8601, Token, text};
+
+use crate::expiry::{LOG, Warned};
+use crate::{tls, wall_clock};
+
+/// Time between two looks at the file. A fault is logged once two looks agree, since the file may be half written.
+const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The length of a signature with HS256, in base64url.
+const SIGNATURE_BYTES: usize = 43;
+
+/// The token of a process. Clones share it. `Debug` does not show it.
+#[derive(Clone)]
+pub struct TokenFile(Arc<Shared>);
+
+struct Shared {
+    path: Option<PathBuf>,
+    state: Mutex<State>,
+}
+
+struct State {
+    newest: Token,
+    /// The last one that a node has accepted, or else the first.
+    accepted: Token,
+    /// Whether the last refusal was of `newest`.
+    is_refused: bool,
+    is_refusal_logged: bool,
+}
+
+impl fmt::Debug for TokenFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TokenFile").field(&self.0.path).finish()
+    }
+}
+
+impl TokenFile {
+    /// Reads a token without verifying it. The error never quotes the file, which may hold a secret.
+    pub fn read(path: &Path) -> Result<(Token, AnyClaims), String> {
+        let token = Token::new(tls::read(path).and_then(text::decode)?);
+        let claims = AnyClaims::inspect(&token).map_err(|error| error.to_string())?;
+        Ok((token, claims))
+    }
+
+    /// Begins with `first`, which was read from `path` if there is one. A thread follows the file, and warns before the
+    /// token expires. Fails if the system has no thread for that.
+    pub fn follow(first: Token, path: Option<PathBuf>) -> io::Result<TokenFile> {
+        let state = State { newest: first.clone(), accepted: first, is_refused: false, is_refusal_logged: false };
+        // A pipe can be read only once.
+        let shared = Arc::new(Shared { path: path.filter(|path| path.is_file()), state: Mutex::new(state) });
+        let weak = Arc::downgrade(&shared);
+        thread::Builder::new().name("token".into()).spawn(move || watch(&weak))?;
+        Ok(TokenFile(shared))
+    }
+
+    /// The token for a new connection.
+    pub fn token(&self) -> Token {
+        let state = self.state();
+        let is_valid = |token| AnyClaims::inspect(token).is_ok_and(|claims| claims.expires() > wall_clock().as_secs());
+        if state.is_refused && is_valid(&state.accepted) { state.accepted.clone() } else { state.newest.clone() }
+    }
+
+    /// The last usable token in the file, even if a node has refused it.
+    pub(crate) fn newest(&self) -> Token {
+        self.state().newest.clone()
+    }
+
+    /// The lifetime of [`TokenFile::token`], without a holder.
+    pub fn lifetime(&self) -> Option<Lifetime> {
+        AnyClaims::inspect(&self.token()).ok().map(|claims| claims.lifetime())
+    }
+
+    /// Notes that a node has accepted a token.
+    pub fn accepted(&self, token: &Token) {
+        let mut state = self.state();
+        if state.newest == *token {
+            state.accepted = token.clone();
+            state.is_refused = false;
+        }
+    }
+
+    /// Notes that a node has refused a token for this reason. The next connection tries the other one, if there is one.
+    pub fn refused(&self, token: &Token, why: &str) {
+        let mut state = self.state();
+        state.is_refused = state.newest == *token && state.accepted != *token;
+        if state.is_refused && !std::mem::replace(&mut state.is_refusal_logged, true) {
+            self.warn_of(&format!("a node refuses the new token: {why}"));
+        }
+    }
+
+    /// Reads the file now, which may block. Fails, and changes nothing, if it has no token that can replace the last one.
+    pub fn reload(&self) -> Result<(), String> {
+        let Some(path) = &self.0.path else { return Ok(()) };
+        let (token, claims) = TokenFile::read(path)?;
+        let mut state = self.state();
+        let date = Iso8601(Duration::from_secs(claims.expires()));
+        if token == state.newest {
+            Ok(())
+        } else if token.expose().rsplit('.').next().is_none_or(|signature| signature.len() != SIGNATURE_BYTES) {
+            Err("the token is incomplete".to_owned())
+        } else if AnyClaims::inspect(&state.newest).is_ok_and(|last| purpose(&last) != purpose(&claims)) {
+            Err(format!("the token is for {}", purpose(&claims)))
+        } else if claims.expires() <= wall_clock().as_secs() {
+            Err(format!("the token expired at {date}"))
+        } else {
+            *state =
+                State { newest: token, accepted: state.accepted.clone(), is_refused: false, is_refusal_logged: false };
+            log::info!(target: LOG, "{}: read a new token, which is valid until {date}", path.display());
+            Ok(())
+        }
+    }
+
+    fn warn_of(&self, fault: &str) {
+        let path = self.0.path.clone().unwrap_or_default();
+        log::warn!(target: LOG, "{}: {fault}; the previous token stays in use until the file has a valid one", path.display());
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn purpose(claims: &AnyClaims) -> &'static str {
+    match claims {
+        AnyClaims::Own(claims) if claims.role == TokenRole::Worker => "a worker",
+        AnyClaims::Neighbour(_) => "a neighbour",
+        AnyClaims::Own(_) | AnyClaims::User(_) => "a client",
+    }
+}
+
+/// Follows the file until nobody uses the token any more.
+fn watch(shared: &Weak<Shared>) {
+    let mut seen = Ok(());
+    let mut is_logged = false;
+    let mut warned = Warned::default();
+    loop {
+        thread::sleep(RELOAD_INTERVAL);
+        let Some(file) = shared.upgrade().map(TokenFile) else { return };
+        let found = file.reload();
+        if found != seen {
+            seen = found;
+            is_logged = false;
+        } else if let Err(fault) = found
+            && !std::mem::replace(&mut is_logged, true)
+        {
+            file.warn_of(&fault);
+        }
+        let place = file.0.path.as_ref().map_or("which follows no token file".into(), |path| path.to_string_lossy());
+        if let Some(lifetime) = file.lifetime() {
+            warned.follow(&lifetime.of(&format!("this process ({place})")), wall_clock().as_secs());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_auth::{Secret, TokenRequest};
+
+    use super::*;
+
+    fn issue(role: TokenRole) -> Token {
+        Secret::new([b'a'; 32]).unwrap().issue(&TokenRequest::new(role)).unwrap()
+    }
+
+    fn following(first: &Token) -> (tempfile::NamedTempFile, TokenFile) {
+        let path = tempfile::NamedTempFile::new().unwrap();
+        let file = TokenFile::follow(first.clone(), Some(path.path().to_owned())).unwrap();
+        (path, file)
+    }
+
+    #[test]
+    fn no_part_of_a_token_and_no_token_for_another_purpose_replaces_the_last_one() {
+        let [first, second] = [TokenRole::Worker; 2].map(issue);
+        let (path, file) = following(&first);
+        let expired = Secret::new([b'a'; 32]).unwrap().sign(&TokenRequest::new(TokenRole::Worker).claims(1).unwrap());
+        let wrong = [issue(TokenRole::Admin), expired.unwrap()];
+        let parts = (0..second.expose().len()).map(|end| &second.expose()[..end]);
+        for text in parts.chain(wrong.iter().map(Token::expose)) {
+            std::fs::write(&path, text).unwrap();
+            assert!(file.reload().is_err() && file.token() == first, "{text}");
+        }
+        std::fs::write(&path, format!("{}\r\n", second.expose())).unwrap();
+        assert!(file.reload().is_ok() && file.token() == second);
+    }
+
+    #[test]
+    fn after_a_refusal_the_last_accepted_token_is_used_until_it_is_refused_too() {
+        let [first, second, third] = [TokenRole::Client; 3].map(issue);
+        let (path, file) = following(&first);
+        for wrong in [&second, &third] {
+            std::fs::write(&path, wrong.expose()).unwrap();
+            file.reload().unwrap();
+            file.refused(wrong, "");
+            assert_eq!(file.token(), first);
+        }
+        file.refused(&first, "");
+        assert_eq!(file.token(), third);
+    }
+}

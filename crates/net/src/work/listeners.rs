@@ -1,0 +1,74 @@
+//! Finds out whether the server at an address belongs to an instance. It needs the `/proc` of Linux, and finds no fault
+//! without that.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+/// The state of a listening socket in `/proc/net/tcp`.
+const LISTEN: &str = "0A";
+
+/// Fails if a socket that none of these processes holds accepts the connections to this address.
+pub(super) fn check_owner(address: SocketAddr, members: &[i32]) -> io::Result<()> {
+    // Wine shows the `/proc` of its host, which has other process ids.
+    if cfg!(windows) {
+        return Ok(());
+    }
+    let mut sockets = Vec::new();
+    for table in ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().flat_map(File::open) {
+        // Listening sockets come first, so the many connections of a busy machine are not read.
+        let lines = BufReader::new(table).lines().skip(1).map_while(Result::ok);
+        let listeners = lines.map_while(|line| listener(&line)).filter(|(at, _)| at.port() == address.port());
+        let reached = listeners.filter(|(at, _)| at.ip().is_unspecified() || at.ip() == address.ip());
+        sockets.extend(reached.map(|(_, socket)| socket));
+    }
+    for id in members {
+        match fs::read_dir(format!("/proc/{id}/fd")) {
+            // A process with further rights hides its sockets.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
+            entries => {
+                let held = entries.into_iter().flatten().flatten().filter_map(|entry| fs::read_link(entry.path()).ok());
+                for target in held {
+                    sockets.retain(|socket| *socket != target);
+                    if sockets.is_empty() {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+    }
+    match sockets.is_empty() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("port {} is in use by another program", address.port()))),
+    }
+}
+
+/// Reads a line of a table: the address of a listening socket, and what the links to it say in `/proc/ID/fd`.
+fn listener(line: &str) -> Option<(SocketAddr, PathBuf)> {
+    let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..] else {
+        return None;
+    };
+    let (host, port) = local.split_once(':')?;
+    let words = (0..4).filter_map(|nth| u32::from_str_radix(host.get(nth * 8..nth * 8 + 8)?, 16).ok());
+    let bytes = Vec::from_iter(words.flat_map(u32::to_ne_bytes));
+    let ip = <[u8; 4]>::try_from(&*bytes).map(IpAddr::from).or(<[u8; 16]>::try_from(&*bytes).map(IpAddr::from)).ok()?;
+    let address = SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?);
+    Some((address, format!("socket:[{inode}]").into()))
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn only_a_listener_of_other_processes_at_the_same_address_is_a_fault() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        assert!(check_owner(address, &[std::process::id().cast_signed()]).is_ok());
+        assert!(check_owner(address, &[]).unwrap_err().to_string().contains("in use by another program"));
+        assert!(check_owner(([127, 0, 0, 77], address.port()).into(), &[]).is_ok());
+    }
+}

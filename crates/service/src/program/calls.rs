@@ -1,0 +1,71 @@
+//! The lines with which a program asks for a call, and gets its answer.
+//!
+//! ```text
+//!   node <── {"ID":"7","CALL":"text.reverse","PARAMS":{...},"CALL_ID":1,"TIMEOUT_MS":500}   the last three are optional
+//!   node ──> {"CALL_ID":1,"RESULT":{...}}
+//!   node ──> {"CALL_ID":1,"ERROR":"one sentence","RETRY":false}
+//! ```
+//!
+//! `ID` is that of the request that the program works on. Each such line gets one answer, also if it is invalid, because
+//! the program waits for it.
+
+use std::time::Duration;
+
+use mutirao_wire::Json;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use crate::Failure;
+
+/// A line that asks for a call.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Asked {
+    /// `CALL_ID`, or 0.
+    pub(super) call_id: u64,
+    /// What it asks for, or why the line is invalid.
+    pub(super) call: Result<Wanted, String>,
+}
+
+/// The call that a valid line asks for.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Wanted {
+    /// The request for which the program asks.
+    pub(super) request: u64,
+    pub(super) method: String,
+    pub(super) params: Json,
+    pub(super) timeout: Option<Duration>,
+}
+
+/// Whether an object with these keys asks for a call. Other objects that a program prints may have `call` or `id`.
+pub(super) fn asks(keys: &[&str]) -> bool {
+    let has = |key| keys.contains(&key);
+    has("CALL") && (has("ID") || has("CALL_ID")) && !has("RESULT") && !has("ERROR")
+}
+
+/// Reads an object that [`asks`].
+pub(super) fn read(text: &str) -> Result<Wanted, String> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+    struct Line<'a> {
+        #[serde(borrow)]
+        id: &'a RawValue,
+        call: String,
+        params: Option<&'a RawValue>,
+        #[serde(rename = "CALL_ID")]
+        _call_id: Option<u64>,
+        timeout_ms: Option<u64>,
+    }
+    let line: Line = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let request = line.id.get().trim_matches('"').parse().map_err(|_| "its `ID` is not that of a request")?;
+    let params = line.params.map_or_else(Json::null, |params| Json::compact(params.get()));
+    Ok(Wanted { request, method: line.call, params, timeout: line.timeout_ms.map(Duration::from_millis) })
+}
+
+/// Formats the answer to a call.
+pub(super) fn answer(call_id: u64, result: Result<Json, Failure>) -> Vec<u8> {
+    let fields = match result {
+        Ok(result) => format!("\"RESULT\":{result}"),
+        Err(failure) => format!("\"ERROR\":{},\"RETRY\":{}", Json::string(&failure.detail), failure.retry),
+    };
+    format!("{{\"CALL_ID\":{call_id},{fields}}}\n").into_bytes()
+}

@@ -1,0 +1,36 @@
+//! Gives the Python module `mutirao` to programs that import it, so that nobody has to install it.
+
+use std::process::Command;
+use std::{env, fs, io};
+
+use tempfile::TempDir;
+
+use super::manifest::Manifest;
+
+/// The text of `mutirao.py`.
+pub const PYTHON_MODULE: &str = include_str!("../../python/mutirao.py");
+
+/// If the command names a Python file that imports the module, writes the module into a new directory and appends that
+/// to `PYTHONPATH`. A copy beside the program comes first, and so a failure here is only logged.
+pub(super) fn provide(manifest: &Manifest, command: &mut Command) -> Option<TempDir> {
+    let scripts = manifest.files().filter(|file| file.extension().is_some_and(|extension| extension == "py"));
+    let imports = |text: String| text.lines().any(|line| line.contains("import") && line.contains("mutirao"));
+    if !scripts.flat_map(fs::read_to_string).any(imports) {
+        return None;
+    }
+    let name = &manifest.offer.name;
+    write(manifest, command).inspect_err(|error| log::warn!("service {name}: cannot write mutirao.py: {error}")).ok()
+}
+
+fn write(manifest: &Manifest, command: &mut Command) -> io::Result<TempDir> {
+    let mut builder = tempfile::Builder::new();
+    // Nobody else may put code there, whatever the umask is.
+    #[cfg(unix)]
+    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    let directory = builder.prefix("mutirao-python-").tempdir()?;
+    fs::write(directory.path().join("mutirao.py"), PYTHON_MODULE)?;
+    let before = manifest.env.get("PYTHONPATH").map(Into::into).or_else(|| env::var_os("PYTHONPATH"));
+    let paths = before.iter().flat_map(env::split_paths).chain([directory.path().to_owned()]);
+    command.env("PYTHONPATH", env::join_paths(paths).map_err(io::Error::other)?);
+    Ok(directory)
+}

@@ -1,0 +1,89 @@
+//! `node why` for a service: its state, what is wrong and what to do, its recent incidents, and its last words.
+
+use std::time::Duration;
+
+use mutirao_api::ask::AskError;
+use mutirao_api::connection::Connection;
+use mutirao_api::question::{Told, question};
+use mutirao_wire::fleet::{InstanceState, InstanceView};
+use mutirao_wire::text::one_line;
+use mutirao_wire::time::age_text;
+use mutirao_wire::{Body, HistoryAnswer, HistoryKind, HistoryQuery, ServiceName};
+
+use super::logs::{Reader, select};
+use super::show::{services, summary};
+
+/// How many incidents are shown, and how many lines of a failing instance.
+const INCIDENTS: u32 = 10;
+const LAST_LINES: usize = 10;
+
+/// An instance that has been ready for this time no longer counts as failing.
+const RECOVERED: Duration = Duration::from_secs(10);
+
+/// The lines that explain an app. `None` if there is none of this name, and none was stopped lately.
+pub(crate) fn explain(master: &mut Connection, name: &ServiceName) -> Result<Option<Told<Vec<String>>>, AskError> {
+    let (mut answers, found) = services(master, Some(name))?;
+    // A token may be allowed to see the apps, but not their output.
+    let printed = Reader::new(name).all(master, Duration::ZERO).ok().map(|(lines, _)| lines);
+    let query = HistoryQuery { service: Some(name.clone()), limit: Some(INCIDENTS), ..HistoryQuery::default() };
+    let mut lines = match (found.first(), &printed) {
+        (Some(service), _) => vec![summary(service)],
+        (None, Some(_)) => vec![format!("{name} was stopped; `node app logs {name}` shows what is left of its output")],
+        (None, None) => return Ok(None),
+    };
+    lines.extend(found.iter().flat_map(|service| &service.warning).map(|text| format!("Warning: {}.", one_line(text))));
+    let instances = found.first().map_or(&[][..], |service| &service.instances);
+    lines.extend(instances.iter().filter_map(|instance| trouble(name, instance)).map(|text| one_line(&text)));
+    // The master waits this long for its peers.
+    if let Ok((told, past)) = question::<HistoryAnswer>(master, Body::History(Box::new(query)), Duration::from_secs(2))
+    {
+        answers.extend(told);
+        let incidents = past.entries.iter().filter(|entry| entry.kind != HistoryKind::Job);
+        lines.extend(incidents.map(|entry| format!("{} ago: {}", age_text(entry.age), one_line(&entry.detail))));
+        let unreached = past.unreached.iter().map(|master| one_line(&master.name));
+        lines.extend(unreached.map(|master| format!("The history of {master} could not be searched.")));
+    }
+    let is_failing = |InstanceView { report, .. }: &&InstanceView| {
+        report.failures > 0 && (report.state != InstanceState::Ready || report.age < RECOVERED)
+    };
+    if let Some((instance, printed)) = instances.iter().find(is_failing).zip(printed) {
+        lines.push(format!("The last lines of {name}.{}:", instance.index));
+        let last = select(printed, Some(instance.index), Some(LAST_LINES)).join("\n");
+        lines.extend(last.lines().map(|line| format!("  {line}")));
+    }
+    Ok(Some((answers, lines)))
+}
+
+/// What is wrong with an instance, and the remedy. `None` if nothing is.
+fn trouble(name: &ServiceName, InstanceView { index, worker, report, .. }: &InstanceView) -> Option<String> {
+    let worker = worker.as_deref().unwrap_or("no worker");
+    let reason = report.reason.as_deref();
+    let why = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
+    let times = |count: u32| if count == 1 { "once".to_owned() } else { format!("{count} times") };
+    let remedy = match reason.unwrap_or_default() {
+        text if text.contains("cannot be started") => "Check that its program and its directory exist on that worker",
+        text if text.contains("health") => {
+            "Check that it listens on $PORT and answers its health check, or raise --start-within"
+        }
+        text if text.contains("foreground") => "Turn off the option that makes it a daemon",
+        text if text.contains("--input") => "Send that file with --input",
+        text if text.contains("--memory") => "Raise --memory",
+        _ => "Find the cause in its output",
+    };
+    let text = match report.state {
+        InstanceState::Pending if reason.is_none() => "is about to get a worker.".to_owned(),
+        InstanceState::Pending => format!("has no worker{why}. Start a worker with --allow-exec that can take it."),
+        InstanceState::Unknown => format!("is on {worker}, which is silent{why}. Check that worker and its network."),
+        InstanceState::Stopping | InstanceState::Stopped => format!("is stopping on {worker}."),
+        InstanceState::Ready if report.restarts > 0 => {
+            format!("is ready on {worker} again, after it has failed {}{why}.", times(report.restarts))
+        }
+        InstanceState::Ready => format!("is ready on {worker}, but {}.", reason?),
+        _ if report.failures > 0 => format!(
+            "has failed {} in a row on {worker}{why}. {remedy}; `node app run {name} --update` starts it anew.",
+            times(report.failures)
+        ),
+        _ => format!("has been starting on {worker} for {}{why}.", age_text(report.age)),
+    };
+    Some(format!("{name}.{index} {text}"))
+}

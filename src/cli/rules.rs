@@ -1,0 +1,101 @@
+//! Walks all commands of the declaration and all messages of the source, and checks the rules that they share. What
+//! needs a running cluster is checked in `tests/it/cli/everywhere.rs`.
+
+use std::fs;
+use std::path::Path;
+
+use clap::{Arg, Command};
+use mutirao_command::ProgramName;
+
+use super::old_spellings::SPELLINGS;
+
+/// The commands that ask no node of a cluster: they start one, work on files, or test any program. A new command that is
+/// not listed here must follow the rules of those that ask.
+const ASK_NO_NODE: &str = "master, worker, demo, help, admin setup, admin secret, admin token, admin cert, admin restore, \
+    class, tool load, tool simulate, tool cluster, tool webserver, tool completions, tool man, tool python";
+
+/// These ask a proxy, for which the master in `NODE_TO` would be the wrong address.
+const ASK_A_PROXY: [&str; 4] = ["proxy ls", "proxy add", "proxy drain", "proxy rm"];
+
+/// Each command that has no subcommands, with its words.
+fn leaves() -> Vec<(String, Command)> {
+    let mut leaves = Vec::new();
+    super::each_command("", &mut super::command(ProgramName::Node), &mut |path, command| {
+        if !command.has_subcommands() {
+            leaves.push((path.to_owned(), command.clone()));
+        }
+    });
+    leaves
+}
+
+fn option<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|arg| arg.get_long() == Some(name) && !arg.is_hide_set())
+}
+
+#[test]
+fn every_command_that_asks_a_node_takes_to_its_variable_and_json() {
+    let mut count = 0;
+    for (path, command) in leaves() {
+        if ASK_NO_NODE.split(", ").any(|words| format!("{path} ").starts_with(&format!("{words} "))) {
+            continue;
+        }
+        let to = option(&command, "to").unwrap_or_else(|| panic!("`{path}` lacks --to"));
+        let variable = to.get_env().and_then(|name| name.to_str());
+        assert_eq!(variable, Some("NODE_TO").filter(|_| !ASK_A_PROXY.contains(&path.as_str())), "{path}");
+        assert_eq!(to.get_default_values().len(), 1, "`{path}` has no default for --to");
+        for name in ["json", "token-file"] {
+            assert!(option(&command, name).is_some(), "`{path}` lacks --{name}");
+        }
+        count += 1;
+    }
+    assert!(count > 50, "only {count} commands were checked");
+}
+
+#[test]
+fn a_time_is_in_seconds_unless_the_name_of_its_option_has_the_unit() {
+    for (path, command) in leaves() {
+        for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
+            let names = arg.get_value_names().unwrap_or_default().join(" ");
+            let described = format!("{names} {}", arg.get_help().map(ToString::to_string).unwrap_or_default());
+            let has_unit = arg.get_long().is_some_and(|name| name.ends_with("-ms"));
+            assert!(has_unit || !described.to_lowercase().contains("millisecond"), "`{path}`: {}", arg.get_id());
+        }
+    }
+}
+
+/// Collects the lines of code below this directory, without comments and tests.
+fn lines_of(dir: &Path, lines: &mut Vec<(String, String)>) {
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.file_stem().is_some_and(|name| name == "tests" || name == "rules") {
+            continue;
+        }
+        if path.is_dir() {
+            lines_of(&path, lines);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = fs::read_to_string(&path).unwrap();
+            let code = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+            let code = code.filter(|line| !line.trim_start().starts_with("//"));
+            lines.extend(code.map(|line| (path.display().to_string(), line.to_owned())));
+        }
+    }
+}
+
+#[test]
+fn no_message_names_an_old_spelling() {
+    let tree = super::command(ProgramName::Node);
+    let is_gone = |old: &&str| !old.contains(' ') && tree.find_subcommand(old).is_none();
+    let gone: Vec<&str> = SPELLINGS.iter().map(|row| row.old).filter(is_gone).collect();
+    let mut lines = Vec::new();
+    for dir in ["src", "crates"] {
+        lines_of(&Path::new(env!("CARGO_MANIFEST_DIR")).join(dir), &mut lines);
+    }
+    // A changed first line would make every exported file differ, and reload its server.
+    lines.retain(|(_, line)| !line.contains("# Written by"));
+    let names_one = |line: &str| {
+        let mut named =
+            line.split("`node ").skip(1).filter_map(|rest| rest.split(|it: char| !it.is_alphabetic()).next());
+        named.any(|word| gone.contains(&word))
+    };
+    lines.retain(|(_, line)| names_one(line));
+    assert!(lines.is_empty(), "{lines:#?}");
+}

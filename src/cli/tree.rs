@@ -1,0 +1,322 @@
+//! The tree of commands, and the function behind each of them.
+//!
+//! This is the only declaration of the commands: the help, the completions, the man page, `docs/commands.md` and the
+//! words of the launcher derive from it. The first word is a verb for every day or a noun, and nouns use the same
+//! subcommands for the same things: `ls`, `show`, `set`, `run`, `rm`. Earlier spellings are in [`super::old_spellings`].
+
+use std::error::Error;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use mutirao_command::ProgramName;
+
+use super::access::{cert, setup, token};
+use super::classroom::{check, course, listen, load, partner, replay, supervisor};
+use super::farm::{control, loans, workers};
+use super::group::{elect, fleet, lease, members, settings, shared_values};
+use super::inspect::{doctor, history, member_list, nodes, send, status, top, why};
+use super::job::{batch, call, change, each, jobs, queue, result, submit};
+use super::node::{backup, options, run, worker};
+use super::web::{backend, export, proxy};
+use super::{cluster, exit, help, path, simulate};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Start a master, which accepts jobs and gives them to its workers
+    Master(Box<options::RunArgs>),
+    /// Start a worker, which runs the jobs of a master
+    Worker(Box<worker::WorkerArgs>),
+    /// Show a guided tour with a cluster on this machine
+    Demo(cluster::DemoArgs),
+    /// Show a node and its peers
+    Status(status::StatusArgs),
+    /// Watch the whole cluster in the terminal
+    Top(top::TopArgs),
+    /// Explain why a job waits, a worker is not lent or a peer is gone; or list the latest decisions
+    Why(why::WhyArgs),
+    /// Search the ended jobs, loans, elections and failures of all masters
+    History(history::HistoryArgs),
+    /// Check the address, UDP, clock and secret of a node and its peers
+    Doctor(doctor::DoctorArgs),
+    /// Submit a job, or a file of jobs
+    Submit(submit::SubmitArgs),
+    /// Run a command for each line of standard input, on the workers
+    Each(each::EachArgs),
+    /// Call a service and print its result, or list the available services
+    Call(call::CallArgs),
+    /// Work that runs once on a worker
+    #[command(subcommand)]
+    Job(Job),
+    /// Jobs that were submitted together
+    #[command(subcommand)]
+    Batch(batch::BatchCommand),
+    /// How waiting jobs share the workers
+    #[command(subcommand)]
+    Queue(Queue),
+    /// Programs that the cluster keeps running
+    #[command(subcommand)]
+    App(fleet::FleetCommand),
+    /// A command on one machine at a time
+    #[command(subcommand)]
+    Lock(Lock),
+    /// A command at set times, on one machine
+    #[command(subcommand)]
+    Schedule(Schedule),
+    /// Data that all masters share
+    #[command(subcommand)]
+    Value(shared_values::ValuesCommand),
+    /// Options for all masters of a group
+    #[command(subcommand)]
+    Setting(settings::SettingsCommand),
+    /// The masters and workers of the cluster
+    #[command(subcommand)]
+    Member(Member),
+    /// Workers and slots that are lent
+    #[command(subcommand)]
+    Loan(Loan),
+    /// Start a load balancer, or change one
+    Proxy(Box<Proxy>),
+    /// Install, protect and save a cluster
+    #[command(subcommand)]
+    Admin(Admin),
+    /// Tools for the teams and teachers of a class
+    #[command(subcommand)]
+    Class(Class),
+    /// Tools to try, measure and describe the program
+    #[command(subcommand)]
+    Tool(Tool),
+    /// Show help for a command, or the options of a master
+    #[command(hide = true)]
+    Help {
+        /// A command such as submit, or `options` for the options of a master [default: an overview]
+        #[arg(value_name = "COMMAND")]
+        topic: Vec<String>,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Job {
+    /// List jobs with their commands, times and exit codes
+    Ls(jobs::JobsArgs),
+    /// Show the status or result of a job
+    Show(result::ResultArgs),
+    #[command(flatten)]
+    Change(change::ChangeCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Queue {
+    /// List the queues with their weights, limits and jobs
+    Ls(queue::QueueArgs),
+    /// Set the weight or the limit of a queue
+    #[command(group = clap::ArgGroup::new("change").args(["weight", "limit"]).multiple(true).required(true))]
+    #[command(mut_arg("name", |name| name.required(true).help("A queue, or a batch that was submitted without --queue")))]
+    Set(queue::QueueArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Lock {
+    /// List the locks with their holders
+    Ls(lease::ListArgs),
+    /// Run a command under a lock, on one machine of the cluster at a time
+    Run(elect::ElectArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Schedule {
+    /// List the schedules with their next run, their last run and its result
+    Ls(lease::ListArgs),
+    /// Run a command at set times, on one of the machines on which this is started
+    #[command(mut_group("schedule", |times| times.required(true)), mut_arg("wait", |wait| wait.hide(true)))]
+    #[command(after_long_help = elect::SCHEDULE_HELP)]
+    Run(elect::ElectArgs),
+    /// Resume a schedule after a clock that was ahead has claimed a run in the future
+    Reset(lease::ResetArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Member {
+    /// List the masters and workers of the cluster
+    Ls(member_list::ListArgs),
+    #[command(flatten)]
+    Control(control::ControlCommand),
+    #[command(flatten)]
+    Group(members::GroupCommand),
+    /// Print the healthy addresses of a service or a master, one on each line
+    Resolve(nodes::ResolveArgs),
+    /// List the masters of the cluster, or those that offer a service
+    #[command(hide = true)]
+    Masters(nodes::NodesArgs),
+    /// Show the workers of a master
+    #[command(hide = true)]
+    Workers(workers::WorkersArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Loan {
+    /// List the workers and slots that are lent and borrowed
+    Ls(loans::LoansArgs),
+    /// End the loan of a worker, so that it goes home
+    #[command(mut_arg("worker", |arg| arg.value_name("WORKER|LOAN").help("Name or id of the worker, or id of the loan")))]
+    End(control::ControlArgs),
+}
+
+#[derive(Args, Debug)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(super) struct Proxy {
+    #[command(subcommand)]
+    command: Option<ProxyCommand>,
+
+    #[command(flatten)]
+    start: proxy::ProxyArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum ProxyCommand {
+    #[command(flatten)]
+    Backend(backend::BackendCommand),
+    /// Write the registered backends as a section for nginx or HAProxy
+    Export(export::ExportArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Admin {
+    /// Write all that the machines of a protected cluster need, and print how to install it
+    Setup(setup::SetupArgs),
+    /// Create the secret that protects a cluster
+    Secret {
+        /// The new file, which only you can read
+        #[arg(value_name = "FILE", value_parser = path::parser())]
+        file: PathBuf,
+    },
+    /// Print a new token for a protected cluster
+    Token(token::TokenArgs),
+    /// Revoke a token, and all that were obtained with it
+    Revoke(token::RevokeArgs),
+    /// Create a certificate authority and the TLS certificates of a cluster
+    Cert(cert::CertArgs),
+    /// Save the state of a running master in a file
+    Backup(backup::BackupArgs),
+    /// Put a backup in place for a master that is stopped
+    Restore(backup::RestoreArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Class {
+    /// Run the test cases of the course against a master or worker, and explain each failure
+    Check(check::CheckArgs),
+    /// Play a master or worker to develop your own program against
+    Partner(partner::PartnerArgs),
+    /// Create, check or import the files that teams of 2026/2 exchange
+    #[command(subcommand)]
+    Manifest(course::manifest::ManifestCommand),
+    /// Send tasks at a fixed rate to any master of 2026/2
+    Generate(course::generate::GenerateArgs),
+    /// Run the same tasks on this machine with and without a borrowed worker, and compare the times
+    Compare(course::generate::CompareArgs),
+    /// Show the farms of a class on one page, from the reports of their masters
+    Supervisor(supervisor::SupervisorArgs),
+    /// Receive, check and show the reports of a class of 2026/2
+    #[command(mut_arg("port", |port| port.default_value("9100")))]
+    #[command(after_long_help = "Examples:\n  node class collector --host 0.0.0.0 --insecure --output-dir reports")]
+    Collector(supervisor::SupervisorArgs),
+    /// Record the conversation of two programs, and draw it as a sequence diagram
+    Record(listen::ListenArgs),
+    /// Play one side of a recording against a running program, and report the differences
+    Replay(replay::ReplayArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Tool {
+    /// Send lines to a node and print its answers
+    Send(send::SendArgs),
+    /// Measure the rate and latency of any server, over lines or HTTP
+    Load(Box<load::LoadArgs>),
+    /// Simulate clusters with faults and check their invariants
+    Simulate(simulate::SimulateArgs),
+    /// Run a whole cluster on this machine, with jobs for it; or web servers behind a proxy
+    Cluster(Box<cluster::ClusterArgs>),
+    /// Start a demo web server that says who has answered
+    Webserver(cluster::DemoServer),
+    #[command(flatten)]
+    Describe(help::HelpCommand),
+}
+
+fn failed(error: Box<dyn Error>) -> u8 {
+    exit::error(exit::FAILURE, error)
+}
+
+impl Command {
+    /// Whether the command takes the exit status of a child process by itself, so that no other code may reap it.
+    #[cfg(target_os = "linux")]
+    pub(super) fn waits_for_children(&self) -> bool {
+        matches!(self, Command::Proxy(proxy) if matches!(proxy.command, Some(ProxyCommand::Export(_))))
+    }
+
+    /// Runs the command, and returns the exit code.
+    pub(super) fn run(self, called: ProgramName) -> u8 {
+        match self {
+            Command::Master(args) => run::run(*args),
+            Command::Worker(args) => worker::run(*args),
+            Command::Demo(args) => args.run(),
+            Command::Status(args) => status::run(&args),
+            Command::Top(args) => top::run(&args),
+            Command::Why(args) => why::run(&args),
+            Command::History(args) => history::run(args),
+            Command::Doctor(args) => doctor::run(&args),
+            Command::Submit(mut args) => match args.job.go_to_predecessors(&mut args.to) {
+                Ok(()) => submit::run(&args),
+                Err(error) => failed(error.into()),
+            },
+            Command::Each(args) => each::run(args).unwrap_or_else(failed),
+            Command::Call(args) => call::run(&args),
+            Command::Job(Job::Ls(args)) => jobs::run(&args),
+            Command::Job(Job::Show(args)) => result::run(&args),
+            Command::Job(Job::Change(command)) => change::run(command),
+            Command::Batch(command) => batch::run(command).unwrap_or_else(failed),
+            Command::Queue(Queue::Ls(args) | Queue::Set(args)) => queue::run(&args).unwrap_or_else(failed),
+            Command::App(command) => fleet::run(command).unwrap_or_else(failed),
+            Command::Lock(Lock::Ls(args)) => lease::list(&args, lease::Kind::Lock),
+            Command::Lock(Lock::Run(args)) | Command::Schedule(Schedule::Run(args)) => elect::run(args),
+            Command::Schedule(Schedule::Ls(args)) => lease::list(&args, lease::Kind::Schedule),
+            Command::Schedule(Schedule::Reset(args)) => lease::run_reset(&args),
+            Command::Value(command) => shared_values::run(&command),
+            Command::Setting(command) => settings::run(command),
+            Command::Member(Member::Ls(args)) => member_list::run(&args),
+            Command::Member(Member::Control(command)) => control::run(command),
+            Command::Member(Member::Group(command)) => members::run(command),
+            Command::Member(Member::Resolve(args)) => nodes::resolve(&args),
+            Command::Member(Member::Masters(args)) => nodes::list(&args),
+            Command::Member(Member::Workers(args)) => workers::run(&args),
+            Command::Loan(Loan::Ls(args)) => loans::run(&args),
+            Command::Loan(Loan::End(args)) => control::run(control::ControlCommand::Release(args)),
+            Command::Proxy(args) => match args.command {
+                None => proxy::run(&args.start),
+                Some(ProxyCommand::Backend(command)) => backend::run(command),
+                Some(ProxyCommand::Export(args)) => export::run(&args),
+            },
+            Command::Admin(Admin::Setup(args)) => setup::run(&args),
+            Command::Admin(Admin::Secret { file }) => token::secret(&file),
+            Command::Admin(Admin::Token(args)) => token::run(args),
+            Command::Admin(Admin::Revoke(args)) => token::run_revoke(args),
+            Command::Admin(Admin::Cert(args)) => cert::run(&args),
+            Command::Admin(Admin::Backup(args)) => backup::backup(&args),
+            Command::Admin(Admin::Restore(args)) => backup::restore(&args),
+            Command::Class(Class::Check(args)) => check::run(args),
+            Command::Class(Class::Partner(args)) => partner::run(args),
+            Command::Class(Class::Manifest(command)) => course::finish(course::manifest::run(command)),
+            Command::Class(Class::Generate(args)) => course::finish(course::generate::generate(args)),
+            Command::Class(Class::Compare(args)) => course::finish(course::generate::compare(args)),
+            Command::Class(Class::Supervisor(args) | Class::Collector(args)) => supervisor::run(args),
+            Command::Class(Class::Record(args)) => listen::run(&args).err().unwrap_or(exit::OK),
+            Command::Class(Class::Replay(args)) => replay::run(args).err().unwrap_or(exit::OK),
+            Command::Tool(Tool::Send(args)) => send::run(&args),
+            Command::Tool(Tool::Load(args)) => load::run(&args),
+            Command::Tool(Tool::Simulate(args)) => simulate::run(&args),
+            Command::Tool(Tool::Cluster(args)) => cluster::run(&args),
+            Command::Tool(Tool::Webserver(server)) => server.run(),
+            Command::Tool(Tool::Describe(command)) => help::run(command, called),
+            Command::Help { topic } => help::help(&topic, called),
+        }
+    }
+}

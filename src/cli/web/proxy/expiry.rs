@@ -1,0 +1,48 @@
+//! Makes known when the token and the certificates of the proxy expire: in its metrics, and at its registry nodes, where
+//! `node doctor` finds them.
+
+use std::time::Duration;
+use std::{io, thread};
+
+use mutirao_api::connection::Connection;
+use mutirao_api::credentials::{Credentials, Login};
+use mutirao_net::{Certificates, TokenFile, expiry};
+use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
+use mutirao_wire::{Address, Body, Message, encode};
+use serde_json::Value;
+
+/// Time between two reports, and the time limit of one.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Starts the reports, and returns what renders the metrics. `others`: the certificates that are not for the registry.
+/// Fails if the system has no thread for a report.
+pub(super) fn publish(
+    registries: &[Address],
+    credentials: &Credentials,
+    others: [Option<Certificates>; 2],
+) -> io::Result<Box<dyn Fn() -> String + Send + Sync>> {
+    let token = if let Some(Login::File(file)) = &credentials.login { Some(file.clone()) } else { None };
+    let certificates: Vec<_> = others.into_iter().chain([credentials.certificates.clone()]).flatten().collect();
+    let lifetimes = move || -> Vec<Lifetime> {
+        let all =
+            certificates.iter().flat_map(Certificates::lifetimes).chain(token.iter().filter_map(TokenFile::lifetime));
+        expiry::most_urgent_of_each(all.map(|it| it.of("the proxy")).collect())
+    };
+    for registry in registries.iter().filter(|_| !lifetimes().is_empty()) {
+        let mut connection = Connection::new(registry.clone(), REPORT_INTERVAL).showing(credentials.clone());
+        let lifetimes = lifetimes.clone();
+        thread::Builder::new().name("expiry".to_owned()).spawn(move || {
+            loop {
+                let mut line = Vec::new();
+                encode(
+                    &Message::plain(Body::Expiry(Box::new(ExpiryQuery { expiry: false, own: lifetimes() }))),
+                    &mut line,
+                );
+                // The look-ups of services already tell of a registry that does not answer.
+                let _ = connection.post::<Value>("/tasks/doctor", &serde_json::from_slice(&line).unwrap_or_default());
+                thread::sleep(REPORT_INTERVAL);
+            }
+        })?;
+    }
+    Ok(Box::new(move || expiry::metrics(&lifetimes())))
+}

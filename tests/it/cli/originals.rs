@@ -1,0 +1,43 @@
+//! The options and variables of the programs that this one descends from.
+
+use crate::support::ports::free_port;
+use crate::support::process::Process;
+use crate::support::site::{Site, says};
+use crate::support::wait_until;
+use crate::support::web::get;
+
+fn start(site: &Site, line: &str, variables: &[(&str, &str)]) -> Process {
+    let mut command = site.command(&format!("{line} --ephemeral"));
+    Process::spawn(command.env_remove("NODE_LOG_LEVEL").envs(variables.iter().copied()))
+}
+
+#[test]
+fn a_coordinator_and_its_worker_start_as_in_p2p_core() {
+    let site = Site::new();
+    let master = site.node("coordinator --node-id boss --address 127.0.0.1 --verbose");
+    let absent = format!("127.0.0.1:{}", free_port());
+    let redis = format!("redis://{absent}");
+    let variables = [("P2P_LOG_LEVEL", "INFO"), ("P2P_REDIS_URL", &redis), ("P2P_OTHER", "1"), ("BIND_ADDRESS", "::1")];
+    let worker = start(&site, &format!("worker --node-id hands --coord {}", master.address()), &variables);
+    wait_until("both names", || {
+        let nodes = get(master.port, "/cluster/nodes");
+        nodes.text().contains(r#""name":"boss""#) && nodes.text().contains(r#""name":"hands""#)
+    });
+    says(&worker, &format!("Redis at {absent}"));
+    says(&worker, "ignoring P2P_OTHER");
+    says(&worker, "ignoring BIND_ADDRESS: here that is --host, or NODE_HOST");
+}
+
+#[test]
+fn a_secret_in_a_variable_never_leaves_a_node_open_in_silence() {
+    let site = Site::new();
+    let secret = [("P2P_JWT_SECRET", "hunter2")];
+    for line in ["--port 0", "coordinator --port 0", &format!("worker --master 127.0.0.1:{}", free_port())] {
+        let mut node = start(&site, line, &secret);
+        assert_eq!(node.wait().0.code(), Some(2), "{line}");
+        says(&node, "P2P_JWT_SECRET is set");
+        assert!(!node.stderr.text().contains("hunter2"));
+    }
+    says(&start(&site, "--port 0 --secret-file secret", &secret), "ignoring P2P_JWT_SECRET");
+    says(&start(&site, "--port 0", &[("JWT_SECRET_KEY", "hunter2")]), "this node asks for no tokens");
+}

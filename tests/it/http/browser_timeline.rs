@@ -1,0 +1,139 @@
+//! The timeline of the dashboard: its data from real masters, and its view in a real browser.
+
+use mutirao::TokenRole::Client;
+use serde_json::{Value, json};
+
+use super::browser_driver::Browser;
+use crate::support::farm::{Master, worker};
+use crate::support::keys::Keys;
+use crate::support::wait_until;
+use crate::support::web::get;
+
+const HOSTILE: &str = "<img src=x>'$(id)&amp;";
+const ENTER: &str = "\u{e007}";
+const DOWN: &str = "\u{e015}";
+
+/// Submits a job of the service `sleep` in a batch, and returns its id.
+fn submit(master: &Master, batch: &str, params: Value) -> String {
+    let answer = master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "sleep", "BATCH": batch, "PARAMS": params}));
+    answer["JOB_ID"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned()
+}
+
+fn open(browser: &Browser, address: &str, view: &str) {
+    browser.post("/url", json!({"url": format!("http://{address}/#/{view}")}));
+    browser.sees("#connection", "Live");
+}
+
+#[test]
+fn another_master_lists_the_attempts_of_a_batch_also_after_its_restart() {
+    let viewer = Master::start(&["--name", "viewer"]);
+    let mut master = Master::start(&["--peer", &viewer.address()]);
+    let _worker = worker(&master, "w", &[]);
+    let jobs = ["b", "other"].map(|batch| submit(&master, batch, json!(1)));
+    for job in &jobs {
+        assert_eq!(master.result(job)["STATUS"], "OK");
+    }
+    let id = master.ask(&json!({"TASK": "HELLO"}))["SERVER_ID"].as_str().unwrap().to_owned();
+    let wait_for_job = |after: &str| {
+        let mut answer = Value::Null;
+        wait_until("the job to be listed", || {
+            let reply = get(viewer.node.port, &format!("/tasks/timeline?at={id}&batch=b{after}"));
+            answer = serde_json::from_slice(reply.body.as_ref()).unwrap();
+            answer["ATTEMPTS"].as_array().is_some_and(|numbers| numbers.len() == 6)
+        });
+        assert_eq!(format!("{}{}", answer["KINDS"][0]["STEM"].as_str().unwrap(), answer["ATTEMPTS"][2]), jobs[0]);
+        assert_eq!(answer["KINDS"][0]["STATE"], "done");
+        answer
+    };
+    let answer = wait_for_job("");
+    assert_eq!(answer["NAMES"], json!(["w"]));
+    master.crash();
+    wait_for_job(&format!("&after={}", answer["NEXT"].as_str().unwrap()));
+}
+
+#[test]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+fn the_timeline_shows_a_loan_its_recall_a_failure_and_a_lost_master() {
+    let browser = Browser::start();
+    let owner = Master::start(&["--name", "owner", "--grace", "0.2", "--cooldown", "600"]);
+    let borrower = Master::start(&["--name", HOSTILE, "--peer", &owner.address()]);
+    let _worker = worker(&owner, "<img src=y>", &["--slots", "1"]);
+    open(&browser, &owner.address(), "timeline");
+    browser.sees("#timeline-summary", "No job has run yet");
+    // A slow machine could otherwise push the first bars out of the last minute.
+    browser.click("#timeline-all");
+    let guest = submit(&borrower, "guests", json!(600_000));
+    browser.sees("#timeline-summary", "100\u{a0}% of that borrowed");
+    browser.sees("#timeline-legend", &format!("for {HOSTILE}"));
+    // The borrower is the first by name, so its colour is the first.
+    browser.emulate("prefers-color-scheme", "light");
+    browser.until(
+        "(canvas => new Uint32Array(canvas.getContext('2d').getImageData(0, 0, canvas.width, canvas.height).data.buffer)
+            .includes(new Uint32Array(Uint8Array.of(...getComputedStyle(canvas).getPropertyValue('--c0').match(/\\w\\w/g)
+                .map(hex => parseInt(hex, 16)), 255).buffer)[0]))(document.querySelector('#timeline-canvas'))",
+    );
+
+    let failing = submit(&owner, "own", json!("no time"));
+    assert_eq!(owner.result(&failing)["STATUS"], "NOK");
+    browser.sees("#timeline-legend", "recalled1");
+    browser.sees("#timeline-legend", "failed1");
+    borrower.ask(&json!({"TASK": "CANCEL", "JOB_ID": guest}));
+
+    open(&browser, &owner.address(), "timeline/own");
+    browser.sees("#timeline-summary", "1 attempt in");
+    browser.press("#timeline-plot", DOWN);
+    browser.sees("#timeline-card", "failed after");
+    browser.sees("#timeline-card", "for owner on <img src=y>");
+    browser.sees_no("main img");
+    browser.assert_accessible();
+    browser.assert_quiet(&owner.address(), &[]);
+    browser.press("#timeline-plot", ENTER);
+    browser.until(&format!("location.hash === '#/jobs/{failing}'"));
+
+    drop(borrower);
+    browser.click("#timeline-tab");
+    browser.sees("#timeline-notes", &format!("Jobs of {HOSTILE} are missing"));
+    browser.sees_no("main img");
+}
+
+#[test]
+#[ignore = "needs chromium and chromedriver"]
+fn a_client_of_a_protected_master_gets_the_timeline() {
+    let browser = Browser::start();
+    let keys = Keys::new();
+    let master = keys.master(&[]);
+    // The browser keeps this password as if it had asked for it.
+    let login = format!("http://user:{}@{}/ping", keys.token(Client, &[]), master.address());
+    browser.post("/url", json!({"url": login}));
+    open(&browser, &master.address(), "timeline");
+    browser.sees("#timeline-summary", "There are no workers yet");
+    assert_eq!(browser.text("#timeline-notes"), "");
+}
+
+#[test]
+#[ignore = "needs chromium and chromedriver"]
+fn bars_fill_the_slots_of_their_worker_in_whatever_order_they_arrive() {
+    let browser = Browser::start();
+    let master = Master::start(&[]);
+    open(&browser, &master.address(), "");
+    let rows = browser.eval(
+        "import('/assets/timeline-bars.js').then(({ Bars }) => {
+            const bars = new Bars();
+            const track = Object.assign(bars.track('w', 'w'), { slots: 2 });
+            const add = (job, start, end, STATE = 'done', SLOTS = 1) => {
+                const runs = STATE === 'running';
+                bars.add({ job, attempt: 1, kind: { STATE, SLOTS }, master: { id: 'm' }, track, start, end, runs });
+                bars.settle();
+            };
+            add('wide', 30000, 40000, 'done', 2);
+            add('long', 0, 29000);
+            add('guest', 100, 5000, 'running');
+            // The owner tells of the next job before the borrower tells that its guest has ended, a little late.
+            add('next', 10000, 20000);
+            add('guest', 100, 10050);
+            add('next', 10000, 20000);
+            return track.rows.map(row => row.map(bar => bar.job));
+        })",
+    );
+    assert_eq!(rows, json!([["long", "wide"], ["guest", "next", "wide"]]));
+}

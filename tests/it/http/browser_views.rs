@@ -1,0 +1,191 @@
+//! The views of the dashboard in a real browser: jobs, batches, queues, apps, schedules, locks and values.
+
+use mutirao::TokenRole::{Admin, Client};
+use serde_json::{Value, json};
+
+use super::browser::{ENTER, HOSTILE, open, run_shown, send};
+use super::browser_driver::Browser;
+use crate::support::farm::{Master, worker};
+use crate::support::keys::{Keys, bearer};
+use crate::support::process::{Process, command};
+use crate::support::wait_until;
+use crate::support::web::request;
+
+/// The browser notes each refused request in its console, such as one that comes before the group has a leader.
+const NO_LEADER: &str = "status of 503";
+
+fn visit(browser: &Browser, address: &str) {
+    browser.eval(&format!("location.hash = {}", json!(address)));
+}
+
+/// Presses a button with the keyboard, because a list that grows may move it away under a click.
+fn press(browser: &Browser, selector: &str) {
+    browser.press(selector, ENTER);
+}
+
+fn submit_in_batch(master: &Master, batch: &str, script: &str) -> String {
+    let params = json!({"command": ["sh", "-c", script, "sh", HOSTILE]});
+    let answer = master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "BATCH": batch}));
+    answer["JOB_ID"].as_str().unwrap().to_owned()
+}
+
+#[test]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+fn the_batches_of_another_master_are_shown_retried_paused_and_cancelled() {
+    let browser = Browser::start();
+    let near = Master::start(&["--name", "near"]);
+    let far = Master::start(&["--name", "far", "--peer", &near.address()]);
+    let _worker = worker(&far, "w", &["--allow-exec"]);
+    open(&browser, &near.address());
+    press(&browser, "#jobs-tab");
+    browser.sees("#batches", "node each");
+
+    let good = submit_in_batch(&far, "photos", "true");
+    let bad = [(); 2].map(|()| submit_in_batch(&far, "photos", r#"echo "read $1"; echo "bad $1" >&2; exit 2"#));
+    for job in bad.iter().chain([&good]) {
+        far.result(job);
+    }
+    browser.sees("#batches [data-row=photos]", "1 done2 failed");
+    browser.sees("#jobs", &format!("exit code 2: bad {HOSTILE}"));
+    browser.assert_accessible();
+
+    press(&browser, "#batches a.is-failed");
+    browser.sees("#batch", "3 jobs");
+    browser.sees_no(&format!("[data-row='{good}']"));
+    browser.assert_accessible();
+    press(&browser, &format!("[data-row='{}'] a", bad[0]));
+    browser.sees("#output", &format!("read {HOSTILE}"));
+    browser.post("/refresh", json!({}));
+    browser.sees("#job", "exit 2");
+    browser.sees("#output", &format!("bad {HOSTILE}"));
+    browser.sees_no("main img");
+    browser.assert_accessible();
+
+    // In a paused queue, the retried jobs stay where they can be counted.
+    far.ask(&json!({"TASK": "PUBLISH", "KEY": "mutirao.queue:photos", "VALUE": r#"{"LIMIT":0}"#}));
+    browser.post("/back", json!({}));
+    press(&browser, "#batch [name='Retry all']");
+    browser.sees("#command", "node batch retry");
+    send(&browser, "Retried 2 jobs");
+    browser.sees("#batch", "1 done2 waiting");
+    press(&browser, "#batch [name=Cancel]");
+    send(&browser, "Cancelled 2 jobs");
+    assert_eq!(far.count("CANCELLED"), 2);
+
+    let held = submit_in_batch(&far, "photos", "true");
+    press(&browser, "#jobs-tab");
+    browser.sees("#queues [data-row=photos]", "paused");
+    wait_until("both masters to know of the pause", || {
+        near.ask(&json!({"TASK": "QUEUES", "NAME": "photos"}))["QUEUES"][0]["LIMIT"] == 0
+    });
+    press(&browser, "#queues [name=Resume]");
+    send(&browser, "OK");
+    assert_eq!(far.result(&held)["STATUS"], "OK");
+
+    press(&browser, "#overview-tab");
+    press(&browser, "[data-name=far] .name");
+    for action in ["Drain", "Resume"] {
+        press(&browser, &format!("#selection [name={action}]"));
+        browser.sees("#command", &format!("node member {}", action.to_lowercase()));
+        send(&browser, "OK");
+    }
+    browser.sees("#selection", "Drain");
+    browser.assert_quiet(&near.address(), &[]);
+}
+
+#[test]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+fn apps_schedules_locks_and_values_are_shown_as_text_and_changed() {
+    let browser = Browser::start();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &["--allow-exec"]);
+    open(&browser, &master.address());
+    for (view, advice) in [("apps", "node app run"), ("schedules", "node lock run"), ("values", "node value set")] {
+        press(&browser, &format!("#{view}-tab"));
+        browser.sees(&format!("#{view}-view"), advice);
+    }
+
+    press(&browser, "#values [name=New]");
+    browser.fill("#action [name=key]", HOSTILE);
+    browser.fill("#action [name=text]", &format!("@{HOSTILE}"));
+    browser.assert_accessible();
+    run_shown(&browser, "#command");
+    press(&browser, "#action .close");
+    browser.sees("#values td", &format!("@{HOSTILE}"));
+    browser.assert_accessible();
+    press(&browser, "#values tbody a");
+    browser.post("/refresh", json!({}));
+    browser.sees("#value .printed", &format!("@{HOSTILE}"));
+    browser.sees_no("main img");
+    press(&browser, "#value [name=Remove]");
+    send(&browser, "OK");
+    browser.sees("#value", "no value with this key");
+
+    for (name, script) in [("web", r#"echo "$0"; exec sleep 600"#), ("broken", "exit 3")] {
+        let run = json!({"TASK": "FLEET", "ACTION": "RUN", "NAME": name, "COMMAND": ["sh", "-c", script, HOSTILE]});
+        assert_eq!(master.ask(&run)["RESPONSE"], "OK");
+    }
+    press(&browser, "#apps-tab");
+    browser.sees("#apps [data-row=broken]", "crashing");
+    browser.assert_accessible();
+    press(&browser, "#apps [data-row=web] a");
+    browser.sees("#logs", &format!("web.0 {HOSTILE}"));
+    press(&browser, "#app [name=Scale]");
+    browser.fill("#action [name=instances]", "2");
+    browser.sees("#command", "node app scale");
+    send(&browser, "OK");
+    browser.sees("#app", "2 of 2 instances");
+    browser.sees_no("main img");
+    browser.assert_accessible();
+
+    let to = master.address();
+    let _schedule =
+        Process::spawn(&mut command(["schedule", "run", "--to", &to, HOSTILE, "--every", "3", "--", "false"]));
+    master.ask(&json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "deploy", "HOLDER": HOSTILE, "TTL_MS": 600_000}));
+    press(&browser, "#schedules-tab");
+    browser.sees("#schedules", HOSTILE);
+    browser.sees("#schedules", "exit code 1");
+    browser.sees("#locks [data-row=deploy]", HOSTILE);
+    browser.sees_no("main img, #locks [data-row*=instance]");
+    browser.assert_accessible();
+
+    // The records of the schedule are no values of the user.
+    press(&browser, "#values-tab");
+    browser.sees("#values", "node value set");
+    visit(&browser, "#/no/such/%");
+    browser.sees("#farms", "1 worker");
+    browser.assert_quiet(&master.address(), &[NO_LEADER]);
+}
+
+#[test]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+fn a_token_with_few_rights_gets_reasons_and_can_be_replaced() {
+    let browser = Browser::start();
+    let keys = Keys::new();
+    let master = keys.master(&[]);
+    let admin = keys.token(Admin, &[]);
+    let ask = |what, body: Value| request(master.port, what, &[&bearer(&admin)], &body.to_string());
+    let job = ask("POST /jobs", json!({"SERVICE": "shell", "PARAMS": {"line": "echo secret"}})).json();
+    let run = json!({"ACTION": "RUN", "NAME": "web", "COMMAND": ["true"]});
+    wait_until("the group to take the app", || ask("POST /tasks/fleet", run.clone()).status == 200);
+    // The browser keeps this password as if it had asked for it.
+    let login = format!("http://user:{}@{}/ping", keys.token(Client, &["system.*"]), master.address());
+    browser.post("/url", json!({"url": login}));
+    open(&browser, &master.address());
+
+    visit(&browser, &format!("#/jobs/{}", job["JOB_ID"].as_str().unwrap()));
+    browser.sees("#job", "shell.run");
+    assert!(!browser.text("main").contains("echo secret"));
+    press(&browser, "#job [name=Cancel]");
+    send(&browser, "FORBIDDEN");
+
+    visit(&browser, "#/apps/web");
+    browser.sees("#app", "0 of 1 instances");
+    browser.sees("#logs", "FORBIDDEN");
+    browser.assert_accessible();
+    press(&browser, "#logs button");
+    browser.fill("#token", &admin);
+    send(&browser, "OK");
+    browser.sees("#logs", "printed nothing yet");
+    browser.assert_quiet(&master.address(), &["status of 403", "favicon.ico", NO_LEADER]);
+}

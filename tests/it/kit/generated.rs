@@ -1,0 +1,263 @@
+//! `node check` against generated programs, whose mistakes are known.
+//!
+//! `MUTIRAO_PARTNERS=300 cargo test --test it generated_programs -- --nocapture` tries that many teams with all cases,
+//! and `MUTIRAO_FIRST_PARTNER` is the seed of the first.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Mutex, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use self::partner::{Action, Event, Generation, Habit, Habits, Link, Partner};
+use crate::support::ports::free_port;
+use crate::support::process::command;
+
+#[allow(dead_code)]
+#[path = "../../../crates/sim/src/foreign/partner/mod.rs"]
+mod partner;
+
+/// How many checks run at once. They mostly wait.
+const AT_ONCE: usize = 48;
+const GENERATIONS: [&str; 3] = ["2025-2", "2026-1", "2026-2"];
+
+/// A habit, the case that must show it, and the findings that describe it. Without a case, it need not be shown.
+type Row = (Habit, &'static str, &'static str);
+
+const OF_MASTERS: &[Row] = &[
+    (Habit::OneReadOneMessage, "R-SPLIT", "split-line joined-lines"),
+    (Habit::OneReadOneMessage, "CT_01", "ct-split"),
+    (Habit::FirstLineOnly, "R-JOINED", "joined-lines one-per-connection"),
+    (Habit::FirstLineOnly, "CT_01", "ct-joined"),
+    (Habit::NoNewline, "S1", "no-newline"),
+    (Habit::ClosesOnUnknown, "R-GARBAGE", "closes-on-error one-per-connection"),
+    (Habit::ClosesOnUnknown, "CT_03", "closed"),
+    (Habit::UpperCase, "S3-CT03", "other-keys"),
+    (Habit::UpperCasePayload, "S3-CT03", "other-keys"),
+    (Habit::LowerCase, "S1", "other-keys"),
+    (Habit::OwnKeys, "S3-CT01", "other-keys"),
+    (Habit::NoRequestId, "S3-CT03", "wrong-request-id"),
+    (Habit::ExtraPayloadKeys, "CT_08-LEND", "ct-extra-key"),
+    (Habit::KeepsEpoch, "CT_08-LEND", "ct-epoch"),
+    (Habit::ClosesAfterAnswer, "R-REUSE", "one-per-connection"),
+    (Habit::RefusesOtherNames, "S1", "heartbeat-refused"),
+    (Habit::ForgetsTasks, "R-LOST-TASK", "task-lost"),
+    (Habit::NoAck, "S2-CT04", "no-ack"),
+    (Habit::NoAck, "", "ct-no-answer"),
+    (Habit::SilentWhenEmpty, "S2-CT03", "silent-when-idle"),
+    (Habit::AlwaysRefuses, "S3-CT01", "never-lends"),
+    (Habit::AlwaysRefuses, "CT_08-LEND", "ct-no-offer"),
+    (Habit::NeverRedirects, "S3-CT01", "no-redirect"),
+    (Habit::NeverRedirects, "CT_08-LEND", "ct-not-sent"),
+    (Habit::RedirectsTheAsker, "S3-CT01", "redirect-to-master"),
+    (Habit::RedirectsTheAsker, "CT_08-LEND", "ct-not-sent"),
+    (Habit::EmptyRedirect, "S3-CT01", "empty-redirect"),
+    (Habit::ReadsHostAndPort, "S3-CT01", "guessed-address"),
+    (Habit::KeepsLentMark, "S3-CT08", "still-lent"),
+    (Habit::NamesItselfTarget, "CT_08-LEND", "ct-target"),
+    (Habit::ReleasesToItself, "S3-CT06", "wrong-way-home"),
+    (Habit::EmptyRelease, "S3-CT06", "wrong-way-home"),
+    (Habit::TellsOnlyTheOwner, "S3-CT06", "no-release"),
+    (Habit::NeverReleases, "S3-CT06", "no-release"),
+    (Habit::NoNotice, "S3-CT06", "no-notice"),
+    (Habit::NoNotice, "CT_08-LEND", "ct-no-notice"),
+];
+
+const OF_WORKERS: &[Row] = &[
+    (Habit::OneReadOneMessage, "R-SPLIT", "split-line"),
+    (Habit::OneReadOneMessage, "CT_01", "ct-split"),
+    (Habit::FirstLineOnly, "CT_01", "ct-joined"),
+    (Habit::NoNewline, "S2-CT01", "no-newline"),
+    (Habit::ClosesOnUnknown, "S3-CT09", "unknown-type"),
+    (Habit::ClosesOnUnknown, "CT_03", "closed"),
+    (Habit::UpperCase, "S3-CT04", "other-keys"),
+    (Habit::UpperCasePayload, "S3-CT04", "other-keys"),
+    (Habit::LowerCase, "S2-CT01", "other-keys"),
+    (Habit::OwnKeys, "S3-CT04", "other-keys"),
+    (Habit::NoRequestId, "S3-CT04", "no-request-id"),
+    (Habit::ExtraPayloadKeys, "CT_08", "ct-extra-key"),
+    (Habit::KeepsEpoch, "", "ct-epoch"),
+    (Habit::NullOwner, "S2-CT01", "empty-owner"),
+    (Habit::EmptyOwner, "S2-CT01", "empty-owner"),
+    (Habit::NamesNoOwner, "S2-CT02", "no-owner no-register"),
+    (Habit::NullEpoch, "R-HEARTBEAT", "ct-null-epoch"),
+    (Habit::StatusError, "S2-CT01", "other-keys"),
+    (Habit::StrayResult, "S2-CT03", "stray-result"),
+    (Habit::DropsFirstTask, "", "no-result closed"),
+    (Habit::MissesOrders, "R-BUSY", "missed-redirect"),
+    (Habit::NoPause, "R-RECONNECT", "no-pause"),
+    (Habit::StaysWithDeadBorrower, "S3-CT08", "stays-away"),
+    (Habit::StaysWithDeadBorrower, "CT_13", "ct-stays-away"),
+];
+
+/// Runs a program on real sockets until `is_over`.
+fn serve(mut partner: Partner, listener: &TcpListener, is_over: &AtomicBool) {
+    let start = Instant::now();
+    let (tell, heard) = mpsc::channel::<(Link, Vec<u8>)>();
+    let mut streams = BTreeMap::new();
+    let watch = |link: Link, stream: &TcpStream| {
+        stream.set_nonblocking(false).and(stream.set_nodelay(true)).unwrap();
+        let mut stream = stream.try_clone().unwrap();
+        let tell = tell.clone();
+        // No bytes stand for the end of the connection.
+        thread::spawn(move || {
+            let mut bytes = [0; 4096];
+            loop {
+                let count = stream.read(&mut bytes).unwrap_or(0);
+                if tell.send((link, bytes[..count].to_vec())).is_err() || count == 0 {
+                    return;
+                }
+            }
+        });
+    };
+    listener.set_nonblocking(true).unwrap();
+    while !is_over.load(SeqCst) {
+        while let Ok((stream, from)) = listener.accept() {
+            let link = partner.accept(from);
+            watch(link, &stream);
+            streams.insert(link, stream);
+        }
+        let next = heard.recv_timeout(Duration::from_millis(10));
+        let mut events = vec![match &next {
+            Ok((link, bytes)) if bytes.is_empty() => Event::Closed(*link),
+            Ok((link, bytes)) => Event::Read(*link, bytes),
+            Err(_) if partner.deadline() <= start.elapsed() => Event::Tick,
+            Err(_) => continue,
+        }];
+        while let Some(event) = events.pop() {
+            for action in partner.handle(event, start.elapsed()) {
+                match action {
+                    Action::Dial(link, to) => match TcpStream::connect(to) {
+                        Ok(stream) => {
+                            watch(link, &stream);
+                            streams.insert(link, stream);
+                            events.push(Event::Opened(link));
+                        }
+                        Err(_) => events.push(Event::Closed(link)),
+                    },
+                    Action::Write(link, bytes) => drop(streams.get_mut(&link).map(|it| it.write_all(&bytes))),
+                    Action::Close(link) => drop(streams.remove(&link).map(|it| it.shutdown(Shutdown::Both))),
+                }
+            }
+        }
+    }
+    streams.values().for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
+}
+
+/// Checks the master or the worker of a team, without telling its generation. Returns the report.
+fn check(habits: &Habits, is_worker: bool, is_thorough: bool) -> Value {
+    let [me, other] = [(); 2].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
+    let listener = TcpListener::bind(me).unwrap();
+    let (partner, target) = match is_worker {
+        true => (Partner::worker(habits.clone(), me, other), format!("{other} --as worker")),
+        false => (
+            Partner::master(habits.clone(), me, Some(other), if is_thorough { 20 } else { 6 }),
+            format!("{me} --neighbour {other}"),
+        ),
+    };
+    // The programs of 2026/2 know only a part of their plan.
+    let cases = match (habits.generation == Generation::Of2026_2, is_worker, is_thorough) {
+        (true, true, true) => "R CT_01 CT_02 CT_03 CT_04 CT_08 CT_13",
+        (true, false, true) => "R-ENVELOPE R-HEARTBEAT CT_01 CT_03 CT_08-LEND",
+        (true, _, false) => "R-ENVELOPE CT_01",
+        (false, _, true) => "",
+        (false, true, false) => "S2-CT01 S3-CT04",
+        (false, false, false) => "S1 S2-CT04 R-LOST-TASK",
+    };
+    let wait = if is_thorough { 12 } else { 6 };
+    let is_over = AtomicBool::new(false);
+    let output = thread::scope(|scope| {
+        scope.spawn(|| serve(partner, &listener, &is_over));
+        let output = command(format!("check {target} {cases} --wait {wait} --format json").split_whitespace()).output();
+        is_over.store(true, SeqCst);
+        output.unwrap()
+    });
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{habits}: {output:?}"))
+}
+
+/// What is right and wrong in a report, as pairs of a heading and a detail.
+fn judge(habits: &Habits, is_worker: bool, report: &Value) -> Vec<(&'static str, String)> {
+    let table = if is_worker { OF_WORKERS } else { OF_MASTERS };
+    let rows: Vec<_> = table.iter().filter(|row| habits.has(row.0)).collect();
+    let describes = |row: &Row, finding: &Value| row.2.split(' ').any(|key| finding["key"] == key);
+    let cases = report["cases"].as_array().unwrap();
+    let findings = |case: &Value| case["findings"].as_array().unwrap().clone();
+    let mut marks = vec![("programs", String::new())];
+    let generation = GENERATIONS[habits.generation as usize];
+    if report["generation_is_known"] == false && generation != "2026-2" {
+        marks.push(("generations that it could not tell", String::new()));
+    } else if report["generation"] != generation {
+        marks.push(("WRONG generations", report["generation"].to_string()));
+    }
+    for case in cases {
+        if ["unsteady", "machine-busy", "out-of-time"].iter().any(|key| case["findings"][0]["key"] == *key) {
+            marks.push(("cases that it could not judge", format!("{} {}", case["id"], case["findings"][0]["what"])));
+        }
+        for finding in findings(case).iter().filter(|finding| finding["verdict"] == "failed") {
+            // Every generated master of 2026/2 forgets a loan when it is closed.
+            let forgets_loan = finding["what"].as_str().unwrap().contains(r#""closed" -> "unknown""#);
+            if !forgets_loan && !rows.iter().any(|row| describes(row, finding)) {
+                marks.push(("FALSE failures", format!("{} {}", case["id"], finding["key"])));
+            }
+        }
+    }
+    for row in rows {
+        let Some(case) = cases.iter().find(|case| case["id"] == row.1) else { continue };
+        // A worker that does not register sends no envelope at all.
+        let is_unseen = is_worker && habits.has(Habit::NamesNoOwner) && row.1 == "S3-CT04";
+        let heading = if cases.iter().flat_map(findings).any(|finding| describes(row, &finding)) {
+            "mistakes named"
+        } else if !is_unseen && (case["verdict"] == "passed" || case["verdict"] == "differs") {
+            "MISSED mistakes"
+        } else {
+            "mistakes hidden by another one, or not reached"
+        };
+        marks.push((heading, format!("{:?} {}", row.0, case["findings"][0]["key"])));
+    }
+    marks
+}
+
+#[test]
+fn generated_programs_get_the_right_verdicts() {
+    let setting = |name| std::env::var(name).ok().map(|number| number.parse::<u64>().unwrap());
+    let asked = setting("MUTIRAO_PARTNERS");
+    let first = setting("MUTIRAO_FIRST_PARTNER").unwrap_or(0);
+    let end = first + asked.unwrap_or(12);
+    let next = AtomicU64::new(first * 2);
+    let times = Mutex::new(BTreeMap::<_, Vec<_>>::new());
+    let counts = Mutex::new(BTreeMap::new());
+    let try_programs = || {
+        for number in std::iter::repeat_with(|| next.fetch_add(1, SeqCst)).take_while(|it| it / 2 < end) {
+            let mut habits = Habits::draw(number / 2);
+            // On a busy machine, the bytes that one read returns are a matter of chance.
+            habits.list.retain(|it| asked.is_some() || ![Habit::OneReadOneMessage, Habit::FirstLineOnly].contains(it));
+            let is_worker = number % 2 == 1;
+            let role = if is_worker { "worker" } else { "master" };
+            let start = Instant::now();
+            let report = check(&habits, is_worker, asked.is_some());
+            let group = format!("{role}s of {}", GENERATIONS[habits.generation as usize]);
+            times.lock().unwrap().entry(group).or_default().push(start.elapsed());
+            for (heading, detail) in judge(&habits, is_worker, &report) {
+                *counts.lock().unwrap().entry(heading).or_insert(0) += 1;
+                if heading != "programs" && heading != "mistakes named" {
+                    println!("{heading}: {detail} in the {role} of seed {}, {habits}", number / 2);
+                }
+            }
+        }
+    };
+    thread::scope(|scope| (0..AT_ONCE).for_each(|_| drop(scope.spawn(try_programs))));
+    let counts = counts.into_inner().unwrap();
+    println!("{counts:#?}");
+    for (group, mut times) in times.into_inner().unwrap() {
+        times.sort();
+        println!("{group}: median {:.0?}, longest {:.0?}", times[times.len() / 2], times[times.len() - 1]);
+    }
+    assert!(counts["mistakes named"] > 0);
+    for heading in ["FALSE failures", "MISSED mistakes", "WRONG generations"] {
+        assert_eq!(counts.get(heading), None, "{heading}");
+    }
+}
