@@ -80,6 +80,11 @@ impl Job {
         self.rare.as_ref().is_some_and(|rare| rare.stored.original.is_some())
     }
 
+    /// Whether it has files at two masters. The outputs of an attempt go only to the master that has ordered it.
+    pub(super) fn has_copied_files(&self) -> bool {
+        self.has_copies() && self.options().is_some_and(|options| options.files.is_some())
+    }
+
     /// Whether this master may start attempt `nth`.
     pub(super) fn may_use(&self, nth: u32) -> bool {
         self.numbers == Numbers::All || nth.is_multiple_of(2) == (self.numbers == Numbers::Even)
@@ -389,10 +394,11 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::{Outcome, QueueConfig};
+    use mutirao_machine::{JobSpec, Outcome, QueueConfig, StoredJob};
     use mutirao_wire::{Durability, ServiceName};
 
     use super::*;
+    use crate::queue::Finish;
 
     const NOW: Time = Time::ZERO;
 
@@ -433,6 +439,70 @@ mod tests {
         assert_eq!(fail(&mut queue, number, &worker, "it crashed"), JobStatus::Buried);
         let view = queue.view(number, NOW, false).unwrap();
         assert_eq!((view.attempt, view.reason.unwrap().as_str()), (151, "1 attempt failed; the last: it crashed"));
+    }
+
+    /// A queue that has found a job with files on its disk. `first`: the master of which it is a copy.
+    fn restarted(copies: u32, first: Option<&str>, state: StoredState) -> (Queue, JobId) {
+        let mut queue = Queue::new(QueueConfig::default(), &ServerId::new("m").unwrap(), 9);
+        let original = first.map(|master| Original {
+            master: ServerId::new(master).unwrap(),
+            address: "127.0.0.1:1".parse().unwrap(),
+            job_id: JobId::new("first-1-1").unwrap(),
+            age: Duration::ZERO,
+        });
+        let options =
+            literal!(JobOptions { copies: Some(copies), files: ServiceName::new("set"), ..JobOptions::default() });
+        let spec = JobSpec {
+            service: ServiceName::run(),
+            method: ServiceName::run(),
+            params: Json::null(),
+            priority: 4,
+            delay: Duration::ZERO,
+            timeout: Duration::from_secs(10),
+            attempts: 3,
+            key: Some(literal!(StoredOptions { options, original }).join(None)),
+        };
+        let number = JobNumber::first(6);
+        let job = StoredJob { number, spec, state, age: Duration::ZERO, state_age: Duration::ZERO };
+        queue.restore(job, NOW);
+        let id = queue.id(number);
+        (queue, id)
+    }
+
+    /// Whether worker `w` may go on with an attempt, and whether its result would count without that claim.
+    fn takes((mut queue, job_id): (Queue, JobId), attempt: u32) -> (bool, bool) {
+        let attempt = Attempt { job_id, attempt };
+        let worker = ServerId::new("w").unwrap();
+        let is_kept = queue.clone().claim(&attempt, &worker, NOW);
+        (is_kept, queue.finish(&attempt, &worker, Outcome::Ok(Json::null()), NOW) != Finish::Late)
+    }
+
+    fn begun(attempt: u32, worker: &str) -> StoredState {
+        StoredState::Begun { attempt, spared: 0, worker: worker.into() }
+    }
+
+    #[test]
+    fn a_master_takes_no_attempt_whose_outputs_have_gone_to_the_other_master() {
+        let open = |attempt| StoredState::Open { attempt, spared: 0 };
+        assert_eq!(takes(restarted(2, Some("first"), open(0)), 1), (false, false));
+        assert_eq!(takes(restarted(2, Some("first"), open(1)), 1), (false, false));
+        assert_eq!(takes(restarted(2, Some("first"), begun(1, "")), 1), (false, false));
+        assert_eq!(takes(restarted(2, None, begun(2, "")), 2), (false, false));
+    }
+
+    #[test]
+    fn a_master_takes_its_own_attempts_with_files_back_after_a_restart() {
+        assert_eq!(takes(restarted(2, None, begun(1, "")), 1), (true, true));
+        assert_eq!(takes(restarted(2, None, begun(3, "w")), 3), (true, true));
+        assert_eq!(takes(restarted(2, Some("first"), begun(2, "w")), 2), (true, true));
+        assert_eq!(takes(restarted(1, None, begun(1, "w")), 1), (true, true));
+    }
+
+    #[test]
+    fn a_restored_master_takes_no_attempt_whose_outputs_may_have_gone_to_its_lost_disk() {
+        let (mut queue, job) = restarted(1, None, begun(1, "w"));
+        queue.set_lineage(Lineage { restored: 9, ..Lineage::default() });
+        assert_eq!(takes((queue, job), 1), (false, false));
     }
 
     #[test]

@@ -108,7 +108,9 @@ impl Queue {
     pub(super) fn hold(&mut self, number: JobNumber, job: &mut Job, attempt: u32, worker: &str, now: Moment) {
         job.spare(attempt);
         job.doubtful = true;
-        job.resumable = true;
+        // An attempt of the other master is stored without a worker. So is the first one, which no copy ever begins.
+        let is_own = !worker.is_empty() || attempt == 1 && !job.is_copy();
+        job.resumable = is_own || !job.has_copied_files();
         if !self.holds.time.is_zero() {
             let worker = ServerId::new(worker);
             let time = if worker.is_some() { self.holds.time } else { self.holds.time.min(BACK_WITHIN) };

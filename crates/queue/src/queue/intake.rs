@@ -46,7 +46,7 @@ impl Queue {
         match state {
             StoredState::Open { attempt, spared } => {
                 (job.attempt, job.spared) = (attempt, spared);
-                job.resumable = attempt > 0;
+                job.resumable = attempt > 0 && !job.has_copied_files();
                 if attempt > 0 {
                     let until = now.before(state_age).after(job.pause(self.config.retry_pause, attempt));
                     job.since = if until > now { until } else { job.since };

@@ -241,6 +241,7 @@ impl Queue {
         let Some(job) = self.table.get(number) else { return false };
         match &job.state {
             State::Running(run) => run.worker == *worker && job.attempt == attempt.attempt,
+            _ if self.may_lack_outputs(number, job, attempt.attempt) => false,
             State::Queued | State::Delayed if job.may_resume(attempt.attempt) => {
                 self.resume(number, attempt.attempt, worker, now);
                 self.note_change(number);
@@ -270,13 +271,12 @@ impl Queue {
         if matches!(job.state, State::Accepting | State::Ended(_)) || !job.may_have_begun(nth) {
             return Finish::Late;
         }
+        if !job.is_run_by(nth, worker) && self.may_lack_outputs(number, job, nth) {
+            return Finish::Late;
+        }
         if job.doubtful && nth == job.attempt {
             self.resume(number, nth, worker, now);
             return self.finish(attempt, worker, outcome, now);
-        }
-        // Clients get the files of the last attempt, so the result must be from that one too.
-        if nth < job.attempt && job.options().is_some_and(|options| options.files.is_some()) {
-            return Finish::Late;
         }
         // The last attempt ends the job as NOK, which keeps its output.
         let tries_again = job.options().is_some_and(|options| options.retry_on_exit) && nth < job.limit();

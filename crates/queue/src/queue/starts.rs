@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use mutirao_machine::attempts::Gate;
 use mutirao_machine::{JobNumber, JobWrite, Output};
+use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, ServerId, Watch};
 
@@ -140,6 +141,19 @@ impl Queue {
         let original = job.rare.as_ref().and_then(|rare| rare.stored.original.as_ref());
         let first = original.and_then(|original| self.ids.parse(&original.job_id)).unwrap_or(number);
         if first.boot() < restored { restored } else { 0 }
+    }
+
+    /// Whether clients might not get the files of an attempt that is not running here. Its worker may then not go on with it,
+    /// and its result is ignored.
+    pub(super) fn may_lack_outputs(&self, number: JobNumber, job: &Job, nth: u32) -> bool {
+        let Some(set) = job.options().and_then(|options| options.files.as_ref()) else { return false };
+        // Clients get the files of the last attempt.
+        let is_overtaken = nth < job.attempt;
+        // A master that has lent a slot to the other master of a job sees attempts that it has not ordered.
+        let may_be_foreign = job.has_copies() && !(nth == job.attempt && job.resumable);
+        // The worker may have uploaded them after the backup was made. A long printed text is not worth a repetition.
+        let may_be_erased = nth < self.first_unused_attempt(number, job) && !is_optional(set.as_str());
+        is_overtaken || may_be_foreign || may_be_erased
     }
 
     /// What the order of a job that has just been started waits for. If it is unstored, [`Notice::Stored`] follows.
