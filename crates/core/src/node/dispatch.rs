@@ -260,8 +260,8 @@ impl Waits<'_> {
             return clauses;
         }
         clauses.extend(self.slots.iter().flat_map(|slots| slots.why_no_slot(lane)));
-        let uses_slots = self.slots.as_deref().is_some_and(|slots| slots.policy().rule == Rule::Slots);
-        others.retain(|(id, _)| !uses_slots || !self.slots.as_deref().is_some_and(|slots| slots.is_lender(id)));
+        let by_slots = self.slots.as_deref().filter(|slots| slots.policy().rule == Rule::Slots);
+        others.retain(|(id, _)| !by_slots.is_some_and(|slots| slots.may_borrow_from(id)));
         let is_stranded = self.farm.census(service, &lane.method.method).offering == 0;
         if let Some((_, name)) = others.first().filter(|_| is_stranded && !self.load.report().saturated) {
             let capacity = self.load.config().capacity;

@@ -327,6 +327,12 @@ impl Links {
         self.table.values_mut().for_each(|link| link.heard = (link.heard + lost).min(now));
     }
 
+    /// Whether the last link to some master of this cluster has failed. Version 0.1 refuses such a link.
+    pub(super) fn has_missed_a_lender(&self) -> bool {
+        let has_failed = |contact: &Contact| contact.grant.is_none() && contact.trouble.is_some();
+        self.contacts.iter().any(|((side, _), contact)| *side == Side::Borrower && has_failed(contact))
+    }
+
     /// The neighbours that cannot be reached, each with the reason.
     pub(super) fn unreached(&self) -> impl Iterator<Item = (&Address, &str)> {
         let neighbours = self.contacts.iter().filter(|((side, _), it)| *side == Side::Borrower && it.grant.is_some());

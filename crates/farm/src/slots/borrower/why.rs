@@ -66,9 +66,9 @@ impl Slots {
         !self.borrowing.lenders.is_empty()
     }
 
-    /// Whether this master has a link on which it may borrow slots from that one.
-    pub fn is_lender(&self, peer: &ServerId) -> bool {
-        self.borrowing.lenders.get(peer).is_some_and(|lender| lender.session.is_some())
+    /// Whether this master borrows slots from that one, or has no reason yet to doubt that it can.
+    pub fn may_borrow_from(&self, peer: &ServerId) -> bool {
+        self.borrowing.link_of(peer).is_some() || !self.links.has_missed_a_lender()
     }
 }
 
