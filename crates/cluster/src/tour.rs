@@ -185,15 +185,22 @@ fn is_calm(counts: Counts) -> bool {
 fn go_on(rule: Rule) -> Vec<String> {
     let node = ProgramName::typed();
     let lending = if rule == Rule::Threshold { " --lending threshold" } else { "" };
+    // Windows has neither printf nor netcat.
+    let ask = |task: &str, port: u16, follows: bool| match (cfg!(windows), follows) {
+        (true, false) => format!("  {node} tool send 127.0.0.1:{port} {task}"),
+        (true, true) => format!("  {node} tool send 127.0.0.1:{port} --follow {task}"),
+        (false, false) => format!(r#"  printf '{{"TASK":"{task}"}}\n' | nc -w 1 127.0.0.1 {port}"#),
+        (false, true) => format!(r#"  printf '{{"TASK":"{task}"}}\n' | nc 127.0.0.1 {port}"#),
+    };
     let lines = [
         String::new(),
         "Next steps. In one terminal, run a cluster that is busy for a minute and prints its log:".to_owned(),
         format!("  {node} tool cluster{lending} --jobs 3500 --port 9101"),
         "Meanwhile, query its masters from another terminal with lines of JSON:".to_owned(),
-        r#"  printf '{"TASK":"LOANS"}\n' | nc -w 1 127.0.0.1 9101"#.to_owned(),
-        r#"  printf '{"TASK":"WORKERS"}\n' | nc -w 1 127.0.0.1 9102"#.to_owned(),
+        ask("LOANS", 9101, false),
+        ask("WORKERS", 9102, false),
         "Or follow what happens, until Ctrl-C:".to_owned(),
-        r#"  printf '{"TASK":"EVENTS"}\n' | nc 127.0.0.1 9101"#.to_owned(),
+        ask("EVENTS", 9101, true),
         format!("  {node} loan ls --follow"),
         "Kill some nodes; no job is lost:".to_owned(),
         format!("  {node} tool cluster{lending} --kill m2@2 --kill w1@3"),

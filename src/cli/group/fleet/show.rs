@@ -24,8 +24,10 @@ pub(super) fn services(
 /// One line about an app.
 pub(super) fn summary(ServiceView { name, copies, revision, updating, note, instances, .. }: &ServiceView) -> String {
     let counts = |it: &&InstanceView| it.report.state == InstanceState::Ready && it.revision == *revision;
-    let mut text =
-        format!("{name}: {} of {copies} ready, revision {revision}", instances.iter().filter(counts).count());
+    let mut text = match (instances.iter().filter(counts).count(), copies) {
+        (ready @ 1.., 0) => format!("{name}: {ready} still ready, none wanted, revision {revision}"),
+        (ready, _) => format!("{name}: {ready} of {copies} ready, revision {revision}"),
+    };
     text.extend(updating.then_some(", updating"));
     if let stopping @ 1.. = instances.iter().filter(|it| it.report.state == InstanceState::Stopping).count() {
         text += &format!(", {stopping} stopping");
