@@ -4,7 +4,7 @@
 # PROGRAMS is the directory with `mutirao` and `node`, by default target/dist from `cargo build --locked --profile dist`.
 # They must run on this machine, whose target is the default of TARGET. OUTPUT, by default target/packages, gets:
 #
-#   mutirao-VERSION-TARGET.tar.gz   the programs and the manual; for Windows it is a .zip
+#   mutirao-VERSION-TARGET.tar.gz   the programs, the manual and the licences of the libraries; for Windows it is a .zip
 #   mutirao_VERSION_ARCH.deb        for Linux, if dpkg-dev is installed
 #   mutirao-VERSION-TARGET.debug    for Linux: the symbols, which the other two lack
 #   mutirao-VERSION-TARGET.sha256   the checksums of these files
@@ -39,6 +39,19 @@ manual_pages() (
         manual_pages "$directory" "$page-$command" "$@" "$command"
     done
 )
+
+# Prints the licences of the libraries in the programs, most of which demand that their text goes with each copy.
+library_licences() {
+    cargo tree --manifest-path "$root/Cargo.toml" --locked --package mutirao --target "$target" --edges normal,no-proc-macro \
+        --prefix none --format '{p} {l}' >"$work/libraries"
+    echo "mutirao contains these libraries, under these licences."
+    grep -v '^mutirao' "$work/libraries" | sed 's/ (\*)$//' | sort -u | while read -r library release licence; do
+        printf '\n======== %s %s: %s\n' "$library" "$release" "$licence"
+        find "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$library-${release#v}" -maxdepth 1 -type f \
+            \( -iname 'licen[cs]e*' -o -iname 'copying*' -o -iname 'notice*' \) >"$work/texts"
+        sort "$work/texts" | while read -r text; do echo && cat "$text"; done
+    done
+}
 
 debian_package() {
     deb=$work/debian/mutirao
@@ -86,6 +99,7 @@ debian_package() {
 git -C "$root" ls-files 'README*' protocol.md run_examples.txt docs examples packaging ':!packaging/debian' ':!packaging/pack.sh' ':!packaging/tune.sh' >"$work/files"
 (cd "$root" && tar -cf - -T "$work/files") | (cd "$tree" && tar -xf -)
 cp "$programs/mutirao$exe" "$programs/node$exe" "$tree"
+library_licences >"$tree/THIRD-PARTY.txt"
 chmod -R u=rwX,go=rX "$tree"
 case $target in
     *-windows-*)
