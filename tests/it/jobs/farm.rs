@@ -388,6 +388,30 @@ fn a_call_is_served_here_by_a_worker_and_by_a_peer() {
 }
 
 #[test]
+fn calls_that_arrive_together_are_answered_in_order_however_long_each_takes() {
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w1", &[]);
+    master.wait_worker("w1", "IDLE");
+    let call = |nth: usize| match nth % 3 {
+        0 => json!({"TASK": "CALL", "SERVICE": "sleep", "PARAMS": {"ms": 5}}),
+        1 => json!({"TASK": "CALL", "SERVICE": "system", "METHOD": "echo", "PARAMS": nth}),
+        _ => json!({"TASK": "CALL", "SERVICE": "system", "METHOD": format!("m{nth}")}),
+    };
+    let lines: String = (0..150).map(|nth| format!("{}\n", call(nth))).collect();
+    let mut client = master.node.client();
+    client.send(lines.as_bytes()).unwrap();
+    let own_id = master.node.server_id();
+    for nth in 0..150 {
+        let answer = client.json();
+        match nth % 3 {
+            0 => assert!(answer["RESPONSE"] == "OK" && answer["SERVED_BY"] != own_id, "{nth}: {answer}"),
+            1 => assert_eq!(answer["RESULT"], nth, "{answer}"),
+            _ => assert!(answer.to_string().contains(&format!("the method `m{nth}` of `system`")), "{answer}"),
+        }
+    }
+}
+
+#[test]
 fn a_worker_without_a_master_finds_one_and_another_when_that_dies() {
     let port = crate::support::ports::free_port().to_string();
     let quick = ["--interval", "0.2", "--timeout", "1", "--discovery", &port];

@@ -28,7 +28,8 @@ impl Caller<'_> {
         let mut missing = String::new();
         if candidates.is_empty() {
             let Call { service, method, .. } = &call;
-            let what = match self.own.known_services(self.farm).iter().any(|offer| offer.name == *service) {
+            let mut offers = self.own.offers.iter().cloned().chain(self.farm.offers());
+            let what = match offers.any(|offer| offer.name == *service) {
                 true => format!("the method `{method}` of `{service}`"),
                 false => format!("the service `{service}`"),
             };
