@@ -63,7 +63,9 @@ pub(crate) fn run_reset(args: &ResetArgs) -> u8 {
 
 /// Prints the leases of this kind.
 pub(crate) fn list(args: &ListArgs, kind: Kind) -> u8 {
-    let (to, local, form) = (args.node.to(), args.local, Form::here(args.json));
+    let to = args.node.to();
+    let local = args.local;
+    let form = Form::here(args.json);
     let (mut talk, mut timetables) = (to.open(), Timetables::new());
     let mut outcome = leases(&mut talk, local);
     if let Ok((lines, leases)) = &mut outcome {

@@ -199,7 +199,8 @@ fn ask(master: &mut Connection, change: &FleetChange) -> Result<FleetChanged, As
 
 /// Nothing is changed before the leader has checked every app of the file.
 fn apply(wishes: Vec<Wish>, dry_run: bool, prune: bool, args: &ChangeArgs) -> Outcome {
-    let (mut master, mut changes) = (args.request.to.open(), Vec::new());
+    let mut master = args.request.to.open();
+    let mut changes = Vec::new();
     let mut others = show::services(&mut master, None)?.1;
     let mut archives = Vec::new();
     for (wish, archive) in wishes {
@@ -257,7 +258,8 @@ fn tell_risk(change: &FleetChange) {
 
 /// Sends the inputs, makes the changes, and waits for their results.
 fn carry_out(changes: Vec<FleetChange>, archives: &[Archive], args: &ChangeArgs) -> Outcome {
-    let (mut master, mut codes) = (args.request.to.open(), Vec::new());
+    let mut master = args.request.to.open();
+    let mut codes = Vec::new();
     check_versions(&mut master, &changes)?;
     let holds: Result<Vec<_>, _> = archives.iter().map(|archive| archive.send(&mut master)).collect();
     let holds = holds.map_err(|error| format!("the inputs were not sent, and nothing was changed: {error}"))?;
