@@ -172,7 +172,7 @@ impl Jobs {
         }
     }
 
-    /// Submits up to `count` jobs again that found the queue full.
+    /// Resubmits up to `count` of the jobs that were refused because the queue was full.
     fn submit_again(&mut self, count: usize, node: &Inside) {
         for number in self.bounced.drain(..count.min(self.bounced.len())) {
             if let Some((_, job)) = self.submitting.get(&number).and_then(|message| message.job.clone()) {

@@ -60,7 +60,7 @@ impl RouteConfig {
     }
 }
 
-/// What the checks of a backend take from its route.
+/// The settings of a route that health checks copy, so that a check looks like a request of a client.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Likeness {
     /// What a client sends as `Host`. `None`: any name will do.

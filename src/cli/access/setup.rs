@@ -48,7 +48,7 @@ systemd. Keep DIR private, and keep a copy: it has the secret and the CA's key."
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct SetupArgs {
-    /// Directory of the cluster. Its machines, its secret and its CA are kept
+    /// Directory of the cluster. If it exists, the machines, the secret and the CA in it are kept
     #[arg(value_name = "DIR", value_parser = path::parser())]
     dir: PathBuf,
 
@@ -97,7 +97,7 @@ struct Machine {
     is_named: bool,
 }
 
-/// The machines by the names of their directories.
+/// The machines of the cluster. The key is the name of the directory that holds the files for a machine.
 type Machines = BTreeMap<String, Machine>;
 
 /// Writes what is missing, and prints how to install it.

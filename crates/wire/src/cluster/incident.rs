@@ -9,7 +9,7 @@ declare! {
     pub struct Incident {
         /// `EVENT`: the kind of the event.
         pub kind: IncidentKind = "EVENT",
-        /// `SEQ`, which it shares with the other events.
+        /// `SEQ`. Incidents and other events are numbered in one sequence.
         pub seq: u64 = "SEQ",
         /// `SERVICE`.
         pub service: ServiceName = "SERVICE",

@@ -110,7 +110,7 @@ fn nonsense(talk: &Talk) -> Outcome {
         talk.beat()?;
         let got = talk.wait(MOMENT, |got| got["request_id"] == bad["request_id"])?;
         if !got.is_some_and(|got| reason(&got).contains(code)) {
-            // An answer to a heartbeat without a sequence cannot have a valid one.
+            // Our heartbeat had no sequence number, so a wrong number in the answer is not a second fault.
             talk.run.notes.borrow_mut().retain(|note| !note.detail.starts_with("heartbeat_ack.sequence"));
             talk.run.note(differs("ct-no-error").with(code));
         }
