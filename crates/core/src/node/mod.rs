@@ -81,7 +81,9 @@ use mutirao_farm::worker::Worker;
 use mutirao_machine::links::{LinkOwner, Reply};
 use mutirao_machine::requests::{Policy, Requests};
 use mutirao_machine::worker_timing::lost_after;
-use mutirao_machine::{Command, Config, ConfigError, Identity, Input, LinkId, Machine, Output, StoredJob, Timer};
+use mutirao_machine::{
+    Command, Config, ConfigError, Identity, Input, LinkId, Machine, Outcome, Output, RunId, StoredJob, Timer,
+};
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::registry::Registry;
 use mutirao_peers::values::Values;
@@ -235,12 +237,15 @@ impl Node {
         let (link, turn, Message { id, body }) = match input {
             Input::Message { link, message } if is_batched(link, &message) => (link, None, message),
             Input::Request { link, turn, message } if is_batched(link, &message) => (link, Some(turn), message),
-            Input::Finished { run, outcome } => {
-                let Some(call) = CallKey::of_run(run) else {
-                    return self.handle(Input::Finished { run, outcome }, now);
-                };
+            Input::Message { link, message } if is_for_worker(&message) && self.is_session(link) => {
                 let now = self.begin_one_of_many(now);
-                self.calls.ended(call, None, outcome, now);
+                self.message(link, message, now);
+                self.carry_out_effects(now);
+                return;
+            }
+            Input::Finished { run, outcome } => {
+                let now = self.begin_one_of_many(now);
+                self.finished(run, outcome, now);
                 self.carry_out_effects(now);
                 return;
             }
@@ -391,11 +396,7 @@ impl Node {
                 self.jobs().release_unstored();
             }
             Input::Reader { link, slow } => self.jobs().reader(link, slow),
-            Input::Finished { run, outcome } => match (CallKey::of_run(run), &mut self.worker) {
-                (Some(call), _) => self.calls.ended(call, None, outcome, now),
-                (None, Some(worker)) => worker.finished(run, outcome, now),
-                (None, None) => {}
-            },
+            Input::Finished { run, outcome } => self.finished(run, outcome, now),
             Input::Printed { run, stream, data, at } => {
                 if let Some(worker) = &mut self.worker {
                     worker.printed(run, stream, data, at);
@@ -428,6 +429,14 @@ impl Node {
                 // Delayed jobs may be ready.
                 self.assignments.may_assign = true;
             }
+        }
+    }
+
+    fn finished(&mut self, run: RunId, outcome: Outcome, now: Time) {
+        match (CallKey::of_run(run), &mut self.worker) {
+            (Some(call), _) => self.calls.ended(call, None, outcome, now),
+            (None, Some(worker)) => worker.finished(run, outcome, now),
+            (None, None) => {}
         }
     }
 
@@ -588,4 +597,9 @@ impl Node {
 fn is_batched(link: LinkId, message: &Message) -> bool {
     let is_result = matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_some());
     !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_)))
+}
+
+/// Whether this is a job or the acknowledgement of a result, after which a worker need not settle at once.
+fn is_for_worker(message: &Message) -> bool {
+    matches!(message.body, Body::Job(_) | Body::StatusAck(_))
 }

@@ -141,7 +141,7 @@ impl Node {
     }
 
     /// Whether this link is a connection of this worker to its master.
-    fn is_session(&self, link: LinkId) -> bool {
+    pub(super) fn is_session(&self, link: LinkId) -> bool {
         self.worker.as_ref().is_some_and(|worker| worker.is_session(link))
     }
 

@@ -19,12 +19,13 @@ impl Reactor {
         for _ in 0..NOTES_PER_TURN {
             let Some(note) = self.mailbox.take() else { break };
             match note {
-                Note::Input(input) => {
-                    if let Some(input) = self.keep_outputs(input).and_then(|input| self.run_output.admit(input)) {
-                        self.tell(input);
-                    }
-                }
+                Note::Input(input) => match self.keep_outputs(input).and_then(|input| self.run_output.admit(input)) {
+                    Some(input @ Input::Finished { .. }) => self.tell_one_of_many(input),
+                    Some(input) => self.tell(input),
+                    None => {}
+                },
                 Note::Continue(continuation) => {
+                    self.settle_node();
                     self.worked = true;
                     (continuation.0)(self);
                 }
@@ -33,6 +34,7 @@ impl Reactor {
                 }
             }
         }
+        self.settle_node();
     }
 
     /// Checks whether the connections that carry printed output keep up. A worker holds output back if the link to

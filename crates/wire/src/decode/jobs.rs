@@ -1,4 +1,5 @@
-//! A fast reader for the lines that a busy master receives most: SUBMIT, CALL, and the STATUS of an attempt.
+//! A fast reader for the lines that busy nodes receive most: SUBMIT, CALL and the STATUS of an attempt at a master, and JOB and
+//! the ACK of an attempt at a worker.
 //!
 //! It accepts only the fields that native nodes write there, in any order and none twice. Strings must have no escapes, and whole
 //! numbers no signs. There are no blanks between fields.
@@ -7,6 +8,7 @@
 //!
 //! This reader may reject any line. But what it accepts, it must read exactly as the general reader does. The tests check that.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use memchr::memchr2;
@@ -14,8 +16,9 @@ use memchr::memchr2;
 use crate::declaration::codecs::ms;
 use crate::declaration::scan::{plain_bytes, value_length};
 use crate::{
-    Attempt, Body, Call, DEFAULT_CALL, DEFAULT_PRIORITY, JobId, Json, MAX_ATTEMPTS, MAX_CALL, MAX_DELAY, MAX_ID_BYTES,
-    MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId, ServerId, ServiceName, Submit, Watch, WorkerStatus,
+    Attempt, Body, Call, DEFAULT_CALL, DEFAULT_PRIORITY, JobId, JobOrder, Json, MAX_ATTEMPTS, MAX_CALL, MAX_DELAY,
+    MAX_ID_BYTES, MAX_JSON_BYTES, MAX_PRIORITY, MAX_WAIT, Message, RequestId, ServerId, ServiceName, StatusAck, Submit,
+    Watch, WorkerStatus,
 };
 
 /// Takes a SUBMIT, a CALL or the STATUS of an attempt from the front of `text`, and `end`, which must follow it. `None` takes
@@ -34,6 +37,18 @@ pub(crate) fn read(text: &mut &str, end: &str, worker: impl Fn(&str) -> Option<S
     };
     *text = rest.take(end).then_some(rest.0)?;
     Some(Message { id: id.and_then(RequestId::new), body })
+}
+
+/// Reads a whole line that is a JOB or the ACK of an attempt. `None` leaves it to the general reader.
+pub(super) fn read_at_worker(text: &str) -> Option<Message> {
+    let mut line = Rest(text);
+    if line.take("{\"TASK\":\"JOB\"") {
+        order(line).map(|order| Message::plain(Body::Job(Arc::new(order))))
+    } else if line.take("{\"STATUS\":\"ACK\"") {
+        ack(line).map(|ack| Message::plain(Body::StatusAck(Box::new(ack))))
+    } else {
+        None
+    }
 }
 
 /// The `ID` of an object, its content, and what follows it. These are cheaper to move than a message.
@@ -138,6 +153,40 @@ fn status(mut line: Rest<'_>, id_of: impl Fn(&str) -> Option<ServerId>) -> Found
     Some((id, Box::new(status), line))
 }
 
+fn order(mut line: Rest<'_>) -> Option<JobOrder> {
+    fields! { line:
+        "JOB_ID" => job_id = line.text();
+        "ATTEMPT" => attempt = line.number(0, u32::MAX.into());
+        "CALL" => call = line.flag();
+        "SERVICE" => service = line.text();
+        "METHOD" => method = line.text();
+        "PARAMS" => params = line.json();
+        "TIMEOUT_MS" => timeout = line.number(0, ms(crate::MAX_JOB_TIME));
+        "OUTPUT" => output = line.flag();
+    }
+    line.0.is_empty().then_some(())?;
+    Some(JobOrder {
+        attempt: Attempt { attempt: attempt?, job_id: JobId::new(job_id?)? },
+        call: call.unwrap_or_default(),
+        service: ServiceName::new(service?)?,
+        method: ServiceName::new(method?)?,
+        params: Json::on_one_line(params.unwrap_or("null")),
+        timeout: Duration::from_millis(timeout?),
+        output: Watch::of(output.unwrap_or_default(), false),
+    })
+}
+
+fn ack(mut line: Rest<'_>) -> Option<StatusAck> {
+    fields! { line:
+        "WORKER_UUID" => worker = line.text();
+        "JOB_ID" => job_id = line.text();
+        "ATTEMPT" => attempt = line.number(0, u32::MAX.into());
+    }
+    line.0.is_empty().then_some(())?;
+    let attempt = Attempt { attempt: attempt?, job_id: JobId::new(job_id?)? };
+    Some(StatusAck { worker: worker.and_then(ServerId::new), attempt: Some(attempt) })
+}
+
 /// The text that is not read yet.
 struct Rest<'a>(&'a str);
 
@@ -214,7 +263,8 @@ mod tests {
                 return Err(format!("{line:?}: {found:?}, and the general reader {general:?}"));
             }
         }
-        Ok(read(&mut format!("{line}\n").as_str(), "\n", |id| ServerId::new(id)).is_some())
+        let at_master = read(&mut format!("{line}\n").as_str(), "\n", |id| ServerId::new(id));
+        Ok(at_master.or_else(|| read_at_worker(line)).is_some())
     }
 
     #[test]
@@ -273,6 +323,33 @@ mod tests {
     }
 
     #[test]
+    fn what_a_master_writes_to_its_worker_is_read_here() {
+        let attempt = Attempt { job_id: JobId::new("3fa9c1d2-7-42").unwrap(), attempt: 1 };
+        let order = JobOrder {
+            attempt: attempt.clone(),
+            call: false,
+            service: ServiceName::new("a").unwrap(),
+            method: ServiceName::run(),
+            params: Json::null(),
+            timeout: crate::MAX_JOB_TIME,
+            output: Watch::No,
+        };
+        for body in [
+            Body::Job(Arc::new(JobOrder { call: true, output: Watch::Text, ..order.clone() })),
+            Body::Job(Arc::new(order)),
+            Body::StatusAck(Box::new(StatusAck { worker: None, attempt: Some(attempt.clone()) })),
+            Body::StatusAck(Box::new(StatusAck { worker: ServerId::new("w"), attempt: Some(attempt) })),
+        ] {
+            let message = Message::plain(body);
+            let mut line = Vec::new();
+            encode(&message, &mut line);
+            let line = str::from_utf8(line.trim_ascii_end()).unwrap();
+            assert_eq!(read_at_worker(line), Some(message), "{line}");
+            assert_eq!(agrees(line.as_bytes()), Ok(true), "{line}");
+        }
+    }
+
+    #[test]
     fn what_is_wrong_or_rare_is_left_to_the_general_reader() {
         for line in [
             r#"{"TASK":"SUBMIT"}"#,
@@ -309,6 +386,8 @@ mod tests {
         for line in [
             r#"{"TASK":"SUBMIT","ID":"7","SERVICE":"a","PARAMS":[1,"\u12aF"],"KEY":"é","WAIT_MS":10,"OUTPUT":true}"#,
             r#"{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"1-2","ATTEMPT":10,"RESULT":"\\","RETRY":false}"#,
+            r#"{"TASK":"JOB","JOB_ID":"1","ATTEMPT":1,"SERVICE":"a","METHOD":"b","PARAMS":1,"TIMEOUT_MS":5}"#,
+            r#"{"STATUS":"ACK","WORKER_UUID":"w","JOB_ID":"1","ATTEMPT":1}"#,
         ] {
             let line = line.as_bytes();
             assert_eq!(agrees(line), Ok(true));
@@ -327,7 +406,7 @@ mod tests {
         let some = |texts: &'static str| proptest::sample::select(texts.split('|').collect::<Vec<_>>());
         let keys = some(
             "ID|SERVICE|METHOD|PARAMS|WAIT_MS|PRIORITY|KEY|TIMEOUT_MS|ATTEMPTS|DELAY_MS|OUTPUT|FOLLOW|HOPS|WORKER_UUID|\
-             JOB_ID|ATTEMPT|RESULT|RETRY|DETAIL|TASK|STATUS|RESPONSE|WAIT|x",
+             JOB_ID|ATTEMPT|RESULT|RETRY|DETAIL|CALL|BASE64|TASK|STATUS|RESPONSE|WAIT|x",
         );
         let texts = some(r#""w"|"a"|"a-b"|"a.b"|""|"é"|"\u200b"|"\n"|"1 2""#);
         let numbers = some(
@@ -349,6 +428,8 @@ mod tests {
                 r#"{"TASK":"CALL","SERVICE":"a","#,
                 r#"{"TASK":"SUBMIT","SERVICE":"a","#,
                 r#"{"STATUS":"OK","TASK":"JOB","#,
+                r#"{"STATUS":"ACK","JOB_ID":"1-2","#,
+                r#"{"TASK":"JOB","JOB_ID":"1-2","ATTEMPT":1,"SERVICE":"a","METHOD":"b","TIMEOUT_MS":5,"#,
                 r#"{"STATUS":"NOK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"1-2","ATTEMPT":3,"#,
             ]),
             members in proptest::collection::vec(member(), 1..5),

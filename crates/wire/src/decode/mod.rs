@@ -2,7 +2,7 @@
 //!
 //! The keys of a line tell what it is. Declared messages are then read as [`declare`](crate::declaration::declare) describes.
 //!
-//! - `jobs`: a fast reader for the two lines that a busy master receives most.
+//! - `jobs`: a fast reader for the lines that busy masters and workers receive most.
 //! - `request`: tasks. Invalid ones are answered by an error that names the field.
 //! - `envelope`, `older`: messages about loans from foreign masters of 2026/1 and 2025/2. Native masters use the envelopes of 2026/1,
 //!   too. No error is sent in reply.
@@ -94,7 +94,7 @@ pub(super) fn read_from(line: &[u8], worker: Option<&ServerId>) -> Result<(Messa
     })?;
     let mut rest = text;
     let id_of = |id: &str| worker.filter(|known| known.as_str() == id).cloned().or_else(|| ServerId::new(id));
-    match jobs::read(&mut rest, "", id_of).filter(|_| rest.is_empty()) {
+    match jobs::read(&mut rest, "", id_of).filter(|_| rest.is_empty()).or_else(|| jobs::read_at_worker(text)) {
         Some(message @ Message { body: Body::Submit(_) | Body::Call(_), .. }) => Ok((message, Shape::Plain)),
         Some(message) => Ok((message, Shape::Native)),
         None => read_generally(text, worker),

@@ -278,7 +278,7 @@ fn push_short<const N: usize>(out: &mut Vec<u8>, text: &str) {
     if length > 2 * N || out.capacity() - start < 2 * N + 2 || !both_ends::<N>(bytes, |byte| !is_special(byte)) {
         return push_any(out, text);
     }
-    out.extend((0..2 * N + 2).map(|_| b'"'));
+    out.extend_from_slice(&[b'"'; 66][..2 * N + 2]);
     let room = &mut out[start + 1..];
     room[..N].copy_from_slice(&bytes[..N]);
     room[length - N..length].copy_from_slice(&bytes[length - N..]);
