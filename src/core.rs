@@ -5,7 +5,7 @@ pub use mutirao_agree::{AgreementConfig, GroupStanding, HeldLease};
 #[doc(inline)]
 pub use mutirao_core::Node;
 #[doc(inline)]
-pub use mutirao_farm::{Lend, LoanConfig};
+pub use mutirao_loans::{Lend, LoanConfig};
 #[doc(inline)]
 pub use mutirao_machine::{
     Command, Config, ConfigError, FarmView, GroupWrite, Identity, Input, JobEnd, JobNumber, JobSpec, JobWrite, LinkId,

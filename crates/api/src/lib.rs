@@ -44,7 +44,7 @@ pub mod settings {
     #[doc(inline)]
     pub use mutirao_agree::AgreementConfig;
     #[doc(inline)]
-    pub use mutirao_farm::{Lend, LoanConfig};
+    pub use mutirao_loans::{Lend, LoanConfig};
     #[doc(inline)]
     pub use mutirao_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
     #[doc(inline)]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mutirao_agree::AgreementConfig;
-use mutirao_farm::LoanConfig;
+use mutirao_loans::LoanConfig;
 use mutirao_machine::{Config, Identity, StoredGroup};
 use mutirao_net as net;
 use mutirao_net::{

@@ -1,14 +1,12 @@
 //! The state machines of workers: a master's `farm`, the `worker` itself, `slots` that masters lend each other,
-//! `loans` of whole workers, the loans of generation 2026/2 (`course`), and `calls` of services.
+//! the loans of generation 2026/2 (`course`), and `calls` of services.
 //!
-//! It uses `machine` and `wire`, and knows no socket, clock, thread or source of randomness.
+//! It uses `loans`, `machine` and `wire`, and knows no socket, clock, thread or source of randomness.
 
 pub mod calls;
 pub mod course;
 pub mod farm;
-pub mod loans;
 pub mod slots;
 pub mod worker;
 
-pub use loans::{Lend, LoanConfig};
 pub use worker::AssignmentView;

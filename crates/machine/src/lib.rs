@@ -37,6 +37,9 @@ pub use worker_timing::lost_after;
 /// Up to this many masters, every peer and every member of a group gets regular heartbeats.
 pub const FEW_MASTERS: usize = 8;
 
+/// Maximum number of workers of one master. This is ten times what the largest classroom or office has.
+pub const MAX_WORKERS: usize = 20_000;
+
 /// The group that the library's `Member` names without ever founding it. It runs no jobs, so it gets no redirects.
 pub const MEMBERS_GROUP: &str = "members";
 

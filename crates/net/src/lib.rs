@@ -31,7 +31,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mutirao_agree::{AgreementConfig, GroupStanding};
-use mutirao_farm::LoanConfig;
+use mutirao_loans::LoanConfig;
 use mutirao_machine::{Config, ConfigError, FarmView, Identity, StoredGroup, StoredJob};
 use mutirao_store::Writer;
 use mutirao_wire::{DialectMemory, Event, LoadAnswer, NodeEntry};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use mutirao_agree::fleet::Session;
 use mutirao_core::{Core, CoreInput, CoreView, Startup};
-use mutirao_farm::LoanConfig;
 use mutirao_farm::course::Book;
+use mutirao_loans::LoanConfig;
 use mutirao_machine::{Config, Identity, Input, Lineage, QueueConfig, WorkerConfig};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::course::SUM_RANGE;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_agree::GroupStanding;
-use mutirao_farm::LoanConfig;
+use mutirao_loans::LoanConfig;
 use mutirao_machine::LoadConfig;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, GroupRole, MoveKind};

@@ -9,7 +9,7 @@ use mutirao_api::{Setup, StatePlace};
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::{Peer, Peers, Span, Supervisor};
 use mutirao_farm::slots::{Rule, SlotConfig};
-use mutirao_farm::{Lend, LoanConfig};
+use mutirao_loans::{Lend, LoanConfig};
 use mutirao_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
 use mutirao_mqtt::MqttOptions;
 use mutirao_net::{Certificates, Reporting, Security};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_farm::loans::{Asked, Candidate, Loans, Proposal, Unagreed};
 use mutirao_farm::slots::{Rule, Slots};
+use mutirao_loans::{Asked, Candidate, Loans, Proposal, Unagreed};
 use mutirao_machine::links::Reply;
 use mutirao_machine::{LinkId, Machine};
 use mutirao_sorted::SortedSet;
@@ -193,8 +193,8 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use mutirao_farm::loans::Saturation;
-    use mutirao_farm::loans::{Counts, LoanConfig, Loans, Notice};
+    use mutirao_loans::Saturation;
+    use mutirao_loans::{Counts, LoanConfig, Loans, Notice};
     use mutirao_machine::masters::Neighbour;
     use mutirao_machine::{Config, Effect, Identity, Input, Machine, Output};
     use mutirao_wire::{

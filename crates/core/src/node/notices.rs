@@ -2,8 +2,9 @@
 
 use mutirao_agree::group;
 use mutirao_farm::calls::CallKey;
-use mutirao_farm::loans::{Counts, Party, Unagreed};
-use mutirao_farm::{course, farm, loans, worker};
+use mutirao_farm::{course, farm, worker};
+use mutirao_loans as loans;
+use mutirao_loans::{Counts, Party, Unagreed};
 use mutirao_machine::attempts::Process;
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::Outcome;

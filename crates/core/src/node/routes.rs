@@ -1,6 +1,6 @@
 //! Passes each message to the handler of its task.
 
-use mutirao_farm::loans::Notice;
+use mutirao_loans::Notice;
 use mutirao_machine::links::Reply;
 use mutirao_machine::{Effect, LinkId, Machine};
 use mutirao_queue::history::search::Searches;

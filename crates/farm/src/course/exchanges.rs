@@ -10,7 +10,7 @@ use mutirao_wire::{Address, Body, Message};
 use uuid::Uuid;
 
 use super::{ANSWER_WITHIN, Asker, Course, Notice, SENDS, trace};
-use crate::loans::Token;
+use mutirao_loans::Token;
 
 pub(super) const POLICY: Policy = Policy { owner: LinkOwner::Course, shares: false, patience: Some(ANSWER_WITHIN) };
 

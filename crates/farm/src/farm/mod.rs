@@ -37,13 +37,11 @@ mod worker;
 use std::time::Duration;
 
 pub use machine::{Ended, Farm};
+use mutirao_machine::MAX_WORKERS;
 use mutirao_machine::attempts::{Loss, Process};
 use mutirao_machine::{LinkId, Outcome};
 use mutirao_wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
 pub use needs::{Demand, HAS, Outlook};
-
-/// Maximum number of workers of one master. This is ten times what the largest classroom or office has.
-pub(crate) const MAX_WORKERS: usize = 20_000;
 
 /// Maximum number of foreign workers without a connection and a job that are remembered for one host. Without this
 /// limit, a host could invent any number of names.

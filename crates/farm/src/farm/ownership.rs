@@ -17,7 +17,7 @@ use mutirao_wire::{
 use super::machine::Farm;
 use super::worker::{Call, Stage, Worker};
 use super::{Notice, WorkerKey};
-use crate::loans::Candidate;
+use mutirao_loans::Candidate;
 
 /// How long a foreign worker may take to accept a connection, to answer, and to finish what it is doing.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);

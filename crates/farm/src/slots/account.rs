@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use mutirao_loans::WholeLoan;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
 use mutirao_wire::favours::{Favours, MAX_TOTAL};
@@ -14,16 +15,6 @@ use mutirao_wire::time::Time;
 
 /// Maximum number of partners. If there are more, the idle one with the smallest totals is forgotten.
 const MAX_PARTNERS: usize = 4096;
-
-/// A worker that works for another master than its owner.
-#[derive(Clone, Copy, Debug)]
-pub struct WholeLoan<'a> {
-    /// The side of this master.
-    pub side: Side,
-    pub worker: &'a ServerId,
-    /// The other master, and its name.
-    pub partner: (&'a ServerId, &'a str),
-}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Tally {

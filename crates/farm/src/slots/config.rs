@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use mutirao_loans::{Lend, LoanConfig};
 use mutirao_wire::Address;
 use mutirao_wire::slots::Method;
-
-use crate::{Lend, LoanConfig};
 
 /// When a master borrows, and what it lends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

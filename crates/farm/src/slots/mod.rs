@@ -11,7 +11,7 @@
 //!
 //! The worker never leaves its owner and does not know whose job it runs. So a slot works for one master at a time, a
 //! worker never exceeds its slots, and the owner decides anew each time a slot becomes free. The job stays in the
-//! queue of the borrower. Whole workers are lent by [`crate::loans`].
+//! queue of the borrower. Whole workers are lent by the crate `loans`.
 //!
 //! A *partner* is the master at the other end of a link. A *guest* is an attempt of a partner on a worker of this
 //! master. A *neighbour* is a partner of another cluster, which is known only by a token (see [`Grant`]).
@@ -49,7 +49,7 @@ mod shortage;
 #[cfg(test)]
 mod tests;
 
-pub use account::{Account, WholeLoan};
+pub use account::Account;
 pub use borrower::Offer;
 pub use config::{Grant, Neighbour, Policy, Rule, SlotConfig};
 pub use lender::Spare;

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use mutirao_farm::LoanConfig;
+use mutirao_loans::LoanConfig;
 use mutirao_machine::{Config, LoadConfig};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::course::SUM_RANGE;

@@ -21,8 +21,8 @@ mod waits;
 use std::time::Duration;
 
 pub(super) use guests::Guests;
-use mutirao_farm::LoanConfig;
 use mutirao_farm::slots::{Grant, Neighbour, Policy, Rule, SlotConfig};
+use mutirao_loans::LoanConfig;
 use mutirao_machine::LoadConfig;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::SlotMessage;

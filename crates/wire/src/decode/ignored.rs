@@ -2,7 +2,7 @@
 
 use super::{Shape, cycle, envelope, is_answer, older};
 use crate::declaration::fields::Fields;
-use crate::framing::mistake;
+use crate::json_mistake;
 use crate::{Body, LoanAnswer, MAX_JSON_BYTES, Message, RequestId};
 
 const _: () = assert!(MAX_JSON_BYTES == 60 * 1024, "the words of this file say so");
@@ -10,7 +10,7 @@ const _: () = assert!(MAX_JSON_BYTES == 60 * 1024, "the words of this file say s
 /// What is wrong with a line that [`super::read`] ignores, and what was expected.
 pub(crate) fn why_ignored(line: &[u8]) -> &'static str {
     let Some((text, fields)) = fields_of(line) else {
-        return mistake::json_mistake(line).unwrap_or("it is no JSON object");
+        return json_mistake(line).unwrap_or("it is no JSON object");
     };
     // `envelope::read` and `older::read` also report a field that stands twice.
     if let Some(kind) = envelope::kind(&fields) {

@@ -32,7 +32,7 @@ use crate::classroom::version1;
 use crate::declaration::declare::Declared;
 use crate::declaration::fields::{Fields, NoFields};
 use crate::declaration::parts::{Fault, Manner, Parts};
-use crate::framing::mistake;
+use crate::json_mistake;
 
 /// What to do with a line that is no message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,7 +89,7 @@ pub(super) fn read(line: &[u8]) -> Result<(Message, Shape), Undecoded> {
 pub(super) fn read_from(line: &[u8], worker: Option<&ServerId>) -> Result<(Message, Shape), Undecoded> {
     // The JSON parser does not check the encoding of values that it skips, so check the whole line first.
     let text = str::from_utf8(line).map_err(|error| {
-        let cause = mistake::json_mistake(line).map(|cause| format!(": {cause}")).unwrap_or_default();
+        let cause = json_mistake(line).map(|cause| format!(": {cause}")).unwrap_or_default();
         refuse("", None, ErrorCode::BadJson, format!("the line is not UTF-8 at byte {}{cause}", error.valid_up_to()))
     })?;
     let mut rest = text;
@@ -146,7 +146,7 @@ fn read_fields(text: &str, fields: &Fields, worker: Option<&ServerId>) -> Result
 
 /// What is wrong with a line that is not JSON: the known cause, or else the parser's message.
 fn no_json(text: &str, error: &serde_json::Error) -> String {
-    match mistake::json_mistake(text.as_bytes()) {
+    match json_mistake(text.as_bytes()) {
         Some(cause) if text.contains('\n') => format!("this is not JSON at line {} of it: {cause}", error.line()),
         Some(cause) => format!("the line is not JSON at column {}: {cause}", error.column()),
         None => format!("the line is not JSON: {error}"),

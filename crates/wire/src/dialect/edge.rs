@@ -8,12 +8,12 @@ use crate::classroom::version1;
 use crate::course::{Envelope, VERSION};
 use crate::decode::{Shape, Undecoded, jobs, read_from, refusal, why_ignored, wrong_answer};
 use crate::encode::{encode, query};
-use crate::framing::line::{Framed, Lines, is_blank};
 use crate::time::Time;
 use crate::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
     MAX_QUOTE, Message, Piggyback, RequestId, ServerId, quote,
 };
+use mutirao_basics::line::{Framed, Lines, is_blank};
 
 /// The edge of one link: turns received bytes into messages, and messages into bytes to send.
 ///

@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{line, mistake};
 use crate::encode::Object;
 use crate::{Address, Datagram, Host, MAX_DATAGRAM_BYTES, MAX_QUOTE, MasterOffer, ServerId, quote};
+use mutirao_basics::{json_mistake, line};
 
 /// Why a datagram is ignored. Nobody answers it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -96,7 +96,7 @@ fn no_json(line: &[u8], from: SocketAddr) -> Undecodable {
         .into_iter()
         .find(|word| memchr::memmem::find(&text, word.as_bytes()).is_some());
     let Some(word) = word else { return Undecodable::Noise };
-    let cause = mistake::json_mistake(line).unwrap_or("it is no JSON object");
+    let cause = json_mistake(line).unwrap_or("it is no JSON object");
     Undecodable::Bad(format!("{word} from {from}: {cause}; the datagram is dropped"))
 }
 

@@ -1,7 +1,4 @@
 //! From bytes to lines and messages, and back: the session of a connection, and datagrams.
 
 pub(crate) mod datagram;
-pub(crate) mod documents;
-pub(crate) mod line;
-pub(crate) mod mistake;
 pub(crate) mod session;

@@ -12,8 +12,8 @@
 use std::time::Duration;
 
 use mutirao_farm::course::{Asker, Notice, Purpose, Record, Seat};
-use mutirao_farm::loans;
-use mutirao_farm::loans::Offer;
+use mutirao_loans as loans;
+use mutirao_loans::Offer;
 use mutirao_machine::{Effect, LinkId, Output};
 use mutirao_wire::course::{Loan, LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;

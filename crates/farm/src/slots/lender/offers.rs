@@ -5,6 +5,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use mutirao_loans::Lend;
 use mutirao_machine::LinkId;
 use mutirao_machine::room::Room;
 use mutirao_sorted::{SortedMap, SortedSet};
@@ -13,7 +14,6 @@ use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Needs, ServerId, ServiceOffer};
 
 use super::{Borrower, MAX_UNCONFIRMED};
-use crate::Lend;
 use crate::slots::links::Links;
 use crate::slots::{Notice, Rule, Slots};
 

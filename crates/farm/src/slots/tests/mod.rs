@@ -5,13 +5,13 @@ mod world;
 
 use std::time::Duration;
 
+use mutirao_loans::{Lend, LoanConfig};
 use mutirao_machine::{Machine, Outcome};
 use mutirao_wire::Json;
 use mutirao_wire::slots::{Hello, Method};
 use world::{State, TIMEOUT, World, hello, id, lane, policy};
 
 use super::{Grant, Lane, Policy, Rule, SlotConfig, Slots};
-use crate::{Lend, LoanConfig};
 
 const MOMENT: Duration = Duration::from_millis(100);
 const SECOND: Duration = Duration::from_secs(1);

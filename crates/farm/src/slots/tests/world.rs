@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use mutirao_loans::LoanConfig;
 use mutirao_machine::attempts::{Gate, Loss};
 use mutirao_machine::room::Room;
 use mutirao_machine::{Effect, LinkId, Machine, Outcome, Output};
@@ -12,7 +13,6 @@ use mutirao_wire::{
     Address, Attempt, Body, JobId, JobOrder, Json, Message, ServerId, ServiceName, ServiceOffer, Watch, decode, encode,
 };
 
-use crate::LoanConfig;
 use crate::slots::{Acquaintance, Candidate, Lane, Neighbour, Notice, Policy, SlotConfig, Slots, Spare, Waiting};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(6);

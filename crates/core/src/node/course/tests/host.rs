@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_farm::LoanConfig;
 use mutirao_farm::course::{BEAT, Book, Settings};
+use mutirao_loans::LoanConfig;
 use mutirao_machine as core;
 use mutirao_machine::{Config, Identity, Input, LinkId, LoadConfig, Outcome, Output, WorkerConfig};
 use mutirao_sorted::{SortedMap, SortedSet};
