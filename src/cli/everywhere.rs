@@ -9,6 +9,7 @@ use clap::Args;
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{Told, question};
+use mutirao_sorted::Order;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Body, ErrorCode, HelloAnswer};
 use serde_json::json;
@@ -84,7 +85,7 @@ pub(super) fn gather<T: Send>(
         }
     }
     if all.found.is_empty() {
-        all.away.sort_by_key(|error| (error.is_code(&ErrorCode::NotAMaster), !error.retry()));
+        all.away.order_by_key(|error| (error.is_code(&ErrorCode::NotAMaster), !error.retry()));
         return Err(all.away.remove(0));
     }
     // A worker that was named has only shown the way to the masters.

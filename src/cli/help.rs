@@ -7,6 +7,7 @@ use std::mem;
 use clap::{Args, Command, Subcommand};
 use clap_complete::Shell;
 use mutirao_command::ProgramName;
+use mutirao_sorted::Order;
 
 use super::node::options::RunArgs;
 use super::output::command_output::print;
@@ -89,7 +90,7 @@ fn options(name: ProgramName) -> Command {
 /// The commands that the help shows below this one, in its order.
 pub(super) fn shown(command: &Command) -> Vec<&Command> {
     let mut shown: Vec<&Command> = command.get_subcommands().filter(|command| !command.is_hide_set()).collect();
-    shown.sort_by_key(|command| command.get_display_order());
+    shown.order_by_key(|command| command.get_display_order());
     shown
 }
 

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, thread};
 
+use mutirao_sorted::Order;
+
 use super::{Key, Secret, SecretError};
 
 /// Time between two looks at the files. A change counts once two looks agree, since a file may be half written.
@@ -75,7 +77,7 @@ pub fn read_keys(path: &Path) -> Result<Vec<Key>, SecretError> {
     };
     // Hidden files belong to editors and to tools that copy.
     files.retain(|file| file.is_file() && file.file_name().is_some_and(|it| !it.as_encoded_bytes().starts_with(b".")));
-    files.sort();
+    files.order();
     for file in files {
         let key = Secret::read(&file).map(|secret| secret.current()).map_err(|error| match error {
             SecretError::File(..) => error,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mutirao_sorted::Order;
 use mutirao_wire::doctor::{FULL_BELOW, LOW_BELOW};
 use mutirao_wire::expiry::{CredentialKind, Lifetime, Urgency};
 use mutirao_wire::text::bytes_text;
@@ -154,7 +155,7 @@ fn lost_members(state: &State, missed_voters: &[String]) -> Vec<(Kind, String, C
     }
     let mut lost: Vec<&str> =
         state.workers.values().filter(|it| it.status == LOST).map(|it| it.name.as_str()).collect();
-    lost.sort_unstable();
+    lost.order();
     let (text, remedy) = match lost.len() {
         0 => return found,
         1 => (format!("Worker {} is lost", lost[0]), "Start it again. To see what happened"),

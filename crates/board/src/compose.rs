@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
 
 use super::collector::{MAX_LISTED, Report};
@@ -147,7 +147,7 @@ fn master(Known { entry, is_suspect }: &Known, report: Option<&Report>, now: Dur
 /// The partners that have slots of this master now come first, because the arrows between the farms need them.
 fn largest_favours(report: &Report) -> SortedMap<String, Favours> {
     let mut account: Vec<_> = report.favours.iter().collect();
-    account.sort_by_key(|it| Reverse((it.lent_slots > 0, it.exchanged())));
+    account.order_by_key(|it| Reverse((it.lent_slots > 0, it.exchanged())));
     let largest = account.into_iter().take(MAX_FAVOURS).map(|it| {
         let name = quote(&it.name, 64);
         let favours =

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::{DRAIN_PREFIX, EventKind, HistoryEntry, LoanView, ServerId, quote};
 
 use super::losses::Losses;
@@ -38,7 +38,7 @@ pub(super) struct Events {
 impl Events {
     /// Adds a page of a master's history. `now`: the time since 1970.
     pub(super) fn add(&mut self, master: &ServerId, mut entries: Vec<HistoryEntry>, now: Duration) {
-        entries.sort_by_key(|entry| entry.seq);
+        entries.order_by_key(|entry| entry.seq);
         let events = entries.iter().map(|entry| Event {
             time: now.saturating_sub(entry.age).as_secs(),
             master: key_of(master.as_str()),

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery};
 use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
 use mutirao_wire::fleet::{FleetQuery, ServiceView};
@@ -175,7 +175,7 @@ fn keys(prefix: &str, after: Option<String>) -> Body {
 /// The requests for the oldest waiting jobs. Services of which nothing runs come first.
 fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
     stats.services.retain(|service| service.waiting > 0 && stats.oldest >= Some(STUCK_AFTER));
-    stats.services.sort_by_key(|service| service.running);
+    stats.services.order_by_key(|service| service.running);
     stats.services.into_iter().filter_map(|service| ServiceName::new(service.name)).take(MAX_PROBED).map(|name| {
         let query = JobsQuery { list: true, status: Some(JobStatus::Queued), service: Some(name), after: None };
         Body::Jobs(Box::new(query))

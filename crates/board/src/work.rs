@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::fleet::{InstanceState, InstanceView, ServiceView};
 use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX};
 use mutirao_wire::{DEFAULT_QUEUE, JobCounts, Share, quote};
@@ -99,10 +99,10 @@ pub(super) fn add_jobs<'a>(state: &mut State, masters: impl Iterator<Item = &'a 
     }
     let mut batches: Vec<_> = batches.into_iter().collect();
     batches.retain(|(_, (age, batch))| batch.jobs.is_open() || (batch.jobs.failed > 0 && *age < RECENT));
-    batches.sort_by_key(|(_, (age, _))| *age);
+    batches.order_by_key(|(_, (age, _))| *age);
     state.batches = batches.into_iter().take(MAX_SHOWN).map(|(name, (_, batch))| (name, batch)).collect();
     let mut queues: Vec<_> = queues.into_iter().collect();
-    queues.sort_by_key(|(_, queue)| Reverse(queue.jobs.waiting));
+    queues.order_by_key(|(_, queue)| Reverse(queue.jobs.waiting));
     state.queues = queues.into_iter().take(MAX_SHOWN).collect();
 }
 

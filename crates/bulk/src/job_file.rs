@@ -1,13 +1,12 @@
 //! Reads and checks a file of jobs, one job at a time and in a limited amount of memory. The usual form is one JSON object
 //! on each line. Arrays and objects over several lines are also accepted if they are unambiguous.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, Read, Seek, Write};
 use std::time::Duration;
 
 use memchr::{memchr, memchr_iter};
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::Target;
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{
@@ -116,7 +115,7 @@ pub struct Reader<R> {
     /// Whether an error leaves no way to tell where the next job begins.
     is_lost: bool,
     /// The batches of the jobs so far, but only the first [`MAX_AFTER`].
-    pub batches: BTreeSet<ServiceName>,
+    pub batches: SortedSet<ServiceName>,
 }
 
 impl<R: Read> Reader<R> {
@@ -132,7 +131,7 @@ impl<R: Read> Reader<R> {
             array: None,
             is_in_long_line: false,
             is_lost: false,
-            batches: BTreeSet::new(),
+            batches: SortedSet::new(),
         }
     }
 

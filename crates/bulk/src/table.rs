@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::text::{printable, to_utf8};
 use mutirao_wire::{Address, JobRecord, Json};
 use uuid::Uuid;
@@ -50,7 +50,7 @@ pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
         *age = job.view.age.unwrap_or_default().min(*age);
         aged.push((*age, job));
     }
-    aged.sort_by_key(|(age, _)| Reverse(*age));
+    aged.order_by_key(|(age, _)| Reverse(*age));
     let mut first_of_run = SortedMap::new();
     let mut placed = Vec::new();
     for (nth, (_, job)) in aged.into_iter().enumerate() {
@@ -58,7 +58,7 @@ pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
         let first = if place.is_some() { *first_of_run.entry(run).or_insert(nth) } else { nth };
         placed.push(((first, place), job));
     }
-    placed.sort_by_key(|(order, _)| *order);
+    placed.order_by_key(|(order, _)| *order);
     placed.into_iter().map(|(_, job)| job).collect()
 }
 
@@ -89,7 +89,7 @@ impl Columns {
 
     fn names(&self) -> Vec<&str> {
         let mut names: Vec<_> = self.0.iter().map(|(name, first)| (first, name.as_str())).collect();
-        names.sort_unstable();
+        names.order();
         names.into_iter().map(|(_, name)| name).collect()
     }
 }

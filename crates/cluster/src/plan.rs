@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mutirao_command::values::Span;
+use mutirao_sorted::Order;
 use mutirao_wire::Address;
 
 /// Largest capacity of a master under the threshold rule. With fewer jobs, it gets a smaller one.
@@ -143,7 +144,7 @@ impl Plan {
             }
             plan.kills.push((kill.after, who));
         }
-        plan.kills.sort_by_key(|(after, _)| *after);
+        plan.kills.order_by_key(|(after, _)| *after);
         if let Some(base) = plan.base
             && (base == 0 || usize::from(base) + plan.masters - 1 > usize::from(u16::MAX))
         {

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use mutirao_sorted::Order;
 use mutirao_wire::{Address, Body, ErrorCode, MAX_QUOTE, json_mistake, quote};
 use serde::Deserialize;
 
@@ -143,7 +144,7 @@ impl Paging {
         show: impl FnOnce(Vec<T>) -> serde_json::Value,
     ) -> Response {
         entries.retain(|(key, _)| *key > self.after);
-        entries.sort_by(|one, other| one.0.cmp(&other.0));
+        entries.order_by(|one, other| one.0.cmp(&other.0));
         entries.dedup_by(|one, other| one.0 == other.0);
         let more = more || entries.len() > self.limit;
         entries.truncate(self.limit);

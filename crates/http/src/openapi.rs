@@ -1,7 +1,7 @@
 //! The OpenAPI 3.1 document. It follows from the table of routes, the declarations of the tasks, and
 //! `openapi/notes.toml`. A new task needs no note; a new route does. `.ci/openapi` compares the document with a node.
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::schema::{Form, TaskSchema, any_of, http_tasks};
 use mutirao_wire::{JobTask, Permission};
 use serde::Deserialize;
@@ -101,7 +101,7 @@ impl Builder<'_> {
             return;
         }
         // The first form is the one that people try first.
-        requests.sort_by_key(|(_, needs)| *needs == Permission::Admin);
+        requests.order_by_key(|(_, needs)| *needs == Permission::Admin);
         for (form, _) in &mut requests {
             // Only a line connection carries the output of jobs.
             form.fields.retain(|it| !matches!(it.key, "OUTPUT" | "BASE64") && !own.without.contains(&it.key.into()));

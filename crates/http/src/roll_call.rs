@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
+use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::{Address, Body, MAX_QUOTE, NodeEntry, Role, ServerId, Status, WorkerState, WorkerView, quote};
 use serde_json::{Value, json};
 
@@ -98,7 +98,7 @@ impl RollCall {
             workers = alive.map(|(key, _)| key).collect::<SortedSet<_>>().len() as u64;
         }
         // A worker that changes its master is away at one and alive at the other. The first entry of a key stays.
-        self.entries.sort_by_key(|(_, node)| node["status"] != "alive");
+        self.entries.order_by_key(|(_, node)| node["status"] != "alive");
         self.paging.respond(self.entries, self.complete_up_to.is_some(), |nodes| {
             json!({
                 "nodes": nodes,

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message, RequestId};
 
@@ -219,7 +219,7 @@ impl<P> Requests<P> {
     /// Any link has ended, or could not be opened. The event loop words a refusal alike on all systems.
     pub fn ended(&mut self, link: LinkId, reason: &str, now: Time) {
         let mut lost: Vec<_> = self.on_other_links.extract_if(.., |(on, ..)| *on == link).map(|it| it.1).collect();
-        lost.sort_by(|one, other| one.message.id.cmp(&other.message.id));
+        lost.order_by(|one, other| one.message.id.cmp(&other.message.id));
         for request in lost {
             self.fail(request, Unanswered::Failed, reason);
         }

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
+use mutirao_sorted::Order;
 use mutirao_wire::expiry::{Lifetime, Urgency};
 
 use crate::metrics::page::Page;
@@ -50,7 +51,7 @@ pub fn metrics(lifetimes: &[Lifetime]) -> String {
 pub fn most_urgent_of_each(mut all: Vec<Lifetime>) -> Vec<Lifetime> {
     let now = wall_clock().as_secs();
     let mut seen = HashSet::new();
-    all.sort_by_key(|it| (Reverse(it.urgency(now)), it.expires));
+    all.order_by_key(|it| (Reverse(it.urgency(now)), it.expires));
     all.retain(|it| seen.insert((it.holder.clone(), it.kind)));
     all
 }

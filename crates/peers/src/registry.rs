@@ -15,7 +15,7 @@ use mutirao_machine::links::LinkOwner;
 use mutirao_machine::masters::{Occupant, Sight, View};
 use mutirao_machine::rng::Rng;
 use mutirao_machine::{Config, LinkId, LogLevel, Machine, Outbox, Output, masters};
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{
     Address, EventKind, HeartbeatAnswer, Host, Learnt, NodeEntry, Permille, Presence, Role, Score, ServerId, Status,
@@ -470,7 +470,7 @@ impl Registry {
             Some(Neighbour { link, score, address: &peer.address, presence })
         });
         let mut found: Vec<Neighbour<'_>> = found.collect();
-        found.sort_by_key(|neighbour| (neighbour.score, neighbour.link));
+        found.order_by_key(|neighbour| (neighbour.score, neighbour.link));
         found.dedup_by(|one, other| one.presence.server_id == other.presence.server_id);
         found
     }

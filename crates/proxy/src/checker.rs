@@ -10,6 +10,7 @@ use std::time::Instant;
 use crossbeam_channel::Receiver;
 use mutirao_api::connection::resolve;
 use mutirao_net::blocking::{Stream, http, is_timeout};
+use mutirao_sorted::Order;
 use mutirao_wire::Address;
 use serde_json::Value;
 
@@ -86,7 +87,7 @@ fn ask(backend: &Arc<Backend>, socket: TcpStream, path: &str, checks: &Checks) -
 /// it connects only if there is a choice, and fails only if there is no address.
 fn locate(backend: &Backend, mut found: Vec<SocketAddr>, checks: &Checks) -> io::Result<Option<TcpStream>> {
     let current = backend.address();
-    found.sort_by_key(|it| (Some(*it) != current, it.is_ipv6()));
+    found.order_by_key(|it| (Some(*it) != current, it.is_ipv6()));
     let mut failure = io::Error::other("its name has no address");
     for socket in found.iter().filter(|_| checks.path.is_some() || found.len() > 1) {
         match TcpStream::connect_timeout(socket, checks.timeout) {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use mutirao_sorted::Order;
 use percent_encoding::percent_decode_str;
 
 use super::balance::Balancer;
@@ -60,7 +61,7 @@ pub(crate) enum NoBackend {
 impl Table {
     pub(super) fn new(forwarding: Forwarding, mut routes: Vec<Arc<Route>>, backends: Vec<Arc<Backend>>) -> Table {
         // A name is longer than the ending of any wildcard that matches it.
-        routes.sort_by_key(|it| Reverse((it.host.trim_start_matches('*').len(), it.path.len())));
+        routes.order_by_key(|it| Reverse((it.host.trim_start_matches('*').len(), it.path.len())));
         Table { forwarding, routes, backends }
     }
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use mutirao_agree::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_core::CoreInput;
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
 use serde_json::{Value, json};
@@ -302,7 +302,7 @@ impl Oracle for Fleet {
             missing.extend((listed != wanted).then(|| format!("{listed:?} are listed, but {wanted:?} run")));
         }
         let mut indexes: Vec<u32> = all.iter().map(|(_, it)| it.index).collect();
-        indexes.sort_unstable();
+        indexes.order();
         if !indexes.into_iter().eq(0..COPIES) || all.iter().any(|(_, it)| it.revision != all[0].1.revision) {
             missing.push(format!("these run: {all:?}"));
         }

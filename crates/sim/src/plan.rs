@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 
 use super::agreement::{self, AgreementPlan};
 use super::dice::Dice;
@@ -232,7 +232,7 @@ impl Plan {
         while let Some(next) = (0..self.masters).find(|new| joins(*new, &cluster)) {
             cluster.push(next);
         }
-        cluster.sort_unstable();
+        cluster.order();
         cluster
     }
 }

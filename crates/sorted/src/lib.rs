@@ -1,4 +1,4 @@
-//! An ordered map and an ordered set that are cheap to compile. Nothing else belongs here.
+//! An ordered map, an ordered set and a way to sort ([`Order`]) that are cheap to compile. Nothing else belongs here.
 //!
 //! [`SortedMap`] and [`SortedSet`] behave like `BTreeMap` and `BTreeSet`, in the same order, and have those of their
 //! methods that this project uses. The compiler generates about a hundred functions for each type of `BTreeMap`, and
@@ -12,6 +12,7 @@
 
 mod iterators;
 mod map;
+mod order;
 mod serial;
 mod set;
 #[cfg(test)]
@@ -19,4 +20,5 @@ mod tests;
 
 pub use iterators::{IntoIter, Iter, IterMut, Keys, Values, ValuesMut};
 pub use map::{Entry, SortedMap};
+pub use order::Order;
 pub use set::{IntoKeys, SortedSet};

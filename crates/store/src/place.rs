@@ -14,7 +14,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use mutirao_sorted::SortedSet;
+use mutirao_sorted::{Order, SortedSet};
 use uuid::Uuid;
 
 use super::identity::IDENTITY;
@@ -77,7 +77,7 @@ fn found(base: &Path, fits: impl Fn(&str) -> bool) -> Vec<PathBuf> {
         .map(|entry| entry.path())
         .filter(|path| holds_state(path))
         .collect();
-    paths.sort();
+    paths.order();
     let mut seen = SortedSet::new();
     paths.retain(|path| seen.insert(path.canonicalize().unwrap_or_else(|_| path.clone())));
     paths

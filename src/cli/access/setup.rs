@@ -9,7 +9,6 @@
 //! It only adds files. With `--renew`, those that it can make again move to `DIR/replaced-N` first; the secret, the CA
 //! and the configurations are never among them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,6 +20,7 @@ use mutirao_command::ProgramName;
 use mutirao_command::values::Advertise;
 use mutirao_net::Certificates;
 use mutirao_net::tls::server_name;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{Address, Host, Iso8601, literal};
 use rcgen::KeyPair;
 
@@ -92,13 +92,13 @@ const ROLES: [(Role, &str); 3] = [(Role::Master, "master"), (Role::Worker, "work
 
 struct Machine {
     address: Address,
-    roles: BTreeSet<Role>,
+    roles: SortedSet<Role>,
     /// Whether the command line names it.
     is_named: bool,
 }
 
 /// The machines of the cluster. The key is the name of the directory that holds the files for a machine.
-type Machines = BTreeMap<String, Machine>;
+type Machines = SortedMap<String, Machine>;
 
 /// Writes what is missing, and prints how to install it.
 pub(crate) fn run(args: &SetupArgs) -> u8 {
@@ -146,7 +146,7 @@ impl SetupArgs {
             let address = Address { host: host.clone(), port: port.unwrap_or(9101) };
             // `scp` would take a colon for the end of a host.
             let name = format!("mutirao-{host}").replace(':', "_");
-            let new = Machine { address: address.clone(), roles: BTreeSet::new(), is_named: true };
+            let new = Machine { address: address.clone(), roles: SortedSet::new(), is_named: true };
             let machine = machines.entry(name).or_insert(new);
             if port.is_some() && role == Role::Proxy {
                 Err(format!("--proxy {address}: expected no port; that is set in mutirao-proxy.env"))?;

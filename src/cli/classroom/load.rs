@@ -1,6 +1,5 @@
 //! `node tool load`: the options of the load tester, its report, and the comparison of two saved reports.
 
-use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,6 +9,7 @@ use mutirao_command::interrupts;
 use mutirao_command::values::Span;
 use mutirao_kit::load;
 use mutirao_kit::load::{Plan, Report, Request, Url};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::text;
 
 use crate::cli::{exit, path};
@@ -207,7 +207,7 @@ fn compare(before: &Path, after: &Path) -> Result<String, String> {
     row("requests/s", 1, &|run| Some(run.achieved_rate));
     row("unsent", 0, &|run| Some(run.unsent as f64));
     row("redirects", 0, &|run| Some(run.redirects.values().fold(0.0, |sum, count| sum + *count as f64)));
-    for class in before.errors.keys().chain(after.errors.keys()).collect::<BTreeSet<_>>() {
+    for class in before.errors.keys().chain(after.errors.keys()).collect::<SortedSet<_>>() {
         row(&format!("error: {class}"), 0, &|run| Some(run.errors.get(class).map_or(0.0, |count| *count as f64)));
     }
     Report::TIMES.iter().for_each(|it| row(&format!("service {it}, ms"), 3, &|run| run.service_ms.get(*it).copied()));

@@ -1,6 +1,5 @@
 //! `node member drain`, `resume` and `release`: decide about one worker or master.
 
-use std::collections::BTreeSet;
 use std::error::Error;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -9,6 +8,7 @@ use clap::{Args, Subcommand};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{Told, farm, question};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Address, Body, Control, ControlAction, ControlAnswer, LoanState, ServerId};
 
@@ -106,7 +106,7 @@ fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> Result<Option<
         let open = loans::pages(talk)?.1.loans.into_iter().filter(|it| it.status != LoanState::Ended);
         let lent =
             open.filter(|it| (it.out && names(&it.worker)) || (is_release && it.loan_id.as_str() == word.as_str()));
-        Ok(workers.map(|it| it.worker).chain(lent.map(|it| it.worker)).collect::<BTreeSet<_>>())
+        Ok(workers.map(|it| it.worker).chain(lent.map(|it| it.worker)).collect::<SortedSet<_>>())
     };
     // A token may allow the change but not the lists, and then the named master decides.
     let Ok(all) = gather(&to.join()?, matching) else { return Ok(None) };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{Told, question};
+use mutirao_sorted::Order;
 use mutirao_wire::Body;
 use mutirao_wire::favours::{Favours, TotalsAnswer, TotalsQuery};
 use mutirao_wire::text::one_line;
@@ -48,7 +49,7 @@ pub(super) fn listing(mut account: Vec<Favours>) -> String {
     if account.is_empty() {
         return "nothing lent or borrowed yet".to_owned();
     }
-    account.sort_by_key(|favours| Reverse(favours.exchanged()));
+    account.order_by_key(|favours| Reverse(favours.exchanged()));
     let line = |Favours { peer, name, lent, borrowed, .. }: &Favours| {
         let is_ambiguous = name.is_empty() || account.iter().any(|other| other.name == *name && other.peer != *peer);
         let who = if is_ambiguous { format!("{name} {}", peer.tag()) } else { name.clone() };

@@ -1,13 +1,12 @@
 //! The schedule, next run and last run of each timetable for `node schedule ls`: the records of the holders, checked
 //! against the ledger.
 
-use std::collections::BTreeMap;
-
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use mutirao_api::Client;
 use mutirao_api::ask::AskError;
 use mutirao_elect::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::Lease;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -26,7 +25,7 @@ pub(crate) struct Timetable {
 }
 
 /// Timetables by the names of their leases.
-pub(crate) type Timetables = BTreeMap<String, Timetable>;
+pub(crate) type Timetables = SortedMap<String, Timetable>;
 
 impl Timetable {
     fn new(lease: &Lease, schedule: ScheduleRecord, run: Option<RunRecord>) -> Timetable {

@@ -1,11 +1,11 @@
 //! `node history`: searches the ended jobs and past events of all masters.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{Told, question};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery, ServerId, ServiceName};
@@ -101,6 +101,6 @@ fn listing(all: &HistoryAnswer) -> CommandOutput {
     let text = if all.entries.is_empty() { "nothing found".to_owned() } else { lines.join("\n") };
     let missing = all.unreached.iter().map(|it| format!("not searched: {} at {}: {}", it.name, it.address, it.reason));
     let more = all.next.as_ref().map(|_| "there are older entries; raise --limit to see them".to_owned());
-    let err = BTreeSet::from_iter(missing.chain(more)).iter().map(|note| one_line(note) + "\n").collect();
+    let err = SortedSet::from_iter(missing.chain(more)).iter().map(|note| one_line(note) + "\n").collect();
     CommandOutput { err, ..CommandOutput::line(text, exit::OK) }
 }

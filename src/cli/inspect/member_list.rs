@@ -1,6 +1,5 @@
 //! `node member ls`: one table of all masters, each followed by its workers.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
@@ -8,6 +7,7 @@ use comfy_table::Color;
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{elect, farm};
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -120,7 +120,7 @@ fn follow(to: &ToArgs, scope: Scope, service: Option<&ServiceName>) -> u8 {
     };
     let look = || {
         let Gathered { found, .. } = scope.gather(to, |talk| view(talk, service))?;
-        Ok(merged(&found, service).into_iter().map(line).collect::<BTreeMap<_, _>>())
+        Ok(merged(&found, service).into_iter().map(line).collect::<SortedMap<_, _>>())
     };
     match look() {
         Ok(_) => unwritten(&nodes::watch(WATCH_INTERVAL, look), exit::OK),
@@ -144,7 +144,7 @@ fn merged(parts: &[Part<View>], service: Option<&ServiceName>) -> Vec<Member> {
         let master = masters.iter().find(|it| it.server_id == word || it.address.as_deref() == Some(word));
         master.map_or_else(|| word.to_owned(), |master| master.name.clone())
     };
-    let mut workers = BTreeMap::<&ServerId, Member>::new();
+    let mut workers = SortedMap::<&ServerId, Member>::new();
     for Part { name, answer, .. } in parts {
         let is_wanted = |worker: &&WorkerView| service.is_none_or(|service| worker.services.contains(service));
         for view in answer.workers.iter().filter(is_wanted) {
@@ -174,8 +174,8 @@ fn merged(parts: &[Part<View>], service: Option<&ServiceName>) -> Vec<Member> {
         }
     }
     let mut workers: Vec<Member> = workers.into_values().collect();
-    workers.sort_by(|one, other| one.name.cmp(&other.name));
-    masters.sort_by(|one, other| one.name.cmp(&other.name));
+    workers.order_by(|one, other| one.name.cmp(&other.name));
+    masters.order_by(|one, other| one.name.cmp(&other.name));
     let mut all = Vec::new();
     for master in masters {
         let farm = Some(master.name.clone());
@@ -190,7 +190,7 @@ fn merged(parts: &[Part<View>], service: Option<&ServiceName>) -> Vec<Member> {
 fn masters(parts: &[Part<View>], absent_ones: bool) -> Vec<Member> {
     let mut entries: Vec<&NodeEntry> = parts.iter().flat_map(|part| &part.answer.masters).collect();
     // The freshest entry of a master is its own.
-    entries.sort_by_key(|entry| entry.last_seen.unwrap_or(Duration::MAX));
+    entries.order_by_key(|entry| entry.last_seen.unwrap_or(Duration::MAX));
     let mut all = Vec::<Member>::new();
     for entry in entries.into_iter().filter(|entry| entry.role != Some(Role::Worker)) {
         let mut member = master(entry);

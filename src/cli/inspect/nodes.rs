@@ -1,6 +1,5 @@
 //! `node nodes` and `node resolve`: the registry of a master together with that master, for people and for scripts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::thread::sleep;
@@ -11,6 +10,7 @@ use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{Told, all_pages, question};
 use mutirao_proxy::discovery::instances;
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
 use serde_json::json;
@@ -85,9 +85,9 @@ pub(crate) fn resolve(ResolveArgs { name, request }: &ResolveArgs) -> u8 {
     output.print()
 }
 
-fn addresses(node: &mut Connection, name: &str) -> Result<BTreeSet<String>, AskError> {
+fn addresses(node: &mut Connection, name: &str) -> Result<SortedSet<String>, AskError> {
     let healthy = |entry: &NodeEntry| (entry.status == Status::Alive).then(|| entry.address.to_string());
-    let mut found = BTreeSet::new();
+    let mut found = SortedSet::new();
     if let Some(service) = ServiceName::new(name) {
         found.extend(instances(node, &service, &[], None)?.iter().map(|it| it.target.address.to_string()));
         // A connection speaks either HTTP or lines.
@@ -115,7 +115,7 @@ pub(super) fn entries(node: &mut Connection, service: Option<&ServiceName>) -> R
     let fits = service.is_none_or(|it| it.as_str() == "system" || own.services.iter().any(|offer| offer.name == *it));
     let mut all = Vec::from_iter(fits.then(|| NodeEntry::own(own)));
     all.extend(pages.into_iter().flat_map(|page| page.nodes));
-    all.sort_by(|one, other| one.address.cmp(&other.address));
+    all.order_by(|one, other| one.address.cmp(&other.address));
     Ok((lines, all))
 }
 
@@ -123,9 +123,9 @@ pub(super) fn entries(node: &mut Connection, service: Option<&ServiceName>) -> R
 /// cannot be written. A node that is no longer listed is printed as `REMOVED`.
 pub(super) fn watch<P: Display + Ord>(
     interval: Duration,
-    mut look: impl FnMut() -> Result<BTreeMap<(P, String), &'static str>, AskError>,
+    mut look: impl FnMut() -> Result<SortedMap<(P, String), &'static str>, AskError>,
 ) -> io::Error {
-    let (mut shown, mut is_failing) = (BTreeMap::new(), false);
+    let (mut shown, mut is_failing) = (SortedMap::new(), false);
     loop {
         match look() {
             Ok(current) => {

@@ -10,6 +10,7 @@ use indicatif::ProgressBar;
 use mutirao_api::masters::AWAY;
 use mutirao_api::question::Told;
 use mutirao_bulk::fields::parse_name;
+use mutirao_sorted::Order;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, BatchView, Body, JobCounts, JobRecord, JobStatus, ServiceName, WAITS_FOR_RETRY};
@@ -263,7 +264,7 @@ fn list(request: &RequestArgs) -> u8 {
         row
     };
     let table = |mut batches: Vec<BatchView>| {
-        batches.sort_by_key(|batch| std::cmp::Reverse(batch.age));
+        batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
         grid(&BATCHES, &batches.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
     };
     let batches = request.to.join().and_then(|talk| batch_jobs::views(&talk, None));

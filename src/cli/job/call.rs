@@ -7,6 +7,7 @@ use mutirao_api::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
 use mutirao_api::question::question;
 use mutirao_command::credentials;
 use mutirao_command::values::Span;
+use mutirao_sorted::Order;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
     Address, Body, Broadcast, BroadcastAnswer, Call, DEFAULT_CALL, Instance, Json, MAX_CALL, ServiceOffer,
@@ -172,7 +173,7 @@ fn offers(instances: &[Instance], form: Form) -> String {
     if rows.is_empty() {
         return "no service is offered here; start a worker or a master with --services DIR".to_owned();
     }
-    rows.sort();
+    rows.order();
     if rows.iter().any(|[.., version, description]| !version.is_empty() || !description.is_empty()) {
         return table::grid(&DESCRIBED_OFFERS, &rows, form.room()).join("\n");
     }

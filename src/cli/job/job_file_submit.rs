@@ -3,7 +3,6 @@
 //!
 //! The file is read twice, to check all of it and to send it. Neither needs more memory for a longer file.
 
-use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -20,6 +19,7 @@ use mutirao_bulk::pipeline::Pipeline;
 use mutirao_bulk::results::{Awaited, ResultsError, Tally, results, row, rows};
 use mutirao_bulk::shelf::Backlog;
 use mutirao_bulk::submitter::{Submitter, Verdict};
+use mutirao_sorted::SortedSet;
 use mutirao_wire::files::RESULT_IN_FILE;
 use mutirao_wire::text::{Decoder, printable};
 use mutirao_wire::time::age_text;
@@ -50,13 +50,13 @@ struct Survey {
     newer_option: Option<&'static str>,
     /// The first job of each service, and of each set of needs within it.
     firsts: Vec<Place>,
-    batches: BTreeSet<ServiceName>,
+    batches: SortedSet<ServiceName>,
 }
 
 /// Checks every line. Without `skip_bad` it stops at a line that is too long, which may have no end.
 fn check(text: impl Read, settings: &Settings<'_>, skip_bad: bool) -> io::Result<Survey> {
     let mut survey = Survey::default();
-    let mut kinds = BTreeSet::new();
+    let mut kinds = SortedSet::new();
     let mut reader = Reader::new(text);
     while (skip_bad || !reader.is_in_long_line)
         && let Some(checked) = reader.next_job(settings)?

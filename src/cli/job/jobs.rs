@@ -1,6 +1,5 @@
 //! `node job ls`: shows the number of jobs by status, or lists the jobs.
 
-use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use mutirao_api::failover::is_standby;
 use mutirao_api::question::{Told, each_page, each_page_of_jobs, question};
 use mutirao_bulk::fields::{parse_key, parse_name};
 use mutirao_bulk::inputs::quoted;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::text::{one_line, printable};
 use mutirao_wire::time::age_text;
@@ -236,7 +236,7 @@ pub(crate) fn each_page_of_records<E: From<AskError>>(
 
 /// The answer to JOBS with a page of records as its list, so that scripts find the same keys at any master.
 fn joined(counts: &str, records: &str, more: bool) -> Option<String> {
-    let records: BTreeMap<&str, &RawValue> = serde_json::from_str(records).ok()?;
+    let records: SortedMap<&str, &RawValue> = serde_json::from_str(records).ok()?;
     Some(format!("{},\"JOBS\":{},\"MORE\":{more}}}", counts.trim_end().strip_suffix('}')?, records.get("JOBS")?))
 }
 

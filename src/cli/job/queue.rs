@@ -1,6 +1,5 @@
 //! `node queue`: shows how the queues share the workers, and sets their weights and limits.
 
-use std::collections::BTreeMap;
 use std::error::Error;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::failover::is_standby;
 use mutirao_api::question::{Told, all_pages};
 use mutirao_bulk::fields::parse_name;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{
     Body, JobStatus, NamesQuery, QueueView, QueuesAnswer, RecordsQuery, SHARE_PREFIX, ServiceName, Share, literal,
 };
@@ -84,7 +84,7 @@ pub(super) fn unknown(name: &ServiceName) -> String {
 
 /// Each queue once, with the open jobs of all masters. Its weight and limit are those that the first master knows.
 fn summed(to: &ToArgs, parts: &[Part<Told<Vec<QueueView>>>]) -> Result<Vec<QueueView>, AskError> {
-    let mut all = BTreeMap::<&ServiceName, QueueView>::new();
+    let mut all = SortedMap::<&ServiceName, QueueView>::new();
     for queue in parts.iter().flat_map(|part| &part.answer.1) {
         let Some(known) = all.get_mut(&queue.name) else {
             all.insert(&queue.name, queue.clone());

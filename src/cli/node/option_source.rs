@@ -10,7 +10,6 @@
 //! timeout = "6s"
 //! ```
 
-use std::collections::BTreeSet;
 use std::env;
 use std::fs;
 use std::path::Path;
@@ -19,6 +18,7 @@ use clap::Args;
 use clap::error::{ContextKind, ContextValue};
 use mutirao_command::options::OptionError;
 use mutirao_command::values::Span;
+use mutirao_sorted::SortedSet;
 use mutirao_wire::text;
 use mutirao_wire::text::typographic_quote;
 use serde::Deserialize;
@@ -127,7 +127,7 @@ fn explain(
 ) -> String {
     let is_part = |c: char| c.is_ascii_lowercase() || c == '-';
     let named = error.split("--").skip(1).map(|rest| rest.split(|c| !is_part(c)).next().unwrap_or_default());
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     let mut places = Vec::new();
     for option in named.filter(|option| !option.is_empty()) {
         if !seen.insert(option) || is_typed(option, typed) {

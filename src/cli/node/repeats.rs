@@ -4,8 +4,9 @@
 //! Two messages are equal if they differ only in their time, in numbers, and in ids of jobs, loans and requests.
 //! Messages about a changed state are always shown. After such a change, messages about the same node are shown again.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+
+use mutirao_sorted::{Order, SortedMap};
 
 /// Time between two equal messages.
 const EVERY: Duration = Duration::from_secs(60);
@@ -20,7 +21,7 @@ const MOST: usize = 1000;
 #[derive(Debug, Default)]
 pub(crate) struct Repeats {
     /// Keyed by the message without its time and numbers.
-    shown: BTreeMap<String, Repeat>,
+    shown: SortedMap<String, Repeat>,
 }
 
 #[derive(Debug)]
@@ -60,7 +61,7 @@ impl Repeats {
             }
             !old
         });
-        lines.sort_unstable();
+        lines.order();
         lines
     }
 
@@ -78,7 +79,7 @@ impl Repeats {
             repeats
         });
         // Each line starts with its time.
-        lines.sort_unstable();
+        lines.order();
         lines
     }
 

@@ -16,6 +16,7 @@ use mutirao_api::{Setup, StartError, StatePlace};
 use mutirao_command::options::OptionError;
 use mutirao_net::inside::run_beside;
 use mutirao_net::{Launch, Listener, RunError, Stop, Tls, TlsError};
+use mutirao_sorted::Order;
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
 use mutirao_wire::{Address, literal};
@@ -228,7 +229,7 @@ fn explain(error: StateError, worker_name: Option<&str>) -> Failure {
 
 fn newest_first(dirs: &[PathBuf]) -> Vec<&Path> {
     let mut dirs: Vec<&Path> = dirs.iter().map(PathBuf::as_path).collect();
-    dirs.sort_by_key(|dir| store::age(dir).unwrap_or(Duration::MAX));
+    dirs.order_by_key(|dir| store::age(dir).unwrap_or(Duration::MAX));
     dirs
 }
 

@@ -1,10 +1,10 @@
 //! Formats a registry and events as lines of text or JSON.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mutirao_agree::GroupStanding;
 use mutirao_machine::{FarmView, Identity};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::{Event, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 use serde::ser::{Serialize, Serializer};
 
@@ -33,7 +33,7 @@ pub(crate) struct View {
 /// differences.
 #[derive(Debug, Default)]
 pub(crate) struct Sightings {
-    shown: BTreeMap<String, f64>,
+    shown: SortedMap<String, f64>,
 }
 
 impl Sightings {

@@ -3,7 +3,6 @@
 //! Only IP addresses and ports get from the registry into the file. So no registration can add configuration, and no name
 //! that fails to resolve can make the other program refuse the file.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -15,6 +14,7 @@ use clap::{Args, ValueEnum};
 use mutirao_command::interrupts::interrupts;
 use mutirao_command::values::Span;
 use mutirao_proxy::discovery::{Instance, instances};
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_store::disk;
 use mutirao_wire::{Address, ServiceName};
 use serde_json::json;
@@ -72,10 +72,10 @@ pub(crate) fn run(args: &ExportArgs) -> u8 {
     if args.interval.0.is_zero() {
         return exit::error(exit::USAGE, "--interval is 0; expected more");
     }
-    let mut export = Export { args, instances: Vec::new(), sockets: BTreeMap::new() };
+    let mut export = Export { args, instances: Vec::new(), sockets: SortedMap::new() };
     let outcome = match &args.output {
         None => export.section().map(|section| {
-            let backends: BTreeSet<_> = export.sockets.values().flatten().collect();
+            let backends = Vec::from_iter(SortedSet::from_iter(export.sockets.values().flatten()));
             Form::here(args.json).either(section.trim_end(), &json!({"BACKENDS": backends, "SECTION": section})).print()
         }),
         Some(file) if args.watch => export.watch(file).map(|()| exit::OK),
@@ -89,7 +89,7 @@ struct Export<'a> {
     args: &'a ExportArgs,
     instances: Vec<Instance>,
     /// `None` for a name that has never resolved.
-    sockets: BTreeMap<Address, Option<SocketAddr>>,
+    sockets: SortedMap<Address, Option<SocketAddr>>,
 }
 
 impl Export<'_> {
@@ -175,7 +175,7 @@ fn reload(command: &str) -> io::Result<()> {
     Err(io::Error::other(format!("it did not end within {} s", RELOAD_WITHIN.as_secs())))
 }
 
-fn section(program: Program, service: &ServiceName, servers: &BTreeSet<SocketAddr>) -> String {
+fn section(program: Program, service: &ServiceName, servers: &SortedSet<SocketAddr>) -> String {
     let mut lines = vec!["# Written by `node export`. Changes will be overwritten.".to_owned()];
     lines.extend(servers.is_empty().then(|| format!("# The registry lists no healthy server of {service}.")));
     match program {

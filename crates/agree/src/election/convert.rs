@@ -4,6 +4,7 @@
 //! crate needs only its size and the content of voter changes. So the data of an entry is a constant of about the right
 //! length.
 
+use mutirao_sorted::Order;
 use mutirao_wire::{
     Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Command, Elect, ElectKind, ElectVote, Envelope, LedgerEntry,
     LedgerItem, NewMember, RaftId, SnapshotHead, VoterChange, VoterSets,
@@ -127,7 +128,7 @@ pub(super) fn conf_state_of(sets: &VoterSets) -> ConfState {
 pub(super) fn sets_of(state: &ConfState) -> VoterSets {
     let ascending = |numbers: &[u64]| {
         let mut ids: Vec<RaftId> = numbers.iter().map(|id| RaftId(*id)).collect();
-        ids.sort_unstable();
+        ids.order();
         ids
     };
     VoterSets {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mutirao_machine::rng::Rng;
 use mutirao_machine::{GroupWrite, StoredGroup};
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Command, Elect, ElectKind, Envelope, GroupId, GroupRole,
@@ -737,7 +737,7 @@ impl Engine {
     }
 
     fn peer_messages(&self, mut messages: Vec<Message>) -> Vec<Outgoing> {
-        messages.sort_by_key(|message| message.to);
+        messages.order_by_key(|message| message.to);
         let find = |index: u64, term: u64| self.raw.store().get(index).filter(|entry| entry.term == term).cloned();
         let peer_message = |message: Message| {
             let to = RaftId(message.to);

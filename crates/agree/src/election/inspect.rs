@@ -1,5 +1,6 @@
 //! Read access to the state of an engine, and its invariants.
 
+use mutirao_sorted::Order;
 use mutirao_wire::{LedgerEntry, RaftId};
 use raft::StateRole;
 
@@ -59,7 +60,7 @@ impl Engine {
         let others = self.raw.raft.prs().iter().filter(|(id, _)| **id != self.me.0);
         let member = |id, matched| MemberProgress { id, matched, heard: self.is_heard(id) };
         let mut members: Vec<_> = others.map(|(id, progress)| member(RaftId(*id), progress.matched)).collect();
-        members.sort_by_key(|member| member.id);
+        members.order_by_key(|member| member.id);
         members
     }
 

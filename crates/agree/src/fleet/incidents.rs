@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::fleet::{FleetSync, InstanceReport};
 use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
@@ -74,7 +74,7 @@ impl Incidents {
         self.looked = Some((ledger.index(), now + LOOK_EVERY));
         self.look_at_records(ledger, leads);
         let mut seats: Vec<Seat> = ledger.seats().collect();
-        seats.sort_by_key(|seat| seat.grant);
+        seats.order_by_key(|seat| seat.grant);
         let fences: SortedSet<u64> = seats.iter().map(|seat| seat.fence).collect();
         self.restarts.retain(|fence, _| !is_new_term && fences.contains(fence));
         let newest: SortedMap<_, _> = seats.iter().map(|seat| ((&seat.service, seat.index), seat)).collect();

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::fleet::LogLine;
 use mutirao_wire::{ServiceName, literal};
 
@@ -96,7 +96,7 @@ impl Log {
         for Stream { lines, .. } in self.streams.values() {
             next.extend(lines.range(lines.partition_point(|kept| kept.position <= position)..).take(room / FRAME + 1));
         }
-        next.sort_by_key(|kept| kept.position);
+        next.order_by_key(|kept| kept.position);
         let fitting = next.iter().take_while(|kept| room.checked_sub(kept.size).map(|rest| room = rest).is_some());
         let count = fitting.count();
         let through = next[..count].last().map_or(self.last, |kept| kept.position);

@@ -13,6 +13,7 @@
 
 use std::time::Duration;
 
+use mutirao_sorted::Order;
 use mutirao_wire::fleet::{InstanceState, ServiceRecord};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, ServiceName};
@@ -181,7 +182,7 @@ impl<'a, 'p> Planner<'a, 'p> {
             return !empty.is_empty();
         }
         // The indexes that are kept for a worker come first, so that no other takes their place.
-        empty.sort_by_key(|(_, holder)| holder.is_none());
+        empty.order_by_key(|(_, holder)| holder.is_none());
         let wish = self.wish(None, false);
         let mut has_granted = false;
         for (index, holder) in empty {

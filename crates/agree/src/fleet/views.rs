@@ -1,5 +1,6 @@
 //! What a leader tells users about the services: why each instance is in its state.
 
+use mutirao_sorted::Order;
 use mutirao_wire::fleet::{
     FleetAnswer, FleetQuery, InstanceReport, InstanceState, InstanceView, ServiceRecord, ServiceView,
 };
@@ -35,7 +36,7 @@ impl Scheduler {
                 }
                 instances.push(literal!(InstanceView { index, revision, worker: None, report }));
             }
-            instances.sort_by_key(|instance| (instance.index, instance.report.fence));
+            instances.order_by_key(|instance| (instance.index, instance.report.fence));
             let is_good = |it: &InstanceView| it.report.state == InstanceState::Ready && it.revision == revision;
             let counts = [instances.len(), ledger.services().ready(name).len()];
             let settled =

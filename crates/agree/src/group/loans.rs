@@ -6,6 +6,7 @@
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_machine::masters::View;
+use mutirao_sorted::Order;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Adoption, Body, Command, ErrorCode, LentWorker, LoanAction, LoanDone, LoanId, LoanRecord, Orphan,
@@ -105,7 +106,7 @@ fn spread(orphans: &[&Orphan], host: &ServerId, ledger: &Ledger, view: &View, ow
             Some((pending, workers.saturating_sub(orphans), &member.server_id))
         })
         .collect();
-    masters.sort_by_key(|(.., id)| *id);
+    masters.order_by_key(|(.., id)| *id);
     masters.dedup_by_key(|(.., id)| *id);
     let mut adoptions = Vec::new();
     for orphan in orphans {

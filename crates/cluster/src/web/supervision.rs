@@ -13,6 +13,7 @@ use mutirao_api::connection::Connection;
 use mutirao_command::exit;
 use mutirao_command::interrupts::interrupts;
 use mutirao_net::Listener;
+use mutirao_sorted::Order;
 use mutirao_wire::Address;
 use serde_json::{Value, json};
 
@@ -88,7 +89,7 @@ impl Cluster<'_> {
         let spare = usize::from(self.options.nodes) + 1;
         let mut order: Vec<usize> = (1..spare).collect();
         // Broken servers go first, so that another attempt with a bad release costs no further server.
-        order.sort_by_key(|index| self.members[*index].is_healthy());
+        order.order_by_key(|index| self.members[*index].is_healthy());
         for index in order {
             let status = self.status()?;
             if (1..self.members.len()).filter(|other| self.is_active(*other, &status)).eq([index]) {

@@ -2,6 +2,7 @@
 
 use mutirao_machine::links::Reply;
 use mutirao_queue::copies::Copies;
+use mutirao_sorted::Order;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, CopyRequest, ErrorAnswer, ErrorCode, JobRef, ServerId, Submit};
 
@@ -16,7 +17,7 @@ impl Copier<'_> {
         let mut found: Vec<_> = masters.map(|it| (it.presence.server_id.clone(), it.address.clone())).collect();
         // A drained master is about to go, and another machine has another disk.
         // Taking the next id spreads the copies over all masters.
-        found.sort_by_key(|(id, address)| {
+        found.order_by_key(|(id, address)| {
             (self.marks.has_master(id), address.host == own.host, id < own_id, id.clone())
         });
         let new = || Box::new(Copies::new(own_id.clone(), &self.own.config, self.queue, now));

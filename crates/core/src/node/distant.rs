@@ -5,6 +5,7 @@
 use mutirao_farm::calls::{CallKey, Candidate, Place};
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Outcome, Policy, Unanswered};
+use mutirao_sorted::Order;
 use mutirao_wire::gossip::Profile;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Call, ErrorAnswer, ErrorCode, ServerId, Status};
@@ -34,7 +35,7 @@ impl Caller<'_> {
         let in_service = masters.filter(|master| !self.marks.has_master(master));
         let mut offering: Vec<_> = in_service.filter_map(|master| Some((master, members.distant(master)?))).collect();
         offering.retain(|(_, profile)| profile.services.contains(&call.service));
-        offering.sort_by_key(|(_, profile)| profile.load.cpu);
+        offering.order_by_key(|(_, profile)| profile.load.cpu);
         let candidate = |(master, profile): (&ServerId, &Profile)| Candidate {
             server_id: master.clone(),
             at: Place::Distant(Box::new(profile.address.clone())),

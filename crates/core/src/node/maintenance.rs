@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use mutirao_machine::LogLevel;
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Durability, ServerId, Status};
 
@@ -132,7 +132,7 @@ impl Operator<'_> {
                 self.farm.send_to_owner(&worker, &owner, epoch, address, now);
             }
         }
-        hosts.sort();
+        hosts.order();
         for worker in own {
             let (tries, last) = self.maintenance.sent.get(&worker).map_or((0, None), |it| (it.0, Some(it.1)));
             if tries >= TRIES || last.is_some_and(|last| now < last + AGAIN) {

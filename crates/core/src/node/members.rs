@@ -6,7 +6,7 @@
 use mutirao_machine::{FEW_MASTERS, LinkId};
 use mutirao_peers::gossip::Member;
 use mutirao_peers::peer::Hearsay;
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
@@ -70,14 +70,14 @@ impl<'a> Members<'a> {
         let mut taken: SortedSet<&Address> = rows().map(|row| &row.address).collect();
         taken.insert(&gossip.own().profile.address);
         let mut added: Vec<&Member> = self.other_members().filter(|it| !called.contains(&it.server_id)).collect();
-        added.sort_by_key(|member| (!member.state.is_live(), now.since(member.since)));
+        added.order_by_key(|member| (!member.state.is_live(), now.since(member.since)));
         added.retain(|member| taken.insert(&member.profile.address));
         entries.retain(|row| {
             let is_it = |it: &&Member| it.profile.address == row.address || it.server_id.as_str() == row.key;
             row.status != Status::Unknown || !added.iter().any(is_it)
         });
         entries.extend(added.into_iter().map(|member| self.entry_of(member, now)));
-        entries.sort_by(|one, other| one.key.cmp(&other.key));
+        entries.order_by(|one, other| one.key.cmp(&other.key));
         for entry in entries.iter_mut().filter(|it| it.server_id.as_ref().is_some_and(|id| self.marks.has_master(id))) {
             // Without a score, no client is sent there.
             (entry.score, entry.reason) = (None, format!("{DRAINED}; {}", entry.reason));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_loans::{MAX_NEEDS, Need, Saturation};
-use mutirao_sorted::SortedSet;
+use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
 
@@ -73,9 +73,9 @@ impl Demand<'_> {
         let mut waiting =
             self.queue.waiting_services(|pair| self.farm.is_helped_by_loans(&demand_of(self.queue, pair)));
         if waiting.len() > MAX_NEEDS {
-            waiting.sort_by(|(one, few), (other, many)| many.cmp(few).then_with(|| one.cmp(other)));
+            waiting.order_by(|(one, few), (other, many)| many.cmp(few).then_with(|| one.cmp(other)));
             waiting.truncate(MAX_NEEDS);
-            waiting.sort();
+            waiting.order();
         }
         let mut stranded: SortedSet<&ServiceName> = waiting.iter().map(|(service, _)| service).collect();
         for service in self.farm.own_services() {

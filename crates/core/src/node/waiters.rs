@@ -4,7 +4,7 @@ use mutirao_machine::links::Reply;
 use mutirao_machine::pages::Pages;
 use mutirao_machine::timeline::Timeline;
 use mutirao_machine::{JobNumber, LinkId, Machine, Outbox};
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobTask, Watch};
 
@@ -246,11 +246,11 @@ impl Machine for Waiters {
             assert_eq!(self.count, all().count());
             assert_eq!(self.watching, all().filter(|(_, waiter)| waiter.output.is_wanted()).count());
             let mut waits: Vec<_> = all().map(|(number, waiter)| (waiter.reply.link, number)).collect();
-            waits.sort_unstable();
+            waits.order();
             waits.dedup();
             let listed = self.by_link.iter().flat_map(|(link, jobs)| jobs.iter().map(|number| (*link, *number)));
             let mut listed: Vec<_> = listed.collect();
-            listed.sort_unstable();
+            listed.order();
             assert_eq!(waits, listed, "each wait is listed at its link");
             for (at, number) in self.agenda.iter() {
                 assert!(self.of(*number).any(|waiter| waiter.until.end() == *at), "each timeout belongs to a client");

@@ -5,7 +5,7 @@
 
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Broadcast, BroadcastAnswer, BroadcastResult, ErrorAnswer, ErrorCode, Json, MAX_LINE_BYTES, ServerId, quote,
@@ -152,7 +152,7 @@ impl Calls {
     fn answer_broadcasts(&mut self) {
         for Gathering { reply, mut answer, .. } in self.broadcasts.extract_if(.., |it| it.parts.is_empty()) {
             let Some(reply) = reply else { continue };
-            answer.results.sort_by(|one, other| one.server_id.cmp(&other.server_id));
+            answer.results.order_by(|one, other| one.server_id.cmp(&other.server_id));
             self.out.answer(reply, Body::BroadcastAnswer(Box::new(answer)));
         }
     }

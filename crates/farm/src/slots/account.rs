@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use mutirao_loans::WholeLoan;
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::ServerId;
 use mutirao_wire::favours::{Favours, MAX_TOTAL};
 use mutirao_wire::slots::Side;
@@ -68,7 +68,7 @@ pub struct Account {
 impl Account {
     /// Continues with the totals of the last run. No slot is in use.
     pub fn restored(mut stored: Vec<Favours>) -> Account {
-        stored.sort_by_key(|favours| Reverse(favours.exchanged()));
+        stored.order_by_key(|favours| Reverse(favours.exchanged()));
         let idle = |total| Tally { total, slots: 0 };
         let rows = stored.into_iter().take(MAX_PARTNERS).map(|Favours { peer, name, lent, borrowed, .. }| {
             (peer, Row { name, since: Time::ZERO, lent: idle(lent), borrowed: idle(borrowed) })

@@ -24,6 +24,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use mutirao_sorted::Order;
 use serde::Serialize;
 use serde_json::Value;
 use uuid::Uuid;
@@ -236,7 +237,7 @@ impl Checked {
         steps: Vec<Step>,
         took: Duration,
     ) -> Checked {
-        findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
+        findings.order_by_key(|finding| std::cmp::Reverse(finding.verdict));
         let verdict = findings.first().map_or(Verdict::Passed, |finding| finding.verdict);
         Checked { case, verdict, findings, ended_by, steps, took }
     }
@@ -304,7 +305,7 @@ impl Run {
         let mut steps = self.log.take();
         if !self.is_waiting("S4") {
             steps.extend(self.reports.take());
-            steps.sort_by_key(|step| step.at);
+            steps.order_by_key(|step| step.at);
         }
         let is_line =
             |step: &&Step| step.event == Event::Received && matches!(step.channel.way, Way::Dialled | Way::Accepted);

@@ -2,6 +2,8 @@
 //!
 //! A line ends by itself, and works with the netcats of OpenBSD, macOS and nmap and with the traditional one.
 
+use mutirao_sorted::Order;
+
 use super::dialect::kind;
 use crate::socket::{Channel, Event, Step, Way};
 
@@ -61,7 +63,7 @@ pub(super) fn line(steps: &[Step]) -> Option<String> {
         |step: &&Step| dials && ["help", "rejected"].contains(&kind(&step.text.parse().unwrap_or_default()));
     let heard: Vec<&Step> = steps.iter().filter(listens).filter(matters).filter(|step| !is_routine(step)).collect();
     let mut jobs: Vec<String> = heard.iter().map(|step| listener(&heard, step.channel)).collect();
-    jobs.sort();
+    jobs.order();
     jobs.dedup();
     // The writes of each connection, with their times in tenths of a second.
     let mut talks: Vec<(Channel, Vec<(u128, &str)>)> = Vec::new();

@@ -5,6 +5,7 @@
 use std::sync::LazyLock;
 
 use clap::ValueEnum;
+use mutirao_sorted::Order;
 use mutirao_wire::text::printable;
 use serde_json::{Value, json};
 
@@ -100,9 +101,9 @@ fn excerpt(steps: &[Step], marked: Option<usize>) -> Vec<usize> {
             sorts.push(sort);
         }
     }
-    shown.sort_by_key(|at| at.abs_diff(centre));
+    shown.order_by_key(|at| at.abs_diff(centre));
     shown.truncate(SHOWN_STEPS);
-    shown.sort_unstable();
+    shown.order();
     shown
 }
 

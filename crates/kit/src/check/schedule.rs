@@ -8,6 +8,8 @@
 use std::collections::VecDeque;
 use std::thread::sleep;
 
+use mutirao_sorted::Order;
+
 use super::*;
 
 /// A case that waits, and the cases or groups that may run meanwhile.
@@ -92,12 +94,12 @@ impl Run {
         self.schedule.listener = Some(Box::new(tell));
         let mut queue = cases.to_vec();
         if self.generation() == Generation::G2026_2 && self.options.role != Some(Role::Worker) {
-            queue.sort_by_key(|case| FIRST.split(' ').position(|id| id == case.id).unwrap_or(usize::MAX));
+            queue.order_by_key(|case| FIRST.split(' ').position(|id| id == case.id).unwrap_or(usize::MAX));
         }
         self.schedule.queue.replace(queue.into());
         while self.check_queued(0) {}
         let mut results = self.schedule.done.take();
-        results.sort_by_key(|result| cases.iter().position(|case| std::ptr::eq(*case, result.case)));
+        results.order_by_key(|result| cases.iter().position(|case| std::ptr::eq(*case, result.case)));
         results
     }
 
@@ -147,13 +149,13 @@ impl Run {
         alone.extend(queue.iter().filter(|case| names(list, case)).map(|case| case.id));
         self.schedule.shared.borrow_mut().retain(|id| !alone.contains(id));
         let place = |case: &Case| cases().position(|other| std::ptr::eq(case, other));
-        queue.make_contiguous().sort_by_key(|case| place(case).filter(|_| alone.contains(&case.id)));
+        queue.make_contiguous().order_by_key(|case| place(case).filter(|_| alone.contains(&case.id)));
     }
 
     /// Moves the waiting cases of this list to the front, unless they have to run alone.
     pub(super) fn prefer(&self, list: &str) {
         let is_preferred = |case: &Case| names(list, case) && !self.schedule.alone.borrow().contains(&case.id);
-        self.schedule.queue.borrow_mut().make_contiguous().sort_by_key(|case| !is_preferred(case));
+        self.schedule.queue.borrow_mut().make_contiguous().order_by_key(|case| !is_preferred(case));
     }
 
     /// Whether a case with this id has yet to begin.

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_machine::LogLevel;
-use mutirao_sorted::SortedSet;
+use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{
     Epoch, EventKind, LoanAnswer, LoanForm, LoanId, LoanRequest, LoanState, LoanView, MAX_QUOTE, MAX_WORKERS_NEEDED,
@@ -258,7 +258,7 @@ impl Loans {
         }
         let more = of_many && (fresh == 0 || fresh > MAX_ROUND);
         let rank = |one: &Neighbour| (self.borrower.passed.contains(&one.peer), one.score);
-        queue.sort_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| a.peer.cmp(&b.peer)));
+        queue.order_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| a.peer.cmp(&b.peer)));
         queue.truncate(MAX_ROUND);
         self.borrower.round = Some(Round { queue: queue.into(), of_many, more, ask: None, got: 0 });
         self.ask_next(now);

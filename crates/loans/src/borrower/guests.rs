@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::SortedSet;
+use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Epoch, EventKind, LoanAction, LoanDone, LoanId, LoanState, LoanView, MAX_NAME_BYTES, MAX_WORKERS_NEEDED,
@@ -293,7 +293,7 @@ impl Loans {
         let asks = |visit: &Visit| visit.renewing.is_none_or(|token| late.contains(&token));
         let mut all: Vec<_> =
             guests.filter(|(_, it)| asks(it)).map(|(worker, it)| (it.renew, worker.clone())).collect();
-        all.sort();
+        all.order();
         for token in late {
             if self.borrower.renewing.remove(&token).is_some() {
                 self.ctx.out.notice(Notice::Drop { token });

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, ServiceName};
 
@@ -102,7 +102,7 @@ impl Loans {
         }
         let free = |visit: &Visit| visit.stage == Stage::Active && !self.borrower.has_to_stay(visit, now);
         let mut all: Vec<_> = self.borrower.guests.iter().filter(|(_, visit)| free(visit)).collect();
-        all.sort_by_key(|(worker, visit)| std::cmp::Reverse((visit.since, *worker)));
+        all.order_by_key(|(worker, visit)| std::cmp::Reverse((visit.since, *worker)));
         // For each job that none of this master's workers can run, keep one guest that can, the newest first.
         let mut stranded: SortedMap<&ServiceName, u64> = self.borrower.load.stranded().collect();
         let mut kept = |visit: &Visit| {

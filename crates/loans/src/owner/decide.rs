@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mutirao_sorted::Order;
 use mutirao_wire::{LoanRequest, MAX_WORKERS_NEEDED, ServiceName};
 
 use super::fairness::{Rival, hand};
@@ -135,7 +136,7 @@ pub(super) fn decide(facts: &Facts<'_>, request: &LoanRequest, candidates: Vec<C
         return no("refused", false, facts.full.to_owned());
     }
     // Prefer native workers, because they keep to leases and come home by themselves.
-    fit.sort_by(|a, b| b.native.cmp(&a.native).then_with(|| a.worker.cmp(&b.worker)));
+    fit.order_by(|a, b| b.native.cmp(&a.native).then_with(|| a.worker.cmp(&b.worker)));
     let needed = request.needed.clamp(1, MAX_WORKERS_NEEDED) as usize;
     let serves = |rival: &&Rival| fit.iter().any(|one| obstacle(one, &rival.services).is_none());
     let rivals: Vec<Rival> = facts.rivals.iter().filter(serves).cloned().collect();

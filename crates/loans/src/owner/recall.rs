@@ -1,6 +1,6 @@
 //! Recalls workers: when their owner is saturated itself, when it is another borrower's turn, or for an operator.
 
-use mutirao_sorted::SortedSet;
+use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, LoanAction, ServerId, ServiceName};
 
@@ -42,7 +42,7 @@ impl Loans {
         let all = self.owner.lent.iter().filter(|(_, loan)| loan.is_running() && load.is_for(&loan.services));
         // Strangers do not understand recalls. Their workers can only be called back before they have left.
         let mut all: Vec<_> = all.filter(|(_, loan)| loan.renewal == Renewal::Lease || loan.here).collect();
-        all.sort_by_key(|(_, loan)| loan.since);
+        all.order_by_key(|(_, loan)| loan.since);
         all.into_iter().map(|(worker, _)| worker.clone()).collect()
     }
 

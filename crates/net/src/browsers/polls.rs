@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use mutirao_core::CoreInput;
 use mutirao_http::{Polled, Registration, Response};
 use mutirao_machine::LinkId;
+use mutirao_sorted::Order;
 use mutirao_wire::gossip::WebServer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, Permille};
@@ -92,7 +93,7 @@ fn choose(address: &Address, from: Option<IpAddr>, mut found: Vec<SocketAddr>) -
     let is_here = |ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok();
     let fits = |ip: IpAddr| from.is_none_or(|from| from == ip || (from.is_loopback() && is_here(ip)));
     // Many servers do not listen on IPv6.
-    found.sort_by_key(SocketAddr::is_ipv6);
+    found.order_by_key(SocketAddr::is_ipv6);
     found.iter().copied().find(|socket| fits(socket.ip().to_canonical())).ok_or_else(|| {
         let why = if found.is_empty() { "cannot be looked up" } else { "is not the machine that sent this request" };
         let detail = format!("{} {why}; a server may register only itself, unless it has an admin token", address.host);

@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_core::Predecessor;
-use mutirao_sorted::SortedSet;
+use mutirao_sorted::{Order, SortedSet};
 use mutirao_store::files::{FileStore, check_room};
 use mutirao_wire::files::{
     AFTER_FILE, AFTER_VERSION_FILE, EXECUTABLES, LEFT_BEHIND_FILE, MAX_FILES, MAX_TREE_ENTRIES, OUTPUT_FILE,
@@ -92,7 +92,7 @@ impl Bundle {
                 let listing = place.as_ref().map(|(set, folder)| store.list(set.as_str(), folder)).transpose()?;
                 let mut files = Vec::from_iter(listing.unwrap_or_default().files);
                 // The worker needs this one before the files that it names.
-                files.sort_by_key(|(name, _)| name != EXECUTABLES);
+                files.order_by_key(|(name, _)| name != EXECUTABLES);
                 let header = Header {
                     name: name.to_string(),
                     number: format!("{number:0width$}"),

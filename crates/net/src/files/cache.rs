@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{mem, thread};
 
 use mutirao_auth::nonce;
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_store::disk::create_scratch_dir;
 use mutirao_store::files::check_room;
 use mutirao_wire::files::Listing;
@@ -266,7 +266,7 @@ impl Cache {
         let mut removed = Vec::new();
         let mut sets = self.sets();
         let mut by_age = Vec::from_iter(sets.iter().map(|(key, kept)| (kept.used, key.clone())));
-        by_age.sort();
+        by_age.order();
         let size = |kept: &Kept| u128::from(kept.bytes) * (1 + kept.spares.len() as u128);
         let mut total: u128 = sets.values().map(size).sum();
         for (_, key) in &by_age {

@@ -10,7 +10,7 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Component, Path, PathBuf};
 use std::thread;
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::files::{
     EXECUTABLES, Listing, MAX_FILES, MAX_TREE_ENTRIES, archive_name, is_archive, is_file_name, is_reserved,
 };
@@ -229,7 +229,7 @@ impl Seek for Part {
 pub fn walk(dir: &Path, name: &Path, visit: &mut dyn FnMut(&Path, &Path) -> io::Result<bool>) -> io::Result<()> {
     let children = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
     let mut children: Vec<_> = children.map_err(at(dir))?;
-    children.sort();
+    children.order();
     for child in children {
         let path = dir.join(&child);
         let name = name.join(&child);

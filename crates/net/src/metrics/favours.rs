@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use mutirao_sorted::Order;
 use mutirao_wire::favours::Favours;
 
 use super::page::Page;
@@ -11,7 +12,7 @@ use super::page::Value::{Gauge, TotalSeconds};
 const MAX_PARTNERS: usize = 100;
 
 pub(super) fn add_to(page: &mut Page, mut account: Vec<Favours>) {
-    account.sort_by_key(|favours| Reverse(favours.exchanged()));
+    account.order_by_key(|favours| Reverse(favours.exchanged()));
     account.truncate(MAX_PARTNERS);
     let times = page.metric("loan_slot_seconds", "Slot time lent to and borrowed from a peer, across restarts.");
     for favours in &account {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mutirao_machine::{Identity, JobNumber};
+use mutirao_sorted::Order;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     ABOUT_OWNER, EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId, MAX_LINE_BYTES,
@@ -49,10 +50,10 @@ impl History {
                 let first = ring.partition_point(|record| record.seq <= since || record.at < millis(now) - RECENT);
                 found.extend(ring.range(first..).filter(matches).take(limit));
             }
-            found.sort_by_key(|record| record.seq);
+            found.order_by_key(|record| record.seq);
         } else {
             found.extend(self.rings.iter().flat_map(|ring| ring.iter().rev().filter(matches).take(limit + 1)));
-            found.sort_by_key(|record| std::cmp::Reverse(record.seq));
+            found.order_by_key(|record| std::cmp::Reverse(record.seq));
         }
         let (mut answer, mut bytes) = (HistoryAnswer::default(), 0);
         let entries = found.iter().take(limit).map(|record| self.entry(record, master, job_id, now));

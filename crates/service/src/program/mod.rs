@@ -38,7 +38,7 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded, unbounded};
 use directory::{Changes, Directory};
 use manifest::Manifest;
 pub use manifest::manifest_help;
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 pub use python::PYTHON_MODULE;
 use supervisor::{Command, Supervisor};
@@ -244,7 +244,7 @@ impl Shared {
             let own = self.own.iter().map(|(offer, _)| offer.clone()).filter(|it| !active.contains_key(&it.name));
             own.chain(active.values().filter_map(offered)).collect()
         };
-        offers.sort();
+        offers.order();
         if told.as_ref() != Some(&offers) {
             self.runs.report.offers(offers.clone());
             *told = Some(offers);

@@ -4,6 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
+use mutirao_sorted::Order;
+
 use super::{Ends, Size};
 use crate::dice::Dice;
 use crate::network::Host;
@@ -58,7 +60,7 @@ impl Workload {
             Workload::Bursts => (0..3).flat_map(|wave| bursts(size, SECOND * 3 * wave, dice)).collect(),
             Workload::Steady => steady(size, dice),
         };
-        jobs.sort_by_key(|job| job.comes);
+        jobs.order_by_key(|job| job.comes);
         jobs
     }
 }

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crc32fast::Hasher;
+use mutirao_sorted::Order;
 
 use super::{CHECKSUM, FORMAT, LABEL, Label, Summed, checksum, invalid};
 use crate::Dir;
@@ -79,7 +80,7 @@ fn names(dir: &Dir, name: &str) -> io::Result<Vec<String>> {
     for entry in if_found(fs::read_dir(dir.join(name)))?.into_iter().flatten() {
         found.push(format!("{name}/{}", entry?.file_name().to_string_lossy()));
     }
-    found.sort();
+    found.order();
     Ok(found)
 }
 

@@ -4,6 +4,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
+use mutirao_sorted::Order;
+
 use crate::state_dir::io_error;
 use crate::{Dir, Seal, StateError, disk};
 
@@ -118,7 +120,7 @@ impl Disk for FileDisk {
         for entry in fs::read_dir(&self.dir)? {
             found.extend(entry?.file_name().to_str().and_then(|name| segment_of(name, self.kind)));
         }
-        found.sort_unstable();
+        found.order();
         Ok(found)
     }
 

@@ -1,5 +1,6 @@
 //! How a message is declared, and the readers and writers of JSON fields that follow from a declaration.
 
+pub(crate) mod cloned_once;
 pub(crate) mod codecs;
 pub(crate) mod declare;
 pub(crate) mod fields;

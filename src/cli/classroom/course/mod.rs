@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_net::wall_clock;
+use mutirao_sorted::Order;
 use mutirao_store::default_base;
 use mutirao_wire::course::{Envelope, Manifest, Party, Payload, TaskResult};
 use mutirao_wire::text::printable;
@@ -31,7 +32,7 @@ fn imported() -> Vec<PathBuf> {
     let entries = import_dir().into_iter().flat_map(fs::read_dir).flatten().flatten();
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     files.retain(|file| file.extension().is_some_and(|it| it == "json"));
-    files.sort();
+    files.order();
     files
 }
 

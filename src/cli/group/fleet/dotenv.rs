@@ -1,15 +1,15 @@
 //! Reads the files of `--env-file` as the dotenv libraries do, except that nothing is expanded. An error never quotes
 //! the file, which holds secrets.
 
-use std::collections::BTreeMap;
+use mutirao_sorted::SortedMap;
 
 pub(super) fn is_variable(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 /// The variables of a file. Of two with one name, the last counts.
-pub(super) fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
-    let mut variables = BTreeMap::new();
+pub(super) fn parse(text: &str) -> Result<SortedMap<String, String>, String> {
+    let mut variables = SortedMap::new();
     let mut lines = text.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
         let line = line.trim_start();

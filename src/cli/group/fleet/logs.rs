@@ -1,6 +1,5 @@
 //! `node app logs`: prints each line of an app once, and says how many are missing wherever some are.
 
-use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -9,6 +8,7 @@ use clap::Args;
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{AGREEMENT, question};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::fleet::{FleetLines, FleetLogs, LogLine};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, ServiceName, literal};
@@ -53,7 +53,7 @@ pub(crate) struct LogsArgs {
 pub(super) struct Reader {
     query: FleetLogs,
     /// `SEQ` and `NTH` of the last line, by session and index. A new leader repeats lines.
-    seen: BTreeMap<(u64, u32), (u64, u64)>,
+    seen: SortedMap<(u64, u32), (u64, u64)>,
     /// Whether lines are shown as JSON.
     json: bool,
 }
@@ -62,7 +62,7 @@ impl Reader {
     pub(super) fn new(name: &ServiceName) -> Reader {
         Reader {
             query: literal!(FleetLogs { name: name.clone(), term: 0, through: 0 }),
-            seen: BTreeMap::new(),
+            seen: SortedMap::new(),
             json: false,
         }
     }

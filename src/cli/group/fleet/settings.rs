@@ -1,6 +1,5 @@
 //! The settings of an app, from the command line or from a file.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,6 +8,7 @@ use clap::Args;
 use mutirao_api::files::fleet::Archive;
 use mutirao_bulk::fields::parse_memory;
 use mutirao_command::values::Span;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::fleet::{Declaration, Environment, MAX_COPIES, MAX_FLEET_NAME, MAX_SPEC_BYTES};
 use mutirao_wire::{LEASE_TTL, MAX_SLOTS, Needs, ServiceName, literal, text};
 use serde::Deserialize;
@@ -37,7 +37,7 @@ pub(crate) struct Settings {
     env_file: Option<PathBuf>,
 
     #[arg(skip)]
-    env: BTreeMap<String, String>,
+    env: SortedMap<String, String>,
 
     /// Send this file or directory to the workers, such as the program itself; can be repeated. Each instance runs in a
     /// directory with a copy [default: none]
@@ -118,7 +118,7 @@ impl Settings {
             }
             _ => Ok(span.map(|span| span.0)),
         };
-        let mut variables = BTreeMap::new();
+        let mut variables = SortedMap::new();
         if let Some(file) = &self.env_file {
             let file = std::path::absolute(base.join(file)).unwrap_or_else(|_| file.clone());
             let read = read(&file).and_then(|text| dotenv::parse(&text));
@@ -186,7 +186,7 @@ pub(super) fn read_fleet(file: &Path) -> Result<Vec<Wish>, String> {
     #[serde(deny_unknown_fields)]
     struct Fleet {
         #[serde(alias = "services")]
-        apps: BTreeMap<String, Settings>,
+        apps: SortedMap<String, Settings>,
     }
     let text = read(file)?;
     let fleet: Fleet = toml::from_str(&text).map_err(|error| toml_error::without_values(error, &text))?;

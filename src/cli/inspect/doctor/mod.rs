@@ -20,6 +20,7 @@ use mutirao_api::credentials::Credentials;
 use mutirao_api::question::all_pages;
 use mutirao_command::credentials;
 use mutirao_net::wall_clock;
+use mutirao_sorted::Order;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::{Address, Body, Message, NodeEntry, NodesAnswer, NodesQuery, Role, Status, decode, quote};
@@ -87,7 +88,7 @@ pub(crate) fn run(args: &DoctorArgs) -> u8 {
     if end == RecvTimeoutError::Timeout {
         all.push(Finding { node: named.clone(), check: "time", ..findings::unfinished() });
     }
-    all.sort_by_key(|it| (it.node != named, it.node.clone(), it.check));
+    all.order_by_key(|it| (it.node != named, it.node.clone(), it.check));
     // Several masters may know of the same credential.
     let mut expiring = HashSet::new();
     all.retain(|it| it.check != "expiry" || expiring.insert(it.detail.clone()));

@@ -1,9 +1,9 @@
 //! Turns the state of a cluster into rows of text. Words say everything; colours only repeat them.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mutirao_board::{Concern, Jobs, LOST, Master, State, THROUGHPUT_STEP, Worker, counted};
+use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::time::age_text;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ratatui::style::Color;
@@ -54,7 +54,7 @@ pub(super) struct Source {
     /// A part of a name, or empty.
     pub(super) filter: String,
     /// The masters whose workers are listed against the default, or hidden against it.
-    pub(super) toggled: BTreeSet<String>,
+    pub(super) toggled: SortedSet<String>,
 }
 
 impl Source {
@@ -202,7 +202,7 @@ impl Source {
         let mut events: Vec<_> = self.state.events.iter().collect();
         events.retain(|(_, event)| !event.echo && (self.routine || !event.routine));
         events.retain(|(_, it)| [self.name(&it.master), self.name(&it.about), &it.text].iter().any(|it| self.fits(it)));
-        events.sort_by_key(|(_, event)| event.time);
+        events.order_by_key(|(_, event)| event.time);
         let rows = events.into_iter().rev().map(|(key, event)| {
             let (hour, minute, second) = (event.time / 3600 % 24, event.time / 60 % 60, event.time % 60);
             let sentence = if event.sentence.is_empty() { &event.text } else { &event.sentence };

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use mutirao_machine::LinkId;
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::slots::{
     Ending, MAX_EXCEPTED, MAX_UNUSED, MAX_WANTS, MAX_WITH_NEEDS, Method, Side, SlotMessage, Want,
 };
@@ -252,7 +252,7 @@ impl Slots {
             want.except.retain(|worker| barred.is_some_and(|bar| bar.has(worker)));
         }
         let mut wants: Vec<Want> = by_method.into_values().collect();
-        wants.sort_by_key(|want| std::cmp::Reverse(want.count));
+        wants.order_by_key(|want| std::cmp::Reverse(want.count));
         let mut room = MAX_EXCEPTED;
         wants.retain(|want| room.checked_sub(want.except.len()).map(|rest| room = rest).is_some());
         let mut with_needs = 0;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use mutirao_sorted::Order;
+
 /// A generation of the classroom's protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Generation {
@@ -186,7 +188,7 @@ impl Habits {
         let count = mix(seed) % (known.len() as u64 / 5 + 1).min(9);
         let pick = |nth| known[(mix(mix(seed) ^ nth) % known.len() as u64) as usize];
         let mut list: Vec<Habit> = (0..count).map(pick).collect();
-        list.sort_unstable();
+        list.order();
         list.dedup();
         // A program has one spelling.
         let spellings = [Habit::UpperCase, Habit::UpperCasePayload, Habit::LowerCase];

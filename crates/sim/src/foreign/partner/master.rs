@@ -1,9 +1,10 @@
 //! A generated master: it gives out its tasks, borrows while some wait, and lends while none does.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use mutirao_sorted::SortedMap;
 use serde_json::{Value, json};
 
 use super::{Generation, Habit, Link, PATIENCE, Wire, address, located, party, place, text, uuid};
@@ -40,9 +41,9 @@ pub(super) struct Master {
     /// The id with which the neighbour has answered a heartbeat.
     neighbour_id: Value,
     queue: VecDeque<u64>,
-    seats: BTreeMap<String, Seat>,
+    seats: SortedMap<String, Seat>,
     /// The connections that it has opened, and when it gives each up.
-    calls: BTreeMap<Link, Duration>,
+    calls: SortedMap<Link, Duration>,
 }
 
 impl Master {

@@ -7,12 +7,12 @@ mod habits;
 mod master;
 mod worker;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 pub(crate) use habits::{Generation, Habit, Habits};
 use master::Master;
+use mutirao_sorted::SortedMap;
 use serde_json::{Value, json};
 use worker::Worker;
 
@@ -130,13 +130,13 @@ struct Wire {
     me: SocketAddr,
     now: Duration,
     serial: u64,
-    links: BTreeMap<Link, Connection>,
+    links: SortedMap<Link, Connection>,
     actions: Vec<Action>,
 }
 
 impl Wire {
     fn new(habits: Habits, me: SocketAddr) -> Wire {
-        Wire { habits, me, now: Duration::ZERO, serial: 0, links: BTreeMap::new(), actions: Vec::new() }
+        Wire { habits, me, now: Duration::ZERO, serial: 0, links: SortedMap::new(), actions: Vec::new() }
     }
 
     fn has(&self, habit: Habit) -> bool {

@@ -1,0 +1,30 @@
+//! `Clone` for an enum with many variants.
+
+/// Declares an enum and implements `Clone` for it. A derived `Clone` is compiled again in every crate that uses it, together with
+/// those of all its contents. This one is compiled once.
+macro_rules! cloned_once {
+    (
+        $(#[$about:meta])*
+        pub enum $name:ident {
+            $($(#[$doc:meta])* $variant:ident $(($content:ty))? $({ $($(#[$field_doc:meta])* $field:ident: $type:ty,)+ })?,)+
+        }
+    ) => {
+        $(#[$about])*
+        pub enum $name {
+            $($(#[$doc])* $variant $(($content))? $({ $($(#[$field_doc])* $field: $type,)+ })?,)+
+        }
+
+        impl Clone for $name {
+            #[inline(never)]
+            fn clone(&self) -> $name {
+                match self {
+                    $($name::$variant $((cloned_once!(@bind content $content)))? $({ $($field),+ })? => {
+                        $name::$variant $((<$content>::clone(content)))? $({ $($field: $field.clone()),+ })?
+                    })+
+                }
+            }
+        }
+    };
+    (@bind $binding:ident $type:ty) => { $binding };
+}
+pub(crate) use cloned_once;
