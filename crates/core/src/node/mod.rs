@@ -237,6 +237,13 @@ impl Node {
         let (link, turn, Message { id, body }) = match input {
             Input::Message { link, message } if is_batched(link, &message) => (link, None, message),
             Input::Request { link, turn, message } if is_batched(link, &message) => (link, Some(turn), message),
+            Input::Request { link, turn, message: Message { id, body: Body::Load } }
+                if now == self.own.now && !link.is_outbound() && !self.own.stopped =>
+            {
+                // Neither this question nor the time changes anything, so the node need not settle again after it.
+                self.settle(now);
+                return self.comm.reply(&Reply { link, id, turn: Some(turn) }, Body::LoadAnswer(Box::new(self.load())));
+            }
             Input::Message { link, message } if is_for_worker(&message) && self.is_session(link) => {
                 let now = self.begin_one_of_many(now);
                 self.message(link, message, now);
