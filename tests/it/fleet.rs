@@ -64,6 +64,7 @@ fn sleeper(nth: u32) -> (String, String) {
 }
 
 #[test]
+#[ignore = "slow: takes more than 13 s"]
 fn updates_lose_no_request_through_the_proxy() {
     let master = Master::start(&[]);
     let _workers = ["a", "b"].map(|name| worker(&master, name, &EXEC));

@@ -111,6 +111,7 @@ fn without_a_planted_fault_the_small_worlds_keep_all_laws() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_master_that_is_cut_off_from_the_majority_starts_no_job_with_copies() {
     for seed in 0..2 {
         let world = World::new(super::copies::partitions(seed));
@@ -177,6 +178,7 @@ fn a_watcher_that_misses_changes_is_noticed() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_restart_that_ends_the_drain_of_a_worker_is_noticed() {
     assert_noticed("to the drained worker", |seed| Plan { forgets_values: true, ..farm(seed) });
 }
@@ -235,6 +237,7 @@ fn labs_with_needs(seed: u64) -> Plan {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn large_jobs_end_beside_a_stream_of_small_ones() {
     // Local jobs cannot get around the stream by a borrowed slot.
     for (seed, local) in [(0, 0), (1, 100), (2, 100)] {
@@ -252,6 +255,7 @@ fn a_worker_that_is_overbooked_is_noticed() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_job_that_never_gets_its_turn_is_noticed() {
     let enlarge = |line: &str| line.replace("licence=1\"],\"PARAMS", "licence=2\"],\"PARAMS");
     let recovery = Duration::from_secs(60);

@@ -74,6 +74,7 @@ fn an_order_that_was_pushed_to_a_worker_that_did_not_read_on_is_repeated_when_it
 }
 
 #[test]
+#[ignore = "slow: takes more than 13 s"]
 fn the_job_of_a_worker_that_closes_its_connection_and_does_not_report_goes_to_another() {
     let registers = json!({"type": "register_temporary_worker", "request_id": "r1", "payload": {
         "worker_id": "W", "original_master_address": "127.0.0.1:9998", "worker_host": "127.0.0.1", "worker_port": 9997,

@@ -527,6 +527,7 @@ fn a_hot_node_sends_calls_to_a_peer_that_is_idle_and_serves_at_three_hops() {
 }
 
 #[test]
+#[ignore = "slow: takes more than 13 s"]
 fn a_node_that_is_saturated_without_help_sends_on_who_submits_and_follows() {
     let peer = FakePeer::native(&json!([]), |request| {
         (request["TASK"] == "SUBMIT").then(

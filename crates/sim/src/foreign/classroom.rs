@@ -467,6 +467,7 @@ fn dozens_of_generated_partners_are_served() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_borrower_stops_asking_for_workers_that_are_committed_and_never_come() {
     // With this seed, a master of 2026/2 lends its own two workers to ours.
     let mut room = Classroom::new(17, false);

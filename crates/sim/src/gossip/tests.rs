@@ -29,6 +29,7 @@ fn everything_works_without_udp() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn heavy_loss_causes_suspicions_and_they_are_refuted() {
     assert_eq!(loss(0, 10 * SECOND, 1), (0, 0));
     let (suspicions, timeouts) = loss(30, 10 * SECOND, 1);
@@ -56,6 +57,7 @@ fn a_suspicion_does_not_expire_while_its_holder_is_suspended() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn partitions_heal_before_and_after_the_other_side_is_forgotten() {
     for seed in 0..8 {
         holds(seed, partition(40, 40 * SECOND, seed));

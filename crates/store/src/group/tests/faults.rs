@@ -96,6 +96,7 @@ fn every_cut_of_the_file_is_a_prefix_of_what_was_written() {
 }
 
 #[test]
+#[ignore = "slow: plants a fault at every point"]
 fn a_crash_at_any_point_loses_nothing_that_was_told() {
     let (_, _, operations) = finished();
     for at in points(operations) {

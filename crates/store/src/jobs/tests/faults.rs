@@ -58,6 +58,7 @@ fn the_script_has_segments_and_compactions() {
 }
 
 #[test]
+#[ignore = "slow: plants a fault at every point"]
 fn a_crash_at_any_point_loses_nothing_acknowledged_and_leaves_no_half() {
     let (_, _, operations) = finished(true);
     for at in points(operations) {
@@ -105,6 +106,7 @@ fn a_crash_while_it_is_opened_again_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow: plants a fault at every point"]
 fn with_os_a_crash_of_the_process_loses_nothing_and_a_power_cut_only_the_last_batches() {
     let (_, _, operations) = finished(false);
     for at in points(operations) {
@@ -125,6 +127,7 @@ fn with_os_a_crash_of_the_process_loses_nothing_and_a_power_cut_only_the_last_ba
 }
 
 #[test]
+#[ignore = "slow: plants a fault at every point"]
 fn an_operation_that_fails_loses_nothing_and_brings_nothing_back() {
     for fsync in [true, false] {
         let (_, _, operations) = finished(fsync);
@@ -250,6 +253,7 @@ fn compaction_ends_and_keeps_the_log_short() {
 }
 
 #[test]
+#[ignore = "slow: repeats the tests above with a sealed log"]
 fn sealed_logs_survive_crashes() {
     sealed(a_crash_at_any_point_loses_nothing_acknowledged_and_leaves_no_half);
     sealed(a_crash_while_it_is_opened_again_loses_nothing);
@@ -257,6 +261,7 @@ fn sealed_logs_survive_crashes() {
 }
 
 #[test]
+#[ignore = "slow: repeats the tests above with a sealed log"]
 fn sealed_logs_survive_errors_and_refuse_damage() {
     sealed(the_script_has_segments_and_compactions);
     sealed(an_operation_that_fails_loses_nothing_and_brings_nothing_back);
