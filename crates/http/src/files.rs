@@ -27,6 +27,8 @@ pub struct Transfer {
     pub operation: Operation,
     /// Who makes the set, if this is the upload of an input and the caller's token has a subject.
     pub owner: Option<String>,
+    /// Whether a job may follow that needs the set, so that it must not be deleted now.
+    pub claims: bool,
     pub(super) delivery: Delivery,
 }
 
@@ -139,7 +141,7 @@ fn of_predecessors(context: &Context<'_>, set: &ServiceName, folder: &str) -> Ha
     }
     let operation = Operation::GetOutputs { range: range(context.head).unwrap_or_default(), predecessors };
     let [set, folder, name] = [set.as_str(), folder, AFTER_FILE].map(str::to_owned);
-    let transfer = Transfer { set, folder, name, operation, owner: None, delivery: Delivery::default() };
+    let transfer = Transfer { set, folder, name, operation, owner: None, claims: false, delivery: Delivery::default() };
     Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 
@@ -168,8 +170,15 @@ pub(super) fn backup(context: &mut Context<'_>) -> Handled {
         return Err(Response::refusal(405, "`/backup` allows only GET").with("Allow", "GET"));
     }
     let [set, folder, name] = Default::default();
-    let transfer =
-        Transfer { set, folder, name, operation: Operation::Backup, owner: None, delivery: Delivery::default() };
+    let transfer = Transfer {
+        set,
+        folder,
+        name,
+        operation: Operation::Backup,
+        owner: None,
+        claims: false,
+        delivery: Delivery::default(),
+    };
     Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 
@@ -188,8 +197,20 @@ fn transfer(context: &Context<'_>, set: &str, folder: &str) -> Handled {
         method => Operation::Get { range: range(head).unwrap_or_default(), head_only: method == "HEAD" },
     };
     let owner = context.caller.rights.owner().filter(|_| head.method == "PUT" && folder == INPUTS).map(str::to_owned);
-    let transfer =
-        Transfer { set: set.into(), folder: folder.into(), name, operation, owner, delivery: Delivery::default() };
+    // A master lists a folder to learn which files it need not copy.
+    let claims = match operation {
+        Operation::List => self::folder(head).is_some(),
+        _ => matches!(operation, Operation::Put { .. } | Operation::Hold(true)),
+    };
+    let transfer = Transfer {
+        set: set.into(),
+        folder: folder.into(),
+        name,
+        operation,
+        owner,
+        claims,
+        delivery: Delivery::default(),
+    };
     Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 

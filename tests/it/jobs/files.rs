@@ -6,6 +6,7 @@ use std::net::Shutdown;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
 
 use serde_json::json;
 
@@ -15,8 +16,8 @@ use crate::support::ports::free_port;
 use crate::support::process::succeeds;
 use crate::support::server::Server;
 use crate::support::site::Site;
-use crate::support::wait_until;
 use crate::support::web::{get, post, request, send};
+use crate::support::{wait_until, watch};
 
 /// Large enough for a record of its upload.
 const BIG: u64 = 9 << 20;
@@ -161,6 +162,18 @@ fn plain_http_uploads_resumes_and_downloads_until_the_job_is_forgotten() {
     assert_eq!(found(master.directory(), "file").len(), 3);
     assert!(run("typo")["REASON"].as_str().unwrap().contains("has no files"));
     wait_until("the files to be deleted", || found(master.directory(), "file").is_empty());
+}
+
+#[test]
+fn a_released_set_stays_while_another_master_prepares_a_copy_with_it() {
+    let master = Master::start(&[]);
+    let port = master.node.port;
+    assert_eq!(request(port, "PUT /files/s/a", &[], "abc").status, 200);
+    assert_eq!(request(port, "POST /files/s?hold=false", &[], "").status, 200);
+    watch(Duration::from_secs(5), || {
+        assert_eq!(request(port, "GET /files/s", &["File-Folder: in"], "").json()["files"], json!({"a": 3}));
+    });
+    wait_until("the set to be deleted", || get(port, "/files/s").json()["files"] == json!({}));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! ```text
 //!   mod      the master's part: orders, pushes to other masters, and deleting sets
 //!   server   serves one request for a file
+//!   claims   keeps a set from being deleted while it is uploaded for a new job
 //!   client   uploads and downloads, and resumes them; also for the command line
 //!   worker   fetches the inputs before a run, and delivers the outputs after it
 //!   after    gives a job the outputs of the jobs that it has waited for
@@ -13,6 +14,7 @@
 
 mod after;
 mod cache;
+mod claims;
 mod client;
 pub(crate) mod fleet;
 mod server;
@@ -68,6 +70,7 @@ pub(super) struct Files {
     pub(super) pushes: VecDeque<FilePush>,
     /// The sets that the next sweep deletes, unless they are in use then.
     pub(super) released: Vec<ServiceName>,
+    claims: claims::Claims,
     sweep_at: Time,
     search_at: Time,
     runs: SortedMap<RunId, worker::FileRun>,
@@ -100,6 +103,7 @@ impl Files {
             pushing: 0,
             pushes: VecDeque::new(),
             released: Vec::new(),
+            claims: claims::Claims::default(),
             sweep_at: if config.role == Role::Master { Time::ZERO } else { Time::FAR },
             // With jobs in memory, stored sets may belong to a job log that this start has left alone.
             search_at: match (&storage.dir, config.queue.durability) {
@@ -205,9 +209,10 @@ impl Reactor {
         });
     }
 
-    /// Deletes the sets that were released or abandoned, except those in use. A hold protects a set until it counts as
-    /// abandoned. One sweep runs at a time.
+    /// Deletes the sets that were released or abandoned, except those that are in use or claimed. A hold protects a set until
+    /// it counts as abandoned. One sweep runs at a time.
     fn sweep(&mut self) {
+        self.files.claims.expire(self.now);
         let released = mem::take(&mut self.files.released);
         let searches = self.files.search_at <= self.now;
         if searches {
@@ -227,6 +232,15 @@ impl Reactor {
                 reactor.node.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
                 unused.retain(|set, _| !reactor.may_serve_a_service(set));
             }
+            let Files { claims, released, .. } = &mut reactor.files;
+            unused.retain(|set, is_abandoned| {
+                let is_free = claims.begin_deleting(set);
+                // The job of a claim may never come, so the next sweep looks again.
+                if !is_free && !*is_abandoned {
+                    released.extend(ServiceName::new(set));
+                }
+                is_free
+            });
             let remove = move || {
                 let due = unused.iter().filter(|(set, is_abandoned)| **is_abandoned || !store.is_held(set));
                 for error in due.filter_map(|(set, _)| store.remove(set).err()) {
@@ -234,7 +248,10 @@ impl Reactor {
                 }
                 Ok(())
             };
-            reactor.in_background(remove, move |reactor, _| reactor.files.sweep_at = next);
+            reactor.in_background(remove, move |reactor, _| {
+                reactor.files.claims.end_deleting();
+                reactor.files.sweep_at = next;
+            });
         });
     }
 }

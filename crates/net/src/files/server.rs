@@ -31,7 +31,14 @@ impl Reactor {
             let detail = format!("this master transfers {MAX_SERVING} files already");
             return self.respond(link, Response::error(ErrorCode::Busy, detail));
         }
+        let claimed = transfer.claims.then(|| transfer.set.clone());
+        if claimed.as_ref().is_some_and(|set| self.files.claims.is_deleting(set)) {
+            return self.respond(link, Response::error(ErrorCode::Busy, "an old copy of these files is being deleted"));
+        }
         let Some(mut connection) = self.detach(slot, "it transfers a file") else { return };
+        if let Some(set) = &claimed {
+            self.files.claims.begin(set);
+        }
         let (store, input, mut earlier) = (Arc::clone(&self.files.store), input.to_vec(), Vec::new());
         let taken = connection.out.flush(&mut earlier, &mut self.pool);
         let mut stream = connection.stream;
@@ -50,6 +57,9 @@ impl Reactor {
         self.files.serving += 1;
         self.in_background(serve, |reactor, result| {
             reactor.files.serving -= 1;
+            if let Some(set) = claimed {
+                reactor.files.claims.end(&set, reactor.now);
+            }
             reactor.files.released.extend(released);
             if let Err(error) = result {
                 log::debug!(target: crate::LOG, "a transfer of a file was cut: {error}");
