@@ -123,7 +123,12 @@ fn the_same_seed_gives_the_same_run_and_another_seed_another() {
 
 /// The law that the first of many farms with this fault breaks.
 fn bitten(planted: Planted) -> String {
-    let broken = (0..200).find_map(|seed| sim::run_planted(seed, planted).err());
+    bitten_from(0, planted)
+}
+
+/// The law that a planted fault breaks in one of 200 worlds, beginning with this seed.
+fn bitten_from(first: u64, planted: Planted) -> String {
+    let broken = (first..first + 200).find_map(|seed| sim::run_planted(seed, planted).err());
     let broken = broken.unwrap_or_else(|| panic!("nobody noticed {planted:?}"));
     println!("{planted:?}: {broken}");
     broken.what
@@ -174,7 +179,8 @@ fn owners_that_forget_their_epochs_are_noticed() {
 
 #[test]
 fn a_disk_that_says_a_ledger_is_written_too_early_is_noticed() {
-    let what = bitten(Planted::GroupDiskLies);
+    // Seed 20 shows the fault only after an hour of simulated time, which takes more than a minute.
+    let what = bitten_from(21, Planted::GroupDiskLies);
     let laws = [
         "lead in term",
         "another ledger",
