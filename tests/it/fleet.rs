@@ -64,7 +64,7 @@ fn sleeper(nth: u32) -> (String, String) {
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn updates_lose_no_request_through_the_proxy() {
     let master = Master::start(&[]);
     let _workers = ["a", "b"].map(|name| worker(&master, name, &EXEC));
@@ -121,6 +121,7 @@ fn updates_lose_no_request_through_the_proxy() {
 
 /// `MUTIRAO_FLEET_KILLS` sets the number of kills.
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled() {
     let kills = std::env::var("MUTIRAO_FLEET_KILLS").map_or(4, |count| count.parse().unwrap());
     let (master, (name, script)) = (Master::start(&[]), sleeper(1));
@@ -168,6 +169,7 @@ fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled()
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn masters_restart_nothing_and_workers_hand_over() {
     let (mut masters, (name, script)) = (Masters::started(3, &QUICK), sleeper(2));
     let leader = masters.wait_leader();
@@ -281,6 +283,7 @@ fn an_instance_that_keeps_running_ends_when_its_master_comes_back_without_the_se
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn an_instance_waits_for_the_gpu_of_a_job_and_then_keeps_it_from_jobs() {
     let master = Master::start(&[]);
     let site = Site::new();

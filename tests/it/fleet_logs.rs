@@ -33,7 +33,7 @@ fn history(master: &NodeProcess, state: &str) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_service_loses_none() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w", &EXEC);

@@ -127,6 +127,7 @@ fn commands_share_a_guard_and_its_death_ends_only_its_command() {
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn an_instance_has_its_grace_time_even_if_that_is_longer_than_its_lease() {
     let farm = Farm::start();
     succeeds(&mut farm.command("run app --lease 5", &farm.wrapper("5", "sleep 1000")));

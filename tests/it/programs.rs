@@ -56,7 +56,7 @@ fn a_fixed_port_is_used_and_the_server_of_a_stranger_there_is_not() {
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn a_worker_that_stops_waits_for_a_slow_program_behind_a_script() {
     let site = Site::new();
     let master = Master::start(&[]);
@@ -105,7 +105,7 @@ fn a_program_that_cannot_run_is_told_why() {
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn inputs_are_versioned_by_their_content_and_freed_after_their_last_use() {
     let site = Site::new();
     let master = Master::start(&[]);

@@ -156,6 +156,7 @@ fn s21_ct02_of_several_masters_the_smallest_name_is_elected_and_the_others_are_i
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn s21_ct03_nobody_answers_and_it_asks_again_after_pauses_that_grow() {
     let udp = free_port();
     let deaf = Beacon::start(udp, None);
@@ -216,6 +217,7 @@ fn s21_ct05_a_reply_without_a_port_is_dropped_with_a_warning_and_the_others_coun
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn a_master_that_does_not_answer_the_election_or_closes_after_it_is_served() {
     for closes in [true, false] {
         let udp = free_port();

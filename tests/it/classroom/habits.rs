@@ -74,7 +74,7 @@ fn an_order_that_was_pushed_to_a_worker_that_did_not_read_on_is_repeated_when_it
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn the_job_of_a_worker_that_closes_its_connection_and_does_not_report_goes_to_another() {
     let registers = json!({"type": "register_temporary_worker", "request_id": "r1", "payload": {
         "worker_id": "W", "original_master_address": "127.0.0.1:9998", "worker_host": "127.0.0.1", "worker_port": 9997,
@@ -98,6 +98,7 @@ fn the_job_of_a_worker_that_closes_its_connection_and_does_not_report_goes_to_an
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn a_worker_that_says_in_a_heartbeat_where_it_listens_is_told_to_go_there_and_need_not_acknowledge_it() {
     for said in [
         json!({"TASK": "HEARTBEAT", "WORKER_UUID": "W", "WORKER_HOST": "127.0.0.1"}),

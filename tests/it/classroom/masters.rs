@@ -253,6 +253,7 @@ fn the_same_with_one_message_a_connection() {
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn a_master_that_never_acknowledges_a_status() {
     for closes in [false, true] {
         let queue = Queue::of([json!("1"), json!("2")]);

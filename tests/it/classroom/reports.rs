@@ -79,6 +79,7 @@ fn kinds(node: &NodeProcess) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
     let supervisor = Supervisor::start();
     let quick = ["--interval", "0.2", "--timeout", "2", "--hold", "0.1", "--cooldown", "0"];
@@ -286,6 +287,7 @@ fn what_cannot_be_trusted_or_understood_is_refused_at_the_start() {
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn supervisors_that_are_absent_silent_or_rude_disturb_nothing_and_are_told_of_once() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let authority = Authority::new(directory.path(), "ca.pem", "127.0.0.1");

@@ -38,6 +38,7 @@ fn a_worker_that_is_stopped_while_an_ack_is_owed_ends_within_its_grace() {
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn a_master_that_only_pushes_keeps_its_worker_on_one_connection() {
     let tasks = Queue::of([json!("1")]);
     let pushed = tasks.clone();

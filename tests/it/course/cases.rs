@@ -219,7 +219,7 @@ fn CT_09_two_askers_get_one_reservation() {
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn CT_10_an_offer_expires_after_15_seconds() {
     let [a, b] = teams();
     let _master = b.our_master(&[&a], &EAGER);

@@ -209,6 +209,7 @@ fn a_loan_completes_when_our_lender_is_killed_after_any_step() {
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn a_loan_completes_when_our_borrower_is_killed_after_any_step() {
     together(1..=11, our_borrower);
 }

@@ -20,6 +20,7 @@ fn concern(master: &Master, text: &str) -> Option<Value> {
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn failing_work_is_named_and_the_commands_of_the_remedies_work() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w", &["--allow-exec", "--slots", "2"]);

@@ -69,6 +69,7 @@ fn a_client_that_expects_it_is_told_to_continue() {
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn a_head_that_never_ends_gets_408() {
     let node = NodeProcess::start(&[]);
     assert!(send(node.port, "GET /health HTTP/1.1\r\nHo").rest().starts_with("HTTP/1.1 408 "));

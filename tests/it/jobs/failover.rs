@@ -54,6 +54,7 @@ fn output_is_complete_although_the_worker_is_back_before_the_client() {
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn a_wait_goes_on_at_the_copy_when_its_master_falls_silent() {
     let site = Site::new();
     let (first, second) = pair("2");

@@ -35,6 +35,7 @@ fn a_job_is_done_by_a_worker_and_its_result_is_kept() {
 }
 
 #[test]
+#[ignore = "slow: takes 10 s or more"]
 fn the_usual_log_tells_of_changes_and_not_of_single_jobs() {
     let master = Master::start(&["--interval", "0.2", "--log-level", "info", "--output", "none"]);
     let mut worker = worker(&master, "w1", &["--interval", "0.2", "--log-level", "info"]);
@@ -527,7 +528,7 @@ fn a_hot_node_sends_calls_to_a_peer_that_is_idle_and_serves_at_three_hops() {
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn a_node_that_is_saturated_without_help_sends_on_who_submits_and_follows() {
     let peer = FakePeer::native(&json!([]), |request| {
         (request["TASK"] == "SUBMIT").then(

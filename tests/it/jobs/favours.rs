@@ -51,7 +51,7 @@ fn lend(owner: &Master, borrower: &Master) -> u64 {
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn lent_slots_are_counted_shown_and_kept_across_a_kill_and_a_stop_plain_and_sealed() {
     let mut owner = Master::start(&["--name", "beta"]);
     let borrower = Master::start(&["--peer", &owner.address(), "--interval", "0.2"]);

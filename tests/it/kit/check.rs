@@ -129,7 +129,7 @@ fn loaded_master(args: &str) -> NodeProcess {
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn our_master_and_worker_pass_in_each_generation() {
     let mut trials = vec![("seed", "master"), ("seed", "peer"), ("seed", "worker"), ("2026-1", "peer S3-CT03 S3-CT09")];
     // In one run, these would wait for the master's pauses between its requests for help.
@@ -203,7 +203,7 @@ fn other_cases_run_and_are_reported_while_the_supervisor_waits() {
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn a_lost_task_counts_as_found_when_the_worker_of_another_case_gets_it() {
     let node = loaded_master("");
     let output = check(&format!("{} R-SILENCE R-LOST-TASK S3-CT06 --timeout 8 --wait 45 --format json", node.port));

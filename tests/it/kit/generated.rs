@@ -222,7 +222,7 @@ fn judge(habits: &Habits, is_worker: bool, report: &Value) -> Vec<(&'static str,
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn generated_programs_get_the_right_verdicts() {
     let setting = |name| std::env::var(name).ok().map(|number| number.parse::<u64>().unwrap());
     let asked = setting("MUTIRAO_PARTNERS");

@@ -165,7 +165,7 @@ impl Asker<'_> {
 }
 
 #[test]
-#[ignore = "slow: takes more than 13 s"]
+#[ignore = "slow: takes 10 s or more"]
 fn each_credential_allows_the_same_over_every_transport() {
     let keys = Keys::new();
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();

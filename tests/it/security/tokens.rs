@@ -34,6 +34,7 @@ fn only_nodes_with_the_secret_join_and_the_others_are_told_why() {
 
 #[test]
 #[cfg(unix)]
+#[ignore = "slow: takes 10 s or more"]
 fn a_worker_with_a_token_is_lent_runs_commands_and_is_thrown_out_when_it_is_revoked() {
     let keys = Keys::new();
     let owner = keys.master(&["--keep", "0"]);
