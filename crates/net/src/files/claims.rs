@@ -2,11 +2,12 @@
 //!
 //! A client or another master lists a set, uploads what is missing, and only then sends the job or its copy. Until that job arrives,
 //! nothing uses the set, and the end of an older job may have released it. So such a transfer claims its set, and the claim lasts a
-//! little longer than the transfer. A set that is already being deleted cannot be claimed; the sender tries again and uploads it anew.
+//! little longer than the transfer. If the set is already being deleted, the transfer waits for that, and finds it empty.
 
 use std::time::Duration;
 
-use mutirao_sorted::{SortedMap, SortedSet};
+use crossbeam_channel::Receiver;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 
 /// How long after a transfer its job may arrive.
@@ -21,19 +22,15 @@ struct Claim {
 #[derive(Default)]
 pub(super) struct Claims {
     claims: SortedMap<String, Claim>,
-    deleting: SortedSet<String>,
+    /// Each channel is closed when its set has been deleted.
+    deleting: SortedMap<String, Receiver<()>>,
 }
 
 impl Claims {
-    /// Whether it is too late to claim this set.
-    pub(super) fn is_deleting(&self, set: &str) -> bool {
-        self.deleting.contains(set)
-    }
-
-    /// Claims a set for one transfer. Ask [`Claims::is_deleting`] first.
-    pub(super) fn begin(&mut self, set: &str) {
-        debug_assert!(!self.is_deleting(set));
+    /// Claims a set for one transfer. If the set is being deleted, the transfer must wait until the returned channel is closed.
+    pub(super) fn begin(&mut self, set: &str) -> Option<Receiver<()>> {
         self.claims.entry(set.to_owned()).or_default().transfers += 1;
+        self.deleting.get(set).cloned()
     }
 
     /// One transfer of a claimed set has ended.
@@ -49,12 +46,12 @@ impl Claims {
         self.claims.retain(|_, claim| claim.transfers > 0 || now < claim.until);
     }
 
-    /// Whether a set may be deleted. If so, it cannot be claimed until [`Claims::end_deleting`].
-    pub(super) fn begin_deleting(&mut self, set: &str) -> bool {
+    /// Whether a set may be deleted. If so, new transfers wait until `deleted` is closed.
+    pub(super) fn begin_deleting(&mut self, set: &str, deleted: &Receiver<()>) -> bool {
         if self.claims.contains_key(set) {
             return false;
         }
-        self.deleting.insert(set.to_owned());
+        self.deleting.insert(set.to_owned(), deleted.clone());
         true
     }
 
@@ -65,6 +62,8 @@ impl Claims {
 
 #[cfg(test)]
 mod tests {
+    use crossbeam_channel::never;
+
     use super::*;
 
     #[test]
@@ -75,20 +74,21 @@ mod tests {
         claims.end("a", Time::ZERO);
         let later = Time::ZERO + 10 * GRACE;
         claims.expire(later);
-        assert!(!claims.begin_deleting("a"), "one transfer is still open");
+        assert!(!claims.begin_deleting("a", &never()), "one transfer is still open");
         claims.end("a", later);
         claims.expire(later + GRACE / 2);
-        assert!(!claims.begin_deleting("a"), "its job may still arrive");
+        assert!(!claims.begin_deleting("a", &never()), "its job may still arrive");
         claims.expire(later + GRACE);
-        assert!(claims.begin_deleting("a"));
+        assert!(claims.begin_deleting("a", &never()));
     }
 
     #[test]
-    fn a_set_cannot_be_claimed_while_it_is_deleted() {
+    fn only_transfers_of_a_set_that_is_being_deleted_wait() {
         let mut claims = Claims::default();
-        assert!(claims.begin_deleting("a"));
-        assert!(claims.is_deleting("a") && !claims.is_deleting("b"));
+        assert!(claims.begin_deleting("a", &never()));
+        assert!(claims.begin("a").is_some());
+        assert!(claims.begin("b").is_none());
         claims.end_deleting();
-        assert!(!claims.is_deleting("a"));
+        assert!(claims.begin("a").is_none());
     }
 }

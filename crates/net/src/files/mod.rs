@@ -232,9 +232,10 @@ impl Reactor {
                 reactor.node.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
                 unused.retain(|set, _| !reactor.may_serve_a_service(set));
             }
+            let (deleting, deleted) = crossbeam_channel::bounded(0);
             let Files { claims, released, .. } = &mut reactor.files;
             unused.retain(|set, is_abandoned| {
-                let is_free = claims.begin_deleting(set);
+                let is_free = claims.begin_deleting(set, &deleted);
                 // The job of a claim may never come, so the next sweep looks again.
                 if !is_free && !*is_abandoned {
                     released.extend(ServiceName::new(set));
@@ -246,6 +247,7 @@ impl Reactor {
                 for error in due.filter_map(|(set, _)| store.remove(set).err()) {
                     log::warn!(target: super::LOG, "cannot delete files that no job uses: {error}");
                 }
+                drop(deleting);
                 Ok(())
             };
             reactor.in_background(remove, move |reactor, _| {

@@ -4,6 +4,7 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crossbeam_channel::RecvError;
 use mutirao_http::framing::{BodyDecoder, Length};
 use mutirao_http::{Operation, Response, Transfer};
 use mutirao_machine::LinkId;
@@ -32,13 +33,8 @@ impl Reactor {
             return self.respond(link, Response::error(ErrorCode::Busy, detail));
         }
         let claimed = transfer.claims.then(|| transfer.set.clone());
-        if claimed.as_ref().is_some_and(|set| self.files.claims.is_deleting(set)) {
-            return self.respond(link, Response::error(ErrorCode::Busy, "an old copy of these files is being deleted"));
-        }
         let Some(mut connection) = self.detach(slot, "it transfers a file") else { return };
-        if let Some(set) = &claimed {
-            self.files.claims.begin(set);
-        }
+        let deleted = claimed.as_ref().and_then(|set| self.files.claims.begin(set));
         let (store, input, mut earlier) = (Arc::clone(&self.files.store), input.to_vec(), Vec::new());
         let taken = connection.out.flush(&mut earlier, &mut self.pool);
         let mut stream = connection.stream;
@@ -52,6 +48,9 @@ impl Reactor {
             socket.set_read_timeout(Some(STALLED))?;
             socket.set_write_timeout(Some(STALLED))?;
             stream.write_all(&earlier)?;
+            if let Some(deleted) = deleted {
+                let _: Result<(), RecvError> = deleted.recv();
+            }
             serve(&store, &backup, &transfer, &mut *stream, &input)
         };
         self.files.serving += 1;
