@@ -125,7 +125,8 @@ pub(super) fn watch<P: Display + Ord>(
     interval: Duration,
     mut look: impl FnMut() -> Result<SortedMap<(P, String), &'static str>, AskError>,
 ) -> io::Error {
-    let (mut shown, mut is_failing) = (SortedMap::new(), false);
+    let mut shown = SortedMap::new();
+    let mut is_failing = false;
     loop {
         match look() {
             Ok(current) => {
