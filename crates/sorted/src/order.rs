@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 
-/// Stable sorting of slices. The methods do what `sort`, `sort_by` and `sort_by_key` do.
+/// Sorts a slice, and keeps equal items in their order. The methods do what `sort`, `sort_by` and `sort_by_key` do.
 pub trait Order<T> {
     fn order_by(&mut self, compare: impl FnMut(&T, &T) -> Ordering);
 

@@ -1,4 +1,4 @@
-//! Keeps a set of files from being deleted while somebody completes it for a new job.
+//! Keeps a set of files from being deleted while a client or another master uploads it for a new job.
 //!
 //! A client or another master lists a set, uploads what is missing, and only then sends the job or its copy. Until that job arrives,
 //! nothing uses the set, and the end of an older job may have released it. So such a transfer claims its set, and the claim lasts a
