@@ -181,7 +181,9 @@ fn row(arg: &Arg) -> String {
     let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
     let (mut meaning, mut default) = match help.split_once(" [default") {
         Some((meaning, rest)) => {
-            (meaning.to_owned(), rest.trim_start_matches(':').trim_end_matches(']').trim().to_owned())
+            // The sentence may go on after the default.
+            let (default, after) = rest.rsplit_once(']').unwrap_or((rest, ""));
+            (format!("{meaning}{after}"), default.trim_start_matches(':').trim().to_owned())
         }
         None => (help, String::new()),
     };
@@ -231,6 +233,12 @@ fn old_spellings() -> String {
 #[test]
 fn the_page_is_that_of_the_definitions() {
     compare("docs/commands.md", &page());
+}
+
+#[test]
+fn words_after_a_default_belong_to_the_meaning() {
+    let arg = Arg::new("keep").long("keep").num_args(0).help("Workers to keep [default: 1]. Only whole ones");
+    assert_eq!(row(&arg), "| `--keep` |  | 1 | Workers to keep. Only whole ones |\n");
 }
 
 #[test]
