@@ -201,6 +201,17 @@ fn a_worker_is_kept() {
 }
 
 #[test]
+fn the_default_of_keep_is_not_given_as_the_reason_why_slots_are_not_lent() {
+    let master = master(&["--timeout", "30"]);
+    let _worker = worker(&master, "wilma", &[]);
+    let whole = "not lent: it is reserved for this master: keep=1, and 1 worker here";
+    assert_eq!(
+        not_lent(&master, "wilma"),
+        format!("no master asks for its slots, and as a whole worker it is {whole}")
+    );
+}
+
+#[test]
 fn a_worker_is_kept_or_not_as_the_group_agrees() {
     let master = master(&["--keep", "1"]);
     let _worker = ByHand::join(&master, "w1");

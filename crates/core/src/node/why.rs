@@ -196,8 +196,7 @@ impl Explainer<'_> {
             return Ok(machine.why(now));
         }
         let here = self.farm.reason_of(worker, now);
-        let own: Vec<_> = self.farm.own(&self.comm.links).collect();
-        let lent = self.why_slots(worker, now).or_else(|| self.loans.as_ref()?.why(worker, &own, now));
+        let lent = self.why_slots(worker, now).or_else(|| self.why_whole(worker, now));
         match (here, lent) {
             (Some(here), Some(lent)) => Ok(format!("{here}; {lent}")),
             (Some(why), None) | (None, Some(why)) => Ok(why),
@@ -217,7 +216,21 @@ impl Explainer<'_> {
         }
         let is_here = self.farm.is_borrowed(worker) == Some(false) && self.farm.lends_slots(worker);
         let is_lent_whole = self.loans.as_ref().is_some_and(|loans| loans.has_lent(worker));
-        slots.why_not_lent().filter(|_| is_here && !is_lent_whole).map(|why| format!("not lent: {why}"))
+        if !slots.is_open_to_borrowers() || !is_here || is_lent_whole {
+            return None;
+        }
+        if let Some(why) = slots.why_not_lent() {
+            return Some(format!("not lent: {why}"));
+        }
+        // Foreign masters borrow it whole. The limits for that, such as the default of `keep`, do not apply to slots.
+        let whole = self.why_whole(worker, now)?;
+        Some(format!("no master asks for its slots, and as a whole worker it is {whole}"))
+    }
+
+    /// Whether a worker is lent whole, and why.
+    fn why_whole(&self, worker: &ServerId, now: Time) -> Option<String> {
+        let own: Vec<_> = self.farm.own(&self.comm.links).collect();
+        self.loans.as_ref()?.why(worker, &own, now)
     }
 
     fn why_peer(&self, peer: &str, now: Time) -> Result<(String, String), String> {

@@ -148,11 +148,13 @@ impl Slots {
         self.policy.rule == Rule::Slots && self.lending.borrowers.get(peer).is_some_and(|it| !it.wants.is_empty())
     }
 
-    /// Why a worker has no guests, as far as this machine knows. `None`: the rule for whole workers explains it.
+    /// Whether the rule and the settings let other masters ask for slots.
+    pub fn is_open_to_borrowers(&self) -> bool {
+        self.policy.rule == Rule::Slots && self.policy.lend != Lend::Nobody
+    }
+
+    /// Why a worker has no guests. `None`: no master asks for slots.
     pub fn why_not_lent(&self) -> Option<String> {
-        if self.policy.rule == Rule::Threshold || self.policy.lend == Lend::Nobody {
-            return None;
-        }
         let mut waiting = self.lending.borrowers.values().filter(|borrower| !borrower.wants.is_empty());
         let borrower = waiting.next()?;
         let name = &borrower.partner.name;
