@@ -10,6 +10,7 @@
 
 mod arrivals;
 mod availability;
+mod batches;
 mod calls;
 mod comm;
 mod commands;
@@ -78,7 +79,7 @@ use mutirao_farm::farm::Farm;
 use mutirao_farm::slots::Slots;
 use mutirao_farm::worker::Worker;
 use mutirao_loans::Loans;
-use mutirao_machine::links::{LinkOwner, Reply};
+use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Policy, Requests};
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_machine::{
@@ -228,48 +229,6 @@ impl Node {
         if ticks {
             self.finish_tick();
         }
-    }
-
-    /// Like [`Node::handle`], for one of several inputs that arrive together. Work that can be done once for all of
-    /// them, such as assigning jobs, may be left to the next [`Node::handle`] or [`Node::settle`]. Call one of the two
-    /// before you call [`Node::deadline`]. All other outputs are available at once, in the same order.
-    pub fn handle_one_of_many(&mut self, input: Input, now: Time) {
-        let (link, turn, Message { id, body }) = match input {
-            Input::Message { link, message } if is_batched(link, &message) => (link, None, message),
-            Input::Request { link, turn, message } if is_batched(link, &message) => (link, Some(turn), message),
-            Input::Request { link, turn, message: Message { id, body: Body::Load } }
-                if now == self.own.now && !link.is_outbound() && !self.own.stopped =>
-            {
-                // Neither this question nor the time changes anything, so the node need not settle again after it.
-                self.settle(now);
-                return self.comm.reply(&Reply { link, id, turn: Some(turn) }, Body::LoadAnswer(Box::new(self.load())));
-            }
-            Input::Message { link, message } if is_for_worker(&message) && self.is_session(link) => {
-                let now = self.begin_one_of_many(now);
-                self.message(link, message, now);
-                self.carry_out_effects(now);
-                return;
-            }
-            Input::Finished { run, outcome } => {
-                let now = self.begin_one_of_many(now);
-                self.finished(run, outcome, now);
-                self.carry_out_effects(now);
-                return;
-            }
-            input => return self.handle(input, now),
-        };
-        let now = self.begin_one_of_many(now);
-        self.serve(Reply { link, id, turn }, body, now);
-        self.carry_out_effects(now);
-    }
-
-    /// Like [`Node::begin_input`]. The work that earlier inputs have left is done first, if the time has changed.
-    #[inline]
-    fn begin_one_of_many(&mut self, now: Time) -> Time {
-        if now != self.own.now {
-            self.settle(now);
-        }
-        self.begin_input(now)
     }
 
     /// Does the work that [`Node::handle_one_of_many`] has left, and queues its outputs.
@@ -598,15 +557,4 @@ impl Node {
         self.waiters.link_gone(link);
         self.value_requests().values_link_gone(link);
     }
-}
-
-/// Whether this is a call, a new job or the result of one, after which the node need not settle at once.
-fn is_batched(link: LinkId, message: &Message) -> bool {
-    let is_result = matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_some());
-    !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_)))
-}
-
-/// Whether this is a job or the acknowledgement of a result, after which a worker need not settle at once.
-fn is_for_worker(message: &Message) -> bool {
-    matches!(message.body, Body::Job(_) | Body::StatusAck(_))
 }

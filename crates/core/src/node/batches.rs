@@ -1,0 +1,242 @@
+//! Inputs that arrive together: jobs, calls, their results, and LOAD.
+//!
+//! They lead to the same answers as inputs that arrive one by one, but the node settles once for all of them.
+
+use mutirao_machine::links::Reply;
+use mutirao_machine::{Input, LinkId};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, Message};
+
+use super::Node;
+
+impl Node {
+    /// Like [`Node::handle`], for one of several inputs that arrive together. Work that can be done once for all of
+    /// them, such as assigning jobs, may be left to the next [`Node::handle`] or [`Node::settle`]. Call one of the two
+    /// before you call [`Node::deadline`]. All other outputs are available at once, in the same order.
+    pub fn handle_one_of_many(&mut self, input: Input, now: Time) {
+        let (link, turn, Message { id, body }) = match input {
+            Input::Message { link, message } if is_batched(link, &message) => (link, None, message),
+            Input::Request { link, turn, message } if is_batched(link, &message) => (link, Some(turn), message),
+            Input::Request { link, turn, message: Message { id, body: Body::Load } }
+                if now == self.own.now && !link.is_outbound() && !self.own.stopped =>
+            {
+                // Neither this question nor the time changes anything, so the node need not settle again after it.
+                self.settle(now);
+                return self.comm.reply(&Reply { link, id, turn: Some(turn) }, Body::LoadAnswer(Box::new(self.load())));
+            }
+            Input::Message { link, message } if is_for_worker(&message) && self.is_session(link) => {
+                let now = self.begin_one_of_many(now);
+                self.message(link, message, now);
+                self.carry_out_effects(now);
+                return;
+            }
+            Input::Finished { run, outcome } => {
+                let now = self.begin_one_of_many(now);
+                self.finished(run, outcome, now);
+                self.carry_out_effects(now);
+                return;
+            }
+            input => return self.handle(input, now),
+        };
+        let now = self.begin_one_of_many(now);
+        self.serve(Reply { link, id, turn }, body, now);
+        self.carry_out_effects(now);
+    }
+
+    /// Like [`Node::begin_input`]. The work that earlier inputs have left is done first, if the time has changed.
+    #[inline]
+    fn begin_one_of_many(&mut self, now: Time) -> Time {
+        if now != self.own.now {
+            self.settle(now);
+        }
+        self.begin_input(now)
+    }
+}
+
+/// Whether this is a call, a new job or the result of one, after which the node need not settle at once.
+fn is_batched(link: LinkId, message: &Message) -> bool {
+    let is_result = matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_some());
+    !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_)))
+}
+
+/// Whether this is a job or the acknowledgement of a result, after which a worker need not settle at once.
+fn is_for_worker(message: &Message) -> bool {
+    matches!(message.body, Body::Job(_) | Body::StatusAck(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+    use std::time::Duration;
+
+    use mutirao_machine::{Command, Config, Identity, Outcome, Output, QueueConfig, Run, WorkerConfig};
+    use mutirao_wire::{Durability, Json, RequestId, Role, ServerId, ServiceName, ServiceOffer, Submit, Turn};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const CLIENT: LinkId = LinkId(0);
+    /// The master's end of the worker's connection.
+    const WORKER: LinkId = LinkId(2);
+    const SLOTS: u32 = 3;
+
+    fn address() -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], 9101))
+    }
+
+    fn node(name: &str, config: Config) -> Node {
+        let identity = Identity { server_id: ServerId::new(name).unwrap(), name: name.to_owned() };
+        Node::new(config, identity, 1, Time::ZERO).unwrap()
+    }
+
+    fn opened(link: LinkId) -> Input {
+        Input::LinkOpened { link, local: address(), remote: address() }
+    }
+
+    fn outputs(node: &mut Node) -> Vec<Output> {
+        std::iter::from_fn(|| node.poll_output()).collect()
+    }
+
+    fn master() -> Node {
+        let queue = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
+        let mut master = node("master", Config { queue, ..Config::default() });
+        master.handle(opened(CLIENT), Time::ZERO);
+        master.handle(opened(WORKER), Time::ZERO);
+        master
+    }
+
+    fn submit(number: u64) -> Input {
+        let params = Json::string(&number.to_string());
+        let job = Submit::new(ServiceName::new("x").unwrap(), ServiceName::run(), params);
+        let job = Submit { wait: Some(mutirao_wire::MAX_WAIT), ..job };
+        Input::Message { link: CLIENT, message: Message::plain(Body::Submit(Box::new(job))) }
+    }
+
+    /// A master and its worker, which is given its inputs in batches.
+    struct Pair {
+        master: Node,
+        worker: Node,
+        /// The worker's end of its connection.
+        session: Option<LinkId>,
+        running: Vec<Run>,
+        /// The results that the client has received.
+        results: Vec<Json>,
+    }
+
+    impl Pair {
+        fn joined() -> Pair {
+            let worker = WorkerConfig {
+                masters: vec![address().to_string().parse().unwrap()],
+                slots: SLOTS,
+                grace: Duration::from_secs(60),
+            };
+            let mut worker = node("worker", Config { role: Role::Worker, worker: Some(worker), ..Config::default() });
+            let name = ServiceName::new("x").unwrap();
+            let offer = ServiceOffer { name, methods: Vec::new(), idempotent: Vec::new() };
+            worker.handle(Input::Offers(vec![offer]), Time::ZERO);
+            worker.handle(Input::Tick, Time::ZERO);
+            let mut pair = Pair { master: master(), worker, session: None, running: Vec::new(), results: Vec::new() };
+            pair.exchange(Time::ZERO);
+            pair
+        }
+
+        /// Passes messages until both are silent. The worker settles once after each batch, as in the event loop.
+        fn exchange(&mut self, now: Time) {
+            loop {
+                self.worker.settle(now);
+                let from_worker = outputs(&mut self.worker);
+                let from_master = outputs(&mut self.master);
+                if from_worker.is_empty() && from_master.is_empty() {
+                    return;
+                }
+                from_worker.into_iter().for_each(|output| self.worker_did(output, now));
+                from_master.into_iter().for_each(|output| self.master_did(output, now));
+            }
+        }
+
+        fn worker_did(&mut self, output: Output, now: Time) {
+            match output {
+                Output::Open { link, .. } if self.worker.is_session(link) => {
+                    self.session = Some(link);
+                    self.worker.handle(opened(link), now);
+                }
+                Output::Send { link, message } if Some(link) == self.session => {
+                    self.master.handle(Input::Message { link: WORKER, message }, now);
+                }
+                Output::Start(run) => self.running.push(*run),
+                _ => {}
+            }
+        }
+
+        fn master_did(&mut self, output: Output, now: Time) {
+            match output {
+                Output::Send { link: WORKER, message } => {
+                    self.worker.handle_one_of_many(Input::Message { link: self.session.unwrap(), message }, now);
+                }
+                Output::Send { link: CLIENT, message: Message { body: Body::JobAnswer(answer), .. } } => {
+                    self.results.push(answer.job.result.unwrap());
+                }
+                _ => {}
+            }
+        }
+
+        /// Ends the oldest runs together. Each has its parameters as its result.
+        fn finish(&mut self, count: usize, now: Time) {
+            for Run { run, params, .. } in self.running.drain(..count.min(self.running.len())) {
+                self.worker.handle_one_of_many(Input::Finished { run, outcome: Outcome::Ok(params) }, now);
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_worker_runs_each_job_of_a_batch_once_and_can_then_stop(
+            rounds in prop::collection::vec((0..5u64, 0..4usize, 0..2u64), 1..12),
+        ) {
+            let mut pair = Pair::joined();
+            let mut now = Time::ZERO;
+            let mut submitted = 0;
+            for (new, ended, micros) in rounds {
+                now = now + Duration::from_micros(micros);
+                (submitted..submitted + new).for_each(|number| pair.master.handle(submit(number), now));
+                submitted += new;
+                pair.finish(ended, now);
+                pair.exchange(now);
+                let open = submitted as usize - pair.results.len();
+                prop_assert_eq!(pair.running.len(), open.min(SLOTS as usize));
+            }
+            while !pair.running.is_empty() {
+                pair.finish(usize::MAX, now);
+                pair.exchange(now);
+            }
+            let expected: Vec<Json> = (0..submitted).map(|number| Json::string(&number.to_string())).collect();
+            prop_assert_eq!(&pair.results, &expected);
+            // A worker with a result that is not acknowledged would wait.
+            pair.worker.handle(Input::Command(Command::Stop), now);
+            prop_assert!(outputs(&mut pair.worker).contains(&Output::Stopped));
+        }
+    }
+
+    #[test]
+    fn load_in_a_batch_is_answered_as_if_it_came_alone() {
+        let answers = |give: fn(&mut Node, Input, Time)| {
+            let mut master = master();
+            let mut answers = Vec::new();
+            for step in 0..8 {
+                // The time changes between some jobs and the question after them, and stays the same for others.
+                give(&mut master, submit(step), Time::from_micros(step / 3 * 1000));
+                let now = Time::from_micros((step + 1) / 3 * 1000);
+                if step == 7 {
+                    give(&mut master, Input::Command(Command::Stop), now);
+                }
+                let message = Message { id: RequestId::new(format!("load-{step}")), body: Body::Load };
+                give(&mut master, Input::Request { link: CLIENT, turn: Turn::ANY, message }, now);
+                answers.extend(outputs(&mut master).into_iter().filter(|it| matches!(it, Output::Answer { .. })));
+            }
+            answers
+        };
+        let alone = answers(Node::handle);
+        assert_eq!(alone.len(), 8);
+        assert_eq!(answers(Node::handle_one_of_many), alone);
+    }
+}
