@@ -402,18 +402,39 @@ mod tests {
         }
     }
 
+    // Lists with `|` between their items.
+    const KEYS: &str = "ID|SERVICE|METHOD|PARAMS|WAIT_MS|PRIORITY|KEY|TIMEOUT_MS|ATTEMPTS|DELAY_MS|OUTPUT|FOLLOW|HOPS|\
+                        WORKER_UUID|JOB_ID|ATTEMPT|RESULT|RETRY|DETAIL|CALL|BASE64|TASK|STATUS|RESPONSE|WAIT|x";
+    const TEXTS: &str = r#""w"|"a"|"a-b"|"a.b"|""|"é"|"\u200b"|"\n"|"1 2""#;
+    const NUMBERS: &str =
+        "0|1|4|9|10|100|101|01|-1|1.0|1e3|86400000|86400001|2592000000|4294967295|4294967296|31536000000|31536000001";
+    const OTHERS: &str = r#"true|false|null|[]|{"a":[1, {}]}|[1|"x|tru"#;
+
+    #[test]
+    fn every_field_with_every_value_is_read_as_the_general_reader_reads_it() {
+        for (begin, required) in [
+            (r#"{"TASK":"SUBMIT""#, r#""SERVICE":"a""#),
+            (r#"{"TASK":"CALL""#, r#""SERVICE":"a""#),
+            (r#"{"STATUS":"OK","TASK":"JOB""#, r#""WORKER_UUID":"w","JOB_ID":"1","ATTEMPT":1"#),
+            (r#"{"STATUS":"ACK""#, r#""JOB_ID":"1","ATTEMPT":1"#),
+            (r#"{"TASK":"JOB""#, r#""JOB_ID":"1","ATTEMPT":1,"SERVICE":"a","METHOD":"b","TIMEOUT_MS":5"#),
+        ] {
+            assert_eq!(agrees(format!("{begin},{required}}}").as_bytes()), Ok(true));
+            for key in KEYS.split('|').map(|key| format!("\"{key}\"")) {
+                // A line with a key twice would be left to the general reader, whatever the value is.
+                let others = required.split(',').filter(|field| !field.starts_with(&key));
+                let others: String = others.map(|field| format!(",{field}")).collect();
+                for value in [TEXTS, NUMBERS, OTHERS].iter().flat_map(|values| values.split('|')) {
+                    agrees(format!("{begin}{others},{key}:{value}}}").as_bytes()).unwrap();
+                }
+            }
+        }
+    }
+
     fn member() -> impl Strategy<Value = String> {
         let some = |texts: &'static str| proptest::sample::select(texts.split('|').collect::<Vec<_>>());
-        let keys = some(
-            "ID|SERVICE|METHOD|PARAMS|WAIT_MS|PRIORITY|KEY|TIMEOUT_MS|ATTEMPTS|DELAY_MS|OUTPUT|FOLLOW|HOPS|WORKER_UUID|\
-             JOB_ID|ATTEMPT|RESULT|RETRY|DETAIL|CALL|BASE64|TASK|STATUS|RESPONSE|WAIT|x",
-        );
-        let texts = some(r#""w"|"a"|"a-b"|"a.b"|""|"é"|"\u200b"|"\n"|"1 2""#);
-        let numbers = some(
-            "0|1|4|9|10|100|101|01|-1|1.0|1e3|86400000|86400001|2592000000|4294967295|4294967296|31536000000|31536000001",
-        );
-        let others = some(r#"true|false|null|[]|{"a":[1, {}]}|[1|"x|tru"#);
-        let values = prop_oneof![4 => texts, 3 => numbers, 2 => others];
+        let keys = some(KEYS);
+        let values = prop_oneof![4 => some(TEXTS), 3 => some(NUMBERS), 2 => some(OTHERS)];
         let blanks = || proptest::sample::select(vec!["", "", "", "", " "]);
         (blanks(), keys, blanks(), values).prop_map(|(one, key, two, value)| format!("{one}\"{key}\":{two}{value}"))
     }
