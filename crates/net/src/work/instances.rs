@@ -12,7 +12,7 @@ use mutirao_core::CoreInput;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 
-use super::listeners::check_owner;
+use super::listeners::ask_owner;
 use crate::blocking::{Stream, http, is_timeout};
 use crate::event_loop::background::Continuation;
 use crate::event_loop::mailbox::Note;
@@ -84,9 +84,10 @@ impl Reactor {
             (ProcessOrder::Stop(kill_at), Some(it)) => return it.guarded.stop(kill_at),
             (ProcessOrder::Check(address, path), Some(it)) => {
                 let members = it.has_fixed_port.then(|| it.guarded.members());
-                let check = move || {
-                    let answer = if path.is_empty() { Ok(()) } else { check(address, &path) };
-                    members.map_or(Ok(()), |members| check_owner(address, &members)).and(answer)
+                let ask = move || if path.is_empty() { Ok(()) } else { check(address, &path) };
+                let check = move || match members {
+                    Some(members) => ask_owner(address, &members, ask),
+                    None => ask(),
                 };
                 return self.in_background(check, move |reactor, result| {
                     reactor.tell_of_process(process, ProcessNews::Checked(result.map_err(|error| error.to_string())));

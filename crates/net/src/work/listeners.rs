@@ -9,8 +9,16 @@ use std::path::PathBuf;
 /// The state of a listening socket in `/proc/net/tcp`.
 const LISTEN: &str = "0A";
 
+/// Runs a health check, which counts only if no other program listens at the address before or after it. One look is
+/// not enough: the other program may begin to listen just before it answers, or end just after.
+pub(super) fn ask_owner(address: SocketAddr, members: &[i32], ask: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    check_owner(address, members)?;
+    let answer = ask();
+    check_owner(address, members).and(answer)
+}
+
 /// Fails if a socket that none of these processes holds accepts the connections to this address.
-pub(super) fn check_owner(address: SocketAddr, members: &[i32]) -> io::Result<()> {
+fn check_owner(address: SocketAddr, members: &[i32]) -> io::Result<()> {
     // Wine shows the `/proc` of its host, which has other process ids.
     if cfg!(windows) {
         return Ok(());
@@ -70,5 +78,21 @@ mod tests {
         assert!(check_owner(address, &[std::process::id().cast_signed()]).is_ok());
         assert!(check_owner(address, &[]).unwrap_err().to_string().contains("in use by another program"));
         assert!(check_owner(([127, 0, 0, 77], address.port()).into(), &[]).is_ok());
+    }
+
+    #[test]
+    fn the_answer_of_another_program_does_not_count_if_that_comes_or_goes_during_the_check() {
+        let leaving = TcpListener::bind("127.0.0.78:0").unwrap();
+        let address = leaving.local_addr().unwrap();
+        let leave = || {
+            drop(leaving);
+            Ok(())
+        };
+        assert!(ask_owner(address, &[], leave).is_err());
+
+        let address = SocketAddr::from(([127, 0, 0, 79], address.port()));
+        let mut coming = None;
+        let come = || TcpListener::bind(address).map(|listener| coming = Some(listener));
+        assert!(ask_owner(address, &[], come).unwrap_err().to_string().contains("in use by another program"));
     }
 }
