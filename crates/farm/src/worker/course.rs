@@ -46,6 +46,8 @@ pub(super) struct Enrolment {
     loan: Option<Box<Loan>>,
     /// Selects the number of a label that nobody has chosen.
     choice: u8,
+    /// How many registrations in a row were refused with `identity_conflict`.
+    conflicts: u8,
     guesses: u32,
     /// How many requests for a task in a row were refused.
     refusals: u32,
@@ -72,6 +74,7 @@ impl Enrolment {
             standing,
             loan,
             choice: 0,
+            conflicts: 0,
             guesses: 0,
             refusals: 0,
             request,
@@ -79,6 +82,15 @@ impl Enrolment {
             next_beat,
             beats: 0,
             result,
+        }
+    }
+
+    /// The choice to register with. `identity_conflict` may mean that another worker has the label, or that the master
+    /// still has the old link of this one. So after each conflict it is by turns a new choice and the usual one.
+    fn current_choice(&self) -> u8 {
+        match self.conflicts.is_multiple_of(2) {
+            true => self.choice,
+            false => self.choice.wrapping_add(self.conflicts.div_ceil(2)),
         }
     }
 }
@@ -108,7 +120,7 @@ impl Worker {
             return (loan.worker.clone(), loan.target_master.party.clone());
         }
         let master = self.course_master().map_or_else(Party::unknown, |master| master.party.clone());
-        (self.course.settings.worker(&master, &self.me, &self.name, self.course.choice), master)
+        (self.course.settings.worker(&master, &self.me, &self.name, self.course.current_choice()), master)
     }
 
     /// Whether the master at this address has accepted the worker, so that its generation is known.
@@ -315,6 +327,8 @@ impl Worker {
                 if self.visit().is_none() {
                     self.stand(*assignment_epoch, None);
                     self.assignment.home = Some(address.clone());
+                    self.course.choice = self.course.current_choice();
+                    self.course.conflicts = 0;
                 }
                 self.join_foreign();
                 (self.course.next_beat, self.course.guesses) = (self.beat_after(now), 0);
@@ -370,6 +384,7 @@ impl Worker {
             let is_taken =
                 matches!(refusal, Payload::Registered { reason: Some(reason), .. } if reason.contains("node_label"));
             self.course.choice = self.course.choice.wrapping_add(u8::from(is_taken));
+            self.course.conflicts = self.course.conflicts.wrapping_add(u8::from(refusal.is_error("identity_conflict")));
         }
         self.give_up(&format!("refuses this worker: {}", quote(&refusal.json(), 240)), now);
     }

@@ -103,42 +103,67 @@ fn an_owner_that_always_lends_to_a_dead_address_is_obeyed_with_growing_pauses() 
     assert!(orders <= 11, "{orders} orders in a minute");
 }
 
+/// Runs a worker for 50 s at a master of 2026/2 that gives these answers.
+fn talk_to_course_master(mut answer: impl FnMut(&Envelope) -> Option<Payload>) {
+    let mut harness = Harness::new(&[1]);
+    harness.open();
+    let master = Party::master(&ServerId::new("M").unwrap(), "grupo_07_master_01");
+    harness.worker.meets_course_master(master.clone().at(&at(1)), harness.now);
+    harness.collect();
+    for _ in 0..500 {
+        for effect in harness.take() {
+            match effect {
+                Effect::Output(Output::Open { link, .. }) => harness.worker.opened(link, harness.now),
+                Effect::Output(Output::Send { message: Message { body: Body::Course(request), .. }, .. }) => {
+                    let Some(payload) = answer(&request) else { continue };
+                    let envelope = Envelope { payload, source: master.clone(), ..*request };
+                    harness.worker.course_message(&envelope, harness.now);
+                }
+                _ => {}
+            }
+        }
+        harness.collect();
+        harness.pass(Duration::from_millis(100));
+    }
+}
+
+const ACCEPTED: Payload = Payload::Registered { accepted: true, assignment_epoch: 0, reason: None };
+
 #[test]
 fn a_worker_stays_with_a_master_of_sprint_1_however_that_refuses_tasks() {
     for (code, most) in [(Some("unsupported_type"), 1), (Some("invalid_message"), 2), (None, 1)] {
-        let mut harness = Harness::new(&[1]);
-        harness.open();
-        let master = Party::master(&ServerId::new("M").unwrap(), "grupo_07_master_01");
-        harness.worker.meets_course_master(master.clone().at(&at(1)), harness.now);
-        harness.collect();
         let mut registrations = 0;
         let mut heartbeats = 0;
-        for _ in 0..500 {
-            for effect in harness.take() {
-                match effect {
-                    Effect::Output(Output::Open { link, .. }) => harness.worker.opened(link, harness.now),
-                    Effect::Output(Output::Send { message: Message { body: Body::Course(request), .. }, .. }) => {
-                        let payload = match (&request.payload, code) {
-                            (Payload::Register { .. }, _) => {
-                                registrations += 1;
-                                Payload::Registered { accepted: true, assignment_epoch: 0, reason: None }
-                            }
-                            (Payload::Heartbeat { sequence, .. }, _) => {
-                                heartbeats += 1;
-                                Payload::HeartbeatAck { sequence: *sequence, status: "alive".to_owned() }
-                            }
-                            (_, Some(code)) => Payload::error(code, "not yet"),
-                            (_, None) => continue,
-                        };
-                        let answer = Envelope { payload, source: master.clone(), ..*request };
-                        harness.worker.course_message(&answer, harness.now);
-                    }
-                    _ => {}
-                }
+        talk_to_course_master(|request| match request.payload {
+            Payload::Register { .. } => {
+                registrations += 1;
+                Some(ACCEPTED)
             }
-            harness.collect();
-            harness.pass(Duration::from_millis(100));
-        }
+            Payload::Heartbeat { sequence, .. } => {
+                heartbeats += 1;
+                Some(Payload::HeartbeatAck { sequence, status: "alive".to_owned() })
+            }
+            _ => code.map(|code| Payload::error(code, "not yet")),
+        });
         assert!(registrations <= most && heartbeats >= 4, "{code:?}: {registrations} and {heartbeats}");
     }
+}
+
+#[test]
+fn after_an_identity_conflict_a_worker_tries_new_labels_and_its_usual_one_by_turns_and_keeps_the_accepted_one() {
+    let mut labels = Vec::new();
+    talk_to_course_master(|request| match request.payload {
+        Payload::Register { .. } => {
+            labels.push(request.source.node_label.clone());
+            Some(if labels.len() < 4 { Payload::error("identity_conflict", "taken") } else { ACCEPTED })
+        }
+        _ => {
+            assert_eq!(Some(&request.source.node_label), labels.last());
+            // This makes the worker register again.
+            Some(Payload::error("invalid_state", "unknown worker"))
+        }
+    });
+    let [usual, second, third, accepted, again, ..] = &labels[..] else { panic!("{labels:?}") };
+    assert!(second != usual && third == usual, "{labels:?}");
+    assert!(accepted != usual && accepted != second && again == accepted, "{labels:?}");
 }
