@@ -38,14 +38,15 @@ fn three_masters_and_their_workers_run_from_the_written_directories() {
     succeeds(site.command("setup --renew --worker 127.0.0.5").arg(&dir));
     let machine = |host: &str| dir.join(format!("mutirao-{host}"));
     let _masters = hosts.map(|host| start(&machine(host), "mutirao", &[]));
-    let workers = hosts.into_iter().chain(["127.0.0.5"]);
-    let _workers: Vec<Process> = workers.map(|host| start(&machine(host), "mutirao-worker", &["worker"])).collect();
     let admin = |line: &str| {
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!(". \"$1\"/admin.env && {line}"), PROGRAM]).arg(&dir).current_dir(site.path(""));
         String::from_utf8(shell.output().unwrap().stdout).unwrap()
     };
     wait_until("a leader and two voters", || admin("\"$0\" members").matches(" votes").count() == 2);
+    // The added worker joins the first master that listens, and `workers` asks only the first.
+    let workers = hosts.into_iter().chain(["127.0.0.5"]);
+    let _workers: Vec<Process> = workers.map(|host| start(&machine(host), "mutirao-worker", &["worker"])).collect();
     wait_until("the added worker", || admin("\"$0\" workers").contains("127.0.0.5-worker"));
     assert_eq!(admin("echo 7 | \"$0\" each 'echo got {}'"), "got 7\n");
     let started = admin("\"$0\" run web --copies 2 --health http://:PORT/health -- \"$0\" webserver");
