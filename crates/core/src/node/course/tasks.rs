@@ -2,7 +2,8 @@
 //!
 //! A submitted task is a job with the key `task "ID" START-END`, so it is recognised after it has ended and after a restart. It has
 //! the course's three attempts of 30 s. Any other job uses its job id as `task_id`, and the attempts that a worker of this
-//! generation spoils do not count for it.
+//! generation spoils do not count for it. Only an attempt that was running when this master went down is judged like any
+//! other, because the disk does not say which generation its worker speaks.
 
 use mutirao_farm::course::{ANSWER_WITHIN, Asker, Pending, TASK_TIME};
 use mutirao_machine::links::Reply;
