@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use mutirao_command::values::{Label, Span};
-use mutirao_elect::{Missed, Options};
+use mutirao_locks::{Missed, Options};
 use mutirao_wire::LEASE_TTL;
 
 use crate::cli::node_args::Named;
@@ -157,7 +157,7 @@ pub(crate) fn run(args: ElectArgs) -> u8 {
         true => "schedule run",
         false => "lock run",
     };
-    mutirao_elect::run(&Options {
+    mutirao_locks::run(&Options {
         spelling,
         json: args.json,
         name: args.name.0,

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use mutirao_api::Client;
 use mutirao_api::ask::AskError;
-use mutirao_elect::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
+use mutirao_locks::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Lease;
 use serde::{Deserialize, Serialize};

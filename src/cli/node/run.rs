@@ -94,7 +94,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     }
     let name_lasts = setup.name.is_some() || setup.state != StatePlace::Memory;
     let outcome = open_state(setup, open, listener, &console).and_then(|launch| {
-        let launch = if is_worker { launch.launcher(mutirao_elect::launch) } else { launch };
+        let launch = if is_worker { launch.launcher(mutirao_locks::launch) } else { launch };
         let stop = match mqtt {
             Some(mqtt) => {
                 let master = launch.settings.identity.clone();
