@@ -1,9 +1,9 @@
 //! The state machines of a node: [`Node`] with its inputs, outputs and settings.
 
 #[doc(inline)]
-pub use mutirao_agree::{AgreementConfig, GroupStanding, HeldLease};
-#[doc(inline)]
 pub use mutirao_core::Node;
+#[doc(inline)]
+pub use mutirao_group::{AgreementConfig, GroupStanding, HeldLease};
 #[doc(inline)]
 pub use mutirao_loans::{Lend, LoanConfig};
 #[doc(inline)]

@@ -42,7 +42,7 @@ pub mod settings {
     #[doc(no_inline)]
     pub use ipnet::IpNet;
     #[doc(inline)]
-    pub use mutirao_agree::AgreementConfig;
+    pub use mutirao_group::AgreementConfig;
     #[doc(inline)]
     pub use mutirao_loans::{Lend, LoanConfig};
     #[doc(inline)]

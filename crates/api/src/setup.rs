@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mutirao_agree::AgreementConfig;
+use mutirao_group::AgreementConfig;
 use mutirao_loans::LoanConfig;
 use mutirao_machine::{Config, Identity, StoredGroup};
 use mutirao_net as net;

@@ -1,4 +1,4 @@
-//! The node: joins the state machines of `agree`, `farm`, `peers` and `queue`. A decision belongs here if it needs machines
+//! The node: joins the state machines of `group`, `farm`, `peers` and `queue`. A decision belongs here if it needs machines
 //! of more than one of these crates. Like them, it knows no socket, clock, thread or source of randomness.
 //!
 //! # How to drive a node

@@ -30,7 +30,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use mutirao_agree::{AgreementConfig, GroupStanding};
+use mutirao_group::{AgreementConfig, GroupStanding};
 use mutirao_loans::LoanConfig;
 use mutirao_machine::{Config, ConfigError, FarmView, Identity, StoredGroup, StoredJob};
 use mutirao_store::Writer;

@@ -19,8 +19,8 @@
 
 use std::time::Duration;
 
-use mutirao_agree::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_core::CoreInput;
+use mutirao_group::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;

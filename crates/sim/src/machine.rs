@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_agree::fleet::Session;
 use mutirao_core::{Core, CoreInput, CoreView, Startup};
 use mutirao_farm::course::Book;
+use mutirao_group::fleet::Session;
 use mutirao_loans::LoanConfig;
 use mutirao_machine::{Config, Identity, Input, Lineage, QueueConfig, WorkerConfig};
 use mutirao_sorted::SortedMap;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_agree::GroupStanding;
+use mutirao_group::GroupStanding;
 use mutirao_loans::LoanConfig;
 use mutirao_machine::LoadConfig;
 use mutirao_wire::time::Time;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_agree::fleet::ProcessNews;
 use mutirao_core::{CoreInput, CoreOutput};
+use mutirao_group::fleet::ProcessNews;
 use mutirao_machine::{Input, Output, Run, RunId};
 use mutirao_wire::time::Time;
 

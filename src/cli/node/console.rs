@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use mutirao_agree::GroupStanding;
+use mutirao_group::GroupStanding;
 use mutirao_machine::{FarmView, Identity};
 use mutirao_net::Watcher;
 use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry};

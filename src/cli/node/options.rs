@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mutirao_agree::AgreementConfig;
 use mutirao_api::{Setup, StatePlace};
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::{Peer, Peers, Span, Supervisor};
 use mutirao_farm::slots::{Rule, SlotConfig};
+use mutirao_group::AgreementConfig;
 use mutirao_loans::{Lend, LoanConfig};
 use mutirao_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
 use mutirao_mqtt::MqttOptions;

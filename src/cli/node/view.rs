@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use mutirao_agree::GroupStanding;
+use mutirao_group::GroupStanding;
 use mutirao_machine::{FarmView, Identity};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{Event, LoadAnswer, LoadReport, NodeEntry, Permille, Score};

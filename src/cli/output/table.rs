@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use comfy_table::{Cell, CellAlignment, Color, ContentArrangement, Row, Table, presets};
-use mutirao_agree::GroupStanding;
+use mutirao_group::GroupStanding;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{GroupRole, NodeEntry, Permille, Status};

@@ -5,8 +5,8 @@
 //! older masters get no message that they do not know. Only a worker that still has instances reports to its own master
 //! unasked, because their service may have been stopped while the worker was cut off.
 
-use mutirao_agree::fleet::{Keeper, is_report};
 use mutirao_farm::worker::Worker;
+use mutirao_group::fleet::{Keeper, is_report};
 use mutirao_machine::LinkId;
 use mutirao_wire::fleet::{FleetChange, FleetOrders};
 use mutirao_wire::time::Time;

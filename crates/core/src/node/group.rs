@@ -1,7 +1,7 @@
 //! Connects the group with the node: passes on what members and clients say, and carries out the effects.
 
-use mutirao_agree::election::PeerMessage;
-use mutirao_agree::group::is_forwarded;
+use mutirao_group::election::PeerMessage;
+use mutirao_group::group::is_forwarded;
 use mutirao_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, RequestId};

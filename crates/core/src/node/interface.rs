@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_agree::fleet::{ProcessNews, ProcessOrder};
 use mutirao_farm::course::Book;
 use mutirao_farm::slots::Grant;
+use mutirao_group::fleet::{ProcessNews, ProcessOrder};
 use mutirao_machine::masters::Occupant;
 use mutirao_machine::{Input, LinkId, Output};
 use mutirao_peers::values::Batch;

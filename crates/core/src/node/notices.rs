@@ -1,8 +1,8 @@
 //! Passes on the notices that concern several subjects. The table of the node names the handlers of the others.
 
-use mutirao_agree::group;
 use mutirao_farm::calls::CallKey;
 use mutirao_farm::{course, farm, worker};
+use mutirao_group::group;
 use mutirao_loans as loans;
 use mutirao_loans::{Counts, Party, Unagreed};
 use mutirao_machine::attempts::Process;

@@ -1,6 +1,6 @@
 //! What is read of a node without a request, where several subjects have a part of the answer.
 
-use mutirao_agree::group::GroupStanding;
+use mutirao_group::group::GroupStanding;
 use mutirao_loans::Counts;
 use mutirao_machine::{FarmView, LinkId};
 use mutirao_wire::time::Time;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use mutirao_agree::AgreementConfig;
-use mutirao_agree::fleet::Session;
-use mutirao_agree::group::{Entropy, Group, LocalNode};
 use mutirao_farm::course;
 use mutirao_farm::course::{Book, Course, Settings};
 use mutirao_farm::slots::{Account, SlotConfig, Slots};
+use mutirao_group::AgreementConfig;
+use mutirao_group::fleet::Session;
+use mutirao_group::group::{Entropy, Group, LocalNode};
 use mutirao_loans::LoanConfig;
 use mutirao_loans::Loans;
 use mutirao_machine::masters::Occupant;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use mutirao_agree::{GroupStanding, GroupView};
 use mutirao_farm::AssignmentView;
 use mutirao_farm::worker::Phase;
+use mutirao_group::{GroupStanding, GroupView};
 use mutirao_machine::{Config, FarmView, Identity, LinkId};
 use mutirao_peers::values::Table;
 use mutirao_queue::history::History;
@@ -215,7 +215,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// The group, which knows the services and what has happened to them. `None` on a worker.
-    pub fn group_of_services(self) -> Option<&'a mutirao_agree::group::Group> {
+    pub fn group_of_services(self) -> Option<&'a mutirao_group::group::Group> {
         self.node().group.as_deref()
     }
 
@@ -355,7 +355,7 @@ impl<'a> CoreView<'a> {
 /// A worker. Each is `None` on a master.
 impl<'a> CoreView<'a> {
     /// The instances of services on this worker, once a master has asked for reports.
-    pub fn keeper(self) -> Option<&'a mutirao_agree::fleet::Keeper> {
+    pub fn keeper(self) -> Option<&'a mutirao_group::fleet::Keeper> {
         self.node().keeper.as_deref()
     }
 

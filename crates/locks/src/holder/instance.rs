@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{env, thread};
 
 use crossbeam_channel::bounded;
-use mutirao_agree::fleet::{GRACE, Launch, Limits, ProcessNews};
+use mutirao_group::fleet::{GRACE, Launch, Limits, ProcessNews};
 use mutirao_net::instances::{Guarded, Tell};
 use mutirao_service::tree::{End, Lease, Rules, Tree};
 use mutirao_wire::time::Time;

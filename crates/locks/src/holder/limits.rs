@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use mutirao_agree::HeldLease;
+use mutirao_group::HeldLease;
 use mutirao_wire::time::Time;
 
 /// When a command is told to stop, and when it is killed.

@@ -13,9 +13,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_agree::HeldLease;
 use mutirao_command::exit;
 use mutirao_command::values::Span;
+use mutirao_group::HeldLease;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use std::{fs, mem};
 
 use crossbeam_channel::Receiver;
-use mutirao_agree::fleet::Launch;
 use mutirao_auth::nonce;
+use mutirao_group::fleet::Launch;
 use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
 use mutirao_wire::ServiceName;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_agree::HeldLease;
+use mutirao_group::HeldLease;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use serde_json::{Value, json};

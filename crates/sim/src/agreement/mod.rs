@@ -16,7 +16,7 @@ mod oracle;
 use std::time::Duration;
 
 pub(super) use client::GroupClient;
-use mutirao_agree::AgreementConfig;
+use mutirao_group::AgreementConfig;
 pub(super) use oracle::Agreement;
 
 use super::dice::Dice;

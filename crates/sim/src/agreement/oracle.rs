@@ -16,8 +16,8 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
-use mutirao_agree::{GroupView, HeldLease};
 use mutirao_core::CoreView;
+use mutirao_group::{GroupView, HeldLease};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, GroupRole, RaftId};
