@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
-use mutirao_cluster::web::{self, WebOptions};
-use mutirao_cluster::{Kill, Options, Rule};
 use mutirao_command::values::{self, Span};
+use mutirao_demo::web::{self, WebOptions};
+use mutirao_demo::{Kill, Options, Rule};
 use mutirao_proxy::Algorithm;
 
 use super::classroom::course;
@@ -203,7 +203,7 @@ impl DemoArgs {
         if self.compare {
             return course::finish(course::generate::compare(options(&[])));
         }
-        mutirao_cluster::demo(rule(self.lending), self.page)
+        mutirao_demo::demo(rule(self.lending), self.page)
     }
 }
 
@@ -256,7 +256,7 @@ impl WebArgs {
 pub(super) fn run(args: &ClusterArgs) -> u8 {
     match &args.web {
         Some(web) => web.options().run().unwrap_or_else(|code| code),
-        None => mutirao_cluster::run(&args.options()),
+        None => mutirao_demo::run(&args.options()),
     }
 }
 
@@ -271,7 +271,7 @@ mod tests {
     use std::path::Path;
 
     use clap::Parser;
-    use mutirao_cluster::Plan;
+    use mutirao_demo::Plan;
 
     use super::*;
 

@@ -1,5 +1,5 @@
 //! Submits many jobs over one connection and collects their results, for `node submit --file`, `each`, `batch` and
-//! `cluster`. Their arguments and progress bars belong to the command line.
+//! `demo`. Their arguments and progress bars belong to the command line.
 //!
 //! It may use `command`, `api` and what is below that.
 //!

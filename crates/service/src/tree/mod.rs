@@ -1,4 +1,4 @@
-//! Starts, watches and stops process trees: those of jobs, service programs, instances, `locks` and `cluster`.
+//! Starts, watches and stops process trees: those of jobs, service programs, instances, `locks` and `demo`.
 //!
 //! ```text
 //!   owner ── start, new lease, signal, stop ──> guard ──> first process ──> its descendants
