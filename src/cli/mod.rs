@@ -14,7 +14,7 @@
 //!   output      text, tables and JSON
 //! ```
 //!
-//! The crates `locks`, `demo`, `mqtt` and `bulk` have the logic of the larger commands, and `command` what they share
+//! The crates `locks`, `demo`, `mqtt` and `batch` have the logic of the larger commands, and `command` what they share
 //! with this module.
 
 mod access;

@@ -8,7 +8,7 @@ use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::connection::Connection;
 use mutirao_api::failover::Search;
 use mutirao_api::question::{Told, all_pages, question};
-use mutirao_bulk::fields::parse_key;
+use mutirao_batch::fields::parse_key;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{

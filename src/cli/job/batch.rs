@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use mutirao_api::masters::AWAY;
 use mutirao_api::question::Told;
-use mutirao_bulk::fields::parse_name;
+use mutirao_batch::fields::parse_name;
 use mutirao_sorted::Order;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;

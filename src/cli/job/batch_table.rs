@@ -1,13 +1,13 @@
-//! `node batch results --table`: fetches the outputs of a batch, and prints the table that `mutirao_bulk::table` makes.
+//! `node batch results --table`: fetches the outputs of a batch, and prints the table that `mutirao_batch::table` makes.
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io::{self, BufWriter, Cursor};
 use std::time::Instant;
 
-use mutirao_bulk::exchange::Exchange;
-use mutirao_bulk::results::{Outcome, results};
-use mutirao_bulk::table::{Table, in_input_order, missing_rows};
+use mutirao_batch::exchange::Exchange;
+use mutirao_batch::results::{Outcome, results};
+use mutirao_batch::table::{Table, in_input_order, missing_rows};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, JobRecord};
 

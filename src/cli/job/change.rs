@@ -8,9 +8,9 @@ use mutirao_api::ask::{AskError, Conversation, ask, line, refusal};
 use mutirao_api::failover::ask_about;
 use mutirao_api::masters::AWAY;
 use mutirao_api::question::each_page_of_jobs;
-use mutirao_bulk::exchange::Exchange;
-use mutirao_bulk::fields::parse_key;
-use mutirao_bulk::pipeline::Fate;
+use mutirao_batch::exchange::Exchange;
+use mutirao_batch::fields::parse_key;
+use mutirao_batch::pipeline::Fate;
 use mutirao_wire::{
     Address, Body, ErrorCode, JobAnswer, JobId, JobRecord, JobRef, JobStatus, JobsQuery, Message, RecordsQuery,
     RequestId, literal,

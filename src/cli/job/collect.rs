@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use crossbeam_channel::Receiver;
 use indicatif::ProgressBar;
-use mutirao_bulk::exchange::Exchange;
-use mutirao_bulk::results::{Outcome, ResultsError, Tally, results};
+use mutirao_batch::exchange::Exchange;
+use mutirao_batch::results::{Outcome, ResultsError, Tally, results};
 use mutirao_net::files::Remote;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{JobId, Json, ServiceName, Stream};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use mutirao_bulk::inputs::{Command, Inputs, LIST, Shell};
+use mutirao_batch::inputs::{Command, Inputs, LIST, Shell};
 
 /// Put before a value that the parser would take for an option. No real argument can hold it.
 const SHIELD: &str = "\0";

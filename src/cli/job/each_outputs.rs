@@ -4,9 +4,9 @@
 use std::io;
 
 use crossbeam_channel::Sender;
-use mutirao_bulk::exchange::Exchange;
-use mutirao_bulk::results::{Outcome, ResultsError, Tally, results};
-use mutirao_bulk::shelf::{Backlog, Shelf};
+use mutirao_batch::exchange::Exchange;
+use mutirao_batch::results::{Outcome, ResultsError, Tally, results};
+use mutirao_batch::shelf::{Backlog, Shelf};
 use mutirao_wire::{Address, Body, JobId, Json};
 use serde::{Deserialize, Serialize};
 

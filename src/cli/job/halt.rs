@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use mutirao_bulk::results::Tally;
+use mutirao_batch::results::Tally;
 
 /// The highest exit code that is a number of failed jobs. It also stands for more.
 const MOST_COUNTED: usize = 101;

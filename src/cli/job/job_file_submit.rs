@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use mutirao_api::waiting::nobody_offers;
-use mutirao_bulk::exchange::Exchange;
-use mutirao_bulk::fields::new_key;
-use mutirao_bulk::job_file::{Copying, Place, Reader, Settings};
-use mutirao_bulk::pipeline::Pipeline;
-use mutirao_bulk::results::{Awaited, ResultsError, Tally, results, row, rows};
-use mutirao_bulk::shelf::Backlog;
-use mutirao_bulk::submitter::{Submitter, Verdict};
+use mutirao_batch::exchange::Exchange;
+use mutirao_batch::fields::new_key;
+use mutirao_batch::job_file::{Copying, Place, Reader, Settings};
+use mutirao_batch::pipeline::Pipeline;
+use mutirao_batch::results::{Awaited, ResultsError, Tally, results, row, rows};
+use mutirao_batch::shelf::Backlog;
+use mutirao_batch::submitter::{Submitter, Verdict};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::files::RESULT_IN_FILE;
 use mutirao_wire::text::{Decoder, printable};
@@ -302,7 +302,7 @@ fn summary(jobs: &Pipeline, unsure: usize, before: usize, bad: usize, took: Dura
 
 #[cfg(test)]
 mod tests {
-    use mutirao_bulk::pipeline::Fate;
+    use mutirao_batch::pipeline::Fate;
 
     use super::*;
 

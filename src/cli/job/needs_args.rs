@@ -2,7 +2,7 @@
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, Error, FromArgMatches};
-use mutirao_bulk::fields::parse_memory;
+use mutirao_batch::fields::parse_memory;
 use mutirao_wire::{MAX_SLOTS, Needs};
 
 #[derive(Args, Debug)]

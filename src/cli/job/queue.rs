@@ -8,7 +8,7 @@ use mutirao_api::Client;
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::failover::is_standby;
 use mutirao_api::question::{Told, all_pages};
-use mutirao_bulk::fields::parse_name;
+use mutirao_batch::fields::parse_name;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{
     Body, JobStatus, NamesQuery, QueueView, QueuesAnswer, RecordsQuery, SHARE_PREFIX, ServiceName, Share, literal,

@@ -8,7 +8,7 @@ use clap::Args;
 use mutirao_api::ask::{self, AskError, Conversation, Reply, follow};
 use mutirao_api::failover::go_to_key;
 use mutirao_api::waiting::{Waiting, nobody_offers};
-use mutirao_bulk::fields::{add_env, keeping_output, new_key, parse_key};
+use mutirao_batch::fields::{add_env, keeping_output, new_key, parse_key};
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch};
 
 use super::files::FileArgs;

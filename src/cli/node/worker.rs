@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_api::worker_defaults;
-use mutirao_bulk::fields::parse_memory;
+use mutirao_batch::fields::parse_memory;
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_machine::WorkerConfig;

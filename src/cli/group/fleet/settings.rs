@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_api::files::fleet::Archive;
-use mutirao_bulk::fields::parse_memory;
+use mutirao_batch::fields::parse_memory;
 use mutirao_command::values::Span;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::fleet::{Declaration, Environment, MAX_COPIES, MAX_FLEET_NAME, MAX_SPEC_BYTES};
