@@ -4,10 +4,10 @@ use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
+use mutirao_classroom::check::course::catalogue::manifest;
+use mutirao_classroom::check::report::{Format, Language};
+use mutirao_classroom::check::{Case, Generation, Options, Role, Run, Verdict, cases, word};
 use mutirao_command::values::Span;
-use mutirao_kit::check::course::catalogue::manifest;
-use mutirao_kit::check::report::{Format, Language};
-use mutirao_kit::check::{Case, Generation, Options, Role, Run, Verdict, cases, word};
 use mutirao_wire::Address;
 
 use crate::cli::exit;

@@ -6,11 +6,11 @@ use std::io::{self, ErrorKind, Write};
 use std::net::{IpAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
+use mutirao_classroom::recording;
+use mutirao_classroom::recording::diagram::Diagram;
+use mutirao_classroom::recording::{Record, relay};
 use mutirao_command::interrupts::interrupts;
 use mutirao_command::values::parse_port;
-use mutirao_kit::recording;
-use mutirao_kit::recording::diagram::Diagram;
-use mutirao_kit::recording::{Record, relay};
 use mutirao_wire::Address;
 
 use crate::cli::{exit, path};

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, value_parser};
+use mutirao_classroom::load;
+use mutirao_classroom::load::{Plan, Report, Request, Url};
 use mutirao_command::interrupts;
 use mutirao_command::values::Span;
-use mutirao_kit::load;
-use mutirao_kit::load::{Plan, Report, Request, Url};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text;
 

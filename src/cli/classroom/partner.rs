@@ -4,11 +4,11 @@ use std::io::ErrorKind;
 use std::net::TcpListener;
 
 use clap::{Args, value_parser};
+use mutirao_classroom::check::Generation;
+use mutirao_classroom::partner;
+use mutirao_classroom::partner::{Plan, Rudeness};
 use mutirao_command::interrupts::interrupts;
 use mutirao_command::values::{BindHost, Span, parse_port};
-use mutirao_kit::check::Generation;
-use mutirao_kit::partner;
-use mutirao_kit::partner::{Plan, Rudeness};
 use mutirao_wire::Address;
 
 use crate::cli::exit;

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mutirao_classroom::recording::read;
+use mutirao_classroom::recording::replay::{Replay, Side, script};
 use mutirao_command::values::{Span, parse_port};
-use mutirao_kit::recording::read;
-use mutirao_kit::recording::replay::{Replay, Side, script};
 use mutirao_wire::Address;
 
 use super::listen;

@@ -368,7 +368,7 @@ fn cases_and_findings_have_texts_in_both_languages() {
     let (english, portuguese) = (printed("--list"), printed("--list --lang pt"));
     assert!(english.lines().count() > 50);
     english.lines().zip(portuguese.lines()).for_each(|(a, b)| assert_ne!(a, b));
-    let read = |name: &str| fs::read_to_string(format!("{ROOT}/crates/kit/src/check/{name}")).unwrap();
+    let read = |name: &str| fs::read_to_string(format!("{ROOT}/crates/classroom/src/check/{name}")).unwrap();
     let texts: Value = toml::from_str(&read("texts.toml")).unwrap();
     let code = "mod caller detect dialect doubt master peer stage worker"
         .split(' ')
