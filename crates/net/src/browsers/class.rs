@@ -12,8 +12,8 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use mutirao_board::Feed;
-use mutirao_board::class::{Class, counters};
+use mutirao_dashboard::Feed;
+use mutirao_dashboard::class::{Class, counters};
 use mutirao_http::Sites;
 use mutirao_http::class::{Backend, Exchange};
 use mutirao_sorted::SortedMap;

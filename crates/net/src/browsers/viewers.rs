@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mutirao_board::{Collector, Feed, Known};
+use mutirao_dashboard::{Collector, Feed, Known};
 use mutirao_http::Response;
 use mutirao_machine::LinkId;
 use mutirao_sorted::SortedMap;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_board::{Concern, Jobs, LOST, Master, State, THROUGHPUT_STEP, Worker, counted};
+use mutirao_dashboard::{Concern, Jobs, LOST, Master, State, THROUGHPUT_STEP, Worker, counted};
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::time::age_text;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mutirao_board::State;
+use mutirao_dashboard::State;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::KeyCode::{self, *};

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use mutirao_board::{Master, State, Totals};
+use mutirao_dashboard::{Master, State, Totals};
 use mutirao_wire::text::one_line;
 use ratatui::Frame;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
