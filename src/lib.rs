@@ -69,7 +69,7 @@ pub use mutirao_api::{Changes, Client, Error, Events, Lock, Master, Member, Setu
 #[doc(inline)]
 pub use mutirao_auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
 #[doc(inline)]
-pub use mutirao_net::{Certificates, Running, Stop};
+pub use mutirao_runtime::{Certificates, Running, Stop};
 #[doc(inline)]
 pub use mutirao_service::{Context, Failure, JobFiles, Service};
 #[doc(inline)]

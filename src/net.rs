@@ -1,7 +1,7 @@
 //! The event loop that runs a node.
 
 #[doc(inline)]
-pub use mutirao_net::{
+pub use mutirao_runtime::{
     BindError, CertificateError, CertificateFiles, Certificates, DISCOVERY_PORT, Discovery, GroupAtRest, GroupLog,
     GroupNote, Jobs, JobsAtRest, Listener, RunError, Running, Security, Services, ServicesAtRest, Settings, Stop,
     StoreNote, Supervisor, TellGroup, TellStored, Tls, TlsError, Watcher, run, start,

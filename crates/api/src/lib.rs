@@ -48,7 +48,7 @@ pub mod settings {
     #[doc(inline)]
     pub use mutirao_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
     #[doc(inline)]
-    pub use mutirao_net::{CertificateFiles, Security, Tls};
+    pub use mutirao_runtime::{CertificateFiles, Security, Tls};
     #[doc(inline)]
     pub use mutirao_service::{ExecutorConfig, Redis, builtins};
     #[doc(inline)]
@@ -65,7 +65,7 @@ pub mod errors {
     #[doc(inline)]
     pub use mutirao_machine::ConfigError;
     #[doc(inline)]
-    pub use mutirao_net::{BindError, CertificateError, RunError, TlsError};
+    pub use mutirao_runtime::{BindError, CertificateError, RunError, TlsError};
     #[doc(inline)]
     pub use mutirao_store::{SealError, StateError};
     pub use mutirao_wire::TargetError;

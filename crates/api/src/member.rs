@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use mutirao_auth::{TokenRequest, TokenRole};
 use mutirao_core::CoreView;
 use mutirao_machine::Config;
-use mutirao_net::{Certificates, Running, Settings};
+use mutirao_runtime::{Certificates, Running, Settings};
 use mutirao_service::ExecutorConfig;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::shared::Version;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mutirao_auth::Secret;
 use mutirao_machine::{Config, WorkerConfig};
-use mutirao_net::{Certificates, DISCOVERY_PORT, Launch, Running, Stop, TokenFile};
+use mutirao_runtime::{Certificates, DISCOVERY_PORT, Launch, Running, Stop, TokenFile};
 use mutirao_service::{Context, ExecutorConfig, Failure, Redis, Service, System};
 use mutirao_sorted::SortedMap;
 use mutirao_store::SealKey;

@@ -10,8 +10,8 @@ use std::time::Duration;
 use mutirao_group::AgreementConfig;
 use mutirao_loans::LoanConfig;
 use mutirao_machine::{Config, Identity, StoredGroup};
-use mutirao_net as net;
-use mutirao_net::{
+use mutirao_runtime as runtime;
+use mutirao_runtime::{
     BindError, Discovery, GroupAtRest, JobsAtRest, Launch, Listener, Protocols, RunError, Security, Settings, Storage,
     Supervisor, Tls,
 };
@@ -309,7 +309,7 @@ impl Setup {
             agreement: self.agreement,
             loans: is_master.then_some(self.loans),
             stop_grace: self.stop_grace,
-            entropy: net::entropy().ok_or(StartError::NoEntropy)?,
+            entropy: runtime::entropy().ok_or(StartError::NoEntropy)?,
             services: Some(match self.redis {
                 Some(redis) => Box::new(services.with_redis(redis)),
                 None => Box::new(services),

@@ -1,7 +1,7 @@
 //! The time type of the state machines: whole microseconds of a clock that keeps running while the machine is
 //! suspended.
 //!
-//! The state machines never read a clock. The event loop (`net`) reads the real one, the simulator (`sim`) invents
+//! The state machines never read a clock. The event loop (`runtime`) reads the real one, the simulator (`sim`) invents
 //! one, and both pass [`Time`] in. The epoch is arbitrary (usually the machine's boot), so a [`Time`] never goes on
 //! the wire. Only durations do.
 

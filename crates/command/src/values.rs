@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 use std::time::Duration;
 
-use mutirao_net::DISCOVERY_PORT;
+use mutirao_runtime::DISCOVERY_PORT;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Address, Dialect, Durability, Host, MAX_NAME_BYTES, Permille, is_valid_name};
 use serde::Deserialize;

@@ -20,7 +20,7 @@
 //! The same inputs give the same outputs, byte for byte. Read all sockets before you pass [`Input::Tick`], so that an
 //! answer that has already arrived counts before its deadline.
 //!
-//! The event loop in `net` and the simulator in `sim` drive nodes in this way. "Event loop" below means either of them.
+//! The event loop in `runtime` and the simulator in `sim` drive nodes in this way. "Event loop" below means either of them.
 //! Neither can reach the [`Node`] inside a [`Core`]. That type is exported only for the published library, and never grows.
 //!
 //! [`Input::Tick`]: mutirao_machine::Input::Tick

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use mutirao_auth::{Rights, forbidden};
-use mutirao_net::inside::Inside;
+use mutirao_runtime::inside::Inside;
 use mutirao_sorted::SortedMap;
 use mutirao_wire as wire;
 use mutirao_wire::{

@@ -26,7 +26,7 @@ use devices::{Devices, Snapshot};
 use jobs::Jobs;
 use link::{News, Order, Session};
 use mutirao_machine::Identity;
-use mutirao_net::inside::{Heard, Inside};
+use mutirao_runtime::inside::{Heard, Inside};
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId};
 pub use options::{Given, MqttOptions};
 use outbox::Outbox;

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use crossbeam_channel::Receiver;
 use mutirao_api::connection::resolve;
-use mutirao_net::blocking::{Stream, http, is_timeout};
+use mutirao_runtime::blocking::{Stream, http, is_timeout};
 use mutirao_sorted::Order;
 use mutirao_wire::Address;
 use serde_json::Value;

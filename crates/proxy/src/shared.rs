@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use mutirao_net::Certificates;
+use mutirao_runtime::Certificates;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{Address, ServiceName};
 

@@ -1,4 +1,4 @@
-//! A simulated native machine: a real node and real protocol sessions, connected as `net` does it.
+//! A simulated native machine: a real node and real protocol sessions, connected as `runtime` does it.
 
 use std::net::SocketAddr;
 
@@ -169,7 +169,7 @@ impl NativeHost {
         self.carry_out(context);
     }
 
-    /// Ends a series of inputs, like the end of a turn in `net`.
+    /// Ends a series of inputs, like the end of a turn in `runtime`.
     pub(super) fn settle(&mut self, context: &mut Context) {
         self.read_on(context);
         self.give(CoreInput::Settle, context);

@@ -142,7 +142,7 @@ fn core_and_wire_know_no_clock_no_chance_no_thread_no_socket_and_no_hash_order()
     ];
     let good = [
         ("crates/core/src/node.rs", "use std::net::SocketAddr; let operand = brand(rand_like); // Instant"),
-        ("crates/net/src/event_loop/clock.rs", "Instant::now()"),
+        ("crates/runtime/src/event_loop/clock.rs", "Instant::now()"),
         ("crates/core/src/node.rs", "fn x() {}\n#[cfg(test)]\nmod tests { use std::collections::HashSet; }"),
         ("crates/core/src/queue/tests.rs", "let begun = Instant::now();"),
     ];
@@ -177,8 +177,8 @@ fn file_size(source: &Source) -> Vec<String> {
 fn no_file_is_longer_than_its_idea() {
     let (long, short) = ("x\n".repeat(MAX_LINES + 1), "x\n".repeat(MAX_LINES));
     let tested = format!("{short}#[cfg(test)]\n{long}");
-    let good = [("crates/net/src/a.rs", short.as_str()), ("crates/net/src/a.rs", tested.as_str())];
-    law_holds(file_size, &["src", "crates", "tests"], &[("crates/net/src/a.rs", &long)], &good);
+    let good = [("crates/runtime/src/a.rs", short.as_str()), ("crates/runtime/src/a.rs", tested.as_str())];
+    law_holds(file_size, &["src", "crates", "tests"], &[("crates/runtime/src/a.rs", &long)], &good);
 }
 
 fn named_rooms(source: &Source) -> Vec<String> {
@@ -189,8 +189,8 @@ fn named_rooms(source: &Source) -> Vec<String> {
 
 #[test]
 fn every_module_has_a_name_that_says_what_it_is() {
-    let bad = [("crates/net/src/utils.rs", ""), ("src/utils/a.rs", "")];
-    law_holds(named_rooms, &["src", "crates", "tests"], &bad, &[("crates/net/src/outils.rs", "")]);
+    let bad = [("crates/runtime/src/utils.rs", ""), ("src/utils/a.rs", "")];
+    law_holds(named_rooms, &["src", "crates", "tests"], &bad, &[("crates/runtime/src/outils.rs", "")]);
 }
 
 fn reasons_to_ignore(source: &Source) -> Vec<String> {

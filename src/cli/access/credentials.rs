@@ -12,7 +12,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mutirao_api::credentials::{Credentials, Login};
 use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenError, TokenRequest, TokenRole, inspect};
 use mutirao_command::options::{OptionError, check};
-use mutirao_net::{CertificateFiles, Certificates, TokenFile, expiry};
+use mutirao_runtime::{CertificateFiles, Certificates, TokenFile, expiry};
 use mutirao_store::SealKey;
 use mutirao_wire::{Token, literal};
 

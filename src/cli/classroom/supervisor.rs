@@ -9,7 +9,7 @@ use mutirao_command::interrupts::interrupts;
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::{BindHost, parse_port};
 use mutirao_http::Sites;
-use mutirao_net as net;
+use mutirao_runtime as runtime;
 
 use crate::cli::access::credentials;
 use crate::cli::node::console::Console;
@@ -69,7 +69,7 @@ fn serve(args: SupervisorArgs) -> Result<u8, Failure> {
     let listener = listen((host, args.port).into())?;
     let unusable =
         |error| Failure::Options(OptionError(format!("cannot write to the directory for the reports: {error}")));
-    let files = args.out.as_deref().map(net::class::open_files).transpose().map_err(unusable)?;
+    let files = args.out.as_deref().map(runtime::class::open_files).transpose().map_err(unusable)?;
     let address = listener.local_addr().to_string();
     // At other levels, lines that differ only in a number count as repeats, such as those of two addresses.
     let console = Console::start(Output::None, LogLevel::Debug, false, &address).map_err(Failure::Console)?;
@@ -80,7 +80,7 @@ fn serve(args: SupervisorArgs) -> Result<u8, Failure> {
     }
     let hosts = args.http_host.into_iter().chain(sysinfo::System::host_name()).collect();
     let sites = Sites { hosts, origins: Vec::new(), local_names: open };
-    let ended = net::class::run(listener, sites, certificates, files, &stop);
+    let ended = runtime::class::run(listener, sites, certificates, files, &stop);
     console.finish();
     Ok(ended.map_or_else(|error| exit::error(exit::FAILURE, format!("cannot serve {address}: {error}")), |()| exit::OK))
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use mutirao_group::GroupStanding;
 use mutirao_machine::{FarmView, Identity};
-use mutirao_net::Watcher;
+use mutirao_runtime::Watcher;
 use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry};
 
 use super::options::{LogLevel, Output};

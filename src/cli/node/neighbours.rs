@@ -7,7 +7,7 @@ use mutirao_auth::{AnyClaims, TokenRequest, TokenRole};
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::Peer;
 use mutirao_farm::slots::{Grant, Neighbour};
-use mutirao_net::{CertificateFiles, Certificates, NeighbourLogin};
+use mutirao_runtime::{CertificateFiles, Certificates, NeighbourLogin};
 use mutirao_wire::{Address, MAX_NAME_BYTES, Token, literal, quote};
 
 use crate::cli::access::credentials::{follow_token, read_any_token};

@@ -12,7 +12,7 @@ use mutirao_group::AgreementConfig;
 use mutirao_loans::{Lend, LoanConfig};
 use mutirao_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
 use mutirao_mqtt::MqttOptions;
-use mutirao_net::{Certificates, Reporting, Security};
+use mutirao_runtime::{Certificates, Reporting, Security};
 use mutirao_service::{ExecutorConfig, System};
 use mutirao_wire::{Address, Dialect, Durability, Permille, Role, literal};
 

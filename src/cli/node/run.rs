@@ -14,8 +14,8 @@ use std::time::Duration;
 use mutirao_api::setup::{listen, written};
 use mutirao_api::{Setup, StartError, StatePlace};
 use mutirao_command::options::OptionError;
-use mutirao_net::inside::run_beside;
-use mutirao_net::{Launch, Listener, RunError, Stop, Tls, TlsError};
+use mutirao_runtime::inside::run_beside;
+use mutirao_runtime::{Launch, Listener, RunError, Stop, Tls, TlsError};
 use mutirao_sorted::Order;
 use mutirao_store as store;
 use mutirao_store::{StateDir, StateError};
@@ -260,7 +260,7 @@ pub(crate) fn shell_word(word: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_net::BindError;
+    use mutirao_runtime::BindError;
     use mutirao_store::StateDir;
 
     use super::*;

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use ipnet::IpNet;
 use mutirao_auth::TokenRole;
 use mutirao_command::options::{OptionError, check, list, read_password};
-use mutirao_net::Security;
+use mutirao_runtime::Security;
 use mutirao_service::Redis;
 use mutirao_wire::{Address, Host, literal};
 use serde::{Deserialize, Deserializer};

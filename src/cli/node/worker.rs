@@ -8,7 +8,7 @@ use mutirao_batch::fields::parse_memory;
 use mutirao_command::options::{OptionError, check};
 use mutirao_command::values::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_machine::WorkerConfig;
-use mutirao_net::DISCOVERY_PORT;
+use mutirao_runtime::DISCOVERY_PORT;
 use mutirao_service::{SumRange, check_devices};
 use mutirao_wire::course;
 use mutirao_wire::needs::Stock;

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use mutirao_auth::nonce;
-use mutirao_net::files::Remote;
-use mutirao_net::files::tree::{Item, Parcel, at, inside, walk};
+use mutirao_runtime::files::Remote;
+use mutirao_runtime::files::tree::{Item, Parcel, at, inside, walk};
 use mutirao_store::{create_dir, default_base};
 use mutirao_wire::files::{FOR_ONE_JOB, MAX_TREE_ENTRIES, PARAMS_FILE, STDIN_FILE};
 use mutirao_wire::text::{Decoder, to_utf8};

@@ -8,9 +8,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, bounded};
-use mutirao_net::Listener;
-use mutirao_net::blocking::{Stream, http, is_timeout};
 use mutirao_proxy::checker::is_healthy;
+use mutirao_runtime::Listener;
+use mutirao_runtime::blocking::{Stream, http, is_timeout};
 use mutirao_service::tree::{Rules, Tree};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::Backoff;

@@ -14,7 +14,7 @@ use std::{env, io};
 pub use demo_server::demo_server;
 use mutirao_command::exit;
 use mutirao_command::values::Span;
-use mutirao_net::{BindError, Listener};
+use mutirao_runtime::{BindError, Listener};
 use {member::Member, output::Output, supervision::Halt};
 
 use super::child::{program, remove_node_variables};

@@ -12,7 +12,7 @@ use crossbeam_channel::Receiver;
 use mutirao_api::connection::Connection;
 use mutirao_command::exit;
 use mutirao_command::interrupts::interrupts;
-use mutirao_net::Listener;
+use mutirao_runtime::Listener;
 use mutirao_sorted::Order;
 use mutirao_wire::Address;
 use serde_json::{Value, json};

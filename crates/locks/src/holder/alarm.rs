@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mio::{Events, Poll, Token, Waker};
-use mutirao_net as net;
+use mutirao_runtime as runtime;
 use mutirao_wire::time::Time;
 
 use super::{Moment, os};
@@ -17,7 +17,7 @@ use super::{Moment, os};
 pub(super) fn now() -> Moment {
     // With a clock before 1970, no tick is due.
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    Moment { at: net::now(), unix }
+    Moment { at: runtime::now(), unix }
 }
 
 /// When this process started, if called early. Until then it has only computed, so its CPU time is its age.
@@ -48,13 +48,13 @@ impl Alarm {
     pub(super) fn new(mut ring: impl FnMut() + Send + 'static) -> io::Result<Alarm> {
         let mut poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), Token(0))?;
-        let mut timer = net::Alarm::new(poll.registry(), Token(1))?;
+        let mut timer = runtime::Alarm::new(poll.registry(), Token(1))?;
         let at = Arc::new(AtomicU64::new(Time::FAR.as_micros()));
         let due = Arc::clone(&at);
         let wait = move || {
             let mut events = Events::with_capacity(4);
             loop {
-                let (at, now) = (due.load(Ordering::SeqCst), net::now());
+                let (at, now) = (due.load(Ordering::SeqCst), runtime::now());
                 if Time::from_micros(at) <= now {
                     let far = Time::FAR.as_micros();
                     // If it was set to another time meanwhile, that one counts.
@@ -76,7 +76,7 @@ impl Alarm {
 
     /// Sets the time of the alarm, or turns it off with `None`. A past time rings almost at once.
     pub(super) fn set(&self, at: Option<Time>) {
-        let soon = net::now() + SOON;
+        let soon = runtime::now() + SOON;
         self.at.store(at.map_or(Time::FAR, |at| at.max(soon)).as_micros(), Ordering::SeqCst);
         if let Err(error) = self.waker.wake() {
             // Cannot happen, because the thread lives as long as this process.
@@ -94,13 +94,13 @@ mod tests {
     #[test]
     fn it_rings_at_its_time_and_not_when_it_was_set_to_later() {
         let (rings, rang) = unbounded();
-        let alarm = Alarm::new(move || rings.send(net::now()).unwrap()).unwrap();
+        let alarm = Alarm::new(move || rings.send(runtime::now()).unwrap()).unwrap();
         for pause in [0, 5, 30] {
-            let at = net::now() + Duration::from_millis(pause);
+            let at = runtime::now() + Duration::from_millis(pause);
             alarm.set(Some(at));
             assert!(rang.recv_timeout(Duration::from_secs(20)).unwrap() >= at);
         }
-        alarm.set(Some(net::now() + Duration::from_millis(20)));
+        alarm.set(Some(runtime::now() + Duration::from_millis(20)));
         alarm.set(None);
         assert!(rang.recv_timeout(Duration::from_millis(60)).is_err());
         alarm.set(Some(Time::from_micros(1)));

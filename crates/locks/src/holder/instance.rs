@@ -9,7 +9,7 @@ use std::{env, thread};
 
 use crossbeam_channel::bounded;
 use mutirao_group::fleet::{GRACE, Launch, Limits, ProcessNews};
-use mutirao_net::instances::{Guarded, Tell};
+use mutirao_runtime::instances::{Guarded, Tell};
 use mutirao_service::tree::{End, Lease, Rules, Tree};
 use mutirao_wire::time::Time;
 

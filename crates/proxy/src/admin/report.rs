@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use mutirao_net::metrics::page;
-use mutirao_net::metrics::page::Page;
-use mutirao_net::metrics::page::Value::{Counter, Gauge, Seconds};
+use mutirao_runtime::metrics::page;
+use mutirao_runtime::metrics::page::Page;
+use mutirao_runtime::metrics::page::Value::{Counter, Gauge, Seconds};
 use mutirao_sorted::SortedMap;
 use serde_json::{Value, json};
 

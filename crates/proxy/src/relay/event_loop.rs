@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
-use mutirao_net::Listener;
-use mutirao_net::listener::{Accepted, Acceptor};
+use mutirao_runtime::Listener;
+use mutirao_runtime::listener::{Accepted, Acceptor};
 use slab::Slab;
 use smol_str::SmolStr;
 

@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use access_log::AccessLog;
 use event_loop::{EventLoop, Mail, Mailbox};
-use mutirao_net::{Certificates, Listener};
+use mutirao_runtime::{Certificates, Listener};
 use queue::Queue;
 
 use super::{LocalRoutes, Shared};
@@ -66,7 +66,7 @@ impl Relay {
         tls: Option<Certificates>,
         threads: usize,
     ) -> io::Result<Relay> {
-        mutirao_net::os::raise_descriptor_limit();
+        mutirao_runtime::os::raise_descriptor_limit();
         let polls = (0..threads.max(1)).map(|_| mio::Poll::new()).collect::<io::Result<Vec<_>>>()?;
         let mailboxes = polls.iter().map(Mailbox::new).collect::<io::Result<_>>()?;
         let queue = Arc::new(Queue::new(Arc::clone(&shared)));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mio::Registry;
 use mio::event::Event;
 use mio::net::TcpStream;
-use mutirao_net::transport::Stream;
+use mutirao_runtime::transport::Stream;
 use mutirao_sorted::SortedMap;
 use slab::Slab;
 
@@ -74,7 +74,7 @@ impl Pool {
         let address = backend.address().ok_or(ErrorKind::HostUnreachable)?;
         let mut socket = TcpStream::connect(address)?;
         // This fails on some systems while the socket is connecting. The connection works without it.
-        let _ = mutirao_net::listener::set_options((&socket).into());
+        let _ = mutirao_runtime::listener::set_options((&socket).into());
         Source::Backend(self.connections.vacant_key()).register(&mut socket, registry)?;
         let socket = Socket::new(match &backend.tls {
             Some(tls) => Stream::Layered(tls.connect(socket, &backend.host)?),

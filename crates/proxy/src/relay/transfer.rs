@@ -142,7 +142,7 @@ impl Transfer {
         let connection =
             match pooled.map_or_else(|| cx.pool.connect(lease.backend(), self.client, cx.poll.registry()), Ok) {
                 Ok(connection) => connection,
-                Err(error) if mutirao_net::os::out_of_descriptors(&error) => {
+                Err(error) if mutirao_runtime::os::out_of_descriptors(&error) => {
                     return Err(Failure::new(503, "proxy_internal_error", "the proxy is out of file descriptors"));
                 }
                 Err(error) => return self.try_another(lease, Failure::of_connection(&error), cx),

@@ -6,7 +6,7 @@ use std::{io, thread};
 
 use mutirao_api::connection::Connection;
 use mutirao_api::credentials::{Credentials, Login};
-use mutirao_net::{Certificates, TokenFile, expiry};
+use mutirao_runtime::{Certificates, TokenFile, expiry};
 use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
 use mutirao_wire::{Address, Body, Message, encode};
 use serde_json::Value;
