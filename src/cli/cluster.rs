@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
-use mutirao_command::values::{self, Span};
+use mutirao_cli_support::values::{self, Span};
 use mutirao_demo::web::{self, WebOptions};
 use mutirao_demo::{Kill, Options, Rule};
 use mutirao_proxy::Algorithm;

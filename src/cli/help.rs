@@ -6,7 +6,7 @@ use std::mem;
 
 use clap::{Args, Command, Subcommand};
 use clap_complete::Shell;
-use mutirao_command::ProgramName;
+use mutirao_cli_support::ProgramName;
 use mutirao_sorted::Order;
 
 use super::node::options::RunArgs;

@@ -14,7 +14,7 @@
 //!   output      text, tables and JSON
 //! ```
 //!
-//! The crates `locks`, `demo`, `mqtt` and `batch` have the logic of the larger commands, and `command` what they share
+//! The crates `locks`, `demo`, `mqtt` and `batch` have the logic of the larger commands, and `cli-support` what they share
 //! with this module.
 
 mod access;
@@ -52,7 +52,7 @@ use std::{env, mem};
 use access::credentials::CredentialArgs;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser};
-use mutirao_command::ProgramName;
+use mutirao_cli_support::ProgramName;
 use node::{option_source, options};
 use old_spellings::Spelling;
 use tree::Command;

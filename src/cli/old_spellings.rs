@@ -214,7 +214,7 @@ impl Change {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_command::ProgramName;
+    use mutirao_cli_support::ProgramName;
 
     use super::*;
     use crate::cli::tests::parsed;

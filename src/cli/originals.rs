@@ -6,7 +6,7 @@
 use std::env;
 use std::ffi::{OsStr, OsString};
 
-use mutirao_command::options::OptionError;
+use mutirao_cli_support::options::OptionError;
 
 use super::node::option_source::{is_typed, typed};
 use Original::{Common, Flag, Secret, Valued, Variable};

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use clap::{Arg, Command};
-use mutirao_command::ProgramName;
+use mutirao_cli_support::ProgramName;
 
 use super::old_spellings::SPELLINGS;
 

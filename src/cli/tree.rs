@@ -8,7 +8,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use mutirao_command::ProgramName;
+use mutirao_cli_support::ProgramName;
 
 use super::access::{cert, setup, token};
 use super::classroom::{check, course, listen, load, partner, replay, supervisor};

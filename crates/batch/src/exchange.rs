@@ -9,7 +9,7 @@ use mutirao_api::ask::{AskError, decode, refusal};
 use mutirao_api::connection::{Connection, ConnectionError, WATCH_EVERY};
 use mutirao_api::failover::Check;
 use mutirao_api::masters::Masters;
-use mutirao_command::credentials;
+use mutirao_cli_support::credentials;
 use mutirao_wire::{Address, Body, ErrorCode, RequestId};
 
 use crate::pipeline::{Pipeline, WINDOW};

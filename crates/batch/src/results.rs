@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use mutirao_api::ask::{AskError, line, refusal};
 use mutirao_api::question::question;
 use mutirao_api::waiting::status_query;
-use mutirao_command::exit;
+use mutirao_cli_support::exit;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::text::printable;
 use mutirao_wire::{

@@ -30,7 +30,7 @@ pub(super) fn submit_all(address: &Address, count: u32, job: Duration, local: bo
     let submit = Submit::new(service, method, params);
     let mut options = JobOptions::default();
     options.local = local;
-    let mut exchange = Exchange::new(0, &mutirao_command::credentials::connection(address, PATIENCE), false);
+    let mut exchange = Exchange::new(0, &mutirao_cli_support::credentials::connection(address, PATIENCE), false);
     exchange.jobs.begin_slowly();
     let mut submitter = Submitter::new(exchange, Record::unkept(), GIVE_UP);
     // A cluster that submits before its workers have started would wait for ever.

@@ -12,7 +12,7 @@
 //!   m1, m2, ..., w1, w2, ...     child: a process that ends with its parent, and its log
 //! ```
 //!
-//! It may use `batch`, `proxy`, `command`, `api` and what is below that. The arguments belong to the command line.
+//! It may use `batch`, `proxy`, `cli-support`, `api` and what is below that. The arguments belong to the command line.
 
 mod child;
 mod jobs;
@@ -28,7 +28,7 @@ pub mod web;
 
 use std::time::Duration;
 
-use mutirao_command::exit;
+use mutirao_cli_support::exit;
 pub use plan::{Kill, NodeIndex, Options, Plan, Rule};
 pub use runner::without_counts;
 

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{env, io, thread};
 
-use mutirao_command::ProgramName;
+use mutirao_cli_support::ProgramName;
 
 use crate::plan::{NodeIndex, Plan};
 use crate::printer::Printer;

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use mutirao_command::has_colours;
+use mutirao_cli_support::has_colours;
 use mutirao_wire::text::{one_line, printable};
 
 use crate::plan::{NodeIndex, Plan, Rule};

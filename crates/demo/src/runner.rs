@@ -15,8 +15,8 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, Sender, select, unbounded};
-use mutirao_command::exit;
-use mutirao_command::interrupts::interrupts;
+use mutirao_cli_support::exit;
+use mutirao_cli_support::interrupts::interrupts;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::WorkerState;
 

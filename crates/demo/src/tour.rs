@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use mutirao_command::ProgramName;
+use mutirao_cli_support::ProgramName;
 use mutirao_sorted::SortedMap;
 
 use crate::phases::Phase;

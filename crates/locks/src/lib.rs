@@ -1,7 +1,7 @@
 //! `node lock run`: runs a command on one machine of a cluster at a time, under a named lease. It also starts the
 //! instances of services, which run under leases too. The arguments belong to the command line.
 //!
-//! It may use `command`, `api` and what is below that. Start reading at `holder/mod.rs`.
+//! It may use `cli-support`, `api` and what is below that. Start reading at `holder/mod.rs`.
 
 mod holder;
 pub mod record;
@@ -10,8 +10,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 pub use holder::launch;
-use mutirao_command::exit;
-use mutirao_command::values::Span;
+use mutirao_cli_support::exit;
+use mutirao_cli_support::values::Span;
 use mutirao_wire::Address;
 
 /// What to run, under which lease, and when.

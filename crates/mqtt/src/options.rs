@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_auth::{Rights, TokenRequest, TokenRole};
-use mutirao_command::options::{OptionError, check, list, read_password};
+use mutirao_cli_support::options::{OptionError, check, list, read_password};
 use mutirao_runtime::Certificates;
 use mutirao_wire::{Address, literal};
 use percent_encoding::percent_decode_str;

@@ -11,7 +11,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mutirao_api::credentials::{Credentials, Login};
 use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenError, TokenRequest, TokenRole, inspect};
-use mutirao_command::options::{OptionError, check};
+use mutirao_cli_support::options::{OptionError, check};
 use mutirao_runtime::{CertificateFiles, Certificates, TokenFile, expiry};
 use mutirao_store::SealKey;
 use mutirao_wire::{Token, literal};
@@ -91,7 +91,7 @@ impl CredentialArgs {
             .try_init();
         let login = self.login()?;
         let certificates = certificates(self.tls_cert, self.tls_key, self.tls_ca, false)?;
-        mutirao_command::credentials::set(Credentials { login, certificates });
+        mutirao_cli_support::credentials::set(Credentials { login, certificates });
         Ok(())
     }
 

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use mutirao_classroom::recording;
 use mutirao_classroom::recording::diagram::Diagram;
 use mutirao_classroom::recording::{Record, relay};
-use mutirao_command::interrupts::interrupts;
-use mutirao_command::values::parse_port;
+use mutirao_cli_support::interrupts::interrupts;
+use mutirao_cli_support::values::parse_port;
 use mutirao_wire::Address;
 
 use crate::cli::{exit, path};

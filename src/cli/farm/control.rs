@@ -134,7 +134,7 @@ fn await_safety(to: &ToArgs, drained: ControlAnswer, limit: Option<Duration>) ->
     eprintln!("{}", printable(&drained.detail));
     let mut master = to.open();
     if let Some(address) = drained.address {
-        master = mutirao_command::credentials::connection(&address, to.patience.0);
+        master = mutirao_cli_support::credentials::connection(&address, to.patience.0);
         // That master may not have heard of its drain yet.
         ask(&mut master, ControlAction::Drain, &drained.worker)?;
     }

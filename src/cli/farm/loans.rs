@@ -11,7 +11,7 @@ use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::connection::Connection;
 use mutirao_api::event_stream::{EventStream, StreamEvent};
 use mutirao_api::question::{Told, question};
-use mutirao_command::credentials;
+use mutirao_cli_support::credentials;
 use mutirao_demo::without_counts;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;

@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufReader, Write};
 
 use clap::Args;
 use mutirao_api::connection::{Connection, ConnectionError};
-use mutirao_command::credentials;
+use mutirao_cli_support::credentials;
 use mutirao_wire::text::{Decoder, printable};
 use serde_json::Value;
 

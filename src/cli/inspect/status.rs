@@ -6,7 +6,7 @@ use clap::Args;
 use mutirao_api::ask::{AskError, excerpt};
 use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_api::question::{Told, each_page, question};
-use mutirao_command::credentials;
+use mutirao_cli_support::credentials;
 use mutirao_wire as wire;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_api::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
 use mutirao_api::question::question;
-use mutirao_command::credentials;
-use mutirao_command::values::Span;
+use mutirao_cli_support::credentials;
+use mutirao_cli_support::values::Span;
 use mutirao_sorted::Order;
 use mutirao_wire::text::printable;
 use mutirao_wire::{

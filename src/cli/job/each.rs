@@ -23,7 +23,7 @@ use mutirao_batch::inputs::{Input, Shell};
 use mutirao_batch::pipeline::WINDOW;
 use mutirao_batch::shelf::{Backlog, Shelf};
 use mutirao_batch::submitter::{Job, Submitter, Verdict};
-use mutirao_command::interrupts::is_interrupted;
+use mutirao_cli_support::interrupts::is_interrupted;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, Body, JobId, JobOptions, Json, MAX_JSON_BYTES, ServiceName, Submit};
 use serde_json::json;

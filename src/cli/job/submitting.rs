@@ -16,7 +16,7 @@ use mutirao_api::failover::ask_about;
 use mutirao_api::waiting::status_query;
 use mutirao_batch::record::Record;
 use mutirao_batch::submitter::Submitter;
-use mutirao_command::interrupts::interrupts;
+use mutirao_cli_support::interrupts::interrupts;
 use mutirao_store::default_base;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, ErrorCode, JobRef, JobStatus};

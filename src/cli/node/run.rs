@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use mutirao_api::setup::{listen, written};
 use mutirao_api::{Setup, StartError, StatePlace};
-use mutirao_command::options::OptionError;
+use mutirao_cli_support::options::OptionError;
 use mutirao_runtime::inside::run_beside;
 use mutirao_runtime::{Launch, Listener, RunError, Stop, Tls, TlsError};
 use mutirao_sorted::Order;

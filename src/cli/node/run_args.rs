@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{Arg, Args, ValueEnum};
-use mutirao_command::values::{
+use mutirao_cli_support::values::{
     self, Advertise, BindHost, Bytes, Discovery, Durable, Label, Peers, Percent, Span, Supervisor,
 };
 use serde::Deserialize;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use ipnet::IpNet;
 use mutirao_auth::TokenRole;
-use mutirao_command::options::{OptionError, check, list, read_password};
+use mutirao_cli_support::options::{OptionError, check, list, read_password};
 use mutirao_runtime::Security;
 use mutirao_service::Redis;
 use mutirao_wire::{Address, Host, literal};

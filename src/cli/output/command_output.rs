@@ -28,7 +28,7 @@ impl Form {
     /// The format for this process's standard output.
     pub(crate) fn here(json: bool) -> Form {
         let terminal = io::stdout().is_terminal();
-        Form { json, terminal, colour: mutirao_command::has_colours() }
+        Form { json, terminal, colour: mutirao_cli_support::has_colours() }
     }
 
     /// Room for a table of any length: as wide as the terminal, unlimited in a pipe.

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use clap::{Args, ValueEnum};
-use mutirao_command::interrupts::interrupts;
-use mutirao_command::values::Span;
+use mutirao_cli_support::interrupts::interrupts;
+use mutirao_cli_support::values::Span;
 use mutirao_proxy::discovery::{Instance, instances};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_store::disk;

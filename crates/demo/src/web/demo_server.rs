@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 use std::{env, process, thread};
 
 use mutirao_api::connection::Connection;
-use mutirao_command::exit;
-use mutirao_command::values::Span;
+use mutirao_cli_support::exit;
+use mutirao_cli_support::values::Span;
 use mutirao_http::framing::{Head, Reader};
 use mutirao_http::{Delivery, Response};
 use mutirao_wire::time::Time;

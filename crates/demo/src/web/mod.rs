@@ -12,8 +12,8 @@ use std::process::Command;
 use std::{env, io};
 
 pub use demo_server::demo_server;
-use mutirao_command::exit;
-use mutirao_command::values::Span;
+use mutirao_cli_support::exit;
+use mutirao_cli_support::values::Span;
 use mutirao_runtime::{BindError, Listener};
 use {member::Member, output::Output, supervision::Halt};
 

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
 use mutirao_api::connection::Connection;
-use mutirao_command::exit;
-use mutirao_command::interrupts::interrupts;
+use mutirao_cli_support::exit;
+use mutirao_cli_support::interrupts::interrupts;
 use mutirao_runtime::Listener;
 use mutirao_sorted::Order;
 use mutirao_wire::Address;

@@ -7,7 +7,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 use mutirao_api::Client;
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
-use mutirao_command::credentials;
+use mutirao_cli_support::credentials;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use mutirao_wire::time::Time;

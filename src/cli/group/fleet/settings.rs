@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_api::files::fleet::Archive;
 use mutirao_batch::fields::parse_memory;
-use mutirao_command::values::Span;
+use mutirao_cli_support::values::Span;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::fleet::{Declaration, Environment, MAX_COPIES, MAX_FLEET_NAME, MAX_SPEC_BYTES};
 use mutirao_wire::{LEASE_TTL, MAX_SLOTS, Needs, ServiceName, literal, text};

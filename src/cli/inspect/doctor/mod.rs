@@ -18,7 +18,7 @@ use mutirao_api::ask::{self, AskError};
 use mutirao_api::connection::Connection;
 use mutirao_api::credentials::Credentials;
 use mutirao_api::question::all_pages;
-use mutirao_command::credentials;
+use mutirao_cli_support::credentials;
 use mutirao_runtime::wall_clock;
 use mutirao_sorted::Order;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};

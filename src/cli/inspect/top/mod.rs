@@ -16,7 +16,7 @@ use clap::Args;
 use crossbeam_channel::{Receiver, bounded, never, select};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
-use mutirao_command::interrupts::interrupts;
+use mutirao_cli_support::interrupts::interrupts;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event;
 use serde_json::Value;

@@ -22,7 +22,7 @@ use crate::holder::{Exit, Input};
 
 pub(in crate::holder) fn exit_of(status: ExitStatus) -> Exit {
     let code = status.code().and_then(|code| u8::try_from(code & 0xff).ok());
-    status.signal().map_or(Exit::Code(code.unwrap_or(mutirao_command::exit::FAILURE)), Exit::Signal)
+    status.signal().map_or(Exit::Code(code.unwrap_or(mutirao_cli_support::exit::FAILURE)), Exit::Signal)
 }
 
 /// The CPU time that this process has used.
