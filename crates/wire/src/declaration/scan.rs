@@ -148,7 +148,7 @@ impl<'a> Scan<'a> {
     }
 
     fn skip_blanks(&mut self) {
-        while self.peek().is_some_and(mutirao_basics::line::is_blank) {
+        while self.peek().is_some_and(mutirao_primitives::line::is_blank) {
             self.at += 1;
         }
     }

@@ -13,7 +13,7 @@ use crate::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
     MAX_QUOTE, Message, Piggyback, RequestId, ServerId, quote,
 };
-use mutirao_basics::line::{Framed, Lines, is_blank};
+use mutirao_primitives::line::{Framed, Lines, is_blank};
 
 /// The edge of one link: turns received bytes into messages, and messages into bytes to send.
 ///

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::encode::Object;
 use crate::{Address, Datagram, Host, MAX_DATAGRAM_BYTES, MAX_QUOTE, MasterOffer, ServerId, quote};
-use mutirao_basics::{json_mistake, line};
+use mutirao_primitives::{json_mistake, line};
 
 /// Why a datagram is ignored. Nobody answers it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
