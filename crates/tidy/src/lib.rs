@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 const MAX_LINES: usize = 800;
 
 /// The crates of the state machines.
-const MACHINES: [&str; 7] = ["machine", "agree", "queue", "farm", "loans", "peers", "core"];
+const MACHINES: [&str; 7] = ["machine", "group", "queue", "farm", "loans", "peers", "core"];
 
 /// What these crates and `wire` may not know: clocks, chance, threads, sockets, collections in the order of a hash.
 const IMPURE: [&str; 17] = [
@@ -122,7 +122,7 @@ fn the_files_of_the_house_are_found() {
 }
 
 fn pure_rooms(source: &Source) -> Vec<String> {
-    if !source.is_of_a_machine() && !source.is_under("wire") && !source.is_under("basics") {
+    if !source.is_of_a_machine() && !source.is_under("wire") && !source.is_under("primitives") {
         return Vec::new();
     }
     let words =
