@@ -46,13 +46,15 @@ pub mod doctor {
     pub use mutirao_wire::doctor::{DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 }
 
-/// Messages about services that are kept running.
+/// Messages about apps.
 pub mod fleet {
     #[doc(inline)]
-    pub use mutirao_wire::fleet::{
-        Declaration, Endpoint, Environment, FleetAnswer, FleetChange, FleetChanged, FleetLines, FleetLogs, FleetOrders,
-        FleetQuery, FleetSync, InstanceReport, InstanceState, InstanceView, LogLine, MAX_COPIES, MAX_FLEET,
-        MAX_FLEET_NAME, MAX_SPEC_BYTES, Order, Revision, ServiceRecord, ServiceView, Spec,
+    pub use mutirao_wire::apps::{
+        AppChange as FleetChange, AppChanged as FleetChanged, AppLines as FleetLines, AppLogs as FleetLogs,
+        AppOrders as FleetOrders, AppRecord as ServiceRecord, AppSync as FleetSync, AppView as ServiceView,
+        AppsAnswer as FleetAnswer, AppsQuery as FleetQuery, Declaration, Endpoint, Environment, InstanceReport,
+        InstanceState, InstanceView, LogLine, MAX_APP_NAME as MAX_FLEET_NAME, MAX_APPS as MAX_FLEET,
+        MAX_INSTANCES as MAX_COPIES, MAX_SPEC_BYTES, Order, Revision, Spec,
     };
 }
 

@@ -118,7 +118,7 @@ pub(super) fn run(args: &SimulateArgs) -> u8 {
         Worlds::Group => &[sim::Kind::Group],
         Worlds::Loans => &[sim::Kind::Loans],
         Worlds::Copies => &[sim::Kind::Copies],
-        Worlds::Fleet => &[sim::Kind::Fleet],
+        Worlds::Fleet => &[sim::Kind::Apps],
         Worlds::All => &sim::Kind::ALL,
     };
     let mut total = sim::Tally::default();

@@ -55,7 +55,7 @@ pub(super) enum Command {
     Queue(Queue),
     /// Programs that the cluster keeps running
     #[command(subcommand)]
-    App(fleet::FleetCommand),
+    App(fleet::AppCommand),
     /// A command on one machine at a time
     #[command(subcommand)]
     Lock(Lock),

@@ -31,18 +31,18 @@ fn expect(master: &NodeProcess, line: &str, rest: &[&str], code: i32, expected: 
     text
 }
 
-fn service(master: &NodeProcess) -> Value {
+fn app(master: &NodeProcess) -> Value {
     master.ask(r#"{"TASK":"FLEET"}"#)["SERVICES"][0].clone()
 }
 
-/// A field of each instance, once the service is settled.
+/// A field of each instance, once the app is settled.
 fn settled(master: &NodeProcess, field: &str) -> Vec<String> {
-    let service = wait_for("the service to settle", || Some(service(master)).filter(|it| it["SETTLED"] == true));
+    let app = wait_for("the service to settle", || Some(app(master)).filter(|it| it["SETTLED"] == true));
     let text = |it: &Value| it[field].as_str().map_or_else(|| it[field].to_string(), str::to_owned);
-    service["INSTANCES"].as_array().unwrap().iter().map(text).collect()
+    app["INSTANCES"].as_array().unwrap().iter().map(text).collect()
 }
 
-/// The processes called `sleep` of a service, by index. Its name must be unique on this machine.
+/// The processes called `sleep` of an app, by index. Its name must be unique on this machine.
 fn sleepers(name: &str) -> BTreeMap<u32, Vec<i32>> {
     let mut found = BTreeMap::<u32, Vec<i32>>::new();
     for entry in fs::read_dir("/proc").unwrap().flatten() {
@@ -56,7 +56,7 @@ fn sleepers(name: &str) -> BTreeMap<u32, Vec<i32>> {
     found
 }
 
-/// A name for a service, and a script with a child that [`sleepers`] finds.
+/// A name for an app, and a script with a child that [`sleepers`] finds.
 fn sleeper(nth: u32) -> (String, String) {
     let name = format!("s{nth}{}", std::process::id());
     let script = format!("setsid sleep 600.{} & wait", &name[1..]);
@@ -119,11 +119,11 @@ fn updates_lose_no_request_through_the_proxy() {
     });
 }
 
-/// `MUTIRAO_FLEET_KILLS` sets the number of kills.
+/// `MUTIRAO_APP_KILLS` sets the number of kills.
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled() {
-    let kills = std::env::var("MUTIRAO_FLEET_KILLS").map_or(4, |count| count.parse().unwrap());
+    let kills = std::env::var("MUTIRAO_APP_KILLS").map_or(4, |count| count.parse().unwrap());
     let (master, (name, script)) = (Master::start(&[]), sleeper(1));
     let join = |nth: usize| Process::spawn(&mut worker_command(&master.address(), &format!("w{nth}"), &EXEC));
     let mut workers: Vec<Process> = (0..3).map(join).collect();
@@ -269,7 +269,7 @@ fn a_restarted_worker_gets_its_instance_back_without_waiting_for_the_lease() {
 }
 
 #[test]
-fn an_instance_that_keeps_running_ends_when_its_master_comes_back_without_the_service() {
+fn an_instance_that_keeps_running_ends_when_its_master_comes_back_without_the_app() {
     let mut master = Master::start(&[]);
     let (name, script) = sleeper(3);
     let _worker = worker(&master, "w", &EXEC);

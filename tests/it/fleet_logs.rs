@@ -1,4 +1,4 @@
-//! What an operator sees of services: `node logs`, events, the history, metrics and `node why`.
+//! What an operator sees of apps: `node logs`, events, the history, metrics and `node why`.
 
 use std::fs;
 
@@ -15,7 +15,7 @@ use crate::support::{wait_for, wait_until};
 
 const EXEC: [&str; 1] = ["--allow-exec"];
 
-/// Starts a shell script as a service. `options` begin with its name.
+/// Starts a shell script as an app. `options` begin with its name.
 fn run(master: &NodeProcess, options: &str, script: &str) {
     succeeds(master.command(&format!("run {options}")).args(["--", "sh", "-c", script]));
 }
@@ -34,7 +34,7 @@ fn history(master: &NodeProcess, state: &str) -> Vec<String> {
 
 #[test]
 #[ignore = "slow: takes 10 s or more"]
-fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_service_loses_none() {
+fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_app_loses_none() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let site = Site::new();
@@ -56,7 +56,7 @@ fn every_line_of_a_flood_is_shown_or_counted_and_a_quiet_service_loses_none() {
 }
 
 #[test]
-fn the_last_words_of_the_last_service_survive_its_stop_and_a_restart_of_the_master() {
+fn the_last_words_of_the_last_app_survive_its_stop_and_a_restart_of_the_master() {
     let mut master = Master::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
     let script = "echo unbuffered=$PYTHONUNBUFFERED; trap 'seq 2000; printf goodbye; exit' TERM; sleep 600 & wait";
@@ -131,7 +131,7 @@ fn crashes_moves_and_rollbacks_are_events_history_entries_and_metrics() {
 }
 
 #[test]
-fn why_explains_a_failing_service_and_shows_its_lines_only_to_those_who_may_read_them() {
+fn why_explains_a_failing_app_and_shows_its_lines_only_to_those_who_may_read_them() {
     let keys = Keys::new();
     let master = keys.master(&[]);
     let admin = keys.file("admin", &keys.token(TokenRole::Admin, &["shell.run"]));

@@ -1,4 +1,4 @@
-//! Ordinary programs as services: fixed ports, start scripts, slow stops, input files, and the mistakes in declaring them.
+//! Ordinary programs as apps: fixed ports, start scripts, slow stops, input files, and the mistakes in declaring them.
 
 use std::fs;
 use std::net::TcpListener;
@@ -172,7 +172,7 @@ fn a_worker_needs_no_right_to_inputs_and_a_submitter_has_none() {
 }
 
 #[test]
-fn mistakes_in_a_file_of_services_name_the_line_and_the_key_but_no_value() {
+fn mistakes_in_a_file_of_apps_name_the_line_and_the_key_but_no_value() {
     let site = Site::new();
     for (line, expected) in [
         ("copies = '3'", "line 2: `services.web.copies`: expected a whole number"),

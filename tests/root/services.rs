@@ -1,4 +1,4 @@
-//! A web service behind the proxy on three machines, each with a protected master and a worker, with default options.
+//! A web app behind the proxy on three machines, each with a protected master and a worker, with default options.
 //! A fourth machine has the proxy and the operator.
 
 use std::collections::BTreeSet;
@@ -75,14 +75,14 @@ impl Hosts {
         output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     }
 
-    /// The instances of all services, once the master of this host calls them all settled and `is_good`.
+    /// The instances of all apps, once the master of this host calls them all settled and `is_good`.
     fn settled(&self, host: usize, what: &str, is_good: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         wait_within(PATIENCE, what, || {
             let pages: Vec<Value> = self.ask(host, "ps --json")?.lines().flat_map(serde_json::from_str).collect();
-            let services: Vec<&Value> = pages.iter().filter_map(|page| page["SERVICES"].as_array()).flatten().collect();
-            let instances = services.iter().filter_map(|service| service["INSTANCES"].as_array()).flatten();
+            let apps: Vec<&Value> = pages.iter().filter_map(|page| page["SERVICES"].as_array()).flatten().collect();
+            let instances = apps.iter().filter_map(|app| app["INSTANCES"].as_array()).flatten();
             let instances: Vec<Value> = instances.cloned().collect();
-            (services.iter().all(|service| service["SETTLED"] == true) && is_good(&instances)).then_some(instances)
+            (apps.iter().all(|app| app["SETTLED"] == true) && is_good(&instances)).then_some(instances)
         })
     }
 
@@ -131,7 +131,7 @@ fn is_spread(instances: &[Value]) -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn a_service_that_keeps_running_loses_no_request_while_all_masters_are_down_for_a_minute() {
+fn an_app_that_keeps_running_loses_no_request_while_all_masters_are_down_for_a_minute() {
     let mut hosts = Hosts::start();
     let (_proxy, port) = hosts.web("--keep-running");
     let before = hosts.settled(0, "the service", is_spread);
@@ -164,10 +164,10 @@ fn after_all_workers_restart_the_instances_move_back_to_three_hosts_without_a_lo
 
 #[test]
 #[ignore = "needs root"]
-fn a_hundred_services_recover_from_a_killed_leader_and_a_killed_worker() {
+fn a_hundred_apps_recover_from_a_killed_leader_and_a_killed_worker() {
     let mut hosts = Hosts::on(machines_alone(HOSTS + 1));
-    let service = |nth| format!("[services.s{nth}]\ncommand = ['sleep', '600']\nkeep-running = {}\n", nth % 2 == 0);
-    std::fs::write(hosts.site.path("fleet.toml"), (0..100).map(service).collect::<String>()).unwrap();
+    let app = |nth| format!("[services.s{nth}]\ncommand = ['sleep', '600']\nkeep-running = {}\n", nth % 2 == 0);
+    std::fs::write(hosts.site.path("fleet.toml"), (0..100).map(app).collect::<String>()).unwrap();
     let mut apply = hosts.command(&format!("apply fleet.toml --to {}", hosts.machines[0].address()));
     hosts.machines[HOSTS].within(|| succeeds(&mut apply));
     let leads = |host: &usize| hosts.ask(*host, "members --json").unwrap().contains(r#""STATE":"LEADER""#);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
+use mutirao_wire::apps::{AppChanged, AppLines, AppsAnswer};
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer};
-use mutirao_wire::fleet::{FleetAnswer, FleetChanged, FleetLines};
 use mutirao_wire::shared::{Entry, KeyPage, Published};
 use mutirao_wire::{
     Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer,
@@ -32,7 +32,7 @@ macro_rules! answers {
 }
 answers! {
     DiskAnswer: DiskAnswer, MembersAnswer: MembersAnswer,
-    DoctorAnswer: DoctorAnswer, FleetAnswer: FleetAnswer, FleetChanged: FleetChanged, FleetLines: FleetLines,
+    DoctorAnswer: DoctorAnswer, AppsAnswer: FleetAnswer, AppChanged: FleetChanged, AppLines: FleetLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,
     LeasesAnswer: LeasesAnswer, LoadAnswer: LoadAnswer, LoansAnswer: LoansAnswer, MembersDone: MembersDone, NodesAnswer: NodesAnswer,
@@ -62,7 +62,7 @@ macro_rules! pages {
 pages! {
     LeasesAnswer: leases by name: String, NodesAnswer: nodes by key: String, WhyAnswer: decisions by seq: u64,
     WorkersAnswer: workers by worker: ServerId, KeyPage: keys by key: String,
-    FleetAnswer: services by name: ServiceName,
+    AppsAnswer: services by name: ServiceName,
     BatchesAnswer: batches by name: ServiceName, QueuesAnswer: queues by name: ServiceName
 }
 

@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_wire::apps::{AppView, AppsQuery};
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery};
 use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
-use mutirao_wire::fleet::{FleetQuery, ServiceView};
 use mutirao_wire::shared::{KeyPage, Keys, RUN_PREFIX, Read, SCHEDULE_PREFIX, Version};
 use mutirao_wire::{
     BatchView, Body, DRAIN_PREFIX, ElectAnswer, ErrorCode, JobStatus, JobView, JobsQuery, NamesQuery, QueueView,
@@ -43,7 +43,7 @@ pub(super) struct Findings {
     pub(super) disk: Option<DiskAnswer>,
     pub(super) credentials: Vec<Lifetime>,
     /// As they were last told. They cannot be asked for without a majority.
-    pub(super) apps: Option<Vec<ServiceView>>,
+    pub(super) apps: Option<Vec<AppView>>,
     /// The shared values about schedules and drained members, by key.
     pub(super) records: SortedMap<String, (Version, Value)>,
 }
@@ -112,7 +112,7 @@ impl Survey {
     fn take(&mut self, request: Body, answer: Body) {
         let found = &mut self.partial;
         let after = |name: &ServiceName| Box::new(NamesQuery { name: None, after: Some(name.clone()) });
-        let apps = |after| Body::Fleet(Box::new(literal!(FleetQuery { name: None, after })));
+        let apps = |after| Body::Fleet(Box::new(literal!(AppsQuery { name: None, after })));
         match (request, answer) {
             (_, Body::BatchesAnswer(page)) => {
                 let last = append(&mut found.batches, page.batches, page.more);

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_wire::fleet::{InstanceState, InstanceView, ServiceView};
+use mutirao_wire::apps::{AppView, InstanceState, InstanceView};
 use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX};
 use mutirao_wire::{DEFAULT_QUEUE, JobCounts, Share, quote};
 
@@ -57,7 +57,7 @@ fn crashes(InstanceView { report, .. }: &InstanceView) -> bool {
     report.failures >= 2 && !has_recovered && report.state != InstanceState::Unknown
 }
 
-fn trouble_of(app: &ServiceView) -> String {
+fn trouble_of(app: &AppView) -> String {
     let crashing = app.instances.iter().find(|it| crashes(it)).map(|it| ("keeps crashing", it));
     let is_unplaced = |it: &&InstanceView| it.worker.is_none() && it.report.reason.is_some();
     let unplaced = || app.instances.iter().find(is_unplaced).map(|it| ("lacks a worker", it));

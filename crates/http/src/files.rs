@@ -6,7 +6,7 @@ use std::time::Duration;
 use mutirao_auth::{Rights, forbidden, patterns_allow};
 use mutirao_core::Predecessor;
 use mutirao_wire::files::{
-    AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, OF_SERVICE, folder_of, is_file_name, is_optional, job_of,
+    AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, OF_APP, folder_of, is_file_name, is_optional, job_of,
 };
 use mutirao_wire::{ErrorCode, JobId, JobRef, Permission, Role, ServiceName};
 
@@ -95,12 +95,12 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
         return Err(forbidden("File-Folder is for nodes; the outputs of a job are under /results").into());
     }
     // These files are programs that workers run, so they need the permission that changes services.
-    let is_of_service = id.as_str().starts_with(OF_SERVICE);
+    let is_of_service = id.as_str().starts_with(OF_APP);
     if is_of_service && !has_ticket(head, set, caller, view) {
         caller.rights.require(Permission::Admin)?;
         caller.rights.require_method("shell", "run")?;
     }
-    if is_of_service && head.method == "DELETE" && view.node.service_inputs().any(|used| used == set) {
+    if is_of_service && head.method == "DELETE" && view.node.app_inputs().any(|used| used == set) {
         return Err(Response::error(ErrorCode::WrongState, format!("a service uses the set `{set}`; stop it first")));
     }
     if let Some(folder) = folder(head).filter(|_| head.method == "GET")

@@ -15,11 +15,11 @@
 //!   GET /metrics        tell_heartbeats and settle_node, then cache(counts) and render
 //! ```
 
+mod apps;
 mod calls;
 mod favours;
 mod gossip;
 pub mod page;
-mod services;
 
 use std::time::Duration;
 
@@ -154,7 +154,7 @@ impl Metrics {
             add_jobs(&mut page, node, &statistics);
             self.add_workers(&mut page, &statistics.workers);
             favours::add_to(&mut page, node.favours());
-            services::add_to(&mut page, node);
+            apps::add_to(&mut page, node);
             self.packets.add_to(&mut page, node);
         }
         if let Some((election, ledger)) = &statistics.group {

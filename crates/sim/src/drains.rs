@@ -1,5 +1,5 @@
 //! Drains: an operator drains and resumes workers and masters at any master, in half of the worlds with all kinds of faults,
-//! except those of registries and fleets. After the faults it resumes them all, so every job must still end and every worker must come home.
+//! except those of registries and apps. After the faults it resumes them all, so every job must still end and every worker must come home.
 //!
 //! From the time that a master has acknowledged a drain as stored until somebody asks any master to resume that node, these
 //! laws hold, also after a restart:

@@ -30,6 +30,7 @@
 
 mod actor;
 mod agreement;
+mod apps;
 mod client;
 mod clock;
 mod context;
@@ -39,7 +40,6 @@ mod disk;
 mod drains;
 mod executor;
 mod faults;
-mod fleet;
 mod foreign;
 pub mod gossip;
 mod host;
@@ -86,14 +86,14 @@ pub enum Kind {
     Loans,
     /// Masters that store copies of each other's jobs, and lose their disks: is no job lost or repeated?
     Copies,
-    /// Masters that keep a service running on workers: are missing instances replaced in time, and none doubled?
-    Fleet,
+    /// Masters that keep an app running on workers: are missing instances replaced in time, and none doubled?
+    Apps,
 }
 
 impl Kind {
     /// All kinds, in the order of this enum.
     pub const ALL: [Kind; 7] =
-        [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies, Kind::Fleet];
+        [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies, Kind::Apps];
 
     /// The name on the command line.
     pub const fn as_str(self) -> &'static str {
@@ -104,7 +104,7 @@ impl Kind {
             Kind::Group => "group",
             Kind::Loans => "loans",
             Kind::Copies => "copies",
-            Kind::Fleet => "fleet",
+            Kind::Apps => "fleet",
         }
     }
 }

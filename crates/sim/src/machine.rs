@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mutirao_core::{Core, CoreInput, CoreView, Startup};
 use mutirao_farm::course::Book;
-use mutirao_group::fleet::Session;
+use mutirao_group::apps::Session;
 use mutirao_loans::LoanConfig;
 use mutirao_machine::{Config, Identity, Input, Lineage, QueueConfig, WorkerConfig};
 use mutirao_sorted::SortedMap;
@@ -14,7 +14,6 @@ use mutirao_wire::slots::FEATURES;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Role, ServerId, ServiceName, ServiceOffer};
 
-use super::Planted;
 use super::actor::Actor;
 use super::agreement::GroupClient;
 use super::client::Caller;
@@ -29,9 +28,9 @@ use super::host::{NativeHost, address};
 use super::jobs::JobClient;
 use super::network::{Arrival, Host};
 use super::plan::{Plan, Program};
-use super::scale;
 use super::values::ValueClient;
 use super::world::BEGIN;
+use super::{Planted, scale};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
@@ -78,8 +77,8 @@ pub(super) struct Machine {
     pub(super) book: Book,
     pub(super) next_book: Option<Book>,
     pub(super) executor: Executor,
-    /// The processes of services, by the life in which they were started and their number.
-    pub(super) instances: SortedMap<(u64, u64), super::fleet::Instance>,
+    /// The processes of apps, by the life in which they were started and their number.
+    pub(super) instances: SortedMap<(u64, u64), crate::apps::Instance>,
     /// The last life in which it was told to stop.
     pub(super) stops_in: u64,
     /// Whether it is never started again.
@@ -160,8 +159,8 @@ impl Machine {
             Program::JobClient { home } => {
                 Box::new(Caller::new(host, JobClient::new(host, home, context), context.now))
             }
-            Program::GroupClient if context.plan.kind == super::Kind::Fleet => {
-                Box::new(Caller::new(host, super::fleet::Operator::default(), context.now))
+            Program::GroupClient if context.plan.kind == super::Kind::Apps => {
+                Box::new(Caller::new(host, crate::apps::Operator::default(), context.now))
             }
             Program::GroupClient => Box::new(Caller::new(host, GroupClient::new(host), context.now)),
             Program::Stream { home } => {
@@ -237,7 +236,7 @@ impl Machine {
             startup.group(agreement.config(host), self.disk.stored_group().clone(), entropy, dice.next());
             startup.snapshot_every(agreement.snapshot_every);
         }
-        if plan.kind == super::Kind::Fleet {
+        if plan.kind == super::Kind::Apps {
             // Simulated machines trust each other, like nodes with a secret.
             startup.protected(true);
             let number = |life: u64| (host as u64) << 32 | life;
@@ -264,7 +263,7 @@ fn offers(host: Host, plan: &Plan) -> Input {
         |service, method| ServiceOffer { name: name(service), methods: vec![name(method)], idempotent: Vec::new() };
     let services = match plan.slots.services.get(&host) {
         Some(services) => services.clone(),
-        None if plan.kind == super::Kind::Fleet => vec!["shell"],
+        None if plan.kind == super::Kind::Apps => vec!["shell"],
         None => vec!["query", if plan.is_course { SUM_RANGE } else { "work" }],
     };
     let mark = plan.slots.lendable.contains(&host).then(|| offer("system", FEATURES));

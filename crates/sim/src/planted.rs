@@ -38,7 +38,7 @@ pub enum Planted {
     LateHolders,
     /// Copy worlds: disks report jobs as durable before they are.
     CopiesUnstored,
-    /// Fleet worlds: guards let processes run longer than their leases.
+    /// Worlds of apps: guards let processes run longer than their leases.
     LateGuards,
 }
 
@@ -49,7 +49,7 @@ impl Planted {
         match self {
             Planted::LongCuts => Kind::Cuts,
             Planted::CopiesUnstored => Kind::Copies,
-            Planted::LateGuards => Kind::Fleet,
+            Planted::LateGuards => Kind::Apps,
             Planted::LocalReads | Planted::LateHolders => Kind::Group,
             OldBoots | GroupDiskLies | EndsLostOnTheWay | Storms | ReturnsLost | OneIsNotHeard => Kind::Loans,
             _ => Kind::Farm,

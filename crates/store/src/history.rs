@@ -152,7 +152,7 @@ impl Log {
                 What::Job { number, status, service, method, attempt, took_ms, owner: loan.map(Box::from) }
             }
             None => match IncidentKind::parse(&state) {
-                Some(kind) => What::Incident { kind, service: ServiceName::new(loan?)? },
+                Some(kind) => What::Incident { kind, app: ServiceName::new(loan?)? },
                 None => What::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new) },
             },
         };
@@ -169,7 +169,7 @@ impl Log {
                     Some((number.0, service.as_str(), method.as_str(), *attempt, *took_ms)),
                 ),
                 What::Event { kind, loan } => (kind.as_str(), loan.as_ref().map(LoanId::as_str), None),
-                What::Incident { kind, service } => (kind.as_str(), Some(service.as_str()), None),
+                What::Incident { kind, app } => (kind.as_str(), Some(app.as_str()), None),
             };
             let node = node.as_ref().map(ServerId::as_str);
             let line: Line<&str> = (*seq, at + epoch, state, node, name.as_deref(), text, loan, job);

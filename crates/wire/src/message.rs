@@ -411,22 +411,22 @@ cloned_once! {
         /// `REPLICATE` / `OK`: values, or the next step of the comparison.
         ReplicateAnswer(Box<crate::cluster::shared::Replicated>),
 
-        /// `FLEET`: which services run? A master answers [`Body::FleetAnswer`].
-        Fleet(Box<crate::workers::fleet::FleetQuery>),
-        /// `FLEET` / `OK` with `SERVICES`: a page of the services.
-        FleetAnswer(Box<crate::workers::fleet::FleetAnswer>),
-        /// `FLEET` with `ACTION`: change a service. A master answers [`Body::FleetChanged`] once the group has agreed.
-        FleetChange(Box<crate::workers::fleet::FleetChange>),
+        /// `FLEET`: which apps run? A master answers [`Body::FleetAnswer`].
+        Fleet(Box<crate::workers::apps::AppsQuery>),
+        /// `FLEET` / `OK` with `SERVICES`: a page of the apps.
+        FleetAnswer(Box<crate::workers::apps::AppsAnswer>),
+        /// `FLEET` with `ACTION`: change an app. A master answers [`Body::FleetChanged`] once the group has agreed.
+        FleetChange(Box<crate::workers::apps::AppChange>),
         /// `FLEET` / `OK` with `CHANGES`: the change is stored.
-        FleetChanged(Box<crate::workers::fleet::FleetChanged>),
-        /// `FLEET` with `LOGS`: what has this service printed? A master answers [`Body::FleetLines`].
-        FleetLogs(Box<crate::workers::fleet::FleetLogs>),
+        FleetChanged(Box<crate::workers::apps::AppChanged>),
+        /// `FLEET` with `LOGS`: what has this app printed? A master answers [`Body::FleetLines`].
+        FleetLogs(Box<crate::workers::apps::AppLogs>),
         /// `FLEET` / `OK` with `LINES`: the next lines.
-        FleetLines(Box<crate::workers::fleet::FleetLines>),
+        FleetLines(Box<crate::workers::apps::AppLines>),
         /// `FLEET` with `SESSION`: a worker reports its instances. Its master answers [`Body::FleetOrders`].
-        FleetSync(Box<crate::workers::fleet::FleetSync>),
+        FleetSync(Box<crate::workers::apps::AppSync>),
         /// `FLEET` / `OK` with `ORDERS`: the instances that a worker may run.
-        FleetOrders(Box<crate::workers::fleet::FleetOrders>),
+        FleetOrders(Box<crate::workers::apps::AppOrders>),
 
         /// `HELLO` with `TOKEN`: give this connection the rights of the token. The receiver answers [`Body::HelloAnswer`],
         /// or an error `UNAUTHORIZED`.

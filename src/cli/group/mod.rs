@@ -1,4 +1,4 @@
-//! Commands about what the masters of a group share: members, settings, leases, values and services.
+//! Commands about what the masters of a group share: members, settings, leases, values and apps.
 
 pub(super) mod elect;
 pub(super) mod fleet;

@@ -1,6 +1,6 @@
 //! The files of jobs, as a client sends and saves them. A download that was interrupted is continued the next time.
 
-pub mod fleet;
+pub mod apps;
 pub mod inputs;
 
 use std::fs::{self, File};

@@ -6,7 +6,7 @@
 //! - A worker runs no commands for a master that is reachable from other machines.
 //! - Such a master passes no calls of `shell` to peers that serve only their own machine.
 
-use mutirao_group::fleet::Session;
+use mutirao_group::apps::Session;
 use mutirao_machine::{LinkId, LogLevel, Outcome, Output, Run};
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::time::Time;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mutirao_farm::course::Book;
 use mutirao_farm::slots::Grant;
-use mutirao_group::fleet::{ProcessNews, ProcessOrder};
+use mutirao_group::apps::{ProcessNews, ProcessOrder};
 use mutirao_machine::masters::Occupant;
 use mutirao_machine::{Input, LinkId, Output};
 use mutirao_peers::values::Batch;

@@ -8,6 +8,7 @@
 //! Other crates reach all this through `interface`, `startup` and `view`. The `pub` methods of [`Node`] are those of the
 //! published library, and no others may become `pub`.
 
+mod apps;
 mod arrivals;
 mod availability;
 mod batches;
@@ -22,7 +23,6 @@ mod dispatch;
 mod distant;
 mod favours;
 mod files;
-mod fleet;
 mod flood;
 mod gossip;
 mod group;
@@ -76,7 +76,7 @@ use mutirao_farm::course::Course;
 use mutirao_farm::farm::Farm;
 use mutirao_farm::slots::Slots;
 use mutirao_farm::worker::Worker;
-use mutirao_group::fleet::Keeper;
+use mutirao_group::apps::Keeper;
 use mutirao_group::group::Group;
 use mutirao_loans::Loans;
 use mutirao_machine::links::LinkOwner;

@@ -145,7 +145,7 @@ impl Node {
             Notice::Adopted(adoptions) => self.ownership().adopted(adoptions, now),
             Notice::Answered { mark: ADOPTION, body } => self.ownership().adoption_answered(&body, now),
             Notice::Answered { mark, body } => self.lending().proposal_answered(mark, &body, now),
-            Notice::Services => self.farm.links().into_iter().for_each(|link| self.invite(link, now)),
+            Notice::Apps => self.farm.links().into_iter().for_each(|link| self.invite(link, now)),
             Notice::Incident(incident) => self.historian().tell_incident(*incident),
             Notice::LoansChanged => _ = self.ledger_check.due.get_or_insert(now + CHECK_AFTER),
         }

@@ -97,7 +97,7 @@ impl Node {
                 self.agreement().group_says(link, id, body, now);
             }
             Body::Fleet(_) | Body::FleetChange(_) | Body::FleetLogs(_) | Body::FleetSync(_) if !link.is_outbound() => {
-                self.agreement().fleet_request(link, id, body, now)
+                self.agreement().app_request(link, id, body, now)
             }
             Body::Version1(line) => self.classroom().version1_says(link, &line, now),
             Body::Piggyback(line) => self.classroom().piggyback_says(link, *line, now),
@@ -147,8 +147,8 @@ impl Node {
 
     /// Asks the native worker on this link for reports, if there are services, or stopped ones whose lines it may have.
     pub(super) fn invite(&mut self, link: LinkId, now: Time) {
-        let has_services = self.group.as_ref().is_some_and(|group| group.services().knows_any());
-        if has_services && self.farm.native_on(link).is_some() {
+        let has_apps = self.group.as_ref().is_some_and(|group| group.apps().knows_any());
+        if has_apps && self.farm.native_on(link).is_some() {
             // Its welcome comes first.
             self.carry_out_farm(now);
             self.comm.send(link, Message::plain(Body::FleetOrders(Box::default())));

@@ -9,8 +9,8 @@ use mutirao_group::{GroupStanding, GroupView};
 use mutirao_machine::{Config, FarmView, Identity, LinkId};
 use mutirao_peers::values::Table;
 use mutirao_queue::history::History;
+use mutirao_wire::apps::Endpoint;
 use mutirao_wire::favours::Favours;
-use mutirao_wire::fleet::Endpoint;
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::slots::Side;
 use mutirao_wire::time::Time;
@@ -202,9 +202,9 @@ impl<'a> CoreView<'a> {
         self.node().group.as_ref()?.ledger_text()
     }
 
-    /// The sets of files that the current and the fallback revisions of services use.
-    pub fn service_inputs(self) -> impl Iterator<Item = &'a String> {
-        let records = self.node().group.iter().flat_map(|group| group.services().records.values());
+    /// The sets of files that the current and the fallback revisions of apps use.
+    pub fn app_inputs(self) -> impl Iterator<Item = &'a String> {
+        let records = self.node().group.iter().flat_map(|group| group.apps().records.values());
         records.flat_map(|it| it.fallback.iter().chain([&it.current])).filter_map(|it| it.spec.input.as_ref())
     }
 
@@ -214,16 +214,18 @@ impl<'a> CoreView<'a> {
         members.filter(|(it, _)| it.server_id != self.identity().server_id).map(|(it, _)| it.address).collect()
     }
 
-    /// The group, which knows the services and what has happened to them. `None` on a worker.
-    pub fn group_of_services(self) -> Option<&'a mutirao_group::group::Group> {
+    /// The group, which knows the apps and what has happened to them. `None` on a worker.
+    pub fn group_of_apps(self) -> Option<&'a mutirao_group::group::Group> {
         self.node().group.as_deref()
     }
 
-    /// The instances that get requests, each with its service.
+    /// The instances that get requests, each with its app.
     pub fn ready_instances(self) -> impl Iterator<Item = (&'a ServiceName, &'a Endpoint)> {
-        self.node().group.iter().map(|group| group.services()).flat_map(|services| {
-            services.records.keys().flat_map(|name| services.ready(name).iter().map(move |it| (name, it)))
-        })
+        self.node()
+            .group
+            .iter()
+            .map(|group| group.apps())
+            .flat_map(|apps| apps.records.keys().flat_map(|name| apps.ready(name).iter().map(move |it| (name, it))))
     }
 }
 
@@ -354,8 +356,8 @@ impl<'a> CoreView<'a> {
 
 /// A worker. Each is `None` on a master.
 impl<'a> CoreView<'a> {
-    /// The instances of services on this worker, once a master has asked for reports.
-    pub fn keeper(self) -> Option<&'a mutirao_group::fleet::Keeper> {
+    /// The instances of apps on this worker, once a master has asked for reports.
+    pub fn keeper(self) -> Option<&'a mutirao_group::apps::Keeper> {
         self.node().keeper.as_deref()
     }
 

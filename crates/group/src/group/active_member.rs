@@ -11,8 +11,8 @@ use mutirao_wire::{GroupRole, MAX_VOTERS, NewMember, RaftId, ServerId, Status, V
 use super::policy::{Known, Policy};
 use super::proof::Proofs;
 use super::twins::Twins;
+use crate::apps::{Incidents, Logs, Scheduler};
 use crate::election::{Engine, Standing};
-use crate::fleet::{Incidents, Logs, Scheduler};
 use crate::ledger::{LeaseClock, Ledger};
 
 /// A snapshot is taken after this many entries. A restart replays about as many.
@@ -29,7 +29,7 @@ pub(super) struct ActiveMember {
     pub(super) ledger: Ledger,
     pub(super) clock: LeaseClock,
     /// Empty unless this member leads.
-    pub(super) fleet: Scheduler,
+    pub(super) scheduler: Scheduler,
     /// Empty unless this member leads.
     pub(super) logs: Logs,
     pub(super) incidents: Incidents,
@@ -70,7 +70,7 @@ impl ActiveMember {
             engine,
             ledger,
             clock: LeaseClock::default(),
-            fleet: Scheduler::default(),
+            scheduler: Scheduler::default(),
             logs: Logs::default(),
             incidents: Incidents::default(),
             policy: Policy::default(),
@@ -228,6 +228,6 @@ impl ActiveMember {
             && self.ledger.next_raft_id() == RaftId(2)
             && self.ledger.settings().all(|setting| setting.value.is_none())
             && self.ledger.leases().next().is_none()
-            && self.ledger.services().records.is_empty()
+            && self.ledger.apps().records.is_empty()
     }
 }

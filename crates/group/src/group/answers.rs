@@ -48,7 +48,7 @@ impl Group {
                 }
             }
             (Body::Lease(request), _) => self.answer_current_lease(reply, &request.name),
-            (Body::FleetChange(change), _) => self.service_changed(reply, change, Vec::new()),
+            (Body::FleetChange(change), _) => self.app_changed(reply, change, Vec::new()),
             (Body::LoanAction(action), _) => self.loan_done(reply, action, index),
             (Body::Members(action), Applied::Admitted(raft_id)) => {
                 let (Some(active), MembersAction::Admit(admit)) = (&mut self.active, &**action) else { return };

@@ -491,7 +491,8 @@ impl Group {
         self.entry_applied(&applied, now);
         self.answer_agreed(entry, &applied, now);
         let index = entry.index;
-        if self.active.as_ref().is_some_and(|active| active.fleet.proposed == index || active.change == Some(index)) {
+        if self.active.as_ref().is_some_and(|active| active.scheduler.proposed == index || active.change == Some(index))
+        {
             self.dispatch_held(now);
         }
     }
@@ -518,7 +519,7 @@ impl Group {
                 self.out.event(EventKind::MemberAdmitted, server_id, detail.unwrap_or_default());
                 self.look_soon(now);
             }
-            Applied::Declared => self.services_changed(now),
+            Applied::Declared => self.apps_changed(now),
             Applied::Settled => self.look_soon(now),
             Applied::Removed(gone) => {
                 let gone: Vec<String> = gone.iter().map(RaftId::to_string).collect();
@@ -569,7 +570,7 @@ impl Group {
         let leads = active.leads();
         active.leaderless = standing.leader.is_none().then(|| active.leaderless.unwrap_or(now));
         if leads != led {
-            active.fleet = Default::default();
+            active.scheduler = Default::default();
             active.logs = Default::default();
         }
         if leads && !led {
@@ -585,7 +586,7 @@ impl Group {
         }
         if standing.leader.is_some() && (old.leader != standing.leader || old.term != standing.term) {
             self.report_leader(standing);
-            self.services_changed(now);
+            self.apps_changed(now);
             self.dispatch_held(now);
             self.answer_transfer(standing.leader);
             self.look_soon(now);
@@ -659,8 +660,8 @@ impl Machine for Group {
         let active = self.active.as_ref();
         let engine = active.and_then(|active| active.engine.deadline());
         let clock = active.and_then(|active| active.clock.deadline());
-        let fleet = active.and_then(|active| active.fleet.due);
-        [Some(self.look_at), engine, clock, fleet, self.requests.deadline()].into_iter().flatten().min()
+        let scheduler = active.and_then(|active| active.scheduler.due);
+        [Some(self.look_at), engine, clock, scheduler, self.requests.deadline()].into_iter().flatten().min()
     }
 
     fn tick(&mut self, now: Time) {
@@ -669,8 +670,8 @@ impl Machine for Group {
         }
         self.expire_leases(now);
         self.answer_overdue(now);
-        self.watch_services(now);
-        self.plan_fleet(now);
+        self.watch_apps(now);
+        self.plan_apps(now);
         self.carry_out(now);
     }
 

@@ -14,8 +14,8 @@
 
 mod active_member;
 mod answers;
+mod apps;
 mod fences;
-mod fleet;
 mod founding;
 mod loans;
 mod machine;
@@ -121,9 +121,9 @@ pub enum Notice {
     CaughtUp,
     /// The open loans in the ledger may have changed.
     LoansChanged,
-    /// The group has services, and their records may have changed.
-    Services,
-    /// Something has happened to a service. The node gives the event its number.
+    /// The group has apps, and their records may have changed.
+    Apps,
+    /// Something has happened to an app. The node gives the event its number.
     Incident(Box<mutirao_wire::incident::Incident>),
     /// These workers have new owners.
     Adopted(Vec<Adoption>),

@@ -167,7 +167,7 @@ impl Group {
             },
             Body::LeaseQuestion { .. } => return self.read(pending, now),
             Body::Fleet(_) | Body::FleetChange(_) | Body::FleetLogs(_) | Body::FleetSync(_) => {
-                return if confirmed { self.lead_fleet(pending, now) } else { self.read(pending, now) };
+                return if confirmed { self.lead_apps(pending, now) } else { self.read(pending, now) };
             }
             Body::Lease(request) => {
                 // Fencing numbers depend on all committed entries.
@@ -384,7 +384,7 @@ impl Group {
         for command in active.clock.due(now) {
             let Command::Expire { name, fence } = &command else { continue };
             let (name, fence) = (name.clone(), *fence);
-            if active.fleet.keeps(&name, &active.ledger) {
+            if active.scheduler.keeps(&name, &active.ledger) {
                 active.clock.extend(&name, now);
             } else if active.engine.propose(command, now).is_err() {
                 active.clock.unproposed(&name, fence, now);

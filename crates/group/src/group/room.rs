@@ -8,7 +8,7 @@ use super::Group;
 use super::pending::{MAX_WAITING, PendingRequest};
 use crate::ledger::is_reserved;
 
-/// The leases that clients may hold. The others are for the instances of services.
+/// The leases that clients may hold. The others are for the instances of apps.
 pub(super) const MAX_CLIENT_LEASES: usize = MAX_LEASES - 2000;
 
 /// How many requests may be pending when this one comes.
@@ -35,7 +35,7 @@ impl Group {
         2 * all >= MAX_CLIENT_LEASES && !self.has_lease(name) && own() >= MAX_CLIENT_LEASES.saturating_sub(all).max(1)
     }
 
-    /// Whether a grant of this lease could take the room of services. Grants that are not agreed yet count, too.
+    /// Whether a grant of this lease could take the room of apps. Grants that are not agreed yet count, too.
     pub(super) fn lacks_room_for(&self, name: &str) -> bool {
         let ledger = self.ledger();
         let held = || ledger.held_lease_names().filter(|name| !is_reserved(name)).count();

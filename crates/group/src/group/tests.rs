@@ -518,7 +518,7 @@ fn people_have_a_tick_of_the_next_hour_forgotten_unless_a_member_cannot_read_tha
 }
 
 #[test]
-fn clients_cannot_take_the_leases_of_services_or_keep_an_admin_from_the_group() {
+fn clients_cannot_take_the_leases_of_apps_or_keep_an_admin_from_the_group() {
     let (mut group, now) = leader(stored(1));
     let acquire = |holder: &str| LeaseAction::Acquire {
         holder: holder.to_owned(),

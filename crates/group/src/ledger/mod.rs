@@ -9,23 +9,23 @@
 //! The ledger contains no clock: a lease ends by an entry. [`LeaseClock`] decides when the leader proposes that entry, and
 //! [`HeldLease`] how long the holder may rely on the lease.
 
+mod apps;
 mod clock;
 mod describe;
 mod holder;
 mod leases;
-mod services;
 mod state;
 #[cfg(test)]
 pub(crate) mod tests;
 mod text;
 mod workers;
 
+pub use apps::is_reserved;
+pub(crate) use apps::{Apps, Seat};
 pub(crate) use clock::LeaseClock;
 pub(crate) use describe::describe;
 pub use holder::HeldLease;
 use mutirao_wire::{Adoption, Lease, RaftId, is_valid_name};
-pub use services::is_reserved;
-pub(crate) use services::{Seat, Services};
 pub(crate) use state::Ledger;
 
 /// The result of an applied entry, the same on every member.
@@ -47,7 +47,7 @@ pub(crate) enum Applied {
     Adopted(Vec<Adoption>),
     /// A setting has changed and applies to every master from now on.
     Changed { name: String },
-    /// The record of a service has changed.
+    /// The record of an app has changed.
     Declared,
     /// Nothing was changed, for this reason.
     Refused(Refusal),

@@ -6,8 +6,8 @@ use mutirao_wire::{
     NewMember, RaftId, ServerId, Setting, SettingName, is_valid_name, quote,
 };
 
+use super::apps::{Apps, Write, is_reserved};
 use super::leases::Leases;
-use super::services::{Services, Write, is_reserved};
 use super::workers::WorkerRecords;
 use super::{Applied, Refusal, check_name, contradicts};
 
@@ -29,7 +29,7 @@ pub(crate) struct Ledger {
     /// The largest `AHEAD` of all grants. Stays 0 while members of version 0.1 grant leases.
     pub(super) ahead: u64,
     pub(super) workers: WorkerRecords,
-    pub(super) services: Services,
+    pub(super) apps: Apps,
 }
 
 impl Default for Ledger {
@@ -45,7 +45,7 @@ impl Default for Ledger {
             leases: Leases::default(),
             ahead: 0,
             workers: WorkerRecords::default(),
-            services: Services::default(),
+            apps: Apps::default(),
         }
     }
 }
@@ -96,13 +96,13 @@ impl Ledger {
         RaftId(self.next_raft_id)
     }
 
-    /// Whether it has no trace of a setting, a lease, a loan, an adoption or a service.
+    /// Whether it has no trace of a setting, a lease, a loan, an adoption or an app.
     pub(crate) fn has_only_members(&self) -> bool {
         self.settings.is_empty()
             && self.ahead == 0
             && self.leases == Leases::default()
             && self.workers == WorkerRecords::default()
-            && self.services == Services::default()
+            && self.apps == Apps::default()
     }
 
     /// All settings by name, whether the group has set them or not.
@@ -380,7 +380,7 @@ impl Ledger {
     fn set(&mut self, name: &str, value: &mutirao_wire::Json) -> Applied {
         if let Ok(write) = Write::read(name, value) {
             let applied = if matches!(write, Write::Record(..)) { Applied::Declared } else { Applied::Done };
-            self.services.apply(write);
+            self.apps.apply(write);
             return applied;
         }
         let Some(setting) = SettingName::parse(name) else { return Applied::Done };

@@ -4,8 +4,8 @@
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::{JsonReader, NewMember, Object, RaftId, SettingName, group_id, raft_ids};
 
+use super::apps::Apps;
 use super::leases::Leases;
-use super::services::Services;
 use super::state::Ledger;
 use super::workers::WorkerRecords;
 
@@ -33,7 +33,7 @@ impl Ledger {
             object.json("VALUE", &name.value(*number)).number("INDEX", *index).close();
         });
         let object = if self.ahead > 0 { object.number("AHEAD", self.ahead) } else { object };
-        self.services.write(self.workers.write(self.leases.write("LEASES", object))).close();
+        self.apps.write(self.workers.write(self.leases.write("LEASES", object))).close();
         String::from_utf8(out).expect("JSON that is made of strings is UTF-8")
     }
 
@@ -63,7 +63,7 @@ impl Ledger {
             leases: Leases::read("LEASES", &object)?,
             ahead: object.maybe_number("AHEAD")?,
             workers: WorkerRecords::read(&object)?,
-            services: Services::read(&object)?,
+            apps: Apps::read(&object)?,
         };
         ledger.check_invariants()?;
         Ok(ledger)

@@ -1,14 +1,13 @@
-//! Runs an instance of a service under a guard, so that it outlives neither its lease nor its worker.
+//! Runs an instance of an app under a guard, so that it outlives neither its lease nor its worker.
 
-use std::io;
 use std::path::{MAIN_SEPARATOR, Path};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{env, thread};
+use std::{env, io, thread};
 
 use crossbeam_channel::bounded;
-use mutirao_group::fleet::{GRACE, Launch, Limits, ProcessNews};
+use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews};
 use mutirao_runtime::instances::{Guarded, Tell};
 use mutirao_service::tree::{End, Lease, Rules, Tree};
 use mutirao_wire::time::Time;
@@ -73,7 +72,7 @@ pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, tell: Tell) -> i
     let script = spec.command.iter().skip(1).find(is_script).map(|word| dir.join(word)).filter(|path| !path.exists());
     let missing = script.map(|path| format!("; its worker has no file {}{HINT}", path.display())).unwrap_or_default();
     command.args(spec.command.iter().skip(1));
-    // Python holds back what it prints to a pipe. The variables of the worker and of the service go before this one.
+    // Python holds back what it prints to a pipe. The variables of the worker and of the app go before this one.
     command.env("PYTHONUNBUFFERED", env::var_os("PYTHONUNBUFFERED").unwrap_or("1".into()));
     command.envs(spec.env.pairs()).envs(launch.variables.iter().cloned()).env("PORT", port.to_string());
     command.envs(launch.allotment.iter().flat_map(|allotment| mutirao_service::allotment_variables(Some(allotment))));

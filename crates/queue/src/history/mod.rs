@@ -59,7 +59,7 @@ pub enum What {
     },
     Incident {
         kind: IncidentKind,
-        service: ServiceName,
+        app: ServiceName,
     },
 }
 
@@ -164,8 +164,8 @@ impl History {
         self.add(node, What::Event { kind, loan }, brief(detail), now);
     }
 
-    pub fn add_incident(&mut self, Incident { kind, service, worker, detail, .. }: Incident, now: Time) {
-        self.add(worker, What::Incident { kind, service }, brief(&detail), now);
+    pub fn add_incident(&mut self, Incident { kind, app, worker, detail, .. }: Incident, now: Time) {
+        self.add(worker, What::Incident { kind, app }, brief(&detail), now);
     }
 
     /// The loan that an event belongs to. The events that begin and end a loan name it, and those in between do not.

@@ -89,7 +89,7 @@ impl History {
             }
             What::Job { number, .. } => begins(job_id(*number).as_str(), text),
             What::Event { loan, .. } => loan.as_ref().is_some_and(|loan| begins(loan.as_str(), text)),
-            What::Incident { service, .. } => service.as_str() == text,
+            What::Incident { app, .. } => app.as_str() == text,
         };
         let is_about = |text: &str| is_node(text) || has_id(text);
         let is_owned = |text: &str| {
@@ -99,7 +99,7 @@ impl History {
         query.kind.is_none_or(|wanted| wanted == kind)
             && query.state.is_none_or(|wanted| wanted == state)
             && query.service.as_ref().is_none_or(
-                |it| matches!(what, What::Job { service, .. } | What::Incident { service, .. } if service == it),
+                |it| matches!(what, What::Job { service, .. } | What::Incident { app: service, .. } if service == it),
             )
             && query.worker.as_deref().is_none_or(|text| is_worker && is_node(text))
             && query
@@ -136,9 +136,7 @@ impl History {
                 };
                 (named.map(|(id, _)| id.to_owned()), loan.clone(), (None, None), detail)
             }
-            What::Incident { service, .. } => {
-                (Some(service.to_string()), None, (Some(service.clone()), None), text.to_string())
-            }
+            What::Incident { app, .. } => (Some(app.to_string()), None, (Some(app.clone()), None), text.to_string()),
         };
         let (service, method) = task;
         HistoryEntry {

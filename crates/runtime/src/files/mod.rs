@@ -8,15 +8,15 @@
 //!   worker   fetches the inputs before a run, and delivers the outputs after it
 //!   after    gives a job the outputs of the jobs that it has waited for
 //!   cache    keeps the inputs of a batch on its worker
-//!   fleet    keeps the inputs of services on every master, and gives each instance a copy
+//!   apps     keeps the inputs of apps on every master, and gives each instance a copy
 //!   tree     packs and unpacks directories; also for the command line
 //! ```
 
 mod after;
+pub(crate) mod apps;
 mod cache;
 mod claims;
 mod client;
-pub(crate) mod fleet;
 mod server;
 pub mod tree;
 mod worker;
@@ -76,7 +76,7 @@ pub(super) struct Files {
     runs: SortedMap<RunId, worker::FileRun>,
     cache: Arc<cache::Cache>,
     tidy_at: Time,
-    pub(super) fleet: fleet::FleetFiles,
+    pub(super) apps: apps::AppFiles,
 }
 
 impl Files {
@@ -97,7 +97,7 @@ impl Files {
             store: Arc::new(FileStore::new(dir, seal, max_bytes, config.queue.durability == Durability::Fsync)),
             cache: Arc::new(cache::Cache::new(scratch.join("cache"), storage.max_cache_bytes)),
             tidy_at: Time::ZERO,
-            fleet: fleet::FleetFiles::default(),
+            apps: apps::AppFiles::default(),
             scratch,
             serving: 0,
             pushing: 0,
@@ -164,7 +164,7 @@ impl Reactor {
         }
         if self.files.sweep_at <= self.now {
             self.files.sweep_at = self.now + SWEEP_PAUSE;
-            self.tend_service_inputs();
+            self.tend_app_inputs();
             self.sweep();
         }
         self.remove_unused_copies();
@@ -230,7 +230,7 @@ impl Reactor {
             let (mut unused, store) = (found.unwrap_or_default(), Arc::clone(&reactor.files.store));
             if !unused.is_empty() {
                 reactor.node.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
-                unused.retain(|set, _| !reactor.may_serve_a_service(set));
+                unused.retain(|set, _| !reactor.may_serve_an_app(set));
             }
             let (deleting, deleted) = crossbeam_channel::bounded(0);
             let Files { claims, released, .. } = &mut reactor.files;

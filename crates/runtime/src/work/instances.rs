@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, bounded};
 use mutirao_core::CoreInput;
-use mutirao_group::fleet::{GRACE, Launch, Limits, ProcessNews, ProcessOrder};
+use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use mutirao_group::fleet::Session;
+use mutirao_group::apps::Session;
 use mutirao_store::{Dir, sessions};
 
 /// Without a state directory that can be written, the number comes from `random`, and the instances of an earlier start

@@ -1,10 +1,10 @@
-//! Events about services. On the wire they are like the others, but the published [`crate::EventKind`] cannot grow.
+//! Events about apps. On the wire they are like the others, but the published [`crate::EventKind`] cannot grow.
 
 use crate::declaration::declare::{declare, words};
 use crate::{HistoryKind, ServerId, ServiceName};
 
 declare! {
-    /// Something that happened to a service, as `EVENTS` of the leader reports it.
+    /// Something that happened to an app, as `EVENTS` of the leader reports it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     pub struct Incident {
         /// `EVENT`: the kind of the event.
@@ -12,7 +12,7 @@ declare! {
         /// `SEQ`. Incidents and other events are numbered in one sequence.
         pub seq: u64 = "SEQ",
         /// `SERVICE`.
-        pub service: ServiceName = "SERVICE",
+        pub app: ServiceName = "SERVICE",
         /// `SERVER_ID` of the worker, if it is about one instance.
         pub worker: Option<ServerId> = "SERVER_ID",
         /// `ON`: the name of that worker.
@@ -23,7 +23,7 @@ declare! {
 }
 
 words! {
-    /// The kinds of events about services.
+    /// The kinds of events about apps.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
     pub enum IncidentKind of "the kind of an event about a service" {
         /// An instance has ended or failed its health checks, and is restarted.

@@ -21,7 +21,7 @@ pub const EXECUTABLES: &str = ".mutirao-executables";
 /// Ends the name of a set that only one job uses, so that its worker need not keep a copy.
 pub const FOR_ONE_JOB: &str = "-once";
 /// Begins the name of a set with the inputs of a service. A hash of its only file, the first archive, follows.
-pub const OF_SERVICE: &str = "mutirao-service-";
+pub const OF_APP: &str = "mutirao-service-";
 /// In the folder of an attempt, a worker reads the outputs of the job's predecessors under this name.
 pub const AFTER_FILE: &str = ".mutirao-after";
 /// Under this name it reads a text that is the same for two jobs only if they get the same outputs.

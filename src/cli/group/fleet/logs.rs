@@ -9,7 +9,7 @@ use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{AGREEMENT, question};
 use mutirao_sorted::SortedMap;
-use mutirao_wire::fleet::{FleetLines, FleetLogs, LogLine};
+use mutirao_wire::apps::{AppLines, AppLogs, LogLine};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Body, ServiceName, literal};
 use serde_json::json;
@@ -51,7 +51,7 @@ pub(crate) struct LogsArgs {
 
 /// Reads the log of an app from its beginning.
 pub(super) struct Reader {
-    query: FleetLogs,
+    query: AppLogs,
     /// `SEQ` and `NTH` of the last line, by session and index. A new leader repeats lines.
     seen: SortedMap<(u64, u32), (u64, u64)>,
     /// Whether lines are shown as JSON.
@@ -61,15 +61,15 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn new(name: &ServiceName) -> Reader {
         Reader {
-            query: literal!(FleetLogs { name: name.clone(), term: 0, through: 0 }),
+            query: literal!(AppLogs { name: name.clone(), term: 0, through: 0 }),
             seen: SortedMap::new(),
             json: false,
         }
     }
 
     /// The next page, without its lines. These are added to `shown`, each with its index.
-    fn page(&mut self, master: &mut Connection, shown: &mut Vec<(u32, String)>) -> Result<FleetLines, AskError> {
-        let (_, mut page) = question::<FleetLines>(master, Body::FleetLogs(Box::new(self.query.clone())), AGREEMENT)?;
+    fn page(&mut self, master: &mut Connection, shown: &mut Vec<(u32, String)>) -> Result<AppLines, AskError> {
+        let (_, mut page) = question::<AppLines>(master, Body::FleetLogs(Box::new(self.query.clone())), AGREEMENT)?;
         self.query.term = page.term;
         self.query.through = page.through;
         shown.extend(page.lines.drain(..).filter_map(|line| Some((line.index, self.show(&line)?))));

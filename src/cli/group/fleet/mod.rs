@@ -14,11 +14,9 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
-use mutirao_api::files::fleet::Archive;
+use mutirao_api::files::apps::Archive;
 use mutirao_api::question::{AGREEMENT, question};
-use mutirao_wire::fleet::{
-    DEFAULT_LEASE, Declaration, FleetChange, FleetChanged, InstanceState, MAX_COPIES, ServiceView,
-};
+use mutirao_wire::apps::{AppChange, AppChanged, AppView, DEFAULT_LEASE, Declaration, InstanceState, MAX_INSTANCES};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{Body, ServiceName, literal};
@@ -48,7 +46,7 @@ pub(crate) struct ChangeArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum FleetCommand {
+pub(crate) enum AppCommand {
     /// Keep instances of a command running on the workers, or update them one by one
     #[command(after_long_help = RUN)]
     Run {
@@ -74,7 +72,7 @@ pub(crate) enum FleetCommand {
         name: ServiceName,
 
         /// Number of instances, 0 to 100
-        #[arg(value_name = "INSTANCES", value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_COPIES)))]
+        #[arg(value_name = "INSTANCES", value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_INSTANCES)))]
         copies: u32,
 
         #[command(flatten)]
@@ -154,34 +152,34 @@ The file has a table for each app. Its keys are the options of `node app run`:
 
 type Outcome = Result<u8, Box<dyn Error>>;
 
-pub(crate) fn run(command: FleetCommand) -> Outcome {
+pub(crate) fn run(command: AppCommand) -> Outcome {
     let (change, args) = match command {
-        FleetCommand::Run { name, update, args, settings } => match settings.declaration(name, update, "".as_ref()) {
+        AppCommand::Run { name, update, args, settings } => match settings.declaration(name, update, "".as_ref()) {
             Ok((wish, archive)) => {
-                let change = if update { FleetChange::Update(wish) } else { FleetChange::Run(wish) };
+                let change = if update { AppChange::Update(wish) } else { AppChange::Run(wish) };
                 return carry_out(vec![change], archive.as_slice(), &args);
             }
             Err(why) => return Ok(exit::error(exit::USAGE, why)),
         },
-        FleetCommand::Scale { name, copies, args } => (FleetChange::Scale { name, copies }, args),
-        FleetCommand::Stop { name, args } => (FleetChange::Stop { name }, args),
-        FleetCommand::Apply { file, dry_run, prune, args } => {
-            return match settings::read_fleet(&file) {
+        AppCommand::Scale { name, copies, args } => (AppChange::Scale { name, copies }, args),
+        AppCommand::Stop { name, args } => (AppChange::Stop { name }, args),
+        AppCommand::Apply { file, dry_run, prune, args } => {
+            return match settings::read_apps(&file) {
                 Ok(wishes) => apply(wishes, dry_run, prune, &args),
                 Err(why) => Ok(exit::error(exit::USAGE, format!("{}: {why}", file.display()))),
             };
         }
-        FleetCommand::Ps { name, request } => {
-            let (services, form) = (show::services(&mut request.to.open(), name.as_ref()), Form::here(request.json));
-            let text = |services: Vec<ServiceView>| match name {
-                Some(name) if services.is_empty() => {
+        AppCommand::Ps { name, request } => {
+            let (apps, form) = (show::apps(&mut request.to.open(), name.as_ref()), Form::here(request.json));
+            let text = |apps: Vec<AppView>| match name {
+                Some(name) if apps.is_empty() => {
                     CommandOutput::error(format!("there is no app `{name}`; `node app ls` lists them"))
                 }
-                _ => show::table(&services, form).into(),
+                _ => show::table(&apps, form).into(),
             };
-            return Ok(CommandOutput::answer(services, form, text).print());
+            return Ok(CommandOutput::answer(apps, form, text).print());
         }
-        FleetCommand::Logs(args) => return Ok(logs::logs(&args)?),
+        AppCommand::Logs(args) => return Ok(logs::logs(&args)?),
     };
     carry_out(vec![change], &[], &args)
 }
@@ -193,7 +191,7 @@ impl ChangeArgs {
     }
 }
 
-fn ask(master: &mut Connection, change: &FleetChange) -> Result<FleetChanged, AskError> {
+fn ask(master: &mut Connection, change: &AppChange) -> Result<AppChanged, AskError> {
     Ok(question(master, Body::FleetChange(Box::new(change.clone())), AGREEMENT)?.1)
 }
 
@@ -201,14 +199,14 @@ fn ask(master: &mut Connection, change: &FleetChange) -> Result<FleetChanged, As
 fn apply(wishes: Vec<Wish>, dry_run: bool, prune: bool, args: &ChangeArgs) -> Outcome {
     let mut master = args.request.to.open();
     let mut changes = Vec::new();
-    let mut others = show::services(&mut master, None)?.1;
+    let mut others = show::apps(&mut master, None)?.1;
     let mut archives = Vec::new();
     for (wish, archive) in wishes {
         // Also for an unchanged app, in case the masters have lost its files.
         archives.extend(archive);
-        let check = FleetChange::Apply(literal!(Declaration { dry_run: true, ..wish.clone() }));
+        let check = AppChange::Apply(literal!(Declaration { dry_run: true, ..wish.clone() }));
         let lines = ask(&mut master, &check).map_err(|error| format!("{}: {error}", wish.name))?.changes;
-        let is_new = others.extract_if(.., |service| service.name == wish.name).count() == 0;
+        let is_new = others.extract_if(.., |app| app.name == wish.name).count() == 0;
         let verdict = match (is_new, lines.is_empty()) {
             (true, _) => "new",
             (false, true) => "unchanged",
@@ -216,26 +214,26 @@ fn apply(wishes: Vec<Wish>, dry_run: bool, prune: bool, args: &ChangeArgs) -> Ou
         };
         let details: String = lines.iter().map(|line| format!("\n  {}", printable(line))).collect();
         args.say(&wish.name, verdict, format!("{}: {verdict}{details}", wish.name));
-        changes.extend((!lines.is_empty()).then_some(FleetChange::Apply(wish)));
+        changes.extend((!lines.is_empty()).then_some(AppChange::Apply(wish)));
     }
-    for ServiceView { name, .. } in others {
+    for AppView { name, .. } in others {
         args.say(
             &name,
             "unlisted",
             format!("{name}: not in the file, {}", if prune { "so it is stopped" } else { "--prune would stop it" }),
         );
-        changes.extend(prune.then_some(FleetChange::Stop { name }));
+        changes.extend(prune.then_some(AppChange::Stop { name }));
     }
     if dry_run { Ok(exit::OK) } else { carry_out(changes, &archives, args) }
 }
 
 /// Fails if a master would ignore a setting. Older masters skip the fields that they do not know.
-fn check_versions(master: &mut Connection, changes: &[FleetChange]) -> Result<(), Box<dyn Error>> {
+fn check_versions(master: &mut Connection, changes: &[AppChange]) -> Result<(), Box<dyn Error>> {
     for change in changes {
         let Some(wish) = change.wish().filter(|wish| wish.is_newer()) else { continue };
         let check = literal!(Declaration { dry_run: true, ..wish.clone() });
-        let is_update = matches!(change, FleetChange::Update(_));
-        if !ask(master, &if is_update { FleetChange::Update(check) } else { FleetChange::Apply(check) })?.newer {
+        let is_update = matches!(change, AppChange::Update(_));
+        if !ask(master, &if is_update { AppChange::Update(check) } else { AppChange::Apply(check) })?.newer {
             let why = "a master runs an older version, which would ignore an option; nothing was changed";
             return Err(format!("{}: {why}; update the masters first", wish.name).into());
         }
@@ -244,8 +242,8 @@ fn check_versions(master: &mut Connection, changes: &[FleetChange]) -> Result<()
 }
 
 /// Says what the default costs, unless the user has decided about `--keep-running`.
-fn tell_risk(change: &FleetChange) {
-    if let FleetChange::Run(wish) | FleetChange::Apply(wish) = change
+fn tell_risk(change: &AppChange) {
+    if let AppChange::Run(wish) | AppChange::Apply(wish) = change
         && wish.keep_running.is_none()
     {
         let silence = Seconds(wish.lease.unwrap_or(DEFAULT_LEASE) / 10 * 7);
@@ -257,7 +255,7 @@ fn tell_risk(change: &FleetChange) {
 }
 
 /// Sends the inputs, makes the changes, and waits for their results.
-fn carry_out(changes: Vec<FleetChange>, archives: &[Archive], args: &ChangeArgs) -> Outcome {
+fn carry_out(changes: Vec<AppChange>, archives: &[Archive], args: &ChangeArgs) -> Outcome {
     let mut master = args.request.to.open();
     let mut codes = Vec::new();
     check_versions(&mut master, &changes)?;
@@ -284,8 +282,8 @@ fn carry_out(changes: Vec<FleetChange>, archives: &[Archive], args: &ChangeArgs)
 fn await_result(master: &mut Connection, name: &ServiceName, revision: u64, args: &ChangeArgs) -> Result<u8, AskError> {
     let (mut told, mut answered, mut placed, mut restarts) = (String::new(), Instant::now(), Instant::now(), None);
     loop {
-        let service = match show::services(master, Some(name)).map(|(_, mut services)| services.pop()) {
-            Ok(Some(service)) => service,
+        let app = match show::apps(master, Some(name)).map(|(_, mut apps)| apps.pop()) {
+            Ok(Some(app)) => app,
             Ok(None) => return Ok(args.say(name, "removed", format!("{name} is stopped"))),
             Err(error) if error.retry() && answered.elapsed() < AWAY => {
                 master.hang_up();
@@ -296,8 +294,8 @@ fn await_result(master: &mut Connection, name: &ServiceName, revision: u64, args
             Err(error) => return Err(error),
         };
         answered = Instant::now();
-        let summary = show::summary(&service);
-        let wanted = || service.instances.iter().filter(|it| it.revision == revision && it.index < service.copies);
+        let summary = show::summary(&app);
+        let wanted = || app.instances.iter().filter(|it| it.revision == revision && it.index < app.copies);
         let current = || wanted().map(|it| (it.index, &it.report));
         let trouble = |state| {
             let (index, report) = current().find(|(_, report)| report.state == state && report.reason.is_some())?;
@@ -307,13 +305,13 @@ fn await_result(master: &mut Connection, name: &ServiceName, revision: u64, args
         let count: u64 = current().map(|(_, report)| u64::from(report.restarts)).sum();
         let has_failed = count > *restarts.get_or_insert(count) || current().any(|(_, it)| it.failures > 1);
         let more = format!("`node app logs {name}` shows its output");
-        if service.revision < revision {
+        if app.revision < revision {
             return Ok(exit::error(exit::FAILURE, format!("{summary}; {more}; {OWN_PORT}")));
-        } else if service.revision > revision {
+        } else if app.revision > revision {
             return Ok(exit::error(exit::FAILURE, format!("{name} was changed again meanwhile")));
-        } else if service.settled {
+        } else if app.settled {
             return Ok(args.say(name, "ready", summary));
-        } else if let Some(why) = trouble(InstanceState::Backoff).filter(|_| has_failed && !service.updating) {
+        } else if let Some(why) = trouble(InstanceState::Backoff).filter(|_| has_failed && !app.updating) {
             return Ok(exit::error(
                 exit::FAILURE,
                 format!("{why}; it is restarted until `node app rm {name}`; {more}"),
@@ -328,7 +326,7 @@ fn await_result(master: &mut Connection, name: &ServiceName, revision: u64, args
         }
         // When all instances are ready, this summary is about to be printed as the result, so it is not shown twice.
         let ready = current().filter(|(_, report)| report.state == InstanceState::Ready).count();
-        let is_complete = ready == service.instances.len() && ready == service.copies as usize && !service.updating;
+        let is_complete = ready == app.instances.len() && ready == app.copies as usize && !app.updating;
         if told != summary && !is_complete {
             eprintln!("{summary}");
             told = summary;

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_api::files::fleet::Archive;
+use mutirao_api::files::apps::Archive;
 use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::values::Span;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::fleet::{Declaration, Environment, MAX_COPIES, MAX_FLEET_NAME, MAX_SPEC_BYTES};
+use mutirao_wire::apps::{Declaration, Environment, MAX_APP_NAME, MAX_INSTANCES, MAX_SPEC_BYTES};
 use mutirao_wire::{LEASE_TTL, MAX_SLOTS, Needs, ServiceName, literal, text};
 use serde::Deserialize;
 
@@ -92,8 +92,8 @@ pub(crate) struct Settings {
 }
 
 pub(super) fn parse_name(text: &str) -> Result<ServiceName, String> {
-    let name = ServiceName::new(text).filter(|_| text.len() <= MAX_FLEET_NAME);
-    name.ok_or_else(|| format!("expected 1 to {MAX_FLEET_NAME} letters, digits, `_` and `-`"))
+    let name = ServiceName::new(text).filter(|_| text.len() <= MAX_APP_NAME);
+    name.ok_or_else(|| format!("expected 1 to {MAX_APP_NAME} letters, digits, `_` and `-`"))
 }
 
 impl Settings {
@@ -102,8 +102,8 @@ impl Settings {
         if self.command.is_empty() && !update {
             return Err(format!("the command is missing, as in `node app run {name} -- ./server`"));
         }
-        if let Some(copies) = self.copies.filter(|copies| *copies > MAX_COPIES) {
-            return Err(format!("{copies} instances are too many; expected 0 to {MAX_COPIES}"));
+        if let Some(copies) = self.copies.filter(|copies| *copies > MAX_INSTANCES) {
+            return Err(format!("{copies} instances are too many; expected 0 to {MAX_INSTANCES}"));
         }
         if let Some(slots) = self.slots.filter(|slots| *slots > MAX_SLOTS) {
             return Err(format!("slots is {slots}; expected 0 to {MAX_SLOTS}"));
@@ -181,18 +181,18 @@ fn read(file: &Path) -> Result<String, String> {
 }
 
 /// Reads the file of `node app apply`.
-pub(super) fn read_fleet(file: &Path) -> Result<Vec<Wish>, String> {
+pub(super) fn read_apps(file: &Path) -> Result<Vec<Wish>, String> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Fleet {
+    struct AppsFile {
         #[serde(alias = "services")]
         apps: SortedMap<String, Settings>,
     }
     let text = read(file)?;
-    let fleet: Fleet = toml::from_str(&text).map_err(|error| toml_error::without_values(error, &text))?;
+    let declared: AppsFile = toml::from_str(&text).map_err(|error| toml_error::without_values(error, &text))?;
     let declaration = |(name, settings): (String, Settings)| {
         let wish = parse_name(&name).and_then(|name| settings.declaration(name, false, file.parent().unwrap_or(file)));
         wish.map_err(|why| format!("app {name:?}: {why}"))
     };
-    fleet.apps.into_iter().map(declaration).collect()
+    declared.apps.into_iter().map(declaration).collect()
 }

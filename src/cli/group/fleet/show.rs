@@ -3,7 +3,7 @@
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{AGREEMENT, Told, all_pages};
-use mutirao_wire::fleet::{FleetAnswer, FleetQuery, InstanceState, InstanceView, ServiceView};
+use mutirao_wire::apps::{AppView, AppsAnswer, AppsQuery, InstanceState, InstanceView};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ServiceName, literal};
@@ -12,17 +12,14 @@ use crate::cli::output::command_output::Form;
 use crate::cli::output::table::{Columns, grid};
 
 /// Asks for one app, or for all.
-pub(super) fn services(
-    master: &mut Connection,
-    name: Option<&ServiceName>,
-) -> Result<Told<Vec<ServiceView>>, AskError> {
-    let page = |after| Body::Fleet(Box::new(literal!(FleetQuery { name: name.cloned(), after })));
-    let (lines, pages) = all_pages::<FleetAnswer>(master, AGREEMENT, page)?;
+pub(super) fn apps(master: &mut Connection, name: Option<&ServiceName>) -> Result<Told<Vec<AppView>>, AskError> {
+    let page = |after| Body::Fleet(Box::new(literal!(AppsQuery { name: name.cloned(), after })));
+    let (lines, pages) = all_pages::<AppsAnswer>(master, AGREEMENT, page)?;
     Ok((lines, pages.into_iter().flat_map(|page| page.services).collect()))
 }
 
 /// One line about an app.
-pub(super) fn summary(ServiceView { name, copies, revision, updating, note, instances, .. }: &ServiceView) -> String {
+pub(super) fn summary(AppView { name, copies, revision, updating, note, instances, .. }: &AppView) -> String {
     let counts = |it: &&InstanceView| it.report.state == InstanceState::Ready && it.revision == *revision;
     let mut text = match (instances.iter().filter(counts).count(), copies) {
         (ready @ 1.., 0) => format!("{name}: {ready} still ready, none wanted, revision {revision}"),
@@ -44,15 +41,15 @@ const INSTANCES: Columns = Columns {
 };
 
 /// The summaries, the table of all instances, and their reasons, which are too long for a column.
-pub(super) fn table(services: &[ServiceView], form: Form) -> String {
-    if services.is_empty() {
+pub(super) fn table(apps: &[AppView], form: Form) -> String {
+    if apps.is_empty() {
         return "no apps; `node app run` starts one".to_owned();
     }
     let (mut rows, mut reasons) = (Vec::new(), Vec::new());
-    for service in services {
-        reasons.extend(service.warning.iter().map(|text| format!("{}: warning: {}", service.name, printable(text))));
-        for InstanceView { index, revision, worker, report, .. } in &service.instances {
-            let (name, cell) = (format!("{}.{index}", service.name), |text: Option<String>| text.unwrap_or("-".into()));
+    for app in apps {
+        reasons.extend(app.warning.iter().map(|text| format!("{}: warning: {}", app.name, printable(text))));
+        for InstanceView { index, revision, worker, report, .. } in &app.instances {
+            let (name, cell) = (format!("{}.{index}", app.name), |text: Option<String>| text.unwrap_or("-".into()));
             let when = if report.state == InstanceState::Ready && report.restarts > 0 { "last failure: " } else { "" };
             reasons.extend(report.reason.iter().map(|reason| format!("{name}: {when}{}", printable(reason))));
             let is_timed =
@@ -69,6 +66,6 @@ pub(super) fn table(services: &[ServiceView], form: Form) -> String {
         }
     }
     let table = if rows.is_empty() { Vec::new() } else { grid(&INSTANCES, &rows, form.room()) };
-    let parts = [services.iter().map(summary).collect(), table, reasons];
+    let parts = [apps.iter().map(summary).collect(), table, reasons];
     parts.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
 }

@@ -1,17 +1,17 @@
-//! `node why` for a service: its state, what is wrong and what to do, its recent incidents, and its last words.
+//! `node why` for an app: its state, what is wrong and what to do, its recent incidents, and its last words.
 
 use std::time::Duration;
 
 use mutirao_api::ask::AskError;
 use mutirao_api::connection::Connection;
 use mutirao_api::question::{Told, question};
-use mutirao_wire::fleet::{InstanceState, InstanceView};
+use mutirao_wire::apps::{InstanceState, InstanceView};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, HistoryAnswer, HistoryKind, HistoryQuery, ServiceName};
 
 use super::logs::{Reader, select};
-use super::show::{services, summary};
+use super::show::{apps, summary};
 
 /// How many incidents are shown, and how many lines of a failing instance.
 const INCIDENTS: u32 = 10;
@@ -22,17 +22,17 @@ const RECOVERED: Duration = Duration::from_secs(10);
 
 /// The lines that explain an app. `None` if there is none of this name, and none was stopped lately.
 pub(crate) fn explain(master: &mut Connection, name: &ServiceName) -> Result<Option<Told<Vec<String>>>, AskError> {
-    let (mut answers, found) = services(master, Some(name))?;
+    let (mut answers, found) = apps(master, Some(name))?;
     // A token may be allowed to see the apps, but not their output.
     let printed = Reader::new(name).all(master, Duration::ZERO).ok().map(|(lines, _)| lines);
     let query = HistoryQuery { service: Some(name.clone()), limit: Some(INCIDENTS), ..HistoryQuery::default() };
     let mut lines = match (found.first(), &printed) {
-        (Some(service), _) => vec![summary(service)],
+        (Some(app), _) => vec![summary(app)],
         (None, Some(_)) => vec![format!("{name} was stopped; `node app logs {name}` shows what is left of its output")],
         (None, None) => return Ok(None),
     };
-    lines.extend(found.iter().flat_map(|service| &service.warning).map(|text| format!("Warning: {}.", one_line(text))));
-    let instances = found.first().map_or(&[][..], |service| &service.instances);
+    lines.extend(found.iter().flat_map(|app| &app.warning).map(|text| format!("Warning: {}.", one_line(text))));
+    let instances = found.first().map_or(&[][..], |app| &app.instances);
     lines.extend(instances.iter().filter_map(|instance| trouble(name, instance)).map(|text| one_line(&text)));
     // The master waits this long for its peers.
     if let Ok((told, past)) = question::<HistoryAnswer>(master, Body::History(Box::new(query)), Duration::from_secs(2))

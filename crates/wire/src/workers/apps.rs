@@ -1,4 +1,4 @@
-//! The task FLEET: services that the group keeps running on its workers, and their records in the ledger.
+//! The task FLEET: apps that the group keeps running on its workers, and their records in the ledger.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use crate::declaration::schema::Schema;
 use crate::needs::{MAX_MEMORY, Nested, Stock};
 use crate::{Address, Json, MAX_SLOTS, Needs, ServerId, ServiceName};
 
-/// The most services of a group.
-pub const MAX_FLEET: usize = 100;
+/// The most apps of a group.
+pub const MAX_APPS: usize = 100;
 
-/// The most instances of a service.
-pub const MAX_COPIES: u32 = 100;
+/// The most instances of an app.
+pub const MAX_INSTANCES: u32 = 100;
 
-/// The longest name of a service. It is part of the names of leases.
-pub const MAX_FLEET_NAME: usize = 32;
+/// The longest name of an app. It is part of the names of leases.
+pub const MAX_APP_NAME: usize = 32;
 
 /// The default `LEASE_MS`. It is long enough for a worker to go to another master, or for a lone master to restart.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(20);
@@ -25,40 +25,40 @@ pub const DEFAULT_LEASE: Duration = Duration::from_secs(20);
 pub const MAX_SPEC_BYTES: usize = 7000;
 
 declare! {
-    /// A change of a service.
+    /// A change of an app.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
-    pub enum FleetChange by "ACTION" of "RUN, UPDATE, APPLY, SCALE or STOP" {
-        /// `RUN`: start a service. It is refused if the service runs with other settings.
+    pub enum AppChange by "ACTION" of "RUN, UPDATE, APPLY, SCALE or STOP" {
+        /// `RUN`: start an app. It is refused if the app runs with other settings.
         Run(wish: Declaration) = "RUN",
         /// `UPDATE`: replace all instances one by one. Settings that are left out stay as they are.
         Update(wish: Declaration) = "UPDATE",
-        /// `APPLY`: start the service, or update it if it differs. Settings that are left out get their defaults.
+        /// `APPLY`: start the app, or update it if it differs. Settings that are left out get their defaults.
         Apply(wish: Declaration) = "APPLY",
         /// `SCALE`: change the number of instances.
         Scale {
-            /// `NAME` of the service.
+            /// `NAME` of the app.
             name: ServiceName = "NAME",
             /// `COPIES`: 0 to 100.
-            copies: u32 = "COPIES" as Within<0, { MAX_COPIES as u64 }>,
+            copies: u32 = "COPIES" as Within<0, { MAX_INSTANCES as u64 }>,
         } = "SCALE",
-        /// `STOP`: stop all instances, and forget the service.
+        /// `STOP`: stop all instances, and forget the app.
         Stop {
-            /// `NAME` of the service.
+            /// `NAME` of the app.
             name: ServiceName = "NAME",
         } = "STOP",
     }
 }
 
 declare! {
-    /// The settings of a service, as a client gives them.
+    /// The settings of an app, as a client gives them.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct Declaration {
-        /// `NAME` of the service, at most 32 characters.
+        /// `NAME` of the app, at most 32 characters.
         pub name: ServiceName = "NAME",
         /// `COPIES`: 0 to 100. Default 1.
-        pub copies: Option<u32> = "COPIES" as Within<0, { MAX_COPIES as u64 }>,
+        pub copies: Option<u32> = "COPIES" as Within<0, { MAX_INSTANCES as u64 }>,
         /// `COMMAND`: the program and its arguments.
         pub command: Option<Vec<String>> = "COMMAND",
         /// `DIR`: the working directory. Default: that of the worker.
@@ -94,8 +94,8 @@ declare! {
     /// The answer to a change.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
-    pub struct FleetChanged {
-        /// `REVISION` that the service shall run now; 0 if it does not exist.
+    pub struct AppChanged {
+        /// `REVISION` that the app shall run now; 0 if it does not exist.
         pub revision: u64 = "REVISION",
         /// `CHANGES`: with `DRY_RUN`, a line for each difference. It names variables, but not their values.
         pub changes: Vec<String> = "CHANGES" as Page,
@@ -103,30 +103,30 @@ declare! {
         pub newer: bool = "NEWER" as Sparse,
     }
 
-    /// Asks for the services and their instances.
+    /// Asks for the apps and their instances.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
-    pub struct FleetQuery {
-        /// `NAME`: only this service.
+    pub struct AppsQuery {
+        /// `NAME`: only this app.
         pub name: Option<ServiceName> = "NAME",
-        /// `AFTER`: only services after this one, for the next page.
+        /// `AFTER`: only apps after this one, for the next page.
         pub after: Option<ServiceName> = "AFTER",
     }
 
-    /// A page of the services.
+    /// A page of the apps.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
-    pub struct FleetAnswer {
+    pub struct AppsAnswer {
         /// `SERVICES`, by name.
-        pub services: Vec<ServiceView> = "SERVICES" as Page,
+        pub services: Vec<AppView> = "SERVICES" as Page,
         /// `MORE`: whether there is another page.
         pub more: bool = "MORE" as More,
     }
 
-    /// A service as users see it.
+    /// An app as users see it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
-    pub struct ServiceView {
+    pub struct AppView {
         /// `NAME`.
         pub name: ServiceName = "NAME",
         /// `COPIES`: how many instances shall run.
@@ -181,11 +181,11 @@ declare! {
         pub reason: Option<String> = "REASON" as Sentence<200>,
     }
 
-    /// Asks for what the instances of a service have printed.
+    /// Asks for what the instances of an app have printed.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
-    pub struct FleetLogs {
-        /// `LOGS`: the name of the service.
+    pub struct AppLogs {
+        /// `LOGS`: the name of the app.
         pub name: ServiceName = "LOGS",
         /// `TERM` of the last answer.
         pub term: u64 = "TERM" as Sparse,
@@ -193,10 +193,10 @@ declare! {
         pub through: u64 = "THROUGH" as Sparse,
     }
 
-    /// The next lines of a service.
+    /// The next lines of an app.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
-    pub struct FleetLines {
+    pub struct AppLines {
         /// `TERM` of the leader. A new leader begins with the oldest lines again.
         pub term: u64 = "TERM",
         /// `THROUGH`: the position of the last line.
@@ -213,7 +213,7 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct LogLine {
-        /// `NAME` of the service.
+        /// `NAME` of the app.
         pub name: ServiceName = "NAME",
         /// `INDEX` of the instance.
         pub index: u32 = "INDEX",
@@ -221,7 +221,7 @@ declare! {
         pub session: u64 = "SESSION",
         /// `SEQ`: counts the lines of that session.
         pub seq: u64 = "SEQ",
-        /// `NTH`: counts the lines of this service and index in that session, from 1. A gap means that lines were dropped.
+        /// `NTH`: counts the lines of this app and index in that session, from 1. A gap means that lines were dropped.
         /// Older versions leave it out.
         pub nth: u64 = "NTH" as Sparse,
         /// `TEXT`.
@@ -231,7 +231,7 @@ declare! {
     /// A worker reports its instances, and renews their leases.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
-    pub struct FleetSync {
+    pub struct AppSync {
         /// `SESSION`: a random number for each start of the worker.
         pub session: u64 = "SESSION",
         /// `FROM`: the id of the worker.
@@ -267,8 +267,8 @@ declare! {
     /// The answer to a report. Without an `ID` it asks the worker to begin with its reports.
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
     #[non_exhaustive]
-    pub struct FleetOrders {
-        /// `NEXT_MS`: the time until the next report. Left out if there are no services.
+    pub struct AppOrders {
+        /// `NEXT_MS`: the time until the next report. Left out if there are no apps.
         pub next: Duration = "NEXT_MS" as UpTo<60_000>,
         /// `LOGGED`: `SEQ` of the last line that the leader has from this worker.
         pub logged: u64 = "LOGGED" as Sparse,
@@ -282,7 +282,7 @@ declare! {
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct Order {
-        /// `NAME` of the service.
+        /// `NAME` of the app.
         pub name: ServiceName = "NAME",
         /// `INDEX` of the instance.
         pub index: u32 = "INDEX",
@@ -342,12 +342,12 @@ declare! {
         pub spec: Spec = "SPEC",
     }
 
-    /// The record of a service in the ledger.
+    /// The record of an app in the ledger.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
-    pub struct ServiceRecord {
+    pub struct AppRecord {
         /// `COPIES`.
-        pub copies: u32 = "COPIES" as Within<0, { MAX_COPIES as u64 }>,
+        pub copies: u32 = "COPIES" as Within<0, { MAX_INSTANCES as u64 }>,
         /// `STOPPED`: the record is removed when no instance is left.
         pub stopped: bool = "STOPPED",
         /// `LAST`: the highest number of a revision so far.
@@ -470,12 +470,12 @@ impl Spec {
     }
 }
 
-impl FleetChange {
-    /// The service that it changes.
+impl AppChange {
+    /// The app that it changes.
     pub fn name(&self) -> &ServiceName {
         match self {
-            FleetChange::Run(it) | FleetChange::Update(it) | FleetChange::Apply(it) => &it.name,
-            FleetChange::Scale { name, .. } | FleetChange::Stop { name } => name,
+            AppChange::Run(it) | AppChange::Update(it) | AppChange::Apply(it) => &it.name,
+            AppChange::Scale { name, .. } | AppChange::Stop { name } => name,
         }
     }
 
@@ -483,8 +483,8 @@ impl FleetChange {
     #[doc(hidden)]
     pub fn wish(&self) -> Option<&Declaration> {
         match self {
-            FleetChange::Run(it) | FleetChange::Update(it) | FleetChange::Apply(it) => Some(it),
-            FleetChange::Scale { .. } | FleetChange::Stop { .. } => None,
+            AppChange::Run(it) | AppChange::Update(it) | AppChange::Apply(it) => Some(it),
+            AppChange::Scale { .. } | AppChange::Stop { .. } => None,
         }
     }
 
@@ -515,4 +515,4 @@ macro_rules! stored {
         }
     )+};
 }
-stored!(ServiceRecord, Vec<Endpoint>, Spec, LogLine);
+stored!(AppRecord, Vec<Endpoint>, Spec, LogLine);

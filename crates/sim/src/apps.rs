@@ -1,10 +1,10 @@
-//! Fleet: a group of masters keeps a service running on workers, while a client updates and scales it. Processes crash,
+//! Apps: a group of masters keeps an app running on workers, while a client updates and scales it. Processes crash,
 //! are slow to start and to end, and some revisions never become healthy. Their guards work even while a worker is paused.
 //!
 //! Laws:
 //!
 //! 1. An index has two processes only during a handover: their revisions differ, or a worker is stopping. It never has three.
-//!    This does not hold in the third of the worlds whose service has `KEEP_RUNNING`.
+//!    This does not hold in the third of the worlds whose app has `KEEP_RUNNING`.
 //! 2. A fencing number belongs to one process of one worker.
 //! 3. A missing instance is replaced within the time to detect that, plus the time to start. That counts from the last fault or election,
 //!    while a worker reaches the leader and the disks work.
@@ -20,7 +20,7 @@
 use std::time::Duration;
 
 use mutirao_core::CoreInput;
-use mutirao_group::fleet::{Launch, Limits, ProcessNews, ProcessOrder};
+use mutirao_group::apps::{Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
@@ -224,7 +224,7 @@ fn draw_instance(launch: &Launch, machine: &Machine, process: u64, context: &mut
 
 /// Checks the laws.
 #[derive(Default)]
-pub(super) struct Fleet {
+pub(super) struct Apps {
     /// The machine and its life for each fencing number.
     fences: SortedMap<u64, (Host, u64)>,
     /// The processes that were seen, as machine, life and number.
@@ -239,7 +239,7 @@ pub(super) struct Fleet {
     upset: (u64, u64, Time),
 }
 
-impl Oracle for Fleet {
+impl Oracle for Apps {
     fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
         let machine = &see.machines[host];
         if observations.iter().any(
@@ -319,7 +319,7 @@ impl Oracle for Fleet {
     }
 }
 
-/// Declares the service, changes it all through the faults, and then waits until it is settled.
+/// Declares the app, changes it all through the faults, and then waits until it is settled.
 #[derive(Default)]
 pub(super) struct Operator {
     asked: u64,
@@ -361,12 +361,12 @@ impl Client for Operator {
             return Ok(Next::Wait);
         }
         if self.is_declared && answer["SERVICES"] == json!([]) {
-            return Err("the service is lost".to_owned());
+            return Err("the app is lost".to_owned());
         }
-        let service = &answer["SERVICES"][0];
+        let app = &answer["SERVICES"][0];
         self.is_declared |= answer["REVISION"].is_u64();
-        self.copies = service["COPIES"].as_u64().filter(|_| self.is_calm);
-        self.is_settled = service["SETTLED"] == true && self.copies == Some(u64::from(COPIES));
+        self.copies = app["COPIES"].as_u64().filter(|_| self.is_calm);
+        self.is_settled = app["SETTLED"] == true && self.copies == Some(u64::from(COPIES));
         Ok(Next::Ask(context.soon(1, 1000)))
     }
 
@@ -375,6 +375,6 @@ impl Client for Operator {
     }
 
     fn missing(&self) -> Option<String> {
-        (!self.is_settled).then(|| "the service is not settled".to_owned())
+        (!self.is_settled).then(|| "the app is not settled".to_owned())
     }
 }

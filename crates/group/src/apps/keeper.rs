@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use mutirao_machine::{Identity, LinkId, LogLevel, Machine, Outbox};
 use mutirao_sorted::SortedMap;
-use mutirao_wire::fleet::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
-use mutirao_wire::fleet::{FleetOrders, FleetSync, InstanceReport, InstanceState, LogLine, Order, Spec};
+use mutirao_wire::apps::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
+use mutirao_wire::apps::{AppOrders, AppSync, InstanceReport, InstanceState, LogLine, Order, Spec};
 use mutirao_wire::needs::{Allotment, Stock};
 use mutirao_wire::time::{self, Seconds, Time};
 use mutirao_wire::{Address, Body, Message, Needs, RequestId, literal};
@@ -69,8 +69,8 @@ pub fn is_report(id: &RequestId) -> bool {
 #[derive(Debug)]
 pub struct Keeper {
     /// What every report says about this worker.
-    pub own: FleetSync,
-    /// The link to a master whose group has services, and this machine's address for instances.
+    pub own: AppSync,
+    /// The link to a master whose group has apps, and this machine's address for instances.
     link: Option<(LinkId, IpAddr)>,
     pace: Duration,
     report_at: Time,
@@ -135,7 +135,7 @@ impl Keeper {
         for_anybody: bool,
     ) -> Keeper {
         Keeper {
-            own: literal!(FleetSync {
+            own: literal!(AppSync {
                 session: session.number,
                 follows: session.follows.clone(),
                 machine: Some(session.machine),
@@ -256,12 +256,12 @@ impl Keeper {
         let (instances, lines) =
             (self.instances.values().map(report).collect(), self.log.after(self.own.logged, BATCH).0);
         let answered = self.answered_at.map(|at| now.since(at));
-        let body = Body::FleetSync(Box::new(literal!(FleetSync { answered, instances, lines, ..self.own.clone() })));
+        let body = Body::FleetSync(Box::new(literal!(AppSync { answered, instances, lines, ..self.own.clone() })));
         self.out.send(link, Message { id: Some(id), body });
     }
 
     /// Handles the answer to a report, unless a later one was answered first.
-    pub fn answered(&mut self, id: &RequestId, answer: FleetOrders, now: Time) {
+    pub fn answered(&mut self, id: &RequestId, answer: AppOrders, now: Time) {
         let (Some(at), Some((_, host))) = (self.sent.iter().position(|(own, _)| own == id), self.link) else { return };
         let sent = self.sent[at].1;
         self.sent.drain(..=at);

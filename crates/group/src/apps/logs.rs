@@ -1,21 +1,21 @@
-//! The leader's copy of what the instances have printed, also those of services that were stopped lately.
+//! The leader's copy of what the instances have printed, also those of apps that were stopped lately.
 //!
 //! It is only in memory. Workers keep their latest lines too, and send them again to a new leader.
 
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::fleet::{FleetLines, FleetLogs, FleetOrders, FleetSync, MAX_FLEET};
+use mutirao_wire::apps::{AppLines, AppLogs, AppOrders, AppSync, MAX_APPS};
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServerId, ServiceName, literal};
 
 use super::log::{BATCH, Log, size_of};
 use crate::ledger::Ledger;
 
-/// The bytes for the lines of one service, and for those of all. Each gets 256 KiB or more, because as many stopped
-/// services as running ones are known.
+/// The bytes for the lines of one app, and for those of all. Each gets 256 KiB or more, because as many stopped
+/// apps as running ones are known.
 const ROOM_OF_ONE: usize = 2 << 20;
-const ROOM_OF_ALL: usize = 2 * MAX_FLEET * (256 << 10);
+const ROOM_OF_ALL: usize = 2 * MAX_APPS * (256 << 10);
 
 /// The most workers whose positions are remembered.
 const SESSIONS: usize = 4096;
@@ -27,15 +27,15 @@ const OLD_LINES_WITHIN: Duration = Duration::from_secs(10);
 /// The time until the next report of a worker that has only lines left to send.
 const NEXT_LINES: Duration = Duration::from_millis(250);
 
-/// The lines of all services.
+/// The lines of all apps.
 #[derive(Debug, Default)]
 pub(crate) struct Logs {
-    services: SortedMap<ServiceName, Log>,
+    apps: SortedMap<ServiceName, Log>,
     /// By the session of a worker.
     sources: SortedMap<u64, Source>,
     /// When this member became leader.
     began: Option<Time>,
-    /// Until when further old lines are expected. `None` if there were no services before this leader.
+    /// Until when further old lines are expected. `None` if there were no apps before this leader.
     collects_until: Option<Time>,
 }
 
@@ -54,8 +54,8 @@ pub(crate) struct Receipt {
 }
 
 impl Receipt {
-    /// Completes the answer to the report. After the last service has gone, reports go on until all lines have come.
-    pub(crate) fn add_to(self, orders: &mut FleetOrders) {
+    /// Completes the answer to the report. After the last app has gone, reports go on until all lines have come.
+    pub(crate) fn add_to(self, orders: &mut AppOrders) {
         orders.logged = self.logged;
         if self.may_have_more && orders.next.is_zero() {
             orders.next = NEXT_LINES;
@@ -68,12 +68,12 @@ impl Logs {
     pub(crate) fn begin(&mut self, ledger: &Ledger, now: Time) {
         if self.began.is_none() {
             self.began = Some(now);
-            self.collects_until = ledger.services().knows_any().then_some(now + FIRST_LINES_WITHIN);
+            self.collects_until = ledger.apps().knows_any().then_some(now + FIRST_LINES_WITHIN);
         }
     }
 
     /// Takes the lines out of a report.
-    pub(crate) fn take(&mut self, said: &mut FleetSync, ledger: &Ledger, now: Time) -> Receipt {
+    pub(crate) fn take(&mut self, said: &mut AppSync, ledger: &Ledger, now: Time) -> Receipt {
         let lines = std::mem::take(&mut said.lines);
         let mut logged = self.sources.get(&said.session).map_or(0, |source| source.logged);
         // Lines after a gap are refused, so that a new leader gets the older ones too.
@@ -88,14 +88,14 @@ impl Logs {
             let Some(missed) = line.seq.saturating_sub(logged).checked_sub(1) else { continue };
             logged = line.seq;
             // Older versions send no `NTH`. What they have dropped counts for the instance of their next line.
-            if self.services.contains_key(&line.name) || ledger.services().is_known(&line.name) {
-                self.services.entry(line.name.clone()).or_default().push(line, missed);
+            if self.apps.contains_key(&line.name) || ledger.apps().is_known(&line.name) {
+                self.apps.entry(line.name.clone()).or_default().push(line, missed);
             }
         }
         if may_have_more {
-            self.services.retain(|name, _| ledger.services().is_known(name));
-            let room = ROOM_OF_ONE.min(ROOM_OF_ALL / self.services.len().max(1));
-            self.services.values_mut().for_each(|log| log.trim(room));
+            self.apps.retain(|name, _| ledger.apps().is_known(name));
+            let room = ROOM_OF_ONE.min(ROOM_OF_ALL / self.apps.len().max(1));
+            self.apps.values_mut().for_each(|log| log.trim(room));
         }
         self.sources.insert(said.session, Source { worker: said.worker.clone(), logged, heard: now });
         if self.sources.len() > SESSIONS {
@@ -105,15 +105,15 @@ impl Logs {
         Receipt { logged, may_have_more }
     }
 
-    /// The next lines of a service. `term` is that of this leader.
-    pub(crate) fn lines(&self, query: &FleetLogs, ledger: &Ledger, term: u64, now: Time) -> FleetLines {
+    /// The next lines of an app. `term` is that of this leader.
+    pub(crate) fn lines(&self, query: &AppLogs, ledger: &Ledger, term: u64, now: Time) -> AppLines {
         let empty = Log::default();
-        let log = self.services.get(&query.name).unwrap_or(&empty);
+        let log = self.apps.get(&query.name).unwrap_or(&empty);
         let (lines, through) = log.after(if query.term == term { query.through } else { 0 }, 2 * BATCH);
         let more = through < log.last;
         let is_unheard = |worker: &str| self.sources.values().all(|source| source.worker.as_str() != worker);
-        let lacks_worker = || ledger.seats().any(|seat| seat.service == query.name && is_unheard(seat.worker()));
+        let lacks_worker = || ledger.seats().any(|seat| seat.app == query.name && is_unheard(seat.worker()));
         let collecting = !more && (self.collects_until.is_some_and(|until| now < until) || lacks_worker());
-        literal!(FleetLines { term, through, more, collecting, lines })
+        literal!(AppLines { term, through, more, collecting, lines })
     }
 }

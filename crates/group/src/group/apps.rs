@@ -1,31 +1,31 @@
-//! Connects the scheduler of services with the leader's ledger and its clock for leases.
+//! Connects the scheduler of apps with the leader's ledger and its clock for leases.
 
 use std::time::Duration;
 
 use mutirao_machine::LogLevel;
 use mutirao_machine::links::Reply;
-use mutirao_wire::fleet::{Declaration, FleetChange, FleetChanged};
+use mutirao_wire::apps::{AppChange, AppChanged, Declaration};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Command, ErrorAnswer, ErrorCode, ServerId, ServiceName, literal};
 
 use super::Notice;
 use super::machine::Group;
 use super::pending::PendingRequest;
+use crate::apps::Tally;
+use crate::apps::changes::{changed, differences, not_found};
 use crate::election::Refused;
-use crate::fleet::Tally;
-use crate::fleet::changes::{changed, differences, not_found};
-use crate::ledger::{Seat, Services};
+use crate::ledger::{Apps, Seat};
 
-/// The first [`mutirao_wire::LEDGER_VERSION`] that stores services.
-const STORES_SERVICES: u64 = 3;
+/// The first [`mutirao_wire::LEDGER_VERSION`] that stores apps.
+const STORES_APPS: u64 = 3;
 
-/// The first one that knows the settings of [`mutirao_wire::fleet::Spec::newer_option`].
+/// The first one that knows the settings of [`mutirao_wire::apps::Spec::newer_option`].
 const KNOWS_ALL_SETTINGS: u64 = 4;
 
 impl Group {
-    /// The services, as far as this node knows.
-    pub fn services(&self) -> &Services {
-        self.ledger().services()
+    /// The apps, as far as this node knows.
+    pub fn apps(&self) -> &Apps {
+        self.ledger().apps()
     }
 
     /// How many instances a worker may run, as far as this node knows.
@@ -33,7 +33,7 @@ impl Group {
         self.ledger().seats().filter(|seat| seat.worker() == worker.as_str()).count()
     }
 
-    /// What has happened to a service while this node was leader.
+    /// What has happened to an app while this node was leader.
     pub fn tally(&self, name: &ServiceName) -> Tally {
         self.active.as_ref().map(|active| active.incidents.tally(name)).unwrap_or_default()
     }
@@ -55,25 +55,25 @@ impl Group {
         members.map(|member| member.address.clone()).filter(|address| !address.is_wildcard()).collect()
     }
 
-    /// Executes a request about services. A majority has confirmed that this node leads.
-    pub(super) fn lead_fleet(&mut self, pending: PendingRequest, now: Time) {
-        self.watch_services(now);
+    /// Executes a request about apps. A majority has confirmed that this node leads.
+    pub(super) fn lead_apps(&mut self, pending: PendingRequest, now: Time) {
+        self.watch_apps(now);
         let Some(active) = self.active.as_deref_mut().filter(|active| active.leads()) else {
             return self.dispatch(pending, now);
         };
-        let (ledger, fleet) = (&active.ledger, &mut active.fleet);
+        let (ledger, scheduler) = (&active.ledger, &mut active.scheduler);
         let answer = match &pending.body {
             Body::FleetSync(said) => {
                 let renew = |seat: &Seat| active.clock.renewed(&seat.lease, seat.grant, now).is_ok();
                 let mut said = (**said).clone();
                 let receipt = active.logs.take(&mut said, ledger, now);
                 active.incidents.heard(&mut said, ledger, now);
-                let mut orders = fleet.report(said, ledger, renew, now);
+                let mut orders = scheduler.report(said, ledger, renew, now);
                 receipt.add_to(&mut orders);
                 Body::FleetOrders(Box::new(orders))
             }
-            Body::Fleet(query) => Body::FleetAnswer(Box::new(fleet.view(query, ledger, now))),
-            Body::FleetLogs(query) if !ledger.services().is_known(&query.name) => {
+            Body::Fleet(query) => Body::FleetAnswer(Box::new(scheduler.view(query, ledger, now))),
+            Body::FleetLogs(query) if !ledger.apps().is_known(&query.name) => {
                 let (code, detail) = not_found(&query.name);
                 Body::Error(Box::new(ErrorAnswer { retry: false, ..ErrorAnswer::new("FLEET", code, detail) }))
             }
@@ -81,26 +81,26 @@ impl Group {
                 Body::FleetLines(Box::new(active.logs.lines(query, ledger, active.standing.term, now)))
             }
             // A change is made from the record, so it must wait for any other change of that.
-            Body::FleetChange(_) if ledger.index() < fleet.proposed => return self.requests.hold(pending),
-            Body::FleetChange(change) => return self.change_service(&change.clone(), pending, now),
+            Body::FleetChange(_) if ledger.index() < scheduler.proposed => return self.requests.hold(pending),
+            Body::FleetChange(change) => return self.change_app(&change.clone(), pending, now),
             _ => return,
         };
         self.answer(pending.reply, answer);
     }
 
-    fn change_service(&mut self, change: &FleetChange, pending: PendingRequest, now: Time) {
+    fn change_app(&mut self, change: &AppChange, pending: PendingRequest, now: Time) {
         let Some(active) = &self.active else { return };
         let older_than = |needed| {
             let is_older = |id: &_| active.versions.get(id).is_some_and(|version| *version < needed);
             // What runs already must stay under control if an older master joins.
             active.ledger.members().map(|(raft_id, _)| raft_id).find(is_older).filter(|_| change.wish().is_some())
         };
-        if let Some(older) = older_than(STORES_SERVICES) {
+        if let Some(older) = older_than(STORES_APPS) {
             let detail = format!("{} runs a version that knows no apps; update it first", self.called(older));
             return self.refuse(&pending, ErrorCode::WrongState, &detail);
         }
-        let (old, new) = match changed(self.services(), change) {
-            Ok(new) => (self.services().records.get(change.name()), new),
+        let (old, new) = match changed(self.apps(), change) {
+            Ok(new) => (self.apps().records.get(change.name()), new),
             Err((code, detail)) => return self.refuse(&pending, code, &detail),
         };
         if let Some((older, option)) = older_than(KNOWS_ALL_SETTINGS).zip(new.current.spec.newer_option()) {
@@ -109,12 +109,12 @@ impl Group {
         }
         if change.is_dry_run() || old == Some(&new) {
             let changes = differences(old, &new);
-            return self.service_changed(pending.reply, change, changes);
+            return self.app_changed(pending.reply, change, changes);
         }
         let Some(active) = &mut self.active else { return };
-        match active.engine.propose(Services::set_record(change.name(), Some(&new)), now) {
+        match active.engine.propose(Apps::set_record(change.name(), Some(&new)), now) {
             Ok((index, term)) => {
-                active.fleet.proposed = index;
+                active.scheduler.proposed = index;
                 self.requests.propose(index, term, pending);
             }
             Err(Refused::NotLeader) => self.requests.hold(pending),
@@ -122,24 +122,24 @@ impl Group {
         }
     }
 
-    pub(super) fn service_changed(&mut self, reply: Reply, change: &FleetChange, changes: Vec<String>) {
-        let revision = self.services().records.get(change.name()).map_or(0, |record| record.current.number);
+    pub(super) fn app_changed(&mut self, reply: Reply, change: &AppChange, changes: Vec<String>) {
+        let revision = self.apps().records.get(change.name()).map_or(0, |record| record.current.number);
         let newer = change.wish().is_some_and(Declaration::is_newer);
-        self.answer(reply, Body::FleetChanged(Box::new(literal!(FleetChanged { revision, changes, newer }))));
+        self.answer(reply, Body::FleetChanged(Box::new(literal!(AppChanged { revision, changes, newer }))));
     }
 
-    /// The records of the services have changed, or this node has become leader.
-    pub(super) fn services_changed(&mut self, now: Time) {
-        let Some(active) = self.active.as_mut().filter(|it| it.ledger.services().knows_any()) else { return };
+    /// The records of the apps have changed, or this node has become leader.
+    pub(super) fn apps_changed(&mut self, now: Time) {
+        let Some(active) = self.active.as_mut().filter(|it| it.ledger.apps().knows_any()) else { return };
         active.incidents.look_at_records(&active.ledger, active.current_term());
         if active.leads() {
-            active.fleet.due.get_or_insert(now + Duration::from_millis(1));
+            active.scheduler.due.get_or_insert(now + Duration::from_millis(1));
         }
-        self.out.notice(Notice::Services);
+        self.out.notice(Notice::Apps);
     }
 
-    /// Notices when this member has begun to lead, looks for moves, and passes on all that has happened to services.
-    pub(super) fn watch_services(&mut self, now: Time) {
+    /// Notices when this member has begun to lead, looks for moves, and passes on all that has happened to apps.
+    pub(super) fn watch_apps(&mut self, now: Time) {
         let Some(active) = self.active.as_deref_mut() else { return };
         if active.current_term().is_some() {
             active.logs.begin(&active.ledger, now);
@@ -149,11 +149,12 @@ impl Group {
     }
 
     /// Proposes what the scheduler has decided, if a plan is due.
-    pub(super) fn plan_fleet(&mut self, now: Time) {
-        let Some(active) = self.active.as_deref_mut().filter(|it| it.fleet.due.is_some_and(|due| due <= now)) else {
+    pub(super) fn plan_apps(&mut self, now: Time) {
+        let Some(active) = self.active.as_deref_mut().filter(|it| it.scheduler.due.is_some_and(|due| due <= now))
+        else {
             return;
         };
-        for mut command in active.fleet.plan(&active.ledger, active.engine.is_current(), now) {
+        for mut command in active.scheduler.plan(&active.ledger, active.engine.is_current(), now) {
             if let Command::Acquire { ahead, .. } = &mut command {
                 *ahead = self.ahead(now);
             }
@@ -162,7 +163,7 @@ impl Group {
                 let text = format!("an instance cannot be placed: {}", self.explain(&refusal).1);
                 self.out.log(LogLevel::Debug, text);
             } else if let Ok((index, _)) = active.engine.propose(command, now) {
-                active.fleet.proposed = index;
+                active.scheduler.proposed = index;
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Finds the crashes, moves and rollbacks of services, and counts them.
+//! Finds the crashes, moves and rollbacks of apps, and counts them.
 //!
 //! Moves and rollbacks are changes of the ledger. Every member follows them, but only the leader tells them, and only
 //! those of its own time. Crashes come with the reports of workers, which say how many a leader has heard of before. So
@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap, SortedSet};
-use mutirao_wire::fleet::{FleetSync, InstanceReport};
+use mutirao_wire::apps::{AppSync, InstanceReport};
 use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
 use mutirao_wire::{MAX_QUOTE, ServerId, ServiceName, quote};
@@ -17,14 +17,14 @@ use crate::ledger::{Ledger, Seat};
 /// The time between two looks at the seats.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// This many crashes of a service are told at once, and then one in each pause. All are counted.
+/// This many crashes of an app are told at once, and then one in each pause. All are counted.
 const CRASHES_AT_ONCE: u32 = 5;
 const CRASH_PAUSE: Duration = Duration::from_secs(300);
 
 /// The most names of workers.
 const NAMES: usize = 4096;
 
-/// What has happened to a service while this master was leader.
+/// What has happened to an app while this master was leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub restarts: u64,
@@ -44,10 +44,10 @@ struct Watched {
     untold: u64,
 }
 
-/// What a member knows about the past of the services.
+/// What a member knows about the past of the apps.
 #[derive(Debug, Default)]
 pub(crate) struct Incidents {
-    services: SortedMap<ServiceName, Watched>,
+    apps: SortedMap<ServiceName, Watched>,
     /// The term in which this member tells incidents, and the index of the ledger when it began to.
     telling: Option<(u64, u64)>,
     /// The index of the ledger at the last look, and the earliest time of the next.
@@ -62,7 +62,7 @@ pub(crate) struct Incidents {
 
 impl Incidents {
     pub(crate) fn tally(&self, name: &ServiceName) -> Tally {
-        self.services.get(name).map(|watched| watched.tally).unwrap_or_default()
+        self.apps.get(name).map(|watched| watched.tally).unwrap_or_default()
     }
 
     /// Finds moves. `leads` is the term of this member, if it leads and has applied all entries of earlier terms.
@@ -77,9 +77,9 @@ impl Incidents {
         seats.order_by_key(|seat| seat.grant);
         let fences: SortedSet<u64> = seats.iter().map(|seat| seat.fence).collect();
         self.restarts.retain(|fence, _| !is_new_term && fences.contains(fence));
-        let newest: SortedMap<_, _> = seats.iter().map(|seat| ((&seat.service, seat.index), seat)).collect();
+        let newest: SortedMap<_, _> = seats.iter().map(|seat| ((&seat.app, seat.index), seat)).collect();
         for seat in newest.into_values() {
-            let Some(watched) = self.services.get_mut(&seat.service) else { continue };
+            let Some(watched) = self.apps.get_mut(&seat.app) else { continue };
             let Some(old) = watched.places.insert(seat.index, seat.clone()) else { continue };
             // An older seat is the newest again if its replacement has failed.
             if leads.is_none() || is_new_term || old.grant >= seat.grant || old.worker() == seat.worker() {
@@ -101,11 +101,11 @@ impl Incidents {
 
     /// Finds rollbacks. It must see each change of a record, because the next one may erase the traces.
     pub(crate) fn look_at_records(&mut self, ledger: &Ledger, leads: Option<u64>) {
-        let records = &ledger.services().records;
+        let records = &ledger.apps().records;
         let tells = self.telling.is_some_and(|(term, _)| leads == Some(term));
-        self.services.retain(|name, _| records.contains_key(name));
-        for (service, record) in records {
-            let watched = self.services.entry(service.clone()).or_default();
+        self.apps.retain(|name, _| records.contains_key(name));
+        for (app, record) in records {
+            let watched = self.apps.entry(app.clone()).or_default();
             watched.places.retain(|index, _| *index < record.copies);
             let before = std::mem::replace(&mut watched.revision, record.current.number);
             if before < watched.revision {
@@ -113,15 +113,15 @@ impl Incidents {
             } else if before > watched.revision && tells {
                 watched.tally.rollbacks += 1;
                 let note = record.note.as_deref().unwrap_or("an update was rolled back");
-                let detail = format!("{service} goes back to revision {}; {note}", watched.revision);
+                let detail = format!("{app} goes back to revision {}; {note}", watched.revision);
                 let kind = IncidentKind::RolledBack;
-                self.found.push(Incident { kind, seq: 0, service: service.clone(), worker: None, name: None, detail });
+                self.found.push(Incident { kind, seq: 0, app: app.clone(), worker: None, name: None, detail });
             }
         }
     }
 
     /// Finds the crashes in a report, and removes what only this needs.
-    pub(crate) fn heard(&mut self, said: &mut FleetSync, ledger: &Ledger, now: Time) {
+    pub(crate) fn heard(&mut self, said: &mut AppSync, ledger: &Ledger, now: Time) {
         if self.names.len() > NAMES {
             self.names.clear();
         }
@@ -145,7 +145,7 @@ impl Incidents {
 
     fn crashed(&mut self, seat: &Seat, report: &InstanceReport, times: u64, now: Time) {
         let worker = self.name_of(seat);
-        let Some(watched) = self.services.get_mut(&seat.service) else { return };
+        let Some(watched) = self.apps.get_mut(&seat.app) else { return };
         watched.tally.restarts += times;
         watched.untold += times;
         let paused_until = watched.paused_until.unwrap_or(now).max(now) + CRASH_PAUSE;
@@ -170,10 +170,10 @@ impl Incidents {
 
     /// `text` is the rest of a sentence about the instance.
     fn tell_of(&mut self, seat: &Seat, kind: IncidentKind, text: &str) {
-        let service = seat.service.clone();
-        let detail = format!("{service}.{} {text}", seat.index);
+        let app = seat.app.clone();
+        let detail = format!("{app}.{} {text}", seat.index);
         let name = Some(self.name_of(seat));
-        self.found.push(Incident { kind, seq: 0, service, worker: ServerId::new(seat.worker()), name, detail });
+        self.found.push(Incident { kind, seq: 0, app, worker: ServerId::new(seat.worker()), name, detail });
     }
 }
 

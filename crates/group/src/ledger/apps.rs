@@ -1,8 +1,8 @@
-//! The services in the ledger. They need no commands of their own, so that masters of older versions can read the log.
+//! The apps in the ledger. They need no commands of their own, so that masters of older versions can read the log.
 //!
 //! | name | command | content |
 //! |---|---|---|
-//! | `mutirao.service:web` | `SET` | the [`ServiceRecord`] |
+//! | `mutirao.service:web` | `SET` | the [`AppRecord`] |
 //! | `mutirao.ready:web` | `SET` | the instances that get requests |
 //! | `mutirao.instance:web:0a` | `ACQUIRE` | a [`Seat`] |
 //!
@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::fleet::{Endpoint, MAX_FLEET, ServiceRecord, Spec, Stored};
+use mutirao_wire::apps::{AppRecord, Endpoint, MAX_APPS, Spec, Stored};
 use mutirao_wire::{Command, Json, JsonReader, Lease, Object, ServiceName};
 
 use super::state::Ledger;
@@ -27,27 +27,27 @@ pub fn is_reserved(name: &str) -> bool {
     [RECORD, READY, SEAT].iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// The records of all services.
+/// The records of all apps.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub struct Services {
-    pub records: SortedMap<ServiceName, ServiceRecord>,
+pub struct Apps {
+    pub records: SortedMap<ServiceName, AppRecord>,
     ready: SortedMap<ServiceName, Vec<Endpoint>>,
-    /// The last [`MAX_FLEET`] services that were removed, oldest first. Their output can still be read.
+    /// The last [`MAX_APPS`] apps that were removed, oldest first. Their output can still be read.
     removed: VecDeque<ServiceName>,
 }
 
-/// A valid `SET` about a service.
+/// A valid `SET` about an app.
 pub(super) enum Write {
-    Record(ServiceName, Option<Box<ServiceRecord>>),
+    Record(ServiceName, Option<Box<AppRecord>>),
     Ready(ServiceName, Vec<Endpoint>),
 }
 
 impl Write {
     pub(super) fn read(name: &str, value: &Json) -> Result<Write, Refusal> {
-        let service = |prefix| name.strip_prefix(prefix).and_then(ServiceName::new);
-        let write = match (service(RECORD), service(READY)) {
+        let app = |prefix| name.strip_prefix(prefix).and_then(ServiceName::new);
+        let write = match (app(RECORD), app(READY)) {
             (Some(name), _) if value.as_str() == "null" => Some(Write::Record(name, None)),
-            (Some(name), _) => ServiceRecord::from_json(value).map(|it| Write::Record(name, Some(Box::new(it)))),
+            (Some(name), _) => AppRecord::from_json(value).map(|it| Write::Record(name, Some(Box::new(it)))),
             (_, Some(name)) => Vec::from_json(value).map(|it| Write::Ready(name, it)),
             _ => None,
         };
@@ -55,31 +55,31 @@ impl Write {
     }
 }
 
-impl Services {
-    /// The instances of a service that get requests.
+impl Apps {
+    /// The instances of an app that get requests.
     pub fn ready(&self, name: &ServiceName) -> &[Endpoint] {
         self.ready.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether this service exists, or was removed lately.
+    /// Whether this app exists, or was removed lately.
     pub(crate) fn is_known(&self, name: &ServiceName) -> bool {
         self.records.contains_key(name) || self.removed.contains(name)
     }
 
-    /// Whether any service exists, or ever did.
+    /// Whether any app exists, or ever did.
     pub fn knows_any(&self) -> bool {
         !self.records.is_empty() || !self.removed.is_empty()
     }
 
     /// How the instance of a seat is run. `None` if its revision is neither the current one nor the fallback.
     pub(crate) fn spec_of(&self, seat: &Seat) -> Option<&Spec> {
-        let record = self.records.get(&seat.service)?;
+        let record = self.records.get(&seat.app)?;
         let mut revisions = [&record.current].into_iter().chain(&record.fallback);
         revisions.find(|revision| revision.number == seat.revision).map(|revision| &revision.spec)
     }
 
-    /// The command that stores a record. `None` removes the service.
-    pub(crate) fn set_record(name: &ServiceName, record: Option<&ServiceRecord>) -> Command {
+    /// The command that stores a record. `None` removes the app.
+    pub(crate) fn set_record(name: &ServiceName, record: Option<&AppRecord>) -> Command {
         Command::Set { name: format!("{RECORD}{name}"), value: record.map_or_else(Json::null, Stored::to_json) }
     }
 
@@ -91,7 +91,7 @@ impl Services {
         if let Write::Record(name, record) = &write {
             self.removed.retain(|other| other != name);
             self.removed.extend(record.is_none().then(|| name.clone()));
-            self.removed.drain(..self.removed.len().saturating_sub(MAX_FLEET));
+            self.removed.drain(..self.removed.len().saturating_sub(MAX_APPS));
         }
         match write {
             Write::Record(name, Some(record)) => drop(self.records.insert(name, *record)),
@@ -102,7 +102,7 @@ impl Services {
 
     /// Writes the list `SERVICES` of a snapshot, unless it is empty.
     pub(super) fn write<'o>(&self, object: Object<'o>) -> Object<'o> {
-        if *self == Services::default() {
+        if *self == Apps::default() {
             return object;
         }
         let records = self.records.iter().map(|(name, record)| (format!("{RECORD}{name}"), record.to_json()));
@@ -114,14 +114,14 @@ impl Services {
         })
     }
 
-    pub(super) fn read(object: &JsonReader<'_>) -> Result<Services, String> {
-        let mut services = Services::default();
+    pub(super) fn read(object: &JsonReader<'_>) -> Result<Apps, String> {
+        let mut apps = Apps::default();
         for text in object.list("SERVICES")? {
             let item = JsonReader::read(text)?;
             let write = Write::read(&item.text("NAME")?, &item.json("VALUE"));
-            services.apply(write.map_err(|_| "`SERVICES`: expected records of services")?);
+            apps.apply(write.map_err(|_| "`SERVICES`: expected records of services")?);
         }
-        Ok(services)
+        Ok(apps)
     }
 }
 
@@ -131,7 +131,7 @@ impl Services {
 pub(crate) struct Seat {
     /// The name of the lease.
     pub(crate) lease: String,
-    pub(crate) service: ServiceName,
+    pub(crate) app: ServiceName,
     pub(crate) index: u32,
     pub(crate) revision: u64,
     /// The session of a worker, a `/`, and its id.
@@ -146,13 +146,13 @@ pub(crate) struct Seat {
 impl Seat {
     /// The command that gives a worker the seat of this index that is not `taken`. The caller sets `ahead`.
     pub(crate) fn acquire(
-        (service, index): (&ServiceName, u32),
-        record: &ServiceRecord,
+        (app, index): (&ServiceName, u32),
+        record: &AppRecord,
         holder: &str,
         taken: Option<&Seat>,
     ) -> Command {
         let side = if taken.is_some_and(|seat| seat.lease.ends_with('a')) { 'b' } else { 'a' };
-        let (name, holder) = (format!("{SEAT}{service}:{index}{side}"), format!("{}/{holder}", record.current.number));
+        let (name, holder) = (format!("{SEAT}{app}:{index}{side}"), format!("{}/{holder}", record.current.number));
         Command::Acquire { name, holder, ttl: record.current.spec.lease, ahead: 0 }
     }
 
@@ -168,11 +168,11 @@ impl Seat {
 }
 
 impl Ledger {
-    pub(crate) fn services(&self) -> &Services {
-        &self.services
+    pub(crate) fn apps(&self) -> &Apps {
+        &self.apps
     }
 
-    /// The held seats of all services.
+    /// The held seats of all apps.
     pub(crate) fn seats(&self) -> impl Iterator<Item = Seat> {
         self.leases.beginning_with(SEAT).filter_map(|lease| self.as_seat(&lease))
     }
@@ -183,10 +183,10 @@ impl Ledger {
     }
 
     fn as_seat(&self, lease: &Lease) -> Option<Seat> {
-        let (service, seat) = lease.name.strip_prefix(SEAT)?.split_once(':')?;
+        let (app, seat) = lease.name.strip_prefix(SEAT)?.split_once(':')?;
         let (revision, holder) = lease.holder.as_ref()?.split_once('/')?;
         Some(Seat {
-            service: ServiceName::new(service)?,
+            app: ServiceName::new(app)?,
             index: seat.strip_suffix(['a', 'b'])?.parse().ok()?,
             revision: revision.parse().ok()?,
             holder: holder.to_owned(),

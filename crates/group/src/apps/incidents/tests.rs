@@ -2,7 +2,7 @@ use mutirao_wire::{Body, Command, GroupId, Json, LedgerEntry, LedgerItem, NewMem
 
 use super::*;
 
-/// A member with its ledger, in which the service `web` has one instance.
+/// A member with its ledger, in which the app `web` has one instance.
 struct Member {
     ledger: Ledger,
     incidents: Incidents,
@@ -136,13 +136,13 @@ fn a_rollback_is_not_told_again_by_a_member_that_replays_it() {
 }
 
 #[test]
-fn the_names_of_the_last_removed_services_are_in_a_snapshot() {
+fn the_names_of_the_last_removed_apps_are_in_a_snapshot() {
     let mut member = Member::new(None);
     for nth in 0..=100 {
         member.put(Command::Set { name: format!("mutirao.service:s{nth}"), value: Json::null() });
     }
     let restored = Ledger::restored(&member.ledger.text()).unwrap();
-    assert_eq!(restored.services(), member.ledger.services());
-    let is_known = |name| restored.services().is_known(&ServiceName::new(name).unwrap());
+    assert_eq!(restored.apps(), member.ledger.apps());
+    let is_known = |name| restored.apps().is_known(&ServiceName::new(name).unwrap());
     assert_eq!(["web", "s0", "s1", "s100"].map(is_known), [true, false, true, true]);
 }

@@ -1,4 +1,4 @@
-//! The inputs of services. Each is a set with one archive, whose hash is in the name of the set.
+//! The inputs of apps. Each is a set with one archive, whose hash is in the name of the set.
 //!
 //! The client uploads it to the masters that it reaches. A master keeps the sets that its ledger names, and fetches those
 //! that it lacks from the other members. A worker downloads a set from its own master into its cache. Each instance gets a
@@ -12,12 +12,12 @@ use std::{fs, mem};
 
 use crossbeam_channel::Receiver;
 use mutirao_auth::nonce;
-use mutirao_group::fleet::Launch;
+use mutirao_group::apps::Launch;
 use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
 use mutirao_wire::ServiceName;
-use mutirao_wire::files::{INPUTS, OF_SERVICE, archive_name};
-use mutirao_wire::fleet::FleetOrders;
+use mutirao_wire::apps::AppOrders;
+use mutirao_wire::files::{INPUTS, OF_APP, archive_name};
 use mutirao_wire::time::Time;
 
 use super::cache::Inputs;
@@ -35,9 +35,9 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// No folder can have this name, so a ticket for it only allows reading the inputs.
 const NO_FOLDER: &str = "-.";
 
-/// The inputs of services on one node.
+/// The inputs of apps on one node.
 #[derive(Default)]
-pub(crate) struct FleetFiles {
+pub(crate) struct AppFiles {
     /// On a master: the sets that are in use, or were so a moment ago.
     sets: SortedMap<ServiceName, Stored>,
     is_fetching: bool,
@@ -61,7 +61,7 @@ struct Directory {
 /// A master.
 impl Reactor {
     /// Lets the worker that gets these orders read the inputs of its new instances.
-    pub(crate) fn add_tickets(&self, answer: &mut FleetOrders) {
+    pub(crate) fn add_tickets(&self, answer: &mut AppOrders) {
         for order in &mut answer.orders {
             let set = order.spec.as_ref().and_then(|spec| ServiceName::new(spec.input.as_ref()?));
             // The worker gets no second ticket, however long it has to try.
@@ -73,29 +73,29 @@ impl Reactor {
         self.node.view().group_view().is_some_and(|group| group.leader.is_some())
     }
 
-    /// Whether a service uses this set, or the ledger may be too far behind to tell.
-    pub(super) fn may_serve_a_service(&self, set: &str) -> bool {
+    /// Whether an app uses this set, or the ledger may be too far behind to tell.
+    pub(super) fn may_serve_an_app(&self, set: &str) -> bool {
         let view = self.node.view();
         let is_behind = || view.uptime(self.now) < KEPT_FOR || !self.knows_leader();
-        set.starts_with(OF_SERVICE) && (is_behind() || view.service_inputs().any(|used| used == set))
+        set.starts_with(OF_APP) && (is_behind() || view.app_inputs().any(|used| used == set))
     }
 
-    /// Releases the sets that no service uses any more, and fetches those that this master lacks.
-    pub(super) fn tend_service_inputs(&mut self) {
-        let used = Vec::from_iter(self.node.view().service_inputs().filter_map(ServiceName::new));
-        let released = self.files.released.extract_if(.., |set| set.as_str().starts_with(OF_SERVICE));
+    /// Releases the sets that no app uses any more, and fetches those that this master lacks.
+    pub(super) fn tend_app_inputs(&mut self) {
+        let used = Vec::from_iter(self.node.view().app_inputs().filter_map(ServiceName::new));
+        let released = self.files.released.extract_if(.., |set| set.as_str().starts_with(OF_APP));
         for set in released.chain(used.iter().cloned()) {
-            self.files.fleet.sets.entry(set).or_default().used = self.now;
+            self.files.apps.sets.entry(set).or_default().used = self.now;
         }
-        let mut sets = mem::take(&mut self.files.fleet.sets);
+        let mut sets = mem::take(&mut self.files.apps.sets);
         sets.retain(|set, it| {
-            let is_kept = self.now < it.used + KEPT_FOR || self.may_serve_a_service(set.as_str());
+            let is_kept = self.now < it.used + KEPT_FOR || self.may_serve_an_app(set.as_str());
             self.files.released.extend((!is_kept).then(|| set.clone()));
             is_kept
         });
         let missing = Vec::from_iter(used.into_iter().filter(|set| sets.get(set).is_some_and(|it| !it.is_complete)));
-        self.files.fleet.sets = sets;
-        if !missing.is_empty() && !mem::replace(&mut self.files.fleet.is_fetching, true) {
+        self.files.apps.sets = sets;
+        if !missing.is_empty() && !mem::replace(&mut self.files.apps.is_fetching, true) {
             self.fetch_sets(missing);
         }
     }
@@ -108,9 +108,9 @@ impl Reactor {
         let fetch = move |(set, sources): (ServiceName, _)| (fetch_set(&store, set.as_str(), sources), set);
         let fetch_all = move || Ok(Vec::from_iter(work.into_iter().map(fetch)));
         self.in_background(fetch_all, |reactor, results| {
-            reactor.files.fleet.is_fetching = false;
+            reactor.files.apps.is_fetching = false;
             for (result, set) in results.unwrap_or_default() {
-                let Some(stored) = reactor.files.fleet.sets.get_mut(&set) else { continue };
+                let Some(stored) = reactor.files.apps.sets.get_mut(&set) else { continue };
                 stored.is_complete = result.is_ok();
                 if let Some(error) = result.err().filter(|_| !mem::replace(&mut stored.has_warned, true)) {
                     log::warn!(target: crate::LOG, "the files of an app are missing here, and are asked for again: {error}");
@@ -139,7 +139,7 @@ fn fetch_set(store: &FileStore, set: &str, sources: Vec<Remote>) -> io::Result<(
 impl Reactor {
     /// The directory of an instance that has got its inputs, unless somebody has deleted it.
     pub(crate) fn directory_of(&self, fence: u64) -> Option<PathBuf> {
-        self.files.fleet.copies.get(&fence).map(|copy| copy.path.clone()).filter(|path| path.exists())
+        self.files.apps.copies.get(&fence).map(|copy| copy.path.clone()).filter(|path| path.exists())
     }
 
     /// Tries once to give an instance its directory, and then calls `then`. Dropping the sender of `stop` cuts that short.
@@ -174,7 +174,7 @@ impl Reactor {
         };
         let fence = launch.fence;
         self.in_background(fetch, move |reactor, copy| {
-            let result = copy.map(|copy| drop(reactor.files.fleet.copies.insert(fence, copy)));
+            let result = copy.map(|copy| drop(reactor.files.apps.copies.insert(fence, copy)));
             then(reactor, result);
         });
     }
@@ -182,8 +182,8 @@ impl Reactor {
     /// Deletes the directories of the instances that have left this worker.
     pub(super) fn remove_unused_copies(&mut self) {
         let is_unused = |fence: &u64| !self.node.view().keeper().is_some_and(|keeper| keeper.keeps(*fence));
-        for fence in Vec::from_iter(self.files.fleet.copies.keys().copied().filter(is_unused)) {
-            let Some(Directory { path, inputs }) = self.files.fleet.copies.remove(&fence) else { continue };
+        for fence in Vec::from_iter(self.files.apps.copies.keys().copied().filter(is_unused)) {
+            let Some(Directory { path, inputs }) = self.files.apps.copies.remove(&fence) else { continue };
             let cache = Arc::clone(&self.files.cache);
             let remove = move || {
                 cache.take_back(inputs, &path);

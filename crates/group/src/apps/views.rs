@@ -1,9 +1,7 @@
-//! What a leader tells users about the services: why each instance is in its state.
+//! What a leader tells users about the apps: why each instance is in its state.
 
 use mutirao_sorted::Order;
-use mutirao_wire::fleet::{
-    FleetAnswer, FleetQuery, InstanceReport, InstanceState, InstanceView, ServiceRecord, ServiceView,
-};
+use mutirao_wire::apps::{AppRecord, AppView, AppsAnswer, AppsQuery, InstanceReport, InstanceState, InstanceView};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{ServiceName, literal};
 
@@ -11,21 +9,21 @@ use super::placement::{Placement, Wish};
 use super::scheduler::Scheduler;
 use crate::ledger::{Ledger, Seat};
 
-/// The most instances that are shown of a service, so that it fits into a line.
+/// The most instances that are shown of an app, so that it fits into a line.
 const SHOWN: usize = 128;
 
 impl Scheduler {
-    pub(crate) fn view(&self, query: &FleetQuery, ledger: &Ledger, now: Time) -> FleetAnswer {
+    pub(crate) fn view(&self, query: &AppsQuery, ledger: &Ledger, now: Time) -> AppsAnswer {
         let seats: Vec<Seat> = ledger.seats().collect();
-        let placement = Placement::new(&self.workers, ledger.services(), &seats, now);
+        let placement = Placement::new(&self.workers, ledger.apps(), &seats, now);
         let is_asked = |name: &ServiceName| query.name.iter().all(|it| it == name) && Some(name) > query.after.as_ref();
-        let view = |(name, record): (&ServiceName, &ServiceRecord)| {
-            let seats = || seats.iter().filter(|seat| seat.service == *name);
+        let view = |(name, record): (&ServiceName, &AppRecord)| {
+            let seats = || seats.iter().filter(|seat| seat.app == *name);
             let mut instances: Vec<InstanceView> = seats().map(|seat| self.seated(seat, record, now)).collect();
             let (copies, revision, updating) = (record.copies, record.current.number, record.fallback.is_some());
             let obstacle = |old: Option<&Seat>| {
                 let replaces = old.map(|seat| seat.fence);
-                placement.obstacle(Wish { service: name, spec: &record.current.spec, replaces, stops_first: true })
+                placement.obstacle(Wish { app: name, spec: &record.current.spec, replaces, stops_first: true })
             };
             for index in (0..copies).filter(|index| !seats().any(|it| it.index == *index && it.revision == revision)) {
                 let old = seats().find(|seat| seat.index == index);
@@ -38,11 +36,11 @@ impl Scheduler {
             }
             instances.order_by_key(|instance| (instance.index, instance.report.fence));
             let is_good = |it: &InstanceView| it.report.state == InstanceState::Ready && it.revision == revision;
-            let counts = [instances.len(), ledger.services().ready(name).len()];
+            let counts = [instances.len(), ledger.apps().ready(name).len()];
             let settled =
                 !record.stopped && !updating && counts == [copies as usize; 2] && instances.iter().all(is_good);
             instances.truncate(SHOWN);
-            literal!(ServiceView {
+            literal!(AppView {
                 name: name.clone(),
                 copies,
                 revision,
@@ -53,11 +51,11 @@ impl Scheduler {
                 instances,
             })
         };
-        let records = ledger.services().records.iter().filter(|(name, _)| is_asked(name));
-        literal!(FleetAnswer { services: records.map(view).collect(), more: false })
+        let records = ledger.apps().records.iter().filter(|(name, _)| is_asked(name));
+        literal!(AppsAnswer { services: records.map(view).collect(), more: false })
     }
 
-    fn seated(&self, seat: &Seat, record: &ServiceRecord, now: Time) -> InstanceView {
+    fn seated(&self, seat: &Seat, record: &AppRecord, now: Time) -> InstanceView {
         let (worker, said) = (self.workers.get(&seat.holder), self.report_of(seat).cloned());
         let mut report =
             said.unwrap_or(literal!(InstanceReport { state: InstanceState::Starting, ..InstanceReport::default() }));

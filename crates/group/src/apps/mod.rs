@@ -1,4 +1,4 @@
-//! Services that the group keeps running on its workers.
+//! Apps that the group keeps running on its workers.
 //!
 //! ```text
 //!   client ── RUN, UPDATE, SCALE, STOP ──> leader: `changes` ──> ledger: records, seats, ready instances
@@ -14,7 +14,7 @@
 //! to that even if the worker hangs. Everything that the scheduler knows besides the ledger comes again with the next
 //! reports, so a new leader restarts nothing.
 //!
-//! An instance of a service with `KEEP_RUNNING` needs its seat only to start. It runs until its worker gets orders that do
+//! An instance of an app with `KEEP_RUNNING` needs its seat only to start. It runs until its worker gets orders that do
 //! not name it, and the leader takes its seat away only when a replacement is steady.
 
 pub(crate) mod changes;
@@ -38,7 +38,7 @@ pub(super) use incidents::Incidents;
 pub use incidents::Tally;
 pub use keeper::{GRACE, Keeper, is_report};
 pub(super) use logs::Logs;
-use mutirao_wire::fleet::Spec;
+use mutirao_wire::apps::Spec;
 use mutirao_wire::needs::Allotment;
 use mutirao_wire::time::Time;
 pub(super) use scheduler::Scheduler;

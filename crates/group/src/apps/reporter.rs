@@ -3,7 +3,7 @@
 use mutirao_machine::room::Room;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::ServiceName;
-use mutirao_wire::fleet::{FleetSync, Spec};
+use mutirao_wire::apps::{AppSync, Spec};
 use mutirao_wire::time::Time;
 
 /// Equal for the workers of one machine. An older worker does not name its machine, and counts as one of its own.
@@ -12,13 +12,13 @@ pub(super) type MachineKey<'a> = Result<u64, &'a str>;
 /// A worker with its last report.
 #[derive(Debug)]
 pub(super) struct Reporter {
-    pub(super) said: FleetSync,
+    pub(super) said: AppSync,
     /// When this leader first heard of this start of the worker, or heard of it again after a silence.
     pub(super) arrived: Time,
     pub(super) heard: Time,
     /// It counts as silent from this time.
     pub(super) silent_at: Time,
-    /// For each service, a revision that has failed here. No instance that runs well elsewhere is moved here for it.
+    /// For each app, a revision that has failed here. No instance that runs well elsewhere is moved here for it.
     pub(super) failed: SortedMap<ServiceName, u64>,
 }
 
@@ -32,7 +32,7 @@ impl Reporter {
         Room::new(self.said.slots, self.said.stock.as_ref())
     }
 
-    /// Why it gives away all its instances of a service, as the rest of a sentence about it.
+    /// Why it gives away all its instances of an app, as the rest of a sentence about it.
     pub(super) fn reason_to_leave(&self, spec: &Spec) -> Option<&'static str> {
         match &self.said {
             said if said.stopping => Some("is stopping"),
@@ -56,6 +56,6 @@ impl Reporter {
 }
 
 /// The holder of the seats of one start of a worker.
-pub(super) fn holder(session: u64, said: &FleetSync) -> String {
+pub(super) fn holder(session: u64, said: &AppSync) -> String {
     format!("{session}/{}", said.worker)
 }

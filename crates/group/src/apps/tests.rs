@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use mutirao_machine::{Effect, Identity, LinkId, Machine, Output};
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::fleet::{FleetQuery, InstanceState, ServiceView};
+use mutirao_wire::apps::{AppView, AppsQuery, InstanceState};
 use mutirao_wire::needs::{Allotment, Stock};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Command, LedgerEntry, LedgerItem, ServerId, decode, literal};
 
 use super::{Keeper, Launch, ProcessNews, ProcessOrder, Scheduler, Session, changes};
 use crate::ledger::tests::Log;
-use crate::ledger::{LeaseClock, Ledger, Services};
+use crate::ledger::{Apps, LeaseClock, Ledger};
 
 const STEP: Duration = Duration::from_millis(50);
 
@@ -39,7 +39,7 @@ struct Lab {
 }
 
 impl Lab {
-    /// Workers with one GPU each, and the service `web` with these settings.
+    /// Workers with one GPU each, and the app `web` with these settings.
     fn new(workers: &[&'static str], settings: &str) -> Lab {
         let mut lab = Lab { ledger: Log::founded().ledger, ..Lab::default() };
         lab.clock.lead(&lab.ledger, lab.now);
@@ -79,8 +79,8 @@ impl Lab {
     fn change(&mut self, fields: &str) {
         let line = format!(r#"{{"TASK":"FLEET","NAME":"web",{fields}}}"#);
         let Body::FleetChange(change) = decode(line.as_bytes()).unwrap().body else { panic!("{line}") };
-        let record = changes::changed(self.ledger.services(), &change).unwrap();
-        self.commit(Services::set_record(change.name(), Some(&record)));
+        let record = changes::changed(self.ledger.apps(), &change).unwrap();
+        self.commit(Apps::set_record(change.name(), Some(&record)));
     }
 
     fn commit(&mut self, command: Command) {
@@ -109,8 +109,8 @@ impl Lab {
                 }
             }
             self.scheduler.plan(&self.ledger, true, self.now).into_iter().for_each(|command| self.commit(command));
-            let services = self.ledger.services();
-            let listed = services.records.keys().map(|name| services.ready(name).len()).sum();
+            let apps = self.ledger.apps();
+            let listed = apps.records.keys().map(|name| apps.ready(name).len()).sum();
             self.extremes = (self.extremes.0.min(listed), self.extremes.1.max(self.running().len()));
         }
     }
@@ -158,8 +158,8 @@ impl Lab {
         all.map(|(name, launch)| format!("{name} {}", launch.spec.command[0])).collect()
     }
 
-    fn view(&self) -> ServiceView {
-        let query = literal!(FleetQuery { name: None, after: None });
+    fn view(&self) -> AppView {
+        let query = literal!(AppsQuery { name: None, after: None });
         self.scheduler.view(&query, &self.ledger, self.now).services.remove(0)
     }
 
@@ -247,12 +247,12 @@ fn an_instance_that_keeps_running_on_a_cut_off_worker_is_replaced_and_removed_af
 }
 
 #[test]
-fn a_service_that_keeps_running_can_be_stopped_while_a_worker_is_cut_off() {
+fn an_app_that_keeps_running_can_be_stopped_while_a_worker_is_cut_off() {
     let mut lab = Lab::new(&["a"], r#""KEEP_RUNNING":true"#);
     lab.worker("a").is_cut_off = true;
     lab.change(r#""ACTION":"STOP""#);
     lab.pass(30);
-    assert!(lab.ledger.services().records.is_empty());
+    assert!(lab.ledger.apps().records.is_empty());
     lab.worker("a").is_cut_off = false;
     lab.pass(5);
     assert_eq!(lab.running(), [""; 0]);

@@ -1,12 +1,12 @@
 //! The leader's side: keeps the reports of workers, renews their seats, and makes a plan ten times a second.
 //!
-//! A plan moves the record of each service on, lets [`super::seats`] grant and retire its seats, and updates its list of
+//! A plan moves the record of each app on, lets [`super::seats`] grant and retire its seats, and updates its list of
 //! ready instances. When a new revision fails, the record goes back to its fallback, so the same rules undo the update.
 
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::fleet::{Endpoint, FleetOrders, FleetSync, InstanceReport, InstanceState, Order, ServiceRecord};
+use mutirao_wire::apps::{AppOrders, AppRecord, AppSync, Endpoint, InstanceReport, InstanceState, Order};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, MAX_QUOTE, ServiceName, literal, quote};
 
@@ -14,7 +14,7 @@ use super::UNLISTED;
 use super::placement::Placement;
 use super::reporter::{Reporter, holder};
 use super::seats::{Decision, Planner};
-use crate::ledger::{Ledger, Seat, Services};
+use crate::ledger::{Apps, Ledger, Seat};
 
 /// The time between two plans, and the longest time between two reports of a worker.
 const PLAN_EVERY: Duration = Duration::from_millis(100);
@@ -59,9 +59,9 @@ pub(crate) struct Scheduler {
     /// Lapsed instances are not replaced before this time. If all workers were silent, the fault was probably here.
     pub(super) replaces_from: Time,
     spreads_at: Time,
-    /// When to plan next. `None` without services.
+    /// When to plan next. `None` without apps.
     pub(crate) due: Option<Time>,
-    /// The last entry about services that this leader has proposed. Nothing is decided until it is applied.
+    /// The last entry about apps that this leader has proposed. Nothing is decided until it is applied.
     pub(crate) proposed: u64,
 }
 
@@ -69,14 +69,14 @@ impl Scheduler {
     /// Handles the report of a worker. `renew` renews a seat, and says whether that was possible.
     pub(crate) fn report(
         &mut self,
-        said: FleetSync,
+        said: AppSync,
         ledger: &Ledger,
         mut renew: impl FnMut(&Seat) -> bool,
         now: Time,
-    ) -> FleetOrders {
-        let services = ledger.services();
-        let Some(shortest) = services.records.values().map(|record| record.current.spec.lease).min() else {
-            return FleetOrders::default();
+    ) -> AppOrders {
+        let apps = ledger.apps();
+        let Some(shortest) = apps.records.values().map(|record| record.current.spec.lease).min() else {
+            return AppOrders::default();
         };
         let holder = holder(said.session, &said);
         let seats: Vec<Seat> = ledger.seats().filter(|seat| seat.holder == holder).collect();
@@ -90,19 +90,19 @@ impl Scheduler {
                 continue;
             }
             self.lapsed.remove(&seat.fence);
-            let spec = services.spec_of(&seat);
+            let spec = apps.spec_of(&seat);
             let stop = self.retiring.get(&seat.fence).is_some_and(|at| *at <= now) || (is_new && spec.is_none());
             let spec = spec.filter(|_| is_new && !stop && specs < SPECS_AT_ONCE).cloned();
             specs += usize::from(spec.is_some());
-            let Seat { service: name, index, revision, fence, ttl: lease, .. } = seat;
+            let Seat { app: name, index, revision, fence, ttl: lease, .. } = seat;
             orders.push(literal!(Order { name, index, revision, fence, lease, stop, spec, ticket: None }));
         }
         self.places_from.get_or_insert(now + next + PLAN_EVERY);
         self.note(holder, said, silent_at, now);
-        literal!(FleetOrders { next, orders, ..FleetOrders::default() })
+        literal!(AppOrders { next, orders, ..AppOrders::default() })
     }
 
-    fn note(&mut self, holder: String, said: FleetSync, silent_at: Time, now: Time) {
+    fn note(&mut self, holder: String, said: AppSync, silent_at: Time, now: Time) {
         if self.workers.values().all(|worker| worker.heard + REPORT_EVERY * MISSED_REPORTS <= now) {
             self.replaces_from = now + WORKERS_RETURN;
         }
@@ -115,7 +115,7 @@ impl Scheduler {
     /// A lease has run out. Returns true if it must be extended, because it is the seat of an instance that keeps
     /// running. That one loses its seat only to a replacement.
     pub(crate) fn keeps(&mut self, lease: &str, ledger: &Ledger) -> bool {
-        let is_kept = |seat: &Seat| ledger.services().spec_of(seat).is_some_and(|spec| spec.keep_running);
+        let is_kept = |seat: &Seat| ledger.apps().spec_of(seat).is_some_and(|spec| spec.keep_running);
         let kept = ledger.seat(lease).filter(is_kept);
         self.lapsed.extend(kept.iter().map(|seat| seat.fence));
         kept.is_some()
@@ -123,8 +123,8 @@ impl Scheduler {
 
     /// The entries to propose now. There are none unless the ledger `is_current`.
     pub(crate) fn plan(&mut self, ledger: &Ledger, is_current: bool, now: Time) -> Vec<Command> {
-        let services = ledger.services();
-        if services.records.is_empty() {
+        let apps = ledger.apps();
+        if apps.records.is_empty() {
             *self = Scheduler { proposed: self.proposed, ..Scheduler::default() };
             return Vec::new();
         }
@@ -133,7 +133,7 @@ impl Scheduler {
             return Vec::new();
         }
         let seats: Vec<Seat> = ledger.seats().collect();
-        self.forget(services, &seats, now);
+        self.forget(apps, &seats, now);
         let mut commands = self.plan_restarts(&seats, now);
         if !commands.is_empty() {
             return commands;
@@ -142,14 +142,14 @@ impl Scheduler {
         if spreads {
             self.spreads_at = now + SPREAD_EVERY;
         }
-        let of = |name: &ServiceName| seats.iter().filter(|seat| seat.service == *name).collect::<Vec<_>>();
-        let mut placement = Placement::new(&self.workers, services, &seats, now);
+        let of = |name: &ServiceName| seats.iter().filter(|seat| seat.app == *name).collect::<Vec<_>>();
+        let mut placement = Placement::new(&self.workers, apps, &seats, now);
         let mut decisions = Vec::new();
         let mut unchanged = Vec::new();
-        for (name, record) in &services.records {
+        for (name, record) in &apps.records {
             let mut planner = Planner::new(self, &mut placement, (name, record), of(name), now);
             if let Some(next) = self.next_record(record, &of(name), |index| planner.fits_nowhere(index)) {
-                commands.push(Services::set_record(name, next.as_ref()));
+                commands.push(Apps::set_record(name, next.as_ref()));
                 continue;
             }
             planner.plan(spreads);
@@ -158,20 +158,20 @@ impl Scheduler {
         }
         commands.extend(decisions.into_iter().filter_map(|decision| self.carry_out(decision)));
         for name in unchanged {
-            commands.extend(self.plan_ready(name, services.ready(name), &of(name), now));
+            commands.extend(self.plan_ready(name, apps.ready(name), &of(name), now));
         }
         commands
     }
 
-    /// Forgets what concerns seats, services and workers that are gone.
-    fn forget(&mut self, services: &Services, seats: &[Seat], now: Time) {
+    /// Forgets what concerns seats, apps and workers that are gone.
+    fn forget(&mut self, apps: &Apps, seats: &[Seat], now: Time) {
         let exists = |fence: &u64| seats.iter().any(|seat| seat.fence == *fence);
         self.retiring.retain(|fence, _| exists(fence));
         self.lapsed.retain(exists);
         self.moving.retain(exists);
-        self.bound_for.retain(|(name, index), _| services.records.get(name).is_some_and(|it| *index < it.copies));
+        self.bound_for.retain(|(name, index), _| apps.records.get(name).is_some_and(|it| *index < it.copies));
         self.workers.retain(|holder, it| now < it.heard + FORGET || seats.iter().any(|seat| seat.holder == *holder));
-        self.workers.values_mut().for_each(|it| it.failed.retain(|name, _| services.records.contains_key(name)));
+        self.workers.values_mut().for_each(|it| it.failed.retain(|name, _| apps.records.contains_key(name)));
     }
 
     /// Releases the seats of earlier starts of workers, and keeps their indexes for the present start.
@@ -188,7 +188,7 @@ impl Scheduler {
             // This takes it off the ready list at once.
             self.retiring.entry(seat.fence).or_insert(Time::ZERO);
             if *arrived + ORPHANS_END <= now {
-                self.bound_for.insert((seat.service.clone(), seat.index), heir.clone());
+                self.bound_for.insert((seat.app.clone(), seat.index), heir.clone());
                 commands.push(seat.release());
             }
         }
@@ -204,7 +204,7 @@ impl Scheduler {
             Decision::Move(fence, false) => _ = self.moving.remove(&fence),
             Decision::Bind(index, Some(holder)) => _ = self.bound_for.insert(index, holder),
             Decision::Bind(index, None) => _ = self.bound_for.remove(&index),
-            Decision::Shun(seat) => _ = self.workers.get_mut(&seat.holder)?.failed.insert(seat.service, seat.revision),
+            Decision::Shun(seat) => _ = self.workers.get_mut(&seat.holder)?.failed.insert(seat.app, seat.revision),
         }
         None
     }
@@ -219,13 +219,13 @@ impl Scheduler {
         self.report_of(seat).is_some_and(is_steady) && !self.lapsed.contains(&seat.fence)
     }
 
-    /// The record after the end of an update, its failure, or the end of the last instance of a stopped service.
+    /// The record after the end of an update, its failure, or the end of the last instance of a stopped app.
     fn next_record(
         &self,
-        record: &ServiceRecord,
+        record: &AppRecord,
         seats: &[&Seat],
         fits_nowhere: impl Fn(u32) -> bool,
-    ) -> Option<Option<ServiceRecord>> {
+    ) -> Option<Option<AppRecord>> {
         if record.stopped {
             return seats.is_empty().then_some(None);
         }
@@ -236,15 +236,15 @@ impl Scheduler {
             let why = quote(report.reason.as_deref().unwrap_or("it has failed"), MAX_QUOTE);
             let note = format!("revision {} was rolled back: instance {}: {why}", seat.revision, seat.index);
             let current = fallback.clone();
-            return Some(Some(literal!(ServiceRecord { current, fallback: None, note: Some(note), ..record.clone() })));
+            return Some(Some(literal!(AppRecord { current, fallback: None, note: Some(note), ..record.clone() })));
         }
         let is_replaced = |index| new().any(|seat| seat.index == index && self.is_steady(seat));
         // An index for which there is no worker does not hold up an update that has proved itself elsewhere.
         let is_done = (0..record.copies).all(|index| is_replaced(index) || (new().count() > 0 && fits_nowhere(index)));
-        is_done.then(|| Some(literal!(ServiceRecord { fallback: None, ..record.clone() })))
+        is_done.then(|| Some(literal!(AppRecord { fallback: None, ..record.clone() })))
     }
 
-    /// Keeps the ready list of one service up to date, and times the stop of instances that have left it.
+    /// Keeps the ready list of one app up to date, and times the stop of instances that have left it.
     fn plan_ready(&mut self, name: &ServiceName, listed: &[Endpoint], seats: &[&Seat], now: Time) -> Option<Command> {
         let mut ready = Vec::new();
         for seat in seats {
@@ -261,6 +261,6 @@ impl Scheduler {
                 Some(report) => report.address.clone().map(|address| literal!(Endpoint { fence: seat.fence, address })),
             });
         }
-        (ready != listed).then(|| Services::set_ready(name, ready))
+        (ready != listed).then(|| Apps::set_ready(name, ready))
     }
 }

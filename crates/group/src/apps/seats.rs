@@ -1,4 +1,4 @@
-//! Decides who gets or loses a seat of one service. It changes nothing, and leaves [`Decision`]s to the scheduler.
+//! Decides who gets or loses a seat of one app. It changes nothing, and leaves [`Decision`]s to the scheduler.
 //!
 //! ```text
 //!   an index without a seat     gets one
@@ -9,12 +9,12 @@
 //!   nothing else to do          one instance moves to a less crowded machine or worker
 //! ```
 //!
-//! Nobody has asked for such a move, so it makes a second instance of an index only if the service allows that.
+//! Nobody has asked for such a move, so it makes a second instance of an index only if the app allows that.
 
 use std::time::Duration;
 
 use mutirao_sorted::Order;
-use mutirao_wire::fleet::{InstanceState, ServiceRecord};
+use mutirao_wire::apps::{AppRecord, InstanceState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, ServiceName};
 
@@ -44,7 +44,7 @@ pub(super) struct Planner<'a, 'p> {
     known: &'a Scheduler,
     placement: &'p mut Placement<'a>,
     name: &'a ServiceName,
-    record: &'a ServiceRecord,
+    record: &'a AppRecord,
     seats: Vec<&'a Seat>,
     now: Time,
     pub(super) decisions: Vec<Decision>,
@@ -54,7 +54,7 @@ impl<'a, 'p> Planner<'a, 'p> {
     pub(super) fn new(
         known: &'a Scheduler,
         placement: &'p mut Placement<'a>,
-        (name, record): (&'a ServiceName, &'a ServiceRecord),
+        (name, record): (&'a ServiceName, &'a AppRecord),
         seats: Vec<&'a Seat>,
         now: Time,
     ) -> Planner<'a, 'p> {
@@ -90,7 +90,7 @@ impl<'a, 'p> Planner<'a, 'p> {
     }
 
     fn wish(&self, old: Option<&Seat>, stops_first: bool) -> Wish<'a> {
-        Wish { service: self.name, spec: &self.record.current.spec, replaces: old.map(|it| it.fence), stops_first }
+        Wish { app: self.name, spec: &self.record.current.spec, replaces: old.map(|it| it.fence), stops_first }
     }
 
     fn may_place(&self) -> bool {
@@ -210,7 +210,7 @@ impl<'a, 'p> Planner<'a, 'p> {
             let is_proof = |it: &&Seat| it.holder == offer.holder && self.known.is_steady(it) && self.is_wanted(it);
             offer.holder != old.holder && self.seats.iter().any(is_proof)
         };
-        // With a fixed port, no worker that runs the service has room, so any other worker gets its chance.
+        // With a fixed port, no worker that runs the app has room, so any other worker gets its chance.
         let is_untried = |offer: &Offer<'_>| self.record.current.spec.port.is_some() && !self.has_failed_on(offer);
         let is_allowed = |offer: &Offer<'_>| !needs_proof || has_proof(offer) || is_untried(offer);
         let beside = self.placement.best(self.wish(Some(old), false), is_allowed);

@@ -1,15 +1,15 @@
 //! Chooses the worker for an instance. It knows the workers' last reports and the seats of one plan, and stores nothing.
 //!
-//! Among the workers that can take an instance, the best is on the machine with the fewest instances of that service.
-//! Then it counts those on the worker itself, and last those of all services.
+//! Among the workers that can take an instance, the best is on the machine with the fewest instances of that app.
+//! Then it counts those on the worker itself, and last those of all apps.
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::ServiceName;
-use mutirao_wire::fleet::Spec;
+use mutirao_wire::apps::Spec;
 use mutirao_wire::time::Time;
 
 use super::reporter::{MachineKey, Reporter};
-use crate::ledger::{Seat, Services};
+use crate::ledger::{Apps, Seat};
 
 /// The most instances on a worker. It keeps messages within a line.
 const MAX_ON_WORKER: usize = 64;
@@ -17,7 +17,7 @@ const MAX_ON_WORKER: usize = 64;
 /// An instance that looks for a worker.
 #[derive(Clone, Copy)]
 pub(super) struct Wish<'a> {
-    pub(super) service: &'a ServiceName,
+    pub(super) app: &'a ServiceName,
     pub(super) spec: &'a Spec,
     /// The fencing number of the instance that it replaces.
     pub(super) replaces: Option<u64>,
@@ -25,7 +25,7 @@ pub(super) struct Wish<'a> {
     pub(super) stops_first: bool,
 }
 
-/// How many other instances of a service are on a machine, and how many on one of its workers.
+/// How many other instances of an app are on a machine, and how many on one of its workers.
 pub(super) type Crowding = (usize, usize);
 
 /// What an instance would find on a worker.
@@ -33,7 +33,7 @@ pub(super) struct Offer<'a> {
     pub(super) holder: &'a str,
     pub(super) worker: &'a Reporter,
     pub(super) crowding: Crowding,
-    /// The other instances of all services on the worker.
+    /// The other instances of all apps on the worker.
     load: usize,
     /// Why the worker cannot take it, as the rest of a sentence about the worker.
     pub(super) obstacle: Option<&'static str>,
@@ -41,7 +41,7 @@ pub(super) struct Offer<'a> {
 
 /// A seat, or one that the current plan grants.
 struct Placed<'a> {
-    service: &'a ServiceName,
+    app: &'a ServiceName,
     spec: &'a Spec,
     fence: Option<u64>,
 }
@@ -56,16 +56,16 @@ pub(super) struct Placement<'a> {
 impl<'a> Placement<'a> {
     pub(super) fn new(
         workers: &'a SortedMap<String, Reporter>,
-        services: &'a Services,
+        apps: &'a Apps,
         seats: &'a [Seat],
         now: Time,
     ) -> Placement<'a> {
         let mut placed = SortedMap::<_, Vec<_>>::new();
         for seat in seats {
             // A revision that was rolled back is not stored any more. It most likely took what the current one takes.
-            let current = || services.records.get(&seat.service).map(|record| &record.current.spec);
-            if let Some(spec) = services.spec_of(seat).or_else(current) {
-                let entry = Placed { service: &seat.service, spec, fence: Some(seat.fence) };
+            let current = || apps.records.get(&seat.app).map(|record| &record.current.spec);
+            if let Some(spec) = apps.spec_of(seat).or_else(current) {
+                let entry = Placed { app: &seat.app, spec, fence: Some(seat.fence) };
                 placed.entry(seat.holder.as_str()).or_default().push(entry);
             }
         }
@@ -73,8 +73,8 @@ impl<'a> Placement<'a> {
     }
 
     /// Notes a seat that the current plan grants.
-    pub(super) fn add(&mut self, holder: &'a str, Wish { service, spec, .. }: Wish<'a>) {
-        self.placed.entry(holder).or_default().push(Placed { service, spec, fence: None });
+    pub(super) fn add(&mut self, holder: &'a str, Wish { app, spec, .. }: Wish<'a>) {
+        self.placed.entry(holder).or_default().push(Placed { app, spec, fence: None });
     }
 
     /// An offer for each worker that is not silent.
@@ -82,9 +82,9 @@ impl<'a> Placement<'a> {
         let on = |holder: &'a str| self.placed.get(&holder).into_iter().flatten();
         let stays = |it: &&Placed<'_>| wish.replaces.is_none() || it.fence != wish.replaces;
         let overlaps = |it: &&Placed<'_>| !wish.stops_first || stays(it);
-        let siblings = |holder| on(holder).filter(stays).filter(|it| it.service == wish.service).count();
+        let siblings = |holder| on(holder).filter(stays).filter(|it| it.app == wish.app).count();
         let has_port = |it: &Placed<'_>| wish.spec.port.is_some() && it.spec.port == wish.spec.port;
-        // For each machine, the instances of the service and whether the port is taken.
+        // For each machine, the instances of the app and whether the port is taken.
         let mut machines = SortedMap::<MachineKey<'a>, (usize, bool)>::new();
         for (holder, worker) in self.workers.iter() {
             let (count, is_port_taken) = machines.entry(worker.machine()).or_default();

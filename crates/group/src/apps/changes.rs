@@ -1,16 +1,15 @@
-//! What the request of a client makes of the record of a service.
+//! What the request of a client makes of the record of an app.
 
 use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::files::OF_SERVICE;
-use mutirao_wire::fleet::{
-    DEFAULT_LEASE, Declaration, FleetChange, MAX_FLEET, MAX_FLEET_NAME, MAX_SPEC_BYTES, Revision, ServiceRecord, Spec,
-    Stored,
+use mutirao_wire::apps::{
+    AppChange, AppRecord, DEFAULT_LEASE, Declaration, MAX_APP_NAME, MAX_APPS, MAX_SPEC_BYTES, Revision, Spec, Stored,
 };
+use mutirao_wire::files::OF_APP;
 use mutirao_wire::{ErrorCode, Needs, ServiceName, literal};
 
-use crate::ledger::Services;
+use crate::ledger::Apps;
 
 const START_WITHIN: Duration = Duration::from_secs(30);
 
@@ -21,19 +20,19 @@ pub(crate) fn not_found(name: &ServiceName) -> Refused {
 }
 
 /// The record after a change. It may equal the one before.
-pub(crate) fn changed(services: &Services, change: &FleetChange) -> Result<ServiceRecord, Refused> {
-    let (name, stored) = (change.name(), services.records.get(change.name()));
+pub(crate) fn changed(apps: &Apps, change: &AppChange) -> Result<AppRecord, Refused> {
+    let (name, stored) = (change.name(), apps.records.get(change.name()));
     let running = stored.filter(|record| !record.stopped);
-    let existing = |record: Option<&ServiceRecord>| record.cloned().ok_or_else(|| not_found(name));
+    let existing = |record: Option<&AppRecord>| record.cloned().ok_or_else(|| not_found(name));
     let (wish, base) = match change {
-        FleetChange::Scale { copies, .. } => {
-            return Ok(literal!(ServiceRecord { copies: *copies, ..existing(running)? }));
+        AppChange::Scale { copies, .. } => {
+            return Ok(literal!(AppRecord { copies: *copies, ..existing(running)? }));
         }
-        FleetChange::Stop { .. } => {
-            return Ok(literal!(ServiceRecord { copies: 0, stopped: true, ..existing(stored)? }));
+        AppChange::Stop { .. } => {
+            return Ok(literal!(AppRecord { copies: 0, stopped: true, ..existing(stored)? }));
         }
-        FleetChange::Update(wish) => (wish, Some(existing(running)?)),
-        FleetChange::Run(wish) | FleetChange::Apply(wish) => (wish, None),
+        AppChange::Update(wish) => (wish, Some(existing(running)?)),
+        AppChange::Run(wish) | AppChange::Apply(wish) => (wish, None),
         other => return Err((ErrorCode::BadField, format!("this version does not know the action {}", other.word()))),
     };
     let spec = spec(wish, base.as_ref().map(|record| &record.current.spec));
@@ -43,24 +42,24 @@ pub(crate) fn changed(services: &Services, change: &FleetChange) -> Result<Servi
     let fallback = match running {
         // An update of the same command starts new processes too, because its files may have changed.
         Some(old) if old.current.spec == spec && base.is_none() => {
-            return Ok(literal!(ServiceRecord { copies, ..old.clone() }));
+            return Ok(literal!(AppRecord { copies, ..old.clone() }));
         }
-        Some(_) if matches!(change, FleetChange::Run(_)) => {
+        Some(_) if matches!(change, AppChange::Run(_)) => {
             let detail = format!("`{name}` runs with other settings, and nothing was changed; add --update");
             return Err((ErrorCode::WrongState, detail));
         }
         // An update that has not ended is no safe place to go back to.
         Some(old) => Some(old.fallback.clone().unwrap_or_else(|| old.current.clone())),
-        None if stored.is_none() && services.records.len() >= MAX_FLEET => {
+        None if stored.is_none() && apps.records.len() >= MAX_APPS => {
             return Err((
                 ErrorCode::WrongState,
-                format!("the group has {MAX_FLEET} apps; remove one first with `node app rm`"),
+                format!("the group has {MAX_APPS} apps; remove one first with `node app rm`"),
             ));
         }
         None => None,
     };
     let last = stored.map_or(0, |record| record.last).saturating_add(1);
-    Ok(literal!(ServiceRecord {
+    Ok(literal!(AppRecord {
         copies,
         stopped: false,
         last,
@@ -103,8 +102,8 @@ fn needs(wish: &Declaration, base: &Needs) -> Result<Needs, String> {
 fn check(name: &ServiceName, spec: &Spec) -> Result<(), String> {
     let is_path = |path: &String| path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
     let size = spec.to_json().as_str().len();
-    Err(if name.as_str().len() > MAX_FLEET_NAME {
-        format!("NAME: expected at most {MAX_FLEET_NAME} characters")
+    Err(if name.as_str().len() > MAX_APP_NAME {
+        format!("NAME: expected at most {MAX_APP_NAME} characters")
     } else if spec.command.first().is_none_or(String::is_empty) {
         "COMMAND: expected a program and its arguments".to_owned()
     } else if spec.command.iter().chain(&spec.dir).chain(&spec.env.0).any(|text| text.contains('\0')) {
@@ -113,8 +112,8 @@ fn check(name: &ServiceName, spec: &Spec) -> Result<(), String> {
         "ENV: expected each variable as NAME=VALUE".to_owned()
     } else if !spec.health.iter().all(is_path) {
         "HEALTH: expected a path such as /health".to_owned()
-    } else if spec.input.as_ref().is_some_and(|set| !set.starts_with(OF_SERVICE) || ServiceName::new(set).is_none()) {
-        format!("INPUT: expected the name of a set that begins with {OF_SERVICE}")
+    } else if spec.input.as_ref().is_some_and(|set| !set.starts_with(OF_APP) || ServiceName::new(set).is_none()) {
+        format!("INPUT: expected the name of a set that begins with {OF_APP}")
     } else if size > MAX_SPEC_BYTES {
         format!("the command and its environment have {size} bytes; expected at most {MAX_SPEC_BYTES}")
     } else {
@@ -126,13 +125,13 @@ fn check(name: &ServiceName, spec: &Spec) -> Result<(), String> {
 type Field<'a> = (&'a str, Option<String>);
 
 /// A line for each difference between two records. It does not show the values of variables.
-pub(crate) fn differences(old: Option<&ServiceRecord>, new: &ServiceRecord) -> Vec<String> {
-    let fields = |ServiceRecord { copies, current: Revision { spec, .. }, .. }: &ServiceRecord| {
+pub(crate) fn differences(old: Option<&AppRecord>, new: &AppRecord) -> Vec<String> {
+    let fields = |AppRecord { copies, current: Revision { spec, .. }, .. }: &AppRecord| {
         [
             ("copies", Some(copies.to_string())),
             ("command", Some(format!("{:?}", spec.command))),
             ("dir", spec.dir.clone()),
-            ("input", spec.input.as_ref().map(|set| format!("content {:.8}", set.trim_start_matches(OF_SERVICE)))),
+            ("input", spec.input.as_ref().map(|set| format!("content {:.8}", set.trim_start_matches(OF_APP)))),
             ("health", spec.health.clone()),
             ("start-within", Some(format!("{:?}", spec.start_within))),
             ("lease", Some(format!("{:?}", spec.lease))),

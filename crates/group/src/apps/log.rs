@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_wire::fleet::LogLine;
+use mutirao_wire::apps::LogLine;
 use mutirao_wire::{ServiceName, literal};
 
 /// The bytes of lines in the report of a worker. The rest of the message is for its instances.
@@ -22,7 +22,7 @@ const STREAMS: usize = 256;
 /// Lines with positions from 1.
 #[derive(Debug, Default)]
 pub(super) struct Log {
-    /// By service, session and index. None is empty.
+    /// By app, session and index. None is empty.
     streams: SortedMap<(ServiceName, u64, u32), Stream>,
     bytes: usize,
     /// The position of the newest line.
@@ -106,7 +106,7 @@ impl Log {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_wire::fleet::Stored;
+    use mutirao_wire::apps::Stored;
 
     use super::*;
 

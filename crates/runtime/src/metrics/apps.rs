@@ -1,4 +1,4 @@
-//! The metrics of the services that the group keeps running.
+//! The metrics of the apps that the group keeps running.
 
 use mutirao_core::CoreView;
 
@@ -14,13 +14,13 @@ const METRICS: [(&str, &str); 5] = [
 ];
 
 pub(super) fn add_to(page: &mut Page, node: CoreView<'_>) {
-    let Some(group) = node.group_of_services() else { return };
+    let Some(group) = node.group_of_apps() else { return };
     let mut metrics = METRICS.map(|_| Vec::new());
-    for (name, record) in &group.services().records {
+    for (name, record) in &group.apps().records {
         let tally = group.tally(name);
         let values = [
             Gauge(record.copies.into()),
-            Gauge(group.services().ready(name).len() as u64),
+            Gauge(group.apps().ready(name).len() as u64),
             Counter(tally.restarts),
             Counter(tally.moves),
             Counter(tally.rollbacks),
@@ -29,8 +29,8 @@ pub(super) fn add_to(page: &mut Page, node: CoreView<'_>) {
     }
     for ((name, help), samples) in METRICS.into_iter().zip(metrics) {
         let metric = page.metric(name, help);
-        for (service, value) in samples {
-            metric.add(&[("service", service.as_str())], value);
+        for (app, value) in samples {
+            metric.add(&[("service", app.as_str())], value);
         }
     }
 }

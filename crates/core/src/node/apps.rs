@@ -1,27 +1,27 @@
-//! Connects the services with the node: a master passes requests and reports to its group, and a worker keeps its
+//! Connects the apps with the node: a master passes requests and reports to its group, and a worker keeps its
 //! instances.
 //!
-//! A worker reports only to a master that has asked for that. So workers of a group without services send nothing, and
+//! A worker reports only to a master that has asked for that. So workers of a group without apps send nothing, and
 //! older masters get no message that they do not know. Only a worker that still has instances reports to its own master
-//! unasked, because their service may have been stopped while the worker was cut off.
+//! unasked, because their app may have been stopped while the worker was cut off.
 
 use mutirao_farm::worker::Worker;
-use mutirao_group::fleet::{Keeper, is_report};
+use mutirao_group::apps::{Keeper, is_report};
 use mutirao_machine::LinkId;
-use mutirao_wire::fleet::{FleetChange, FleetOrders};
+use mutirao_wire::apps::{AppChange, AppOrders};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, literal};
 
 use super::subjects::{Agreement, Work};
 
 impl Agreement<'_> {
-    /// Passes a request about services to the group, with what only this master knows about its sender.
-    pub(super) fn fleet_request(&mut self, link: LinkId, id: Option<RequestId>, mut body: Body, now: Time) {
+    /// Passes a request about apps to the group, with what only this master knows about its sender.
+    pub(super) fn app_request(&mut self, link: LinkId, id: Option<RequestId>, mut body: Body, now: Time) {
         let is_member = self.group.as_ref().is_some_and(|group| group.proved_on(link).is_some());
         let is_open = self.own.config.is_open() && !self.own.protected;
         match &mut body {
             Body::FleetChange(change) => {
-                if let FleetChange::Run(it) | FleetChange::Update(it) | FleetChange::Apply(it) = &mut **change {
+                if let AppChange::Run(it) | AppChange::Update(it) | AppChange::Apply(it) = &mut **change {
                     it.open |= is_open;
                 }
             }
@@ -35,7 +35,7 @@ impl Agreement<'_> {
                 said.open |= !self.own.protected && self.group.as_ref().is_some_and(|group| group.has_far_member());
                 let elsewhere = self.group.as_ref().map(|group| group.majority_elsewhere(now)).unwrap_or_default();
                 if !elsewhere.is_empty() && !said.instances.is_empty() {
-                    let advice = literal!(FleetOrders { elsewhere, ..FleetOrders::default() });
+                    let advice = literal!(AppOrders { elsewhere, ..AppOrders::default() });
                     self.comm.send(link, Message::plain(Body::FleetOrders(Box::new(advice))));
                 }
             }

@@ -1,11 +1,11 @@
-//! The inputs of a service: packs them into one archive, and uploads that to the masters of a group.
+//! The inputs of an app: packs them into one archive, and uploads that to the masters of a group.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use mutirao_runtime::files::tree::Parcel;
-use mutirao_wire::files::{OF_SERVICE, archive_name};
+use mutirao_wire::files::{OF_APP, archive_name};
 use mutirao_wire::{Address, Body, MembersAnswer, Status};
 use ring::digest::{Context, SHA256};
 
@@ -38,11 +38,11 @@ impl Archive {
             file.write_all(&buffer[..count])?;
         }
         let digits: String = hash.finish().as_ref().iter().take(20).map(|byte| format!("{byte:02x}")).collect();
-        Ok(Archive { set: format!("{OF_SERVICE}{digits}"), file })
+        Ok(Archive { set: format!("{OF_APP}{digits}"), file })
     }
 
     /// Uploads it to this master, which must succeed, and to the other members of its group. Keep the result until the
-    /// service is stored.
+    /// app is stored.
     pub fn send(&self, master: &mut Connection) -> io::Result<Vec<Hold>> {
         // A master that has just started has no group yet.
         let group = question::<MembersAnswer>(master, Body::MembersQuestion, AGREEMENT).map(|(_, group)| group);
