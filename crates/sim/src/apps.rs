@@ -284,7 +284,7 @@ impl Oracle for Apps {
         let disks = see.machines.iter().map(|it| it.disk.failing_until.max(it.disk.slow.0)).max().unwrap_or_default();
         let served = self.served.values().filter(|(_, last)| see.now <= *last + lease(see.plan) / 4);
         let able = served.map(|(since, _)| *since).min().unwrap_or(Time::FAR).max(disks).max(self.upset.2);
-        // A worker that has just failed may still get a seat for four reports. The leader's clock may be slow by a tenth.
+        // A worker that has just failed may still get a lease for four reports. The leader's clock may be slow by a tenth.
         let detection = (lease(see.plan) + (lease(see.plan) / 2).min(Duration::from_secs(2))) * 10 / 9;
         let limit = detection + START_UP + see.plan.interval;
         if let Some((index, _)) = self.present.range(..COPIES).find(|(_, last)| see.now.since(able.max(**last)) > limit)

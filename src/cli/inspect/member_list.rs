@@ -205,19 +205,19 @@ fn masters(parts: &[Part<View>], absent_ones: bool) -> Vec<Member> {
             None => all.push(member),
         }
     }
-    for (seat, part) in parts[0].answer.group.iter().flat_map(members::parts) {
-        match all.iter_mut().find(|known| known.server_id == seat.server_id.as_str()) {
+    for (member, part) in parts[0].answer.group.iter().flat_map(members::parts) {
+        match all.iter_mut().find(|known| known.server_id == member.server_id.as_str()) {
             Some(known) => known.part = Some(part),
             None if absent_ones => {
-                let address = Some(seat.address.to_string());
+                let address = Some(member.address.to_string());
                 all.retain(|known| !known.server_id.is_empty() || known.address != address);
                 all.push(Member {
-                    name: seat.name.clone(),
-                    server_id: seat.server_id.to_string(),
+                    name: member.name.clone(),
+                    server_id: member.server_id.to_string(),
                     role: "master",
                     part: Some(part),
                     address,
-                    status: seat.status.as_str(),
+                    status: member.status.as_str(),
                     ..Member::default()
                 });
             }

@@ -153,10 +153,10 @@ impl Operator<'_> {
         let borrower = self.loans.iter().flat_map(|loans| loans.lent()).find(|(id, _)| *id == worker);
         // After a restart, this master learns which jobs a worker runs only when that has reconnected.
         let may_resume = now < self.maintenance.workers_back_by;
-        let seats = self.group.as_ref().map_or(0, |group| group.seats_of(worker)) as u64;
+        let instances = self.group.as_ref().map_or(0, |group| group.instances_of(worker)) as u64;
         let waits = match (self.farm.runs_of(worker), borrower) {
             (Some(runs @ 1..), _) => format!("waits for {}", counted_as(runs as u64, "running job")),
-            _ if seats > 0 => format!("waits for {} to move to another worker", counted_as(seats, "instance")),
+            _ if instances > 0 => format!("waits for {} to move to another worker", counted_as(instances, "instance")),
             (_, Some((_, borrower))) => {
                 format!("is still lent to {}", self.registry.name_of(borrower).unwrap_or(borrower.as_str()))
             }

@@ -194,7 +194,7 @@ impl<'a> CoreView<'a> {
 
     /// The state of this member. `None` if it belongs to no group.
     pub fn group_view(self) -> Option<GroupView> {
-        self.node().group.as_ref()?.view_of_seat()
+        self.node().group.as_ref()?.view_as_member()
     }
 
     /// The ledger as text, in the form of a snapshot. `None` if this node belongs to no group.

@@ -12,9 +12,9 @@ use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
 use mutirao_wire::{MAX_QUOTE, ServerId, ServiceName, quote};
 
-use crate::ledger::{Ledger, Seat};
+use crate::ledger::{Instance, Ledger};
 
-/// The time between two looks at the seats.
+/// The time between two looks at the instances.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// This many crashes of an app are told at once, and then one in each pause. All are counted.
@@ -36,8 +36,8 @@ pub struct Tally {
 struct Watched {
     tally: Tally,
     revision: u64,
-    /// The newest seat that each index has had, even if it has none now.
-    places: SortedMap<u32, Seat>,
+    /// The newest instance that each index has had, even if it has none now.
+    places: SortedMap<u32, Instance>,
     /// Each crash that is told adds a pause to this time.
     paused_until: Option<Time>,
     /// The crashes since the last one that was told.
@@ -73,26 +73,27 @@ impl Incidents {
         }
         self.looked = Some((ledger.index(), now + LOOK_EVERY));
         self.look_at_records(ledger, leads);
-        let mut seats: Vec<Seat> = ledger.seats().collect();
-        seats.order_by_key(|seat| seat.grant);
-        let fences: SortedSet<u64> = seats.iter().map(|seat| seat.fence).collect();
+        let mut instances: Vec<Instance> = ledger.instances().collect();
+        instances.order_by_key(|instance| instance.grant);
+        let fences: SortedSet<u64> = instances.iter().map(|instance| instance.fence).collect();
         self.restarts.retain(|fence, _| !is_new_term && fences.contains(fence));
-        let newest: SortedMap<_, _> = seats.iter().map(|seat| ((&seat.app, seat.index), seat)).collect();
-        for seat in newest.into_values() {
-            let Some(watched) = self.apps.get_mut(&seat.app) else { continue };
-            let Some(old) = watched.places.insert(seat.index, seat.clone()) else { continue };
-            // An older seat is the newest again if its replacement has failed.
-            if leads.is_none() || is_new_term || old.grant >= seat.grant || old.worker() == seat.worker() {
+        let newest: SortedMap<_, _> =
+            instances.iter().map(|instance| ((&instance.app, instance.index), instance)).collect();
+        for instance in newest.into_values() {
+            let Some(watched) = self.apps.get_mut(&instance.app) else { continue };
+            let Some(old) = watched.places.insert(instance.index, instance.clone()) else { continue };
+            // An older instance is the newest again if its replacement has failed.
+            if leads.is_none() || is_new_term || old.grant >= instance.grant || old.worker() == instance.worker() {
                 continue;
             }
             watched.tally.moves += 1;
             let why = match fences.contains(&old.fence) {
                 false => "its lease there has ended".to_owned(),
-                true if old.revision != seat.revision => format!("revision {} takes over", seat.revision),
+                true if old.revision != instance.revision => format!("revision {} takes over", instance.revision),
                 true => "the instance there is replaced".to_owned(),
             };
-            let text = format!("moves from {} to {}: {why}", self.name_of(&old), self.name_of(seat));
-            self.tell_of(seat, IncidentKind::Moved, &text);
+            let text = format!("moves from {} to {}: {why}", self.name_of(&old), self.name_of(instance));
+            self.tell_of(instance, IncidentKind::Moved, &text);
         }
         if is_new_term {
             self.telling = leads.map(|term| (term, ledger.index()));
@@ -126,26 +127,26 @@ impl Incidents {
             self.names.clear();
         }
         self.names.insert(said.worker.to_string(), said.name.clone());
-        let mut seats: Option<Vec<Seat>> = None;
+        let mut instances: Option<Vec<Instance>> = None;
         for report in &mut said.instances {
             let told = report.told.take();
             let counted = self.restarts.get(&report.fence).copied();
             let Some((_, began)) = self.telling.filter(|_| counted != Some(report.restarts)) else { continue };
-            let is_own = |seat: &Seat| seat.worker() == said.worker.as_str();
-            let seats = seats.get_or_insert_with(|| ledger.seats().filter(is_own).collect());
-            let Some(seat) = seats.iter().find(|seat| seat.fence == report.fence) else { continue };
+            let is_own = |instance: &Instance| instance.worker() == said.worker.as_str();
+            let instances = instances.get_or_insert_with(|| ledger.instances().filter(is_own).collect());
+            let Some(instance) = instances.iter().find(|instance| instance.fence == report.fence) else { continue };
             // An older worker does not say what earlier leaders have heard.
-            let known = counted.max(told).unwrap_or(if seat.grant > began { 0 } else { report.restarts });
+            let known = counted.max(told).unwrap_or(if instance.grant > began { 0 } else { report.restarts });
             self.restarts.insert(report.fence, report.restarts);
             if report.restarts > known {
-                self.crashed(seat, report, u64::from(report.restarts - known), now);
+                self.crashed(instance, report, u64::from(report.restarts - known), now);
             }
         }
     }
 
-    fn crashed(&mut self, seat: &Seat, report: &InstanceReport, times: u64, now: Time) {
-        let worker = self.name_of(seat);
-        let Some(watched) = self.apps.get_mut(&seat.app) else { return };
+    fn crashed(&mut self, instance: &Instance, report: &InstanceReport, times: u64, now: Time) {
+        let worker = self.name_of(instance);
+        let Some(watched) = self.apps.get_mut(&instance.app) else { return };
         watched.tally.restarts += times;
         watched.untold += times;
         let paused_until = watched.paused_until.unwrap_or(now).max(now) + CRASH_PAUSE;
@@ -161,19 +162,19 @@ impl Incidents {
         if paused_until > now + CRASH_PAUSE * (CRASHES_AT_ONCE - 1) {
             text += &format!("; further failures are told every {} minutes", CRASH_PAUSE.as_secs() / 60);
         }
-        self.tell_of(seat, IncidentKind::Crashed, &text);
+        self.tell_of(instance, IncidentKind::Crashed, &text);
     }
 
-    fn name_of(&self, seat: &Seat) -> String {
-        self.names.get(seat.worker()).cloned().unwrap_or_else(|| seat.worker().chars().take(8).collect())
+    fn name_of(&self, instance: &Instance) -> String {
+        self.names.get(instance.worker()).cloned().unwrap_or_else(|| instance.worker().chars().take(8).collect())
     }
 
     /// `text` is the rest of a sentence about the instance.
-    fn tell_of(&mut self, seat: &Seat, kind: IncidentKind, text: &str) {
-        let app = seat.app.clone();
-        let detail = format!("{app}.{} {text}", seat.index);
-        let name = Some(self.name_of(seat));
-        self.found.push(Incident { kind, seq: 0, app, worker: ServerId::new(seat.worker()), name, detail });
+    fn tell_of(&mut self, instance: &Instance, kind: IncidentKind, text: &str) {
+        let app = instance.app.clone();
+        let detail = format!("{app}.{} {text}", instance.index);
+        let name = Some(self.name_of(instance));
+        self.found.push(Incident { kind, seq: 0, app, worker: ServerId::new(instance.worker()), name, detail });
     }
 }
 

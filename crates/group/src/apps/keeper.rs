@@ -1,4 +1,4 @@
-//! The worker's side: runs the instances for which it holds seats, checks and restarts them, and reports to the leader.
+//! The worker's side: runs the instances for which it holds leases, checks and restarts them, and reports to the leader.
 //!
 //! ```text
 //!   order ──> STARTING ──> READY ── ends, or fails its checks ──> BACKOFF ── pause ──> STARTING
@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A lease counts from before the report that has renewed it. TERM comes at 70 % of it and KILL at 80 %, so the process
-//! is gone before the leader gives the seat away, even if the speeds of their clocks differ by a fifth.
+//! is gone before the leader gives the lease away, even if the speeds of their clocks differ by a fifth.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};

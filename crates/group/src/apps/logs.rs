@@ -112,7 +112,8 @@ impl Logs {
         let (lines, through) = log.after(if query.term == term { query.through } else { 0 }, 2 * BATCH);
         let more = through < log.last;
         let is_unheard = |worker: &str| self.sources.values().all(|source| source.worker.as_str() != worker);
-        let lacks_worker = || ledger.seats().any(|seat| seat.app == query.name && is_unheard(seat.worker()));
+        let lacks_worker =
+            || ledger.instances().any(|instance| instance.app == query.name && is_unheard(instance.worker()));
         let collecting = !more && (self.collects_until.is_some_and(|until| now < until) || lacks_worker());
         literal!(AppLines { term, through, more, collecting, lines })
     }

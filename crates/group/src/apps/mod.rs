@@ -1,21 +1,21 @@
 //! Apps that the group keeps running on its workers.
 //!
 //! ```text
-//!   client ── RUN, UPDATE, SCALE, STOP ──> leader: `changes` ──> ledger: records, seats, ready instances
+//!   client ── RUN, UPDATE, SCALE, STOP ──> leader: `changes` ──> ledger: records, leases, ready instances
 //!                                                                   │  ^
-//!   worker: `Keeper` ── report ──> its master ──> leader: `Scheduler` ──┘ grants and releases seats
+//!   worker: `Keeper` ── report ──> its master ──> leader: `Scheduler` ──┘ grants and releases leases
 //!      │  ^        <── orders: the renewed leases ──┘
 //!      v  │
 //!   guard, process
 //! ```
 //!
-//! An instance runs only while its worker holds a lease for it, a *seat*. The leader renews the seats of a worker at each
-//! of its reports. A worker whose renewals fail stops its instances before their seats expire, and a guard process sees
+//! An instance runs only while its worker holds a lease for it. The leader renews the leases of a worker at each
+//! of its reports. A worker whose renewals fail stops its instances before their leases expire, and a guard process sees
 //! to that even if the worker hangs. Everything that the scheduler knows besides the ledger comes again with the next
 //! reports, so a new leader restarts nothing.
 //!
-//! An instance of an app with `KEEP_RUNNING` needs its seat only to start. It runs until its worker gets orders that do
-//! not name it, and the leader takes its seat away only when a replacement is steady.
+//! An instance of an app with `KEEP_RUNNING` needs its lease only to start. It runs until its worker gets orders that do
+//! not name it, and the leader takes its lease away only when a replacement is steady.
 
 pub(crate) mod changes;
 mod incidents;
@@ -23,9 +23,9 @@ mod keeper;
 mod log;
 mod logs;
 mod placement;
+mod planner;
 mod reporter;
 mod scheduler;
-mod seats;
 #[cfg(test)]
 mod tests;
 mod views;

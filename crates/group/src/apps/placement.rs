@@ -1,4 +1,4 @@
-//! Chooses the worker for an instance. It knows the workers' last reports and the seats of one plan, and stores nothing.
+//! Chooses the worker for an instance. It knows the workers' last reports and the leases of one plan, and stores nothing.
 //!
 //! Among the workers that can take an instance, the best is on the machine with the fewest instances of that app.
 //! Then it counts those on the worker itself, and last those of all apps.
@@ -9,7 +9,7 @@ use mutirao_wire::apps::Spec;
 use mutirao_wire::time::Time;
 
 use super::reporter::{MachineKey, Reporter};
-use crate::ledger::{Apps, Seat};
+use crate::ledger::{Apps, Instance};
 
 /// The most instances on a worker. It keeps messages within a line.
 const MAX_ON_WORKER: usize = 64;
@@ -39,7 +39,7 @@ pub(super) struct Offer<'a> {
     pub(super) obstacle: Option<&'static str>,
 }
 
-/// A seat, or one that the current plan grants.
+/// An instance that has a lease, or gets one in the current plan.
 struct Placed<'a> {
     app: &'a ServiceName,
     spec: &'a Spec,
@@ -48,7 +48,7 @@ struct Placed<'a> {
 
 pub(super) struct Placement<'a> {
     workers: &'a SortedMap<String, Reporter>,
-    /// By the holder of the seats.
+    /// By the holder of the leases.
     placed: SortedMap<&'a str, Vec<Placed<'a>>>,
     now: Time,
 }
@@ -57,22 +57,22 @@ impl<'a> Placement<'a> {
     pub(super) fn new(
         workers: &'a SortedMap<String, Reporter>,
         apps: &'a Apps,
-        seats: &'a [Seat],
+        instances: &'a [Instance],
         now: Time,
     ) -> Placement<'a> {
         let mut placed = SortedMap::<_, Vec<_>>::new();
-        for seat in seats {
+        for instance in instances {
             // A revision that was rolled back is not stored any more. It most likely took what the current one takes.
-            let current = || apps.records.get(&seat.app).map(|record| &record.current.spec);
-            if let Some(spec) = apps.spec_of(seat).or_else(current) {
-                let entry = Placed { app: &seat.app, spec, fence: Some(seat.fence) };
-                placed.entry(seat.holder.as_str()).or_default().push(entry);
+            let current = || apps.records.get(&instance.app).map(|record| &record.current.spec);
+            if let Some(spec) = apps.spec_of(instance).or_else(current) {
+                let entry = Placed { app: &instance.app, spec, fence: Some(instance.fence) };
+                placed.entry(instance.holder.as_str()).or_default().push(entry);
             }
         }
         Placement { workers, placed, now }
     }
 
-    /// Notes a seat that the current plan grants.
+    /// Notes a lease that the current plan grants.
     pub(super) fn add(&mut self, holder: &'a str, Wish { app, spec, .. }: Wish<'a>) {
         self.placed.entry(holder).or_default().push(Placed { app, spec, fence: None });
     }

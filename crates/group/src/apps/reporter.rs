@@ -55,7 +55,7 @@ impl Reporter {
     }
 }
 
-/// The holder of the seats of one start of a worker.
+/// The holder of the leases of one start of a worker.
 pub(super) fn holder(session: u64, said: &AppSync) -> String {
     format!("{session}/{}", said.worker)
 }

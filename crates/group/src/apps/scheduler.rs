@@ -1,6 +1,6 @@
-//! The leader's side: keeps the reports of workers, renews their seats, and makes a plan ten times a second.
+//! The leader's side: keeps the reports of workers, renews their leases, and makes a plan ten times a second.
 //!
-//! A plan moves the record of each app on, lets [`super::seats`] grant and retire its seats, and updates its list of
+//! A plan moves the record of each app on, lets [`super::planner`] start and retire its instances, and updates its list of
 //! ready instances. When a new revision fails, the record goes back to its fallback, so the same rules undo the update.
 
 use std::time::Duration;
@@ -12,9 +12,9 @@ use mutirao_wire::{Command, MAX_QUOTE, ServiceName, literal, quote};
 
 use super::UNLISTED;
 use super::placement::Placement;
+use super::planner::{Decision, Planner};
 use super::reporter::{Reporter, holder};
-use super::seats::{Decision, Planner};
-use crate::ledger::{Apps, Ledger, Seat};
+use crate::ledger::{Apps, Instance, Ledger};
 
 /// The time between two plans, and the longest time between two reports of a worker.
 const PLAN_EVERY: Duration = Duration::from_millis(100);
@@ -26,7 +26,7 @@ const SPREAD_EVERY: Duration = Duration::from_secs(1);
 /// A worker that has missed this many reports or answers gets no new instances.
 const MISSED_REPORTS: u32 = 4;
 
-/// A silent worker without seats is forgotten after this time.
+/// A silent worker without leases is forgotten after this time.
 const FORGET: Duration = Duration::from_secs(60);
 
 /// How long an instance must be ready before it replaces another.
@@ -44,7 +44,7 @@ const SPECS_AT_ONCE: usize = 4;
 /// What a leader knows besides the ledger. Instances are known by their fencing numbers.
 #[derive(Debug, Default)]
 pub(crate) struct Scheduler {
-    /// The workers, by the holder of their seats.
+    /// The workers, by the holder of their leases.
     pub(super) workers: SortedMap<String, Reporter>,
     /// When each retiring instance is told to stop. [`Time::FAR`] while it is on the ready list.
     pub(super) retiring: SortedMap<u64, Time>,
@@ -66,12 +66,12 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    /// Handles the report of a worker. `renew` renews a seat, and says whether that was possible.
+    /// Handles the report of a worker. `renew` renews a lease, and says whether that was possible.
     pub(crate) fn report(
         &mut self,
         said: AppSync,
         ledger: &Ledger,
-        mut renew: impl FnMut(&Seat) -> bool,
+        mut renew: impl FnMut(&Instance) -> bool,
         now: Time,
     ) -> AppOrders {
         let apps = ledger.apps();
@@ -79,22 +79,22 @@ impl Scheduler {
             return AppOrders::default();
         };
         let holder = holder(said.session, &said);
-        let seats: Vec<Seat> = ledger.seats().filter(|seat| seat.holder == holder).collect();
-        let next = (seats.iter().map(|seat| seat.ttl).fold(shortest, Duration::min) / 8).min(REPORT_EVERY);
-        // Reports may arrive although no answer does. Such a worker must not keep seats that it has never heard of.
+        let instances: Vec<Instance> = ledger.instances().filter(|instance| instance.holder == holder).collect();
+        let next = (instances.iter().map(|instance| instance.ttl).fold(shortest, Duration::min) / 8).min(REPORT_EVERY);
+        // Reports may arrive although no answer does. Such a worker must not keep leases that it has never heard of.
         let silent_at = said.answered.map_or(now, |ago| now + (next * MISSED_REPORTS).saturating_sub(ago));
         let (mut orders, mut specs) = (Vec::new(), 0);
-        for seat in seats {
-            let is_new = said.instances.iter().all(|instance| instance.fence != seat.fence);
-            if (is_new && silent_at <= now) || !renew(&seat) {
+        for instance in instances {
+            let is_new = said.instances.iter().all(|report| report.fence != instance.fence);
+            if (is_new && silent_at <= now) || !renew(&instance) {
                 continue;
             }
-            self.lapsed.remove(&seat.fence);
-            let spec = apps.spec_of(&seat);
-            let stop = self.retiring.get(&seat.fence).is_some_and(|at| *at <= now) || (is_new && spec.is_none());
+            self.lapsed.remove(&instance.fence);
+            let spec = apps.spec_of(&instance);
+            let stop = self.retiring.get(&instance.fence).is_some_and(|at| *at <= now) || (is_new && spec.is_none());
             let spec = spec.filter(|_| is_new && !stop && specs < SPECS_AT_ONCE).cloned();
             specs += usize::from(spec.is_some());
-            let Seat { app: name, index, revision, fence, ttl: lease, .. } = seat;
+            let Instance { app: name, index, revision, fence, ttl: lease, .. } = instance;
             orders.push(literal!(Order { name, index, revision, fence, lease, stop, spec, ticket: None }));
         }
         self.places_from.get_or_insert(now + next + PLAN_EVERY);
@@ -112,12 +112,12 @@ impl Scheduler {
         self.workers.insert(holder, Reporter { said, arrived, heard: now, silent_at, failed });
     }
 
-    /// A lease has run out. Returns true if it must be extended, because it is the seat of an instance that keeps
-    /// running. That one loses its seat only to a replacement.
+    /// A lease has run out. Returns true if it must be extended, because it is that of an instance that keeps
+    /// running. That one loses its lease only to a replacement.
     pub(crate) fn keeps(&mut self, lease: &str, ledger: &Ledger) -> bool {
-        let is_kept = |seat: &Seat| ledger.apps().spec_of(seat).is_some_and(|spec| spec.keep_running);
-        let kept = ledger.seat(lease).filter(is_kept);
-        self.lapsed.extend(kept.iter().map(|seat| seat.fence));
+        let is_kept = |instance: &Instance| ledger.apps().spec_of(instance).is_some_and(|spec| spec.keep_running);
+        let kept = ledger.instance(lease).filter(is_kept);
+        self.lapsed.extend(kept.iter().map(|instance| instance.fence));
         kept.is_some()
     }
 
@@ -132,9 +132,9 @@ impl Scheduler {
         if !is_current || ledger.index() < self.proposed {
             return Vec::new();
         }
-        let seats: Vec<Seat> = ledger.seats().collect();
-        self.forget(apps, &seats, now);
-        let mut commands = self.plan_restarts(&seats, now);
+        let instances: Vec<Instance> = ledger.instances().collect();
+        self.forget(apps, &instances, now);
+        let mut commands = self.plan_restarts(&instances, now);
         if !commands.is_empty() {
             return commands;
         }
@@ -142,8 +142,8 @@ impl Scheduler {
         if spreads {
             self.spreads_at = now + SPREAD_EVERY;
         }
-        let of = |name: &ServiceName| seats.iter().filter(|seat| seat.app == *name).collect::<Vec<_>>();
-        let mut placement = Placement::new(&self.workers, apps, &seats, now);
+        let of = |name: &ServiceName| instances.iter().filter(|instance| instance.app == *name).collect::<Vec<_>>();
+        let mut placement = Placement::new(&self.workers, apps, &instances, now);
         let mut decisions = Vec::new();
         let mut unchanged = Vec::new();
         for (name, record) in &apps.records {
@@ -163,19 +163,21 @@ impl Scheduler {
         commands
     }
 
-    /// Forgets what concerns seats, apps and workers that are gone.
-    fn forget(&mut self, apps: &Apps, seats: &[Seat], now: Time) {
-        let exists = |fence: &u64| seats.iter().any(|seat| seat.fence == *fence);
+    /// Forgets what concerns leases, apps and workers that are gone.
+    fn forget(&mut self, apps: &Apps, instances: &[Instance], now: Time) {
+        let exists = |fence: &u64| instances.iter().any(|instance| instance.fence == *fence);
         self.retiring.retain(|fence, _| exists(fence));
         self.lapsed.retain(exists);
         self.moving.retain(exists);
         self.bound_for.retain(|(name, index), _| apps.records.get(name).is_some_and(|it| *index < it.copies));
-        self.workers.retain(|holder, it| now < it.heard + FORGET || seats.iter().any(|seat| seat.holder == *holder));
+        self.workers.retain(|holder, it| {
+            now < it.heard + FORGET || instances.iter().any(|instance| instance.holder == *holder)
+        });
         self.workers.values_mut().for_each(|it| it.failed.retain(|name, _| apps.records.contains_key(name)));
     }
 
-    /// Releases the seats of earlier starts of workers, and keeps their indexes for the present start.
-    fn plan_restarts(&mut self, seats: &[Seat], now: Time) -> Vec<Command> {
+    /// Releases the leases of earlier starts of workers, and keeps their indexes for the present start.
+    fn plan_restarts(&mut self, instances: &[Instance], now: Time) -> Vec<Command> {
         let mut heirs = SortedMap::new();
         for (heir, worker) in self.workers.iter() {
             let ended = worker.said.follows.iter().filter(|session| **session != worker.said.session);
@@ -183,13 +185,13 @@ impl Scheduler {
         }
         self.workers.retain(|holder, _| !heirs.contains_key(holder));
         let mut commands = Vec::new();
-        for seat in seats {
-            let Some((heir, arrived)) = heirs.get(&seat.holder) else { continue };
+        for instance in instances {
+            let Some((heir, arrived)) = heirs.get(&instance.holder) else { continue };
             // This takes it off the ready list at once.
-            self.retiring.entry(seat.fence).or_insert(Time::ZERO);
+            self.retiring.entry(instance.fence).or_insert(Time::ZERO);
             if *arrived + ORPHANS_END <= now {
-                self.bound_for.insert((seat.app.clone(), seat.index), heir.clone());
-                commands.push(seat.release());
+                self.bound_for.insert((instance.app.clone(), instance.index), heir.clone());
+                commands.push(instance.release());
             }
         }
         commands
@@ -204,61 +206,72 @@ impl Scheduler {
             Decision::Move(fence, false) => _ = self.moving.remove(&fence),
             Decision::Bind(index, Some(holder)) => _ = self.bound_for.insert(index, holder),
             Decision::Bind(index, None) => _ = self.bound_for.remove(&index),
-            Decision::Shun(seat) => _ = self.workers.get_mut(&seat.holder)?.failed.insert(seat.app, seat.revision),
+            Decision::Shun(instance) => {
+                _ = self.workers.get_mut(&instance.holder)?.failed.insert(instance.app, instance.revision)
+            }
         }
         None
     }
 
-    /// What the worker of a seat has last said about its instance.
-    pub(super) fn report_of(&self, seat: &Seat) -> Option<&InstanceReport> {
-        self.workers.get(&seat.holder)?.said.instances.iter().find(|instance| instance.fence == seat.fence)
+    /// What its worker has last said about an instance.
+    pub(super) fn report_of(&self, instance: &Instance) -> Option<&InstanceReport> {
+        self.workers.get(&instance.holder)?.said.instances.iter().find(|report| report.fence == instance.fence)
     }
 
-    pub(super) fn is_steady(&self, seat: &Seat) -> bool {
+    pub(super) fn is_steady(&self, instance: &Instance) -> bool {
         let is_steady = |report: &InstanceReport| report.state == InstanceState::Ready && report.age >= STEADY;
-        self.report_of(seat).is_some_and(is_steady) && !self.lapsed.contains(&seat.fence)
+        self.report_of(instance).is_some_and(is_steady) && !self.lapsed.contains(&instance.fence)
     }
 
     /// The record after the end of an update, its failure, or the end of the last instance of a stopped app.
     fn next_record(
         &self,
         record: &AppRecord,
-        seats: &[&Seat],
+        instances: &[&Instance],
         fits_nowhere: impl Fn(u32) -> bool,
     ) -> Option<Option<AppRecord>> {
         if record.stopped {
-            return seats.is_empty().then_some(None);
+            return instances.is_empty().then_some(None);
         }
         let fallback = record.fallback.as_ref()?;
-        let new = || seats.iter().filter(|seat| seat.revision == record.current.number);
-        let failed = new().find_map(|seat| Some((seat, self.report_of(seat).filter(|report| report.restarts > 0)?)));
-        if let Some((seat, report)) = failed {
+        let new = || instances.iter().filter(|instance| instance.revision == record.current.number);
+        let failed =
+            new().find_map(|instance| Some((instance, self.report_of(instance).filter(|report| report.restarts > 0)?)));
+        if let Some((instance, report)) = failed {
             let why = quote(report.reason.as_deref().unwrap_or("it has failed"), MAX_QUOTE);
-            let note = format!("revision {} was rolled back: instance {}: {why}", seat.revision, seat.index);
+            let note = format!("revision {} was rolled back: instance {}: {why}", instance.revision, instance.index);
             let current = fallback.clone();
             return Some(Some(literal!(AppRecord { current, fallback: None, note: Some(note), ..record.clone() })));
         }
-        let is_replaced = |index| new().any(|seat| seat.index == index && self.is_steady(seat));
+        let is_replaced = |index| new().any(|instance| instance.index == index && self.is_steady(instance));
         // An index for which there is no worker does not hold up an update that has proved itself elsewhere.
         let is_done = (0..record.copies).all(|index| is_replaced(index) || (new().count() > 0 && fits_nowhere(index)));
         is_done.then(|| Some(literal!(AppRecord { fallback: None, ..record.clone() })))
     }
 
     /// Keeps the ready list of one app up to date, and times the stop of instances that have left it.
-    fn plan_ready(&mut self, name: &ServiceName, listed: &[Endpoint], seats: &[&Seat], now: Time) -> Option<Command> {
+    fn plan_ready(
+        &mut self,
+        name: &ServiceName,
+        listed: &[Endpoint],
+        instances: &[&Instance],
+        now: Time,
+    ) -> Option<Command> {
         let mut ready = Vec::new();
-        for seat in seats {
-            let entry = listed.iter().find(|endpoint| endpoint.fence == seat.fence);
-            if let Some(stop_at) = self.retiring.get_mut(&seat.fence) {
+        for instance in instances {
+            let entry = listed.iter().find(|endpoint| endpoint.fence == instance.fence);
+            if let Some(stop_at) = self.retiring.get_mut(&instance.fence) {
                 if entry.is_some() || *stop_at == Time::FAR {
                     *stop_at = if entry.is_some() { Time::FAR } else { now + UNLISTED };
                 }
                 continue;
             }
-            ready.extend(match self.report_of(seat) {
+            ready.extend(match self.report_of(instance) {
                 None => entry.cloned(),
                 Some(report) if report.state != InstanceState::Ready => None,
-                Some(report) => report.address.clone().map(|address| literal!(Endpoint { fence: seat.fence, address })),
+                Some(report) => {
+                    report.address.clone().map(|address| literal!(Endpoint { fence: instance.fence, address }))
+                }
             });
         }
         (ready != listed).then(|| Apps::set_ready(name, ready))

@@ -7,39 +7,41 @@ use mutirao_wire::{ServiceName, literal};
 
 use super::placement::{Placement, Wish};
 use super::scheduler::Scheduler;
-use crate::ledger::{Ledger, Seat};
+use crate::ledger::{Instance, Ledger};
 
 /// The most instances that are shown of an app, so that it fits into a line.
 const SHOWN: usize = 128;
 
 impl Scheduler {
     pub(crate) fn view(&self, query: &AppsQuery, ledger: &Ledger, now: Time) -> AppsAnswer {
-        let seats: Vec<Seat> = ledger.seats().collect();
-        let placement = Placement::new(&self.workers, ledger.apps(), &seats, now);
+        let instances: Vec<Instance> = ledger.instances().collect();
+        let placement = Placement::new(&self.workers, ledger.apps(), &instances, now);
         let is_asked = |name: &ServiceName| query.name.iter().all(|it| it == name) && Some(name) > query.after.as_ref();
         let view = |(name, record): (&ServiceName, &AppRecord)| {
-            let seats = || seats.iter().filter(|seat| seat.app == *name);
-            let mut instances: Vec<InstanceView> = seats().map(|seat| self.seated(seat, record, now)).collect();
+            let instances = || instances.iter().filter(|instance| instance.app == *name);
+            let mut views: Vec<InstanceView> =
+                instances().map(|instance| self.instance_view(instance, record, now)).collect();
             let (copies, revision, updating) = (record.copies, record.current.number, record.fallback.is_some());
-            let obstacle = |old: Option<&Seat>| {
-                let replaces = old.map(|seat| seat.fence);
+            let obstacle = |old: Option<&Instance>| {
+                let replaces = old.map(|instance| instance.fence);
                 placement.obstacle(Wish { app: name, spec: &record.current.spec, replaces, stops_first: true })
             };
-            for index in (0..copies).filter(|index| !seats().any(|it| it.index == *index && it.revision == revision)) {
-                let old = seats().find(|seat| seat.index == index);
+            for index in
+                (0..copies).filter(|index| !instances().any(|it| it.index == *index && it.revision == revision))
+            {
+                let old = instances().find(|instance| instance.index == index);
                 let report = literal!(InstanceReport { reason: obstacle(old), ..InstanceReport::default() });
                 // An update that only waits for its turn needs no line of its own.
                 if old.is_some() && report.reason.is_none() {
                     continue;
                 }
-                instances.push(literal!(InstanceView { index, revision, worker: None, report }));
+                views.push(literal!(InstanceView { index, revision, worker: None, report }));
             }
-            instances.order_by_key(|instance| (instance.index, instance.report.fence));
+            views.order_by_key(|view| (view.index, view.report.fence));
             let is_good = |it: &InstanceView| it.report.state == InstanceState::Ready && it.revision == revision;
-            let counts = [instances.len(), ledger.apps().ready(name).len()];
-            let settled =
-                !record.stopped && !updating && counts == [copies as usize; 2] && instances.iter().all(is_good);
-            instances.truncate(SHOWN);
+            let counts = [views.len(), ledger.apps().ready(name).len()];
+            let settled = !record.stopped && !updating && counts == [copies as usize; 2] && views.iter().all(is_good);
+            views.truncate(SHOWN);
             literal!(AppView {
                 name: name.clone(),
                 copies,
@@ -47,22 +49,22 @@ impl Scheduler {
                 updating,
                 settled,
                 note: record.note.clone(),
-                warning: self.warning(&seats().collect::<Vec<_>>()).filter(|_| copies > 1),
-                instances,
+                warning: self.warning(&instances().collect::<Vec<_>>()).filter(|_| copies > 1),
+                instances: views,
             })
         };
         let records = ledger.apps().records.iter().filter(|(name, _)| is_asked(name));
         literal!(AppsAnswer { services: records.map(view).collect(), more: false })
     }
 
-    fn seated(&self, seat: &Seat, record: &AppRecord, now: Time) -> InstanceView {
-        let (worker, said) = (self.workers.get(&seat.holder), self.report_of(seat).cloned());
+    fn instance_view(&self, instance: &Instance, record: &AppRecord, now: Time) -> InstanceView {
+        let (worker, said) = (self.workers.get(&instance.holder), self.report_of(instance).cloned());
         let mut report =
             said.unwrap_or(literal!(InstanceReport { state: InstanceState::Starting, ..InstanceReport::default() }));
-        report.fence = seat.fence;
-        let moves = match self.lapsed.contains(&seat.fence) {
+        report.fence = instance.fence;
+        let moves = match self.lapsed.contains(&instance.fence) {
             true => "it may still run there, and is replaced as soon as another worker can take it".to_owned(),
-            false => format!("it moves after {} s of silence", Seconds(seat.ttl)),
+            false => format!("it moves after {} s of silence", Seconds(instance.ttl)),
         };
         match worker {
             None => (report.state, report.reason) = (InstanceState::Unknown, Some(format!("no report yet; {moves}"))),
@@ -70,24 +72,25 @@ impl Scheduler {
                 let reason = format!("no contact with its worker; {moves}");
                 (report.state, report.reason) = (InstanceState::Unknown, Some(reason));
             }
-            Some(_) if self.retiring.contains_key(&seat.fence) => report.state = InstanceState::Stopping,
+            Some(_) if self.retiring.contains_key(&instance.fence) => report.state = InstanceState::Stopping,
             Some(worker) => {
                 let leaves = worker.reason_to_leave(&record.current.spec);
                 let waits = leaves.map(|why| format!("it waits for another worker: this one {why}"));
                 report.reason = waits.or(report.reason);
             }
         }
-        let name = worker.map_or_else(|| seat.worker().chars().take(8).collect(), |worker| worker.said.name.clone());
-        literal!(InstanceView { index: seat.index, revision: seat.revision, worker: Some(name), report })
+        let name =
+            worker.map_or_else(|| instance.worker().chars().take(8).collect(), |worker| worker.said.name.clone());
+        literal!(InstanceView { index: instance.index, revision: instance.revision, worker: Some(name), report })
     }
 
     /// Warns if the instances of several indexes are all on one machine.
-    fn warning(&self, seats: &[&Seat]) -> Option<String> {
-        let machine = |seat: &Seat| self.workers.get(&seat.holder).map(|worker| worker.machine());
-        let first = seats.first()?;
+    fn warning(&self, instances: &[&Instance]) -> Option<String> {
+        let machine = |instance: &Instance| self.workers.get(&instance.holder).map(|worker| worker.machine());
+        let first = instances.first()?;
         let name = &self.workers.get(&first.holder)?.said.name;
-        let is_shared =
-            seats.iter().any(|it| it.index != first.index) && seats.iter().all(|it| machine(it) == machine(first));
+        let is_shared = instances.iter().any(|it| it.index != first.index)
+            && instances.iter().all(|it| machine(it) == machine(first));
         is_shared.then(|| format!("all instances are on one machine, that of {name}; if it fails, none is left"))
     }
 }

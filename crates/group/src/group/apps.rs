@@ -14,7 +14,7 @@ use super::pending::PendingRequest;
 use crate::apps::Tally;
 use crate::apps::changes::{changed, differences, not_found};
 use crate::election::Refused;
-use crate::ledger::{Apps, Seat};
+use crate::ledger::{Apps, Instance};
 
 /// The first [`mutirao_wire::LEDGER_VERSION`] that stores apps.
 const STORES_APPS: u64 = 3;
@@ -29,8 +29,8 @@ impl Group {
     }
 
     /// How many instances a worker may run, as far as this node knows.
-    pub fn seats_of(&self, worker: &ServerId) -> usize {
-        self.ledger().seats().filter(|seat| seat.worker() == worker.as_str()).count()
+    pub fn instances_of(&self, worker: &ServerId) -> usize {
+        self.ledger().instances().filter(|instance| instance.worker() == worker.as_str()).count()
     }
 
     /// What has happened to an app while this node was leader.
@@ -64,7 +64,7 @@ impl Group {
         let (ledger, scheduler) = (&active.ledger, &mut active.scheduler);
         let answer = match &pending.body {
             Body::FleetSync(said) => {
-                let renew = |seat: &Seat| active.clock.renewed(&seat.lease, seat.grant, now).is_ok();
+                let renew = |instance: &Instance| active.clock.renewed(&instance.lease, instance.grant, now).is_ok();
                 let mut said = (**said).clone();
                 let receipt = active.logs.take(&mut said, ledger, now);
                 active.incidents.heard(&mut said, ledger, now);

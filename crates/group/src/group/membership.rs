@@ -82,10 +82,10 @@ impl Group {
         let stored = election::founding(self.state_id.clone(), membership, at, ledger.text());
         // A single write, so that a crash cannot leave a member without voters or ledger.
         self.write(GroupWrite::Begin(Box::new(stored.clone())));
-        self.seated(stored, now);
+        self.become_member(stored, now);
     }
 
-    pub(super) fn seated(&mut self, stored: StoredGroup, now: Time) {
+    pub(super) fn become_member(&mut self, stored: StoredGroup, now: Time) {
         self.asked = None;
         if let Err(why) = self.resume(stored, now) {
             // The state was created here and must be valid. If it is not, the operator must know.
@@ -105,7 +105,7 @@ impl Group {
         let mut stored = StoredGroup::fresh(self.state_id.clone());
         stored.membership = Some(membership.clone());
         self.write(GroupWrite::Belong { state_id: self.state_id.clone(), membership: Some(membership) });
-        self.seated(stored, now);
+        self.become_member(stored, now);
         for member in members {
             self.watch(member.address);
         }

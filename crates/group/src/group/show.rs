@@ -14,7 +14,7 @@ use crate::ledger::describe;
 
 impl Group {
     /// The state of this member, for invariant checks. `None` without a group.
-    pub fn view_of_seat(&self) -> Option<GroupView> {
+    pub fn view_as_member(&self) -> Option<GroupView> {
         let active = self.active.as_ref()?;
         Some(GroupView {
             group_id: active.membership.group_id.clone(),

@@ -102,7 +102,7 @@ fn a_founding_is_one_write() {
     assert_eq!((begun.commit, begun.last(), begun.term), (1, 1, 1));
     let again = self::group((**begun).clone());
     assert_eq!(
-        again.view_of_seat().map(|view| view.voters.voters),
+        again.view_as_member().map(|view| view.voters.voters),
         Some(vec![RaftId(1)]),
         "a crash after this write leaves a valid group"
     );
@@ -116,16 +116,16 @@ fn a_founder_alone_yields_to_a_group_and_a_joiner_does_not() {
         write_all(&mut founder, &effects, at(ms));
     }
     look(&mut founder, view("bbbbbbbb", 3), 100);
-    assert!(founder.view_of_seat().is_none());
+    assert!(founder.view_as_member().is_none());
     // An entry that is not applied yet may have admitted a member.
     let entry = LedgerEntry { index: 2, term: 1, what: LedgerItem::Empty };
     let mut restarted = group(StoredGroup { entries: vec![entry], ..stored(1) });
     look(&mut restarted, view("bbbbbbbb", 3), 100);
-    assert_eq!(restarted.view_of_seat().map(|view| view.group_id), Some(id("aaaaaaaa")));
+    assert_eq!(restarted.view_as_member().map(|view| view.group_id), Some(id("aaaaaaaa")));
     // A joining member has a similar ledger, but others rely on it.
     let mut joiner = group(StoredGroup { snapshot: stored(1).snapshot, ..stored(2) });
     look(&mut joiner, view("bbbbbbbb", 3), 100);
-    assert_eq!(joiner.view_of_seat().map(|view| view.group_id), Some(id("aaaaaaaa")));
+    assert_eq!(joiner.view_as_member().map(|view| view.group_id), Some(id("aaaaaaaa")));
 }
 
 /// Member 2, started without peers. Its log gives it a vote if it `votes`, and ends with these uncommitted commands.
@@ -153,7 +153,7 @@ fn a_pair_is_given_up_only_by_a_master_without_peers_that_knows_that_nothing_was
         look(&mut group, View::default(), 5000);
         let reply = Reply { link: LinkId(4), id: None, turn: None };
         group.asked(reply.link, reply, Body::LeaseQuestion { local: false, after: None }, at(5000));
-        group.view_of_seat().is_some_and(|view| view.group_id == id("aaaaaaaa"))
+        group.view_as_member().is_some_and(|view| view.group_id == id("aaaaaaaa"))
     };
     assert!(!stays(second_of_two(true, vec![])));
     assert!(stays(second_of_two(false, vec![])), "the other one could commit alone");

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `mutirao.service:web` | `SET` | the [`AppRecord`] |
 //! | `mutirao.ready:web` | `SET` | the instances that get requests |
-//! | `mutirao.instance:web:0a` | `ACQUIRE` | a [`Seat`] |
+//! | `mutirao.instance:web:0a` | `ACQUIRE` | the lease of an [`Instance`] |
 //!
 //! An older master skips these `SET`s as unknown settings.
 
@@ -20,11 +20,11 @@ use super::{Refusal, contradicts};
 
 const RECORD: &str = "mutirao.service:";
 const READY: &str = "mutirao.ready:";
-const SEAT: &str = "mutirao.instance:";
+const INSTANCE: &str = "mutirao.instance:";
 
 /// Whether only the leader itself may use this name for a setting or a lease.
 pub fn is_reserved(name: &str) -> bool {
-    [RECORD, READY, SEAT].iter().any(|prefix| name.starts_with(prefix))
+    [RECORD, READY, INSTANCE].iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// The records of all apps.
@@ -71,11 +71,11 @@ impl Apps {
         !self.records.is_empty() || !self.removed.is_empty()
     }
 
-    /// How the instance of a seat is run. `None` if its revision is neither the current one nor the fallback.
-    pub(crate) fn spec_of(&self, seat: &Seat) -> Option<&Spec> {
-        let record = self.records.get(&seat.app)?;
+    /// How an instance is run. `None` if its revision is neither the current one nor the fallback.
+    pub(crate) fn spec_of(&self, instance: &Instance) -> Option<&Spec> {
+        let record = self.records.get(&instance.app)?;
         let mut revisions = [&record.current].into_iter().chain(&record.fallback);
-        revisions.find(|revision| revision.number == seat.revision).map(|revision| &revision.spec)
+        revisions.find(|revision| revision.number == instance.revision).map(|revision| &revision.spec)
     }
 
     /// The command that stores a record. `None` removes the app.
@@ -128,7 +128,7 @@ impl Apps {
 /// The lease that allows one worker to run one instance. Each index has two, so that an instance can start before the
 /// one that it replaces has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Seat {
+pub(crate) struct Instance {
     /// The name of the lease.
     pub(crate) lease: String,
     pub(crate) app: ServiceName,
@@ -143,16 +143,16 @@ pub(crate) struct Seat {
     pub(crate) ttl: Duration,
 }
 
-impl Seat {
-    /// The command that gives a worker the seat of this index that is not `taken`. The caller sets `ahead`.
+impl Instance {
+    /// The command that gives a worker the lease of this index that is not `taken`. The caller sets `ahead`.
     pub(crate) fn acquire(
         (app, index): (&ServiceName, u32),
         record: &AppRecord,
         holder: &str,
-        taken: Option<&Seat>,
+        taken: Option<&Instance>,
     ) -> Command {
-        let side = if taken.is_some_and(|seat| seat.lease.ends_with('a')) { 'b' } else { 'a' };
-        let (name, holder) = (format!("{SEAT}{app}:{index}{side}"), format!("{}/{holder}", record.current.number));
+        let side = if taken.is_some_and(|instance| instance.lease.ends_with('a')) { 'b' } else { 'a' };
+        let (name, holder) = (format!("{INSTANCE}{app}:{index}{side}"), format!("{}/{holder}", record.current.number));
         Command::Acquire { name, holder, ttl: record.current.spec.lease, ahead: 0 }
     }
 
@@ -172,22 +172,22 @@ impl Ledger {
         &self.apps
     }
 
-    /// The held seats of all apps.
-    pub(crate) fn seats(&self) -> impl Iterator<Item = Seat> {
-        self.leases.beginning_with(SEAT).filter_map(|lease| self.as_seat(&lease))
+    /// The instances of all apps whose leases are held.
+    pub(crate) fn instances(&self) -> impl Iterator<Item = Instance> {
+        self.leases.beginning_with(INSTANCE).filter_map(|lease| self.as_instance(&lease))
     }
 
-    /// The seat that is this lease, if it is one and is held.
-    pub(crate) fn seat(&self, lease: &str) -> Option<Seat> {
-        self.as_seat(&self.lease(lease)?)
+    /// The instance that this lease is for, if the lease is held.
+    pub(crate) fn instance(&self, lease: &str) -> Option<Instance> {
+        self.as_instance(&self.lease(lease)?)
     }
 
-    fn as_seat(&self, lease: &Lease) -> Option<Seat> {
-        let (app, seat) = lease.name.strip_prefix(SEAT)?.split_once(':')?;
+    fn as_instance(&self, lease: &Lease) -> Option<Instance> {
+        let (app, instance) = lease.name.strip_prefix(INSTANCE)?.split_once(':')?;
         let (revision, holder) = lease.holder.as_ref()?.split_once('/')?;
-        Some(Seat {
+        Some(Instance {
             app: ServiceName::new(app)?,
-            index: seat.strip_suffix(['a', 'b'])?.parse().ok()?,
+            index: instance.strip_suffix(['a', 'b'])?.parse().ok()?,
             revision: revision.parse().ok()?,
             holder: holder.to_owned(),
             grant: lease.fence,

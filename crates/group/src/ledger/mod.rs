@@ -21,7 +21,7 @@ mod text;
 mod workers;
 
 pub use apps::is_reserved;
-pub(crate) use apps::{Apps, Seat};
+pub(crate) use apps::{Apps, Instance};
 pub(crate) use clock::LeaseClock;
 pub(crate) use describe::describe;
 pub use holder::HeldLease;

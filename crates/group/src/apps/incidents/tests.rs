@@ -41,7 +41,7 @@ impl Member {
         self.put(Command::Set { name: "mutirao.service:web".to_owned(), value: Json::compact(&record) });
     }
 
-    fn seat(&mut self, side: char, holder: &str) -> u64 {
+    fn instance(&mut self, side: char, holder: &str) -> u64 {
         let name = format!("mutirao.instance:web:0{side}");
         self.put(Command::Acquire { name, holder: format!("1/{holder}"), ttl: Duration::from_secs(9), ahead: 0 })
     }
@@ -75,7 +75,7 @@ impl Member {
 #[test]
 fn all_crashes_of_a_loop_are_counted_and_few_are_told() {
     let mut leader = Member::new(Some(1));
-    let fence = leader.seat('a', "7/a");
+    let fence = leader.instance('a', "7/a");
     for restarts in [1, 1].into_iter().chain(2..=20) {
         leader.hear(fence, &format!(r#""RESTARTS":{restarts}"#));
     }
@@ -94,7 +94,7 @@ fn a_new_leader_tells_only_the_crashes_that_no_leader_has_heard_of() {
     // The second worker is of an older version.
     for (first, counted) in [(r#""RESTARTS":3,"TOLD":2"#, 1), (r#""RESTARTS":3"#, 0)] {
         let mut member = Member::new(None);
-        let fence = member.seat('a', "7/a");
+        let fence = member.instance('a', "7/a");
         member.lead(2);
         member.hear(fence, first);
         assert_eq!(member.tally().restarts, counted);
@@ -104,20 +104,20 @@ fn a_new_leader_tells_only_the_crashes_that_no_leader_has_heard_of() {
 }
 
 #[test]
-fn a_move_is_a_new_seat_on_another_worker_and_only_the_leader_tells_it() {
+fn a_move_is_a_new_lease_on_another_worker_and_only_the_leader_tells_it() {
     let mut member = Member::new(None);
-    let first = member.seat('a', "7/a");
-    let second = member.seat('b', "8/b");
+    let first = member.instance('a', "7/a");
+    let second = member.instance('b', "8/b");
     member.release('a', first);
     member.release('b', second);
     member.lead(2);
     assert!(member.told().is_empty());
-    let third = member.seat('a', "9/c");
+    let third = member.instance('a', "9/c");
     assert_eq!(member.told(), ["web.0 moves from b to c: its lease there has ended"]);
     // The same worker after its restart.
     member.release('a', third);
-    member.seat('a', "10/c");
-    let replacement = member.seat('b', "7/a");
+    member.instance('a', "10/c");
+    let replacement = member.instance('b', "7/a");
     member.release('b', replacement);
     assert_eq!(member.told(), ["web.0 moves from c to a: the instance there is replaced"]);
     assert_eq!(member.tally().moves, 2);
