@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LoadConfig, LoadSample, Machine, Outbox};
+use mutirao_machine::{LoadConfig, LoadSample, Outbox, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{EventKind, LoadReport, Permille, Score};
 
@@ -101,7 +101,7 @@ impl Load {
     }
 }
 
-impl Machine for Load {
+impl StateMachine for Load {
     type Notice = ();
     const RUNS_WHILE_STOPPING: bool = true;
 

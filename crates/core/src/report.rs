@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Machine, Outbox};
+use mutirao_machine::{Outbox, StateMachine};
 use mutirao_wire::time::Time;
 
 /// Time between two reports, as defined by the course.
@@ -57,7 +57,7 @@ impl Reports {
     }
 }
 
-impl Machine for Reports {
+impl StateMachine for Reports {
     type Notice = ();
 
     fn deadline(&self) -> Option<Time> {

@@ -66,11 +66,11 @@ mod agenda;
 mod borrower;
 mod config;
 mod context;
-mod machine;
 #[cfg(test)]
 mod model;
 mod owner;
 mod show;
+mod state_machine;
 #[cfg(test)]
 mod tests;
 
@@ -79,7 +79,6 @@ use std::time::Duration;
 
 pub use address::of_borrower;
 pub use config::{Lend, LoanConfig};
-pub use machine::{Counts, Loans};
 use mutirao_machine::LinkId;
 use mutirao_machine::links::Reply;
 use mutirao_machine::masters::Neighbour;
@@ -89,6 +88,7 @@ use mutirao_wire::{
     Returned, ServerId, ServiceName, WorkerMove,
 };
 pub use owner::Offer;
+pub use state_machine::{Counts, Loans};
 
 /// How long an owner waits for its group to agree on a loan. After that it lends on its own authority.
 const AGREE_WITHIN: Duration = Duration::from_secs(1);

@@ -17,7 +17,7 @@ use std::net::IpAddr;
 
 use mutirao_machine::links::Reply;
 use mutirao_machine::rng::Rng;
-use mutirao_machine::{LinkId, Machine, Output};
+use mutirao_machine::{LinkId, Output, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{

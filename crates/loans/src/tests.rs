@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, Machine, Output};
+use mutirao_machine::{LinkId, Output, StateMachine};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{

@@ -1,4 +1,4 @@
-//! What all state machines share: the trait [`Machine`], the [`Input`] and [`Output`] of a node, its settings, the stored
+//! What all state machines share: the trait [`StateMachine`], the [`Input`] and [`Output`] of a node, its settings, the stored
 //! records, and small collections.
 //!
 //! Something belongs here if machines of two crates need it. Like them, this crate uses only `wire`, and knows no socket, clock,
@@ -6,9 +6,9 @@
 
 pub mod attempts;
 pub mod config;
+mod contract;
 pub mod histogram;
 pub mod links;
-mod machine;
 pub mod masters;
 pub mod pages;
 mod record;
@@ -23,7 +23,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 pub use config::{Config, ConfigError, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
-pub use machine::{Effect, Machine, Outbox, Timer};
+pub use contract::{Effect, Outbox, StateMachine, Timer};
 use mutirao_wire::{
     Address, Attempt, Datagram, Event, Json, MasterReport, Message, Permille, ServerId, ServiceName, ServiceOffer,
     Stream, Turn, Watch, WorkerView,

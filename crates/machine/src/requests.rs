@@ -11,8 +11,8 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message, RequestId};
 
 use super::links::LinkOwner;
-use super::machine::{Effect, Machine, Outbox};
 use super::{LinkId, Output};
+use crate::contract::{Effect, Outbox, StateMachine};
 
 /// The time limit for opening a connection, and for silence on a shared one.
 pub const PATIENCE: Duration = Duration::from_secs(5);
@@ -249,7 +249,7 @@ impl<P> Requests<P> {
     }
 }
 
-impl<P> Machine for Requests<P> {
+impl<P> StateMachine for Requests<P> {
     type Notice = Outcome<P>;
 
     fn deadline(&self) -> Option<Time> {

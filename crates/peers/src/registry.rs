@@ -14,7 +14,7 @@ use std::time::Duration;
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::masters::{Occupant, Sight, View};
 use mutirao_machine::rng::Rng;
-use mutirao_machine::{Config, LinkId, LogLevel, Machine, Outbox, Output, masters};
+use mutirao_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine, masters};
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{
@@ -718,7 +718,7 @@ fn named_in(line: &str) -> Option<ServerId> {
     said.iter().find(|(key, _)| names(key)).and_then(|(_, name)| ServerId::new(name.as_str()?))
 }
 
-impl Machine for Registry {
+impl StateMachine for Registry {
     type Notice = Notice;
 
     fn deadline(&self) -> Option<Time> {

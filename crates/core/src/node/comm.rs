@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use mutirao_farm::course::Pending;
 use mutirao_machine::links::{Links, Reply};
-use mutirao_machine::{LinkId, LogLevel, Machine, Outbox, Output};
+use mutirao_machine::{LinkId, LogLevel, Outbox, Output, StateMachine};
 use mutirao_queue::history::classify;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
@@ -171,7 +171,7 @@ impl Comm {
 }
 
 /// Only the limits of log lines need time.
-impl Machine for Comm {
+impl StateMachine for Comm {
     type Notice = ();
     const RUNS_WHILE_STOPPING: bool = true;
 

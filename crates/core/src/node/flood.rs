@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LogLevel, Machine, Outbox};
+use mutirao_machine::{LogLevel, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, RequestId, ServerId};
@@ -136,7 +136,7 @@ impl Floods {
     }
 }
 
-impl Machine for Floods {
+impl StateMachine for Floods {
     type Notice = ();
 
     fn deadline(&self) -> Option<Time> {

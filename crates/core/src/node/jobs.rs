@@ -292,7 +292,7 @@ fn waiter(reply: Reply, task: JobTask, wait: Option<Duration>, output: Watch, no
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::{Config, Identity, Input, LinkId, Machine, Output, QueueConfig};
+    use mutirao_machine::{Config, Identity, Input, LinkId, Output, QueueConfig, StateMachine};
     use mutirao_wire::{Attempt, Durability, JobStatus, Message, NativeWorker, ServerId, ServiceOffer, WorkerAlive};
     use mutirao_wire::{JobsQuery, Json, ServiceName};
     use proptest::prelude::*;

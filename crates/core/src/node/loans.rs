@@ -5,7 +5,7 @@ use std::time::Duration;
 use mutirao_farm::slots::{Rule, Slots};
 use mutirao_loans::{Asked, Candidate, Loans, Proposal, Unagreed};
 use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, Machine};
+use mutirao_machine::{LinkId, StateMachine};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -196,7 +196,7 @@ mod tests {
     use mutirao_loans::Saturation;
     use mutirao_loans::{Counts, LoanConfig, Loans, Notice};
     use mutirao_machine::masters::Neighbour;
-    use mutirao_machine::{Config, Effect, Identity, Input, Machine, Output};
+    use mutirao_machine::{Config, Effect, Identity, Input, Output, StateMachine};
     use mutirao_wire::{
         Epoch, GroupId, LentWorker, LoanId, LoanRecord, LoanRequest, MoveKind, NativeWorker, OfferTerms, OfferedWorker,
         ServiceName, ServiceOffer, WorkerAlive,

@@ -1,6 +1,6 @@
 //! Drives all state machines of a node in the same way, from one table.
 
-use mutirao_machine::{Effect, Machine, Output};
+use mutirao_machine::{Effect, Output, StateMachine};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
 
@@ -85,7 +85,7 @@ macro_rules! node {
 pub(super) use node;
 
 impl Node {
-    pub(super) fn runs<M: Machine>(&self) -> bool {
+    pub(super) fn runs<M: StateMachine>(&self) -> bool {
         !self.own.stopped || (M::RUNS_WHILE_STOPPING && !self.own.ended)
     }
 

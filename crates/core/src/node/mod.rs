@@ -83,7 +83,7 @@ use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Policy, Requests};
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_machine::{
-    Command, Config, ConfigError, Identity, Input, LinkId, Machine, Outcome, Output, RunId, StoredJob, Timer,
+    Command, Config, ConfigError, Identity, Input, LinkId, Outcome, Output, RunId, StateMachine, StoredJob, Timer,
 };
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::registry::Registry;

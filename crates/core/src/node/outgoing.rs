@@ -4,7 +4,7 @@
 use mutirao_loans::{Loans, Party, Token};
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Outcome, Policy, Request, Unanswered};
-use mutirao_machine::{Effect, LinkId, LogLevel, Machine, Output};
+use mutirao_machine::{Effect, LinkId, LogLevel, Output, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, WorkerMove};
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use mutirao_machine::timeline::earlier;
-use mutirao_machine::{Input, JobNumber, LogLevel, Machine};
+use mutirao_machine::{Input, JobNumber, LogLevel, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::{Backoff, Seconds, Time};
 

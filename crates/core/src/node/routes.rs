@@ -2,7 +2,7 @@
 
 use mutirao_loans::Notice;
 use mutirao_machine::links::Reply;
-use mutirao_machine::{Effect, LinkId, Machine};
+use mutirao_machine::{Effect, LinkId, StateMachine};
 use mutirao_queue::history::search::Searches;
 use mutirao_wire::time::Time;
 use mutirao_wire::{

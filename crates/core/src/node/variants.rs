@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, Machine, Outbox};
+use mutirao_machine::{LinkId, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::version1::{Line, OFFLINE_AFTER, Said, accepted, error};
@@ -27,7 +27,7 @@ pub(super) struct Registrations {
     out: Outbox<LinkId>,
 }
 
-impl Machine for Registrations {
+impl StateMachine for Registrations {
     type Notice = LinkId;
 
     fn deadline(&self) -> Option<Time> {

@@ -3,7 +3,7 @@
 use mutirao_machine::links::Reply;
 use mutirao_machine::pages::Pages;
 use mutirao_machine::timeline::Timeline;
-use mutirao_machine::{JobNumber, LinkId, Machine, Outbox};
+use mutirao_machine::{JobNumber, LinkId, Outbox, StateMachine};
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobTask, Watch};
@@ -216,7 +216,7 @@ impl Waiters {
     }
 }
 
-impl Machine for Waiters {
+impl StateMachine for Waiters {
     /// The wait of this client has timed out.
     type Notice = (JobNumber, Waiter);
     const RUNS_WHILE_STOPPING: bool = true;

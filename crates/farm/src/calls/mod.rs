@@ -23,7 +23,7 @@ use broadcast::Gathering;
 use counts::Counts;
 pub use counts::{Counted, Tally};
 use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, Machine, Outbox, Outcome, RunId};
+use mutirao_machine::{LinkId, Outbox, Outcome, RunId, StateMachine};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::inner_call::{InnerCall, MAX_DEPTH};
 use mutirao_wire::time::{Seconds, Time};
@@ -406,7 +406,7 @@ impl Calls {
     }
 }
 
-impl Machine for Calls {
+impl StateMachine for Calls {
     type Notice = Notice;
     const RUNS_WHILE_STOPPING: bool = true;
 

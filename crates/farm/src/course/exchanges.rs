@@ -3,7 +3,7 @@
 
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Outcome, Policy, Request};
-use mutirao_machine::{Effect, Input, Machine, Output};
+use mutirao_machine::{Effect, Input, Output, StateMachine};
 use mutirao_wire::course::{Envelope, Loan, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message};

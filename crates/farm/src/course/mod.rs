@@ -20,7 +20,7 @@ pub use book::{Book, Record, Seat};
 pub use exchanges::Purpose;
 use mutirao_machine::requests::Requests;
 use mutirao_machine::rng::Rng;
-use mutirao_machine::{Effect, LinkId, LogLevel, Machine, Outbox, Output};
+use mutirao_machine::{Effect, LinkId, LogLevel, Outbox, Output, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::course::{Envelope, LoanState, Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};
@@ -306,7 +306,7 @@ pub fn trace<N>(way: &str, envelope: &Envelope) -> Effect<N> {
     }
 }
 
-impl Machine for Course {
+impl StateMachine for Course {
     type Notice = Notice;
 
     fn deadline(&self) -> Option<Time> {

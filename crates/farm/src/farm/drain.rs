@@ -3,7 +3,7 @@
 use mutirao_wire::{ServerId, ServiceName};
 
 use super::MAX_WORKERS;
-use super::machine::Farm;
+use super::state_machine::Farm;
 
 impl Farm {
     /// Drains a worker, or undoes that. The worker need not be here.

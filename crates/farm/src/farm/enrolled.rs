@@ -10,7 +10,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, JobOrder, ServerId, ServiceName, ServiceOffer};
 
 use super::Notice;
-use super::machine::Farm;
+use super::state_machine::Farm;
 use super::worker::{Foreign, Kind};
 
 /// The workers here. Each is busy, idle, reserved for a borrower, or away. Guests count only while they are connected.

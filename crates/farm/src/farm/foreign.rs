@@ -24,7 +24,7 @@ use mutirao_wire::{
     WorkerStatus, quote,
 };
 
-use super::machine::{Ack, Ended, Farm, ending, outcome, told};
+use super::state_machine::{Ack, Ended, Farm, ending, outcome, told};
 use super::worker::{Foreign, Kind, Stage, Worker};
 use super::{Effect, MAX_LISTENING, Notice, WorkerKey};
 

@@ -7,7 +7,7 @@ use mutirao_machine::attempts::{Gate, Loss};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Needs, ServerId};
 
-use super::machine::Farm;
+use super::state_machine::Farm;
 use super::{Notice, WorkerKey};
 
 impl Farm {

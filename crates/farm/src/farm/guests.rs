@@ -10,7 +10,7 @@ use mutirao_wire::slots::FEATURES;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, Needs, ServerId, ServiceName};
 
-use super::machine::Farm;
+use super::state_machine::Farm;
 use super::worker::Worker;
 use crate::slots::Spare;
 

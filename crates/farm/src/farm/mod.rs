@@ -23,11 +23,11 @@ mod foreign;
 mod gates;
 mod guests;
 mod index;
-mod machine;
 mod native;
 mod needs;
 mod ownership;
 mod quarantine;
+mod state_machine;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -36,12 +36,11 @@ mod worker;
 
 use std::time::Duration;
 
-pub use machine::{Ended, Farm};
-use mutirao_machine::MAX_WORKERS;
 use mutirao_machine::attempts::{Loss, Process};
-use mutirao_machine::{LinkId, Outcome};
+use mutirao_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
 pub use needs::{Demand, HAS, Outlook};
+pub use state_machine::{Ended, Farm};
 
 /// Maximum number of foreign workers without a connection and a job that are remembered for one host. Without this
 /// limit, a host could invent any number of names.

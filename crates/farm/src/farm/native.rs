@@ -24,7 +24,7 @@ use mutirao_wire::{
     Terms, WorkerWelcome, quote,
 };
 
-use super::machine::{Ended, Farm, ending, told};
+use super::state_machine::{Ended, Farm, ending, told};
 use super::worker::{Kind, Native, Running, Welcome};
 use super::{Effect, MAX_CALLS, MAX_WORKERS, Notice, WorkerKey};
 

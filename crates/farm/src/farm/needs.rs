@@ -12,7 +12,7 @@ use mutirao_machine::{JobNumber, LinkId};
 use mutirao_wire::needs::{JobNeeds, Stock};
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
 
-use super::machine::Farm;
+use super::state_machine::Farm;
 use super::worker::Worker;
 use super::{Notice, WorkerKey};
 

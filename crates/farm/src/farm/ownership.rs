@@ -14,7 +14,7 @@ use mutirao_wire::{
     Address, Attempt, Body, Epoch, EventKind, LoanId, Message, MoveKind, NativeMove, ServerId, ServiceName, WorkerMove,
 };
 
-use super::machine::Farm;
+use super::state_machine::Farm;
 use super::worker::{Call, Stage, Worker};
 use super::{Notice, WorkerKey};
 use mutirao_loans::Candidate;

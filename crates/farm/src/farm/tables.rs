@@ -11,8 +11,8 @@ use mutirao_sorted::SortedSet;
 use mutirao_wire::{EventKind, ServerId, ServiceOffer, quote};
 
 use super::index::{Standing, by_name};
-use super::machine::{Ack, Farm};
 use super::quarantine::Conduct;
+use super::state_machine::{Ack, Farm};
 use super::worker::{Call, Filed, Kind, Stage, Worker};
 use super::{Effect, MAX_LEFT_BEHIND, MAX_WORKERS, Notice, WorkerKey};
 

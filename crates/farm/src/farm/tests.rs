@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_machine::links::Reply;
-use mutirao_machine::{Config, Identity, LinkId, Machine, Outcome, Output};
+use mutirao_machine::{Config, Identity, LinkId, Outcome, Output, StateMachine};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{

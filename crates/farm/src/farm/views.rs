@@ -5,7 +5,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Permille, ServerId, ServiceName, WorkerState, WorkersReport, quote};
 
 use super::WorkerKey;
-use super::machine::Farm;
+use super::state_machine::Farm;
 use super::worker::Worker;
 
 impl Farm {

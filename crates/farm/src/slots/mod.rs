@@ -44,8 +44,8 @@ mod borrower;
 mod config;
 mod lender;
 mod links;
-mod machine;
 mod shortage;
+mod state_machine;
 #[cfg(test)]
 mod tests;
 
@@ -54,12 +54,12 @@ pub use borrower::Offer;
 pub use config::{Grant, Neighbour, Policy, Rule, SlotConfig};
 pub use lender::Spare;
 pub use links::{Acquaintance, Candidate};
-pub use machine::Slots;
 use mutirao_machine::attempts::Loss;
 use mutirao_machine::{LinkId, Outcome};
 use mutirao_wire::slots::Method;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
+pub use state_machine::Slots;
 
 /// Jobs that wait together: those of one method and equal needs in one queue.
 /// A batch has a queue of its own unless it names one.

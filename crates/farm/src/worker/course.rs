@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LogLevel, Machine, Run};
+use mutirao_machine::{LogLevel, Run, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, Range, SUM_RANGE, TaskResult};
 use mutirao_wire::time::Time;

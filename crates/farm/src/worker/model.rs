@@ -15,7 +15,7 @@ use std::time::Duration;
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::rng::Rng;
 use mutirao_machine::worker_timing::lost_after;
-use mutirao_machine::{LinkId, Machine, Outcome, Output, RunId, WorkerConfig};
+use mutirao_machine::{LinkId, Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{

@@ -12,7 +12,7 @@ use std::time::Duration;
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::rng::Rng;
 use mutirao_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after};
-use mutirao_machine::{LinkId, LogLevel, Machine, Outbox, Outcome, Output, RunId, WorkerConfig};
+use mutirao_machine::{LinkId, LogLevel, Outbox, Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Body, Datagram, EventKind, JobOutput, Json, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId,
@@ -703,7 +703,7 @@ impl Tie {
     }
 }
 
-impl Machine for Worker {
+impl StateMachine for Worker {
     type Notice = Notice;
     const RUNS_WHILE_STOPPING: bool = true;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after, pace};
-use mutirao_machine::{Machine, Outcome, Output, RunId, WorkerConfig};
+use mutirao_machine::{Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::*;
 

@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::{Identity, LinkId, LogLevel, Machine, Outbox};
+use mutirao_machine::{Identity, LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
 use mutirao_wire::apps::{AppOrders, AppSync, InstanceReport, InstanceState, LogLine, Order, Spec};
@@ -477,7 +477,7 @@ impl Keeper {
     }
 }
 
-impl Machine for Keeper {
+impl StateMachine for Keeper {
     type Notice = ();
 
     fn deadline(&self) -> Option<Time> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Effect, Identity, LinkId, Machine, Output};
+use mutirao_machine::{Effect, Identity, LinkId, Output, StateMachine};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::apps::{AppView, AppsQuery, InstanceState};
 use mutirao_wire::needs::{Allotment, Stock};

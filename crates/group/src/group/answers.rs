@@ -8,8 +8,8 @@ use mutirao_wire::{
     Admission, Body, ErrorCode, Lease, LeaseAction, LedgerEntry, MembersAction, RaftId, Setting, SettingsAnswer,
 };
 
-use super::machine::Group;
 use super::pending::{Fate, PATIENCE, PendingRequest};
+use super::state_machine::Group;
 use crate::ledger::{Applied, Refusal};
 
 impl Group {

@@ -9,8 +9,8 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Command, ErrorAnswer, ErrorCode, ServerId, ServiceName, literal};
 
 use super::Notice;
-use super::machine::Group;
 use super::pending::PendingRequest;
+use super::state_machine::Group;
 use crate::apps::Tally;
 use crate::apps::changes::{changed, differences, not_found};
 use crate::election::Refused;

@@ -22,7 +22,7 @@ use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Elect, ElectKind, Lease, RaftId};
 
 use super::active_member::ActiveMember;
-use super::machine::Group;
+use super::state_machine::Group;
 use crate::election::PeerMessage;
 
 /// 2026, in seconds since 1970. An earlier time means that the clock was never set.

@@ -13,8 +13,8 @@ use mutirao_wire::{
     ServerId, Turn,
 };
 
-use super::machine::Group;
 use super::pending::PATIENCE;
+use super::state_machine::Group;
 use crate::ledger::Ledger;
 
 impl Group {

@@ -11,7 +11,7 @@ use mutirao_wire::{
 
 use super::Notice;
 use super::founding::{Search, Verdict};
-use super::machine::{Group, LocalNode};
+use super::state_machine::{Group, LocalNode};
 use crate::election;
 use crate::ledger::Ledger;
 

@@ -18,7 +18,6 @@ mod apps;
 mod fences;
 mod founding;
 mod loans;
-mod machine;
 mod membership;
 mod pair;
 mod pending;
@@ -30,6 +29,7 @@ mod retire;
 mod room;
 mod secret;
 mod show;
+mod state_machine;
 #[cfg(test)]
 mod tests;
 mod twins;
@@ -37,12 +37,12 @@ mod voters;
 
 use std::time::Duration;
 
-pub use machine::{Group, LocalNode};
 use mutirao_machine::config::within;
 use mutirao_machine::{ConfigError, LinkId};
 use mutirao_wire::{Address, Adoption, Body, GroupId, GroupRole, RaftId, SettingName, VoterSets};
 pub use pending::is_forwarded;
 pub use secret::Entropy;
+pub use state_machine::{Group, LocalNode};
 
 /// Settings for the agreement among the masters of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

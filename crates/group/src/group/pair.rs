@@ -12,8 +12,8 @@
 use mutirao_wire::time::Time;
 use mutirao_wire::{LedgerItem, RaftId, ServerId};
 
-use super::machine::Group;
 use super::pending::PendingRequest;
+use super::state_machine::Group;
 
 impl Group {
     /// Tells how many peers the operator has configured. Without this call, no master goes on alone by itself.

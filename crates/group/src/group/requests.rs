@@ -12,9 +12,9 @@ use mutirao_wire::{
 };
 
 use super::fences::Claim;
-use super::machine::Group;
 use super::pending::{MAX_WAITING, PATIENCE, PendingRequest, WaitingFor, is_forwarded};
 use super::room::{MAX_CLIENT_LEASES, most_waiting};
+use super::state_machine::Group;
 use crate::election::Refused;
 use crate::ledger::{Refusal, is_reserved};
 

@@ -13,7 +13,7 @@ use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Agree, AgreeKind, Elect, ElectKind, RaftId};
 
 use super::Notice;
-use super::machine::Group;
+use super::state_machine::Group;
 use crate::election::PeerMessage;
 
 /// What a restored member has learnt since its start.

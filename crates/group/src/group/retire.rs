@@ -3,7 +3,7 @@
 use mutirao_wire::time::Time;
 use mutirao_wire::{RaftId, ServerId};
 
-use super::machine::Group;
+use super::state_machine::Group;
 
 impl Group {
     /// Hands the leadership to a voter that `may_lead`. Call it repeatedly, because a transfer can fail, and this member

@@ -7,8 +7,8 @@ use mutirao_wire::{
     LedgerEntry, Member, MembersAnswer, RaftId, SettingName, SettingsAnswer, ShownEntry, Status, Votes,
 };
 
-use super::machine::Group;
 use super::pending::PendingRequest;
+use super::state_machine::Group;
 use super::{GroupStanding, GroupView};
 use crate::ledger::describe;
 

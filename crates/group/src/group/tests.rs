@@ -2,7 +2,7 @@
 
 use mutirao_machine::links::Reply;
 use mutirao_machine::masters::{Sight, View};
-use mutirao_machine::{GroupWrite, Machine, Membership, Output, StoredGroup};
+use mutirao_machine::{GroupWrite, Membership, Output, StateMachine, StoredGroup};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Command, Epoch, ErrorCode, GroupPresence, Json, LeaseAction, LeaseRequest, LedgerEntry, LedgerItem, LentWorker,

@@ -17,8 +17,8 @@ use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Body, EventKind, Message, RequestId, ServerId};
 
 use super::Effect;
-use super::machine::Group;
 use super::proof::{Me, Responded};
+use super::state_machine::Group;
 
 /// The most remembered runs of one id.
 const MOST_RUNS: usize = 4;

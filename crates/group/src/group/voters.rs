@@ -8,9 +8,9 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Command, EventKind, Message, NewMember, RaftId, RequestId, VoterSets};
 
 use super::Notice;
-use super::machine::Group;
 use super::policy::{Patience, Step};
 use super::proof::Me;
+use super::state_machine::Group;
 use crate::election::Refused;
 use crate::ledger::Ledger;
 

@@ -2,7 +2,7 @@
 //! messages.
 
 use mutirao_machine::rng::Rng;
-use mutirao_machine::{Machine, Output};
+use mutirao_machine::{Output, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{MoveKind, Returned, Terms, Turn};
 use proptest::prelude::*;

@@ -26,7 +26,6 @@ mod alarm;
 mod fellows;
 mod instance;
 mod limits;
-mod machine;
 mod os;
 mod output;
 mod program;
@@ -34,6 +33,7 @@ mod recorder;
 mod requests;
 mod runner;
 mod schedule;
+mod state_machine;
 #[cfg(test)]
 mod tests;
 mod timetable;

@@ -20,10 +20,10 @@ use mutirao_wire::{Address, Body, Message};
 use super::alarm::{Alarm, now, process_start};
 use super::fellows::Fellows;
 use super::limits::Limits;
-use super::machine::Candidate;
 use super::recorder::Recorder;
 use super::requests::Request;
 use super::schedule::{Schedule, vixie_warning};
+use super::state_machine::Candidate;
 use super::{Answer, End, Input, Moment, Options, Output, Plan, os, program};
 
 /// Longest host name in a holder name, in bytes.

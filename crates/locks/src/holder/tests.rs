@@ -9,9 +9,9 @@ use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};
 use proptest::prelude::*;
 
 use super::limits::{Limits, default_grace};
-use super::machine::Candidate;
 use super::requests::Request;
 use super::schedule::Schedule;
+use super::state_machine::Candidate;
 use super::{Answer, End, Exit, Input, Missed, Moment, Output, Plan};
 
 const TTL: Duration = Duration::from_secs(10);

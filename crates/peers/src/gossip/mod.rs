@@ -30,7 +30,7 @@ use std::time::Duration;
 pub use members::{Member, Members};
 use mutirao_machine::requests::Unanswered;
 use mutirao_machine::rng::Rng;
-use mutirao_machine::{Config, Effect, Machine, Outbox};
+use mutirao_machine::{Config, Effect, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::gossip::{Bits, Packet, Profile, Request, State, ValueNote};
 use mutirao_wire::time::Time;
@@ -240,7 +240,7 @@ impl Gossip {
     }
 }
 
-impl Machine for Gossip {
+impl StateMachine for Gossip {
     type Notice = Notice;
 
     fn deadline(&self) -> Option<Time> {

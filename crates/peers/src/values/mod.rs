@@ -15,7 +15,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, Machine, Outbox};
+use mutirao_machine::{LinkId, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::gossip::ValueNote;
 use mutirao_wire::shared::{Entry, RUN_PREFIX, Replicate, SCHEDULE_PREFIX, Version, lease_of, piece};
@@ -297,7 +297,7 @@ fn is_of_operator(key: &str) -> bool {
     key.starts_with(SHARE_PREFIX) || key.starts_with(DRAIN_PREFIX)
 }
 
-impl Machine for Values {
+impl StateMachine for Values {
     type Notice = Notice;
 
     fn deadline(&self) -> Option<Time> {

@@ -28,7 +28,7 @@ mod tests;
 use std::time::Duration;
 
 use exchange::Incoming;
-use mutirao_machine::{Config, JobNumber, LogLevel, Machine, Outbox};
+use mutirao_machine::{Config, JobNumber, LogLevel, Outbox, StateMachine};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, BEING_COPIED, CopyRequest, JobId, ServerId, ServiceName};
@@ -348,7 +348,7 @@ impl Copies {
     }
 }
 
-impl Machine for Copies {
+impl StateMachine for Copies {
     type Notice = Notice;
 
     fn deadline(&self) -> Option<Time> {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, Machine, Outbox};
+use mutirao_machine::{LinkId, Outbox, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, HistoryAnswer, HistoryEntry, HistoryQuery, MAX_QUOTE, Message, RequestId, ServerId,
@@ -174,7 +174,7 @@ impl Searches {
     }
 }
 
-impl Machine for Searches {
+impl StateMachine for Searches {
     type Notice = ();
     const RUNS_WHILE_STOPPING: bool = true;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_machine::links::Reply;
-use mutirao_machine::{Effect, Identity, LinkId, Machine, Output};
+use mutirao_machine::{Effect, Identity, LinkId, Output, StateMachine};
 use mutirao_wire::{
     Body, HistoryAnswer, HistoryQuery, JobId, MAX_LINE_BYTES, Message, RequestId, Unreached, decode, encode,
 };

@@ -26,9 +26,9 @@ use mutirao_wire::{
 };
 
 use super::job::{End, Job, State};
-use super::machine::{Queue, refusal};
 use super::moment::Moment;
 use super::past::Cause;
+use super::state_machine::{Queue, refusal};
 
 /// How many jobs and batches are examined to explain why a job is held.
 const EXPLAINED: usize = 100;

@@ -21,8 +21,8 @@ use mutirao_wire::{
 };
 
 use super::job::{Job, Rare, State};
-use super::machine::{Queue, waits};
 use super::moment::Moment;
+use super::state_machine::{Queue, waits};
 use super::{Notice, Submitted};
 
 /// The queue's tables for such jobs.

@@ -5,8 +5,8 @@
 
 use mutirao_wire::{JobOptions, JobStatus, Needs, ServiceName};
 
-use super::machine::Queue;
 use super::names::Pair;
+use super::state_machine::Queue;
 use super::table::STATUSES;
 
 const MAX_SERVICES: usize = 100;

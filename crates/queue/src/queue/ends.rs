@@ -5,8 +5,8 @@ use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 
 use super::job::{Job, State};
-use super::machine::Queue;
 use super::names::Names;
+use super::state_machine::Queue;
 use crate::history::{History, What, brief};
 
 /// An ended job with its worker and its reason.

@@ -7,8 +7,8 @@ use mutirao_machine::{JobNumber, LogLevel};
 use mutirao_wire::JobStatus;
 use mutirao_wire::time::Time;
 
-use super::machine::{Queue, TICK_BATCH};
 use super::retention::Why;
+use super::state_machine::{Queue, TICK_BATCH};
 
 /// How long to wait if the disk has not confirmed the end of the oldest job.
 const REST: Duration = Duration::from_secs(1);

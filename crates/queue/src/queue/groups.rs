@@ -13,8 +13,8 @@ use mutirao_wire::{
 
 use super::job::Job;
 use super::lanes::MAX_LANES;
-use super::machine::Queue;
 use super::moment::Moment;
+use super::state_machine::Queue;
 use super::table::{STATUSES, column};
 
 /// The jobs of one batch, queue or owner.

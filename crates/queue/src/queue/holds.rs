@@ -22,8 +22,8 @@ use mutirao_wire::{JobStatus, JobView, ServerId};
 use super::LogLevel;
 use super::disk::Kind;
 use super::job::{Job, Run, State};
-use super::machine::{Failure, Queue};
 use super::moment::Moment;
+use super::state_machine::{Failure, Queue};
 
 /// How long an attempt runs before it is written. This may take up to twice as long.
 pub(super) const NOTE_AFTER: Duration = Duration::from_millis(250);

@@ -10,8 +10,8 @@ use super::Submitted;
 use super::disk::Kind;
 use super::job::{Job, Making, Rare, State, cost_of, names_of};
 use super::lanes::MAX_LANES;
-use super::machine::{Queue, enter, refusal, unstored, waits};
 use super::moment::Moment;
+use super::state_machine::{Queue, enter, refusal, unstored, waits};
 
 impl Queue {
     /// Restores a job from the store. Must be called in ascending order, before the first input. A job that was running

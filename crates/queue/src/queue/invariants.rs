@@ -3,7 +3,7 @@
 use mutirao_machine::JobNumber;
 
 use super::job::{Job, State};
-use super::machine::Queue;
+use super::state_machine::Queue;
 
 impl Queue {
     /// Panics if the tables contradict each other. With more than 256 jobs, only some of them are checked: the cost of

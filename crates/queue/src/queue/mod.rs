@@ -33,7 +33,6 @@ mod invariants;
 mod job;
 mod lanes;
 mod list;
-mod machine;
 #[cfg(test)]
 mod model;
 mod moment;
@@ -44,6 +43,7 @@ mod retention;
 mod shares;
 mod spans;
 mod starts;
+mod state_machine;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -54,11 +54,11 @@ pub use after::Predecessor;
 pub(super) use copies::{Merged, Numbers};
 pub use counts::ServiceCounts;
 pub use lanes::Urgency;
-pub use machine::Queue;
 use mutirao_machine::{JobNumber, LogLevel};
 use mutirao_wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
 pub use names::Pair;
 pub use past::Cause;
+pub use state_machine::Queue;
 
 /// The result of a submission that was not refused at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

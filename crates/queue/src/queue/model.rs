@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mutirao_machine::attempts::Loss;
 use mutirao_machine::{
-    Effect, JobNumber, JobSpec, JobWrite, Machine, Outcome, Output, QueueConfig, StoredJob, StoredState, Ticket,
+    Effect, JobNumber, JobSpec, JobWrite, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState, Ticket,
 };
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;

@@ -8,9 +8,9 @@ use mutirao_machine::JobNumber;
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::{Seconds, Time};
 
-use super::machine::Queue;
 use super::moment::Moment;
 use super::names::Pair;
+use super::state_machine::Queue;
 
 /// The shortest time between two checks of one lane.
 const CHECK_EVERY: Duration = Duration::from_millis(200);

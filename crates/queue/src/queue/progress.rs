@@ -5,7 +5,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{JobStatus, Json, MAX_JSON_BYTES, Progress};
 
 use super::job::State;
-use super::machine::Queue;
+use super::state_machine::Queue;
 
 impl Queue {
     /// Takes what the latest attempt has printed. The last report of a stopped attempt arrives after the job has ended,
@@ -41,7 +41,7 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::{Machine, QueueConfig};
+    use mutirao_machine::{QueueConfig, StateMachine};
     use mutirao_wire::{Attempt, Durability, ServerId, ServiceName, Submit};
 
     use super::*;

@@ -12,7 +12,7 @@ use mutirao_wire::{
 
 use super::groups::{counts_by, is_asked, listed};
 use super::lanes::key;
-use super::machine::Queue;
+use super::state_machine::Queue;
 
 /// What one start adds to the pass of a queue of weight 1.
 const STRIDE: u64 = 720_720;

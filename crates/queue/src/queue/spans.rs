@@ -14,8 +14,8 @@ use mutirao_wire::timeline::{AttemptKind, AttemptState, TimelineAnswer, Timeline
 use mutirao_wire::{JobStatus, MAX_LINE_BYTES, ServerId, quote};
 
 use super::job::{Job, State};
-use super::machine::Queue;
 use super::moment::Moment;
+use super::state_machine::Queue;
 
 /// How many attempts [`Earlier`] keeps.
 const MAX_EARLIER: usize = 10_000;

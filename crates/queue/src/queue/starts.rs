@@ -24,10 +24,10 @@ use super::Notice;
 use super::disk::Kind;
 use super::holds::NOTE_AFTER;
 use super::job::{Job, State};
-use super::machine::{Failure, Queue};
 use super::moment::Moment;
 use super::names::Pair;
 use super::past::NO_WAIT;
+use super::state_machine::{Failure, Queue};
 
 /// The most waiting jobs of a lane that are reserved ahead.
 const MAX_AHEAD: usize = 2048;

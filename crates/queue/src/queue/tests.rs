@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mutirao_machine::attempts::{Loss, Process};
 use mutirao_machine::{
-    JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Machine, Outcome, Output, QueueConfig, StoredJob, StoredState,
+    JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState,
     Ticket,
 };
 use mutirao_wire::time::Time;

@@ -7,9 +7,9 @@ use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{EventKind, JobCounts, JobId, JobOptions, JobStatus, MAX_QUOTE, Needs, ServiceName, quote};
 
 use super::job::{Job, State};
-use super::machine::Queue;
 use super::moment::Moment;
 use super::names::Pair;
+use super::state_machine::Queue;
 
 impl Queue {
     /// Whether a job has ended (OK, NOK, CANCELLED or BURIED) or is unknown. `None`: its state is not durable yet and

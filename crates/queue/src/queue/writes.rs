@@ -7,7 +7,7 @@ use mutirao_wire::{ErrorCode, EventKind, JobStatus, JobTask, MAX_QUOTE, quote};
 use super::Notice;
 use super::disk::Kind;
 use super::job::State;
-use super::machine::{Queue, refusal, unstored};
+use super::state_machine::{Queue, refusal, unstored};
 
 impl Queue {
     /// Reports that all writes up to this ticket are durable, except those that were reported as failed.

@@ -10,7 +10,7 @@ use mutirao_core::CoreInput;
 use mutirao_http::{MAX_RELAYED_WAIT, Response};
 use mutirao_machine::links::LinkOwner;
 use mutirao_machine::requests::{Outcome, Policy, Request, Requests, Unanswered};
-use mutirao_machine::{Effect, Input, LinkId, Machine};
+use mutirao_machine::{Effect, Input, LinkId, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
 

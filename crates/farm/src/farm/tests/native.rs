@@ -1,6 +1,6 @@
 //! Tests of native workers: slots, resumption, calls, quarantine and size.
 
-use mutirao_machine::Machine;
+use mutirao_machine::StateMachine;
 use mutirao_machine::links::Links;
 use mutirao_machine::worker_timing::lost_after;
 use mutirao_wire::{Epoch, ErrorCode, JobOutput, LoanId, MoveKind, NativeMove, Stream, Terms, Turn, WorkerMove};

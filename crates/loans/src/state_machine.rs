@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Machine, Outbox};
+use mutirao_machine::{Outbox, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Epoch, LoanState, LoanView, RequestId, ServerId};
 
@@ -104,7 +104,7 @@ pub struct Counts {
     pub borrowed: u64,
 }
 
-impl Machine for Loans {
+impl StateMachine for Loans {
     type Notice = Notice;
 
     /// When `tick` is due, or when [`Loans::wants_neighbours`] may become true.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, LogLevel, Machine, Outbox};
+use mutirao_machine::{LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::slots::{Hello, Side, SlotMessage};
 use mutirao_wire::time::Time;
@@ -222,7 +222,7 @@ impl Slots {
     }
 }
 
-impl Machine for Slots {
+impl StateMachine for Slots {
     type Notice = Notice;
 
     #[inline]

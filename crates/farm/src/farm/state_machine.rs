@@ -8,7 +8,7 @@ use std::time::Duration;
 use mutirao_machine::attempts::Loss;
 use mutirao_machine::links::Reply;
 use mutirao_machine::worker_timing::lost_after;
-use mutirao_machine::{Config, Identity, LinkId, LogLevel, Machine, Outbox, Outcome};
+use mutirao_machine::{Config, Identity, LinkId, LogLevel, Outbox, Outcome, StateMachine};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
@@ -495,7 +495,7 @@ pub(super) fn ending(outcome: &Outcome) -> String {
     }
 }
 
-impl Machine for Farm {
+impl StateMachine for Farm {
     type Notice = Notice;
 
     fn deadline(&self) -> Option<Time> {

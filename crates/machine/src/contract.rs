@@ -14,14 +14,14 @@ use super::links::Reply;
 use super::{LinkId, LogLevel, Output};
 
 /// A state machine, as the node drives it.
-pub trait Machine {
+pub trait StateMachine {
     /// What the machine tells the rest of the node.
     type Notice;
 
     /// Whether it still gets ticks after the node has said goodbye and only waits for the disk.
     const RUNS_WHILE_STOPPING: bool = false;
 
-    /// When [`Machine::tick`] is due. `None`: nothing is due without another input.
+    /// When [`StateMachine::tick`] is due. `None`: nothing is due without another input.
     fn deadline(&self) -> Option<Time>;
 
     /// Does everything that is due. Earlier ticks do no harm.
@@ -43,7 +43,7 @@ pub trait Machine {
 }
 
 /// A machine that only some nodes have.
-impl<M: Machine> Machine for Option<Box<M>> {
+impl<M: StateMachine> StateMachine for Option<Box<M>> {
     type Notice = M::Notice;
     const RUNS_WHILE_STOPPING: bool = M::RUNS_WHILE_STOPPING;
 
@@ -154,7 +154,7 @@ pub struct Timer {
     out: Outbox<()>,
 }
 
-impl Machine for Timer {
+impl StateMachine for Timer {
     type Notice = ();
 
     fn deadline(&self) -> Option<Time> {

@@ -6,7 +6,9 @@ use std::time::Duration;
 use mutirao_machine::links::Reply;
 use mutirao_machine::masters::View;
 use mutirao_machine::rng::Rng;
-use mutirao_machine::{FEW_MASTERS, GroupWrite, LinkId, LogLevel, LogTicket, Machine, Outbox, Output, StoredGroup};
+use mutirao_machine::{
+    FEW_MASTERS, GroupWrite, LinkId, LogLevel, LogTicket, Outbox, Output, StateMachine, StoredGroup,
+};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
@@ -652,7 +654,7 @@ impl Group {
     }
 }
 
-impl Machine for Group {
+impl StateMachine for Group {
     type Notice = Notice;
 
     fn deadline(&self) -> Option<Time> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mutirao_machine::attempts::Loss;
 use mutirao_machine::timeline::{Timeline, earlier};
-use mutirao_machine::{JobNumber, LogLevel, Machine, Outbox, Outcome, QueueConfig};
+use mutirao_machine::{JobNumber, LogLevel, Outbox, Outcome, QueueConfig, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{
@@ -552,7 +552,7 @@ fn wrong_state(task: JobTask, job: &Job, expected: &str) -> ErrorAnswer {
     refusal(task, ErrorCode::WrongState, format!("the job is {status}; expected {expected}"))
 }
 
-impl Machine for Queue {
+impl StateMachine for Queue {
     type Notice = Notice;
     const RUNS_WHILE_STOPPING: bool = true;
 
