@@ -46,11 +46,11 @@ pub mod settings {
     #[doc(inline)]
     pub use mutirao_loans::{Lend, LoanConfig};
     #[doc(inline)]
-    pub use mutirao_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
-    #[doc(inline)]
     pub use mutirao_runtime::{CertificateFiles, Security, Tls};
     #[doc(inline)]
     pub use mutirao_service::{ExecutorConfig, Redis, builtins};
+    #[doc(inline)]
+    pub use mutirao_state_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
     #[doc(inline)]
     pub use mutirao_wire::{Dialect, Durability, Permille, Role, Watch};
 
@@ -63,9 +63,9 @@ pub mod errors {
     #[doc(inline)]
     pub use mutirao_auth::{SecretError, TokenError};
     #[doc(inline)]
-    pub use mutirao_machine::ConfigError;
-    #[doc(inline)]
     pub use mutirao_runtime::{BindError, CertificateError, RunError, TlsError};
+    #[doc(inline)]
+    pub use mutirao_state_machine::ConfigError;
     #[doc(inline)]
     pub use mutirao_store::{SealError, StateError};
     pub use mutirao_wire::TargetError;

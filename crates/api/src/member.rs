@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use mutirao_auth::{TokenRequest, TokenRole};
 use mutirao_core::CoreView;
-use mutirao_machine::Config;
 use mutirao_runtime::{Certificates, Running, Settings};
 use mutirao_service::ExecutorConfig;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::Config;
 use mutirao_wire::shared::Version;
 use mutirao_wire::{Address, Event, NodeEntry, Role, Status};
 
@@ -65,7 +65,7 @@ impl Member {
         // In the group of the masters, they would expect it to vote.
         let config = Config {
             bind: (Ipv4Addr::LOCALHOST, port).into(),
-            group: mutirao_machine::MEMBERS_GROUP.into(),
+            group: mutirao_state_machine::MEMBERS_GROUP.into(),
             ..Config::default()
         };
         Member { config, changes: Vec::new(), tag: None, address: None, running: None }

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use mutirao_group::AgreementConfig;
 use mutirao_loans::LoanConfig;
-use mutirao_machine::{Config, Identity, StoredGroup};
 use mutirao_runtime as runtime;
 use mutirao_runtime::{
     BindError, Discovery, GroupAtRest, JobsAtRest, Launch, Listener, Protocols, RunError, Security, Settings, Storage,
     Supervisor, Tls,
 };
 use mutirao_service::{ExecutorConfig, Redis};
+use mutirao_state_machine::{Config, Identity, StoredGroup};
 use mutirao_store as store;
 use mutirao_store::group;
 use mutirao_store::group::GroupStore;

@@ -1,7 +1,7 @@
 //! Numbers events and sends them to the links that asked for `EVENTS`.
 
-use mutirao_machine::LinkId;
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::{Address, Event, EventKind, ServerId};
 
 /// The most event streams. Each event is sent once per stream, so this limits the work per event.

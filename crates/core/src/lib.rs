@@ -23,7 +23,7 @@
 //! The event loop in `runtime` and the simulator in `sim` drive nodes in this way. "Event loop" below means either of them.
 //! Neither can reach the [`Node`] inside a [`Core`]. That type is exported only for the published library, and never grows.
 //!
-//! [`Input::Tick`]: mutirao_machine::Input::Tick
+//! [`Input::Tick`]: mutirao_state_machine::Input::Tick
 
 mod events;
 mod load;

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LoadConfig, LoadSample, Outbox, StateMachine};
+use mutirao_state_machine::{LoadConfig, LoadSample, Outbox, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{EventKind, LoadReport, Permille, Score};
 
@@ -141,7 +141,7 @@ fn permille(average: Option<u64>) -> Permille {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::{ConfigError, Effect};
+    use mutirao_state_machine::{ConfigError, Effect};
 
     use super::*;
 

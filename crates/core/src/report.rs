@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Outbox, StateMachine};
+use mutirao_state_machine::{Outbox, StateMachine};
 use mutirao_wire::time::Time;
 
 /// Time between two reports, as defined by the course.

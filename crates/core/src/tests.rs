@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_loans::LoanConfig;
-use mutirao_machine::{Command, Config, ConfigError, Identity, Input, LinkId, LoadConfig, Output, QueueConfig};
+use mutirao_state_machine::{Command, Config, ConfigError, Identity, Input, LinkId, LoadConfig, Output, QueueConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Durability, ErrorCode, EventKind, GroupPresence, Heartbeat, HeartbeatAnswer, Learnt, LoadReport,

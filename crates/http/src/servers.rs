@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use mutirao_auth::TokenRole;
 use mutirao_core::CoreView;
-use mutirao_machine::MEMBERS_GROUP;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::MEMBERS_GROUP;
 use mutirao_wire::gossip::WebServer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, NodeEntry, Permille, Role, Score, ServiceName, Status};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::ConfigError;
-use mutirao_machine::config::within;
+use mutirao_state_machine::ConfigError;
+use mutirao_state_machine::config::within;
 
 /// Who may borrow workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{LogLevel, Outbox};
+use mutirao_state_machine::rng::Rng;
+use mutirao_state_machine::{LogLevel, Outbox};
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{Address, Epoch, EventKind, LoanId, RequestId, ServerId};
 

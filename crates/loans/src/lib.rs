@@ -79,9 +79,9 @@ use std::time::Duration;
 
 pub use address::of_borrower;
 pub use config::{Lend, LoanConfig};
-use mutirao_machine::LinkId;
-use mutirao_machine::links::Reply;
-use mutirao_machine::masters::Neighbour;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::masters::Neighbour;
 use mutirao_wire::slots::Side;
 use mutirao_wire::{
     Address, Epoch, EventKind, LoanAction, LoanId, LoanRecord, LoanRequest, Release, ReleaseAnswer, RequestId,
@@ -114,7 +114,7 @@ const MAX_COOLING: usize = 1024;
 const MAX_RELEASES: usize = 256;
 
 /// Maximum number of workers that are lent at a time, and of those that are borrowed: as many as a farm can hold.
-const MAX_LOANS: usize = mutirao_machine::MAX_WORKERS;
+const MAX_LOANS: usize = mutirao_state_machine::MAX_WORKERS;
 
 /// Maximum number of ended loans that are still shown.
 const MAX_SHOWN_ENDED: usize = 64;
@@ -292,7 +292,7 @@ pub struct Party {
     pub address: Option<Address>,
 }
 
-type Effect = mutirao_machine::Effect<Notice>;
+type Effect = mutirao_state_machine::Effect<Notice>;
 
 /// What [`Loans`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -15,10 +15,10 @@
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{LinkId, Output, StateMachine};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::rng::Rng;
+use mutirao_state_machine::{LinkId, Output, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRecord, LoanRequest, MoveKind, Returned, ServerId,

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Outbox, StateMachine};
+use mutirao_state_machine::{Outbox, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Epoch, LoanState, LoanView, RequestId, ServerId};
 

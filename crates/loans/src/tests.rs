@@ -11,9 +11,9 @@ mod worker;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, Output, StateMachine};
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{LinkId, Output, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Epoch, EventKind, LentWorker, LoanAction, LoanAnswer, LoanDone, LoanId, LoanRecord, LoanRequest,

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use mutirao_auth::forbidden;
 use mutirao_core::CoreView;
-use mutirao_machine::Identity;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::Identity;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Control, ControlAction, ErrorAnswer, ErrorCode, LoadReport, LoanState, MAX_NAME_BYTES, NodeEntry, Role, ServerId,

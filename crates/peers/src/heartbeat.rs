@@ -15,8 +15,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
-use mutirao_machine::rng::Rng;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::rng::Rng;
 use mutirao_wire::time::{Backoff, Time, micros};
 
 /// Pause before the second attempt. It doubles with each failure, up to the heartbeat interval.

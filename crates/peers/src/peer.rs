@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
-use mutirao_machine::masters::Occupant;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::masters::Occupant;
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{Address, Learnt, LoadReport, NodeEntry, Presence, Score, ServerId, Status};
 

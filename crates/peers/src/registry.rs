@@ -11,11 +11,11 @@ mod sparing;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::masters::{Occupant, Sight, View};
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine, masters};
 use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::masters::{Occupant, Sight, View};
+use mutirao_state_machine::rng::Rng;
+use mutirao_state_machine::{Config, LinkId, LogLevel, Outbox, Output, StateMachine, masters};
 use mutirao_wire::time::{Seconds, Time, micros};
 use mutirao_wire::{
     Address, EventKind, HeartbeatAnswer, Host, Learnt, NodeEntry, Permille, Presence, Role, Score, ServerId, Status,
@@ -41,7 +41,7 @@ const STEPS: usize = 4;
 /// The assumed CPU use of a foreign peer, which does not report it: like a native peer that is half busy.
 const UNKNOWN_CPU: u64 = 500;
 
-type Effect = mutirao_machine::Effect<Notice>;
+type Effect = mutirao_state_machine::Effect<Notice>;
 
 /// What [`Registry`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -75,7 +75,7 @@ impl Neighbour<'_> {
     /// Whether clients may be redirected to it.
     pub fn takes_clients(&self) -> bool {
         let Presence { load, group, group_presence, .. } = self.presence;
-        !load.saturated && (group != mutirao_machine::MEMBERS_GROUP || group_presence.group_id.is_some())
+        !load.saturated && (group != mutirao_state_machine::MEMBERS_GROUP || group_presence.group_id.is_some())
     }
 }
 

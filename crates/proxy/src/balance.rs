@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use clap::ValueEnum;
-use mutirao_machine::rng::Rng;
+use mutirao_state_machine::rng::Rng;
 use serde::{Deserialize, Serialize};
 
 /// Added to a score of the registry, so that the noise between idle machines does not count.

@@ -4,7 +4,7 @@ use std::thread;
 
 use mutirao_farm::course;
 use mutirao_farm::slots::SlotConfig;
-use mutirao_machine::Lineage;
+use mutirao_state_machine::Lineage;
 use mutirao_store::Dir;
 use mutirao_wire::Address;
 

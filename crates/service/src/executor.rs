@@ -8,8 +8,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{any, io};
 
-use mutirao_machine::{Outcome, Run, RunId};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{Outcome, Run, RunId};
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 
 use super::cache::{Cache, CacheCounts, Redis, Ticket};

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::{Outcome, Run, RunId};
+use mutirao_state_machine::{Outcome, Run, RunId};
 use mutirao_wire::needs::Allotment;
 
 use super::{CacheCounts, Executor, ExecutorConfig, Redis, Report, Workspace};

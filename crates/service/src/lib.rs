@@ -52,8 +52,8 @@ pub use files::{JobFiles, Workspace};
 pub use inner_call::Answer;
 pub use interface::{Services, ServicesAtRest};
 #[cfg(doc)]
-use mutirao_machine::Run;
-use mutirao_machine::{Outcome, RunId};
+use mutirao_state_machine::Run;
+use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::{Call, Json, MAX_JSON_BYTES, Progress, ServiceOffer, Stream, json_mistake};
 pub use program::{PYTHON_MODULE, manifest_help};
 pub use running::READER_GONE;

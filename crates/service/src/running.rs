@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-use mutirao_machine::{Outcome, Run};
+use mutirao_state_machine::{Outcome, Run};
 use mutirao_wire::time::spoken;
 use mutirao_wire::{Call, Json, MAX_OUTPUT_BYTES, Progress, Stream, Watch};
 use serde_json::Value;

@@ -8,8 +8,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
-use mutirao_machine::{Outcome, RunId};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::needs::Allotment;
 
 use super::cache::Cache;

@@ -22,8 +22,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::Run;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::Run;
 use mutirao_wire::{Attempt, Body, JobId, JobStatus, JobTask, JobView, Json, StoredOptions};
 use serde_json::{Value, json};
 
@@ -151,7 +151,8 @@ pub(super) struct Copies {
 fn stored(see: &View<'_>) -> Vec<SortedSet<String>> {
     let ids = |(host, machine): (Host, &super::machine::Machine)| {
         let jobs = machine.disk.stored_jobs(see.now).into_iter();
-        let id = |job: mutirao_machine::StoredJob| match StoredOptions::split(job.spec.key.as_deref()).1?.original {
+        let id = |job: mutirao_state_machine::StoredJob| match StoredOptions::split(job.spec.key.as_deref()).1?.original
+        {
             Some(original) => Some(original.job_id.to_string()),
             None => Some(format!("{}-{}-{}", machine.master_id(host), job.number.boot(), job.number.count())),
         };

@@ -12,10 +12,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_core::CoreInput;
-use mutirao_machine::{
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::{
     GroupWrite, Input, JobNumber, JobSpec, JobWrite, LogTicket, StoredGroup, StoredJob, StoredState, Ticket,
 };
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::shared::Entry;
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, JobStatus, LedgerEntry};

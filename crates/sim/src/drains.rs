@@ -9,8 +9,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ControlAction};
 use serde_json::{Value, json};

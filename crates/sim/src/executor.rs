@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Outcome, Run, RunId};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{Outcome, Run, RunId};
 use mutirao_wire::course::Range;
 use mutirao_wire::{Attempt, Json};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Command, Input, LoadSample};
+use mutirao_state_machine::{Command, Input, LoadSample};
 use mutirao_wire::Permille;
 use mutirao_wire::time::Time;
 

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use mutirao_core::{Core, CoreInput, CoreOutput};
-use mutirao_machine::{Input, JobWrite, LinkId, Output};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{Input, JobWrite, LinkId, Output};
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;

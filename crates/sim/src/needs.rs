@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Run, RunId};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::needs::Stock;
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::Run;
+use mutirao_state_machine::Run;
 use mutirao_wire::time::Time;
 
 use super::agreement::Agreement;

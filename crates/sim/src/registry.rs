@@ -14,8 +14,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{FEW_MASTERS, LinkId};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::{FEW_MASTERS, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, Learnt, NodeEntry, Status};
 

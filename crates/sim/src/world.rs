@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mutirao_core::{CoreInput, CoreOutput};
 use mutirao_group::apps::ProcessNews;
-use mutirao_machine::{Input, Output, Run, RunId};
+use mutirao_state_machine::{Input, Output, Run, RunId};
 use mutirao_wire::time::Time;
 
 use super::context::{Check, Context};

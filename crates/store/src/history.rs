@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crossbeam_channel::{Receiver, unbounded};
-use mutirao_machine::JobNumber;
 use mutirao_queue::history::{RINGS, Record, Records, What};
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::incident::IncidentKind;
 use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
 

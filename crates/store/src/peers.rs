@@ -5,7 +5,7 @@
 
 use std::io;
 
-use mutirao_machine::masters::Occupant;
+use mutirao_state_machine::masters::Occupant;
 use mutirao_wire::{Address, ServerId};
 use serde::{Deserialize, Serialize};
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 const MAX_LINES: usize = 800;
 
 /// The crates of the state machines.
-const MACHINES: [&str; 7] = ["machine", "group", "queue", "farm", "loans", "peers", "core"];
+const MACHINES: [&str; 7] = ["state-machine", "group", "queue", "farm", "loans", "peers", "core"];
 
 /// What these crates and `wire` may not know: clocks, chance, threads, sockets, collections in the order of a hash.
 const IMPURE: [&str; 17] = [

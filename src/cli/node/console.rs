@@ -10,8 +10,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use mutirao_group::GroupStanding;
-use mutirao_machine::{FarmView, Identity};
 use mutirao_runtime::Watcher;
+use mutirao_state_machine::{FarmView, Identity};
 use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry};
 
 use super::options::{LogLevel, Output};

@@ -10,10 +10,10 @@ use mutirao_cli_support::values::{Peer, Peers, Span, Supervisor};
 use mutirao_farm::slots::{Rule, SlotConfig};
 use mutirao_group::AgreementConfig;
 use mutirao_loans::{Lend, LoanConfig};
-use mutirao_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
 use mutirao_mqtt::MqttOptions;
 use mutirao_runtime::{Certificates, Reporting, Security};
 use mutirao_service::{ExecutorConfig, System};
+use mutirao_state_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
 use mutirao_wire::{Address, Dialect, Durability, Permille, Role, literal};
 
 use super::neighbours;

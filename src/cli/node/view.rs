@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mutirao_group::GroupStanding;
-use mutirao_machine::{FarmView, Identity};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{FarmView, Identity};
 use mutirao_wire::{Event, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 use serde::ser::{Serialize, Serializer};
 

@@ -291,7 +291,7 @@ pub(crate) fn fit(text: &str, width: u16) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::FarmView;
+    use mutirao_state_machine::FarmView;
     use mutirao_wire::{ServerId, ServiceName, WorkerState, WorkerView};
 
     use super::*;

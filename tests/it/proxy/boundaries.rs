@@ -22,7 +22,7 @@ use std::process::Command;
 use std::sync::{Mutex, mpsc};
 use std::thread;
 
-use mutirao_machine::rng::Rng;
+use mutirao_state_machine::rng::Rng;
 
 use crate::support::ports::free_port;
 use crate::support::process::Process;

@@ -7,7 +7,7 @@
 
 use mutirao_farm::worker::Worker;
 use mutirao_group::apps::{Keeper, is_report};
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::apps::{AppChange, AppOrders};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, literal};

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use mutirao_loans::{FOREIGN_SERVICE, Guest, Party};
-use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, LogLevel};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Epoch, REGISTER_WAIT, Registration, ServerId, ServiceName, StatusAck, Terms, WorkerAlive,
@@ -291,7 +291,7 @@ mod tests {
     use std::time::Duration;
 
     use mutirao_loans::{Counts, LoanConfig};
-    use mutirao_machine::{Config, Identity, Input, Output, PeerHint};
+    use mutirao_state_machine::{Config, Identity, Input, Output, PeerHint};
     use mutirao_wire::{
         HeartbeatAnswer, LoanAnswer, LoanForm, LoanRequest, LoanState, Message, MoveKind, NativeWorker, Registration,
         Release, RequestId, ServiceName, ServiceOffer,
@@ -716,7 +716,7 @@ mod tests {
     #[test]
     fn a_stranger_borrows_and_gives_back_on_the_link_of_the_heartbeats_and_the_owner_calls_the_worker_home() {
         let mut fixture = Fixture::new();
-        let peer = mutirao_machine::links::LinkOwner::Registry.link(0).0;
+        let peer = mutirao_state_machine::links::LinkOwner::Registry.link(0).0;
         fixture.link(6, "10.0.0.9:40000");
         fixture.native(6, "W");
         fixture.asked(peer, "SERVER_2");

@@ -2,8 +2,8 @@
 //!
 //! They lead to the same answers as inputs that arrive one by one, but the node settles once for all of them.
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::{Input, LinkId};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Message};
 
@@ -69,7 +69,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use mutirao_machine::{Command, Config, Identity, Outcome, Output, QueueConfig, Run, WorkerConfig};
+    use mutirao_state_machine::{Command, Config, Identity, Outcome, Output, QueueConfig, Run, WorkerConfig};
     use mutirao_wire::{Durability, Json, RequestId, Role, ServerId, ServiceName, ServiceOffer, Submit, Turn};
     use proptest::prelude::*;
 

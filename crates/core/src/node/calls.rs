@@ -1,9 +1,9 @@
 //! CALL, BROADCAST and REDIRECT: finds nodes and workers that can serve a call, and asks them.
 
 use mutirao_farm::calls::{CallKey, Candidate, Notice, Place};
-use mutirao_machine::links::Reply;
-use mutirao_machine::requests::Request;
-use mutirao_machine::{Outcome, Output, Run};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::requests::Request;
+use mutirao_state_machine::{Outcome, Output, Run};
 use mutirao_wire::inner_call::Withdrawal;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -259,7 +259,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use mutirao_machine::{Config, Identity, Input, LinkId, LoadConfig, LoadSample, Outcome, QueueConfig};
+    use mutirao_state_machine::{Config, Identity, Input, LinkId, LoadConfig, LoadSample, Outcome, QueueConfig};
     use mutirao_wire::{
         CallAnswer, Durability, GroupPresence, HeartbeatAnswer, Json, LoadReport, Permille, Presence, Role, ServerId,
         Submit,

@@ -6,10 +6,10 @@
 use std::collections::VecDeque;
 
 use mutirao_farm::course::Pending;
-use mutirao_machine::links::{Links, Reply};
-use mutirao_machine::{LinkId, LogLevel, Outbox, Output, StateMachine};
 use mutirao_queue::history::classify;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::links::{Links, Reply};
+use mutirao_state_machine::{LinkId, LogLevel, Outbox, Output, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, Message, RequestId, ServerId, Turn,

@@ -7,7 +7,7 @@
 //! - Such a master passes no calls of `shell` to peers that serve only their own machine.
 
 use mutirao_group::apps::Session;
-use mutirao_machine::{LinkId, LogLevel, Outcome, Output, Run};
+use mutirao_state_machine::{LinkId, LogLevel, Outcome, Output, Run};
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Call, ErrorAnswer, ErrorCode, RequestId, WorkerWelcome};

@@ -1,9 +1,9 @@
 //! CONTROL: an operator drains, resumes or releases one node, or asks whether it can be switched off. A refusal changes
 //! nothing.
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, LogLevel};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Control, ControlAction, ControlAnswer, DrainMark, ErrorAnswer, ErrorCode, MAX_QUOTE, ServerId, quote,

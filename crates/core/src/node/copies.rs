@@ -1,8 +1,8 @@
 //! Connects the copies of jobs with the node: which masters may store them, and how requests and files get there.
 
-use mutirao_machine::links::Reply;
 use mutirao_queue::copies::Copies;
 use mutirao_sorted::Order;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, CopyRequest, ErrorAnswer, ErrorCode, JobRef, ServerId, Submit};
 

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use mutirao_loans::{LocalMaster, Party, of_borrower};
-use mutirao_machine::LinkId;
-use mutirao_machine::masters::Neighbour;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::masters::Neighbour;
 use mutirao_wire::{Address, GroupPresence, Host, Listens, LoanRequest, ServerId, ServiceName, Status};
 
 use super::subjects::Directory;

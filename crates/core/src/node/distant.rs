@@ -3,9 +3,9 @@
 //! There is no link to them. A call gets a connection of its own, because it may take an hour, and closing that stops it.
 
 use mutirao_farm::calls::{CallKey, Candidate, Place};
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::requests::{Outcome, Policy, Unanswered};
 use mutirao_sorted::Order;
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::requests::{Outcome, Policy, Unanswered};
 use mutirao_wire::gossip::Profile;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Call, ErrorAnswer, ErrorCode, ServerId, Status};

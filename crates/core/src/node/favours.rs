@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::links::Reply;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::favours::{Favours, TotalsAnswer};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, LOANS_PAGE, ServerId};

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LogLevel, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{LogLevel, Outbox, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, RequestId, ServerId};
 
@@ -190,7 +190,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use mutirao_loans::LoanConfig;
-    use mutirao_machine::{Config, Identity, Input, LinkId, Output};
+    use mutirao_state_machine::{Config, Identity, Input, LinkId, Output};
     use mutirao_wire::decode;
 
     use super::*;

@@ -1,9 +1,9 @@
 //! Connects gossip with the node: its transports, its way into a cluster, and the profile of this master.
 
-use mutirao_machine::LinkId;
-use mutirao_machine::links::Reply;
 use mutirao_peers::gossip;
 use mutirao_peers::gossip::Gossip;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::gossip::{Profile, Request};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorAnswer, ErrorCode, HeartbeatAnswer, Role};

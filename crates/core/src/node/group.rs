@@ -2,7 +2,7 @@
 
 use mutirao_group::election::PeerMessage;
 use mutirao_group::group::is_forwarded;
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, RequestId};
 
@@ -99,7 +99,7 @@ impl Agreement<'_> {
 mod tests {
     use std::time::Duration;
 
-    use mutirao_machine::{Config, Identity, Input, Output, QueueConfig};
+    use mutirao_state_machine::{Config, Identity, Input, Output, QueueConfig};
     use mutirao_wire::{Durability, EventKind, ServerId, ServiceName, SettingName, Submit};
 
     use super::*;

@@ -1,9 +1,9 @@
 //! HISTORY: records ended jobs and events, and chooses the masters for a search.
 
-use mutirao_machine::LogLevel;
-use mutirao_machine::links::Reply;
 use mutirao_queue::history::classify;
 use mutirao_queue::history::search::Peer;
+use mutirao_state_machine::LogLevel;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Event, HistoryQuery, Message, Role, ServerId, Status, Unreached};

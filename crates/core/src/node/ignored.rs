@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, LogLevel};
+use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, LoanAnswer, Message};
 
@@ -75,7 +75,7 @@ impl Unread<'_> {
 mod tests {
     use std::net::SocketAddr;
 
-    use mutirao_machine::{Config, Identity, Input, Output};
+    use mutirao_state_machine::{Config, Identity, Input, Output};
     use mutirao_wire::{RequestId, ServerId};
 
     use super::*;

@@ -1,6 +1,6 @@
 //! Heartbeats and LEAVE, and what this node says about itself in them.
 
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, AuthAnswer, Body, ErrorAnswer, ErrorCode, Heartbeat, HeartbeatAnswer, Listens, Message, Permission,

@@ -6,8 +6,8 @@
 
 use mutirao_farm::calls::{CallKey, Candidate, Place};
 use mutirao_farm::worker::Worker;
-use mutirao_machine::links::{LinkOwner, Reply};
-use mutirao_machine::{LinkId, RunId};
+use mutirao_state_machine::links::{LinkOwner, Reply};
+use mutirao_state_machine::{LinkId, RunId};
 use mutirao_wire::inner_call::InnerCall;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, Call, ErrorAnswer, ErrorCode, RequestId};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::{JobNumber, LogLevel};
 use mutirao_queue::queue::{Notice, Submitted};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, MAX_WAIT, ResultQuery, Submit,
@@ -292,7 +292,7 @@ fn waiter(reply: Reply, task: JobTask, wait: Option<Duration>, output: Watch, no
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::{Config, Identity, Input, LinkId, Output, QueueConfig, StateMachine};
+    use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig, StateMachine};
     use mutirao_wire::{Attempt, Durability, JobStatus, Message, NativeWorker, ServerId, ServiceOffer, WorkerAlive};
     use mutirao_wire::{JobsQuery, Json, ServiceName};
     use proptest::prelude::*;
@@ -339,7 +339,7 @@ mod tests {
             let later = begun + Duration::from_millis(10);
             node.handle(Input::Tick, later);
             assert_eq!(said(&mut node, 0), [], "no answer before the job is durable");
-            let through = mutirao_machine::Ticket(1 + wait / 5);
+            let through = mutirao_state_machine::Ticket(1 + wait / 5);
             node.handle(Input::Written { through }, later);
             let answers = said(&mut node, 0);
             let [Body::JobAnswer(answer)] = answers.as_slice() else { panic!("{answers:?}") };
@@ -401,7 +401,7 @@ mod tests {
         );
         let now = node.own.now;
         assert_eq!(says(&mut node, 8, submit(Some("k"), 0), now), []);
-        node.handle(Input::Written { through: mutirao_machine::Ticket(2) }, now);
+        node.handle(Input::Written { through: mutirao_state_machine::Ticket(2) }, now);
         let answers = said(&mut node, 8);
         assert!(matches!(answers.as_slice(), [Body::JobAnswer(answer)] if answer.duplicate), "{answers:?}");
     }
@@ -410,7 +410,7 @@ mod tests {
     fn a_change_that_a_slow_disk_does_not_take_is_no_answer_and_says_that_it_may_not_last() {
         let mut node = node(Durability::Fsync);
         says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
-        node.handle(Input::Written { through: mutirao_machine::Ticket(1) }, Time::ZERO);
+        node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, Time::ZERO);
         let answers = said(&mut node, 0);
         let [Body::JobAnswer(answer)] = answers.as_slice() else { panic!("{answers:?}") };
         let it = || JobRef::Id(answer.job.job_id.clone());
@@ -439,7 +439,7 @@ mod tests {
             assert_eq!(says(&mut node, link, Body::Submit(Box::new(job("sleep", "run"))), now), []);
             assert_eq!(pass(&mut node, nth * 500 + 400), []);
             let now = node.own.now;
-            node.handle(Input::Written { through: mutirao_machine::Ticket(nth + 1) }, now);
+            node.handle(Input::Written { through: mutirao_state_machine::Ticket(nth + 1) }, now);
             assert!(matches!(said(&mut node, link).as_slice(), [Body::JobAnswer(_)]));
         }
     }
@@ -502,13 +502,13 @@ mod tests {
         let query = |wait| ResultQuery { job: known(), wait, output: Watch::No };
         let submit = Submit { key: Some("k".to_owned()), ..job("sleep", "run") };
         says(&mut node, 0, Body::Submit(Box::new(submit)), Time::ZERO);
-        node.handle(Input::Written { through: mutirao_machine::Ticket(1) }, Time::ZERO);
+        node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, Time::ZERO);
         assert_eq!(said(&mut node, 0).len(), 1);
         assert_eq!(says(&mut node, 2, Body::Cancel(known()), Time::ZERO), []);
         let wait = Some(Duration::from_millis(5));
         assert_eq!(says(&mut node, 4, Body::Result(Box::new(query(wait))), Time::ZERO), []);
-        let from = mutirao_machine::Ticket(2);
-        let through = mutirao_machine::Ticket(2);
+        let from = mutirao_state_machine::Ticket(2);
+        let through = mutirao_state_machine::Ticket(2);
         node.handle(Input::WriteFailed { from, through, reason: "no space".to_owned() }, Time::ZERO);
         failed(said(&mut node, 2));
         failed(says(&mut node, 6, Body::Result(Box::new(query(None))), Time::ZERO));
@@ -638,10 +638,10 @@ mod tests {
         node.handle(Input::LinkOpened { link, local: at, remote: at }, Time::ZERO);
         let user = Json::string("x");
         node.handle(Input::Message { link, message: Message::plain(Body::Query { user }) }, Time::ZERO);
-        let through = mutirao_machine::Ticket(1);
+        let through = mutirao_state_machine::Ticket(1);
         let wrote = |output: Output| matches!(output, Output::Write { ticket, .. } if ticket == through);
         assert!(std::iter::from_fn(|| node.poll_output()).any(wrote));
-        node.handle(Input::Command(mutirao_machine::Command::Stop), Time::ZERO);
+        node.handle(Input::Command(mutirao_state_machine::Command::Stop), Time::ZERO);
         let later = Time::ZERO + Duration::from_secs(100);
         node.handle(Input::Tick, later);
         assert!(node.deadline().is_none_or(|due| due > later), "the node would be ticked for ever");
@@ -652,7 +652,8 @@ mod tests {
     #[test]
     fn who_follows_is_sent_on_only_after_five_seconds_without_a_guest() {
         let peer = "10.0.0.2:9102";
-        let load = mutirao_machine::LoadConfig { capacity: 1, release: 1, hold: Duration::ZERO, ..Default::default() };
+        let load =
+            mutirao_state_machine::LoadConfig { capacity: 1, release: 1, hold: Duration::ZERO, ..Default::default() };
         let config = Config {
             peers: vec![peer.parse().unwrap()],
             queue: QueueConfig { durability: Durability::Memory, ..QueueConfig::default() },
@@ -754,15 +755,15 @@ mod tests {
         let (mut node, now) = (node(Durability::Fsync), Time::ZERO);
         says(&mut node, 2, line(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#), now);
         says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), now);
-        node.handle(Input::Written { through: mutirao_machine::Ticket(1) }, now);
+        node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, now);
         assert_eq!(said(&mut node, 2), [], "the order waits until its start is stored");
-        node.handle(Input::Written { through: mutirao_machine::Ticket(2) }, now);
+        node.handle(Input::Written { through: mutirao_state_machine::Ticket(2) }, now);
         let Some(Body::Job(order)) = said(&mut node, 2).pop() else { panic!("the worker got no job") };
         let id = &order.attempt.job_id;
         let status = format!(r#"{{"STATUS":"OK","TASK":"JOB","WORKER_UUID":"w","JOB_ID":"{id}","ATTEMPT":1}}"#);
         assert_eq!(says(&mut node, 2, line(&status), now), []);
         assert_eq!(says(&mut node, 2, line(&status), now), [], "a repeated report waits, too");
-        node.handle(Input::Written { through: mutirao_machine::Ticket(3) }, now);
+        node.handle(Input::Written { through: mutirao_state_machine::Ticket(3) }, now);
         assert!(matches!(said(&mut node, 2)[..], [Body::StatusAck(_), Body::StatusAck(_)]));
     }
 }

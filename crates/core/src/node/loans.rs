@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use mutirao_farm::slots::{Rule, Slots};
 use mutirao_loans::{Asked, Candidate, Loans, Proposal, Unagreed};
-use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, StateMachine};
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{LinkId, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, ErrorAnswer, ErrorCode, LoanAction, LoanAnswer, MAX_QUOTE, ReleaseAnswer, RequestId, ServerId,
@@ -195,8 +195,8 @@ mod tests {
 
     use mutirao_loans::Saturation;
     use mutirao_loans::{Counts, LoanConfig, Loans, Notice};
-    use mutirao_machine::masters::Neighbour;
-    use mutirao_machine::{Config, Effect, Identity, Input, Output, StateMachine};
+    use mutirao_state_machine::masters::Neighbour;
+    use mutirao_state_machine::{Config, Effect, Identity, Input, Output, StateMachine};
     use mutirao_wire::{
         Epoch, GroupId, LentWorker, LoanId, LoanRecord, LoanRequest, MoveKind, NativeWorker, OfferTerms, OfferedWorker,
         ServiceName, ServiceOffer, WorkerAlive,
@@ -452,7 +452,7 @@ mod tests {
         let [owner, borrower, worker] = ["A", "B", "w"].map(|id| ServerId::new(id).unwrap());
         let identity = Identity { server_id: owner.clone(), name: "a".to_owned() };
         let mut node = Node::new(Config::default(), identity, 1, Time::ZERO).unwrap();
-        let stored = mutirao_machine::StoredGroup::fresh(GroupId::new("12345678").unwrap());
+        let stored = mutirao_state_machine::StoredGroup::fresh(GroupId::new("12345678").unwrap());
         node.agree(Default::default(), stored, [7; 32], 1, Time::ZERO).unwrap();
         node.lend(LoanConfig::default(), 2, 1, Time::ZERO).unwrap();
         run(&mut node, CHECK_AFTER * 5);

@@ -1,6 +1,6 @@
 //! Drives all state machines of a node in the same way, from one table.
 
-use mutirao_machine::{Effect, Output, StateMachine};
+use mutirao_state_machine::{Effect, Output, StateMachine};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
 

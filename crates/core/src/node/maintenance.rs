@@ -11,8 +11,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LogLevel;
 use mutirao_sorted::{Order, SortedMap};
+use mutirao_state_machine::LogLevel;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Durability, ServerId, Status};
 

@@ -5,9 +5,9 @@
 
 use std::ops::Bound;
 
-use mutirao_machine::LogLevel;
-use mutirao_machine::links::Reply;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::LogLevel;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ControlAnswer, DRAIN_PREFIX, DrainMark, MAX_NAME_BYTES, ServerId, quote};
 

@@ -3,10 +3,10 @@
 //! Up to [`FEW_MASTERS`], heartbeats decide the status of a peer, and gossip only adds the masters that are not called. Above
 //! that, gossip decides, and the registry spares members their heartbeats.
 
-use mutirao_machine::{FEW_MASTERS, LinkId};
 use mutirao_peers::gossip::Member;
 use mutirao_peers::peer::Hearsay;
 use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_state_machine::{FEW_MASTERS, LinkId};
 use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{

@@ -79,12 +79,6 @@ use mutirao_farm::worker::Worker;
 use mutirao_group::apps::Keeper;
 use mutirao_group::group::Group;
 use mutirao_loans::Loans;
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::requests::{Policy, Requests};
-use mutirao_machine::worker_timing::lost_after;
-use mutirao_machine::{
-    Command, Config, ConfigError, Identity, Input, LinkId, Outcome, Output, RunId, StateMachine, StoredJob, Timer,
-};
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::registry::Registry;
 use mutirao_peers::values::Values;
@@ -92,6 +86,12 @@ use mutirao_queue::copies::Copies;
 use mutirao_queue::history::History;
 use mutirao_queue::history::search::Searches;
 use mutirao_queue::queue::Queue;
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::requests::{Policy, Requests};
+use mutirao_state_machine::worker_timing::lost_after;
+use mutirao_state_machine::{
+    Command, Config, ConfigError, Identity, Input, LinkId, Outcome, Output, RunId, StateMachine, StoredJob, Timer,
+};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, LoadAnswer, Message};
 use own::Own;

@@ -121,8 +121,10 @@ mod tests {
     use std::net::SocketAddr;
 
     use mutirao_loans::{LoanConfig, Notice};
-    use mutirao_machine::masters::Neighbour;
-    use mutirao_machine::{Config, Effect, Identity, Input, LinkId, LoadConfig, Output, QueueConfig, StateMachine};
+    use mutirao_state_machine::masters::Neighbour;
+    use mutirao_state_machine::{
+        Config, Effect, Identity, Input, LinkId, LoadConfig, Output, QueueConfig, StateMachine,
+    };
     use mutirao_wire::{
         Body, Durability, Epoch, Json, LoanAnswer, LoanId, Message, MoveKind, NativeWorker, OfferTerms, OfferedWorker,
         ServerId, ServiceOffer, Submit, WhyQuery, WorkerAlive,

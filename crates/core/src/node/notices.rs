@@ -5,12 +5,12 @@ use mutirao_farm::{course, farm, worker};
 use mutirao_group::group;
 use mutirao_loans as loans;
 use mutirao_loans::{Counts, Party, Unagreed};
-use mutirao_machine::attempts::Process;
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::requests::Outcome;
-use mutirao_machine::{LogLevel, Output};
 use mutirao_peers::{gossip, registry, values};
 use mutirao_queue::copies;
+use mutirao_state_machine::attempts::Process;
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::requests::Outcome;
+use mutirao_state_machine::{LogLevel, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, Message, ServerId, WorkerMove};
 

@@ -2,9 +2,9 @@
 //! to its receiver if there is one, otherwise a connection of its own.
 
 use mutirao_loans::{Loans, Party, Token};
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::requests::{Outcome, Policy, Request, Unanswered};
-use mutirao_machine::{Effect, LinkId, LogLevel, Output, StateMachine};
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::requests::{Outcome, Policy, Request, Unanswered};
+use mutirao_state_machine::{Effect, LinkId, LogLevel, Output, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, LoanAnswer, Message, RequestId, ServerId, WorkerMove};
 

@@ -2,7 +2,7 @@
 
 use mutirao_group::group::GroupStanding;
 use mutirao_loans::Counts;
-use mutirao_machine::{FarmView, LinkId};
+use mutirao_state_machine::{FarmView, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanView, NodeEntry, Role};
 

@@ -1,7 +1,7 @@
 //! What a node knows about itself. Every handler may read it, and only the node changes it.
 
 use mutirao_farm::farm::Farm;
-use mutirao_machine::{Config, Identity};
+use mutirao_state_machine::{Config, Identity};
 use mutirao_wire::time::Time;
 use mutirao_wire::{MAX_SERVICES, ServiceOffer};
 

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LogLevel;
+use mutirao_state_machine::LogLevel;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Adoption, Body, Epoch, EventKind, LoanAction, MAX_ADOPTED, Orphan, Status};
 

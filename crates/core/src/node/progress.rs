@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
-use mutirao_machine::timeline::earlier;
-use mutirao_machine::{Input, JobNumber, LogLevel, StateMachine};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::timeline::earlier;
+use mutirao_state_machine::{Input, JobNumber, LogLevel, StateMachine};
 use mutirao_wire::time::{Backoff, Seconds, Time};
 
 use super::Node;

@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{JobNumber, LinkId};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, JobOutput, Message, OutputTaken, Progress, Stream, Watch};
@@ -151,7 +151,7 @@ impl Jobs<'_> {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::{Config, Identity, Input, Output, QueueConfig};
+    use mutirao_state_machine::{Config, Identity, Input, Output, QueueConfig};
     use mutirao_wire::{Durability, JobId, NativeWorker, ServerId, ServiceName, ServiceOffer, Submit, WorkerAlive};
 
     use super::*;

@@ -3,8 +3,8 @@
 
 use std::ops::Bound;
 
-use mutirao_machine::QueueConfig;
-use mutirao_machine::links::Reply;
+use mutirao_state_machine::QueueConfig;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::timeline::TimelineQuery;
 use mutirao_wire::{

@@ -1,6 +1,6 @@
 //! Reports to the supervisor, with the same figures as `LOAD`, `WORKERS`, `LOANS`, `JOBS` and `NODES` at that moment.
 
-use mutirao_machine::Output;
+use mutirao_state_machine::Output;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     EventKind, MasterReport, NeighbourReport, Permille, Role, Status, TasksReport, ThresholdsReport, quote,
@@ -81,7 +81,7 @@ mod tests {
     use std::time::Duration;
 
     use mutirao_loans::LoanConfig;
-    use mutirao_machine::{
+    use mutirao_state_machine::{
         Command, Config, Identity, Input, LinkId, LoadConfig, LoadSample, QueueConfig, WorkerConfig,
     };
     use mutirao_wire::{

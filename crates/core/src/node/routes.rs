@@ -1,9 +1,9 @@
 //! Passes each message to the handler of its task.
 
 use mutirao_loans::Notice;
-use mutirao_machine::links::Reply;
-use mutirao_machine::{Effect, LinkId, StateMachine};
 use mutirao_queue::history::search::Searches;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{Effect, LinkId, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, ErrorAnswer, JobOptions, JobTask, LoanAction, LoanId, MAX_QUOTE, Message, RequestId, ServerId, Submit,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use mutirao_farm::slots::{Policy, SlotConfig};
 use mutirao_loans::{Lend, LoanConfig};
-use mutirao_machine::{LoadConfig, LogLevel};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{LoadConfig, LogLevel};
 use mutirao_wire::{Permille, SettingName, for_each_setting};
 
 use super::subjects::Agreement;
@@ -135,7 +135,7 @@ mod tests {
     use std::time::Duration;
 
     use mutirao_loans::{Lend, LoanConfig};
-    use mutirao_machine::LoadConfig;
+    use mutirao_state_machine::LoadConfig;
     use mutirao_wire::{Permille, SettingName};
 
     #[test]

@@ -5,10 +5,10 @@
 
 use mutirao_farm::farm::Demand;
 use mutirao_farm::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
-use mutirao_machine::attempts::Loss;
-use mutirao_machine::links::Reply;
-use mutirao_machine::{JobNumber, LinkId};
 use mutirao_queue::queue::{Pair, Queue};
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::slots::{Method, SlotMessage, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{

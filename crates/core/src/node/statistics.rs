@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
-use mutirao_machine::links::Reply;
 use mutirao_queue::queue::{Queue, ServiceCounts};
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, UdpState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{

@@ -5,7 +5,7 @@
 //! tell it nothing and which older versions answer too. A master that calls by itself is never checked: it has checked this
 //! one, or its operator has told it to call.
 
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::shared::Keys;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, MAX_QUOTE, NodeEntry, Presence, Role, ServerId, quote};

@@ -6,10 +6,10 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
-use mutirao_machine::links::Reply;
 use mutirao_peers::values::{Refusal, Table, Values};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::shared::{
     Change, Entry, KeyPage, Keys, MAX_TTL, MAX_VALUE_BYTES, PIECE_BYTES, Publish, Published, is_valid_key,
 };

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{LinkId, Outbox, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::version1::{Line, OFFLINE_AFTER, Said, accepted, error};
 use mutirao_wire::{Body, HeartbeatAnswer, Piggyback, ServerId, WorkerStatus};

@@ -6,9 +6,9 @@ use std::time::Duration;
 use mutirao_farm::AssignmentView;
 use mutirao_farm::worker::Phase;
 use mutirao_group::{GroupStanding, GroupView};
-use mutirao_machine::{Config, FarmView, Identity, LinkId};
 use mutirao_peers::values::Table;
 use mutirao_queue::history::History;
+use mutirao_state_machine::{Config, FarmView, Identity, LinkId};
 use mutirao_wire::apps::Endpoint;
 use mutirao_wire::favours::Favours;
 use mutirao_wire::gossip::{State, WebServer};
@@ -259,7 +259,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// Whether a run serves the call of another service.
-    pub fn is_inner_call(self, run: mutirao_machine::RunId) -> bool {
+    pub fn is_inner_call(self, run: mutirao_state_machine::RunId) -> bool {
         self.node().depth_of(run) > 0
     }
 
@@ -382,7 +382,10 @@ impl<'a> CoreView<'a> {
     }
 
     /// What a run of this worker has got, if its job has needs.
-    pub fn allotment(self, run: mutirao_machine::RunId) -> Option<&'a std::sync::Arc<mutirao_wire::needs::Allotment>> {
+    pub fn allotment(
+        self,
+        run: mutirao_state_machine::RunId,
+    ) -> Option<&'a std::sync::Arc<mutirao_wire::needs::Allotment>> {
         self.node().worker.as_ref()?.allotment(run)
     }
 

@@ -1,10 +1,10 @@
 //! The clients that wait for jobs.
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::pages::Pages;
-use mutirao_machine::timeline::Timeline;
-use mutirao_machine::{JobNumber, LinkId, Outbox, StateMachine};
 use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::pages::Pages;
+use mutirao_state_machine::timeline::Timeline;
+use mutirao_state_machine::{JobNumber, LinkId, Outbox, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobTask, Watch};
 

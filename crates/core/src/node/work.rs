@@ -1,8 +1,8 @@
 //! A node that is a worker: connects the worker's state machine with the node.
 
 use mutirao_farm::worker::Worker;
-use mutirao_machine::links::Reply;
-use mutirao_machine::{Config, Identity, LinkId, LogLevel, Output};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, Datagram, ErrorAnswer, ErrorCode, EventKind, Host, Json, MasterOffer, MoveKind, ServerId, StatusAck,

@@ -3,9 +3,9 @@
 //! Each node gets one *part*, which has a [`CallKey`] like any call and is never repeated. The part of a peer stands for
 //! its workers, too. A broadcast continues if its client disconnects, so that it is not left half done.
 
-use mutirao_machine::LinkId;
-use mutirao_machine::links::Reply;
 use mutirao_sorted::{Order, SortedMap};
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Broadcast, BroadcastAnswer, BroadcastResult, ErrorAnswer, ErrorCode, Json, MAX_LINE_BYTES, ServerId, quote,

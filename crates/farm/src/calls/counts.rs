@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::histogram::Histogram;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::histogram::Histogram;
 use mutirao_wire::{Call, Place, ServiceName};
 
 /// How many methods are counted apart. Callers choose the names where a service accepts any method.

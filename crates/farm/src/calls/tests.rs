@@ -4,7 +4,7 @@ use mutirao_wire::{Json, RequestId, ServiceName};
 
 use super::*;
 
-type Effect = mutirao_machine::Effect<Notice>;
+type Effect = mutirao_state_machine::Effect<Notice>;
 
 fn at(ms: u64) -> Time {
     Time::ZERO + Duration::from_millis(ms)

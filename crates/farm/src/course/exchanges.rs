@@ -1,9 +1,9 @@
 //! Requests to other nodes. Each has a connection of its own, and is sent again on a new one if it gets no answer. Each ends
 //! with one [`Notice::Outcome`].
 
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::requests::{Outcome, Policy, Request};
-use mutirao_machine::{Effect, Input, Output, StateMachine};
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::requests::{Outcome, Policy, Request};
+use mutirao_state_machine::{Effect, Input, Output, StateMachine};
 use mutirao_wire::course::{Envelope, Loan, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message};

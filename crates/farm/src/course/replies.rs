@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use mutirao_machine::Effect;
-use mutirao_machine::links::Reply;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::Effect;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::Body;
 use mutirao_wire::course::{Envelope, Party, Payload};
 use mutirao_wire::time::Time;

@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 
-use mutirao_machine::LinkId;
-use mutirao_machine::attempts::Loss;
-use mutirao_machine::links::Reply;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, JobOrder, ServerId, ServiceName, ServiceOffer};
 

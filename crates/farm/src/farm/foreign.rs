@@ -15,9 +15,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_machine::attempts::Loss;
-use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, LogLevel};
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Body, EventKind, JobOrder, Json, MAX_NAME_BYTES, Message, ServerId, ServiceName, ServiceOffer, StatusAck,

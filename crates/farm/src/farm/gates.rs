@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use mutirao_machine::attempts::{Gate, Loss};
+use mutirao_state_machine::attempts::{Gate, Loss};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Needs, ServerId};
 

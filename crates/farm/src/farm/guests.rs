@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::attempts::Gate;
+use mutirao_state_machine::attempts::Gate;
 use mutirao_wire::slots::FEATURES;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, Needs, ServerId, ServiceName};

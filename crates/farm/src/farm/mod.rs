@@ -36,8 +36,8 @@ mod worker;
 
 use std::time::Duration;
 
-use mutirao_machine::attempts::{Loss, Process};
-use mutirao_machine::{LinkId, MAX_WORKERS, Outcome};
+use mutirao_state_machine::attempts::{Loss, Process};
+use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
 pub use needs::{Demand, HAS, Outlook};
 pub use state_machine::{Ended, Farm};
@@ -96,7 +96,7 @@ pub struct Census {
     pub promised: u64,
 }
 
-type Effect = mutirao_machine::Effect<Notice>;
+type Effect = mutirao_state_machine::Effect<Notice>;
 
 /// What [`Farm`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -15,10 +15,10 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use mutirao_machine::LogLevel;
-use mutirao_machine::attempts::{Loss, Process};
-use mutirao_machine::links::Reply;
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::LogLevel;
+use mutirao_state_machine::attempts::{Loss, Process};
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::{
     Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, JobStop, Message, MoveKind, NativeWorker, ServerId,
     Terms, WorkerWelcome, quote,

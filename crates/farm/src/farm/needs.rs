@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use mutirao_machine::attempts::Loss;
-use mutirao_machine::room::Room;
-use mutirao_machine::{JobNumber, LinkId};
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::room::Room;
+use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::needs::{JobNeeds, Stock};
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
 

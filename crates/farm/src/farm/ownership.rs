@@ -6,9 +6,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_machine::attempts::Loss;
-use mutirao_machine::links::Links;
-use mutirao_machine::{LinkId, LogLevel};
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::links::Links;
+use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Attempt, Body, Epoch, EventKind, LoanId, Message, MoveKind, NativeMove, ServerId, ServiceName, WorkerMove,

@@ -5,11 +5,11 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::attempts::Loss;
-use mutirao_machine::links::Reply;
-use mutirao_machine::worker_timing::lost_after;
-use mutirao_machine::{Config, Identity, LinkId, LogLevel, Outbox, Outcome, StateMachine};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::worker_timing::lost_after;
+use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Outbox, Outcome, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Body, EventKind, Host, INSTANCES_PAGE, Instance, JobId, JobOrder, JobOutput, Json, Listens,

@@ -4,10 +4,10 @@
 
 use std::net::IpAddr;
 
-use mutirao_machine::LinkId;
-use mutirao_machine::attempts::Loss;
-use mutirao_machine::ring_map::RingMap;
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::ring_map::RingMap;
 use mutirao_wire::{EventKind, ServerId, ServiceOffer, quote};
 
 use super::index::{Standing, by_name};

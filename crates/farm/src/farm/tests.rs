@@ -10,9 +10,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::{Config, Identity, LinkId, Outcome, Output, StateMachine};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{Config, Identity, LinkId, Outcome, Output, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, EventKind, JobId, JobOrder, Json, Message, NativeWorker, ServerId, ServiceName, ServiceOffer, Turn,

@@ -1,6 +1,6 @@
 //! Queries of the node about workers.
 
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Permille, ServerId, ServiceName, WorkerState, WorkersReport, quote};
 

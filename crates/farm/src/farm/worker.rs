@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
-use mutirao_machine::attempts::{Gate, Loss, Process};
-use mutirao_machine::links::Reply;
-use mutirao_machine::ring_map::RingMap;
-use mutirao_machine::worker_timing::lost_after;
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::attempts::{Gate, Loss, Process};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::ring_map::RingMap;
+use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_wire::needs::Stock;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::Outbox;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::Outbox;
 use mutirao_wire::slots::Side;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{EventKind, LoanId, LoanState, LoanView, ServerId};

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::requests::PATIENCE;
-use mutirao_machine::{Effect, LinkId, LogLevel, Outbox, Output};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::requests::PATIENCE;
+use mutirao_state_machine::{Effect, LinkId, LogLevel, Outbox, Output};
 use mutirao_wire::slots::{Hello, Side, SlotMessage};
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::{Address, Body, Host, Message, ServerId};

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_wire::slots::{Hello, Side, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, LoanView, Message, ServerId};

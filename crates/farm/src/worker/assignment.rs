@@ -31,7 +31,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LogLevel, StateMachine};
+use mutirao_state_machine::{LogLevel, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, Epoch, LoanId, MoveKind, NativeMove, ServerId, Terms, WorkerMove};
 

@@ -7,9 +7,9 @@
 
 use std::sync::Arc;
 
-use mutirao_machine::room::Room;
-use mutirao_machine::{Run, RunId};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::room::Room;
+use mutirao_state_machine::{Run, RunId};
 use mutirao_wire::needs::{Allotment, JobNeeds, Stock};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Needs};

@@ -11,8 +11,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LogLevel, Run, StateMachine};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{LogLevel, Run, StateMachine};
 use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, Range, SUM_RANGE, TaskResult};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Json, MAX_QUOTE, ServiceName, quote};

@@ -44,7 +44,7 @@ impl Worker {
         self.detour.moves = self.detour.moves.saturating_add(1);
         self.give_up(&format!("has lost the majority of its group, and {target} answers"), now);
         self.assignment.next.get_or_insert(target);
-        mutirao_machine::StateMachine::tick(self, now);
+        mutirao_state_machine::StateMachine::tick(self, now);
     }
 
     /// A majority has renewed the leases of the instances.

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_machine::rng::Rng;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::rng::Rng;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Host, MasterOffer};
 
@@ -167,7 +167,7 @@ impl Discovery {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::rng::Rng;
+    use mutirao_state_machine::rng::Rng;
     use proptest::prelude::*;
 
     use super::*;

@@ -14,8 +14,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_wire::needs::Allotment;
 use mutirao_wire::{
     Attempt, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName, StatusAck,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::rng::Rng;
+use mutirao_state_machine::rng::Rng;
 use mutirao_wire::Address;
 use mutirao_wire::time::Backoff;
 

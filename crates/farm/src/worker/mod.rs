@@ -16,7 +16,7 @@
 //! stopped when another master takes the worker, because a worker never works for two masters. The node sends the
 //! heartbeats: the worker names the master to watch by [`Notice::Watch`], and the node reports how it does.
 
-use mutirao_machine::{LinkId, Run};
+use mutirao_state_machine::{LinkId, Run};
 use mutirao_wire::Address;
 
 mod assignment;
@@ -41,7 +41,7 @@ pub use jobs::is_refusal;
 pub use phases::Worker;
 pub(crate) use unread::Unread;
 
-type Effect = mutirao_machine::Effect<Notice>;
+type Effect = mutirao_state_machine::Effect<Notice>;
 
 /// What [`Worker`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -12,11 +12,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::rng::Rng;
-use mutirao_machine::worker_timing::lost_after;
-use mutirao_machine::{LinkId, Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::rng::Rng;
+use mutirao_state_machine::worker_timing::lost_after;
+use mutirao_state_machine::{LinkId, Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Attempt, Body, JobId, JobOrder, JobStop, Json, ServerId, ServiceName, StatusAck, Watch, WorkerAlive,

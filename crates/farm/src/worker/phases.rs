@@ -9,10 +9,10 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::rng::Rng;
-use mutirao_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after};
-use mutirao_machine::{LinkId, LogLevel, Outbox, Outcome, Output, RunId, StateMachine, WorkerConfig};
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::rng::Rng;
+use mutirao_state_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after};
+use mutirao_state_machine::{LinkId, LogLevel, Outbox, Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Body, Datagram, EventKind, JobOutput, Json, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId,
@@ -493,7 +493,7 @@ impl Worker {
     }
 
     /// Whether the chosen master is native and owns the held jobs. Then the link to it is kept alive and reopened
-    /// quickly (see [`mutirao_machine::worker_timing`]).
+    /// quickly (see [`mutirao_state_machine::worker_timing`]).
     pub(super) fn is_native_owner(&self) -> bool {
         matches!((&self.place, &self.owner), (Place::Tied(tie), Some(Owner::Native(_))) if tie.joined)
     }

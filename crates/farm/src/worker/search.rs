@@ -3,8 +3,8 @@
 //! A native master that the worker has lost stays *awaited* until any master accepts the worker. It is called between
 //! the others, so that the worker is back within 3 s of it after an outage of any length.
 
-use mutirao_machine::worker_timing::DIAL;
-use mutirao_machine::{LogLevel, Output};
+use mutirao_state_machine::worker_timing::DIAL;
+use mutirao_state_machine::{LogLevel, Output};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, Datagram, MAX_NAME_BYTES, quote};
 

@@ -19,8 +19,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::worker_timing::refresh_within;
-use mutirao_machine::{LinkId, LogLevel, Output, StateMachine};
+use mutirao_state_machine::worker_timing::refresh_within;
+use mutirao_state_machine::{LinkId, LogLevel, Output, StateMachine};
 use mutirao_wire::needs::Stock;
 use mutirao_wire::time::Time;
 use mutirao_wire::{

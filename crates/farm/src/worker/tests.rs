@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after, pace};
-use mutirao_machine::{Outcome, Output, RunId, StateMachine, WorkerConfig};
+use mutirao_state_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after, pace};
+use mutirao_state_machine::{Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::*;
 

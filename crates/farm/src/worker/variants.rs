@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, StateMachine};
+use mutirao_state_machine::{LinkId, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::version1::{Line, Said, Sender};
 use mutirao_wire::{Address, Body, Json, Piggyback, WorkerStatus};

@@ -13,8 +13,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::{Identity, LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{Identity, LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_wire::apps::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
 use mutirao_wire::apps::{AppOrders, AppSync, InstanceReport, InstanceState, LogLine, Order, Spec};
 use mutirao_wire::needs::{Allotment, Stock};

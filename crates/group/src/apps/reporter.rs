@@ -1,7 +1,7 @@
 //! What a leader knows about one start of a worker that reports its instances.
 
-use mutirao_machine::room::Room;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::room::Room;
 use mutirao_wire::ServiceName;
 use mutirao_wire::apps::{AppSync, Spec};
 use mutirao_wire::time::Time;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Effect, Identity, LinkId, Output, StateMachine};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::{Effect, Identity, LinkId, Output, StateMachine};
 use mutirao_wire::apps::{AppView, AppsQuery, InstanceState};
 use mutirao_wire::needs::{Allotment, Stock};
 use mutirao_wire::time::Time;

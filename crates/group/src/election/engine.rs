@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{GroupWrite, StoredGroup};
 use mutirao_sorted::{Order, SortedMap};
+use mutirao_state_machine::rng::Rng;
+use mutirao_state_machine::{GroupWrite, StoredGroup};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Command, Elect, ElectKind, Envelope, GroupId, GroupRole,

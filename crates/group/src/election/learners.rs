@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::FEW_MASTERS;
+use mutirao_state_machine::FEW_MASTERS;
 use mutirao_wire::RaftId;
 use mutirao_wire::time::Time;
 use raft::eraftpb::MessageType;

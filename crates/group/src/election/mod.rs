@@ -12,7 +12,7 @@
 //!        <── Action: Send, Write, Apply, Install, Read, Role ──
 //! ```
 //!
-//! An engine serves one membership. It starts from a [`mutirao_machine::StoredGroup`] that contains one, and ends when the node
+//! An engine serves one membership. It starts from a [`mutirao_state_machine::StoredGroup`] that contains one, and ends when the node
 //! leaves the group.
 
 mod check;
@@ -31,7 +31,7 @@ mod tests;
 use std::time::Duration;
 
 pub(crate) use engine::Engine;
-use mutirao_machine::{GroupWrite, LogTicket, Membership, StoredGroup};
+use mutirao_state_machine::{GroupWrite, LogTicket, Membership, StoredGroup};
 use mutirao_wire::{
     Agree, AgreeAnswer, Elect, ElectVote, Envelope, GroupId, GroupRole, LedgerEntry, RaftId, SnapshotHead, VoterSets,
 };

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use mutirao_machine::masters::View;
-use mutirao_machine::{FEW_MASTERS, LinkId, Membership};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::masters::View;
+use mutirao_state_machine::{FEW_MASTERS, LinkId, Membership};
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupRole, MAX_VOTERS, NewMember, RaftId, ServerId, Status, VoterSets};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::links::Reply;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Admission, Body, ErrorCode, Lease, LeaseAction, LedgerEntry, MembersAction, RaftId, Setting, SettingsAnswer,

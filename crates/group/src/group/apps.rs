@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LogLevel;
-use mutirao_machine::links::Reply;
+use mutirao_state_machine::LogLevel;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::apps::{AppChange, AppChanged, Declaration};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Command, ErrorAnswer, ErrorCode, ServerId, ServiceName, literal};

@@ -17,7 +17,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LogLevel;
+use mutirao_state_machine::LogLevel;
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Elect, ElectKind, Lease, RaftId};
 

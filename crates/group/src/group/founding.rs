@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
-use mutirao_machine::masters::{Sight, View};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::masters::{Sight, View};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{GroupId, GroupPresence, ServerId};
 

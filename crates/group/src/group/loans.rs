@@ -3,10 +3,10 @@
 //! Only members may request them. The leader chooses the new owner of an orphan by the loads in heartbeats, so that the
 //! orphans of a failed master spread over the group.
 
-use mutirao_machine::LinkId;
-use mutirao_machine::links::Reply;
-use mutirao_machine::masters::View;
 use mutirao_sorted::Order;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::masters::View;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Adoption, Body, Command, ErrorCode, LentWorker, LoanAction, LoanDone, LoanId, LoanRecord, Orphan,
@@ -128,7 +128,7 @@ fn spread(orphans: &[&Orphan], host: &ServerId, ledger: &Ledger, view: &View, ow
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::masters::Sight;
+    use mutirao_state_machine::masters::Sight;
     use mutirao_wire::{GroupId, GroupPresence, LedgerEntry, LedgerItem, NewMember};
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{GroupWrite, LinkId, LogLevel, Membership, StoredGroup};
+use mutirao_state_machine::{GroupWrite, LinkId, LogLevel, Membership, StoredGroup};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Admission, Admit, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, LEDGER_VERSION, LedgerEntry,

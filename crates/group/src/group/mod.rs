@@ -37,8 +37,8 @@ mod voters;
 
 use std::time::Duration;
 
-use mutirao_machine::config::within;
-use mutirao_machine::{ConfigError, LinkId};
+use mutirao_state_machine::config::within;
+use mutirao_state_machine::{ConfigError, LinkId};
 use mutirao_wire::{Address, Adoption, Body, GroupId, GroupRole, RaftId, SettingName, VoterSets};
 pub use pending::is_forwarded;
 pub use secret::Entropy;
@@ -100,7 +100,7 @@ pub struct GroupView {
     pub voters: VoterSets,
 }
 
-type Effect = mutirao_machine::Effect<Notice>;
+type Effect = mutirao_state_machine::Effect<Notice>;
 
 /// What [`Group`] tells the rest of the node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

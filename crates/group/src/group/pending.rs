@@ -3,9 +3,9 @@
 use std::ops::{RangeBounds, RangeInclusive};
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
-use mutirao_machine::links::Reply;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, LeaseAction, RaftId, RequestId};
 

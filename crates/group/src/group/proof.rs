@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, Membership};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{LinkId, Membership};
 use mutirao_wire::time::Time;
 use mutirao_wire::{GroupId, LEDGER_VERSION, Proof, RaftId, Refuses, ServerId};
 

@@ -3,8 +3,8 @@
 //! Any member accepts any request. The leader executes it. Other members forward it to the leader and pass the answer back.
 //! A forwarded request is not forwarded again: it is refused, and the first member asks the next leader.
 
-use mutirao_machine::LinkId;
-use mutirao_machine::links::Reply;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, Command, ErrorAnswer, ErrorCode, GroupRole, LeaseAction, LeaseRequest, MAX_LEASE_WAIT, MembersAction,

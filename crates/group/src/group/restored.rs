@@ -7,8 +7,8 @@
 //!
 //! A voter is not waited for if it has lost its state, or after the time in which the group would remove it.
 
-use mutirao_machine::LogLevel;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::LogLevel;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Agree, AgreeKind, Elect, ElectKind, RaftId};
 

@@ -1,6 +1,6 @@
 //! Status answers about the group.
 
-use mutirao_machine::links::Reply;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Body, ENTRIES_SHOWN, ElectAnswer, ErrorAnswer, ErrorCode, LEASES_PAGE, Lease, LeasesAnswer, LedgerAnswer,

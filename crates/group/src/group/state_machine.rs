@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::masters::View;
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{
+use mutirao_sorted::SortedSet;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::masters::View;
+use mutirao_state_machine::rng::Rng;
+use mutirao_state_machine::{
     FEW_MASTERS, GroupWrite, LinkId, LogLevel, LogTicket, Outbox, Output, StateMachine, StoredGroup,
 };
-use mutirao_sorted::SortedSet;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Body, Command, ErrorAnswer, ErrorCode, EventKind, GroupId, GroupPresence, GroupRole, LedgerEntry,

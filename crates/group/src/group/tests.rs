@@ -1,8 +1,8 @@
 //! Edge cases in the life of a membership.
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::masters::{Sight, View};
-use mutirao_machine::{GroupWrite, Membership, Output, StateMachine, StoredGroup};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::masters::{Sight, View};
+use mutirao_state_machine::{GroupWrite, Membership, Output, StateMachine, StoredGroup};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Command, Epoch, ErrorCode, GroupPresence, Json, LeaseAction, LeaseRequest, LedgerEntry, LedgerItem, LentWorker,

@@ -11,8 +11,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, LogLevel};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Body, EventKind, Message, RequestId, ServerId};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LogLevel;
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::LogLevel;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Command, EventKind, Message, NewMember, RaftId, RequestId, VoterSets};
 

@@ -14,8 +14,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::LogLevel;
 use mutirao_sorted::{Order, SortedSet};
+use mutirao_state_machine::LogLevel;
 use mutirao_wire::time::{Backoff, Time};
 use mutirao_wire::{
     Epoch, EventKind, LoanAnswer, LoanForm, LoanId, LoanRequest, LoanState, LoanView, MAX_QUOTE, MAX_WORKERS_NEEDED,

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LogLevel;
-use mutirao_machine::links::Reply;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::LogLevel;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, ErrorAnswer, ErrorCode, EventKind, LoanAction, LoanDone, LoanForm, LoanId, MAX_WORKERS_NEEDED,

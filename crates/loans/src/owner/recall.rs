@@ -123,7 +123,7 @@ impl Loans {
         let Some((worker, _)) = self.owner.recalls.remove(&token) else { return false };
         if let Some(loan) = self.owner.lent.get(&worker) {
             let text = format!("{} did not get the recall of {worker}: {reason}", loan.name);
-            self.ctx.out.log(mutirao_machine::LogLevel::Warn, text);
+            self.ctx.out.log(mutirao_state_machine::LogLevel::Warn, text);
         }
         true
     }

@@ -4,8 +4,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
-use mutirao_machine::links::Reply;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, EventKind, LoanAnswer, LoanForm, LoanRequest, MAX_NAME_BYTES, MoveKind, NativeMove, OfferTerms,

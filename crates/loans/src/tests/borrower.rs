@@ -1,6 +1,6 @@
 //! Tests of the borrower's side.
 
-use mutirao_machine::StateMachine;
+use mutirao_state_machine::StateMachine;
 use mutirao_wire::{LoanState, MoveKind, RequestId};
 
 use super::*;

@@ -1,9 +1,9 @@
 //! Three masters, each owner and borrower at once, with their workers. Their channels lose, duplicate and reorder
 //! messages.
 
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{Output, StateMachine};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::rng::Rng;
+use mutirao_state_machine::{Output, StateMachine};
 use mutirao_wire::{MoveKind, Returned, Terms, Turn};
 use proptest::prelude::*;
 

@@ -1,6 +1,6 @@
 //! Tests of how many workers a borrower requests, from whom, and which guests it keeps.
 
-use mutirao_machine::StateMachine;
+use mutirao_state_machine::StateMachine;
 use mutirao_wire::{LoanState, MAX_WORKERS_NEEDED};
 
 use super::borrower::*;

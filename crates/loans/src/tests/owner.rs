@@ -1,6 +1,6 @@
 //! Tests of the owner's side.
 
-use mutirao_machine::StateMachine;
+use mutirao_state_machine::StateMachine;
 use mutirao_wire::{LoanState, MoveKind, Returned};
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests that the real worker obeys the same orders as the simplified worker of the model check.
 
-use mutirao_machine::{Effect, Output, StateMachine, WorkerConfig};
+use mutirao_state_machine::{Effect, Output, StateMachine, WorkerConfig};
 use mutirao_wire::{MoveKind, NativeMove, Terms, WorkerWelcome};
 use proptest::prelude::*;
 

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use mutirao_machine::rng::Rng;
+use mutirao_state_machine::rng::Rng;
 use mutirao_wire::ServerId;
 use mutirao_wire::gossip::{Bits, Profile, Rumor, State};
 use mutirao_wire::time::Time;

@@ -28,10 +28,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use members::{Member, Members};
-use mutirao_machine::requests::Unanswered;
-use mutirao_machine::rng::Rng;
-use mutirao_machine::{Config, Effect, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::requests::Unanswered;
+use mutirao_state_machine::rng::Rng;
+use mutirao_state_machine::{Config, Effect, Outbox, StateMachine};
 use mutirao_wire::gossip::{Bits, Packet, Profile, Request, State, ValueNote};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ServerId};

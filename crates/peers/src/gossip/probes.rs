@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::FEW_MASTERS;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::FEW_MASTERS;
 use mutirao_wire::ServerId;
 use mutirao_wire::gossip::{Kind, Packet, Rumor, State};
 use mutirao_wire::time::{Time, micros};

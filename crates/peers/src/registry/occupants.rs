@@ -7,8 +7,8 @@
 //!
 //! An address that the operator has named is not remembered until a master has answered there.
 
-use mutirao_machine::masters::Occupant;
-use mutirao_machine::{LinkId, LogLevel, StateMachine};
+use mutirao_state_machine::masters::Occupant;
+use mutirao_state_machine::{LinkId, LogLevel, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Presence, Role, ServerId};
 

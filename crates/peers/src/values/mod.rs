@@ -15,8 +15,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, Outbox, StateMachine};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{LinkId, Outbox, StateMachine};
 use mutirao_wire::gossip::ValueNote;
 use mutirao_wire::shared::{Entry, RUN_PREFIX, Replicate, SCHEDULE_PREFIX, Version, lease_of, piece};
 use mutirao_wire::time::Time;

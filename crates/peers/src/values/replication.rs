@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::{LinkId, LogLevel};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::gossip::{Bits, ValueNote};
 use mutirao_wire::shared::{Entry, Replicate, Replicated, Version};
 use mutirao_wire::time::Time;

@@ -1,4 +1,4 @@
-use mutirao_machine::rng::Rng;
+use mutirao_state_machine::rng::Rng;
 use mutirao_wire::shared::{MAX_VALUE_BYTES, PIECE_BYTES, Replicated};
 use mutirao_wire::{Body, MAX_LINE_BYTES, Message, decode, encode};
 
@@ -40,7 +40,7 @@ fn as_line(body: Body) -> Body {
 
 fn poll_notice(values: &mut Values) -> Option<Notice> {
     std::iter::from_fn(|| values.poll_effect()).find_map(|effect| match effect {
-        mutirao_machine::Effect::Notice(notice) => Some(notice),
+        mutirao_state_machine::Effect::Notice(notice) => Some(notice),
         _ => None,
     })
 }

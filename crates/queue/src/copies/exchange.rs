@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::{Effect, JobNumber, LogLevel};
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{Effect, JobNumber, LogLevel};
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{

@@ -6,8 +6,8 @@
 //! When the majority is back after more than a moment, each job stays held until the other master that has it has reported
 //! its state, or would have if it lived.
 
-use mutirao_machine::JobNumber;
-use mutirao_machine::requests::PATIENCE;
+use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::requests::PATIENCE;
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 

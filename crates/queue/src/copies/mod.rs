@@ -28,8 +28,8 @@ mod tests;
 use std::time::Duration;
 
 use exchange::Incoming;
-use mutirao_machine::{Config, JobNumber, LogLevel, Outbox, StateMachine};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::{Config, JobNumber, LogLevel, Outbox, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, BEING_COPIED, CopyRequest, JobId, ServerId, ServiceName};
 use partner::{Partner, Stage};

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::JobNumber;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, JobId, ServiceName};
 

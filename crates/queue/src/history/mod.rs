@@ -12,8 +12,8 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mutirao_machine::JobNumber;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceName, quote};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{Identity, JobNumber};
 use mutirao_sorted::Order;
+use mutirao_state_machine::{Identity, JobNumber};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     ABOUT_OWNER, EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId, MAX_LINE_BYTES,

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::{LinkId, Outbox, StateMachine};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{LinkId, Outbox, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, HistoryAnswer, HistoryEntry, HistoryQuery, MAX_QUOTE, Message, RequestId, ServerId,

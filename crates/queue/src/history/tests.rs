@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::links::Reply;
-use mutirao_machine::{Effect, Identity, LinkId, Output, StateMachine};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{Effect, Identity, LinkId, Output, StateMachine};
 use mutirao_wire::{
     Body, HistoryAnswer, HistoryQuery, JobId, MAX_LINE_BYTES, Message, RequestId, Unreached, decode, encode,
 };

@@ -12,8 +12,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{JobEnd, JobNumber, Lineage, StoredState};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{JobEnd, JobNumber, Lineage, StoredState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, CopiedSpec, JobCopy, JobId, JobOptions, JobStatus, Json, Original, ServerId, StoredOptions, Submit,
@@ -394,7 +394,7 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::{JobSpec, Outcome, QueueConfig, StoredJob};
+    use mutirao_state_machine::{JobSpec, Outcome, QueueConfig, StoredJob};
     use mutirao_wire::{Durability, ServiceName};
 
     use super::*;

@@ -14,8 +14,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::{JobNumber, Ticket};
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::{JobNumber, Ticket};
 use mutirao_wire::time::{Backoff, Time};
 
 /// The pauses between retries. A disk that works again is noticed within the longest.

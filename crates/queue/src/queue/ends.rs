@@ -1,6 +1,6 @@
 //! Passes ended jobs to the history. They are copied at once, because the queue may remove a job within the same input.
 
-use mutirao_machine::JobNumber;
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 

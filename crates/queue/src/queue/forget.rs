@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{JobNumber, LogLevel};
+use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::JobStatus;
 use mutirao_wire::time::Time;
 

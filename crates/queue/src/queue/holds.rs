@@ -13,9 +13,9 @@
 
 use std::time::Duration;
 
-use mutirao_machine::JobNumber;
-use mutirao_machine::attempts::Process;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::attempts::Process;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{JobStatus, JobView, ServerId};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mutirao_machine::JobNumber;
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::{JobId, ServerId};
 
 /// The job ids of one master.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mutirao_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
+use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobTask, Needs, StoredOptions, Submit, literal};
 

@@ -1,6 +1,6 @@
 //! Consistency checks of the queue, which run after each change in debug builds.
 
-use mutirao_machine::JobNumber;
+use mutirao_state_machine::JobNumber;
 
 use super::job::{Job, State};
 use super::state_machine::Queue;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::{JobEnd, StoredState};
+use mutirao_state_machine::{JobEnd, StoredState};
 use mutirao_wire::time::{Backoff, Seconds, Time, micros};
 use mutirao_wire::usage::Usage;
 use mutirao_wire::{

@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use mutirao_machine::JobNumber;
-use mutirao_machine::ring_map::RingMap;
-use mutirao_machine::timeline::{Timeline, earlier};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::ring_map::RingMap;
+use mutirao_state_machine::timeline::{Timeline, earlier};
 use mutirao_wire::{MAX_PRIORITY, ServiceName};
 
 use super::moment::Moment;

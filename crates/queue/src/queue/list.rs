@@ -1,6 +1,6 @@
 //! Lists jobs, one page at a time.
 
-use mutirao_machine::JobNumber;
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     DEFAULT_QUEUE, JOBS_PAGE, JobOptions, JobRecord, JobStatus, JobView, JobsQuery, MAX_LINE_BYTES, RecordsAnswer,

@@ -54,7 +54,7 @@ pub use after::Predecessor;
 pub(super) use copies::{Merged, Numbers};
 pub use counts::ServiceCounts;
 pub use lanes::Urgency;
-use mutirao_machine::{JobNumber, LogLevel};
+use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
 pub use names::Pair;
 pub use past::Cause;

@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::attempts::Loss;
-use mutirao_machine::{
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::{
     Effect, JobNumber, JobSpec, JobWrite, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState, Ticket,
 };
-use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Durability, EventKind, JobRef, JobStatus, Json, ServerId, Submit};
 use proptest::prelude::*;

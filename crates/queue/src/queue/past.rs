@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::JobNumber;
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::{Seconds, Time};
 

@@ -1,6 +1,6 @@
 //! Keeps what a job has printed before it was cut short. That becomes its result if it is cancelled or buried.
 
-use mutirao_machine::JobNumber;
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobStatus, Json, MAX_JSON_BYTES, Progress};
 
@@ -41,7 +41,7 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::{QueueConfig, StateMachine};
+    use mutirao_state_machine::{QueueConfig, StateMachine};
     use mutirao_wire::{Attempt, Durability, ServerId, ServiceName, Submit};
 
     use super::*;
@@ -62,7 +62,7 @@ mod tests {
         queue.progress(printed(&attempt, "first"), now);
         queue.progress(printed(&Attempt { attempt: 2, ..attempt.clone() }, "of another attempt"), now);
         assert_eq!(result(&queue), None, "a running job has no result");
-        queue.lost(&attempt, mutirao_machine::attempts::Loss::Alone, "its worker is gone", now);
+        queue.lost(&attempt, mutirao_state_machine::attempts::Loss::Alone, "its worker is gone", now);
         assert_eq!(result(&queue), Some(Json::string("first")));
         queue.progress(printed(&attempt, "first and last"), now);
         assert_eq!(result(&queue), Some(Json::string("first and last")));

@@ -13,8 +13,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_machine::timeline::Timeline;
-use mutirao_machine::{JobNumber, QueueConfig};
+use mutirao_state_machine::timeline::Timeline;
+use mutirao_state_machine::{JobNumber, QueueConfig};
 use mutirao_wire::time::Time;
 
 use super::moment::Moment;

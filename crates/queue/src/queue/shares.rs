@@ -4,8 +4,8 @@
 //! jobs cannot crowd out short ones. Among equals, stride scheduling hands out the starts in proportion to the weights.
 //! A queue is named by an `Option`, in which `None` is the default queue.
 
-use mutirao_machine::JobNumber;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::{
     DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueView, QueuesAnswer, ServiceName, Share, literal,
 };

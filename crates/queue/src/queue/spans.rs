@@ -7,8 +7,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::JobNumber;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::timeline::{AttemptKind, AttemptState, TimelineAnswer, TimelineCursor, TimelineQuery};
 use mutirao_wire::{JobStatus, MAX_LINE_BYTES, ServerId, quote};

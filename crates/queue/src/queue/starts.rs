@@ -14,8 +14,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::attempts::Gate;
-use mutirao_machine::{JobNumber, JobWrite, Output};
+use mutirao_state_machine::attempts::Gate;
+use mutirao_state_machine::{JobNumber, JobWrite, Output};
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, ServerId, Watch};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::attempts::Loss;
-use mutirao_machine::timeline::{Timeline, earlier};
-use mutirao_machine::{JobNumber, LogLevel, Outbox, Outcome, QueueConfig, StateMachine};
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::timeline::{Timeline, earlier};
+use mutirao_state_machine::{JobNumber, LogLevel, Outbox, Outcome, QueueConfig, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{

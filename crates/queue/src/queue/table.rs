@@ -5,8 +5,8 @@
 //! Pages are grouped into books of 64. This keeps the map above them small, which matters because every step of a job
 //! begins with a look-up.
 
-use mutirao_machine::JobNumber;
-use mutirao_machine::ring_map::RingMap;
+use mutirao_state_machine::JobNumber;
+use mutirao_state_machine::ring_map::RingMap;
 use mutirao_wire::JobStatus;
 
 use super::counts::ByService;

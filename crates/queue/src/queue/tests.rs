@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::attempts::{Loss, Process};
-use mutirao_machine::{
+use mutirao_state_machine::attempts::{Loss, Process};
+use mutirao_state_machine::{
     JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState,
     Ticket,
 };
@@ -49,7 +49,7 @@ fn hopeless(detail: &str) -> Outcome {
     Outcome::Failed { detail: detail.to_owned(), result: Some(Json::new("\"why\"").unwrap()), retry: false }
 }
 
-type Effect = mutirao_machine::Effect<Notice>;
+type Effect = mutirao_state_machine::Effect<Notice>;
 
 /// A queue with a clock, and the effects since the last check.
 struct Harness {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::JobNumber;
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{EventKind, JobCounts, JobId, JobOptions, JobStatus, MAX_QUOTE, Needs, ServiceName, quote};
 

@@ -1,6 +1,6 @@
 //! Sends the changes of jobs to the disk, and reports them once they are durable.
 
-use mutirao_machine::{JobNumber, JobWrite, Output, Ticket};
+use mutirao_state_machine::{JobNumber, JobWrite, Output, Ticket};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{ErrorCode, EventKind, JobStatus, JobTask, MAX_QUOTE, quote};
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use mutirao_core::CoreInput;
 use mutirao_http::{Polled, Registration, Response};
-use mutirao_machine::LinkId;
 use mutirao_sorted::Order;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::gossip::WebServer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, Permille};

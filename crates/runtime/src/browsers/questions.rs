@@ -8,9 +8,9 @@ use std::time::Duration;
 use mutirao_auth::{Rights, forbidden};
 use mutirao_core::CoreInput;
 use mutirao_http::{MAX_RELAYED_WAIT, Response};
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::requests::{Outcome, Policy, Request, Requests, Unanswered};
-use mutirao_machine::{Effect, Input, LinkId, StateMachine};
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::requests::{Outcome, Policy, Request, Requests, Unanswered};
+use mutirao_state_machine::{Effect, Input, LinkId, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use mutirao_http::{Response, RollCall, View};
-use mutirao_machine::LinkId;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorCode};
 

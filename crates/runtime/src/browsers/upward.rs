@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use mutirao_auth::Rights;
 use mutirao_http::{JSON, Response, Upward};
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::ErrorCode;
 
 use crate::Certificates;

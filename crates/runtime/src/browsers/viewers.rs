@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use mutirao_dashboard::{Collector, Feed, Known};
 use mutirao_http::Response;
-use mutirao_machine::LinkId;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorCode, NodeEntry, Role, ServerId};
 

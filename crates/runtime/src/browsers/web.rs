@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_http::{Api, Caller, Need, Response, Session, Sites, View};
-use mutirao_machine::{Config, Input, LinkId};
+use mutirao_state_machine::{Config, Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorCode, Message, ServerId, Turn};
 use socket2::SockRef;

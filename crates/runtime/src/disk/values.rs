@@ -3,8 +3,8 @@
 use std::io;
 
 use mutirao_core::{CoreInput, Startup};
-use mutirao_machine::LinkId;
 use mutirao_peers::values::Batch;
+use mutirao_state_machine::LinkId;
 use mutirao_store::values::{ValueStore, Write};
 use mutirao_store::{Dir, LogWriter};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_core::{CoreInput, CoreOutput, SERVICES_LINK};
-use mutirao_machine::{
+use mutirao_state_machine::{
     GroupWrite, Input, JobWrite, LinkId, LogLevel, LogTicket, Outcome, Output, Run, StoredState, Ticket,
 };
 use mutirao_wire::time::Time;

@@ -1,6 +1,6 @@
 //! Passes messages from other threads and datagrams from other machines to the core.
 
-use mutirao_machine::Input;
+use mutirao_state_machine::Input;
 
 use super::mailbox::Note;
 use super::reactor::Reactor;

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::{Registry, Token, Waker};
-use mutirao_machine::Input;
+use mutirao_state_machine::Input;
 
 use super::background::Continuation;
 use crate::limits::NOTES;
@@ -145,7 +145,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use mio::{Events, Poll};
-    use mutirao_machine::{LoadSample, Outcome, RunId};
+    use mutirao_state_machine::{LoadSample, Outcome, RunId};
     use mutirao_wire::{Json, Permille};
 
     use super::*;

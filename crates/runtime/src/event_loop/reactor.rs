@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mio::{Events, Poll};
 use mutirao_core::{Core, CoreInput, Startup};
-use mutirao_machine::Input;
 use mutirao_service::Services;
+use mutirao_state_machine::Input;
 use mutirao_store::peers::PeersStore;
 use mutirao_wire::doctor::UdpState;
 use mutirao_wire::time::Time;
@@ -608,7 +608,7 @@ impl Reactor {
             let nodes = self.node.view().registry(self.now);
             watcher.registry(self.node.view().identity(), &load, group, &nodes);
             // So an idle node shows as many rows a second in a large cluster as in a small one.
-            self.registry_skips = if may_skip { nodes.len() / mutirao_machine::FEW_MASTERS } else { 0 };
+            self.registry_skips = if may_skip { nodes.len() / mutirao_state_machine::FEW_MASTERS } else { 0 };
         }
     }
 

@@ -1,6 +1,6 @@
 //! The shutdown of the event loop.
 
-use mutirao_machine::{Command, Input};
+use mutirao_state_machine::{Command, Input};
 use mutirao_wire::time::Time;
 
 use super::reactor::Reactor;

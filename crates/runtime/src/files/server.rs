@@ -7,7 +7,7 @@ use std::time::Duration;
 use crossbeam_channel::RecvError;
 use mutirao_http::framing::{BodyDecoder, Length};
 use mutirao_http::{Operation, Response, Transfer};
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_store::files::{FileStore, Upload};
 use mutirao_wire::files::OWNER;
 use mutirao_wire::{ErrorCode, MAX_NAME_BYTES, ServiceName};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Sender, bounded};
 use mutirao_auth::nonce;
-use mutirao_machine::{Input, LinkId, Outcome, Run, RunId};
 use mutirao_service::{Failure, Workspace};
+use mutirao_state_machine::{Input, LinkId, Outcome, Run, RunId};
 use mutirao_wire::files::{
     EXECUTABLES, FILE_NAME, FOR_ONE_JOB, FileOrder, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, Listing, MAX_FILES,
     MAX_TREE_ENTRIES, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, is_optional,

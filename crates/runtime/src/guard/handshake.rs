@@ -15,7 +15,7 @@ use std::time::Duration;
 use mio::net::TcpStream;
 use mutirao_auth as auth;
 use mutirao_auth::{Challenge, Key, Rights, Side, unauthorized};
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};

@@ -18,7 +18,7 @@ pub(super) use handshake::Handshake;
 use ipnet::IpNet;
 use mutirao_auth::{Authority, Key, Revocations, Rights, unauthorized};
 use mutirao_core::{CoreInput, CoreView, Forbidden};
-use mutirao_machine::{LinkId, Output};
+use mutirao_state_machine::{LinkId, Output};
 use mutirao_store::{Dir, revocations};
 use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;

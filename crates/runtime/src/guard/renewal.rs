@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use mutirao_auth::Rights;
-use mutirao_machine::LinkId;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::expiry::{CredentialKind, ExpiryQuery, Lifetime, Urgency};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;

@@ -9,7 +9,7 @@
 use std::mem::{replace, take};
 
 use mutirao_auth::Rights;
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_store::{Dir, revocations};
 use mutirao_wire::gossip::Request;
 use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Message, Role};

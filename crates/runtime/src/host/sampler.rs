@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
-use mutirao_machine::{Input, LoadSample};
+use mutirao_state_machine::{Input, LoadSample};
 use mutirao_wire::Permille;
 use mutirao_wire::doctor::{FULL_BELOW, LOW_BELOW};
 use sysinfo::{CpuRefreshKind, MINIMUM_CPU_UPDATE_INTERVAL, MemoryRefreshKind, System};

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use mutirao_machine::histogram::BOUNDS;
-pub use mutirao_machine::histogram::Histogram;
+use mutirao_state_machine::histogram::BOUNDS;
+pub use mutirao_state_machine::histogram::Histogram;
 use mutirao_wire::Permille;
 use mutirao_wire::time::micros;
 use prometheus_client::collector::Collector;

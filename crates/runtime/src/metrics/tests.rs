@@ -1,7 +1,7 @@
 //! Tests the metrics with a core and a session, without sockets.
 
 use mutirao_core::{Core, CoreInput, Startup};
-use mutirao_machine::{Config, Identity, Input, LinkId};
+use mutirao_state_machine::{Config, Identity, Input, LinkId};
 use mutirao_wire::{Decoded, Durability, MAX_LINE_BYTES, Prepared, ServerId};
 
 use super::*;

@@ -1,7 +1,7 @@
 //! The state of one connection: its socket, its protocol edge, and its pending output.
 
 use mutirao_http as http;
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, HEAD_DEADLINE, Session};
 use socket2::SockRef;

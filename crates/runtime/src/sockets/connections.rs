@@ -3,9 +3,9 @@
 use std::io;
 
 use mio::net::TcpStream;
-use mutirao_machine::LinkId;
-use mutirao_machine::links::LinkOwner;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::links::LinkOwner;
 use mutirao_wire::Session;
 use mutirao_wire::time::Time;
 use slab::Slab;

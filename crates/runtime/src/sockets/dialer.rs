@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use mio::net::TcpStream;
 use mio::{Interest, Registry};
-use mutirao_machine::LinkId;
 use mutirao_sorted::SortedSet;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Host};
 use slab::Slab;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mio::Interest;
 use mio::net::TcpStream;
-use mutirao_machine::links::LinkOwner;
-use mutirao_machine::{Input, LinkId};
+use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, Session};
 

@@ -5,7 +5,7 @@
 
 use std::io::ErrorKind;
 
-use mutirao_machine::Input;
+use mutirao_state_machine::Input;
 use mutirao_wire::{Body, CloseReason, Decoded, Message, Permission};
 
 use super::connection::Phase;

@@ -20,7 +20,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use delivery::Courier;
 use machine::Machine;
-use mutirao_machine::Input;
+use mutirao_state_machine::Input;
 use mutirao_wire::{Address, MasterReport, Report, ReportNames, ServerId, encode_named_report};
 pub use tls::{Tls, TlsError};
 use uuid::Uuid;

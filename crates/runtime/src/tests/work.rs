@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use mio::Events;
-use mutirao_machine::{Input, JobNumber, JobWrite, LinkId, Outcome, Output, Run, RunId, Ticket, WorkerConfig};
 use mutirao_service::Report;
+use mutirao_state_machine::{Input, JobNumber, JobWrite, LinkId, Outcome, Output, Run, RunId, Ticket, WorkerConfig};
 use mutirao_wire::{
     Attempt, Body, Datagram, JobId, JobOutput, JobStop, Json, MAX_WAITING, Message, Role, ServiceName, ServiceOffer,
     StatusAck, Stream, Turn, Watch,

@@ -7,8 +7,8 @@
 
 use std::collections::VecDeque;
 
-use mutirao_machine::{Input, RunId};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{Input, RunId};
 
 use crate::limits::PRINTED_PIECES;
 
@@ -71,7 +71,7 @@ impl RunOutput {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_machine::Outcome;
+    use mutirao_state_machine::Outcome;
     use mutirao_wire::{Json, Stream};
 
     use super::*;

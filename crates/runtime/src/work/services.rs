@@ -1,9 +1,9 @@
 //! Passes the reports of the service executor to the event loop, and the answers to its calls back.
 
 use mutirao_core::{CoreInput, SERVICES_LINK, ServiceCall};
-use mutirao_machine::{Input, Outcome, RunId};
 use mutirao_service::{Answer, Failure, Report};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{Input, Outcome, RunId};
 use mutirao_wire::inner_call::Withdrawal;
 use mutirao_wire::{Body, Call, Message, Progress, RequestId, ServiceOffer, Stream};
 

@@ -5,8 +5,8 @@
 //! line. Text that looks like an answer but is invalid becomes [`Parsed::Unreadable`], so that its request fails
 //! immediately with a quote. Everything else, such as debug output, is not an answer.
 
-use mutirao_machine::Outcome;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::Outcome;
 use mutirao_wire::Json;
 use serde_json::value::RawValue;
 

@@ -2,7 +2,7 @@
 
 use std::io::{ErrorKind, Read};
 
-use mutirao_machine::Run;
+use mutirao_state_machine::Run;
 use mutirao_wire::Json;
 use mutirao_wire::needs::Allotment;
 
@@ -151,7 +151,7 @@ pub(super) fn leading_number(text: &str) -> Option<u64> {
 mod tests {
     use std::time::Duration;
 
-    use mutirao_machine::RunId;
+    use mutirao_state_machine::RunId;
     use mutirao_wire::{Attempt, JobId, ServiceName, Watch};
     use proptest::prelude::*;
 

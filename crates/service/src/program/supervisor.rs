@@ -20,8 +20,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, never, select, unbounded};
-use mutirao_machine::{Outcome, RunId};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::Stream;
 use mutirao_wire::time::{Backoff, spoken};
 

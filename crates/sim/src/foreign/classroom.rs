@@ -11,8 +11,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use mutirao_loans::LoanConfig;
-use mutirao_machine::{Config, LoadConfig};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{Config, LoadConfig};
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, EventKind};

@@ -7,10 +7,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::Config;
-use mutirao_machine::requests::{PATIENCE, Unanswered};
-use mutirao_machine::rng::Rng;
 use mutirao_peers::gossip::{Gossip, Member, Members, Notice, Purpose};
+use mutirao_state_machine::Config;
+use mutirao_state_machine::requests::{PATIENCE, Unanswered};
+use mutirao_state_machine::rng::Rng;
 use mutirao_wire::gossip::{Bits, MAX_PACKET_BYTES, Packet, Profile, Request, State};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Host, LoadReport, Message, ServerId, ServiceName, encode};

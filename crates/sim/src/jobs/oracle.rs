@@ -18,8 +18,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{JobNumber, Run, StoredState, lost_after};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{JobNumber, Run, StoredState, lost_after};
 use mutirao_wire::{Attempt, Body, JobId};
 use serde_json::Value;
 

@@ -7,8 +7,8 @@
 //! 4. **Every loan ends**, in the books of both masters.
 
 use mutirao_farm::course::Settings;
-use mutirao_machine::Config;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::Config;
 use mutirao_wire::course::{Assignment, Envelope, LoanState, Payload, Range};
 use mutirao_wire::{Address, Body};
 use uuid::Uuid;

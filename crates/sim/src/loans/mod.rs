@@ -20,7 +20,7 @@ use std::time::Duration;
 
 pub(super) use fairness::Fairness;
 use mutirao_loans::LoanConfig;
-use mutirao_machine::{Config, LoadConfig};
+use mutirao_state_machine::{Config, LoadConfig};
 use mutirao_wire::Permille;
 pub(super) use oracle::Loans;
 

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::Run;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::Run;
 use mutirao_wire::{Attempt, Body, Epoch, Event, EventKind, ServerId};
 use serde_json::Value;
 

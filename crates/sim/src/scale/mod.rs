@@ -12,7 +12,7 @@ mod workload;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_machine::Config;
+use mutirao_state_machine::Config;
 use mutirao_wire::Body;
 use mutirao_wire::gossip::State;
 use mutirao_wire::slots::SlotMessage;

@@ -3,8 +3,8 @@
 //! 1. **A local job runs only on workers of its own master**: on no borrowed slot, and on no borrowed worker.
 //! 2. **A job that its lender hands back loses no attempt.**
 
-use mutirao_machine::{LinkId, Run};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::{LinkId, Run};
 use mutirao_wire::slots::{Ending, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, EventKind, Json, ServerId};

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::LinkId;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, ServerId};

@@ -175,7 +175,7 @@ impl Oracle for Waits {
     }
 
     /// A free slot is used.
-    fn starts(&mut self, worker: Host, _: &mutirao_machine::Run, _: &View<'_>) -> Check {
+    fn starts(&mut self, worker: Host, _: &mutirao_state_machine::Run, _: &View<'_>) -> Check {
         self.wrong.retain(|(_, wrong), _| *wrong != Wrong::FreeSlot { worker });
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use mutirao_auth::{Revocations, Secret};
-use mutirao_machine::{JobNumber, JobSpec, JobWrite, Ticket};
+use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Ticket};
 use mutirao_wire::{Durability, Json, ServerId, ServiceName};
 
 use super::*;

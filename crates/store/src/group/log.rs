@@ -6,7 +6,7 @@
 
 use std::io;
 
-use mutirao_machine::{GroupWrite, StoredGroup};
+use mutirao_state_machine::{GroupWrite, StoredGroup};
 use mutirao_wire::ServerId;
 
 use super::frame::{self, Group};

@@ -41,7 +41,7 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-use mutirao_machine::{LogTicket, StoredGroup};
+use mutirao_state_machine::{LogTicket, StoredGroup};
 use mutirao_wire::{GroupId, ServerId};
 use uuid::Uuid;
 pub use writer::GroupWriter;

@@ -1,6 +1,6 @@
 //! The records of a frame: one JSON object per line, each with one key.
 
-use mutirao_machine::{GroupWrite, Membership, StoredGroup};
+use mutirao_state_machine::{GroupWrite, Membership, StoredGroup};
 use mutirao_wire::{
     Command, GroupId, JsonReader, LedgerEntry, LedgerItem, Object, RaftId, ServerId, SnapshotHead, VoterSets,
     push_object,

@@ -2,7 +2,7 @@
 //!
 //! [`scan`] changes nothing. Only a log that was read without errors is repaired, by [`resume`].
 
-use mutirao_machine::StoredGroup;
+use mutirao_state_machine::StoredGroup;
 use mutirao_wire::{GroupId, ServerId};
 
 use super::frame::Group;

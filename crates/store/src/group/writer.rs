@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
-use mutirao_machine::{GroupWrite, LogTicket};
+use mutirao_state_machine::{GroupWrite, LogTicket};
 
 use super::log::Log;
 use super::{GROUP, GroupNote};

@@ -14,7 +14,7 @@ use std::io;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use mutirao_machine::JobSpec;
+use mutirao_state_machine::JobSpec;
 use mutirao_wire::{StoredOptions, Submit};
 use serde::{Deserialize, Serialize};
 

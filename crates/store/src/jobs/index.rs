@@ -1,7 +1,7 @@
 //! The location of the live records of each job, in 32 bytes per job.
 
-use mutirao_machine::JobNumber;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::JobNumber;
 
 /// Up to this many dead entries are always kept.
 const KEPT_DEAD: usize = 1024;

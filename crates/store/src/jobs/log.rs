@@ -3,8 +3,8 @@
 //! A batch is reported as failed only when it is certain that no restart will find it ([`Log::settle`]): when the segment
 //! that may hold it is followed by another one, whose header says where it ends.
 
-use mutirao_machine::{JobNumber, JobWrite, Ticket};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{JobNumber, JobWrite, Ticket};
 use mutirao_wire::ServerId;
 
 use super::frame::{self, FRAME_HEAD_BYTES, Header, Jobs};

@@ -48,7 +48,7 @@ use std::path::Path;
 
 pub use boot::caught_up;
 pub(super) use boot::{BOOT, describe, remove_witnesses};
-use mutirao_machine::{Lineage, StoredJob, StoredState, Ticket};
+use mutirao_state_machine::{Lineage, StoredJob, StoredState, Ticket};
 use mutirao_wire::{Durability, JobStatus, ServerId};
 pub(super) use recover::convert;
 pub use writer::JobWriter;

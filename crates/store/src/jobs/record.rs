@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredState};
+use mutirao_state_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredState};
 use mutirao_wire::{JobStatus, Json, ServiceName};
 
 /// The largest record, in bytes. It is far above the limit for a line on the wire, so a longer one can only be

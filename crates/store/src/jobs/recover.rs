@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_machine::{JobNumber, JobSpec, JobWrite, StoredJob, StoredState};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, StoredJob, StoredState};
 use mutirao_wire::ServerId;
 
 use super::frame::{self, HEADER_BYTES, Header, HeaderError, Jobs};

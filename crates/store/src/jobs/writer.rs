@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mutirao_machine::{JobWrite, Ticket};
+use mutirao_state_machine::{JobWrite, Ticket};
 
 use super::boot::Barrier;
 use super::log::Log;

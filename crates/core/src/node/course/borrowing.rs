@@ -13,7 +13,7 @@ use std::time::Duration;
 use mutirao_farm::course::{ANSWER_WITHIN, Asker, Purpose, Record, SENDS};
 use mutirao_loans as loans;
 use mutirao_loans::{Guest, Token};
-use mutirao_machine::LogLevel;
+use mutirao_state_machine::LogLevel;
 use mutirao_wire::course::{Loan, LoanState, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, LoanAnswer, OfferedWorker, ServerId};

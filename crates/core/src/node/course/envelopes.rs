@@ -1,7 +1,7 @@
 //! Who this node is in this generation, and the messages that it sends in its name.
 
 use mutirao_farm::course::{ANSWER_WITHIN, Purpose};
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::course::{Envelope, Master, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer};

@@ -14,7 +14,7 @@ use std::time::Duration;
 use mutirao_farm::course::{Asker, Notice, Purpose, Record, Seat};
 use mutirao_loans as loans;
 use mutirao_loans::Offer;
-use mutirao_machine::{Effect, LinkId, Output};
+use mutirao_state_machine::{Effect, LinkId, Output};
 use mutirao_wire::course::{Loan, LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Host, ServerId, WorkerMove};

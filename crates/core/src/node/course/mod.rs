@@ -15,7 +15,7 @@ mod sessions;
 mod tasks;
 
 use mutirao_farm::course::{Asker, Course, Notice, Purpose, Seen, trace};
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::ServiceName;
 use mutirao_wire::course::{Envelope, LoanState, Payload, SUM_RANGE};
 use mutirao_wire::time::Time;

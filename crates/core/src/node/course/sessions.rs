@@ -2,7 +2,7 @@
 //! lasts. If it registers on a second one, the newer one counts.
 
 use mutirao_farm::course::{ANSWER_WITHIN, Asker, BEAT, Record, SILENCE, Seat, Session};
-use mutirao_machine::{LinkId, LogLevel};
+use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;
 use uuid::Uuid;

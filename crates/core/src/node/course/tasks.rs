@@ -6,8 +6,8 @@
 //! other, because the disk does not say which generation its worker speaks.
 
 use mutirao_farm::course::{ANSWER_WITHIN, Asker, Pending, TASK_TIME};
-use mutirao_machine::links::Reply;
-use mutirao_machine::{JobNumber, LinkId};
+use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::course::{Assignment, Payload, Range, SUM_RANGE, TaskResult, derived_id};
 use mutirao_wire::time::Time;
 use mutirao_wire::{

@@ -1,6 +1,6 @@
 //! Which jobs with needs start, and when. Each job is known by its `KEY`, which is also its `PARAMS`.
 
-use mutirao_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
+use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, Durability, JobRef, ServerId, decode};
 use serde_json::{Value, json};

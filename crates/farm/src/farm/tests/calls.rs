@@ -1,6 +1,6 @@
 //! Tests of connections to foreign workers that listen, which order them to go.
 
-use mutirao_machine::Output;
+use mutirao_state_machine::Output;
 use mutirao_wire::{Address, Listens, MoveKind, WorkerMove};
 
 use super::*;

@@ -1,7 +1,7 @@
 //! Tests of the classroom's workers, in the variants of their protocol.
 
-use mutirao_machine::Output;
-use mutirao_machine::links::Links;
+use mutirao_state_machine::Output;
+use mutirao_state_machine::links::Links;
 
 use super::*;
 use crate::farm::{MAX_LEFT_BEHIND, PAUSE_BEFORE_PUSH, REPORTS_WITHIN, WAITS_FOR_PUSH};

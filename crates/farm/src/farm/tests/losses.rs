@@ -1,6 +1,6 @@
 //! Tests of what becomes of attempts when a worker goes down, and of orders that wait.
 
-use mutirao_machine::attempts::{Gate, Loss};
+use mutirao_state_machine::attempts::{Gate, Loss};
 
 use super::*;
 

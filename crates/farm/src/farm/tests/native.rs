@@ -1,8 +1,8 @@
 //! Tests of native workers: slots, resumption, calls, quarantine and size.
 
-use mutirao_machine::StateMachine;
-use mutirao_machine::links::Links;
-use mutirao_machine::worker_timing::lost_after;
+use mutirao_state_machine::StateMachine;
+use mutirao_state_machine::links::Links;
+use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_wire::{Epoch, ErrorCode, JobOutput, LoanId, MoveKind, NativeMove, Stream, Terms, Turn, WorkerMove};
 
 use super::*;

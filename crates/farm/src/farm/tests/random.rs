@@ -1,6 +1,6 @@
 //! Random inputs: each reply comes back exactly once, each attempt ends exactly once, and no worker exceeds its slots.
 
-use mutirao_machine::StateMachine;
+use mutirao_state_machine::StateMachine;
 use proptest::prelude::*;
 
 use super::*;

@@ -9,10 +9,10 @@ mod why;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::attempts::{Gate, Loss};
-use mutirao_machine::worker_timing::lost_after;
-use mutirao_machine::{LinkId, Outcome};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::attempts::{Gate, Loss};
+use mutirao_state_machine::worker_timing::lost_after;
+use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::slots::{Ended, Ending, Method, Offered, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, quote};

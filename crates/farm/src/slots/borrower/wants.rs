@@ -11,8 +11,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
 use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_state_machine::LinkId;
 use mutirao_wire::slots::{
     Ending, MAX_EXCEPTED, MAX_UNUSED, MAX_WANTS, MAX_WITH_NEEDS, Method, Side, SlotMessage, Want,
 };

@@ -1,6 +1,6 @@
 //! What the result of a guest means for its borrower: a failure of the job, or only of this worker.
 
-use mutirao_machine::Outcome;
+use mutirao_state_machine::Outcome;
 use mutirao_wire::Json;
 use mutirao_wire::slots::{Ended, Ending, FILES_OUT_OF_REACH};
 

@@ -9,10 +9,10 @@ mod offers;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_machine::attempts::Loss;
-use mutirao_machine::worker_timing::lost_after;
-use mutirao_machine::{LinkId, Outcome};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::worker_timing::lost_after;
+use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::slots::{Ended, Ending, MAX_WANTS, Method, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::{Seconds, Time};

@@ -6,9 +6,9 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use mutirao_loans::Lend;
-use mutirao_machine::LinkId;
-use mutirao_machine::room::Room;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::LinkId;
+use mutirao_state_machine::room::Room;
 use mutirao_wire::slots::{Hello, MAX_OFFERED_AGAIN, Method, Offered, SlotMessage, Want};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Needs, ServerId, ServiceOffer};

@@ -6,7 +6,7 @@ mod world;
 use std::time::Duration;
 
 use mutirao_loans::{Lend, LoanConfig};
-use mutirao_machine::{Outcome, StateMachine};
+use mutirao_state_machine::{Outcome, StateMachine};
 use mutirao_wire::Json;
 use mutirao_wire::slots::{Hello, Method};
 use world::{State, TIMEOUT, World, hello, id, lane, policy};

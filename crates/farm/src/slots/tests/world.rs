@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_loans::LoanConfig;
-use mutirao_machine::attempts::{Gate, Loss};
-use mutirao_machine::room::Room;
-use mutirao_machine::{Effect, LinkId, Outcome, Output, StateMachine};
+use mutirao_state_machine::attempts::{Gate, Loss};
+use mutirao_state_machine::room::Room;
+use mutirao_state_machine::{Effect, LinkId, Outcome, Output, StateMachine};
 use mutirao_wire::slots::{Hello, Method, Side, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{

@@ -1,6 +1,6 @@
 //! Tests of where a worker belongs, and where it goes.
 
-use mutirao_machine::{Output, StateMachine};
+use mutirao_state_machine::{Output, StateMachine};
 
 use super::*;
 

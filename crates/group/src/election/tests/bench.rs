@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-use mutirao_machine::rng::Rng;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::rng::Rng;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Agree, AgreeAnswer, AgreeAnswerKind, AgreeKind, Command, Elect, ElectKind, ElectVote, GroupId, Json, LedgerItem,

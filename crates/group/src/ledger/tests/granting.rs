@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::rng::Rng;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::rng::Rng;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Command, LedgerEntry, LedgerItem};
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::unbounded;
-use mutirao_machine::LogTicket;
+use mutirao_state_machine::LogTicket;
 
 use super::*;
 use crate::group::{GroupNote, GroupStore};

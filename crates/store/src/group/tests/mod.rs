@@ -4,7 +4,7 @@ mod bench;
 mod faults;
 mod store;
 
-use mutirao_machine::{GroupWrite, Membership, StoredGroup};
+use mutirao_state_machine::{GroupWrite, Membership, StoredGroup};
 use mutirao_wire::{Command, GroupId, Json, LedgerEntry, LedgerItem, RaftId, ServerId, SnapshotHead, VoterSets};
 
 use super::log::{Log, Sizes};

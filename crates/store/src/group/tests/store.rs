@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, unbounded};
-use mutirao_machine::LogTicket;
+use mutirao_state_machine::LogTicket;
 
 use super::*;
 use crate::group::{GROUP, GroupNote, GroupStore, GroupWriter, describe, writer};

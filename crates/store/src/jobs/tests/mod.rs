@@ -6,8 +6,8 @@ mod store;
 
 use std::time::Duration;
 
-use mutirao_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredJob, StoredState, Ticket};
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::{JobEnd, JobNumber, JobSpec, JobWrite, StoredJob, StoredState, Ticket};
 use mutirao_wire::{JobStatus, Json, ServerId, ServiceName};
 
 use super::log::{Log, Sizes};

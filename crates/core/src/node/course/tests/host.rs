@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use mutirao_farm::course::{BEAT, Book, Settings};
 use mutirao_loans::LoanConfig;
-use mutirao_machine as core;
-use mutirao_machine::{Config, Identity, Input, LinkId, LoadConfig, Outcome, Output, WorkerConfig};
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine as core;
+use mutirao_state_machine::{Config, Identity, Input, LinkId, LoadConfig, Outcome, Output, WorkerConfig};
 use mutirao_wire::course::{Master, Party, Range};
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Address, Decoded, Json, Prepared, Role, ServerId, ServiceName, ServiceOffer, Session};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
+use mutirao_state_machine::LinkId;
 use mutirao_wire::Address;
 use mutirao_wire::course::{Party, VERSION, derived_id};
 use mutirao_wire::time::{Time, micros};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_machine::LinkId;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use serde_json::Value;
 use uuid::Uuid;
