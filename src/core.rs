@@ -5,7 +5,7 @@ pub use mutirao_core::Node;
 #[doc(inline)]
 pub use mutirao_group::{AgreementConfig, GroupStanding, HeldLease};
 #[doc(inline)]
-pub use mutirao_loans::{Lend, LoanConfig};
+pub use mutirao_loans::whole::{Lend, LoanConfig};
 #[doc(inline)]
 pub use mutirao_state_machine::{
     Command, Config, ConfigError, FarmView, GroupWrite, Identity, Input, JobEnd, JobNumber, JobSpec, JobWrite, LinkId,

@@ -44,7 +44,7 @@ pub mod settings {
     #[doc(inline)]
     pub use mutirao_group::AgreementConfig;
     #[doc(inline)]
-    pub use mutirao_loans::{Lend, LoanConfig};
+    pub use mutirao_loans::whole::{Lend, LoanConfig};
     #[doc(inline)]
     pub use mutirao_runtime::{CertificateFiles, Security, Tls};
     #[doc(inline)]

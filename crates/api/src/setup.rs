@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mutirao_group::AgreementConfig;
-use mutirao_loans::LoanConfig;
+use mutirao_loans::whole::LoanConfig;
 use mutirao_runtime as runtime;
 use mutirao_runtime::{
     BindError, Discovery, GroupAtRest, JobsAtRest, Launch, Listener, Protocols, RunError, Security, Settings, Storage,

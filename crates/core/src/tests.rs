@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_loans::LoanConfig;
+use mutirao_loans::whole::LoanConfig;
 use mutirao_state_machine::{Command, Config, ConfigError, Identity, Input, LinkId, LoadConfig, Output, QueueConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::{

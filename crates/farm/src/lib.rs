@@ -4,9 +4,7 @@
 //! It uses `loans`, `state-machine` and `wire`, and knows no socket, clock, thread or source of randomness.
 
 pub mod calls;
-pub mod course;
 pub mod farm;
-pub mod slots;
 pub mod worker;
 
 pub use worker::AssignmentView;

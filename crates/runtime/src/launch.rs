@@ -2,8 +2,8 @@
 
 use std::thread;
 
-use mutirao_farm::course;
-use mutirao_farm::slots::SlotConfig;
+use mutirao_loans::course;
+use mutirao_loans::slots::SlotConfig;
 use mutirao_state_machine::Lineage;
 use mutirao_store::Dir;
 use mutirao_wire::Address;

@@ -31,7 +31,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mutirao_group::{AgreementConfig, GroupStanding};
-use mutirao_loans::LoanConfig;
+use mutirao_loans::whole::LoanConfig;
 use mutirao_state_machine::{Config, ConfigError, FarmView, Identity, StoredGroup, StoredJob};
 use mutirao_store::Writer;
 use mutirao_wire::{DialectMemory, Event, LoadAnswer, NodeEntry};

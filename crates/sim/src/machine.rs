@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_core::{Core, CoreInput, CoreView, Startup};
-use mutirao_farm::course::Book;
 use mutirao_group::apps::Session;
-use mutirao_loans::LoanConfig;
+use mutirao_loans::course::Book;
+use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, Identity, Input, Lineage, QueueConfig, WorkerConfig};
 use mutirao_wire::course::SUM_RANGE;

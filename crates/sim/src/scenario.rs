@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mutirao_group::GroupStanding;
-use mutirao_loans::LoanConfig;
+use mutirao_loans::whole::LoanConfig;
 use mutirao_state_machine::LoadConfig;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, GroupRole, MoveKind};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_loans::LoanConfig;
+use mutirao_loans::whole::LoanConfig;
 
 use super::jobs::JobPlan;
 use super::loans::LoanPlan;

@@ -12,11 +12,13 @@ pub mod links;
 pub mod masters;
 pub mod pages;
 mod record;
+pub mod refusals;
 pub mod requests;
 pub mod ring_map;
 pub mod rng;
 pub mod room;
 pub mod timeline;
+pub mod unread;
 pub mod worker_timing;
 
 use std::net::SocketAddr;

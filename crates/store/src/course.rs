@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mutirao_farm::course::Book;
+use mutirao_loans::course::Book;
 use serde::{Deserialize, Serialize};
 
 use super::Dir;

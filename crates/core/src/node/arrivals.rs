@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_loans::{FOREIGN_SERVICE, Guest, Party};
+use mutirao_loans::whole::{FOREIGN_SERVICE, Guest, Party};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
@@ -290,7 +290,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use mutirao_loans::{Counts, LoanConfig};
+    use mutirao_loans::whole::{Counts, LoanConfig};
     use mutirao_state_machine::{Config, Identity, Input, Output, PeerHint};
     use mutirao_wire::{
         HeartbeatAnswer, LoanAnswer, LoanForm, LoanRequest, LoanState, Message, MoveKind, NativeWorker, Registration,

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use mutirao_farm::course::Pending;
+use mutirao_loans::course::Pending;
 use mutirao_queue::history::classify;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::{Links, Reply};

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mutirao_loans::{LocalMaster, Party, of_borrower};
+use mutirao_loans::whole::{LocalMaster, Party, of_borrower};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::masters::Neighbour;
 use mutirao_wire::{Address, GroupPresence, Host, Listens, LoanRequest, ServerId, ServiceName, Status};

@@ -6,13 +6,13 @@ mod tests;
 use std::sync::Arc;
 
 use mutirao_farm::farm::{Demand, Ended, WorkerKey};
-use mutirao_farm::slots::{Lane, Rule};
-use mutirao_farm::worker::is_refusal;
+use mutirao_loans::slots::{Lane, Rule};
 use mutirao_queue::queue;
 use mutirao_queue::queue::{Cause, Finish, Pair, Queue};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::refusals::is_refusal;
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};

@@ -189,7 +189,7 @@ impl Comm {
 mod tests {
     use std::net::SocketAddr;
 
-    use mutirao_loans::LoanConfig;
+    use mutirao_loans::whole::LoanConfig;
     use mutirao_state_machine::{Config, Identity, Input, LinkId, Output};
     use mutirao_wire::decode;
 

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_farm::course::Book;
 use mutirao_group::apps::{ProcessNews, ProcessOrder};
+use mutirao_loans::course::Book;
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Batch;
 use mutirao_wire::gossip::{Packet, WebServer};

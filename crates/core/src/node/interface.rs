@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mutirao_farm::course::Book;
-use mutirao_farm::slots::Grant;
 use mutirao_group::apps::{ProcessNews, ProcessOrder};
+use mutirao_loans::course::Book;
+use mutirao_loans::slots::Grant;
 use mutirao_peers::values::Batch;
 use mutirao_state_machine::masters::Occupant;
 use mutirao_state_machine::{Input, LinkId, Output};

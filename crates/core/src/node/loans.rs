@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_farm::slots::{Rule, Slots};
-use mutirao_loans::{Asked, Candidate, Loans, Proposal, Unagreed};
+use mutirao_loans::slots::{Rule, Slots};
+use mutirao_loans::whole::{Asked, Candidate, Loans, Proposal, Unagreed};
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, StateMachine};
@@ -193,15 +193,13 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use mutirao_loans::Saturation;
-    use mutirao_loans::{Counts, LoanConfig, Loans, Notice};
+    use mutirao_loans::whole::{Counts, LoanConfig, Loans, Notice, Saturation};
     use mutirao_state_machine::masters::Neighbour;
     use mutirao_state_machine::{Config, Effect, Identity, Input, Output, StateMachine};
     use mutirao_wire::{
-        Epoch, GroupId, LentWorker, LoanId, LoanRecord, LoanRequest, MoveKind, NativeWorker, OfferTerms, OfferedWorker,
-        ServiceName, ServiceOffer, WorkerAlive,
+        Epoch, EventKind, GroupId, LentWorker, LoanId, LoanRecord, LoanRequest, Message, MoveKind, NativeWorker,
+        OfferTerms, OfferedWorker, ServiceName, ServiceOffer, WorkerAlive,
     };
-    use mutirao_wire::{EventKind, Message};
 
     use super::*;
     use crate::node::Node;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_loans::{MAX_NEEDS, Need, Saturation};
+use mutirao_loans::whole::{MAX_NEEDS, Need, Saturation};
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::ServiceName;
 use mutirao_wire::time::Time;
@@ -120,7 +120,7 @@ impl Demand<'_> {
 mod tests {
     use std::net::SocketAddr;
 
-    use mutirao_loans::{LoanConfig, Notice};
+    use mutirao_loans::whole::{LoanConfig, Notice};
     use mutirao_state_machine::masters::Neighbour;
     use mutirao_state_machine::{
         Config, Effect, Identity, Input, LinkId, LoadConfig, Output, QueueConfig, StateMachine,

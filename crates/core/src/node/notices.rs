@@ -1,10 +1,10 @@
 //! Passes on the notices that concern several subjects. The table of the node names the handlers of the others.
 
 use mutirao_farm::calls::CallKey;
-use mutirao_farm::{course, farm, worker};
+use mutirao_farm::{farm, worker};
 use mutirao_group::group;
-use mutirao_loans as loans;
-use mutirao_loans::{Counts, Party, Unagreed};
+use mutirao_loans::whole::{Counts, Party, Unagreed};
+use mutirao_loans::{course, whole as loans};
 use mutirao_peers::{gossip, registry, values};
 use mutirao_queue::copies;
 use mutirao_state_machine::attempts::Process;

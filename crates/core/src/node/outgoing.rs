@@ -1,7 +1,7 @@
 //! Requests about loans that this master sends to other masters and to foreign workers. A request uses the native link
 //! to its receiver if there is one, otherwise a connection of its own.
 
-use mutirao_loans::{Loans, Party, Token};
+use mutirao_loans::whole::{Loans, Party, Token};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{Outcome, Policy, Request, Unanswered};
 use mutirao_state_machine::{Effect, LinkId, LogLevel, Output, StateMachine};

@@ -1,7 +1,7 @@
 //! What is read of a node without a request, where several subjects have a part of the answer.
 
 use mutirao_group::group::GroupStanding;
-use mutirao_loans::Counts;
+use mutirao_loans::whole::Counts;
 use mutirao_state_machine::{FarmView, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanView, NodeEntry, Role};

@@ -80,7 +80,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::time::Duration;
 
-    use mutirao_loans::LoanConfig;
+    use mutirao_loans::whole::LoanConfig;
     use mutirao_state_machine::{
         Command, Config, Identity, Input, LinkId, LoadConfig, LoadSample, QueueConfig, WorkerConfig,
     };

@@ -8,7 +8,7 @@
 //!   ledger   adoptions
 //! ```
 
-use mutirao_loans::{Counts, Loans};
+use mutirao_loans::whole::{Counts, Loans};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::slots::Side;
 use mutirao_wire::{BorrowedWorker, Epoch, ReportNames, ServerId, Terms, WorkerAlive, WorkersReport};

@@ -1,6 +1,6 @@
 //! Passes each message to the handler of its task.
 
-use mutirao_loans::Notice;
+use mutirao_loans::whole::Notice;
 use mutirao_queue::history::search::Searches;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Effect, LinkId, StateMachine};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mutirao_farm::slots::{Policy, SlotConfig};
-use mutirao_loans::{Lend, LoanConfig};
+use mutirao_loans::slots::{Policy, SlotConfig};
+use mutirao_loans::whole::{Lend, LoanConfig};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LoadConfig, LogLevel};
 use mutirao_wire::{Permille, SettingName, for_each_setting};
@@ -134,7 +134,7 @@ impl Agreement<'_> {
 mod tests {
     use std::time::Duration;
 
-    use mutirao_loans::{Lend, LoanConfig};
+    use mutirao_loans::whole::{Lend, LoanConfig};
     use mutirao_state_machine::LoadConfig;
     use mutirao_wire::{Permille, SettingName};
 

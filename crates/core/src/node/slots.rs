@@ -4,7 +4,7 @@
 //! slots, and offers the slots that are left to others.
 
 use mutirao_farm::farm::Demand;
-use mutirao_farm::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
+use mutirao_loans::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
 use mutirao_queue::queue::{Pair, Queue};
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::links::Reply;

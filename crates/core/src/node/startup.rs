@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use mutirao_farm::course;
-use mutirao_farm::course::{Book, Course, Settings};
-use mutirao_farm::slots::{Account, SlotConfig, Slots};
 use mutirao_group::AgreementConfig;
 use mutirao_group::apps::Session;
 use mutirao_group::group::{Entropy, Group, LocalNode};
-use mutirao_loans::{LoanConfig, Loans};
+use mutirao_loans::course;
+use mutirao_loans::course::{Book, Course, Settings};
+use mutirao_loans::slots::{Account, SlotConfig, Slots};
+use mutirao_loans::whole::{LoanConfig, Loans};
 use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Values;
 use mutirao_queue::history::History;

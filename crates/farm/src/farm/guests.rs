@@ -12,7 +12,7 @@ use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, Needs, ServerId, ServiceName
 
 use super::state_machine::Farm;
 use super::worker::Worker;
-use crate::slots::Spare;
+use mutirao_loans::slots::Spare;
 
 /// A job that waits behind one of this length will not start within a moment.
 const SLOW: Duration = Duration::from_millis(50);

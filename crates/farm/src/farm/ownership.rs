@@ -17,7 +17,7 @@ use mutirao_wire::{
 use super::state_machine::Farm;
 use super::worker::{Call, Stage, Worker};
 use super::{Notice, WorkerKey};
-use mutirao_loans::Candidate;
+use mutirao_loans::whole::Candidate;
 
 /// How long a foreign worker may take to accept a connection, to answer, and to finish what it is doing.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);

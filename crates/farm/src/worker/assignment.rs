@@ -39,7 +39,7 @@ use super::Standing;
 use super::masters::{ROUND_FIRST, backoff};
 use super::phases::{Owner, Place, Worker};
 use super::session::ANSWER;
-use mutirao_loans::longest_stay;
+use mutirao_loans::whole::longest_stay;
 
 /// How long a worker may finish its jobs after its lease has ended, so that jobs that are almost done are not repeated.
 const GRACE: Duration = Duration::from_secs(10);

@@ -21,7 +21,9 @@ use super::jobs::Held;
 use super::phases::Worker;
 use super::session::Stage;
 use super::{Effect, Notice};
-use crate::course::{ANSWER_WITHIN, BEAT, SENDS, SILENCE, Settings, Stamper, Standing, TASK_TIME, Trials, trace};
+use mutirao_loans::course::{
+    ANSWER_WITHIN, BEAT, SENDS, SILENCE, Settings, Stamper, Standing, TASK_TIME, Trials, trace,
+};
 
 /// The limits of the pause after `no_task`.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), BEAT);

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_wire::needs::Allotment;
 use mutirao_wire::{
@@ -23,7 +24,7 @@ use mutirao_wire::{
 };
 
 use super::bookings::Bookings;
-use super::unread::Unread;
+use mutirao_state_machine::unread::Unread;
 
 /// Maximum number of calls that run at a time. Calls use no slot; each is a thread or a process of the executor.
 pub(super) const MAX_CALLS: usize = 256;
@@ -47,22 +48,6 @@ const MAX_RETIRED: usize = 1024;
 
 /// Maximum number of former masters whose results are kept.
 const MAX_SHELVES: usize = 4;
-
-/// Why a worker takes no new jobs.
-pub(super) const DRAINING: &str = "the worker is draining";
-pub(super) const MOVING: &str = "the worker is about to go to another master";
-
-/// How the other refusals end.
-const SLOTS_BUSY: &str = " slots are busy";
-const NO_ROOM: &str = "the worker has no room for what the job needs";
-const UNACKNOWLEDGED: &str = " results are not acknowledged; expected ACK of some first";
-
-/// Whether this is the `DETAIL` of a job that its worker has not started.
-pub fn is_refusal(detail: &str) -> bool {
-    [DRAINING, MOVING, GIVEN_UP, NO_ROOM].contains(&detail)
-        || detail.ends_with(SLOTS_BUSY)
-        || detail.ends_with(UNACKNOWLEDGED)
-}
 
 /// An attempt or a task that the worker holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -439,6 +424,8 @@ fn query(run: RunId, user: &Json) -> Run {
 mod tests {
     use mutirao_wire::JobId;
     use proptest::prelude::*;
+
+    use mutirao_state_machine::refusals::is_refusal;
 
     use super::*;
 

@@ -33,13 +33,10 @@ mod search;
 mod session;
 #[cfg(test)]
 mod tests;
-mod unread;
 mod variants;
 
 pub use assignment::AssignmentView;
-pub use jobs::is_refusal;
 pub use phases::Worker;
-pub(crate) use unread::Unread;
 
 type Effect = mutirao_state_machine::Effect<Notice>;
 
@@ -57,7 +54,7 @@ pub enum Notice {
     /// The worker has drained: nothing runs, it has said goodbye, and nothing more is due. The node stops.
     Drained,
     /// Store what the worker must tell an owner of generation 2026/2.
-    Stands(super::course::Standing),
+    Stands(mutirao_loans::course::Standing),
     /// Send this unanswered `task_result` on a connection of its own.
     Deliver(Address, Box<mutirao_wire::course::Envelope>),
 }

@@ -29,10 +29,11 @@ use mutirao_wire::{
     quote,
 };
 
-use super::jobs::{DRAINING, Held, MOVING, Taken};
+use super::jobs::{Held, Taken};
 use super::phases::{Line, Owner, Place, Source, Worker};
 use super::variants::{Beat, Variant};
 use super::{Effect, Notice};
+use mutirao_state_machine::refusals::{DRAINING, MOVING};
 
 /// How long the worker waits for an answer. The course's protocol requires 5 s.
 pub(super) const ANSWER: Duration = Duration::from_secs(5);

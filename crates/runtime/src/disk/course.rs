@@ -1,7 +1,7 @@
 //! Stores the book of generation 2026/2, one write at a time.
 
 use mutirao_core::CoreInput;
-use mutirao_farm::course::Book;
+use mutirao_loans::course::Book;
 use mutirao_store::course;
 
 use crate::event_loop::reactor::Reactor;

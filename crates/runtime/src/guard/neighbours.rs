@@ -5,7 +5,7 @@
 use std::fmt;
 
 use mutirao_auth::{AnyClaims, NeighbourClaims, Rights};
-use mutirao_farm::slots::Grant;
+use mutirao_loans::slots::Grant;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Permission, Token, quote};

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use mutirao_loans::LoanConfig;
+use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, LoadConfig};
 use mutirao_wire::course::SUM_RANGE;

@@ -6,7 +6,7 @@
 //! 3. **A repeated request gets the same answer.** For offers and commits that holds after a restart, too.
 //! 4. **Every loan ends**, in the books of both masters.
 
-use mutirao_farm::course::Settings;
+use mutirao_loans::course::Settings;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Config;
 use mutirao_wire::course::{Assignment, Envelope, LoanState, Payload, Range};

@@ -19,7 +19,7 @@ mod worker_orders;
 use std::time::Duration;
 
 pub(super) use fairness::Fairness;
-use mutirao_loans::LoanConfig;
+use mutirao_loans::whole::LoanConfig;
 use mutirao_state_machine::{Config, LoadConfig};
 use mutirao_wire::Permille;
 pub(super) use oracle::Loans;

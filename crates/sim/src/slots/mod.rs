@@ -21,8 +21,8 @@ mod waits;
 use std::time::Duration;
 
 pub(super) use guests::Guests;
-use mutirao_farm::slots::{Grant, Neighbour, Policy, Rule, SlotConfig};
-use mutirao_loans::LoanConfig;
+use mutirao_loans::slots::{Grant, Neighbour, Policy, Rule, SlotConfig};
+use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LoadConfig;
 use mutirao_wire::slots::SlotMessage;

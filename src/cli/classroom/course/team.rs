@@ -7,7 +7,7 @@ use std::str::FromStr;
 use clap::Args;
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_cli_support::values::{Advertise, BindHost, Collector, GroupLabel, Label, Peer, Peers, Span};
-use mutirao_farm::course::Settings;
+use mutirao_loans::course::Settings;
 use mutirao_wire::Host;
 use mutirao_wire::course::{Manifest, Master, Party, Role};
 use serde::Deserialize;

@@ -10,9 +10,9 @@
 
 use std::time::Duration;
 
-use mutirao_farm::course::{ANSWER_WITHIN, Asker, Purpose, Record, SENDS};
-use mutirao_loans as loans;
-use mutirao_loans::{Guest, Token};
+use mutirao_loans::course::{ANSWER_WITHIN, Asker, Purpose, Record, SENDS};
+use mutirao_loans::whole as loans;
+use mutirao_loans::whole::{Guest, Token};
 use mutirao_state_machine::LogLevel;
 use mutirao_wire::course::{Loan, LoanState, Party, Payload};
 use mutirao_wire::time::Time;

@@ -1,6 +1,6 @@
 //! Who this node is in this generation, and the messages that it sends in its name.
 
-use mutirao_farm::course::{ANSWER_WITHIN, Purpose};
+use mutirao_loans::course::{ANSWER_WITHIN, Purpose};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::course::{Envelope, Master, Party, Payload};
 use mutirao_wire::time::Time;

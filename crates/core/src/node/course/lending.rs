@@ -11,9 +11,9 @@
 
 use std::time::Duration;
 
-use mutirao_farm::course::{Asker, Notice, Purpose, Record, Seat};
-use mutirao_loans as loans;
-use mutirao_loans::Offer;
+use mutirao_loans::course::{Asker, Notice, Purpose, Record, Seat};
+use mutirao_loans::whole as loans;
+use mutirao_loans::whole::Offer;
 use mutirao_state_machine::{Effect, LinkId, Output};
 use mutirao_wire::course::{Loan, LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;

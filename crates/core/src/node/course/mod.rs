@@ -14,7 +14,7 @@ mod report;
 mod sessions;
 mod tasks;
 
-use mutirao_farm::course::{Asker, Course, Notice, Purpose, Seen, trace};
+use mutirao_loans::course::{Asker, Course, Notice, Purpose, Seen, trace};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::ServiceName;
 use mutirao_wire::course::{Envelope, LoanState, Payload, SUM_RANGE};

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mutirao_farm::course::Neighbour;
+use mutirao_loans::course::Neighbour;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::course::{Envelope, Party, Payload};
 use mutirao_wire::time::Time;

@@ -1,6 +1,6 @@
 //! `performance_report`, which a master sends to the collector every 10 s.
 
-use mutirao_farm::course::{BEAT, Purpose, Record};
+use mutirao_loans::course::{BEAT, Purpose, Record};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::{Time, micros};

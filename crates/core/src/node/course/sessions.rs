@@ -1,7 +1,7 @@
 //! Registers workers, exchanges heartbeats with them, and gives them orders. A worker is in the farm as long as its connection
 //! lasts. If it registers on a second one, the newer one counts.
 
-use mutirao_farm::course::{ANSWER_WITHIN, Asker, BEAT, Record, SILENCE, Seat, Session};
+use mutirao_loans::course::{ANSWER_WITHIN, Asker, BEAT, Record, SILENCE, Seat, Session};
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::course::{LoanState, Master, Party, Payload};
 use mutirao_wire::time::Time;

@@ -5,7 +5,7 @@
 //! generation spoils do not count for it. Only an attempt that was running when this master went down is judged like any
 //! other, because the disk does not say which generation its worker speaks.
 
-use mutirao_farm::course::{ANSWER_WITHIN, Asker, Pending, TASK_TIME};
+use mutirao_loans::course::{ANSWER_WITHIN, Asker, Pending, TASK_TIME};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::course::{Assignment, Payload, Range, SUM_RANGE, TaskResult, derived_id};

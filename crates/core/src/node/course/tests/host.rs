@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mutirao_farm::course::{BEAT, Book, Settings};
-use mutirao_loans::LoanConfig;
+use mutirao_loans::course::{BEAT, Book, Settings};
+use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine as core;
 use mutirao_state_machine::{Config, Identity, Input, LinkId, LoadConfig, Outcome, Output, WorkerConfig};

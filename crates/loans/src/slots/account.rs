@@ -1,0 +1,243 @@
+//! The account of favours: the slot time that this master has lent to and borrowed from each partner.
+//!
+//! A lent slot counts while a job runs on it. A whole worker counts with all its slots for as long as it is away,
+//! because its owner cannot use any of them. Each master counts by its own clock, so two accounts differ a little.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use crate::whole::WholeLoan;
+use mutirao_sorted::{Order, SortedMap};
+use mutirao_wire::ServerId;
+use mutirao_wire::favours::{Favours, MAX_TOTAL};
+use mutirao_wire::slots::Side;
+use mutirao_wire::time::Time;
+
+/// Maximum number of partners. If there are more, the idle one with the smallest totals is forgotten.
+const MAX_PARTNERS: usize = 4096;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Tally {
+    /// The slot time until [`Row::since`].
+    total: Duration,
+    /// How many slots are in use since then.
+    slots: u32,
+}
+
+impl Tally {
+    fn after(&self, passed: Duration) -> Duration {
+        self.total.saturating_add(passed.saturating_mul(self.slots)).min(MAX_TOTAL)
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Row {
+    name: String,
+    since: Time,
+    lent: Tally,
+    borrowed: Tally,
+}
+
+impl Row {
+    fn change(&mut self, side: Side, change: i32, now: Time) {
+        let passed = now.since(self.since);
+        self.lent.total = self.lent.after(passed);
+        self.borrowed.total = self.borrowed.after(passed);
+        self.since = now;
+        let tally = match side {
+            Side::Lender => &mut self.lent,
+            Side::Borrower => &mut self.borrowed,
+        };
+        tally.slots = tally.slots.saturating_add_signed(change);
+    }
+
+    fn is_idle(&self) -> bool {
+        self.lent.slots == 0 && self.borrowed.slots == 0
+    }
+}
+
+/// The totals of all partners.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Account {
+    rows: SortedMap<ServerId, Row>,
+    /// The whole workers that count now, each with its partner and its slots.
+    whole: SortedMap<(Side, ServerId), (ServerId, i32)>,
+    is_unsaved: bool,
+}
+
+impl Account {
+    /// Continues with the totals of the last run. No slot is in use.
+    pub fn restored(mut stored: Vec<Favours>) -> Account {
+        stored.order_by_key(|favours| Reverse(favours.exchanged()));
+        let idle = |total| Tally { total, slots: 0 };
+        let rows = stored.into_iter().take(MAX_PARTNERS).map(|Favours { peer, name, lent, borrowed, .. }| {
+            (peer, Row { name, since: Time::ZERO, lent: idle(lent), borrowed: idle(borrowed) })
+        });
+        Account { rows: rows.collect(), ..Account::default() }
+    }
+
+    /// From `now` on, `change` more slots are in use, or fewer if it is negative. `side` is that of this master.
+    pub fn change(&mut self, side: Side, (partner, name): (&ServerId, &str), change: i32, now: Time) {
+        if self.rows.len() >= MAX_PARTNERS && !self.rows.contains_key(partner) {
+            self.forget_smallest();
+        }
+        let row = self.rows.entry(partner.clone()).or_default();
+        row.change(side, change, now);
+        // A loan calls a master by its id if it knows no name. That must not replace a real one.
+        if row.name != name && (row.name.is_empty() || name != partner.as_str()) {
+            name.clone_into(&mut row.name);
+        }
+        self.is_unsaved = true;
+    }
+
+    /// From `now` on, exactly these whole workers are lent and borrowed. If `slots_of` does not know a worker, as after
+    /// it has left, it keeps its last number of slots, or counts as one slot.
+    pub fn count_whole<'a>(
+        &mut self,
+        loans: impl Iterator<Item = WholeLoan<'a>>,
+        slots_of: &dyn Fn(&ServerId) -> Option<u32>,
+        now: Time,
+    ) {
+        let before = std::mem::take(&mut self.whole);
+        for WholeLoan { side, worker, partner } in loans {
+            let key = (side, worker.clone());
+            let known = slots_of(worker).and_then(|slots| i32::try_from(slots).ok());
+            let slots = known.or_else(|| Some(before.get(&key)?.1)).unwrap_or(1);
+            self.change(side, partner, slots, now);
+            self.whole.insert(key, (partner.0.clone(), slots));
+        }
+        for ((side, _), (partner, slots)) in &before {
+            self.change(*side, (partner, partner.as_str()), -slots, now);
+        }
+    }
+
+    /// Leaves out a time in which this process did not run. Its partners have given up their loans meanwhile.
+    pub(super) fn excuse(&mut self, lost: Duration, now: Time) {
+        self.rows.values_mut().for_each(|row| row.since = now.min(row.since + lost));
+    }
+
+    /// How much this master has borrowed from a partner.
+    pub(super) fn borrowed_from(&self, partner: &ServerId, now: Time) -> Duration {
+        self.rows.get(partner).map_or(Duration::ZERO, |row| row.borrowed.after(now.since(row.since)))
+    }
+
+    /// The totals until `now`, ordered by partner, from the first one or from the one behind `after`.
+    pub fn totals(&self, after: Option<&ServerId>, now: Time) -> impl Iterator<Item = Favours> {
+        let rows = self.rows.iter().skip_while(move |(partner, _)| Some(*partner) <= after);
+        rows.map(move |(partner, row)| Favours {
+            peer: partner.clone(),
+            name: row.name.clone(),
+            lent: row.lent.after(now.since(row.since)),
+            borrowed: row.borrowed.after(now.since(row.since)),
+            lent_slots: row.lent.slots,
+            borrowed_slots: row.borrowed.slots,
+        })
+    }
+
+    /// Whether the totals differ from those of the last [`Account::save`], or are growing.
+    #[inline]
+    pub fn is_unsaved(&self) -> bool {
+        self.is_unsaved
+    }
+
+    /// The totals to store.
+    pub fn save(&mut self, now: Time) -> Vec<Favours> {
+        self.is_unsaved = !self.rows.values().all(Row::is_idle);
+        self.totals(None, now).collect()
+    }
+
+    fn forget_smallest(&mut self) {
+        let idle = self.rows.iter().filter(|(_, row)| row.is_idle());
+        let smallest = idle.min_by_key(|(_, row)| row.lent.total.saturating_add(row.borrowed.total));
+        if let Some(partner) = smallest.map(|(partner, _)| partner.clone()) {
+            self.rows.remove(&partner);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(text: &str) -> ServerId {
+        ServerId::new(text).unwrap()
+    }
+
+    fn at(seconds: u64) -> Time {
+        Time::ZERO + Duration::from_secs(seconds)
+    }
+
+    /// The name of each partner, with the seconds that are lent and borrowed.
+    fn seconds(account: &Account, now: Time) -> Vec<String> {
+        let text = |it: Favours| format!("{} {} {}", it.name, it.lent.as_secs(), it.borrowed.as_secs());
+        account.totals(None, now).map(text).collect()
+    }
+
+    #[test]
+    fn slot_time_adds_up_by_partner_and_side() {
+        let mut account = Account::default();
+        account.change(Side::Lender, (&id("B"), "beta"), 1, at(10));
+        account.change(Side::Lender, (&id("B"), "beta"), 1, at(12));
+        account.change(Side::Borrower, (&id("C"), "gamma"), 1, at(12));
+        assert_eq!(seconds(&account, at(15)), ["beta 8 0", "gamma 0 3"]);
+        account.change(Side::Lender, (&id("B"), "renamed"), -2, at(15));
+        assert_eq!(seconds(&account, at(20)), ["renamed 8 0", "gamma 0 8"]);
+        assert_eq!(account.totals(Some(&id("B")), at(20)).map(|it| it.peer).collect::<Vec<_>>(), [id("C")]);
+    }
+
+    #[test]
+    fn a_whole_worker_counts_with_the_slots_that_it_had_when_it_left() {
+        let [partner, large, foreign] = ["B", "large", "foreign"].map(id);
+        let lent = WholeLoan { side: Side::Lender, worker: &large, partner: (&partner, "beta") };
+        let guest = WholeLoan { side: Side::Borrower, worker: &foreign, partner: (&partner, "B") };
+        let mut account = Account::default();
+        account.count_whole([lent].into_iter(), &|_| Some(4), at(0));
+        account.count_whole([lent, guest].into_iter(), &|_| None, at(10));
+        account.count_whole([guest].into_iter(), &|_| None, at(20));
+        account.count_whole([].into_iter(), &|_| None, at(30));
+        assert_eq!(seconds(&account, at(99)), ["beta 80 20"]);
+    }
+
+    #[test]
+    fn it_is_unsaved_only_while_it_changes_and_continues_from_what_was_saved() {
+        let mut account = Account::default();
+        account.count_whole([].into_iter(), &|_| None, at(0));
+        assert!(!account.is_unsaved());
+        account.change(Side::Lender, (&id("B"), "beta"), 2, at(0));
+        let stored = account.save(at(5));
+        assert!(account.is_unsaved(), "its slots are still in use");
+        account.change(Side::Lender, (&id("B"), "beta"), -2, at(6));
+        account.save(at(10));
+        assert!(!account.is_unsaved());
+
+        let mut account = Account::restored(stored);
+        assert_eq!((seconds(&account, at(50)), account.is_unsaved()), (vec!["beta 10 0".to_owned()], false));
+        account.change(Side::Lender, (&id("B"), "beta"), 1, at(50));
+        assert_eq!(seconds(&account, at(51)), ["beta 11 0"]);
+    }
+
+    #[test]
+    fn a_night_in_which_the_machine_sleeps_does_not_count() {
+        let mut account = Account::default();
+        account.change(Side::Borrower, (&id("B"), "beta"), 1, at(0));
+        account.excuse(Duration::from_secs(30_000), at(30_007));
+        assert_eq!(seconds(&account, at(30_007)), ["beta 0 7"]);
+    }
+
+    #[test]
+    fn the_idle_partner_with_the_least_time_makes_room_for_a_new_one() {
+        let favours = |nth: usize| Favours {
+            peer: id(&nth.to_string()),
+            name: String::new(),
+            lent: Duration::from_secs(nth as u64),
+            borrowed: MAX_TOTAL,
+            lent_slots: 0,
+            borrowed_slots: 0,
+        };
+        let mut account = Account::restored((0..=MAX_PARTNERS).map(favours).collect());
+        account.change(Side::Borrower, (&id("1"), "busy"), 1, at(0));
+        account.change(Side::Lender, (&id("new"), "new"), 1, at(0));
+        assert_eq!(["0", "1", "2", "new"].map(|it| account.rows.contains_key(&id(it))), [false, true, false, true]);
+        assert_eq!((account.rows.len(), account.borrowed_from(&id("1"), at(9))), (MAX_PARTNERS, MAX_TOTAL));
+    }
+}

@@ -1,0 +1,474 @@
+//! The lender's side: the guests, which are attempts of other masters on workers of this one.
+//!
+//! Each RUN ends in exactly one ENDED, unless its borrower stops it or is gone. An ENDED is kept until the borrower has
+//! stored it. `offers` decides who gets a free slot, and `endings` what the result of a worker means.
+
+mod endings;
+mod offers;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use mutirao_sorted::SortedMap;
+use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::worker_timing::lost_after;
+use mutirao_state_machine::{LinkId, Outcome};
+use mutirao_wire::files::FileOrder;
+use mutirao_wire::slots::{Ended, Ending, MAX_WANTS, Method, Side, SlotMessage, Unused, Want};
+use mutirao_wire::time::{Seconds, Time};
+use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
+pub use offers::Spare;
+
+use super::links::Partner;
+use super::{Lane, Notice, Slots};
+use mutirao_state_machine::unread::Unread;
+
+/// How long the result of a guest that was stopped may still arrive.
+const LATE_WITHIN: Duration = Duration::from_secs(30);
+
+/// A borrower that has not confirmed this many results gets no offers.
+const MAX_UNCONFIRMED: usize = 4096;
+
+/// A guest is known by its attempt and its worker. With two copies of a job, two masters can use one attempt.
+type GuestKey = (Attempt, ServerId);
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Guest {
+    borrower: ServerId,
+    is_command: bool,
+    begun: Time,
+    timeout: Duration,
+    slots: u32,
+}
+
+/// The jobs for which one borrower has room on one worker.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Share {
+    worker_name: String,
+    offered: u32,
+    /// The needs of those offers that have any.
+    offered_for: Vec<Needs>,
+    running: u32,
+}
+
+impl Share {
+    /// How many offers there are for these needs.
+    fn offers(&self, needs: &Needs) -> u32 {
+        let count = self.offered_for.iter().filter(|it| needs.is_plain() || *it == needs).count() as u32;
+        if needs.is_plain() { self.offered - count } else { count }
+    }
+}
+
+/// A master that borrows from this one.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Borrower {
+    partner: Partner,
+    link: Option<LinkId>,
+    /// When its guests are stopped. `Some` while it has no link.
+    give_up_at: Option<Time>,
+    wants: Vec<Want>,
+    shares: SortedMap<ServerId, Share>,
+    /// The sums over `shares`.
+    offered: u32,
+    running: u32,
+    /// The slots that its offers and guests take beyond one each.
+    further_slots: u32,
+    /// How many slots it has got for each of the needs that it wants, so that they take turns.
+    dealt: SortedMap<Needs, u64>,
+    /// Needs that it wants, but that no worker here could meet.
+    unmet: Option<Needs>,
+    /// When its offers are withdrawn if it says nothing.
+    offers_end: Time,
+    /// It has let offers end, and gets no more until it speaks.
+    is_silent: bool,
+    /// The results that it has not confirmed, each with the name of its worker.
+    results: VecDeque<(Ended, String)>,
+    /// How many of these were sent on this link.
+    sent: usize,
+    /// How many it has confirmed on this link.
+    confirmed: u64,
+    unread: Unread,
+    /// The turn at which it last got a slot.
+    served: u64,
+    /// It has run a guest since it last had no slot.
+    has_run: bool,
+    cools_until: Time,
+    /// `WHOLE` and `REFUSAL` as it was told them on this link.
+    told: Option<(bool, Option<String>)>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Lending {
+    borrowers: SortedMap<ServerId, Borrower>,
+    guests: SortedMap<GuestKey, Guest>,
+    /// Guests that were stopped, each with the time at which it is forgotten.
+    stopped: SortedMap<GuestKey, Time>,
+    /// When to look at `stopped`.
+    forget_at: Option<Time>,
+    /// The offered slots of each worker, to all borrowers together.
+    reserved: SortedMap<ServerId, u32>,
+    /// The room that guests leave for large jobs of borrowers, in the order in which these had their turn.
+    holds: Vec<offers::Hold>,
+    /// Set when a slot may have become free or a borrower may want more, so that new offers are considered.
+    pub(super) may_lend: bool,
+    /// Workers that an operator has released. They are not lent until this time, when their guests are stopped.
+    pub(super) released: SortedMap<ServerId, Time>,
+    /// When the next cool-down ends.
+    warms_at: Option<Time>,
+    turns: u64,
+}
+
+/// Counts a job off what is wanted.
+pub(super) fn use_want(wants: &mut Vec<Want>, method: &Method, needs: &Needs) {
+    if let Some(at) = wants.iter().position(|want| want.method == *method && want.needs == *needs) {
+        wants[at].count = wants[at].count.saturating_sub(1);
+        if wants[at].count == 0 {
+            wants.remove(at);
+        }
+    }
+}
+
+impl Lending {
+    pub(super) fn link_of(&self, borrower: &ServerId) -> Option<LinkId> {
+        self.borrowers.get(borrower)?.link
+    }
+
+    pub(super) fn deadline(&self) -> Option<Time> {
+        let borrowers =
+            self.borrowers.values().flat_map(|it| [it.give_up_at, (it.offered > 0).then_some(it.offers_end)]);
+        borrowers.chain([self.forget_at, self.warms_at]).flatten().chain(self.released.values().copied()).min()
+    }
+
+    pub(super) fn excuse(&mut self, lost: Duration) {
+        for borrower in self.borrowers.values_mut() {
+            borrower.give_up_at = borrower.give_up_at.map(|due| due + lost);
+            borrower.offers_end = borrower.offers_end + lost;
+        }
+    }
+
+    /// `booked`: the number of slots according to the book.
+    pub(super) fn check_invariants(&self, booked: usize) {
+        assert_eq!(self.guests.values().map(|guest| guest.slots as usize).sum::<usize>(), booked);
+        assert_eq!(self.borrowers.values().map(|it| it.running as usize).sum::<usize>(), self.guests.len());
+        assert_eq!(self.borrowers.values().map(|it| it.offered).sum::<u32>(), self.reserved.values().sum::<u32>());
+        for borrower in self.borrowers.values() {
+            assert_eq!(borrower.link.is_none(), borrower.give_up_at.is_some(), "{borrower:?}");
+            assert_eq!(borrower.shares.values().map(|share| share.offered).sum::<u32>(), borrower.offered);
+            assert_eq!(borrower.shares.values().map(|share| share.running).sum::<u32>(), borrower.running);
+            assert!(borrower.link.is_some() || borrower.offered == 0, "offers end with their link");
+        }
+    }
+}
+
+impl Slots {
+    /// Tells a borrower on a new link what this master has of it.
+    pub(super) fn borrower_linked(&mut self, link: LinkId, partner: Partner, now: Time) {
+        let id = partner.id.clone();
+        let borrower = self.lending.borrowers.entry(id.clone()).or_insert_with(|| Borrower {
+            partner: partner.clone(),
+            link: None,
+            give_up_at: None,
+            wants: Vec::new(),
+            shares: SortedMap::new(),
+            offered: 0,
+            running: 0,
+            further_slots: 0,
+            dealt: SortedMap::new(),
+            unmet: None,
+            offers_end: now,
+            is_silent: false,
+            results: VecDeque::new(),
+            sent: 0,
+            confirmed: 0,
+            unread: Unread::default(),
+            served: 0,
+            has_run: false,
+            cools_until: now,
+            told: None,
+        });
+        borrower.partner = partner;
+        borrower.link = Some(link);
+        borrower.give_up_at = None;
+        let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == id);
+        let running = guests.map(|((attempt, worker), _)| (attempt, worker, &borrower.shares[worker].worker_name));
+        let ended = borrower.results.iter().map(|(ended, name)| (&ended.attempt, &ended.worker, name));
+        for (attempt, worker, name) in running.chain(ended) {
+            let hold = SlotMessage::Hold { worker: worker.clone(), name: name.clone(), attempt: attempt.clone() };
+            self.links.send(link, hold, now);
+        }
+        for output in borrower.unread.all() {
+            self.links.send(link, SlotMessage::Output(output), now);
+        }
+        self.lending.may_lend = true;
+    }
+
+    pub(super) fn borrower_unlinked(&mut self, link: LinkId, id: &ServerId, now: Time) {
+        if self.lending.link_of(id) != Some(link) {
+            return;
+        }
+        self.withdraw_offers(id);
+        let borrower = self.lending.borrowers.get_mut(id).expect("it has a link");
+        // Its guests are stopped no later than it gives them up. A neighbour, whose token may be revoked, cannot ask for
+        // more time than this master takes itself.
+        let Partner { timeout, grant, .. } = &borrower.partner;
+        let timeout = if grant.is_some() { self.links.own.timeout.min(*timeout) } else { *timeout };
+        let gives_up = now + lost_after(timeout);
+        let has_nothing = borrower.running == 0 && borrower.results.is_empty();
+        borrower.give_up_at = Some(if has_nothing { borrower.cools_until.max(now) } else { gives_up });
+        borrower.link = None;
+        borrower.wants.clear();
+        borrower.sent = 0;
+        borrower.confirmed = 0;
+        borrower.told = None;
+        if has_nothing && borrower.cools_until <= now {
+            self.lending.borrowers.remove(id);
+        }
+    }
+
+    /// Handles a message of a borrower. Returns false if no borrower may send it.
+    pub(super) fn borrower_says(&mut self, id: &ServerId, message: SlotMessage, now: Time) -> bool {
+        let Some(borrower) = self.lending.borrowers.get_mut(id) else { return false };
+        borrower.is_silent = false;
+        borrower.offers_end = now + offers::OFFERED_FOR;
+        self.lending.may_lend = true;
+        match message {
+            SlotMessage::Want { mut wants, unused, received } => {
+                wants.retain(|want| want.count > 0);
+                wants.truncate(MAX_WANTS);
+                // Needs that are new start level with the others, so that they have no turns to catch up on.
+                borrower.dealt.retain(|needs, _| wants.iter().any(|want| want.needs == *needs));
+                let least = borrower.dealt.values().copied().min().unwrap_or(0);
+                wants.iter().for_each(|want| _ = borrower.dealt.entry(want.needs.clone()).or_insert(least));
+                borrower.wants = wants;
+                borrower.confirm(received);
+                unused.iter().for_each(|Unused { worker, count, needs }| self.unreserve(id, worker, *count, needs));
+            }
+            SlotMessage::Run { worker, received, is_alone, needs, order } => {
+                borrower.confirm(received);
+                if borrower.results.len() > 2 * MAX_UNCONFIRMED {
+                    return false;
+                }
+                self.start(id, worker, order, needs, is_alone, now);
+            }
+            SlotMessage::Stop { worker, attempt, reason } => {
+                let key = (attempt, worker);
+                if self.lending.guests.get(&key).is_some_and(|guest| guest.borrower == *id) {
+                    self.stop(key, reason, now);
+                }
+            }
+            SlotMessage::Taken(taken) => self.pass_taken(id, taken),
+            _ => return false,
+        }
+        true
+    }
+
+    fn pass_taken(&mut self, id: &ServerId, taken: OutputTaken) {
+        let Some(borrower) = self.lending.borrowers.get_mut(id) else { return };
+        borrower.unread.taken(&taken);
+        let has_it = |worker: &&ServerId| {
+            let guest = self.lending.guests.get(&(taken.attempt.clone(), (*worker).clone()));
+            guest.is_some_and(|guest| guest.borrower == *id)
+        };
+        if let Some(worker) = borrower.shares.keys().find(has_it).cloned() {
+            self.links.out.notice(Notice::Taken { worker, taken });
+        }
+    }
+
+    /// Starts a guest on a slot that is offered to its borrower, or hands it back.
+    fn start(&mut self, id: &ServerId, worker: ServerId, mut order: JobOrder, needs: Needs, is_alone: bool, now: Time) {
+        let borrower = self.lending.borrowers.get_mut(id).expect("it has just spoken");
+        let has_room = FileOrder::serve_from(&mut order, &borrower.partner.address);
+        let wrapped = FileOrder::of(&order.service, &order.params).and_then(|(it, _)| ServiceName::new(it.service));
+        let method = Method { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
+        use_want(&mut borrower.wants, &method, &needs);
+        let share = borrower.shares.get(&worker).filter(|share| share.offers(&needs) > 0);
+        let name = share.map_or(worker.short(), |share| &share.worker_name).to_owned();
+        let key = (order.attempt.clone(), worker.clone());
+        // The result of an id of this master could be taken for that of its own job.
+        let own_prefix = format!("{}-", self.links.own.server_id.short());
+        let refusal = if share.is_none() {
+            Some((Ending::Returned, "the slot is not offered any more"))
+        } else if self.lending.guests.contains_key(&key) || order.attempt.job_id.as_str().starts_with(&own_prefix) {
+            Some((Ending::Unfit, "its owner has a job with the same id"))
+        } else if order.call || !borrower.may_run(&method, &self.links.own) {
+            Some((Ending::Unfit, "its owner does not allow this job"))
+        } else {
+            (!has_room).then_some((Ending::Unfit, "PARAMS leaves no room for the address of the files"))
+        };
+        if let Some((ending, why)) = refusal {
+            borrower.results.push_back((endings::without_result(key, ending, why), name));
+            return self.unreserve(id, &worker, 1, &needs);
+        }
+        borrower.shares.get_mut(&worker).expect("the slot is offered").running += 1;
+        borrower.running += 1;
+        borrower.has_run = true;
+        let slots = needs.slots();
+        borrower.further_slots += slots - 1;
+        self.book.begin(Side::Lender, (id, &borrower.partner.name), (&worker, &name), slots, &mut self.links.out, now);
+        let is_command = method.service.as_str() == "shell";
+        self.lending.stopped.remove(&key);
+        self.lending
+            .guests
+            .insert(key, Guest { borrower: id.clone(), is_command, begun: now, timeout: order.timeout, slots });
+        self.unreserve(id, &worker, 1, &needs);
+        self.links.out.notice(Notice::Start { worker, order, needs, is_alone });
+    }
+
+    /// Whether any result of a worker may belong to a guest.
+    #[inline]
+    pub fn has_guests(&self) -> bool {
+        !self.lending.guests.is_empty() || !self.lending.stopped.is_empty()
+    }
+
+    /// Whether an attempt on an own worker is a guest, or was one a moment ago.
+    pub fn is_guest(&self, worker: &ServerId, attempt: &Attempt) -> bool {
+        let key = (attempt.clone(), worker.clone());
+        self.lending.guests.contains_key(&key) || self.lending.stopped.contains_key(&key)
+    }
+
+    /// The worker of a guest has reported its end.
+    pub fn guest_ended(&mut self, worker: &ServerId, attempt: Attempt, outcome: Outcome, now: Time) {
+        let key = (attempt, worker.clone());
+        let Some(guest) = self.lending.guests.get(&key) else { return };
+        let cannot_have_timed_out = now.since(guest.begun) < guest.timeout;
+        let ended = endings::of_outcome(key.clone(), outcome, guest.is_command, cannot_have_timed_out);
+        self.end_guest(&key, Some(ended), now);
+    }
+
+    /// A guest has no result.
+    pub fn guest_lost(&mut self, worker: &ServerId, attempt: Attempt, reason: &str, loss: Loss, now: Time) {
+        let key = (attempt, worker.clone());
+        let ending = if matches!(loss, Loss::Shared | Loss::Alone) { Ending::Lost } else { Ending::Returned };
+        let ended = Ended { retry: loss == Loss::Shared, ..endings::without_result(key.clone(), ending, reason) };
+        self.end_guest(&key, Some(ended), now);
+    }
+
+    /// An own worker has passed on output. Returns whether it is that of a guest.
+    pub fn guest_printed(&mut self, worker: &ServerId, output: &JobOutput, now: Time) -> bool {
+        let key = (Attempt { job_id: output.job_id.clone(), attempt: output.attempt }, worker.clone());
+        let Some(guest) = self.lending.guests.get(&key) else { return false };
+        let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("a borrower with guests is kept");
+        borrower.unread.keep(output);
+        if let Some(link) = borrower.link {
+            self.links.send(link, SlotMessage::Output(output.clone()), now);
+        }
+        true
+    }
+
+    /// An own worker has said what a job has printed so far. Returns whether that job is a guest.
+    pub fn guest_progressed(&mut self, worker: &ServerId, progress: &mutirao_wire::Progress, now: Time) -> bool {
+        let Some(guest) = self.lending.guests.get(&(progress.attempt.clone(), worker.clone())) else { return false };
+        let borrower = self.lending.borrowers.get(&guest.borrower).filter(|it| it.partner.takes_progress);
+        if let Some(link) = borrower.and_then(|borrower| borrower.link) {
+            self.links.send(link, SlotMessage::Progress(progress.clone()), now);
+        }
+        true
+    }
+
+    /// Stops the youngest guest that keeps a job of this master waiting for longer than the grace time. Call it after
+    /// [`Slots::waiting`]. `blocks`: whether a guest on a worker is in the way of a lane. Returns the worker and the lane
+    /// if a guest is stopped.
+    pub fn make_room(
+        &mut self,
+        blocks: &dyn Fn(&ServerId, &Attempt, &Lane) -> bool,
+        now: Time,
+    ) -> Option<(ServerId, Lane)> {
+        let in_the_way = self.shortage.overdue(self.policy.grace, now).find_map(|(lane, waited)| {
+            let guests = self.lending.guests.iter().filter(|((attempt, worker), _)| blocks(worker, attempt, lane));
+            guests.max_by_key(|(_, guest)| guest.begun).map(|(key, _)| (key.clone(), lane.clone(), waited))
+        });
+        let (key, lane, waited) = in_the_way?;
+        let reason = format!("it was stopped for a job of the owner, which had waited {} s", Seconds(waited));
+        let (attempt, worker) = &key;
+        let borrower = &self.lending.borrowers[&self.lending.guests[&key].borrower].partner.name;
+        let detail = format!("job {} of {borrower} goes back: {reason}", attempt.job_id);
+        self.links.out.decision(worker, detail.clone());
+        self.links.out.event(EventKind::WorkerRecalled, Some(worker.clone()), detail);
+        self.hand_back(key.clone(), reason, now);
+        // The node assigns the slot, and then shows whether another job is overdue.
+        self.shortage.is_urgent = true;
+        Some((key.1, lane))
+    }
+
+    /// Stops all guests, or those on one worker, and hands them back at once.
+    pub fn dismiss(&mut self, worker: Option<&ServerId>, reason: &str, now: Time) {
+        let guests = self.lending.guests.keys().filter(|(_, it)| worker.is_none_or(|worker| worker == it));
+        let guests: Vec<GuestKey> = guests.cloned().collect();
+        guests.into_iter().for_each(|key| self.hand_back(key, reason.to_owned(), now));
+        self.settle_lending(now);
+    }
+
+    fn hand_back(&mut self, key: GuestKey, reason: String, now: Time) {
+        self.end_guest(&key, Some(endings::without_result(key.clone(), Ending::Returned, &reason)), now);
+        self.stop(key, reason, now);
+    }
+
+    fn stop(&mut self, key: GuestKey, reason: String, now: Time) {
+        self.end_guest(&key, None, now);
+        self.lending.stopped.insert(key.clone(), now + LATE_WITHIN);
+        self.lending.forget_at.get_or_insert(now + LATE_WITHIN);
+        self.links.out.notice(Notice::Stop { attempt: key.0, worker: key.1, reason });
+    }
+
+    fn end_guest(&mut self, key: &GuestKey, ended: Option<Ended>, now: Time) {
+        let Some(guest) = self.lending.guests.remove(key) else { return };
+        let (attempt, worker) = key;
+        let is_ok = ended.as_ref().is_some_and(|ended| ended.ending == Ending::Ok);
+        self.book.end(Side::Lender, &guest.borrower, worker, guest.slots, is_ok, now);
+        let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("a borrower with guests is kept");
+        let share = borrower.shares.get_mut(worker).expect("a guest has its share");
+        share.running -= 1;
+        borrower.running -= 1;
+        borrower.further_slots -= guest.slots - 1;
+        match ended {
+            Some(ended) => borrower.results.push_back((ended, share.worker_name.clone())),
+            None => borrower.unread.forget(attempt),
+        }
+        if share.running + share.offered == 0 {
+            borrower.shares.remove(worker);
+        }
+        self.lending.may_lend = true;
+        self.is_unsettled = true;
+    }
+
+    pub(super) fn tick_lending(&mut self, now: Time) {
+        let is_due = |due: Option<Time>| due.is_some_and(|due| due <= now);
+        let slow = self.lending.borrowers.iter().filter(|(_, it)| it.offered > 0 && it.offers_end <= now);
+        for id in slow.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            self.withdraw_offers(&id);
+            self.lending.borrowers.entry(id).and_modify(|borrower| borrower.is_silent = true);
+        }
+        let gone = self.lending.borrowers.iter().filter(|(_, it)| is_due(it.give_up_at));
+        for id in gone.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+            let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == id);
+            for key in guests.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+                self.stop(key, "the master of the job cannot be reached".to_owned(), now);
+            }
+            self.lending.borrowers.remove(&id);
+        }
+        let released = self.lending.released.iter().filter(|(_, until)| **until <= now);
+        for worker in released.map(|(worker, _)| worker.clone()).collect::<Vec<_>>() {
+            self.lending.released.remove(&worker);
+            self.lending.may_lend = true;
+            self.dismiss(Some(&worker), "an operator has released the worker", now);
+        }
+        if is_due(self.lending.forget_at) {
+            self.lending.stopped.retain(|_, until| *until > now);
+            self.lending.forget_at = self.lending.stopped.values().max().copied();
+        }
+        self.lending.may_lend |= self.lending.warms_at.take_if(|due| *due <= now).is_some();
+    }
+}
+
+impl Borrower {
+    /// Forgets the results that it has stored. `received` counts from the start of the link.
+    fn confirm(&mut self, received: u64) {
+        while self.confirmed < received && self.sent > 0 {
+            if let Some((ended, _)) = self.results.pop_front() {
+                self.unread.forget(&ended.attempt);
+            }
+            self.sent -= 1;
+            self.confirmed += 1;
+        }
+    }
+}

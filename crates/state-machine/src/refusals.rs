@@ -1,0 +1,19 @@
+//! The words with which a worker refuses a job, and by which its master recognises that the job has not started.
+
+use mutirao_wire::GIVEN_UP;
+
+/// Why a worker takes no new jobs.
+pub const DRAINING: &str = "the worker is draining";
+pub const MOVING: &str = "the worker is about to go to another master";
+
+/// How the other refusals end.
+pub const SLOTS_BUSY: &str = " slots are busy";
+pub const NO_ROOM: &str = "the worker has no room for what the job needs";
+pub const UNACKNOWLEDGED: &str = " results are not acknowledged; expected ACK of some first";
+
+/// Whether this is the `DETAIL` of a job that its worker has not started.
+pub fn is_refusal(detail: &str) -> bool {
+    [DRAINING, MOVING, GIVEN_UP, NO_ROOM].contains(&detail)
+        || detail.ends_with(SLOTS_BUSY)
+        || detail.ends_with(UNACKNOWLEDGED)
+}
