@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 const MAX_LINES: usize = 800;
 
 /// The crates of the state machines.
-const MACHINES: [&str; 7] = ["state-machine", "group", "queue", "farm", "loans", "peers", "core"];
+const MACHINES: [&str; 8] = ["state-machine", "group", "queue", "farm", "worker", "loans", "peers", "core"];
 
 /// What these crates and `wire` may not know: clocks, chance, threads, sockets, collections in the order of a hash.
 const IMPURE: [&str; 17] = [
@@ -115,8 +115,7 @@ fn law_holds(law: Law, directories: &[&str], bad: &[(&str, &str)], good: &[(&str
 #[test]
 fn the_files_of_the_house_are_found() {
     let found: BTreeSet<String> = sources(&["src", "crates"]).into_iter().map(|source| source.path).collect();
-    for path in ["src/lib.rs", "crates/core/src/lib.rs", "crates/wire/src/message.rs", "crates/farm/src/worker/mod.rs"]
-    {
+    for path in ["src/lib.rs", "crates/core/src/lib.rs", "crates/wire/src/message.rs", "crates/worker/src/phases.rs"] {
         assert!(found.contains(path), "{path} is not among {found:?}");
     }
 }

@@ -5,12 +5,12 @@
 //! older masters get no message that they do not know. Only a worker that still has instances reports to its own master
 //! unasked, because their app may have been stopped while the worker was cut off.
 
-use mutirao_farm::worker::Worker;
 use mutirao_group::apps::{Keeper, is_report};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::apps::{AppChange, AppOrders};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, literal};
+use mutirao_worker::Worker;
 
 use super::subjects::{Agreement, Work};
 

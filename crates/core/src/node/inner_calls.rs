@@ -5,12 +5,12 @@
 //! master accepts it only while the worker has that order. Inner calls take no slot and are never redirected.
 
 use mutirao_farm::calls::{CallKey, Candidate, Place};
-use mutirao_farm::worker::Worker;
 use mutirao_state_machine::links::{LinkOwner, Reply};
 use mutirao_state_machine::{LinkId, RunId};
 use mutirao_wire::inner_call::InnerCall;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, Call, ErrorAnswer, ErrorCode, RequestId};
+use mutirao_worker::Worker;
 
 use super::Node;
 use super::comm::stopping;

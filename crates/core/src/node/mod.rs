@@ -73,7 +73,6 @@ pub use interface::{Core, CoreInput, CoreOutput, FilePush, Forbidden};
 use maintenance::Next;
 use mutirao_farm::calls::{CallKey, Calls};
 use mutirao_farm::farm::Farm;
-use mutirao_farm::worker::Worker;
 use mutirao_group::apps::Keeper;
 use mutirao_group::group::Group;
 use mutirao_loans::course::Course;
@@ -94,6 +93,7 @@ use mutirao_state_machine::{
 };
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, LoadAnswer, Message};
+use mutirao_worker::Worker;
 use own::Own;
 use progress::Progress;
 pub use startup::Startup;

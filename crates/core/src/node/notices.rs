@@ -1,7 +1,7 @@
 //! Passes on the notices that concern several subjects. The table of the node names the handlers of the others.
 
 use mutirao_farm::calls::CallKey;
-use mutirao_farm::{farm, worker};
+use mutirao_farm::farm;
 use mutirao_group::group;
 use mutirao_loans::whole::{Counts, Party, Unagreed};
 use mutirao_loans::{course, whole as loans};
@@ -115,8 +115,8 @@ impl Node {
         self.assignments.may_assign |= self.queue.returned(worker, process, now);
     }
 
-    pub(super) fn on_worker(&mut self, notice: worker::Notice, now: Time) {
-        use worker::Notice;
+    pub(super) fn on_worker(&mut self, notice: mutirao_worker::Notice, now: Time) {
+        use mutirao_worker::Notice;
         match notice {
             Notice::Start(run) => self.work().run_for_master(run, now),
             Notice::Watch(address) => self.registry.watch(&address, now),

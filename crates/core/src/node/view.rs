@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use mutirao_farm::AssignmentView;
-use mutirao_farm::worker::Phase;
 use mutirao_group::{GroupStanding, GroupView};
 use mutirao_peers::values::Table;
 use mutirao_queue::history::History;
@@ -18,6 +16,7 @@ use mutirao_wire::{
     Address, After, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, ServerId, ServiceName,
     ServiceOffer, WorkerView,
 };
+use mutirao_worker::{AssignmentView, Phase};
 
 use super::Node;
 use super::interface::Core;

@@ -1,6 +1,5 @@
 //! A node that is a worker: connects the worker's state machine with the node.
 
-use mutirao_farm::worker::Worker;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Output};
 use mutirao_wire::time::Time;
@@ -8,6 +7,7 @@ use mutirao_wire::{
     Address, Body, Datagram, ErrorAnswer, ErrorCode, EventKind, Host, Json, MasterOffer, MoveKind, ServerId, StatusAck,
     WorkerMove,
 };
+use mutirao_worker::Worker;
 
 use super::subjects::Work;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use mutirao_farm::AssignmentView;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanState, LoanView};
+use mutirao_worker::AssignmentView;
 use serde_json::Value;
 
 use crate::context::Check;

@@ -6,9 +6,9 @@
 //! 3. **One master at a time**: a worker starts only jobs of its current master, and runs no job of another master at
 //!    the same time, unless it was told to stop that job. A job on a lent slot counts as one of the lender.
 
-use mutirao_farm::AssignmentView;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{Epoch, LoanId};
+use mutirao_worker::AssignmentView;
 
 use crate::context::Check;
 use crate::host::host_at;

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::whole::model::{A, B, Order, Worker as Checked};
-use mutirao_farm::worker::Worker;
+use mutirao_worker::Worker;
 
 /// A message to the worker from the master that it is connected to.
 #[derive(Clone, Debug)]
