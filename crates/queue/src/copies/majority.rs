@@ -1,4 +1,4 @@
-//! The rule of the majority, for groups of three or more masters.
+//! The rule of the majority, for subtotals of three or more masters.
 //!
 //! A master that hears no majority may be the one that is cut off, and then the others take its jobs over. So it *holds* all
 //! jobs with copies, its own and those of others: it starts none, and finds no new backup for them. Attempts that run go on.

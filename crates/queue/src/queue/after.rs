@@ -157,7 +157,7 @@ impl Queue {
                 all.ok += u64::from(status == Some(JobStatus::Ok));
                 all.is_cancelled |= status == Some(JobStatus::Cancelled) && is_stored;
                 all.is_incomplete |= !is_stored;
-            } else if let Some(row) = self.table.groups.batches.get(name) {
+            } else if let Some(row) = self.table.subtotals.batches.get(name) {
                 let counts = row.listed();
                 all.jobs += row.jobs.iter().sum::<u64>();
                 all.ok += row.jobs[JobStatus::Ok as usize];

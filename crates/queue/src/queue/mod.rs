@@ -25,7 +25,6 @@ mod counts;
 mod disk;
 mod ends;
 mod forget;
-mod groups;
 mod holds;
 mod ids;
 mod intake;
@@ -44,6 +43,7 @@ mod shares;
 mod spans;
 mod starts;
 mod state_machine;
+mod subtotals;
 mod table;
 #[cfg(test)]
 mod tests;

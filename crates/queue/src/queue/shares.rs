@@ -10,9 +10,9 @@ use mutirao_wire::{
     DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueView, QueuesAnswer, ServiceName, Share, literal,
 };
 
-use super::groups::{counts_by, is_asked, listed};
 use super::lanes::key;
 use super::state_machine::Queue;
+use super::subtotals::{counts_by, is_asked, listed};
 
 /// What one start adds to the pass of a queue of weight 1.
 const STRIDE: u64 = 720_720;
@@ -42,8 +42,8 @@ impl Queue {
 
     fn count_in(&self, queue: Option<&ServiceName>, status: JobStatus) -> u64 {
         match queue {
-            Some(name) => self.table.groups.queues.get(name).map_or(0, |row| row.jobs[status as usize]),
-            None => self.table.tally(status).jobs - self.table.groups.named[status as usize],
+            Some(name) => self.table.subtotals.queues.get(name).map_or(0, |row| row.jobs[status as usize]),
+            None => self.table.tally(status).jobs - self.table.subtotals.named[status as usize],
         }
     }
 
@@ -66,7 +66,7 @@ impl Queue {
     /// Whether the next job must be chosen by [`Queue::fairest`].
     #[inline]
     pub fn is_shared(&self) -> bool {
-        self.table.groups.named[JobStatus::Queued as usize] > 0 || self.shares.set.contains_key(&None)
+        self.table.subtotals.named[JobStatus::Queued as usize] > 0 || self.shares.set.contains_key(&None)
     }
 
     /// Like [`Queue::next_in_turn`], and counts the turn.
@@ -113,11 +113,11 @@ impl Queue {
         let queue = queue.cloned();
         self.shares.floor = floor;
         if self.shares.passes.insert(queue, next).is_none()
-            && self.shares.passes.len() > 2 * self.table.groups.queues.len()
+            && self.shares.passes.len() > 2 * self.table.subtotals.queues.len()
         {
             self.shares
                 .passes
-                .retain(|queue, _| queue.as_ref().is_none_or(|it| self.table.groups.queues.contains_key(it)));
+                .retain(|queue, _| queue.as_ref().is_none_or(|it| self.table.subtotals.queues.contains_key(it)));
         }
     }
 
@@ -149,16 +149,16 @@ impl Queue {
         let is_set_up =
             |name: &ServiceName| named(name).is_none() || self.shares.set.contains_key(&named(name).cloned());
         let default = ServiceName::new(DEFAULT_QUEUE);
-        let names = self.table.groups.queues.keys().chain(self.shares.set.keys().flatten()).chain(&default);
+        let names = self.table.subtotals.queues.keys().chain(self.shares.set.keys().flatten()).chain(&default);
         let names: SortedSet<_> = names.filter(|name| is_asked(query, name) && wanted(name, is_set_up(name))).collect();
         let queues = names.iter().take(JOBS_PAGE).map(|name| {
             literal!(QueueView {
                 name: (*name).clone(),
                 share: self.share(named(name)),
-                counts: match self.table.groups.queues.get(*name) {
+                counts: match self.table.subtotals.queues.get(*name) {
                     Some(row) => row.listed(),
                     None if named(name).is_none() =>
-                        listed(|status| self.count_in(None, status), &self.table.groups.unstored_default),
+                        listed(|status| self.count_in(None, status), &self.table.subtotals.unstored_default),
                     None => counts_by(|_| 0),
                 },
             })

@@ -10,8 +10,8 @@ use mutirao_state_machine::ring_map::RingMap;
 use mutirao_wire::JobStatus;
 
 use super::counts::ByService;
-use super::groups::Groups;
 use super::job::{Job, State};
+use super::subtotals::Subtotals;
 
 /// The number of jobs in a page.
 const PAGE: u64 = 64;
@@ -64,7 +64,7 @@ pub(super) struct Table {
     books: RingMap<u64, Box<Book>>,
     tallies: [Tally; STATUSES],
     pub(super) by_service: ByService,
-    pub(super) groups: Groups,
+    pub(super) subtotals: Subtotals,
 }
 
 const fn place(number: JobNumber) -> (u64, usize) {
@@ -106,7 +106,7 @@ impl Table {
         let (at, slot) = place(number);
         let column = column(job.status());
         self.by_service.of(job.pair).current[column] += 1;
-        self.groups.count(&job, 1);
+        self.subtotals.count(&job, 1);
         self.tallies[column].jobs += 1;
         self.tallies[column].bytes += job.cost();
         let new = || Box::new(Book { pages: [const { None }; BOOK as usize], count: 0 });
@@ -128,9 +128,9 @@ impl Table {
         let page = books.get_mut(&(page / BOOK))?.pages[(page % BOOK) as usize].as_deref_mut()?;
         let job = page.jobs[slot].as_deref_mut()?;
         let (from, cost) = (column(job.status()), job.cost());
-        self.groups.count(job, -1);
+        self.subtotals.count(job, -1);
         let answer = change(job);
-        self.groups.count(job, 1);
+        self.subtotals.count(job, 1);
         let to = column(job.status());
         self.tallies[from].bytes -= cost;
         self.tallies[to].bytes += job.cost();
@@ -156,7 +156,7 @@ impl Table {
         let was_unstored = job.has_unstored_end();
         let answer = change(job);
         if job.has_unstored_end() != was_unstored {
-            self.groups.count_stored(job);
+            self.subtotals.count_stored(job);
         }
         Some(answer)
     }
@@ -178,7 +178,7 @@ impl Table {
             }
         }
         self.by_service.of(job.pair).current[column] -= 1;
-        self.groups.count(&job, -1);
+        self.subtotals.count(&job, -1);
         self.tallies[column].jobs -= 1;
         self.tallies[column].bytes -= job.cost();
         Some(job)

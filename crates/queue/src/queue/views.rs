@@ -118,12 +118,12 @@ impl Queue {
 
     /// The number of jobs for each status.
     pub fn counts(&self) -> JobCounts {
-        super::groups::counts_by(|status| self.table.tally(status).jobs)
+        super::subtotals::counts_by(|status| self.table.tally(status).jobs)
     }
 
     /// The number of jobs for each status, as clients are told: until its end is stored, a job is running.
     pub fn listed_counts(&self) -> JobCounts {
-        super::groups::listed(|status| self.table.tally(status).jobs, &self.table.groups.unstored)
+        super::subtotals::listed(|status| self.table.tally(status).jobs, &self.table.subtotals.unstored)
     }
 
     /// The number of jobs that are OK, and of those that are NOK or BURIED. Both include jobs that were removed since

@@ -37,7 +37,7 @@ impl Row {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Groups {
+pub(super) struct Subtotals {
     pub(super) batches: SortedMap<ServiceName, Row>,
     pub(super) queues: SortedMap<ServiceName, Row>,
     /// Only owners with a name that a user can have.
@@ -49,7 +49,7 @@ pub(super) struct Groups {
     pub(super) unstored_default: [u64; STATUSES],
 }
 
-impl Groups {
+impl Subtotals {
     fn tables(&mut self) -> [&mut SortedMap<ServiceName, Row>; 3] {
         [&mut self.batches, &mut self.queues, &mut self.owners]
     }
@@ -138,7 +138,7 @@ pub(super) fn is_asked(query: &NamesQuery, name: &ServiceName) -> bool {
 
 impl Queue {
     fn row_of(&self, user: &str) -> Option<&Row> {
-        self.table.groups.owners.get(&ServiceName::new(user)?)
+        self.table.subtotals.owners.get(&ServiceName::new(user)?)
     }
 
     /// The number of a user's jobs for each status, and the bytes of those that have not ended.
@@ -163,7 +163,7 @@ impl Queue {
 
     /// A page of the batches.
     pub fn batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
-        let mut rows = self.table.groups.batches.iter().filter(|(name, _)| is_asked(query, name));
+        let mut rows = self.table.subtotals.batches.iter().filter(|(name, _)| is_asked(query, name));
         let batches = rows.by_ref().take(JOBS_PAGE).map(|(name, row)| {
             let counts = row.listed();
             let (timed, work) = row.timed;
