@@ -11,7 +11,7 @@
 mod apps;
 mod arrivals;
 mod availability;
-mod batches;
+mod bursts;
 mod calls;
 mod comm;
 mod commands;

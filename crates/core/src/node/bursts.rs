@@ -15,8 +15,8 @@ impl Node {
     /// before you call [`Node::deadline`]. All other outputs are available at once, in the same order.
     pub fn handle_one_of_many(&mut self, input: Input, now: Time) {
         let (link, turn, Message { id, body }) = match input {
-            Input::Message { link, message } if is_batched(link, &message) => (link, None, message),
-            Input::Request { link, turn, message } if is_batched(link, &message) => (link, Some(turn), message),
+            Input::Message { link, message } if may_join_a_burst(link, &message) => (link, None, message),
+            Input::Request { link, turn, message } if may_join_a_burst(link, &message) => (link, Some(turn), message),
             Input::Request { link, turn, message: Message { id, body: Body::Load } }
                 if now == self.own.now && !link.is_outbound() && !self.own.stopped =>
             {
@@ -54,7 +54,7 @@ impl Node {
 }
 
 /// Whether this is a call, a new job or the result of one, after which the node need not settle at once.
-fn is_batched(link: LinkId, message: &Message) -> bool {
+fn may_join_a_burst(link: LinkId, message: &Message) -> bool {
     let is_result = matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_some());
     !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_)))
 }
@@ -112,7 +112,7 @@ mod tests {
         Input::Message { link: CLIENT, message: Message::plain(Body::Submit(Box::new(job))) }
     }
 
-    /// A master and its worker, which is given its inputs in batches.
+    /// A master and its worker, which is given its inputs in burstes.
     struct Pair {
         master: Node,
         worker: Node,
@@ -140,7 +140,7 @@ mod tests {
             pair
         }
 
-        /// Passes messages until both are silent. The worker settles once after each batch, as in the event loop.
+        /// Passes messages until both are silent. The worker settles once after each burst, as in the event loop.
         fn exchange(&mut self, now: Time) {
             loop {
                 self.worker.settle(now);
@@ -190,7 +190,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_worker_runs_each_job_of_a_batch_once_and_can_then_stop(
+        fn a_worker_runs_each_job_of_a_burst_once_and_can_then_stop(
             rounds in prop::collection::vec((0..5u64, 0..4usize, 0..2u64), 1..12),
         ) {
             let mut pair = Pair::joined();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn load_in_a_batch_is_answered_as_if_it_came_alone() {
+    fn load_in_a_burst_is_answered_as_if_it_came_alone() {
         let answers = |give: fn(&mut Node, Input, Time)| {
             let mut master = master();
             let mut answers = Vec::new();
