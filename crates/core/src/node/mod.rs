@@ -18,6 +18,7 @@ mod commands;
 mod control;
 mod copies;
 mod course;
+mod demand;
 mod directory;
 mod dispatch;
 mod distant;
@@ -39,7 +40,6 @@ mod machines;
 mod maintenance;
 mod marks;
 mod members;
-mod needs;
 mod notices;
 mod outgoing;
 mod overview;
@@ -178,7 +178,7 @@ machines::node! {
         backups_seen: Option<Time>,
         outgoing: Requests<outgoing::AnswerTo> = Requests::new(outgoing::POLICY),
         /// The load that the loans were last told.
-        reported: needs::ReportedLoad,
+        reported: demand::ReportedLoad,
         /// Whether a request for new owners of orphans waits for the group's answer.
         adopting: bool,
         permits: commands::Permits,
