@@ -8,7 +8,7 @@ use super::subjects::Availability;
 impl<'a> Availability<'a> {
     #[inline]
     pub(super) fn is_drained(&self) -> bool {
-        self.marks.has_master(&self.own.identity.server_id)
+        self.drains.has_master(&self.own.identity.server_id)
     }
 
     #[inline]
@@ -22,7 +22,7 @@ impl<'a> Availability<'a> {
 
     /// The other native masters that are alive and not drained, best score first.
     pub(super) fn masters_in_service(self) -> impl Iterator<Item = Neighbour<'a>> {
-        self.registry.masters().into_iter().filter(move |other| !self.marks.has_master(&other.presence.server_id))
+        self.registry.masters().into_iter().filter(move |other| !self.drains.has_master(&other.presence.server_id))
     }
 
     /// The masters to which this master may send its workers.

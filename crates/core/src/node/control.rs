@@ -47,8 +47,8 @@ impl Operator<'_> {
                 (DrainMark { id: id.to_string(), name, master: true, at: None }, address)
             }
         };
-        let is_drained = if mark.master { self.marks.has_master(&id) } else { self.farm.is_drained(&id) };
-        let is_stored = mark.master || self.marks.stored(&id).is_some() || !self.is_strangers_guest(&id);
+        let is_drained = if mark.master { self.drains.has_master(&id) } else { self.farm.is_drained(&id) };
+        let is_stored = mark.master || self.drains.stored(&id).is_some() || !self.is_strangers_guest(&id);
         let outcome = match control.action {
             ControlAction::Resume | ControlAction::Check if !is_drained => Err(NOT_DRAINED),
             ControlAction::Check => {
@@ -107,7 +107,7 @@ impl Operator<'_> {
 
     /// The mark that a worker has, or would get.
     fn mark_of_worker(&self, worker: &ServerId) -> DrainMark {
-        self.marks.stored(worker).filter(|mark| !mark.master).cloned().unwrap_or_else(|| {
+        self.drains.stored(worker).filter(|mark| !mark.master).cloned().unwrap_or_else(|| {
             let is_native = self.farm.is_native(worker) || self.loans.iter().any(|it| it.has_lent_native(worker));
             let at = (!is_native).then(|| self.own.identity.server_id.to_string());
             DrainMark { id: worker.to_string(), name: self.farm.name_of(worker).to_owned(), master: false, at }
@@ -117,7 +117,7 @@ impl Operator<'_> {
     /// Whether this is a guest whose owner would not learn of a mark, and so could never remove it.
     fn is_strangers_guest(&self, worker: &ServerId) -> bool {
         let owner = self.farm.owners().find(|(id, _)| *id == worker).map(|(_, owner)| ServerId::new(owner));
-        let knows = |owner: ServerId| self.shares_marks(&owner) || self.marks.has_master(&owner);
+        let knows = |owner: ServerId| self.shares_marks(&owner) || self.drains.has_master(&owner);
         owner.is_some_and(|owner| !(self.farm.is_native(worker) && owner.is_some_and(knows)))
     }
 
@@ -187,7 +187,7 @@ impl Operator<'_> {
     /// This master, those that share its marks and the drained ones, if they have this id, short id, name or address.
     fn masters_called(&self, word: &str, now: Time) -> SortedMap<ServerId, Target> {
         let mut found = SortedMap::new();
-        let drained = self.marks.masters.iter().map(|(id, name)| (id.clone(), name.clone(), None));
+        let drained = self.drains.masters.iter().map(|(id, name)| (id.clone(), name.clone(), None));
         let own_address = self.directory().address_on(LinkId::OWN);
         let own = (self.own.identity.server_id.clone(), self.own.identity.name.clone(), Some(own_address));
         let known =
@@ -196,7 +196,7 @@ impl Operator<'_> {
             let is_own = id == self.own.identity.server_id;
             let fits = [id.as_str(), id.tag(), &name].contains(&word)
                 || address.as_ref().is_some_and(|address| address.to_string() == word);
-            if fits && (is_own || self.shares_marks(&id) || self.marks.has_master(&id)) {
+            if fits && (is_own || self.shares_marks(&id) || self.drains.has_master(&id)) {
                 found.insert(id, Target::Master { name, address: address.filter(|_| !is_own) });
             }
         }

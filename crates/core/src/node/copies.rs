@@ -18,7 +18,7 @@ impl Copier<'_> {
         // A drained master is about to go, and another machine has another disk.
         // Taking the next id spreads the copies over all masters.
         found.order_by_key(|(id, address)| {
-            (self.marks.has_master(id), address.host == own.host, id < own_id, id.clone())
+            (self.drains.has_master(id), address.host == own.host, id < own_id, id.clone())
         });
         let new = || Box::new(Copies::new(own_id.clone(), &self.own.config, self.queue, now));
         let copies = self.copies.get_or_insert_with(new);

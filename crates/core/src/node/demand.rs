@@ -101,7 +101,7 @@ impl Demand<'_> {
             return;
         }
         let mut known = self.directory().neighbours();
-        known.retain(|neighbour| !self.marks.has_master(&neighbour.peer));
+        known.retain(|neighbour| !self.drains.has_master(&neighbour.peer));
         known.retain(|neighbour| !self.slots.as_deref().is_some_and(|slots| slots.gets_all_from(&neighbour.peer)));
         for neighbour in &mut known {
             if let Some(it) = self.course.neighbours.get(&neighbour.address) {

@@ -32,7 +32,7 @@ impl Caller<'_> {
         }
         let members = self.members();
         let masters = members.other_members().map(|member| &member.server_id);
-        let in_service = masters.filter(|master| !self.marks.has_master(master));
+        let in_service = masters.filter(|master| !self.drains.has_master(master));
         let mut offering: Vec<_> = in_service.filter_map(|master| Some((master, members.distant(master)?))).collect();
         offering.retain(|(_, profile)| profile.services.contains(&call.service));
         offering.order_by_key(|(_, profile)| profile.load.cpu);

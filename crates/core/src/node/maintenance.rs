@@ -76,7 +76,7 @@ impl Operator<'_> {
             return Next::GoOn;
         }
         if let Some(group) = &mut self.group {
-            group.retire(|voter| !self.marks.has_master(voter), now);
+            group.retire(|voter| !self.drains.has_master(voter), now);
         }
         let Some(end) = self.maintenance.stops_by else {
             self.handover.due = Some(now + STEP);
@@ -162,7 +162,7 @@ impl Operator<'_> {
 impl Duties<'_> {
     /// Whether this master leads, and another could.
     fn has_heir(&self) -> bool {
-        self.group.as_ref().is_some_and(|group| group.heir(|voter| !self.marks.has_master(voter)).is_some())
+        self.group.as_ref().is_some_and(|group| group.heir(|voter| !self.drains.has_master(voter)).is_some())
     }
 
     /// The jobs that run, and those that a worker here will run.

@@ -78,7 +78,8 @@ impl<'a> Members<'a> {
         });
         entries.extend(added.into_iter().map(|member| self.entry_of(member, now)));
         entries.order_by(|one, other| one.key.cmp(&other.key));
-        for entry in entries.iter_mut().filter(|it| it.server_id.as_ref().is_some_and(|id| self.marks.has_master(id))) {
+        for entry in entries.iter_mut().filter(|it| it.server_id.as_ref().is_some_and(|id| self.drains.has_master(id)))
+        {
             // Without a score, no client is sent there.
             (entry.score, entry.reason) = (None, format!("{DRAINED}; {}", entry.reason));
         }

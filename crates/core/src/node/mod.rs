@@ -22,6 +22,7 @@ mod demand;
 mod directory;
 mod dispatch;
 mod distant;
+mod drains;
 mod favours;
 mod files;
 mod flood;
@@ -38,7 +39,6 @@ mod jobs;
 mod loans;
 mod machines;
 mod maintenance;
-mod marks;
 mod members;
 mod notices;
 mod outgoing;
@@ -167,7 +167,7 @@ machines::node! {
         /// Datagrams of gossip to send. `None` without UDP.
         packets: Option<VecDeque<(std::net::SocketAddr, mutirao_wire::gossip::Packet)>>,
         value_clients: values::Clients,
-        marks: marks::Marks,
+        drains: drains::Drains,
         maintenance: maintenance::Maintenance,
         settings: settings::Settings,
         reception: intake::Reception,

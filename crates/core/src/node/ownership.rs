@@ -30,7 +30,7 @@ impl Ownership<'_> {
         for (worker, owner, epoch) in self.roster().orphans() {
             match self.directory().standing_of(&owner) {
                 // A drained master keeps its workers, however long it is switched off.
-                _ if self.marks.has_master(&owner) => {}
+                _ if self.drains.has_master(&owner) => {}
                 Some((Status::Alive, _, address)) => self.farm.send_to_owner(&worker, &owner, epoch, address, now),
                 Some((_, silent, _))
                     if silent >= self.own.config.forget_owner && self.directory().is_member(&owner) =>
@@ -100,7 +100,7 @@ impl Ownership<'_> {
     /// Ends the loans of guests that are drained or whose owner is. They finish their jobs first.
     fn dismiss_drained(&mut self, now: Time) {
         let Some(loans) = &mut self.loans else { return };
-        let leaving = loans.guests().filter_map(|(worker, owner)| match self.marks.has_master(owner) {
+        let leaving = loans.guests().filter_map(|(worker, owner)| match self.drains.has_master(owner) {
             true => Some((worker.clone(), "its owner is drained")),
             false => self.farm.is_drained_everywhere(worker).then(|| (worker.clone(), "an operator has drained it")),
         });

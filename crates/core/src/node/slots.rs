@@ -146,7 +146,7 @@ impl Sharing<'_> {
     fn ask_for_slots(&mut self, now: Time) {
         let candidate = |entry: NodeEntry| {
             let is_in_service = entry.role == Some(Role::Master) && entry.status == Status::Alive;
-            let server_id = entry.server_id.filter(|id| is_in_service && !self.marks.has_master(id))?;
+            let server_id = entry.server_id.filter(|id| is_in_service && !self.drains.has_master(id))?;
             let is_busy = entry.load.is_some_and(|load| load.pending > 0 || load.workers == 0);
             Some(Candidate { server_id, address: entry.address, is_busy })
         };

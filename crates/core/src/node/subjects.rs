@@ -65,7 +65,7 @@ subjects! {
     only_read {
         /// The masters that are in service, at one moment.
         Availability as availability {
-            reads: own, comm, registry, group, marks, maintenance;
+            reads: own, comm, registry, group, drains, maintenance;
             uses: directory;
         }
         /// What this node says about itself.
@@ -79,18 +79,18 @@ subjects! {
         }
         /// What a master still has to do before it can be switched off.
         Duties as duties {
-            reads: own, comm, registry, queue, copies, farm, group, loans, gossip, cluster, marks, maintenance;
+            reads: own, comm, registry, queue, copies, farm, group, loans, gossip, cluster, drains, maintenance;
             uses: availability, members;
         }
         /// Answers WHY.
         Explainer as explainer {
-            reads: own, comm, load, registry, queue, copies, farm, worker, group, loans, slots, gossip, cluster, marks,
+            reads: own, comm, load, registry, queue, copies, farm, worker, group, loans, slots, gossip, cluster, drains,
                 maintenance;
             uses: directory, duties, members, waits;
         }
         /// All known nodes, whether heartbeats or gossip tell of them.
         Members as members {
-            reads: own, registry, gossip, cluster, marks;
+            reads: own, registry, gossip, cluster, drains;
         }
         /// All workers that a master owns or hosts, at one moment.
         Roster as roster {
@@ -123,7 +123,7 @@ subjects! {
         }
         /// Serves calls, here or elsewhere.
         Caller as caller {
-            reads: own, load, registry, group, gossip, cluster, marks, maintenance;
+            reads: own, load, registry, group, gossip, cluster, drains, maintenance;
             changes: comm, farm, calls, distant_calls;
             uses: availability, directory, members;
         }
@@ -135,13 +135,13 @@ subjects! {
         }
         /// Finds the masters that may store copies, and runs the copies against the queue.
         Copier as copier {
-            reads: own, registry, group, marks;
+            reads: own, registry, group, drains;
             changes: comm, queue, copies, assignments, backups_seen;
             uses: directory;
         }
         /// Tells the loans the load, and whom they can ask for workers.
         Demand as demand {
-            reads: own, comm, load, registry, queue, farm, slots, group, course, marks;
+            reads: own, comm, load, registry, queue, farm, slots, group, course, drains;
             changes: loans, load_report, reported;
             uses: directory;
         }
@@ -158,7 +158,7 @@ subjects! {
         }
         /// Checks new jobs.
         Intake as intake {
-            reads: own, load, registry, group, marks, maintenance, reception;
+            reads: own, load, registry, group, drains, maintenance, reception;
             changes: comm, queue, copies, assignments, backups_seen;
             uses: availability, copier;
         }
@@ -170,31 +170,31 @@ subjects! {
         }
         /// Connects the loans with other masters and with the ledger.
         Lending as lending {
-            reads: own, registry, worker, group, slots, marks, maintenance, course;
+            reads: own, registry, worker, group, slots, drains, maintenance, course;
             changes: comm, farm, loans, outgoing;
             uses: availability, directory, roster;
         }
         /// Drains, resumes and stops workers and masters.
         Operator as operator {
             reads: own, registry, queue, copies, gossip, cluster;
-            changes: comm, farm, group, loans, slots, values, orphan_check, handover, value_clients, marks, maintenance;
+            changes: comm, farm, group, loans, slots, values, orphan_check, handover, value_clients, drains, maintenance;
             uses: availability, directory, duties, members, roster;
         }
         /// Looks after guests whose owner is gone or drained.
         Ownership as ownership {
-            reads: own, registry, slots, marks;
+            reads: own, registry, slots, drains;
             changes: comm, farm, group, loans, orphan_check, adopting;
             uses: directory, roster;
         }
         /// Exchanges heartbeats and gossip, and tells the registry and gossip what the other has learned.
         Peers as peers {
-            reads: own, load, worker, marks;
+            reads: own, load, worker, drains;
             changes: comm, registry, farm, group, loans, gossip, cluster, requests;
             uses: description, directory, members;
         }
         /// Connects the slots with other masters, and offers them the free slots of the farm.
         Sharing as sharing {
-            reads: own, registry, queue, worker, group, gossip, cluster, marks, maintenance;
+            reads: own, registry, queue, worker, group, gossip, cluster, drains, maintenance;
             changes: comm, farm, slots;
             uses: availability, directory, members;
         }

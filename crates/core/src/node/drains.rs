@@ -16,14 +16,14 @@ use super::subjects::Operator;
 
 /// The marks that this master follows. Those of workers take effect in the farm.
 #[derive(Debug, Default)]
-pub(super) struct Marks {
+pub(super) struct Drains {
     /// The marks in the shared values, as they were last read.
     stored: SortedMap<ServerId, DrainMark>,
     /// The drained masters, which may include this one, with their names.
     pub(super) masters: SortedMap<ServerId, String>,
 }
 
-impl Marks {
+impl Drains {
     #[inline]
     pub(super) fn has_master(&self, master: &ServerId) -> bool {
         self.masters.contains_key(master)
@@ -46,7 +46,7 @@ impl Operator<'_> {
             counts.then_some((ServerId::new(mark.id.as_str())?, mark))
         });
         let marks: SortedMap<ServerId, DrainMark> = marks.collect();
-        let before = std::mem::replace(&mut self.marks.stored, marks.clone());
+        let before = std::mem::replace(&mut self.drains.stored, marks.clone());
         for (id, mark) in before.iter().filter(|(id, _)| !marks.contains_key(*id)) {
             self.apply_mark(id, mark, false, now);
         }
@@ -59,14 +59,14 @@ impl Operator<'_> {
     pub(super) fn apply_mark(&mut self, id: &ServerId, mark: &DrainMark, drained: bool, now: Time) {
         let name = quote(&mark.name, MAX_NAME_BYTES);
         let own_id = &self.own.identity.server_id;
-        let was_drained = self.marks.has_master(own_id);
+        let was_drained = self.drains.has_master(own_id);
         match (mark.master, drained) {
-            (true, true) => drop(self.marks.masters.insert(id.clone(), name)),
-            (true, false) => drop(self.marks.masters.remove(id)),
+            (true, true) => drop(self.drains.masters.insert(id.clone(), name)),
+            (true, false) => drop(self.drains.masters.remove(id)),
             (false, true) => self.farm.drain_everywhere(id, &name),
             (false, false) => self.farm.set_drained(id, false),
         }
-        if was_drained != self.marks.has_master(own_id) {
+        if was_drained != self.drains.has_master(own_id) {
             let text = if drained { "is drained: it accepts no jobs until `node member resume`" } else { "is resumed" };
             self.comm.log(LogLevel::Info, format!("this master {text}"));
             self.handover.due = Some(now);
