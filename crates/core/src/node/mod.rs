@@ -54,12 +54,12 @@ mod roster;
 mod routes;
 mod settings;
 mod slots;
+mod small_dialects;
 mod startup;
 mod statistics;
 mod strangers;
 mod subjects;
 mod values;
-mod variants;
 mod view;
 mod waiters;
 mod why;
@@ -138,7 +138,7 @@ machines::node! {
         values: Option<Box<Values>> = None => on_values,
         course: Course = Course::new(Default::default(), Default::default(), seed.rotate_left(8)) => on_course,
         /// `None` until a worker of version 1.0 registers.
-        version1: Option<Box<variants::Registrations>> = None => on_offline in classroom,
+        version1: Option<Box<small_dialects::Registrations>> = None => on_offline in classroom,
         requests: Requests<gossip::Purpose> = Requests::new(Policy::SHARED) => on_outcome,
         orphan_check: Timer = Timer::default() => check_orphans in ownership,
         /// Runs while this master is drained or about to stop.
