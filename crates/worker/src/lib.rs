@@ -31,9 +31,9 @@ mod model;
 mod phases;
 mod search;
 mod session;
+mod small_dialects;
 #[cfg(test)]
 mod tests;
-mod variants;
 
 pub use assignment::AssignmentView;
 pub use phases::Worker;

@@ -112,7 +112,7 @@ pub(super) struct Tie {
     pub(super) watched: bool,
     /// Whether it answers heartbeats. `None`: it has not answered any yet.
     pub(super) beats: Option<bool>,
-    pub(super) variant: Option<super::variants::Variant>,
+    pub(super) variant: Option<crate::small_dialects::Variant>,
 }
 
 /// The link to the chosen master.

@@ -31,8 +31,8 @@ use mutirao_wire::{
 
 use super::jobs::{Held, Taken};
 use super::phases::{Line, Owner, Place, Source, Worker};
-use super::variants::{Beat, Variant};
 use super::{Effect, Notice};
+use crate::small_dialects::{Beat, Variant};
 use mutirao_state_machine::refusals::{DRAINING, MOVING};
 
 /// How long the worker waits for an answer. The course's protocol requires 5 s.
