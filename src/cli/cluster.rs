@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
-use mutirao_cli_support::values::{self, Span};
+use mutirao_cli_support::option_types::{self, Span};
 use mutirao_demo::web::{self, WebOptions};
 use mutirao_demo::{Kill, Options, Rule};
 use mutirao_proxy::Algorithm;
@@ -61,7 +61,7 @@ pub(super) struct ClusterArgs {
     kill: Vec<Kill>,
 
     /// Port of the first master; the others use the following ones [default: free ports]
-    #[arg(long, value_name = "PORT", value_parser = values::parse_port)]
+    #[arg(long, value_name = "PORT", value_parser = option_types::parse_port)]
     port: Option<u16>,
 
     /// Keep the state and the logs of all nodes in this new or empty directory [default: a temporary directory, deleted
@@ -180,7 +180,7 @@ pub(super) struct DemoServer {
     host: std::net::IpAddr,
 
     /// TCP port; 0 takes any free one
-    #[arg(long, env = "PORT", default_value = "5000", value_parser = values::parse_port)]
+    #[arg(long, env = "PORT", default_value = "5000", value_parser = option_types::parse_port)]
     port: u16,
 
     /// Name in every response [default: a random one]

@@ -15,7 +15,7 @@ use mutirao_api::credentials::Credentials;
 use mutirao_api::masters::{Masters, parse_addresses};
 use mutirao_api::question::{AGREEMENT, Answer, question};
 use mutirao_cli_support::credentials;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_wire::{Address, AddressError, Body};
 
 use super::output::command_output::{CommandOutput, Form};

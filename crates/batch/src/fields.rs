@@ -1,7 +1,7 @@
 //! Checks and defaults for the fields of a job, which are the same in a file and on the command line.
 
 use mutirao_auth::nonce;
-use mutirao_cli_support::values::Bytes;
+use mutirao_cli_support::option_types::Bytes;
 use mutirao_wire::needs::MAX_MEMORY;
 use mutirao_wire::text::typographic_quote;
 use mutirao_wire::{JobOptions, Json, MAX_JSON_BYTES, ServiceName, Submit, is_shell};

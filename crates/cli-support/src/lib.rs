@@ -6,9 +6,9 @@
 pub mod credentials;
 pub mod exit;
 pub mod interrupts;
+pub mod option_types;
 pub mod options;
 mod program_name;
-pub mod values;
 
 use std::env;
 use std::io::{self, IsTerminal};

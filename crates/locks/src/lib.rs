@@ -11,7 +11,7 @@ use std::time::Duration;
 
 pub use holder::launch;
 use mutirao_cli_support::exit;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_wire::Address;
 
 /// What to run, under which lease, and when.

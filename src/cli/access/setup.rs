@@ -17,7 +17,7 @@ use std::{env, io};
 use clap::Args;
 use mutirao_auth::{Secret, TokenRequest, TokenRole};
 use mutirao_cli_support::ProgramName;
-use mutirao_cli_support::values::Advertise;
+use mutirao_cli_support::option_types::Advertise;
 use mutirao_runtime::Certificates;
 use mutirao_runtime::tls::server_name;
 use mutirao_sorted::{SortedMap, SortedSet};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_auth::{AnyClaims, Secret, TokenRequest, TokenRole};
-use mutirao_cli_support::values::{Span, parse_count};
+use mutirao_cli_support::option_types::{Span, parse_count};
 use mutirao_wire::text::Decoder;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MAX_LINE_BYTES, Token, literal};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mutirao_classroom::check::course::catalogue::manifest;
 use mutirao_classroom::check::report::{Format, Language};
 use mutirao_classroom::check::{Case, Generation, Options, Role, Run, Verdict, cases, word};
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_wire::Address;
 
 use crate::cli::exit;

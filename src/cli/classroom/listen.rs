@@ -10,7 +10,7 @@ use mutirao_classroom::recording;
 use mutirao_classroom::recording::diagram::Diagram;
 use mutirao_classroom::recording::{Record, relay};
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_cli_support::values::parse_port;
+use mutirao_cli_support::option_types::parse_port;
 use mutirao_wire::Address;
 
 use crate::cli::{exit, path};

@@ -8,7 +8,7 @@ use clap::{Args, value_parser};
 use mutirao_classroom::load;
 use mutirao_classroom::load::{Plan, Report, Request, Url};
 use mutirao_cli_support::interrupts;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text;
 

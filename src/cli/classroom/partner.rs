@@ -8,7 +8,7 @@ use mutirao_classroom::check::Generation;
 use mutirao_classroom::partner;
 use mutirao_classroom::partner::{Plan, Rudeness};
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_cli_support::values::{BindHost, Span, parse_port};
+use mutirao_cli_support::option_types::{BindHost, Span, parse_port};
 use mutirao_wire::Address;
 
 use crate::cli::exit;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mutirao_classroom::recording::read;
 use mutirao_classroom::recording::replay::{Replay, Side, script};
-use mutirao_cli_support::values::{Span, parse_port};
+use mutirao_cli_support::option_types::{Span, parse_port};
 use mutirao_wire::Address;
 
 use super::listen;

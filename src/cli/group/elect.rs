@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use mutirao_cli_support::values::{Label, Span};
+use mutirao_cli_support::option_types::{Label, Span};
 use mutirao_locks::{Missed, Options};
 use mutirao_wire::LEASE_TTL;
 

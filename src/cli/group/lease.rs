@@ -7,7 +7,7 @@ use jiff::tz::TimeZone;
 use mutirao_api::Client;
 use mutirao_api::ask::{AskError, Conversation};
 use mutirao_api::question::{AGREEMENT, Told, all_pages, question};
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_group::is_reserved;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};

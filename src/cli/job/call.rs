@@ -6,7 +6,7 @@ use clap::Args;
 use mutirao_api::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
 use mutirao_api::question::question;
 use mutirao_cli_support::credentials;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_sorted::Order;
 use mutirao_wire::text::printable;
 use mutirao_wire::{

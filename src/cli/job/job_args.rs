@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::fields::{parse_batch, parse_env, parse_name};
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_wire::{
     After, DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY, ServiceName,
     Submit, literal,

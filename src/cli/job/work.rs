@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::fields::{json_fault, parse_key};
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_wire::{JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
 pub(crate) use mutirao_wire::{Target, is_shell};
 

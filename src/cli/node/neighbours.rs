@@ -4,8 +4,8 @@ use std::env;
 use std::path::{Path, PathBuf};
 
 use mutirao_auth::{AnyClaims, TokenRequest, TokenRole};
+use mutirao_cli_support::option_types::Peer;
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_cli_support::values::Peer;
 use mutirao_loans::slots::{Grant, Neighbour};
 use mutirao_runtime::{CertificateFiles, Certificates, NeighbourLogin};
 use mutirao_wire::{Address, MAX_NAME_BYTES, Token, literal, quote};

@@ -10,14 +10,13 @@
 //! timeout = "6s"
 //! ```
 
-use std::env;
-use std::fs;
 use std::path::Path;
+use std::{env, fs};
 
 use clap::Args;
 use clap::error::{ContextKind, ContextValue};
+use mutirao_cli_support::option_types::Span;
 use mutirao_cli_support::options::OptionError;
-use mutirao_cli_support::values::Span;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text;
 use mutirao_wire::text::typographic_quote;
@@ -193,7 +192,7 @@ pub(crate) fn explain_toml(mut error: toml::de::Error, text: &str) -> String {
 mod tests {
     use std::time::Duration;
 
-    use mutirao_cli_support::values::{Bytes, Discovery};
+    use mutirao_cli_support::option_types::{Bytes, Discovery};
 
     use super::*;
     use crate::cli::node::options::{LogLevel, Output, RunArgs};

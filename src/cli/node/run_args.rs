@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{Arg, Args, ValueEnum};
-use mutirao_cli_support::values::{
+use mutirao_cli_support::option_types::{
     self, Advertise, BindHost, Bytes, Discovery, Durable, Label, Peers, Percent, Span, Supervisor,
 };
 use serde::Deserialize;
@@ -41,8 +41,8 @@ pub(crate) fn complete(option: Arg) -> Arg {
 #[command(mut_args = complete)]
 pub(crate) struct RunArgs {
     /// TCP port to listen on; 0 takes any free one [default: 9101]
-    #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = values::parse_port)]
-    #[serde(deserialize_with = "values::port")]
+    #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = option_types::parse_port)]
+    #[serde(deserialize_with = "option_types::port")]
     pub(crate) port: Option<u16>,
 
     /// IP address to listen on, or localhost [default: 127.0.0.1]
@@ -52,7 +52,7 @@ pub(crate) struct RunArgs {
     /// A peer to call for as long as this node runs; can be repeated. The node detects the peer's protocol unless
     /// dialect names it (native, seed, 2025-2, 2026-1, 2026-2). workers is the port for workers, if the peer has a separate
     /// one. NODE_PEER separates peers by spaces or commas
-    #[serde(deserialize_with = "values::peers")]
+    #[serde(deserialize_with = "option_types::peers")]
     #[arg(long, value_name = "HOST:PORT[,dialect=NAME][,workers=PORT]", help_heading = "Network")]
     pub(crate) peer: Option<Vec<Peers>>,
 
@@ -104,11 +104,11 @@ pub(crate) struct RunArgs {
     pub(crate) lend: Option<LendTo>,
 
     /// Number of own workers that are never lent [default: 1]. The default applies only to whole workers
-    #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = values::parse_count)]
+    #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = option_types::parse_count)]
     pub(crate) keep: Option<u32>,
 
     /// Maximum number of workers lent to one borrower at a time [default: no limit]
-    #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = values::parse_count)]
+    #[arg(long, value_name = "WORKERS", help_heading = "Loans", value_parser = option_types::parse_count)]
     pub(crate) cap: Option<u32>,
 
     /// Pause between two loans to the same borrower, and after workers were given back [default: 5]. The default
@@ -135,7 +135,7 @@ pub(crate) struct RunArgs {
 
     /// Number of masters that must see each other before they found a group, 1 to 5 [default: none; without peers at
     /// once, otherwise after --timeout]
-    #[arg(long, value_name = "COUNT", help_heading = "Identity and state", value_parser = values::parse_count)]
+    #[arg(long, value_name = "COUNT", help_heading = "Identity and state", value_parser = option_types::parse_count)]
     pub(crate) expect: Option<u32>,
 
     /// Other masters stand for election when the leader has been silent for this long, 20ms to 60s [default: 250ms]
@@ -157,11 +157,11 @@ pub(crate) struct RunArgs {
     pub(crate) ephemeral: Option<bool>,
 
     /// The node is saturated when more jobs than this wait [default: 100]
-    #[arg(long, value_name = "JOBS", help_heading = "Load", value_parser = values::parse_jobs)]
+    #[arg(long, value_name = "JOBS", help_heading = "Load", value_parser = option_types::parse_jobs)]
     pub(crate) capacity: Option<u64>,
 
     /// The node is no longer saturated when fewer jobs than this wait [default: 60 % of --capacity]
-    #[arg(long, value_name = "JOBS", help_heading = "Load", value_parser = values::parse_jobs)]
+    #[arg(long, value_name = "JOBS", help_heading = "Load", value_parser = option_types::parse_jobs)]
     pub(crate) release: Option<u64>,
 
     /// How long the queue must stay above --capacity, or below --release, before this changes the node's state
@@ -183,7 +183,7 @@ pub(crate) struct RunArgs {
     pub(crate) copies: Option<u32>,
 
     /// Maximum number of jobs that may wait or run [default: 1000000]
-    #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = values::parse_jobs)]
+    #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = option_types::parse_jobs)]
     pub(crate) max_jobs: Option<u64>,
 
     /// Maximum size of all jobs and kept results in bytes, also as 512M or 2G [default: 1G]
@@ -195,7 +195,7 @@ pub(crate) struct RunArgs {
     pub(crate) max_file_bytes: Option<Bytes>,
 
     /// Maximum number of attempts for a job that does not set its own limit [default: 3]
-    #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = values::parse_count)]
+    #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = option_types::parse_count)]
     pub(crate) attempts: Option<u32>,
 
     /// Time limit of one attempt for a job that does not set its own [default: 10m]
@@ -207,7 +207,7 @@ pub(crate) struct RunArgs {
     pub(crate) retry_pause: Option<Span>,
 
     /// Maximum number of ended jobs whose results are kept [default: 100000]
-    #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = values::parse_jobs)]
+    #[arg(long, value_name = "JOBS", help_heading = "Jobs", value_parser = option_types::parse_jobs)]
     pub(crate) keep_results: Option<u64>,
 
     /// How long results are kept; those of buried jobs ten times as long [default: 24h]
@@ -294,7 +294,7 @@ pub(crate) struct RunArgs {
 
     /// Collector that gets a report of this master every 10 s, or none [default: that of the manifests]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Class of 2026/2")]
-    pub(crate) collector: Option<values::Collector>,
+    pub(crate) collector: Option<option_types::Collector>,
 
     /// How much to log [default: info]
     #[arg(long, value_name = "LEVEL", ignore_case = true, help_heading = "Output")]

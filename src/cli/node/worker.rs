@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 use mutirao_api::worker_defaults;
 use mutirao_batch::fields::parse_memory;
+use mutirao_cli_support::option_types::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_cli_support::values::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_runtime::DISCOVERY_PORT;
 use mutirao_service::{SumRange, check_devices};
 use mutirao_state_machine::WorkerConfig;
@@ -28,12 +28,12 @@ use crate::cli::path;
 pub(crate) struct WorkerArgs {
     /// The master to work for; repeat it to name replacements, tried in this order. Without --master, the worker
     /// searches for a master by UDP, and without --discovery then tries 127.0.0.1:9101. NODE_MASTER separates masters by spaces
-    #[serde(deserialize_with = "values::peers")]
+    #[serde(deserialize_with = "option_types::peers")]
     #[arg(long, value_name = "HOST:PORT[,dialect=NAME]", help_heading = "Work")]
     master: Option<Vec<Peers>>,
 
     /// Number of jobs to run at a time [default: one for each core]
-    #[arg(long, value_name = "COUNT", help_heading = "Work", value_parser = values::parse_count)]
+    #[arg(long, value_name = "COUNT", help_heading = "Work", value_parser = option_types::parse_count)]
     slots: Option<u32>,
 
     /// Something that jobs can ask for with --needs: a count such as gpu=2, or a property such as linux; repeat it, or
@@ -71,8 +71,8 @@ pub(crate) struct WorkerArgs {
     name: Option<Label>,
 
     /// TCP port for queries such as LOAD and EVENTS; 0 takes any free one [default: 0]
-    #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = values::parse_port)]
-    #[serde(deserialize_with = "values::port")]
+    #[arg(long, value_name = "PORT", help_heading = "Network", value_parser = option_types::parse_port)]
+    #[serde(deserialize_with = "option_types::port")]
     port: Option<u16>,
 
     /// IP address to listen on, or localhost [default: 127.0.0.1]

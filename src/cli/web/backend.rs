@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use mutirao_api::ask::AskError;
 use mutirao_cli_support::credentials;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_wire::Address;
 use mutirao_wire::text::printable;
 use serde_json::{Value, json};

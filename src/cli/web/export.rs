@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use clap::{Args, ValueEnum};
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_proxy::discovery::{Instance, instances};
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_store::disk;

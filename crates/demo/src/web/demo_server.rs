@@ -10,7 +10,7 @@ use std::{env, process, thread};
 
 use mutirao_api::connection::Connection;
 use mutirao_cli_support::exit;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_http::framing::{Head, Reader};
 use mutirao_http::{Delivery, Response};
 use mutirao_wire::time::Time;

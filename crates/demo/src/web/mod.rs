@@ -13,7 +13,7 @@ use std::{env, io};
 
 pub use demo_server::demo_server;
 use mutirao_cli_support::exit;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_runtime::{BindError, Listener};
 use {member::Member, output::Output, supervision::Halt};
 

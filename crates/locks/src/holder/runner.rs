@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mutirao_api::ask::{line, refusal};
 use mutirao_api::connection::{Connection, ConnectionError};
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_cli_support::{ProgramName, credentials, exit};
 use mutirao_service::tree::{self, Lease, Rules, Tree};
 use mutirao_wire as wire;

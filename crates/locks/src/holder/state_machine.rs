@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_cli_support::exit;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_group::HeldLease;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, Lease, LeaseAction};

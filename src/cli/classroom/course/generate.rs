@@ -14,7 +14,7 @@ use mutirao_api::question::{all_pages, question};
 use mutirao_api::waiting::{nobody_offers, status_query};
 use mutirao_api::{Master, Setup, Worker};
 use mutirao_cli_support::credentials;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_service::SumRange;
 use mutirao_state_machine::LoadConfig;
 use mutirao_wire::course::{Party, Payload, Range, SUM_RANGE};

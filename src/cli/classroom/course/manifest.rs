@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, value_parser};
 use mutirao_api::connection::Connection;
-use mutirao_cli_support::values::{Collector, GroupLabel};
+use mutirao_cli_support::option_types::{Collector, GroupLabel};
 use mutirao_store::disk;
 use mutirao_wire::course::{Manifest, Master, Party};
 use mutirao_wire::{Address, Host};

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use clap::Args;
+use mutirao_cli_support::option_types::{Advertise, BindHost, Collector, GroupLabel, Label, Peer, Peers, Span};
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_cli_support::values::{Advertise, BindHost, Collector, GroupLabel, Label, Peer, Peers, Span};
 use mutirao_loans::course::Settings;
 use mutirao_wire::Host;
 use mutirao_wire::course::{Manifest, Master, Party, Role};

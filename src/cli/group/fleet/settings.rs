@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use mutirao_api::files::apps::Archive;
 use mutirao_batch::fields::parse_memory;
-use mutirao_cli_support::values::Span;
+use mutirao_cli_support::option_types::Span;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{Declaration, Environment, MAX_APP_NAME, MAX_INSTANCES, MAX_SPEC_BYTES};
 use mutirao_wire::{LEASE_TTL, MAX_SLOTS, Needs, ServiceName, literal, text};

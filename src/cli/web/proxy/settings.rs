@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_auth::Secret;
+use mutirao_cli_support::option_types::Span;
 use mutirao_cli_support::options::list;
-use mutirao_cli_support::values::Span;
 use mutirao_proxy::{Algorithm, Checks, Config, Forwarding, RouteConfig, Target};
 use mutirao_wire::{Address, Host};
 use serde::Deserialize;
