@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::declaration::codecs::{AfterEntry, Offers, Understood};
 use crate::declaration::declare::{Flat, More, Name, OrDefault, Page, Sparse, declare, words};
-use crate::declaration::values::Micros;
+use crate::declaration::field_types::Micros;
 use crate::{Address, GroupId, GroupPresence, ServerId, ServiceName, ServiceOffer};
 
 /// What a node does in a cluster.

@@ -3,6 +3,7 @@
 pub(crate) mod cloned_once;
 pub(crate) mod codecs;
 pub(crate) mod declare;
+pub(crate) mod field_types;
 pub(crate) mod fields;
 pub(crate) mod json_object;
 pub(crate) mod literal;
@@ -10,4 +11,3 @@ pub(crate) mod parts;
 pub(crate) mod scan;
 pub mod schema;
 pub(crate) mod tasks;
-pub(crate) mod values;

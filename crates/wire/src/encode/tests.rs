@@ -46,7 +46,7 @@ fn millis() -> impl Strategy<Value = Duration> {
 
 /// Thousandths up to the largest that a double keeps.
 fn thousandths() -> impl Strategy<Value = u64> {
-    prop_oneof![0..5000u64, 0..=crate::declaration::values::MAX_THOUSANDTHS]
+    prop_oneof![0..5000u64, 0..=crate::declaration::field_types::MAX_THOUSANDTHS]
 }
 
 fn load() -> impl Strategy<Value = LoadReport> {
