@@ -15,9 +15,9 @@ mod record;
 pub mod refusals;
 pub mod requests;
 pub mod ring_map;
+pub mod ring_set;
 pub mod rng;
 pub mod room;
-pub mod timeline;
 pub mod unread;
 pub mod worker_timing;
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::timeline::earlier;
+use mutirao_state_machine::ring_set::earlier;
 use mutirao_state_machine::{Input, JobNumber, LogLevel, StateMachine};
 use mutirao_wire::time::{Backoff, Seconds, Time};
 

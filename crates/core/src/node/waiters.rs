@@ -3,7 +3,7 @@
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::pages::Pages;
-use mutirao_state_machine::timeline::Timeline;
+use mutirao_state_machine::ring_set::RingSet;
 use mutirao_state_machine::{JobNumber, LinkId, Outbox, StateMachine};
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobTask, Watch};
@@ -43,9 +43,9 @@ pub(super) struct Waiters {
     /// Unused rows.
     free: Vec<u32>,
     /// When waits time out. A job has one entry for each different time.
-    agenda: Timeline<(Time, JobNumber)>,
+    agenda: RingSet<(Time, JobNumber)>,
     /// The jobs that clients on each link wait for, so that a closed link needs no search.
-    by_link: SortedMap<LinkId, Timeline<JobNumber>>,
+    by_link: SortedMap<LinkId, RingSet<JobNumber>>,
     count: usize,
     /// How many of the clients want the output of their job.
     watching: usize,
@@ -200,7 +200,7 @@ impl Waiters {
 
     /// Removes the clients on a closed link.
     pub(super) fn link_gone(&mut self, link: LinkId) {
-        while let Some(number) = self.by_link.get(&link).and_then(Timeline::first).copied() {
+        while let Some(number) = self.by_link.get(&link).and_then(RingSet::first).copied() {
             if self.take(number, |waiter| waiter.reply.link == link).next().is_none() {
                 debug_assert!(false, "a job listed at a link has a waiting client there");
                 self.unlist(link, number);

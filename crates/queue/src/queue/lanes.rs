@@ -10,7 +10,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::ring_map::RingMap;
-use mutirao_state_machine::timeline::{Timeline, earlier};
+use mutirao_state_machine::ring_set::{RingSet, earlier};
 use mutirao_wire::{MAX_PRIORITY, ServiceName};
 
 use super::moment::Moment;
@@ -33,7 +33,7 @@ struct Lane {
     /// How many jobs of this method have not ended, whether or not they wait.
     open: u64,
     /// The waiting jobs, by priority and then by the moment since which they wait.
-    waiting: [Timeline<(Moment, JobNumber)>; STEPS],
+    waiting: [RingSet<(Moment, JobNumber)>; STEPS],
     /// One bit for each priority that has waiting jobs.
     filled: u16,
     /// The most urgent waiting job.
@@ -96,7 +96,7 @@ impl Lanes {
 
     /// How many jobs of a service wait.
     pub(super) fn ready_of(&self, service: &ServiceName, counts: impl Fn(Pair) -> bool) -> usize {
-        self.of(service, counts).flat_map(|(_, lane)| &lane.waiting).map(Timeline::len).sum()
+        self.of(service, counts).flat_map(|(_, lane)| &lane.waiting).map(RingSet::len).sum()
     }
 
     /// How many waiting jobs of a service are more urgent than this one.

@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mutirao_state_machine::timeline::Timeline;
+use mutirao_state_machine::ring_set::RingSet;
 use mutirao_state_machine::{JobNumber, QueueConfig};
 use mutirao_wire::time::Time;
 
@@ -47,7 +47,7 @@ pub(super) enum Shelf {
 /// The ended jobs, sorted by the time of their end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Retention {
-    shelves: [Timeline<(Moment, JobNumber)>; 3],
+    shelves: [RingSet<(Moment, JobNumber)>; 3],
     pinned: BTreeSet<JobNumber>,
     /// No job is removed before this time, because the disk must recover first.
     rests: Time,
@@ -114,7 +114,7 @@ impl Retention {
     /// The next job to remove, when, and why. `bytes`: the size of all kept jobs.
     fn next(&self, config: &QueueConfig, bytes: u64) -> Option<(Moment, JobNumber, Why)> {
         let half = bytes > config.max_bytes / 2;
-        let of = |jobs: &Timeline<(Moment, JobNumber)>, most: u64, keep: Duration, half: bool| {
+        let of = |jobs: &RingSet<(Moment, JobNumber)>, most: u64, keep: Duration, half: bool| {
             let (since, number) = *jobs.first()?;
             Some(match (jobs.len() as u64 > most, half) {
                 (true, _) => (since.after(GRACE), number, Why::Count),

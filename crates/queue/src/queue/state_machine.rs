@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_state_machine::attempts::Loss;
-use mutirao_state_machine::timeline::{Timeline, earlier};
+use mutirao_state_machine::ring_set::{RingSet, earlier};
 use mutirao_state_machine::{JobNumber, LogLevel, Outbox, Outcome, QueueConfig, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::timeline::AttemptState;
@@ -59,7 +59,7 @@ pub struct Queue {
     pub(super) keys: BTreeMap<Arc<str>, JobNumber>,
     pub(super) lanes: Lanes,
     /// DELAYED jobs by the end of their delay, and RUNNING jobs by when they are overdue.
-    pub(super) agenda: Timeline<(Moment, JobNumber)>,
+    pub(super) agenda: RingSet<(Moment, JobNumber)>,
     pub(super) retention: Retention,
     pub(super) disk: Disk,
     pub(super) holds: Holds,
@@ -88,7 +88,7 @@ impl Queue {
             names: Names::default(),
             keys: BTreeMap::new(),
             lanes: Lanes::default(),
-            agenda: Timeline::default(),
+            agenda: RingSet::default(),
             retention: Retention::default(),
             disk: Disk::default(),
             holds: Holds::default(),
@@ -526,7 +526,7 @@ pub(super) fn waits(since: Moment, now: Time) -> State {
 #[inline]
 pub(super) fn enter(
     lanes: &mut Lanes,
-    agenda: &mut Timeline<(Moment, JobNumber)>,
+    agenda: &mut RingSet<(Moment, JobNumber)>,
     retention: &mut Retention,
     number: JobNumber,
     job: &Job,

@@ -23,7 +23,7 @@ pub fn earlier<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
 
 /// The set.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Timeline<T> {
+pub struct RingSet<T> {
     /// In order. Neither the first nor the last entry is marked as removed.
     ring: VecDeque<T>,
     odd: Option<Box<Odd<T>>>,
@@ -38,13 +38,13 @@ struct Odd<T> {
     gone: BTreeSet<T>,
 }
 
-impl<T> Default for Timeline<T> {
-    fn default() -> Timeline<T> {
-        Timeline { ring: VecDeque::new(), odd: None }
+impl<T> Default for RingSet<T> {
+    fn default() -> RingSet<T> {
+        RingSet { ring: VecDeque::new(), odd: None }
     }
 }
 
-impl<T: Copy + Ord> Timeline<T> {
+impl<T: Copy + Ord> RingSet<T> {
     /// Adds an entry. Returns `false` if it was already there.
     #[inline]
     pub fn insert(&mut self, entry: T) -> bool {
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     /// Checks the invariants.
-    fn check(line: &Timeline<u32>, plain: &BTreeSet<u32>) {
+    fn check(line: &RingSet<u32>, plain: &BTreeSet<u32>) {
         let ring: Vec<u32> = line.ring.iter().copied().collect();
         assert!(ring.is_sorted_by(|one, next| one < next));
         if let Some(odd) = &line.odd {
@@ -216,7 +216,7 @@ mod tests {
             begin in 0..300u32,
             steps in prop::collection::vec((0..4u8, 0..400u32), 0..200),
         ) {
-            let (mut line, mut plain) = (Timeline::default(), BTreeSet::new());
+            let (mut line, mut plain) = (RingSet::default(), BTreeSet::new());
             for entry in 0..begin {
                 prop_assert_eq!(line.insert(entry), plain.insert(entry));
             }
@@ -240,13 +240,13 @@ mod tests {
                 prop_assert!(line.remove(&first));
                 check(&line, &plain);
             }
-            prop_assert_eq!(line, Timeline::default(), "nothing stays behind");
+            prop_assert_eq!(line, RingSet::default(), "nothing stays behind");
         }
     }
 
     #[test]
     fn a_hundred_thousand_leave_in_any_order_without_moving_the_rest_each_time() {
-        let mut line = Timeline::default();
+        let mut line = RingSet::default();
         let many = 100_003u64;
         // Out of order in both directions: a step size that reaches each number once.
         let walk = || (0..many).map(move |n| n * 39_119 % many);
