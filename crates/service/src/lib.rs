@@ -12,7 +12,7 @@
 //!
 //! ```text
 //!   core ── Run ──> Executor ──> thread pool ──> Service::call           built-ins, shell
-//!                      │   └───> one supervisor for each program ──> its process
+//!                      │   └───> one runner for each program ──> its process
 //!                      └── watch thread: deadlines, and runs that do not stop when told to
 //!   core <── Report: finished (once for each run), printed, offers, calls of other services
 //! ```

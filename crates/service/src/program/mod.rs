@@ -25,7 +25,7 @@ mod log_limiter;
 mod manifest;
 mod process;
 mod python;
-mod supervisor;
+mod runner;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,7 +41,7 @@ pub use manifest::manifest_help;
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::{MAX_SERVICES, ServiceName, ServiceOffer};
 pub use python::PYTHON_MODULE;
-use supervisor::{Command, Supervisor};
+use runner::{Command, Runner};
 
 use super::Failure;
 use super::cache::Filter;
@@ -66,13 +66,13 @@ struct Shared {
 
 #[derive(Default)]
 struct Table {
-    active: SortedMap<ServiceName, Supervised>,
+    active: SortedMap<ServiceName, Started>,
     /// Programs without a manifest, until they have ended.
-    retired: Vec<Supervised>,
+    retired: Vec<Started>,
 }
 
 /// A program with its thread.
-struct Supervised {
+struct Started {
     program: Arc<Program>,
     /// Whether the service should be offered.
     is_up: Arc<AtomicBool>,
@@ -194,12 +194,12 @@ impl Shared {
             let version = manifest.version();
             let mut programs = self.programs();
             match programs.active.get_mut(&name) {
-                Some(Supervised { program, .. }) => {
+                Some(Started { program, .. }) => {
                     let old = mem::replace(program, Program::new(&manifest, version, program.commands.clone()));
                     let _ = program.commands.send(Command::Change(Box::new(manifest)));
                     self.invalidate(&old);
                 }
-                None => match self.supervise(manifest, version) {
+                None => match self.start_runner(manifest, version) {
                     Ok(program) => drop(programs.active.insert(name, program)),
                     Err(error) => log::warn!("service {name}: cannot start a thread: {error}"),
                 },
@@ -226,19 +226,19 @@ impl Shared {
     }
 
     /// Starts the thread of a program, which starts the program.
-    fn supervise(self: &Arc<Shared>, manifest: Manifest, version: String) -> io::Result<Supervised> {
+    fn start_runner(self: &Arc<Shared>, manifest: Manifest, version: String) -> io::Result<Started> {
         let (commands, told) = unbounded();
         let (program, is_up) = (Program::new(&manifest, version, commands), Arc::new(AtomicBool::new(true)));
-        let supervisor = Supervisor::new(manifest, self, Arc::clone(&is_up));
+        let runner = Runner::new(manifest, self, Arc::clone(&is_up));
         let thread = thread::Builder::new().name(format!("program-{}", program.offer.name)).stack_size(512 * 1024);
-        Ok(Supervised { program, is_up, thread: thread.spawn(move || supervisor.run(&told))? })
+        Ok(Started { program, is_up, thread: thread.spawn(move || runner.run(&told))? })
     }
 
     /// Reports the available services in order, if they have changed.
     fn tell(&self) {
         // Collect them under this lock, so that the last report is always the newest.
         let mut told = self.told.lock().expect("no holder of this lock panics");
-        let offered = |one: &Supervised| one.is_up.load(Ordering::SeqCst).then(|| one.program.offer.clone());
+        let offered = |one: &Started| one.is_up.load(Ordering::SeqCst).then(|| one.program.offer.clone());
         let mut offers: Vec<ServiceOffer> = {
             let active = &self.programs().active;
             let own = self.own.iter().map(|(offer, _)| offer.clone()).filter(|it| !active.contains_key(&it.name));

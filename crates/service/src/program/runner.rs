@@ -134,7 +134,7 @@ enum Next {
 }
 
 /// State of the thread of one program.
-pub(super) struct Supervisor {
+pub(super) struct Runner {
     manifest: Manifest,
     change: Option<Manifest>,
     runs: Arc<Runs>,
@@ -174,11 +174,11 @@ pub(super) struct Supervisor {
     chatter: LogLimiter,
 }
 
-impl Supervisor {
-    /// Creates the state. The program is started by [`Supervisor::run`].
-    pub(super) fn new(manifest: Manifest, shelf: &Arc<Shared>, is_up: Arc<AtomicBool>) -> Supervisor {
+impl Runner {
+    /// Creates the state. The program is started by [`Runner::run`].
+    pub(super) fn new(manifest: Manifest, shelf: &Arc<Shared>, is_up: Arc<AtomicBool>) -> Runner {
         let now = Instant::now();
-        Supervisor {
+        Runner {
             manifest,
             change: None,
             runs: Arc::clone(&shelf.runs),
