@@ -72,7 +72,7 @@ pub enum StartError {
     /// The operating system has no random bytes.
     #[error("the operating system provides no random bytes, which are needed to create keys")]
     NoEntropy,
-    /// A [`Member`](crate::Member)(mutirao_Member as Member) has reached no peer in time, or still lacks values.
+    /// A [`Member`](crate::Member) has reached no peer in time, or still lacks values.
     #[error("the member has not joined yet ({0}); it keeps trying, and `join` waits again")]
     NotJoined(String),
     /// The node failed: its settings contradict each other, or the operating system refused something.
@@ -109,7 +109,7 @@ pub enum StatePlace {
     Under(PathBuf),
 }
 
-/// All settings of a node, for those that the builders [`Master`](crate::Master)(mutirao_Master as Master) and [`Worker`](crate::Worker)(mutirao_Worker as Worker) have no
+/// All settings of a node, for those that the builders [`Master`](crate::Master) and [`Worker`](crate::Worker) have no
 /// method for.
 #[non_exhaustive]
 pub struct Setup {

@@ -10,8 +10,8 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::Target;
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{
-    After, JobOptions, Json, MAX_AFTER, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit,
-    quote,
+    After, BatchName, JobOptions, Json, MAX_AFTER, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName,
+    Submit, quote,
 };
 use ring::digest::{Context, SHA256};
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
@@ -115,7 +115,7 @@ pub struct Reader<R> {
     /// Whether an error leaves no way to tell where the next job begins.
     is_lost: bool,
     /// The batches of the jobs so far, but only the first [`MAX_AFTER`].
-    pub batches: SortedSet<ServiceName>,
+    pub batches: SortedSet<BatchName>,
 }
 
 impl<R: Read> Reader<R> {

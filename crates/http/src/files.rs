@@ -8,7 +8,7 @@ use mutirao_core::Predecessor;
 use mutirao_wire::files::{
     AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, OF_APP, folder_of, is_file_name, is_optional, job_of,
 };
-use mutirao_wire::{ErrorCode, JobId, JobRef, Permission, Role, ServiceName};
+use mutirao_wire::{ErrorCode, JobId, JobRef, Permission, Role, ServiceName, SetName};
 
 use super::answers::Form;
 use super::context::{Action, Context, Handled, invalid, respond};
@@ -121,7 +121,7 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
 }
 
 /// Gives the worker of an attempt, which has shown that it may use this folder, what the predecessors of its job have left.
-fn of_predecessors(context: &Context<'_>, set: &ServiceName, folder: &str) -> Handled {
+fn of_predecessors(context: &Context<'_>, set: &SetName, folder: &str) -> Handled {
     let View { node, now, .. } = context.view;
     let unknown = || Response::error(ErrorCode::NotFound, "this folder is not that of an open job with AFTER");
     let job = job_of(folder).filter(|job| node.files_of(job, now).is_some_and(|(own, _)| own == set));

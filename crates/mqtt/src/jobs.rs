@@ -14,8 +14,8 @@ use mutirao_runtime::inside::Inside;
 use mutirao_sorted::SortedMap;
 use mutirao_wire as wire;
 use mutirao_wire::{
-    Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, MAX_ID_BYTES, MAX_LINE_BYTES, MAX_WAIT, RecordsAnswer,
-    RecordsQuery, ResultQuery, ServiceName, Submit, SubmitWith, Undecoded, Watch, literal,
+    Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, MAX_ID_BYTES, MAX_LINE_BYTES, MAX_WAIT, QueueName,
+    RecordsAnswer, RecordsQuery, ResultQuery, Submit, SubmitWith, Undecoded, Watch, literal,
 };
 use serde_json::value::{RawValue, to_raw_value};
 use uuid::Uuid;
@@ -232,7 +232,7 @@ impl Jobs {
         }
         Ok(SubmitWith {
             submit: Submit { key: Some(key), wait: None, output: Watch::No, follow: false, ..submit },
-            options: literal!(JobOptions { queue: ServiceName::new(QUEUE), ..options }),
+            options: literal!(JobOptions { queue: QueueName::new(QUEUE), ..options }),
         })
     }
 
@@ -333,7 +333,7 @@ impl Jobs {
 }
 
 fn search(node: &Inside, after: Option<JobId>) {
-    let query = literal!(RecordsQuery { queue: ServiceName::new(QUEUE), after, ..RecordsQuery::default() });
+    let query = literal!(RecordsQuery { queue: QueueName::new(QUEUE), after, ..RecordsQuery::default() });
     node.send(request(SEARCH, Body::Records(Box::new(query))));
 }
 

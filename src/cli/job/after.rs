@@ -12,8 +12,8 @@ use mutirao_api::masters::AWAY;
 use mutirao_api::question::question;
 use mutirao_api::waiting::status_query;
 use mutirao_wire::{
-    Address, BatchesAnswer, Body, ErrorCode, JobAnswer, JobId, JobRef, MAX_AFTER, MAX_DELAY, NamesQuery, OPEN_PREFIX,
-    ServiceName,
+    Address, BatchName, BatchesAnswer, Body, ErrorCode, JobAnswer, JobId, JobRef, MAX_AFTER, MAX_DELAY, NamesQuery,
+    OPEN_PREFIX, ServiceName,
 };
 
 use super::batch::total;
@@ -79,7 +79,7 @@ pub(crate) fn home_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, Str
     home.map(|(master, _)| master).ok_or_else(|| format!("{apart}; submit them all with the same --to"))
 }
 
-fn open_key(batch: &ServiceName) -> String {
+fn open_key(batch: &BatchName) -> String {
     format!("{OPEN_PREFIX}{batch}")
 }
 

@@ -12,7 +12,7 @@ use mutirao_batch::exchange::Exchange;
 use mutirao_batch::results::{Outcome, ResultsError, Tally, results};
 use mutirao_runtime::files::Remote;
 use mutirao_wire::text::one_line;
-use mutirao_wire::{JobId, Json, ServiceName, Stream};
+use mutirao_wire::{BatchName, JobId, Json, Stream};
 use serde_json::json;
 
 use super::files::{self, copy_result, copy_stream, replace};
@@ -32,7 +32,7 @@ pub(crate) struct Work {
 /// Where the outputs of a batch come from, and where they go.
 pub(crate) struct Collector<'a> {
     to: &'a ToArgs,
-    batch: &'a ServiceName,
+    batch: &'a BatchName,
     dir: Option<&'a Path>,
     /// Counts the ended jobs.
     pub(crate) bar: ProgressBar,
@@ -48,7 +48,7 @@ impl<'a> Collector<'a> {
     /// Creates `dir`, so that a wrong one shows before any work is done. Without it, outputs are printed.
     pub(crate) fn new(
         RequestArgs { to, json }: &'a RequestArgs,
-        batch: &'a ServiceName,
+        batch: &'a BatchName,
         dir: Option<&'a Path>,
         bar: ProgressBar,
     ) -> Result<Self, String> {

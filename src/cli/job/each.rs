@@ -25,7 +25,7 @@ use mutirao_batch::shelf::{Backlog, Shelf};
 use mutirao_batch::submitter::{Job, Submitter, Verdict};
 use mutirao_cli_support::interrupts::is_interrupted;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Address, Body, JobId, JobOptions, Json, MAX_JSON_BYTES, ServiceName, Submit};
+use mutirao_wire::{Address, BatchName, Body, JobId, JobOptions, Json, MAX_JSON_BYTES, Submit};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -319,7 +319,7 @@ fn print_commands(inputs: Inputs, json: bool) -> u8 {
 struct Flow<'a> {
     args: &'a EachArgs,
     dir: Option<String>,
-    batch: &'a ServiceName,
+    batch: &'a BatchName,
     options: JobOptions,
     submitter: Submitter<Numbered>,
     /// `None` once no more inputs are taken.

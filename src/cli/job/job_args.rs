@@ -6,8 +6,8 @@ use clap::Args;
 use mutirao_batch::fields::{parse_batch, parse_env, parse_name};
 use mutirao_cli_support::option_types::Span;
 use mutirao_wire::{
-    After, DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY, ServiceName,
-    Submit, literal,
+    After, BatchName, DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY,
+    QueueName, ServiceName, Submit, literal,
 };
 
 use super::work::Target;
@@ -38,7 +38,7 @@ pub(crate) struct JobSettings {
 
     /// Add the jobs to this batch, to follow, retry and collect them with `node batch`
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
-    batch: Option<ServiceName>,
+    batch: Option<BatchName>,
 
     /// Give the commands this variable, without =VALUE as it is set here; can be repeated. It is stored with the job
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
@@ -46,7 +46,7 @@ pub(crate) struct JobSettings {
 
     /// The queue in which the jobs wait; queues share the workers [default: the batch, or else default]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
-    queue: Option<ServiceName>,
+    queue: Option<QueueName>,
 
     /// Accept a job only when this many masters have stored it: 1 or 2 [default: as the master is set]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=2))]

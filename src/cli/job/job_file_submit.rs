@@ -23,7 +23,7 @@ use mutirao_sorted::SortedSet;
 use mutirao_wire::files::RESULT_IN_FILE;
 use mutirao_wire::text::{Decoder, printable};
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Json, MAX_SERVICES, ServiceName};
+use mutirao_wire::{BatchName, Json, MAX_SERVICES};
 
 use super::after::OpenBatches;
 use super::submit::SubmitArgs;
@@ -50,7 +50,7 @@ struct Survey {
     newer_option: Option<&'static str>,
     /// The first job of each service, and of each set of needs within it.
     firsts: Vec<Place>,
-    batches: SortedSet<ServiceName>,
+    batches: SortedSet<BatchName>,
 }
 
 /// Checks every line. Without `skip_bad` it stops at a line that is too long, which may have no end.

@@ -15,8 +15,8 @@ use mutirao_wire::text::bytes_text;
 use mutirao_wire::text::{one_line, printable};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
-    BatchesAnswer, Body, DEFAULT_QUEUE, ErrorCode, JOBS_PAGE, JobCounts, JobRecord, JobStatus, JobView, JobsAnswer,
-    JobsQuery, NamesQuery, RecordsAnswer, RecordsQuery, ServiceName, Share, literal, quote,
+    BatchName, BatchesAnswer, Body, DEFAULT_QUEUE, ErrorCode, JOBS_PAGE, JobCounts, JobRecord, JobStatus, JobView,
+    JobsAnswer, JobsQuery, NamesQuery, QueueName, RecordsAnswer, RecordsQuery, ServiceName, Share, literal, quote,
 };
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -50,11 +50,11 @@ pub(crate) struct JobsArgs {
 
     /// List only jobs of this batch
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
-    batch: Option<ServiceName>,
+    batch: Option<BatchName>,
 
     /// List only jobs of this queue
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
-    queue: Option<ServiceName>,
+    queue: Option<QueueName>,
 
     /// List only jobs that this worker runs or has finished, by name or id
     #[arg(long, value_name = "NAME", value_parser = parse_key)]

@@ -2,7 +2,7 @@
 
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::files::is_optional;
-use mutirao_wire::{Address, ErrorAnswer, ErrorCode, JobOptions, ServiceName, Submit};
+use mutirao_wire::{Address, ErrorAnswer, ErrorCode, JobOptions, ServiceName, SetName, Submit};
 
 /// Work that the event loop has not taken yet.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) fn refusal(submit: &Submit, options: &JobOptions) -> Option<ErrorAnsw
 
 impl FileWork {
     /// Has a set deleted, unless it is still in use then.
-    pub(super) fn release_files(&mut self, set: ServiceName) {
+    pub(super) fn release_files(&mut self, set: SetName) {
         self.released.push(set);
     }
 
@@ -33,7 +33,7 @@ impl FileWork {
     }
 
     /// Has the complete files of a set copied to another master. [`super::Node::files_pushed`] follows.
-    pub(super) fn push_files(&mut self, set: ServiceName, to: Address) {
+    pub(super) fn push_files(&mut self, set: SetName, to: Address) {
         self.pushes.push((set, to));
     }
 

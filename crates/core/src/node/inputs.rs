@@ -9,7 +9,7 @@ use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Batch;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Message, ServiceName};
+use mutirao_wire::{Address, Message, SetName};
 
 use super::Node;
 use super::gossip::Purpose;
@@ -79,7 +79,7 @@ impl Node {
     }
 
     /// The files are durable on the other master, or the push has failed. Call [`Node::settle`] afterwards.
-    pub(super) fn files_pushed(&mut self, set: &ServiceName, to: &Address, result: Result<(), String>, now: Time) {
+    pub(super) fn files_pushed(&mut self, set: &SetName, to: &Address, result: Result<(), String>, now: Time) {
         let now = self.begin_input(now);
         if let Some(copies) = &mut self.copies {
             copies.pushed(set, to, result, now);

@@ -17,7 +17,7 @@ use mutirao_wire::course::Envelope;
 use mutirao_wire::favours::Favours;
 use mutirao_wire::gossip::{Packet, WebServer};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, ErrorAnswer, Message, RequestId, ServiceName, Turn};
+use mutirao_wire::{Address, Body, ErrorAnswer, Message, RequestId, ServiceName, SetName, Turn};
 
 use super::Node;
 use super::startup::Startup;
@@ -116,7 +116,7 @@ pub struct Forbidden {
 #[derive(Clone, Debug)]
 pub struct FilePush {
     /// The set.
-    pub set: ServiceName,
+    pub set: SetName,
     /// The other master.
     pub to: Address,
 }

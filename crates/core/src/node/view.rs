@@ -14,7 +14,7 @@ use mutirao_wire::slots::Side;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, After, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, ServerId, ServiceName,
-    ServiceOffer, WorkerView,
+    ServiceOffer, SetName, WorkerView,
 };
 use mutirao_worker::{AssignmentView, Phase};
 
@@ -323,7 +323,7 @@ impl<'a> CoreView<'a> {
     }
 
     /// The jobs whose outputs must be among the files of this set that are being copied to another master.
-    pub fn jobs_to_push(self, set: &ServiceName, to: &Address, now: Time) -> Vec<JobView> {
+    pub fn jobs_to_push(self, set: &SetName, to: &Address, now: Time) -> Vec<JobView> {
         let numbers = self.node().copies.iter().flat_map(|copies| copies.jobs_to_push(set, to));
         numbers.filter_map(|number| self.node().queue.view(number, now, false)).collect()
     }

@@ -7,7 +7,7 @@ use mutirao_wire::apps::{
     AppChange, AppRecord, DEFAULT_LEASE, Declaration, MAX_APP_NAME, MAX_APPS, MAX_SPEC_BYTES, Revision, Spec, Stored,
 };
 use mutirao_wire::files::OF_APP;
-use mutirao_wire::{ErrorCode, Needs, ServiceName, literal};
+use mutirao_wire::{AppName, ErrorCode, Needs, literal};
 
 use crate::ledger::Apps;
 
@@ -15,7 +15,7 @@ const START_WITHIN: Duration = Duration::from_secs(30);
 
 type Refused = (ErrorCode, String);
 
-pub(crate) fn not_found(name: &ServiceName) -> Refused {
+pub(crate) fn not_found(name: &AppName) -> Refused {
     (ErrorCode::NotFound, format!("there is no app `{name}`; `node app ls` lists them"))
 }
 
@@ -99,7 +99,7 @@ fn needs(wish: &Declaration, base: &Needs) -> Result<Needs, String> {
     }
 }
 
-fn check(name: &ServiceName, spec: &Spec) -> Result<(), String> {
+fn check(name: &AppName, spec: &Spec) -> Result<(), String> {
     let is_path = |path: &String| path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
     let size = spec.to_json().as_str().len();
     Err(if name.as_str().len() > MAX_APP_NAME {
@@ -112,7 +112,7 @@ fn check(name: &ServiceName, spec: &Spec) -> Result<(), String> {
         "ENV: expected each variable as NAME=VALUE".to_owned()
     } else if !spec.health.iter().all(is_path) {
         "HEALTH: expected a path such as /health".to_owned()
-    } else if spec.input.as_ref().is_some_and(|set| !set.starts_with(OF_APP) || ServiceName::new(set).is_none()) {
+    } else if spec.input.as_ref().is_some_and(|set| !set.starts_with(OF_APP) || AppName::new(set).is_none()) {
         format!("INPUT: expected the name of a set that begins with {OF_APP}")
     } else if size > MAX_SPEC_BYTES {
         format!("the command and its environment have {size} bytes; expected at most {MAX_SPEC_BYTES}")

@@ -10,7 +10,7 @@ use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppSync, InstanceReport};
 use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
-use mutirao_wire::{MAX_QUOTE, ServerId, ServiceName, quote};
+use mutirao_wire::{AppName, MAX_QUOTE, ServerId, quote};
 
 use crate::ledger::{Instance, Ledger};
 
@@ -47,7 +47,7 @@ struct Watched {
 /// What a member knows about the past of the apps.
 #[derive(Debug, Default)]
 pub(crate) struct Incidents {
-    apps: SortedMap<ServiceName, Watched>,
+    apps: SortedMap<AppName, Watched>,
     /// The term in which this member tells incidents, and the index of the ledger when it began to.
     telling: Option<(u64, u64)>,
     /// The index of the ledger at the last look, and the earliest time of the next.
@@ -61,7 +61,7 @@ pub(crate) struct Incidents {
 }
 
 impl Incidents {
-    pub(crate) fn tally(&self, name: &ServiceName) -> Tally {
+    pub(crate) fn tally(&self, name: &AppName) -> Tally {
         self.apps.get(name).map(|watched| watched.tally).unwrap_or_default()
     }
 

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::apps::LogLine;
-use mutirao_wire::{ServiceName, literal};
+use mutirao_wire::{AppName, literal};
 
 /// The bytes of lines in the report of a worker. The rest of the message is for its instances.
 pub(super) const BATCH: usize = 24 << 10;
@@ -23,7 +23,7 @@ const STREAMS: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct Log {
     /// By app, session and index. None is empty.
-    streams: SortedMap<(ServiceName, u64, u32), Stream>,
+    streams: SortedMap<(AppName, u64, u32), Stream>,
     bytes: usize,
     /// The position of the newest line.
     pub(super) last: u64,
@@ -114,7 +114,7 @@ mod tests {
 
     fn print(log: &mut Log, index: u32, text: &str) {
         let seq = log.last + 1;
-        log.push(literal!(LogLine { name: ServiceName::run(), index, session: 1, seq, nth: 0, text: text.into() }), 0);
+        log.push(literal!(LogLine { name: AppName::run(), index, session: 1, seq, nth: 0, text: text.into() }), 0);
         log.trim(ROOM);
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppLines, AppLogs, AppOrders, AppSync, MAX_APPS};
 use mutirao_wire::time::Time;
-use mutirao_wire::{ServerId, ServiceName, literal};
+use mutirao_wire::{AppName, ServerId, literal};
 
 use super::log::{BATCH, Log, size_of};
 use crate::ledger::Ledger;
@@ -30,7 +30,7 @@ const NEXT_LINES: Duration = Duration::from_millis(250);
 /// The lines of all apps.
 #[derive(Debug, Default)]
 pub(crate) struct Logs {
-    apps: SortedMap<ServiceName, Log>,
+    apps: SortedMap<AppName, Log>,
     /// By the session of a worker.
     sources: SortedMap<u64, Source>,
     /// When this member became leader.

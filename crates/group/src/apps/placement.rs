@@ -4,7 +4,7 @@
 //! Then it counts those on the worker itself, and last those of all apps.
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::ServiceName;
+use mutirao_wire::AppName;
 use mutirao_wire::apps::Spec;
 use mutirao_wire::time::Time;
 
@@ -17,7 +17,7 @@ const MAX_ON_WORKER: usize = 64;
 /// An instance that looks for a worker.
 #[derive(Clone, Copy)]
 pub(super) struct Wish<'a> {
-    pub(super) app: &'a ServiceName,
+    pub(super) app: &'a AppName,
     pub(super) spec: &'a Spec,
     /// The fencing number of the instance that it replaces.
     pub(super) replaces: Option<u64>,
@@ -41,7 +41,7 @@ pub(super) struct Offer<'a> {
 
 /// An instance that has a lease, or gets one in the current plan.
 struct Placed<'a> {
-    app: &'a ServiceName,
+    app: &'a AppName,
     spec: &'a Spec,
     fence: Option<u64>,
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use mutirao_sorted::Order;
 use mutirao_wire::apps::{AppRecord, InstanceState};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Command, ServiceName};
+use mutirao_wire::{AppName, Command};
 
 use super::placement::{Offer, Placement, Wish};
 use super::scheduler::Scheduler;
@@ -35,7 +35,7 @@ pub(super) enum Decision {
     /// Begin or give up the move of an instance.
     Move(u64, bool),
     /// Keep an index for a worker, or for none.
-    Bind((ServiceName, u32), Option<String>),
+    Bind((AppName, u32), Option<String>),
     /// The revision of this instance fails on its worker.
     Shun(Instance),
 }
@@ -43,7 +43,7 @@ pub(super) enum Decision {
 pub(super) struct Planner<'a, 'p> {
     known: &'a Scheduler,
     placement: &'p mut Placement<'a>,
-    name: &'a ServiceName,
+    name: &'a AppName,
     record: &'a AppRecord,
     instances: Vec<&'a Instance>,
     now: Time,
@@ -54,7 +54,7 @@ impl<'a, 'p> Planner<'a, 'p> {
     pub(super) fn new(
         known: &'a Scheduler,
         placement: &'p mut Placement<'a>,
-        (name, record): (&'a ServiceName, &'a AppRecord),
+        (name, record): (&'a AppName, &'a AppRecord),
         instances: Vec<&'a Instance>,
         now: Time,
     ) -> Planner<'a, 'p> {

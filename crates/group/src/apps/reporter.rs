@@ -2,7 +2,7 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::room::Room;
-use mutirao_wire::ServiceName;
+use mutirao_wire::AppName;
 use mutirao_wire::apps::{AppSync, Spec};
 use mutirao_wire::time::Time;
 
@@ -19,7 +19,7 @@ pub(super) struct Reporter {
     /// It counts as silent from this time.
     pub(super) silent_at: Time,
     /// For each app, a revision that has failed here. No instance that runs well elsewhere is moved here for it.
-    pub(super) failed: SortedMap<ServiceName, u64>,
+    pub(super) failed: SortedMap<AppName, u64>,
 }
 
 impl Reporter {

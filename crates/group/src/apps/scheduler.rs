@@ -8,7 +8,7 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::apps::{AppOrders, AppRecord, AppSync, Endpoint, InstanceReport, InstanceState, Order};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Command, MAX_QUOTE, ServiceName, literal, quote};
+use mutirao_wire::{AppName, Command, MAX_QUOTE, literal, quote};
 
 use super::UNLISTED;
 use super::placement::Placement;
@@ -53,7 +53,7 @@ pub(crate) struct Scheduler {
     /// The instances beside which another one starts on a less crowded machine.
     pub(super) moving: SortedSet<u64>,
     /// The worker that shall get the next instance of an index, when the present one has ended.
-    pub(super) bound_for: SortedMap<(ServiceName, u32), String>,
+    pub(super) bound_for: SortedMap<(AppName, u32), String>,
     /// Nothing is placed until all workers have had time to report, or the first one would get everything.
     pub(super) places_from: Option<Time>,
     /// Lapsed instances are not replaced before this time. If all workers were silent, the fault was probably here.
@@ -142,7 +142,7 @@ impl Scheduler {
         if spreads {
             self.spreads_at = now + SPREAD_EVERY;
         }
-        let of = |name: &ServiceName| instances.iter().filter(|instance| instance.app == *name).collect::<Vec<_>>();
+        let of = |name: &AppName| instances.iter().filter(|instance| instance.app == *name).collect::<Vec<_>>();
         let mut placement = Placement::new(&self.workers, apps, &instances, now);
         let mut decisions = Vec::new();
         let mut unchanged = Vec::new();
@@ -252,7 +252,7 @@ impl Scheduler {
     /// Keeps the ready list of one app up to date, and times the stop of instances that have left it.
     fn plan_ready(
         &mut self,
-        name: &ServiceName,
+        name: &AppName,
         listed: &[Endpoint],
         instances: &[&Instance],
         now: Time,

@@ -3,7 +3,7 @@
 use mutirao_sorted::Order;
 use mutirao_wire::apps::{AppRecord, AppView, AppsAnswer, AppsQuery, InstanceReport, InstanceState, InstanceView};
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{ServiceName, literal};
+use mutirao_wire::{AppName, literal};
 
 use super::placement::{Placement, Wish};
 use super::scheduler::Scheduler;
@@ -16,8 +16,8 @@ impl Scheduler {
     pub(crate) fn view(&self, query: &AppsQuery, ledger: &Ledger, now: Time) -> AppsAnswer {
         let instances: Vec<Instance> = ledger.instances().collect();
         let placement = Placement::new(&self.workers, ledger.apps(), &instances, now);
-        let is_asked = |name: &ServiceName| query.name.iter().all(|it| it == name) && Some(name) > query.after.as_ref();
-        let view = |(name, record): (&ServiceName, &AppRecord)| {
+        let is_asked = |name: &AppName| query.name.iter().all(|it| it == name) && Some(name) > query.after.as_ref();
+        let view = |(name, record): (&AppName, &AppRecord)| {
             let instances = || instances.iter().filter(|instance| instance.app == *name);
             let mut views: Vec<InstanceView> =
                 instances().map(|instance| self.instance_view(instance, record, now)).collect();

@@ -6,7 +6,7 @@ use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::apps::{AppChange, AppChanged, Declaration};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, Command, ErrorAnswer, ErrorCode, ServerId, ServiceName, literal};
+use mutirao_wire::{Address, AppName, Body, Command, ErrorAnswer, ErrorCode, ServerId, literal};
 
 use super::Notice;
 use super::pending::PendingRequest;
@@ -34,7 +34,7 @@ impl Group {
     }
 
     /// What has happened to an app while this node was leader.
-    pub fn tally(&self, name: &ServiceName) -> Tally {
+    pub fn tally(&self, name: &AppName) -> Tally {
         self.active.as_ref().map(|active| active.incidents.tally(name)).unwrap_or_default()
     }
 

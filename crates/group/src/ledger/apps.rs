@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppRecord, Endpoint, MAX_APPS, Spec, Stored};
-use mutirao_wire::{Command, Json, JsonReader, Lease, Object, ServiceName};
+use mutirao_wire::{AppName, Command, Json, JsonReader, Lease, Object};
 
 use super::state::Ledger;
 use super::{Refusal, contradicts};
@@ -30,21 +30,21 @@ pub fn is_reserved(name: &str) -> bool {
 /// The records of all apps.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Apps {
-    pub records: SortedMap<ServiceName, AppRecord>,
-    ready: SortedMap<ServiceName, Vec<Endpoint>>,
+    pub records: SortedMap<AppName, AppRecord>,
+    ready: SortedMap<AppName, Vec<Endpoint>>,
     /// The last [`MAX_APPS`] apps that were removed, oldest first. Their output can still be read.
-    removed: VecDeque<ServiceName>,
+    removed: VecDeque<AppName>,
 }
 
 /// A valid `SET` about an app.
 pub(super) enum Write {
-    Record(ServiceName, Option<Box<AppRecord>>),
-    Ready(ServiceName, Vec<Endpoint>),
+    Record(AppName, Option<Box<AppRecord>>),
+    Ready(AppName, Vec<Endpoint>),
 }
 
 impl Write {
     pub(super) fn read(name: &str, value: &Json) -> Result<Write, Refusal> {
-        let app = |prefix| name.strip_prefix(prefix).and_then(ServiceName::new);
+        let app = |prefix| name.strip_prefix(prefix).and_then(AppName::new);
         let write = match (app(RECORD), app(READY)) {
             (Some(name), _) if value.as_str() == "null" => Some(Write::Record(name, None)),
             (Some(name), _) => AppRecord::from_json(value).map(|it| Write::Record(name, Some(Box::new(it)))),
@@ -57,12 +57,12 @@ impl Write {
 
 impl Apps {
     /// The instances of an app that get requests.
-    pub fn ready(&self, name: &ServiceName) -> &[Endpoint] {
+    pub fn ready(&self, name: &AppName) -> &[Endpoint] {
         self.ready.get(name).map_or(&[], Vec::as_slice)
     }
 
     /// Whether this app exists, or was removed lately.
-    pub(crate) fn is_known(&self, name: &ServiceName) -> bool {
+    pub(crate) fn is_known(&self, name: &AppName) -> bool {
         self.records.contains_key(name) || self.removed.contains(name)
     }
 
@@ -79,11 +79,11 @@ impl Apps {
     }
 
     /// The command that stores a record. `None` removes the app.
-    pub(crate) fn set_record(name: &ServiceName, record: Option<&AppRecord>) -> Command {
+    pub(crate) fn set_record(name: &AppName, record: Option<&AppRecord>) -> Command {
         Command::Set { name: format!("{RECORD}{name}"), value: record.map_or_else(Json::null, Stored::to_json) }
     }
 
-    pub(crate) fn set_ready(name: &ServiceName, ready: Vec<Endpoint>) -> Command {
+    pub(crate) fn set_ready(name: &AppName, ready: Vec<Endpoint>) -> Command {
         Command::Set { name: format!("{READY}{name}"), value: ready.to_json() }
     }
 
@@ -131,7 +131,7 @@ impl Apps {
 pub(crate) struct Instance {
     /// The name of the lease.
     pub(crate) lease: String,
-    pub(crate) app: ServiceName,
+    pub(crate) app: AppName,
     pub(crate) index: u32,
     pub(crate) revision: u64,
     /// The session of a worker, a `/`, and its id.
@@ -146,7 +146,7 @@ pub(crate) struct Instance {
 impl Instance {
     /// The command that gives a worker the lease of this index that is not `taken`. The caller sets `ahead`.
     pub(crate) fn acquire(
-        (app, index): (&ServiceName, u32),
+        (app, index): (&AppName, u32),
         record: &AppRecord,
         holder: &str,
         taken: Option<&Instance>,
@@ -186,7 +186,7 @@ impl Ledger {
         let (app, instance) = lease.name.strip_prefix(INSTANCE)?.split_once(':')?;
         let (revision, holder) = lease.holder.as_ref()?.split_once('/')?;
         Some(Instance {
-            app: ServiceName::new(app)?,
+            app: AppName::new(app)?,
             index: instance.strip_suffix(['a', 'b'])?.parse().ok()?,
             revision: revision.parse().ok()?,
             holder: holder.to_owned(),

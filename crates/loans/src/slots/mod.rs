@@ -58,7 +58,7 @@ use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::slots::Method;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
+use mutirao_wire::{Attempt, JobOrder, JobOutput, Needs, OutputTaken, QueueName, ServerId};
 pub use state_machine::Slots;
 
 /// Jobs that wait together: those of one method and equal needs in one queue.
@@ -67,7 +67,7 @@ pub use state_machine::Slots;
 pub struct Lane {
     pub method: Method,
     /// `None` stands for the default queue.
-    pub queue: Option<ServiceName>,
+    pub queue: Option<QueueName>,
     /// Its jobs run only on workers of this master.
     pub is_local: bool,
     pub needs: Needs,

@@ -9,7 +9,7 @@ use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Address, Body, COPY_JOBS, COPY_ROOM, CopyAnswer, CopyRequest, JobCopy, JobId, JobStatus, MAX_MEMBERS, MAX_QUOTE,
-    Original, ServerId, ServiceName, literal, quote,
+    Original, ServerId, SetName, literal, quote,
 };
 
 use super::partner::{Flight, Partner, Push, Stage};
@@ -71,8 +71,7 @@ impl Copies {
             }
             let Some(mut copy) = queue.copy_of(number, shared.lacks_spec, self.now) else { continue };
             copy.from_backup = self.jobs[&number].primary.as_ref() == Some(id);
-            let has_files =
-                |set: &&ServiceName| copy.status.is_ended() || shared.lacks_spec && !is_optional(set.as_str());
+            let has_files = |set: &&SetName| copy.status.is_ended() || shared.lacks_spec && !is_optional(set.as_str());
             let files = queue.options_of(number).and_then(|options| options.files.as_ref()).filter(has_files);
             if let Some(set) = files.filter(|_| shared.stage != Stage::Pushed) {
                 if !is_confirmed {
@@ -114,13 +113,13 @@ impl Copies {
     }
 
     /// The jobs whose files a [`Notice::Push`] must copy.
-    pub fn jobs_to_push(&self, set: &ServiceName, to: &Address) -> Vec<JobNumber> {
+    pub fn jobs_to_push(&self, set: &SetName, to: &Address) -> Vec<JobNumber> {
         let pushes = self.partners.values().filter_map(|partner| partner.pushes.get(set));
         pushes.filter(|push| push.to == *to).flat_map(|push| push.jobs.iter().copied()).collect()
     }
 
     /// Takes the outcome of a [`Notice::Push`].
-    pub fn pushed(&mut self, set: &ServiceName, to: &Address, result: Result<(), String>, now: Time) {
+    pub fn pushed(&mut self, set: &SetName, to: &Address, result: Result<(), String>, now: Time) {
         self.now = now;
         let is_it = |partner: &Partner| partner.pushes.get(set).is_some_and(|push| push.to == *to);
         let Some((id, partner)) = self.partners.iter_mut().find(|(_, partner)| is_it(partner)) else { return };

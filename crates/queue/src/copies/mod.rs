@@ -31,7 +31,7 @@ use exchange::Incoming;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{Config, JobNumber, LogLevel, Outbox, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{Address, BEING_COPIED, CopyRequest, JobId, ServerId, ServiceName};
+use mutirao_wire::{Address, BEING_COPIED, CopyRequest, JobId, ServerId, SetName};
 use partner::{Partner, Stage};
 
 use super::queue::{Numbers, Queue};
@@ -50,7 +50,7 @@ pub enum Notice {
     /// Send this, and pass the outcome to [`Copies::answered`].
     Ask { to: Address, request: Box<CopyRequest> },
     /// Copy these files, and pass the outcome to [`Copies::pushed`].
-    Push { to: Address, set: ServiceName },
+    Push { to: Address, set: SetName },
 }
 
 /// The other masters that have a job.

@@ -1,7 +1,7 @@
 //! Tests of jobs with newer options beside masters of version 0.1. The simulator tests the rest.
 
 use mutirao_state_machine::{Effect, Output};
-use mutirao_wire::{Body, CopyAnswer, JobOptions, Json, MAX_JOB_TIME, Message, Submit, encode, literal};
+use mutirao_wire::{Body, CopyAnswer, JobOptions, Json, MAX_JOB_TIME, Message, ServiceName, Submit, encode, literal};
 
 use super::*;
 use crate::queue::{self, Submitted};

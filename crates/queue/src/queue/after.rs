@@ -21,8 +21,8 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    After, ErrorAnswer, ErrorCode, JobId, JobOptions, JobStatus, JobTask, JobView, Json, MAX_JSON_BYTES, OPEN_PREFIX,
-    ServiceName, Submit, WAITS_FOR_OTHERS, WAITS_FOR_RETRY,
+    After, BatchName, ErrorAnswer, ErrorCode, JobId, JobOptions, JobStatus, JobTask, JobView, Json, MAX_JSON_BYTES,
+    OPEN_PREFIX, ServiceName, Submit, WAITS_FOR_OTHERS, WAITS_FOR_RETRY,
 };
 
 use super::job::{End, Job, State};
@@ -62,7 +62,7 @@ pub(super) struct Gates {
     gates: BTreeMap<Key, Gate>,
     awaited: BTreeMap<ServiceName, Awaited>,
     /// For each batch, how many of its jobs are at each gate.
-    by_batch: SortedMap<ServiceName, SortedMap<Key, u64>>,
+    by_batch: SortedMap<BatchName, SortedMap<Key, u64>>,
     /// The batches that are still being submitted.
     open: SortedSet<ServiceName>,
     /// The awaited names that [`Queue::open_gates`] must look at.
@@ -420,7 +420,7 @@ impl Queue {
     }
 
     /// Why jobs of a batch are held. A failure is named before anything else.
-    pub(super) fn why_batch_is_held(&self, batch: &ServiceName) -> Option<String> {
+    pub(super) fn why_batch_is_held(&self, batch: &BatchName) -> Option<String> {
         let gates = self.after.by_batch.get(batch)?.keys().take(EXPLAINED).filter_map(|key| self.after.gates.get(key));
         let reasons = gates.filter_map(|gate| self.why_held(gate.held.first()?.1));
         reasons.min_by_key(|reason| !reason.starts_with(WAITS_FOR_RETRY))

@@ -3,7 +3,7 @@
 //! those with equal needs.
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{JobOptions, Needs, ServiceName};
+use mutirao_wire::{JobOptions, Needs, QueueName, ServiceName};
 
 use super::past::Stall;
 
@@ -44,7 +44,7 @@ pub(super) struct Names {
 struct Entry {
     service: ServiceName,
     method: ServiceName,
-    queue: Option<ServiceName>,
+    queue: Option<QueueName>,
     is_local: bool,
     needs: Needs,
     stall: Stall,

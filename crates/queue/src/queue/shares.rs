@@ -7,7 +7,8 @@
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::{
-    DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueView, QueuesAnswer, ServiceName, Share, literal,
+    DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueName, QueueView, QueuesAnswer, ServiceName, SetName, Share,
+    literal,
 };
 
 use super::lanes::key;
@@ -19,7 +20,7 @@ const STRIDE: u64 = 720_720;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Shares {
-    set: SortedMap<Option<ServiceName>, Share>,
+    set: SortedMap<Option<SetName>, Share>,
     /// The virtual time at which each queue has its next turn.
     passes: SortedMap<Option<ServiceName>, u64>,
     /// The latest pass that had its turn. A queue that was idle continues from here, so it saves up no turns.
@@ -36,23 +37,23 @@ impl Queue {
         self.shares.set = shares.map(|(name, share)| (named(&name).cloned(), share)).collect();
     }
 
-    fn share(&self, queue: Option<&ServiceName>) -> Share {
+    fn share(&self, queue: Option<&QueueName>) -> Share {
         self.shares.set.get(&queue.cloned()).copied().unwrap_or_default()
     }
 
-    fn count_in(&self, queue: Option<&ServiceName>, status: JobStatus) -> u64 {
+    fn count_in(&self, queue: Option<&QueueName>, status: JobStatus) -> u64 {
         match queue {
             Some(name) => self.table.subtotals.queues.get(name).map_or(0, |row| row.jobs[status as usize]),
             None => self.table.tally(status).jobs - self.table.subtotals.named[status as usize],
         }
     }
 
-    pub(super) fn is_at_limit(&self, queue: Option<&ServiceName>) -> bool {
+    pub(super) fn is_at_limit(&self, queue: Option<&QueueName>) -> bool {
         self.share(queue).limit.is_some_and(|limit| self.count_in(queue, JobStatus::Running) >= limit)
     }
 
     /// How many more jobs of a queue may run.
-    pub(super) fn room_in(&self, queue: Option<&ServiceName>) -> u64 {
+    pub(super) fn room_in(&self, queue: Option<&QueueName>) -> u64 {
         let running = || self.count_in(queue, JobStatus::Running);
         self.share(queue).limit.map_or(u64::MAX, |limit| limit.saturating_sub(running()))
     }
@@ -74,7 +75,7 @@ impl Queue {
         self.next_in_turn(ready).inspect(|(number, _)| self.count_turn(*number))
     }
 
-    fn pass(&self, queue: Option<&ServiceName>) -> u64 {
+    fn pass(&self, queue: Option<&QueueName>) -> u64 {
         self.shares.passes.get(&queue.cloned()).copied().unwrap_or(self.shares.floor)
     }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobOptions, JobStatus, NamesQuery, Needs, ServiceName, Submit,
-    literal,
+    BatchName, BatchView, BatchesAnswer, JOBS_PAGE, JobCounts, JobOptions, JobStatus, NamesQuery, Needs, QueueName,
+    ServiceName, Submit, literal,
 };
 
 use super::job::Job;
@@ -38,8 +38,8 @@ impl Row {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Subtotals {
-    pub(super) batches: SortedMap<ServiceName, Row>,
-    pub(super) queues: SortedMap<ServiceName, Row>,
+    pub(super) batches: SortedMap<BatchName, Row>,
+    pub(super) queues: SortedMap<QueueName, Row>,
     /// Only owners with a name that a user can have.
     owners: SortedMap<ServiceName, Row>,
     /// The jobs of all queues but the default one.

@@ -15,10 +15,10 @@ use mutirao_auth::nonce;
 use mutirao_group::apps::Launch;
 use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
-use mutirao_wire::ServiceName;
 use mutirao_wire::apps::AppOrders;
 use mutirao_wire::files::{INPUTS, OF_APP, archive_name};
 use mutirao_wire::time::Time;
+use mutirao_wire::{ServiceName, SetName};
 
 use super::cache::Inputs;
 use super::tree::read_download;
@@ -39,7 +39,7 @@ const NO_FOLDER: &str = "-.";
 #[derive(Default)]
 pub(crate) struct AppFiles {
     /// On a master: the sets that are in use, or were so a moment ago.
-    sets: SortedMap<ServiceName, Stored>,
+    sets: SortedMap<SetName, Stored>,
     is_fetching: bool,
     /// On a worker: the directories of instances, by their fencing numbers.
     copies: SortedMap<u64, Directory>,
@@ -100,7 +100,7 @@ impl Reactor {
         }
     }
 
-    fn fetch_sets(&mut self, sets: Vec<ServiceName>) {
+    fn fetch_sets(&mut self, sets: Vec<SetName>) {
         let fellows = self.node.view().fellow_addresses();
         let sources = |set| Vec::from_iter(fellows.iter().map(|at| self.on_master(at, set, NO_FOLDER)));
         let work = Vec::from_iter(sets.iter().map(|set| (set.clone(), sources(set))));

@@ -37,7 +37,7 @@ use mutirao_store::files::{FILES, FileStore, WORK};
 use mutirao_wire::files::{FileOrder, INPUTS, OWNER, folder_of};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, Durability, JobOrder, JobStatus, Role, ServiceName};
+use mutirao_wire::{Address, Body, Durability, JobOrder, JobStatus, Role, ServiceName, SetName};
 
 use super::Storage;
 use crate::event_loop::clock::wall_clock;
@@ -150,7 +150,7 @@ impl Reactor {
         Some(FileOrder { set: set.to_string(), folder, service, max_bytes, ticket, master: None, after })
     }
 
-    fn ticket(&self, set: &ServiceName, folder: &str, time: Duration) -> Option<String> {
+    fn ticket(&self, set: &SetName, folder: &str, time: Duration) -> Option<String> {
         let expires = (wall_clock() + time + HOUR).as_secs();
         self.guard.authority.secret.as_ref().map(|secret| secret.ticket(set.as_str(), folder, expires))
     }
@@ -175,13 +175,13 @@ impl Reactor {
     }
 
     /// A set on another master, with a ticket for this folder.
-    fn on_master(&self, to: &Address, set: &ServiceName, folder: &str) -> Remote {
+    fn on_master(&self, to: &Address, set: &SetName, folder: &str) -> Remote {
         let is_open = to.socket().is_some_and(|socket| self.guard.basic_rights(socket.ip(), false) == Rights::Open);
         let tls = self.guard.certificates.clone().filter(|own| own.has_authority() && !is_open);
         Remote::of_node(to.clone(), tls, set.as_str(), self.ticket(set, folder, HOUR))
     }
 
-    fn push_set(&mut self, set: ServiceName, to: Address) {
+    fn push_set(&mut self, set: SetName, to: Address) {
         let remote = self.on_master(&to, &set, "*");
         let (store, id) = (Arc::clone(&self.files.store), set.to_string());
         // The set of a batch may have the outputs of thousands of other jobs.

@@ -8,7 +8,7 @@ use super::after::{After, Predecessors};
 use crate::declaration::codecs::{Id, Passed, Within};
 use crate::declaration::declare::{Flat, Sparse, Value, codec, declare};
 use crate::declaration::schema::Schema;
-use crate::{Address, Body, JobId, Json, MAX_JSON_BYTES, ServerId, ServiceName, Submit};
+use crate::{Address, BatchName, Body, JobId, Json, MAX_JSON_BYTES, QueueName, ServerId, ServiceName, Submit};
 
 /// The queue of jobs that name neither a queue nor a batch.
 pub const DEFAULT_QUEUE: &str = "default";
@@ -19,9 +19,9 @@ declare! {
     #[non_exhaustive]
     pub struct JobOptions {
         /// `BATCH`: the name of a set of jobs that are followed, retried and collected together.
-        pub batch: Option<ServiceName> = "BATCH" as Label,
+        pub batch: Option<BatchName> = "BATCH" as Label,
         /// `QUEUE` that shares the workers with other queues. Default: the `BATCH`, or else `default`.
-        pub queue: Option<ServiceName> = "QUEUE" as Label,
+        pub queue: Option<QueueName> = "QUEUE" as Label,
         /// `RETRY_ON_EXIT`: a failure that would end the job as NOK, such as an exit code, uses its attempts first.
         pub retry_on_exit: bool = "RETRY_ON_EXIT" as Sparse,
         /// `COPIES`: how many masters store the job, 1 or 2. `None` means the master's default.
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn options_are_stored_behind_any_key() {
-        let options = JobOptions { batch: ServiceName::new("b"), retry_on_exit: true, ..JobOptions::default() };
+        let options = JobOptions { batch: BatchName::new("b"), retry_on_exit: true, ..JobOptions::default() };
         let stored = StoredOptions { options, original: None };
         assert_eq!(&*stored.join(Some("k")), "k\n{\"BATCH\":\"b\",\"RETRY_ON_EXIT\":true}");
         for key in [None, Some("k"), Some("{}")] {

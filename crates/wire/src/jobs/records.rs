@@ -5,7 +5,10 @@ use std::time::Duration;
 use super::job_options::Label;
 use crate::declaration::codecs::{Id, OrElse, Passed, Within};
 use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, declare};
-use crate::{JOBS_PAGE, JobCounts, JobId, JobOptions, JobStatus, JobView, Json, MAX_LINE_BYTES, ServiceName, quote};
+use crate::{
+    BatchName, JOBS_PAGE, JobCounts, JobId, JobOptions, JobStatus, JobView, Json, MAX_LINE_BYTES, QueueName,
+    ServiceName, quote,
+};
 
 /// The shared value `mutirao.queue:NAME` holds the [`Share`] of a queue as JSON.
 pub const SHARE_PREFIX: &str = "mutirao.queue:";
@@ -20,9 +23,9 @@ declare! {
         /// `SERVICE` of the jobs.
         pub service: Option<ServiceName> = "SERVICE",
         /// `BATCH` of the jobs.
-        pub batch: Option<ServiceName> = "BATCH" as Label,
+        pub batch: Option<BatchName> = "BATCH" as Label,
         /// `QUEUE` of the jobs.
-        pub queue: Option<ServiceName> = "QUEUE" as Label,
+        pub queue: Option<QueueName> = "QUEUE" as Label,
         /// `OWNER` of the jobs.
         pub owner: Option<String> = "OWNER" as Id,
         /// `WORKER` that runs or has finished the jobs: its id, the beginning of its id, or its name.

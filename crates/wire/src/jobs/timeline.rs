@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use crate::ServiceName;
 use crate::declaration::codecs::AtMost;
 use crate::declaration::declare::{Sparse, Value, declare, words};
 use crate::declaration::parts::string;
 use crate::declaration::schema::Schema;
 use crate::encode::push_text;
+use crate::{BatchName, ServiceName};
 
 use super::job_options::Label;
 
@@ -39,7 +39,7 @@ declare! {
         /// `RUNNING`: list the attempts that run, instead of those that have ended. Default false.
         pub running: bool = "RUNNING" as Sparse,
         /// `BATCH`: only the jobs of this batch.
-        pub batch: Option<ServiceName> = "BATCH" as Label,
+        pub batch: Option<BatchName> = "BATCH" as Label,
         /// `AFTER`: the `NEXT` of the previous answer.
         pub after: Option<TimelineCursor> = "AFTER",
     }
@@ -78,7 +78,7 @@ declare! {
         /// `METHOD` of the job.
         pub method: ServiceName = "METHOD",
         /// `BATCH` of the job, if it has one.
-        pub batch: Option<ServiceName> = "BATCH" as Label,
+        pub batch: Option<BatchName> = "BATCH" as Label,
         /// `SLOTS` that an attempt takes.
         pub slots: u32 = "SLOTS",
     }

@@ -7,7 +7,7 @@ use crate::declaration::codecs::{AtMost, UpTo, Within};
 use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, declare, words};
 use crate::declaration::schema::Schema;
 use crate::needs::{MAX_MEMORY, Nested, Stock};
-use crate::{Address, Json, MAX_SLOTS, Needs, ServerId, ServiceName};
+use crate::{Address, AppName, Json, MAX_SLOTS, Needs, ServerId};
 
 /// The most apps of a group.
 pub const MAX_APPS: usize = 100;
@@ -38,14 +38,14 @@ declare! {
         /// `SCALE`: change the number of instances.
         Scale {
             /// `NAME` of the app.
-            name: ServiceName = "NAME",
+            name: AppName = "NAME",
             /// `COPIES`: 0 to 100.
             copies: u32 = "COPIES" as Within<0, { MAX_INSTANCES as u64 }>,
         } = "SCALE",
         /// `STOP`: stop all instances, and forget the app.
         Stop {
             /// `NAME` of the app.
-            name: ServiceName = "NAME",
+            name: AppName = "NAME",
         } = "STOP",
     }
 }
@@ -56,7 +56,7 @@ declare! {
     #[non_exhaustive]
     pub struct Declaration {
         /// `NAME` of the app, at most 32 characters.
-        pub name: ServiceName = "NAME",
+        pub name: AppName = "NAME",
         /// `COPIES`: 0 to 100. Default 1.
         pub copies: Option<u32> = "COPIES" as Within<0, { MAX_INSTANCES as u64 }>,
         /// `COMMAND`: the program and its arguments.
@@ -108,9 +108,9 @@ declare! {
     #[non_exhaustive]
     pub struct AppsQuery {
         /// `NAME`: only this app.
-        pub name: Option<ServiceName> = "NAME",
+        pub name: Option<AppName> = "NAME",
         /// `AFTER`: only apps after this one, for the next page.
-        pub after: Option<ServiceName> = "AFTER",
+        pub after: Option<AppName> = "AFTER",
     }
 
     /// A page of the apps.
@@ -128,7 +128,7 @@ declare! {
     #[non_exhaustive]
     pub struct AppView {
         /// `NAME`.
-        pub name: ServiceName = "NAME",
+        pub name: AppName = "NAME",
         /// `COPIES`: how many instances shall run.
         pub copies: u32 = "COPIES",
         /// `REVISION` that they shall run.
@@ -186,7 +186,7 @@ declare! {
     #[non_exhaustive]
     pub struct AppLogs {
         /// `LOGS`: the name of the app.
-        pub name: ServiceName = "LOGS",
+        pub name: AppName = "LOGS",
         /// `TERM` of the last answer.
         pub term: u64 = "TERM" as Sparse,
         /// `THROUGH` of the last answer.
@@ -214,7 +214,7 @@ declare! {
     #[non_exhaustive]
     pub struct LogLine {
         /// `NAME` of the app.
-        pub name: ServiceName = "NAME",
+        pub name: AppName = "NAME",
         /// `INDEX` of the instance.
         pub index: u32 = "INDEX",
         /// `SESSION` of the worker.
@@ -283,7 +283,7 @@ declare! {
     #[non_exhaustive]
     pub struct Order {
         /// `NAME` of the app.
-        pub name: ServiceName = "NAME",
+        pub name: AppName = "NAME",
         /// `INDEX` of the instance.
         pub index: u32 = "INDEX",
         /// `REVISION`.
@@ -472,7 +472,7 @@ impl Spec {
 
 impl AppChange {
     /// The app that it changes.
-    pub fn name(&self) -> &ServiceName {
+    pub fn name(&self) -> &AppName {
         match self {
             AppChange::Run(it) | AppChange::Update(it) | AppChange::Apply(it) => &it.name,
             AppChange::Scale { name, .. } | AppChange::Stop { name } => name,

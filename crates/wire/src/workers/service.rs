@@ -14,6 +14,18 @@ use crate::{DEFAULT_CALL, Json, MAX_CALL, MAX_DESCRIPTION, MAX_NAME_BYTES, MAX_V
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ServiceName(SmolStr);
 
+/// The name of an app. It has the same form as that of a service.
+pub type AppName = ServiceName;
+
+/// The name of a batch. It has the same form as that of a service.
+pub type BatchName = ServiceName;
+
+/// The name of a queue. It has the same form as that of a service.
+pub type QueueName = ServiceName;
+
+/// The name of a set of files. It has the same form as that of a service.
+pub type SetName = ServiceName;
+
 impl ServiceName {
     /// Makes a name. `None` if `text` is not a valid one.
     #[inline]

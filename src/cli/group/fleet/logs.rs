@@ -11,7 +11,7 @@ use mutirao_api::question::{AGREEMENT, question};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppLines, AppLogs, LogLine};
 use mutirao_wire::text::one_line;
-use mutirao_wire::{Body, ServiceName, literal};
+use mutirao_wire::{AppName, Body, literal};
 use serde_json::json;
 
 use super::settings::parse_name;
@@ -31,7 +31,7 @@ const COLLECTED_WITHIN: Duration = Duration::from_secs(5);
 pub(crate) struct LogsArgs {
     /// Name of the app
     #[arg(value_parser = parse_name)]
-    name: ServiceName,
+    name: AppName,
 
     /// Go on printing new lines until Ctrl-C
     #[arg(long, short)]
@@ -59,7 +59,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(name: &ServiceName) -> Reader {
+    pub(super) fn new(name: &AppName) -> Reader {
         Reader {
             query: literal!(AppLogs { name: name.clone(), term: 0, through: 0 }),
             seen: SortedMap::new(),
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn missing_lines_are_counted_for_each_instance_and_repeated_ones_are_skipped() {
-        let name = ServiceName::new("web").unwrap();
+        let name = AppName::new("web").unwrap();
         let mut reader = Reader::new(&name);
         let mut show = |index, seq, nth| {
             reader.show(&literal!(LogLine { name: name.clone(), index, session: 7, seq, nth, text: "x".to_owned() }))

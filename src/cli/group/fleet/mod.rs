@@ -19,7 +19,7 @@ use mutirao_api::question::{AGREEMENT, question};
 use mutirao_wire::apps::{AppChange, AppChanged, AppView, DEFAULT_LEASE, Declaration, InstanceState, MAX_INSTANCES};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
-use mutirao_wire::{Body, ServiceName, literal};
+use mutirao_wire::{AppName, Body, literal};
 use serde_json::json;
 use settings::{Settings, Wish, parse_name};
 
@@ -52,7 +52,7 @@ pub(crate) enum AppCommand {
     Run {
         /// Name of the app
         #[arg(value_parser = parse_name)]
-        name: ServiceName,
+        name: AppName,
 
         /// Replace the instances one by one, and roll back if one fails. What is left out stays as it is
         #[arg(long)]
@@ -69,7 +69,7 @@ pub(crate) enum AppCommand {
     Scale {
         /// Name of the app
         #[arg(value_parser = parse_name)]
-        name: ServiceName,
+        name: AppName,
 
         /// Number of instances, 0 to 100
         #[arg(value_name = "INSTANCES", value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_INSTANCES)))]
@@ -84,7 +84,7 @@ pub(crate) enum AppCommand {
     Stop {
         /// Name of the app
         #[arg(value_parser = parse_name)]
-        name: ServiceName,
+        name: AppName,
 
         #[command(flatten)]
         args: ChangeArgs,
@@ -113,7 +113,7 @@ pub(crate) enum AppCommand {
     Ps {
         /// Only this app
         #[arg(value_parser = parse_name)]
-        name: Option<ServiceName>,
+        name: Option<AppName>,
 
         #[command(flatten)]
         request: RequestArgs,
@@ -186,7 +186,7 @@ pub(crate) fn run(command: AppCommand) -> Outcome {
 
 impl ChangeArgs {
     /// Prints what has become of an app. `state` is the word for programs.
-    fn say(&self, name: &ServiceName, state: &str, text: String) -> u8 {
+    fn say(&self, name: &AppName, state: &str, text: String) -> u8 {
         self.request.form().either(&text, &json!({"NAME": name.as_str(), "STATE": state, "DETAIL": text})).print()
     }
 }
@@ -279,7 +279,7 @@ fn carry_out(changes: Vec<AppChange>, archives: &[Archive], args: &ChangeArgs) -
 }
 
 /// Waits until an app is settled or has failed, and tells its progress on standard error.
-fn await_result(master: &mut Connection, name: &ServiceName, revision: u64, args: &ChangeArgs) -> Result<u8, AskError> {
+fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &ChangeArgs) -> Result<u8, AskError> {
     let (mut told, mut answered, mut placed, mut restarts) = (String::new(), Instant::now(), Instant::now(), None);
     loop {
         let app = match show::apps(master, Some(name)).map(|(_, mut apps)| apps.pop()) {

@@ -10,7 +10,7 @@ use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::option_types::Span;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{Declaration, Environment, MAX_APP_NAME, MAX_INSTANCES, MAX_SPEC_BYTES};
-use mutirao_wire::{LEASE_TTL, MAX_SLOTS, Needs, ServiceName, literal, text};
+use mutirao_wire::{AppName, LEASE_TTL, MAX_SLOTS, Needs, literal, text};
 use serde::Deserialize;
 
 use super::dotenv::{self, is_variable};
@@ -91,14 +91,14 @@ pub(crate) struct Settings {
     command: Vec<String>,
 }
 
-pub(super) fn parse_name(text: &str) -> Result<ServiceName, String> {
-    let name = ServiceName::new(text).filter(|_| text.len() <= MAX_APP_NAME);
+pub(super) fn parse_name(text: &str) -> Result<AppName, String> {
+    let name = AppName::new(text).filter(|_| text.len() <= MAX_APP_NAME);
     name.ok_or_else(|| format!("expected 1 to {MAX_APP_NAME} letters, digits, `_` and `-`"))
 }
 
 impl Settings {
     /// Checks the settings, and reads the inputs and the file of variables, whose paths are relative to `base`.
-    pub(super) fn declaration(self, name: ServiceName, update: bool, base: &Path) -> Result<Wish, String> {
+    pub(super) fn declaration(self, name: AppName, update: bool, base: &Path) -> Result<Wish, String> {
         if self.command.is_empty() && !update {
             return Err(format!("the command is missing, as in `node app run {name} -- ./server`"));
         }

@@ -6,13 +6,13 @@ use mutirao_api::question::{AGREEMENT, Told, all_pages};
 use mutirao_wire::apps::{AppView, AppsAnswer, AppsQuery, InstanceState, InstanceView};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Body, ServiceName, literal};
+use mutirao_wire::{AppName, Body, literal};
 
 use crate::cli::output::command_output::Form;
 use crate::cli::output::table::{Columns, grid};
 
 /// Asks for one app, or for all.
-pub(super) fn apps(master: &mut Connection, name: Option<&ServiceName>) -> Result<Told<Vec<AppView>>, AskError> {
+pub(super) fn apps(master: &mut Connection, name: Option<&AppName>) -> Result<Told<Vec<AppView>>, AskError> {
     let page = |after| Body::Fleet(Box::new(literal!(AppsQuery { name: name.cloned(), after })));
     let (lines, pages) = all_pages::<AppsAnswer>(master, AGREEMENT, page)?;
     Ok((lines, pages.into_iter().flat_map(|page| page.services).collect()))

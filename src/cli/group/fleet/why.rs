@@ -8,7 +8,7 @@ use mutirao_api::question::{Told, question};
 use mutirao_wire::apps::{InstanceState, InstanceView};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Body, HistoryAnswer, HistoryKind, HistoryQuery, ServiceName};
+use mutirao_wire::{AppName, Body, HistoryAnswer, HistoryKind, HistoryQuery};
 
 use super::logs::{Reader, select};
 use super::show::{apps, summary};
@@ -21,7 +21,7 @@ const LAST_LINES: usize = 10;
 const RECOVERED: Duration = Duration::from_secs(10);
 
 /// The lines that explain an app. `None` if there is none of this name, and none was stopped lately.
-pub(crate) fn explain(master: &mut Connection, name: &ServiceName) -> Result<Option<Told<Vec<String>>>, AskError> {
+pub(crate) fn explain(master: &mut Connection, name: &AppName) -> Result<Option<Told<Vec<String>>>, AskError> {
     let (mut answers, found) = apps(master, Some(name))?;
     // A token may be allowed to see the apps, but not their output.
     let printed = Reader::new(name).all(master, Duration::ZERO).ok().map(|(lines, _)| lines);
@@ -55,7 +55,7 @@ pub(crate) fn explain(master: &mut Connection, name: &ServiceName) -> Result<Opt
 }
 
 /// What is wrong with an instance, and the remedy. `None` if nothing is.
-fn trouble(name: &ServiceName, InstanceView { index, worker, report, .. }: &InstanceView) -> Option<String> {
+fn trouble(name: &AppName, InstanceView { index, worker, report, .. }: &InstanceView) -> Option<String> {
     let worker = worker.as_deref().unwrap_or("no worker");
     let reason = report.reason.as_deref();
     let why = reason.map(|reason| format!(": {reason}")).unwrap_or_default();

@@ -68,7 +68,7 @@ impl Member {
     }
 
     fn tally(&self) -> Tally {
-        self.incidents.tally(&ServiceName::new("web").unwrap())
+        self.incidents.tally(&AppName::new("web").unwrap())
     }
 }
 
@@ -143,6 +143,6 @@ fn the_names_of_the_last_removed_apps_are_in_a_snapshot() {
     }
     let restored = Ledger::restored(&member.ledger.text()).unwrap();
     assert_eq!(restored.apps(), member.ledger.apps());
-    let is_known = |name| restored.apps().is_known(&ServiceName::new(name).unwrap());
+    let is_known = |name| restored.apps().is_known(&AppName::new(name).unwrap());
     assert_eq!(["web", "s0", "s1", "s100"].map(is_known), [true, false, true, true]);
 }
