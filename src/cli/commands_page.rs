@@ -9,9 +9,8 @@ use std::path::Path;
 use clap::{Arg, Command};
 use mutirao_cli_support::ProgramName;
 
-use super::access::credentials;
 use super::old_spellings::{Change, SPELLINGS};
-use super::{exit, help};
+use super::{credentials, exit, help};
 
 /// If this variable is set, the test writes the page instead of comparing it.
 const WRITE: &str = "MUTIRAO_WRITE_COMMANDS";

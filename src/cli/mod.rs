@@ -1,57 +1,59 @@
 //! The command line. Each subcommand has a module with its arguments and its output; none of them contains logic of the node.
 //!
-//! [`tree`] declares the commands, and [`old_spellings`] what they were called before. The directories hold:
-//!
-//! ```text
-//!   node        master, worker; their options and their console; admin backup, admin restore
-//!   job         submit, each, call, job, batch, queue
-//!   farm        loan; member drain, member resume
-//!   group       member, setting, value, lock, schedule, app
-//!   inspect     status, top, why, history, doctor; member resolve, tool send
-//!   access      admin; the credentials of commands that ask a node
-//!   web         proxy
-//!   classroom   class; tool load
-//!   output      text, tables and JSON
-//! ```
+//! [`tree`] declares the commands, and [`old_spellings`] what they were called before. Each first word of a
+//! command has the file or directory of its name. `node` has `master` and `worker`, and `lock` has `schedule` too. `output`
+//! prints text, tables and JSON for all of them.
 //!
 //! The crates `locks`, `demo`, `mqtt` and `batch` have the logic of the larger commands, and `cli-support` what they share
 //! with this module.
 
-mod access;
-mod classroom;
-mod cluster;
+mod admin;
+mod app;
+mod batch;
+mod call;
+mod class;
 #[cfg(test)]
 mod commands_page;
+mod credentials;
+mod demo;
+mod doctor;
+mod each;
 mod everywhere;
 pub mod exit;
-mod farm;
-mod group;
 mod help;
-mod inspect;
+mod history;
 mod job;
 pub mod launcher;
+mod loan;
+mod lock;
+mod member;
 mod node;
 mod node_args;
 mod old_spellings;
 mod originals;
 mod output;
 mod path;
+mod proxy;
+mod queue;
 #[cfg(test)]
 mod rules;
-mod simulate;
-mod simulate_gossip;
-mod simulate_lending;
+mod setting;
+mod status;
+mod submit;
 mod toml_error;
+mod tool;
+mod top;
 mod tree;
-mod web;
+mod value;
+mod why;
 
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 use std::{env, mem};
 
-use access::credentials::CredentialArgs;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser};
+use credentials::CredentialArgs;
 use mutirao_cli_support::ProgramName;
 use node::{option_source, options};
 use old_spellings::Spelling;
@@ -161,14 +163,14 @@ fn without_foreign_variables(command: clap::Command) -> clap::Command {
 }
 
 fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
-    job::files::show_transfers();
+    submit::files::show_transfers();
     let tree = declared();
     let mut args: Vec<OsString> = args.into_iter().collect();
     let mut arguments = args.split_off(args.len().min(1));
     let old = old_spellings::rewrite(&mut arguments, &tree);
     originals::rewrite(&mut arguments);
     args.append(&mut arguments);
-    let args = job::each_inputs::shield_negative_values(args);
+    let args = each::inputs::shield_negative_values(args);
     let typed: Vec<String> = args.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let finish = |tree| {
         let definitions = without_foreign_variables(finished(name, tree, old));

@@ -10,24 +10,19 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use mutirao_cli_support::ProgramName;
 
-use super::access::{cert, setup, token};
-use super::classroom::{check, course, listen, load, partner, replay, supervisor};
-use super::farm::{control, loans, workers};
-use super::group::{elect, fleet, lease, members, settings, shared_values};
-use super::inspect::{doctor, history, member_list, nodes, send, status, top, why};
-use super::job::{batch, call, change, each, jobs, queue, result, submit};
-use super::node::{backup, options, run, worker};
-use super::web::{backend, export, proxy};
-use super::{cluster, exit, help, path, simulate};
+use super::{
+    admin, app, batch, call, class, demo, doctor, each, exit, help, history, job, loan, lock, member, node, path,
+    proxy, queue, setting, status, submit, tool, top, value, why,
+};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Start a master, which accepts jobs and gives them to its workers
-    Master(Box<options::RunArgs>),
+    Master(Box<node::options::RunArgs>),
     /// Start a worker, which runs the jobs of a master
-    Worker(Box<worker::WorkerArgs>),
+    Worker(Box<node::worker::WorkerArgs>),
     /// Show a guided tour with a cluster on this machine
-    Demo(cluster::DemoArgs),
+    Demo(demo::DemoArgs),
     /// Show a node and its peers
     Status(status::StatusArgs),
     /// Watch the whole cluster in the terminal
@@ -55,7 +50,7 @@ pub(super) enum Command {
     Queue(Queue),
     /// Programs that the cluster keeps running
     #[command(subcommand)]
-    App(fleet::AppCommand),
+    App(app::AppCommand),
     /// A command on one machine at a time
     #[command(subcommand)]
     Lock(Lock),
@@ -64,10 +59,10 @@ pub(super) enum Command {
     Schedule(Schedule),
     /// Data that all masters share
     #[command(subcommand)]
-    Value(shared_values::ValuesCommand),
+    Value(value::ValuesCommand),
     /// Options for all masters of a group
     #[command(subcommand)]
-    Setting(settings::SettingsCommand),
+    Setting(setting::SettingsCommand),
     /// The masters and workers of the cluster
     #[command(subcommand)]
     Member(Member),
@@ -97,11 +92,11 @@ pub(super) enum Command {
 #[derive(Debug, Subcommand)]
 pub(super) enum Job {
     /// List jobs with their commands, times and exit codes
-    Ls(jobs::JobsArgs),
+    Ls(job::ls::JobsArgs),
     /// Show the status or result of a job
-    Show(result::ResultArgs),
+    Show(job::show::ResultArgs),
     #[command(flatten)]
-    Change(change::ChangeCommand),
+    Change(job::change::ChangeCommand),
 }
 
 #[derive(Debug, Subcommand)]
@@ -117,48 +112,48 @@ pub(super) enum Queue {
 #[derive(Debug, Subcommand)]
 pub(super) enum Lock {
     /// List the locks with their holders
-    Ls(lease::ListArgs),
+    Ls(lock::lease::ListArgs),
     /// Run a command under a lock, on one machine of the cluster at a time
-    Run(elect::ElectArgs),
+    Run(lock::run::ElectArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Schedule {
     /// List the schedules with their next run, their last run and its result
-    Ls(lease::ListArgs),
+    Ls(lock::lease::ListArgs),
     /// Run a command at set times, on one of the machines on which this is started
     #[command(mut_group("schedule", |times| times.required(true)), mut_arg("wait", |wait| wait.hide(true)))]
-    #[command(after_long_help = elect::SCHEDULE_HELP)]
-    Run(elect::ElectArgs),
+    #[command(after_long_help = lock::run::SCHEDULE_HELP)]
+    Run(lock::run::ElectArgs),
     /// Resume a schedule after a clock that was ahead has claimed a run in the future
-    Reset(lease::ResetArgs),
+    Reset(lock::lease::ResetArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Member {
     /// List the masters and workers of the cluster
-    Ls(member_list::ListArgs),
+    Ls(member::ls::ListArgs),
     #[command(flatten)]
-    Control(control::ControlCommand),
+    Control(member::drain::ControlCommand),
     #[command(flatten)]
-    Group(members::GroupCommand),
+    Group(member::group::GroupCommand),
     /// Print the healthy addresses of a service or a master, one on each line
-    Resolve(nodes::ResolveArgs),
+    Resolve(member::masters::ResolveArgs),
     /// List the masters of the cluster, or those that offer a service
     #[command(hide = true)]
-    Masters(nodes::NodesArgs),
+    Masters(member::masters::NodesArgs),
     /// Show the workers of a master
     #[command(hide = true)]
-    Workers(workers::WorkersArgs),
+    Workers(member::workers::WorkersArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Loan {
     /// List the workers and slots that are lent and borrowed
-    Ls(loans::LoansArgs),
+    Ls(loan::LoansArgs),
     /// End the loan of a worker, so that it goes home
     #[command(mut_arg("worker", |arg| arg.value_name("WORKER|LOAN").help("Name or id of the worker, or id of the loan")))]
-    End(control::ControlArgs),
+    End(member::drain::ControlArgs),
 }
 
 #[derive(Args, Debug)]
@@ -174,15 +169,15 @@ pub(super) struct Proxy {
 #[derive(Debug, Subcommand)]
 enum ProxyCommand {
     #[command(flatten)]
-    Backend(backend::BackendCommand),
+    Backend(proxy::backend::BackendCommand),
     /// Write the registered backends as a section for nginx or HAProxy
-    Export(export::ExportArgs),
+    Export(proxy::export::ExportArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Admin {
     /// Write all that the machines of a protected cluster need, and print how to install it
-    Setup(setup::SetupArgs),
+    Setup(admin::setup::SetupArgs),
     /// Create the secret that protects a cluster
     Secret {
         /// The new file, which only you can read
@@ -190,54 +185,54 @@ pub(super) enum Admin {
         file: PathBuf,
     },
     /// Print a new token for a protected cluster
-    Token(token::TokenArgs),
+    Token(admin::token::TokenArgs),
     /// Revoke a token, and all that were obtained with it
-    Revoke(token::RevokeArgs),
+    Revoke(admin::token::RevokeArgs),
     /// Create a certificate authority and the TLS certificates of a cluster
-    Cert(cert::CertArgs),
+    Cert(admin::cert::CertArgs),
     /// Save the state of a running master in a file
-    Backup(backup::BackupArgs),
+    Backup(admin::backup::BackupArgs),
     /// Put a backup in place for a master that is stopped
-    Restore(backup::RestoreArgs),
+    Restore(admin::backup::RestoreArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Class {
     /// Run the test cases of the course against a master or worker, and explain each failure
-    Check(check::CheckArgs),
+    Check(class::check::CheckArgs),
     /// Play a master or worker to develop your own program against
-    Partner(partner::PartnerArgs),
+    Partner(class::partner::PartnerArgs),
     /// Create, check or import the files that teams of 2026/2 exchange
     #[command(subcommand)]
-    Manifest(course::manifest::ManifestCommand),
+    Manifest(class::course::manifest::ManifestCommand),
     /// Send tasks at a fixed rate to any master of 2026/2
-    Generate(course::generate::GenerateArgs),
+    Generate(class::course::generate::GenerateArgs),
     /// Run the same tasks on this machine with and without a borrowed worker, and compare the times
-    Compare(course::generate::CompareArgs),
+    Compare(class::course::generate::CompareArgs),
     /// Show the farms of a class on one page, from the reports of their masters
-    Supervisor(supervisor::SupervisorArgs),
+    Supervisor(class::supervisor::SupervisorArgs),
     /// Receive, check and show the reports of a class of 2026/2
     #[command(mut_arg("port", |port| port.default_value("9100")))]
     #[command(after_long_help = "Examples:\n  node class collector --host 0.0.0.0 --insecure --output-dir reports")]
-    Collector(supervisor::SupervisorArgs),
+    Collector(class::supervisor::SupervisorArgs),
     /// Record the conversation of two programs, and draw it as a sequence diagram
-    Record(listen::ListenArgs),
+    Record(class::record::ListenArgs),
     /// Play one side of a recording against a running program, and report the differences
-    Replay(replay::ReplayArgs),
+    Replay(class::replay::ReplayArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Tool {
     /// Send lines to a node and print its answers
-    Send(send::SendArgs),
+    Send(tool::send::SendArgs),
     /// Measure the rate and latency of any server, over lines or HTTP
-    Load(Box<load::LoadArgs>),
+    Load(Box<tool::load::LoadArgs>),
     /// Simulate clusters with faults and check their invariants
-    Simulate(simulate::SimulateArgs),
+    Simulate(tool::simulate::SimulateArgs),
     /// Run a whole cluster on this machine, with jobs for it; or web servers behind a proxy
-    Cluster(Box<cluster::ClusterArgs>),
+    Cluster(Box<demo::ClusterArgs>),
     /// Start a demo web server that says who has answered
-    Webserver(cluster::DemoServer),
+    Webserver(demo::DemoServer),
     #[command(flatten)]
     Describe(help::HelpCommand),
 }
@@ -256,8 +251,8 @@ impl Command {
     /// Runs the command, and returns the exit code.
     pub(super) fn run(self, called: ProgramName) -> u8 {
         match self {
-            Command::Master(args) => run::run(*args),
-            Command::Worker(args) => worker::run(*args),
+            Command::Master(args) => node::run::run(*args),
+            Command::Worker(args) => node::worker::run(*args),
             Command::Demo(args) => args.run(),
             Command::Status(args) => status::run(&args),
             Command::Top(args) => top::run(&args),
@@ -270,50 +265,50 @@ impl Command {
             },
             Command::Each(args) => each::run(args).unwrap_or_else(failed),
             Command::Call(args) => call::run(&args),
-            Command::Job(Job::Ls(args)) => jobs::run(&args),
-            Command::Job(Job::Show(args)) => result::run(&args),
-            Command::Job(Job::Change(command)) => change::run(command),
+            Command::Job(Job::Ls(args)) => job::ls::run(&args),
+            Command::Job(Job::Show(args)) => job::show::run(&args),
+            Command::Job(Job::Change(command)) => job::change::run(command),
             Command::Batch(command) => batch::run(command).unwrap_or_else(failed),
             Command::Queue(Queue::Ls(args) | Queue::Set(args)) => queue::run(&args).unwrap_or_else(failed),
-            Command::App(command) => fleet::run(command).unwrap_or_else(failed),
-            Command::Lock(Lock::Ls(args)) => lease::list(&args, lease::Kind::Lock),
-            Command::Lock(Lock::Run(args)) | Command::Schedule(Schedule::Run(args)) => elect::run(args),
-            Command::Schedule(Schedule::Ls(args)) => lease::list(&args, lease::Kind::Schedule),
-            Command::Schedule(Schedule::Reset(args)) => lease::run_reset(&args),
-            Command::Value(command) => shared_values::run(&command),
-            Command::Setting(command) => settings::run(command),
-            Command::Member(Member::Ls(args)) => member_list::run(&args),
-            Command::Member(Member::Control(command)) => control::run(command),
-            Command::Member(Member::Group(command)) => members::run(command),
-            Command::Member(Member::Resolve(args)) => nodes::resolve(&args),
-            Command::Member(Member::Masters(args)) => nodes::list(&args),
-            Command::Member(Member::Workers(args)) => workers::run(&args),
-            Command::Loan(Loan::Ls(args)) => loans::run(&args),
-            Command::Loan(Loan::End(args)) => control::run(control::ControlCommand::Release(args)),
+            Command::App(command) => app::run(command).unwrap_or_else(failed),
+            Command::Lock(Lock::Ls(args)) => lock::lease::list(&args, lock::lease::Kind::Lock),
+            Command::Lock(Lock::Run(args)) | Command::Schedule(Schedule::Run(args)) => lock::run::run(args),
+            Command::Schedule(Schedule::Ls(args)) => lock::lease::list(&args, lock::lease::Kind::Schedule),
+            Command::Schedule(Schedule::Reset(args)) => lock::lease::run_reset(&args),
+            Command::Value(command) => value::run(&command),
+            Command::Setting(command) => setting::run(command),
+            Command::Member(Member::Ls(args)) => member::ls::run(&args),
+            Command::Member(Member::Control(command)) => member::drain::run(command),
+            Command::Member(Member::Group(command)) => member::group::run(command),
+            Command::Member(Member::Resolve(args)) => member::masters::resolve(&args),
+            Command::Member(Member::Masters(args)) => member::masters::list(&args),
+            Command::Member(Member::Workers(args)) => member::workers::run(&args),
+            Command::Loan(Loan::Ls(args)) => loan::run(&args),
+            Command::Loan(Loan::End(args)) => member::drain::run(member::drain::ControlCommand::Release(args)),
             Command::Proxy(args) => match args.command {
                 None => proxy::run(&args.start),
-                Some(ProxyCommand::Backend(command)) => backend::run(command),
-                Some(ProxyCommand::Export(args)) => export::run(&args),
+                Some(ProxyCommand::Backend(command)) => proxy::backend::run(command),
+                Some(ProxyCommand::Export(args)) => proxy::export::run(&args),
             },
-            Command::Admin(Admin::Setup(args)) => setup::run(&args),
-            Command::Admin(Admin::Secret { file }) => token::secret(&file),
-            Command::Admin(Admin::Token(args)) => token::run(args),
-            Command::Admin(Admin::Revoke(args)) => token::run_revoke(args),
-            Command::Admin(Admin::Cert(args)) => cert::run(&args),
-            Command::Admin(Admin::Backup(args)) => backup::backup(&args),
-            Command::Admin(Admin::Restore(args)) => backup::restore(&args),
-            Command::Class(Class::Check(args)) => check::run(args),
-            Command::Class(Class::Partner(args)) => partner::run(args),
-            Command::Class(Class::Manifest(command)) => course::finish(course::manifest::run(command)),
-            Command::Class(Class::Generate(args)) => course::finish(course::generate::generate(args)),
-            Command::Class(Class::Compare(args)) => course::finish(course::generate::compare(args)),
-            Command::Class(Class::Supervisor(args) | Class::Collector(args)) => supervisor::run(args),
-            Command::Class(Class::Record(args)) => listen::run(&args).err().unwrap_or(exit::OK),
-            Command::Class(Class::Replay(args)) => replay::run(args).err().unwrap_or(exit::OK),
-            Command::Tool(Tool::Send(args)) => send::run(&args),
-            Command::Tool(Tool::Load(args)) => load::run(&args),
-            Command::Tool(Tool::Simulate(args)) => simulate::run(&args),
-            Command::Tool(Tool::Cluster(args)) => cluster::run(&args),
+            Command::Admin(Admin::Setup(args)) => admin::setup::run(&args),
+            Command::Admin(Admin::Secret { file }) => admin::token::secret(&file),
+            Command::Admin(Admin::Token(args)) => admin::token::run(args),
+            Command::Admin(Admin::Revoke(args)) => admin::token::run_revoke(args),
+            Command::Admin(Admin::Cert(args)) => admin::cert::run(&args),
+            Command::Admin(Admin::Backup(args)) => admin::backup::backup(&args),
+            Command::Admin(Admin::Restore(args)) => admin::backup::restore(&args),
+            Command::Class(Class::Check(args)) => class::check::run(args),
+            Command::Class(Class::Partner(args)) => class::partner::run(args),
+            Command::Class(Class::Manifest(command)) => class::course::finish(class::course::manifest::run(command)),
+            Command::Class(Class::Generate(args)) => class::course::finish(class::course::generate::generate(args)),
+            Command::Class(Class::Compare(args)) => class::course::finish(class::course::generate::compare(args)),
+            Command::Class(Class::Supervisor(args) | Class::Collector(args)) => class::supervisor::run(args),
+            Command::Class(Class::Record(args)) => class::record::run(&args).err().unwrap_or(exit::OK),
+            Command::Class(Class::Replay(args)) => class::replay::run(args).err().unwrap_or(exit::OK),
+            Command::Tool(Tool::Send(args)) => tool::send::run(&args),
+            Command::Tool(Tool::Load(args)) => tool::load::run(&args),
+            Command::Tool(Tool::Simulate(args)) => tool::simulate::run(&args),
+            Command::Tool(Tool::Cluster(args)) => demo::run(&args),
             Command::Tool(Tool::Webserver(server)) => server.run(),
             Command::Tool(Tool::Describe(command)) => help::run(command, called),
             Command::Help { topic } => help::help(&topic, called),

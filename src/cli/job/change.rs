@@ -17,11 +17,11 @@ use mutirao_wire::{
 };
 use serde_json::json;
 
-use super::batch_jobs;
-use super::work::{JobArgs, parse_job_id};
+use crate::cli::batch::jobs;
 use crate::cli::everywhere::Scope;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, Form, status_line};
+use crate::cli::submit::work::{JobArgs, parse_job_id};
 
 /// Options of `node job cancel` and `node job bury`.
 #[derive(Args, Debug)]
@@ -85,7 +85,7 @@ fn send_change(talk: &mut dyn Conversation, change: fn(JobRef) -> Body, job: &Jo
 }
 
 /// What is said of jobs that were retried.
-pub(super) const RETRIED: &str = "queued again";
+pub(crate) const RETRIED: &str = "queued again";
 
 /// How many jobs were changed, and why others may not be.
 pub(crate) struct Changed {
@@ -95,7 +95,7 @@ pub(crate) struct Changed {
 
 impl Changed {
     /// Says how many jobs are `done`.
-    pub(super) fn shown(self, done: &str, form: Form) -> CommandOutput {
+    pub(crate) fn shown(self, done: &str, form: Form) -> CommandOutput {
         form.either(format!("{} {done}", self.count), &json!({"CHANGED": self.count})).with_faults(self.faults)
     }
 }
@@ -103,7 +103,7 @@ impl Changed {
 /// Retries the buried jobs of all masters. A job with two copies is retried at one of them.
 fn all(to: &ToArgs) -> Changed {
     let buried = literal!(RecordsQuery { status: Some(JobStatus::Buried), ..RecordsQuery::default() });
-    match to.join().and_then(|talk| batch_jobs::matching(&talk, &buried)) {
+    match to.join().and_then(|talk| jobs::matching(&talk, &buried)) {
         Ok(jobs) => change_many(to, ids(jobs.noted().into_iter()), Body::Kick),
         Err(error) => Changed { count: 0, faults: vec![error.to_string()] },
     }
@@ -128,7 +128,7 @@ fn all_here(talk: &mut dyn Conversation) -> Changed {
 }
 
 /// The ids of these jobs, each with its master.
-pub(super) fn ids(jobs: impl Iterator<Item = (Address, JobRecord)>) -> Vec<(Address, JobId)> {
+pub(crate) fn ids(jobs: impl Iterator<Item = (Address, JobRecord)>) -> Vec<(Address, JobId)> {
     jobs.map(|(master, job)| (master, job.view.job_id)).collect()
 }
 
@@ -204,7 +204,7 @@ mod tests {
 
     use super::*;
     use crate::cli::exit;
-    use crate::cli::job::jobs::tests::answer;
+    use crate::cli::job::ls::tests::answer;
     use crate::cli::output::command_output::tests::job;
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };

@@ -1,6 +1,5 @@
 //! Runs a master or a worker: its options, its start, and what it writes to the console.
 
-pub(super) mod backup;
 pub(super) mod console;
 mod neighbours;
 pub(super) mod option_source;

@@ -10,7 +10,7 @@ use mutirao_loans::slots::{Grant, Neighbour};
 use mutirao_runtime::{CertificateFiles, Certificates, NeighbourLogin};
 use mutirao_wire::{Address, MAX_NAME_BYTES, Token, literal, quote};
 
-use crate::cli::access::credentials::{follow_token, read_any_token};
+use crate::cli::credentials::{follow_token, read_any_token};
 use crate::cli::path::with_home;
 
 const PARTS: &str = "token-file=FILE, slots=COUNT, method=PATTERN, ca=FILE, cert=FILE or key=FILE";

@@ -19,7 +19,7 @@ use mutirao_wire::{Address, Dialect, Durability, Permille, Role, literal};
 use super::neighbours;
 use super::run_args::{LendTo, LendingRule};
 pub(crate) use super::run_args::{LogLevel, Output, RunArgs, complete};
-use crate::cli::classroom::course::team::Team;
+use crate::cli::class::course::team::Team;
 
 /// Shortest and longest `--interval`.
 const INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(3600));

@@ -14,8 +14,8 @@ use mutirao_wire::{Address, Host, literal};
 use serde::{Deserialize, Deserializer};
 
 use super::option_source;
-use crate::cli::access::credentials::{BOTH, certificates, follow_token, read_seal_key, read_secret, read_token};
-use crate::cli::classroom::course::team::TeamArgs;
+use crate::cli::class::course::team::TeamArgs;
+use crate::cli::credentials::{BOTH, certificates, follow_token, read_seal_key, read_secret, read_token};
 use crate::cli::path;
 
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]

@@ -9,7 +9,7 @@ use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{GroupRole, NodeEntry, Permille, Status};
 
-use crate::cli::farm::workers;
+use crate::cli::member::workers;
 use crate::cli::node::view::{View, millis};
 
 /// Available space and whether to use colours.

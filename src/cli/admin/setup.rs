@@ -1,0 +1,399 @@
+//! `node admin setup`: writes a directory for each machine of a protected cluster, which `install.sh` installs there.
+//!
+//! ```text
+//!   DIR/secret, ca.pem, ca.key, admin.env     stay with the administrator
+//!   DIR/mutirao-HOST/address, install.sh      the machine; later runs find it by its address
+//!                    master/, worker/, proxy/ the credentials of each role, with its unit and configuration beside them
+//! ```
+//!
+//! It only adds files. With `--renew`, those that it can make again move to `DIR/replaced-N` first; the secret, the CA
+//! and the configurations are never among them.
+
+use std::fs::{self, DirBuilder};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{env, io};
+
+use clap::Args;
+use mutirao_auth::{Secret, TokenRequest, TokenRole};
+use mutirao_cli_support::ProgramName;
+use mutirao_cli_support::option_types::Advertise;
+use mutirao_runtime::Certificates;
+use mutirao_runtime::tls::server_name;
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::{Address, Host, Iso8601, literal};
+use rcgen::KeyPair;
+
+use super::cert::{self, Authority, Outcome, write_new};
+use crate::cli::credentials::read_token;
+use crate::cli::node::run::shell_word;
+use crate::cli::output::command_output::CommandOutput;
+use crate::cli::path;
+
+const INSTALL: &str = include_str!("../../../packaging/install.sh");
+const MASTER_UNIT: &str = include_str!("../../../packaging/mutirao.service");
+const WORKER_UNIT: &str = include_str!("../../../packaging/mutirao-worker.service");
+const PROXY_UNIT: &str = include_str!("../../../packaging/mutirao-proxy.service");
+
+const EXAMPLES: &str = "\
+Examples:
+  node admin setup cluster lab-1 lab-2 lab-3 --proxy lab-1
+  node admin setup cluster --worker 10.0.0.7   adds a machine later
+  node admin setup cluster --renew             before the tokens expire
+
+It contacts no machine, and prints three commands for each. They need Linux with
+systemd. Keep DIR private, and keep a copy: it has the secret and the CA's key.";
+
+/// Options of `node admin setup`.
+#[derive(Args, Debug)]
+#[command(after_long_help = EXAMPLES)]
+pub(crate) struct SetupArgs {
+    /// Directory of the cluster. If it exists, the machines, the secret and the CA in it are kept
+    #[arg(value_name = "DIR", value_parser = path::parser())]
+    dir: PathBuf,
+
+    /// Name or IP address of each machine with a master and a worker; the port is 9101 by default
+    #[arg(value_name = "HOST[:PORT]", value_parser = parse_machine)]
+    masters: Vec<Advertise>,
+
+    /// A machine with a worker but no master, which does not get the secret; can be repeated
+    #[arg(long, value_name = "HOST", value_parser = parse_machine)]
+    worker: Vec<Advertise>,
+
+    /// A machine with a proxy on port 8000 for the service `web`; can be repeated
+    #[arg(long, value_name = "HOST", value_parser = parse_machine)]
+    proxy: Vec<Advertise>,
+
+    /// Make new tokens and certificates for all machines. The previous files move to DIR/replaced-N
+    #[arg(long)]
+    renew: bool,
+
+    /// How many days new tokens and certificates are valid, 1 to 3650
+    #[arg(long, value_name = "COUNT", default_value = "730", value_parser = clap::value_parser!(u32).range(1..=3650))]
+    days: u32,
+}
+
+/// Accepts only hosts that a certificate can name. None of their characters means anything in a path or in TOML.
+fn parse_machine(text: &str) -> Result<Advertise, String> {
+    let Advertise { host, port } = text.parse()?;
+    let canonical = server_name(&host)?.to_str().trim_end_matches('.').parse::<Host>();
+    Ok(Advertise { host: canonical.map_err(|error| error.to_string())?, port })
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Master,
+    Worker,
+    Proxy,
+}
+
+/// The roles, with the directories of their credentials.
+const ROLES: [(Role, &str); 3] = [(Role::Master, "master"), (Role::Worker, "worker"), (Role::Proxy, "proxy")];
+
+struct Machine {
+    address: Address,
+    roles: SortedSet<Role>,
+    /// Whether the command line names it.
+    is_named: bool,
+}
+
+/// The machines of the cluster. The key is the name of the directory that holds the files for a machine.
+type Machines = SortedMap<String, Machine>;
+
+/// Writes what is missing, and prints how to install it.
+pub(crate) fn run(args: &SetupArgs) -> u8 {
+    args.create().map_or_else(CommandOutput::error, CommandOutput::from).print()
+}
+
+impl SetupArgs {
+    fn create(&self) -> Outcome<String> {
+        let dir = std::path::absolute(&self.dir)?;
+        let mut machines = stored_machines(&dir)?;
+        let earlier = machines.keys().next().map(|name| dir.join(name));
+        self.add_named(&mut machines)?;
+        let masters = machines.values().filter(|machine| machine.roles.contains(&Role::Master));
+        let masters: Vec<Address> = masters.map(|machine| machine.address.clone()).collect();
+        if masters.is_empty() {
+            Err(format!("{} has no master; name at least one HOST after it. Nothing was written", dir.display()))?;
+        }
+        create_private_dir(&dir)?;
+        let secret = match dir.join("secret") {
+            path if path.exists() => Secret::read(path)?,
+            path if earlier.is_some() => Err(format!("{} is missing; restore it from a master", path.display()))?,
+            path => Secret::create(path)?,
+        };
+        let authority = cert::authority_in(&dir, earlier.as_deref())?;
+        let unused = (1..).map(|number| dir.join(format!("replaced-{number}"))).find(|path| !path.exists());
+        let replaced = unused.filter(|_| self.renew);
+        let has_ipv6 = machines.values().any(|machine| machine.address.socket().is_some_and(|it| it.is_ipv6()));
+        let cluster = Cluster { dir, replaced, secret, authority, masters, has_ipv6, days: self.days };
+        let mut report = String::new();
+        let mut expires = Duration::MAX;
+        for (index, (name, machine)) in machines.iter().enumerate() {
+            expires = expires.min(cluster.write_machine(name, machine, index)?);
+            if machine.is_named || self.renew {
+                report += &cluster.commands(name, machine)?;
+            }
+        }
+        Ok(report + &cluster.write_for_admin(expires)?)
+    }
+
+    fn add_named(&self, machines: &mut Machines) -> Outcome<()> {
+        let masters = self.masters.iter().flat_map(|named| [(named, Role::Master), (named, Role::Worker)]);
+        let workers = self.worker.iter().map(|named| (named, Role::Worker));
+        let proxies = self.proxy.iter().map(|named| (named, Role::Proxy));
+        for (Advertise { host, port }, role) in masters.chain(workers).chain(proxies) {
+            let address = Address { host: host.clone(), port: port.unwrap_or(9101) };
+            // `scp` would take a colon for the end of a host.
+            let name = format!("mutirao-{host}").replace(':', "_");
+            let new = Machine { address: address.clone(), roles: SortedSet::new(), is_named: true };
+            let machine = machines.entry(name).or_insert(new);
+            if port.is_some() && role == Role::Proxy {
+                Err(format!("--proxy {address}: expected no port; that is set in mutirao-proxy.env"))?;
+            }
+            if port.is_some() && machine.address != address {
+                Err(format!("{address} is the machine {} with another port. Nothing was written", machine.address))?;
+            }
+            machine.roles.insert(role);
+            machine.is_named = true;
+        }
+        Ok(())
+    }
+}
+
+/// The machines that earlier runs have written.
+fn stored_machines(dir: &Path) -> Outcome<Machines> {
+    let mut machines = Machines::new();
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(machines),
+        entries => entries.map_err(|error| format!("cannot read {}: {error}", dir.display()))?,
+    };
+    for entry in entries {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        let file = dir.join(&name).join("address");
+        if name.starts_with("mutirao-") && file.exists() {
+            let address = read(&file)?.trim().parse().map_err(|error| format!("{}: {error}", file.display()))?;
+            let roles = ROLES.iter().filter(|(_, folder)| file.with_file_name(folder).exists());
+            machines.insert(name, Machine { address, roles: roles.map(|(role, _)| *role).collect(), is_named: false });
+        }
+    }
+    Ok(machines)
+}
+
+/// What the files of all machines are made from.
+struct Cluster {
+    dir: PathBuf,
+    /// With `--renew`, where the previous files go.
+    replaced: Option<PathBuf>,
+    secret: Secret,
+    authority: Authority,
+    /// At least one.
+    masters: Vec<Address>,
+    has_ipv6: bool,
+    days: u32,
+}
+
+impl Cluster {
+    /// Writes the directory `name`. Returns when its first token or certificate expires, as the time since 1970.
+    fn write_machine(&self, name: &str, machine: &Machine, index: usize) -> Outcome<Duration> {
+        let file = |file: &str| Path::new(name).join(file);
+        let host = machine.address.host.to_string();
+        // A worker prefers the master of its own machine. The other workers are spread over the masters.
+        let mut masters = self.masters.clone();
+        let own = masters.iter().position(|master| *master == machine.address);
+        masters.rotate_left(own.unwrap_or(index % self.masters.len()));
+        self.put(&file("address"), &format!("{}\n", machine.address))?;
+        self.put(&file("install.sh"), INSTALL)?;
+        let mut expires = Duration::MAX;
+        for (role, folder) in ROLES.iter().filter(|(role, _)| machine.roles.contains(role)) {
+            let folder = file(folder);
+            self.put(&folder.join("ca.pem"), &read(&self.dir.join("ca.pem"))?)?;
+            match role {
+                Role::Master => {
+                    self.put(&folder.join("secret"), &read(&self.dir.join("secret"))?)?;
+                    expires = expires.min(self.put_certificate(&folder, &host)?);
+                    self.put(&file("mutirao.service"), MASTER_UNIT)?;
+                    self.add(&file("mutirao.toml"), &self.master_config(&machine.address, &masters[1..]))?;
+                }
+                Role::Worker => {
+                    expires = expires.min(self.put_token(&folder, TokenRole::Worker, &host)?);
+                    self.put(&file("mutirao-worker.service"), WORKER_UNIT)?;
+                    self.add(&file("mutirao-worker.toml"), &worker_config(&host, &masters))?;
+                }
+                Role::Proxy => {
+                    expires = expires.min(self.put_token(&folder, TokenRole::Client, &host)?);
+                    self.put(&file("mutirao-proxy.service"), PROXY_UNIT)?;
+                    self.add(&file("mutirao-proxy.env"), &self.proxy_config(&machine.address, &masters))?;
+                }
+            }
+        }
+        Ok(expires)
+    }
+
+    /// Returns when the certificate in the folder or the CA expires.
+    fn put_certificate(&self, folder: &Path, host: &str) -> Outcome<Duration> {
+        let files = ["cert.pem", "cert.key"].map(|file| folder.join(file));
+        let present = files.iter().filter(|file| self.dir.join(file).exists()).count();
+        if present == 1 && self.replaced.is_none() {
+            Err(format!("{} lacks cert.pem or cert.key; --renew makes both", self.dir.join(folder).display()))?;
+        }
+        let key = KeyPair::generate()?;
+        let hosts = [host.to_owned()];
+        self.put(&files[0], &cert::sign(&self.authority, &key, host, &cert::names_of_master(&hosts), self.days)?)?;
+        self.put(&files[1], &key.serialize_pem())?;
+        let stored = Certificates::files().identity(self.dir.join(&files[0]), self.dir.join(&files[1]));
+        let lifetimes = stored.authority(self.dir.join("ca.pem")).load()?.lifetimes();
+        Ok(Duration::from_secs(lifetimes.iter().map(|lifetime| lifetime.expires).min().unwrap_or_default()))
+    }
+
+    /// Returns when the token in the folder expires, which may be one of an earlier run.
+    fn put_token(&self, folder: &Path, role: TokenRole, host: &str) -> Outcome<Duration> {
+        let ttl = Duration::from_secs(86_400) * self.days;
+        let request = literal!(TokenRequest { subject: Some(format!("{host:.64}")), ttl, ..TokenRequest::new(role) });
+        let file = folder.join("token");
+        self.put(&file, &format!("{}\n", self.secret.issue(&request)?.expose()))?;
+        let (_, claims) = read_token("the token", &self.dir.join(file)).map_err(|error| error.0)?;
+        Ok(Duration::from_secs(claims.expires))
+    }
+
+    /// The address to listen on. That of a machine may belong to a router in front of it, so it is not used itself.
+    fn listener(&self, own: &Address) -> String {
+        match (own.is_loopback(), self.has_ipv6) {
+            (true, _) => own.host.to_string(),
+            (false, true) => "::".to_owned(),
+            (false, false) => "0.0.0.0".to_owned(),
+        }
+    }
+
+    fn master_config(&self, own: &Address, peers: &[Address]) -> String {
+        // Gossip sends no packets to a name, so such a master tells the address of its connections instead.
+        let advertise = own.socket().map(|_| format!("advertise = \"{own}\"\n")).unwrap_or_default();
+        format!(
+            r#"# Options of the master; `mutirao help options` lists all.
+name = "{name:.64}"
+host = "{listener}"
+port = {port}
+{advertise}peer = {peers}
+expect = {expect}
+data-dir = "/var/lib/mutirao"
+secret-file = "/etc/mutirao/master/secret"
+tls-ca = "/etc/mutirao/master/ca.pem"
+tls-cert = "/etc/mutirao/master/cert.pem"
+tls-key = "/etc/mutirao/master/cert.key"
+# Workers, proxies and people show a token instead of a certificate.
+tls-client-auth = "optional"
+"#,
+            name = own.host.to_string(),
+            listener = self.listener(own),
+            port = own.port,
+            peers = toml_list(peers),
+            expect = self.masters.len().min(5),
+        )
+    }
+
+    fn proxy_config(&self, own: &Address, masters: &[Address]) -> String {
+        let registries: String = masters.iter().map(|master| format!(" --registry {master}")).collect();
+        format!(
+            "# Options of the proxy; `mutirao help proxy` lists all.\n\
+             OPTIONS=\"--service web --host {} --port 8000{registries} \
+             --tls-ca /etc/mutirao/proxy/ca.pem --token-file /etc/mutirao/proxy/token\"\n",
+            self.listener(own)
+        )
+    }
+
+    /// Writes the variables for the administrator's commands. Returns the end of the report.
+    fn write_for_admin(&self, expires: Duration) -> Outcome<String> {
+        let masters: Vec<String> = self.masters.iter().map(Address::to_string).collect();
+        let variables = format!(
+            "export NODE_TO={}\nexport NODE_SECRET_FILE={}\nexport NODE_TLS_CA={}\n",
+            shell_word(&masters.join(",")),
+            word(&self.dir.join("secret")),
+            word(&self.dir.join("ca.pem"))
+        );
+        self.put(Path::new("admin.env"), &variables)?;
+        let program = ProgramName::typed();
+        Ok(format!(
+            "To use the cluster from here:\n  . {}\n  {program} member ls\n\n\
+             The first token or certificate expires at {}. Before that:\n  {program} admin setup {dir} --renew\n\n\
+             Keep {dir} private, and keep a copy: it has the secret and the key of the CA.",
+            word(&self.dir.join("admin.env")),
+            Iso8601(expires),
+            dir = word(&self.dir),
+        ))
+    }
+
+    /// The commands that install the directory `name` on its machine.
+    fn commands(&self, name: &str, machine: &Machine) -> Outcome<String> {
+        let roles = ROLES.iter().filter(|(role, _)| machine.roles.contains(role));
+        let roles: Vec<&str> = roles.map(|(_, name)| *name).collect();
+        let host = machine.address.host.to_string();
+        let remote = if host.contains(':') { format!("[{host}]:") } else { format!("{host}:") };
+        let program = if cfg!(target_os = "linux") { env::current_exe()? } else { "MUTIRAO_FOR_LINUX".into() };
+        let folder = shell_word(name);
+        Ok(format!(
+            "To install {host} ({}):\n  scp -rp {} {}\n  scp {} {}\n  ssh -t {host} {}\n\n",
+            roles.join(", "),
+            word(&self.dir.join(name)),
+            shell_word(&remote),
+            word(&program),
+            shell_word(&format!("{remote}{name}/mutirao")),
+            shell_word(&format!("sudo sh {folder}/install.sh && rm -r {folder}")),
+        ))
+    }
+
+    /// Like [`Cluster::add`], but with `--renew` a file with another content is moved away first.
+    fn put(&self, file: &Path, text: &str) -> Outcome<()> {
+        let path = self.dir.join(file);
+        if let Some(replaced) = &self.replaced
+            && fs::read(&path).is_ok_and(|present| present != text.as_bytes())
+        {
+            let kept = replaced.join(file);
+            create_private_dir(kept.parent().unwrap_or(replaced))?;
+            fs::rename(&path, kept).map_err(|error| format!("cannot move {}: {error}", path.display()))?;
+        }
+        self.add(file, text)
+    }
+
+    /// Writes a private file under the directory of the cluster, unless it exists.
+    fn add(&self, file: &Path, text: &str) -> Outcome<()> {
+        let path = self.dir.join(file);
+        if !path.exists() {
+            create_private_dir(path.parent().unwrap_or(&self.dir))?;
+            write_new(&path, text, 0o600)?;
+        }
+        Ok(())
+    }
+}
+
+fn worker_config(host: &str, masters: &[Address]) -> String {
+    // A name has at most 64 bytes.
+    format!(
+        r#"# Options of the worker; `mutirao help worker` lists all.
+name = "{host:.57}-worker"
+master = {}
+allow-exec = true
+token-file = "/etc/mutirao/worker/token"
+tls-ca = "/etc/mutirao/worker/ca.pem"
+"#,
+        toml_list(masters)
+    )
+}
+
+fn toml_list(addresses: &[Address]) -> toml::Value {
+    addresses.iter().map(Address::to_string).collect::<Vec<_>>().into()
+}
+
+fn word(path: &Path) -> String {
+    shell_word(&path.to_string_lossy())
+}
+
+fn read(path: &Path) -> Result<String, String> {
+    fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
+fn create_private_dir(path: &Path) -> Result<(), String> {
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(path).map_err(|error| format!("cannot create {}: {error}", path.display()))
+}

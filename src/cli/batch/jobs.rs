@@ -1,0 +1,138 @@
+//! Gathers jobs and batches from all masters of the cluster. The jobs of a batch may be at several of them, and a job with
+//! two copies counts once.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mutirao_api::ask::AskError;
+use mutirao_api::connection::Connection;
+use mutirao_api::failover::is_standby;
+use mutirao_api::question::{Told, all_pages};
+
+use mutirao_wire::{
+    Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, NamesQuery, RecordsQuery,
+    ServiceName, literal,
+};
+
+use crate::cli::everywhere::{Gathered, Part, gather};
+use crate::cli::job::ls::each_page_of_records;
+use crate::cli::output::command_output::Form;
+
+/// The jobs of a batch, oldest first, each with the master at which it has come furthest. Their results are left out.
+pub(super) fn jobs(talk: &Connection, name: &ServiceName) -> Result<Gathered<Vec<(Address, JobRecord)>>, AskError> {
+    matching(talk, &literal!(RecordsQuery { batch: Some(name.clone()), ..RecordsQuery::default() }))
+}
+
+/// The same for any jobs.
+pub(crate) fn matching(
+    talk: &Connection,
+    query: &RecordsQuery,
+) -> Result<Gathered<Vec<(Address, JobRecord)>>, AskError> {
+    let Gathered { found, away } = records(talk, query, false)?;
+    let with_master =
+        |Part { address, answer, .. }: Part<Vec<JobRecord>>| answer.into_iter().map(move |job| (address.clone(), job));
+    let by_age = |(_, job): &(Address, JobRecord)| job.view.age;
+    Ok(Gathered { found: oldest_first(found.into_iter().map(with_master), by_age), away })
+}
+
+/// The jobs that match. A job with two copies is listed only for the master at which it has come furthest.
+pub(crate) fn records(
+    talk: &Connection,
+    query: &RecordsQuery,
+    with_results: bool,
+) -> Result<Gathered<Vec<Part<Vec<JobRecord>>>>, AskError> {
+    let mut all = gather(talk, |talk| {
+        let mut jobs = Vec::new();
+        each_page_of_records(talk, query, |_, _, mut page| {
+            page.jobs.iter_mut().filter(|_| !with_results).for_each(|job| job.view.result = None);
+            jobs.append(&mut page.jobs);
+            Ok::<(), AskError>(())
+        })?;
+        Ok(jobs)
+    })?;
+    let mut furthest = BTreeMap::<JobId, _>::new();
+    for (nth, part) in all.found.iter().enumerate() {
+        for JobRecord { view: job, .. } in &part.answer {
+            let progress = (job.status == JobStatus::Ok, job.attempt, job.status.is_ended(), !is_standby(job));
+            let best = furthest.entry(job.job_id.clone()).or_insert((progress, nth));
+            if progress > best.0 {
+                *best = (progress, nth);
+            }
+        }
+    }
+    for (nth, part) in all.found.iter_mut().enumerate() {
+        part.answer.retain(|job| furthest[&job.view.job_id].1 == nth);
+    }
+    Ok(all)
+}
+
+/// Merges lists by the age of their entries, and keeps the order within each. Sorting would not, because the pages of a list
+/// are made at different moments.
+pub(crate) fn oldest_first<T>(
+    lists: impl Iterator<Item = impl Iterator<Item = T>>,
+    age: impl Fn(&T) -> Option<Duration>,
+) -> Vec<T> {
+    let mut lists: Vec<_> = lists.map(Iterator::peekable).collect();
+    let next = || {
+        let heads = lists.iter_mut().filter_map(|list| Some((age(list.peek()?), list)));
+        heads.min_by_key(|(age, _)| Reverse(*age))?.1.next()
+    };
+    std::iter::from_fn(next).collect()
+}
+
+/// The progress of this batch or of all, with the answer that one master would give if it had all jobs.
+pub(crate) fn views(talk: &Connection, name: Option<&ServiceName>) -> Result<Gathered<Told<Vec<BatchView>>>, AskError> {
+    let page = |after| Body::Batches(Box::new(NamesQuery { name: name.cloned(), after }));
+    let Gathered { found, mut away } = gather(talk, |talk| all_pages::<BatchesAnswer>(talk, Duration::ZERO, page))?;
+    let mut batches = BTreeMap::<ServiceName, BatchView>::new();
+    let mut shared = Vec::new();
+    let mut lines = Vec::new();
+    let is_alone = found.len() == 1;
+    for Part { answer: (answer, pages), .. } in found {
+        lines = answer;
+        for batch in pages.into_iter().flat_map(|page| page.batches) {
+            let Some(known) = batches.get_mut(&batch.name) else {
+                batches.insert(batch.name.clone(), batch);
+                continue;
+            };
+            known.age = known.age.max(batch.age);
+            known.remaining = known.remaining.max(batch.remaining);
+            known.held = known.held.take().or(batch.held);
+            if !shared.contains(&batch.name) {
+                shared.push(batch.name);
+            }
+        }
+    }
+    for name in shared {
+        let jobs = jobs(talk, &name)?;
+        if jobs.away.len() > away.len() {
+            away = jobs.away;
+        }
+        batches
+            .entry(name)
+            .and_modify(|batch| batch.counts = counts(jobs.found.iter().map(|(_, job)| job.view.status)));
+    }
+    let batches: Vec<BatchView> = batches.into_values().collect();
+    if !is_alone {
+        let answer = Body::BatchesAnswer(Box::new(BatchesAnswer { batches: batches.clone(), more: false }));
+        lines = vec![Form::encoded(answer)];
+    }
+    Ok(Gathered { found: (lines, batches), away })
+}
+
+fn counts(statuses: impl Iterator<Item = JobStatus>) -> JobCounts {
+    let mut counts = JobCounts::default();
+    for status in statuses {
+        *match status {
+            JobStatus::Delayed => &mut counts.delayed,
+            JobStatus::Queued => &mut counts.queued,
+            JobStatus::Running => &mut counts.running,
+            JobStatus::Ok => &mut counts.ok,
+            JobStatus::Nok => &mut counts.nok,
+            JobStatus::Cancelled => &mut counts.cancelled,
+            JobStatus::Buried => &mut counts.buried,
+        } += 1;
+    }
+    counts
+}

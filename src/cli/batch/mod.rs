@@ -1,0 +1,274 @@
+//! `node batch`: follows, retries, cancels and collects the jobs that were submitted under one name.
+
+pub(super) mod collect;
+pub(super) mod jobs;
+pub(super) mod table;
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use indicatif::ProgressBar;
+use mutirao_api::masters::AWAY;
+use mutirao_api::question::Told;
+use mutirao_batch::fields::parse_name;
+use mutirao_sorted::Order;
+use mutirao_wire::text::printable;
+use mutirao_wire::time::age_text;
+use mutirao_wire::{Address, BatchView, Body, JobCounts, JobRecord, JobStatus, ServiceName, WAITS_FOR_RETRY};
+
+use super::job::change::{RETRIED, change_many, ids};
+use super::job::ls::work_text;
+use super::submit::submitting::progress_bar;
+use super::submit::work::{WaitLimit, runs_command};
+use crate::cli::everywhere::Gathered;
+use crate::cli::exit;
+use crate::cli::node_args::RequestArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{Columns, grid};
+use collect::{Collector, Work};
+
+/// Options of `node batch show`.
+#[derive(Args, Debug)]
+pub(crate) struct ShowArgs {
+    /// Show the progress of this batch [default: list all]
+    #[arg(value_parser = parse_name)]
+    name: Option<ServiceName>,
+
+    #[command(flatten)]
+    wait: Wait,
+
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BatchCommand {
+    /// List the batches with their progress
+    Ls(RequestArgs),
+    /// Show the progress of a batch and the remaining time
+    Show(ShowArgs),
+    /// Queue the failed jobs of a batch again
+    Retry {
+        #[command(flatten)]
+        batch: Batch,
+        /// Retry the jobs that are NOK or BURIED, which is also the default
+        #[arg(long = "failed")]
+        _failed: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Cancel the jobs of a batch that wait or run
+    Cancel(Batch),
+    /// Print the outputs of the ended jobs of a batch, or save them with their exit codes
+    Results {
+        #[command(flatten)]
+        batch: Batch,
+        /// Write the files stdout, stderr, exit, status and command of each job to DIR/JOB_ID
+        #[arg(long, value_parser = crate::cli::path::parser())]
+        dir: Option<PathBuf>,
+        /// Print CSV with a row for each job: its inputs, exit code, duration, worker, and its output or the fields of that
+        #[arg(long, conflicts_with_all = ["dir", "json"])]
+        table: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Batch {
+    /// The name of the batch
+    #[arg(value_parser = parse_name)]
+    name: ServiceName,
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Wait {
+    /// Wait until all jobs have ended, or for this long; the exit code is 0 only if all are OK
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, requires = "name",
+          default_missing_value = WaitLimit::FOR_EVER)]
+    wait: Option<WaitLimit>,
+}
+
+impl Wait {
+    /// When the waiting ends; `None` for never.
+    fn until(&self) -> Option<Instant> {
+        Instant::now().checked_add(self.wait.map_or(Some(Duration::ZERO), |limit| limit.0)?)
+    }
+}
+
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+/// Runs the command, and returns its exit code.
+pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
+    match command {
+        BatchCommand::Show(ShowArgs { name: Some(name), wait, request }) => Batch { name, request }.follow(&wait),
+        BatchCommand::Show(args) => Ok(list(&args.request)),
+        BatchCommand::Ls(request) => Ok(list(&request)),
+        BatchCommand::Retry { batch, wait, .. } => {
+            let failed = batch.jobs(|status| matches!(status, JobStatus::Nok | JobStatus::Buried))?;
+            let code = change_many(&batch.request.to, ids(failed.into_iter()), Body::Kick)
+                .shown(RETRIED, batch.request.form())
+                .print();
+            if code == exit::OK && wait.wait.is_some() { batch.follow(&wait) } else { Ok(code) }
+        }
+        BatchCommand::Cancel(batch) => {
+            // The newest first: otherwise each freed slot would start a job that is about to be cancelled.
+            let open = batch.jobs(|status| !status.is_ended())?.into_iter().rev();
+            Ok(change_many(&batch.request.to, ids(open), Body::Cancel).shown("cancelled", batch.request.form()).print())
+        }
+        BatchCommand::Results { batch, table: true, wait, .. } => {
+            table::print(&batch.request.to, || batch.jobs(|_| true), wait.until())
+        }
+        BatchCommand::Results { batch, dir, wait, .. } => {
+            let (add, jobs) = crossbeam_channel::unbounded();
+            batch
+                .jobs(|_| true)?
+                .into_iter()
+                .try_for_each(move |(_, job)| add.send((job.view.job_id.clone(), work(&job))))?;
+            Ok(Collector::new(&batch.request, &batch.name, dir.as_deref(), progress_bar(jobs.len()))?
+                .run(&jobs, wait.until()))
+        }
+    }
+}
+
+/// The error about a batch that no master has.
+pub(super) fn unknown(name: &ServiceName) -> String {
+    format!("the cluster has no batch `{name}`; `node batch ls` lists its batches")
+}
+
+fn work(job: &JobRecord) -> Work {
+    Work { text: work_text(job), is_shell: runs_command(&job.view), has_files: true }
+}
+
+impl Batch {
+    fn unknown(&self) -> Box<dyn Error> {
+        unknown(&self.name).into()
+    }
+
+    /// Each job with a wanted status and its master, oldest first.
+    fn jobs(&self, wanted: fn(JobStatus) -> bool) -> Outcome<Vec<(Address, JobRecord)>> {
+        let talk = self.request.to.join()?;
+        let until = Instant::now() + talk.patience;
+        let mut all = jobs::jobs(&talk, &self.name)?;
+        // The master that has the batch may just be restarting.
+        while all.found.is_empty() && !all.away.is_empty() && Instant::now() < until {
+            sleep(Duration::from_millis(200));
+            all = jobs::jobs(&talk, &self.name)?;
+        }
+        let mut jobs = all.noted();
+        if jobs.is_empty() {
+            return Err(self.unknown());
+        }
+        jobs.retain(|(_, job)| wanted(job.view.status));
+        Ok(jobs)
+    }
+
+    /// Prints the progress, after waiting if that was asked for. Masters may restart or be lost meanwhile.
+    fn follow(&self, wait: &Wait) -> Outcome<u8> {
+        let talk = self.request.to.join()?;
+        let began = Instant::now();
+        let until = wait.until();
+        let bar = ProgressBar::new_spinner();
+        // The most jobs that the batch has had. Those that are missing are at a master that is away, or forgotten.
+        let mut most = 0;
+        let mut told_failure = None;
+        let (lines, batch): Told<BatchView> = loop {
+            let asked = Instant::now();
+            let is_over = until.is_some_and(|until| until <= asked);
+            talk.look_around();
+            match jobs::views(&talk, Some(&self.name)) {
+                Ok(Gathered { found: (lines, mut batches), away }) => {
+                    let batch = batches.pop();
+                    let count = batch.as_ref().map_or(0, |batch| total(&batch.counts));
+                    most = most.max(count);
+                    let may_be_away = count < most || (count == 0 && began.elapsed() < AWAY);
+                    let is_open = batch.as_ref().is_some_and(|batch| open(&batch.counts) > 0);
+                    if is_over || !(is_open || (may_be_away && !away.is_empty())) {
+                        let batch = Gathered { found: batch, away }.noted();
+                        break (lines, batch.ok_or_else(|| self.unknown())?);
+                    }
+                    bar.set_message(batch.as_ref().map(progress).unwrap_or_default());
+                    let failure = batch.and_then(|batch| batch.held).filter(|why| why.starts_with(WAITS_FOR_RETRY));
+                    if let Some(why) = failure.as_ref().filter(|_| failure != told_failure) {
+                        bar.suspend(|| eprintln!("batch {} {}", self.name, printable(why)));
+                    }
+                    told_failure = failure;
+                }
+                Err(error) if !is_over && error.retry() => bar.set_message(error.to_string()),
+                Err(error) => return Err(error.into()),
+            }
+            // A batch at several masters is costly to count.
+            let pause = (began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(500));
+            sleep(pause.max(asked.elapsed().min(Duration::from_secs(2))));
+        };
+        bar.finish_and_clear();
+        let code = match &batch.counts {
+            counts if wait.wait.is_none() || counts.ok == total(counts) => exit::OK,
+            counts if open(counts) > 0 => exit::UNFINISHED,
+            _ => exit::FAILURE,
+        };
+        let shown = CommandOutput::answer(Ok((lines, &batch)), self.request.form(), |batch| {
+            progress(batch) + &batch.held.as_ref().map(|why| format!("\nit {}", printable(why))).unwrap_or_default()
+        });
+        let missing = most - total(&batch.counts);
+        let fault =
+            (missing > 0).then(|| format!("{missing} jobs of the batch are forgotten, or at a master that is away"));
+        Ok(CommandOutput { code, ..shown }.with_faults(fault).print())
+    }
+}
+
+/// The numbers of jobs that wait, run, are OK, have failed and are cancelled.
+pub(crate) fn grouped(counts: &JobCounts) -> [u64; 5] {
+    let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = *counts;
+    [delayed.saturating_add(queued), running, ok, nok.saturating_add(buried), cancelled]
+}
+
+fn open(counts: &JobCounts) -> u64 {
+    grouped(counts)[0].saturating_add(counts.running)
+}
+
+pub(super) fn total(counts: &JobCounts) -> u64 {
+    grouped(counts).into_iter().fold(0, u64::saturating_add)
+}
+
+fn remaining(batch: &BatchView) -> Option<String> {
+    batch.remaining.filter(|_| open(&batch.counts) > 0).map(age_text)
+}
+
+/// `photos: 40 of 100 ended (56 waiting, 4 running, 40 OK), about 2 min left`.
+fn progress(batch: &BatchView) -> String {
+    let groups = grouped(&batch.counts).into_iter().zip(["waiting", "running", "OK", "failed", "cancelled"]);
+    let groups: Vec<_> =
+        groups.filter(|(count, _)| *count > 0).map(|(count, word)| format!("{count} {word}")).collect();
+    let left = remaining(batch).map(|time| format!(", about {time} left")).unwrap_or_default();
+    let total = total(&batch.counts);
+    format!("{}: {} of {total} ended ({}){left}", batch.name, total - open(&batch.counts), groups.join(", "))
+}
+
+const BATCHES: Columns = Columns {
+    titles: &["BATCH", "JOBS", "WAITING", "RUNNING", "OK", "FAILED", "CANCELLED", "AGE", "LEFT"],
+    numbers: &[1, 2, 3, 4, 5, 6, 7, 8],
+    dispensable: &[6, 7, 2],
+    coloured: None,
+};
+
+fn list(request: &RequestArgs) -> u8 {
+    let form = Form::here(request.json);
+    let row = |batch: &BatchView| {
+        let mut row = vec![batch.name.to_string(), total(&batch.counts).to_string()];
+        row.extend(grouped(&batch.counts).map(|count| count.to_string()));
+        row.extend([age_text(batch.age), remaining(batch).unwrap_or_else(|| "-".to_owned())]);
+        row
+    };
+    let table = |mut batches: Vec<BatchView>| {
+        batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
+        grid(&BATCHES, &batches.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
+    };
+    let batches = request.to.join().and_then(|talk| jobs::views(&talk, None));
+    CommandOutput::answer(batches.map(Gathered::noted), form, table).print()
+}

@@ -1,0 +1,289 @@
+//! `node call`: calls a service and prints the result; without a service, lists the available ones.
+
+use std::time::Duration;
+
+use clap::Args;
+use mutirao_api::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
+use mutirao_api::question::question;
+use mutirao_cli_support::credentials;
+use mutirao_cli_support::option_types::Span;
+use mutirao_sorted::Order;
+use mutirao_wire::text::printable;
+use mutirao_wire::{
+    Address, Body, Broadcast, BroadcastAnswer, Call, DEFAULT_CALL, Instance, Json, MAX_CALL, ServiceOffer,
+};
+
+use super::submit::work::{Target, parse_json};
+use crate::cli::exit;
+use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::output::command_output::{self, CommandOutput, Form};
+use crate::cli::output::table::{self, Columns};
+
+/// Options of `node call`.
+#[derive(Args, Debug)]
+#[command(after_long_help = EXAMPLES)]
+#[command(mut_arg("patience", |arg| arg.default_value("5").help(PATIENCE)))]
+pub(crate) struct CallArgs {
+    /// Service and method to call, and its parameters as any JSON value; without them, the available services are
+    /// listed. The first argument may be HOST:PORT, the same as --to
+    #[arg(value_names = ["SERVICE.METHOD", "PARAMS"], num_args = 0..)]
+    words: Vec<String>,
+
+    /// Call the method on every node that offers it, and print the id and the result of each
+    #[arg(long)]
+    all: bool,
+
+    /// Time limit of the call [default: 30]
+    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(1), MAX_CALL, "1 ms to 1 h"))]
+    timeout: Option<Span>,
+
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+const PATIENCE: &str = "How long to wait for a connection, and for the node's answer after the time limit of the call";
+
+const EXAMPLES: &str = "\
+Examples:
+  node call                                    lists all services
+  node call system.info --to 127.0.0.1:9102
+  node call system.info --all
+  node call primes.count '{\"n\":1000}' --timeout 5
+
+This command never repeats a call whose answer was lost, because the call may
+have been executed. It follows up to three redirects of busy nodes.
+
+A result has at most 60 KiB. If shell.run prints more, the result has the end of
+the output, standard error says how much is missing, and the exit code is 1. To
+get all output:
+  node submit --wait shell.run -- COMMAND";
+
+/// Calls and prints the result, or lists the available services.
+pub(crate) fn run(args: &CallArgs) -> u8 {
+    let (to, wanted) = match args.read() {
+        Ok(read) => read,
+        Err(why) => return exit::error(exit::USAGE, why),
+    };
+    let mut open =
+        |address: &Address| Box::new(credentials::connection(address, to.patience.0)) as Box<dyn Conversation>;
+    let mut first = open(&to.first_there());
+    match wanted {
+        Some(call) if args.all => broadcast(first.as_mut(), call, args.request.form()),
+        wanted => conclude(call(first, wanted, &mut open), args.request.form()),
+    }
+    .print()
+}
+
+impl CallArgs {
+    /// The node to ask, and the call. The parser cannot read the arguments, because the first one may be left out.
+    fn read(&self) -> Result<(ToArgs, Option<Call>), String> {
+        let mut words = &self.words[..];
+        let to = self.request.to.or_first_of(&mut words)?;
+        let (target, params) = match words {
+            [] if self.all => return Err("--all needs SERVICE.METHOD".to_owned()),
+            [] => return Ok((to, None)),
+            [target] => (target, None),
+            [target, params] => (target, Some(params)),
+            [_, _, more, ..] => {
+                return Err(format!("unexpected argument '{more}'; expected PARAMS in one pair of quotes"));
+            }
+        };
+        let Target { service, method } =
+            target.parse().map_err(|why| format!("invalid SERVICE.METHOD '{target}': {why}"))?;
+        let params =
+            params.map_or(Ok(Json::null()), |text| parse_json(text)).map_err(|why| format!("invalid PARAMS: {why}"))?;
+        let timeout = self.timeout.map_or(DEFAULT_CALL, |span| span.0);
+        Ok((to, Some(Call { service, method, params, timeout, hops: 0, ignored: None })))
+    }
+}
+
+/// Calls all nodes. It is a failure if the result of any is missing.
+fn broadcast(talk: &mut dyn Conversation, call: Call, form: Form) -> CommandOutput {
+    let Call { service, method, params, timeout, .. } = call;
+    let request = Broadcast { service, method, params, timeout, role: None, local: false, ignored: None };
+    let (lines, answer): (_, BroadcastAnswer) = match question(talk, Body::Broadcast(Box::new(request)), timeout) {
+        Ok(told) => told,
+        Err(error) => return CommandOutput::error(error),
+    };
+    let (mut out, mut faults) = (String::new(), Vec::new());
+    for node in answer.results {
+        match node.error {
+            Some(error) => faults.push(printable(&format!("{}: {error}", node.server_id))),
+            None => {
+                out +=
+                    &format!("{} {}\n", node.server_id, form.value(node.result.as_ref().map_or("null", Json::as_str)))
+            }
+        }
+    }
+    faults.extend((out.is_empty() && faults.is_empty()).then(|| "no node offers this method".to_owned()));
+    faults.extend((answer.omitted > 0).then(|| format!("{} results did not fit into the answer", answer.omitted)));
+    let out = if form.json { form.value(&lines.concat()) + "\n" } else { out };
+    CommandOutput { out, ..CommandOutput::default() }.with_faults(faults)
+}
+
+fn call(
+    mut talk: Box<dyn Conversation>,
+    wanted: Option<Call>,
+    open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
+) -> Result<(Box<dyn Conversation>, Reply), AskError> {
+    let Some(call) = wanted else {
+        return ask(talk.as_mut(), Body::Calls, Duration::ZERO).map(|reply| (talk, reply));
+    };
+    let answered = follow(talk.as_mut(), open, &mut |talk, hops| {
+        ask(talk, Body::Call(Box::new(Call { hops, ..call.clone() })), call.timeout)
+    });
+    answered.map(|(other, reply)| (other.unwrap_or(talk), reply))
+}
+
+fn conclude(outcome: Result<(Box<dyn Conversation>, Reply), AskError>, form: Form) -> CommandOutput {
+    let (talk, reply) = match outcome {
+        Ok(answered) => answered,
+        Err(error) => return CommandOutput::error(error),
+    };
+    match &reply.message.body {
+        Body::CallAnswer(answer) => {
+            let text = if form.json { &reply.line } else { answer.result.as_str() };
+            CommandOutput::line(form.value(text), exit::OK).with_faults(command_output::left_out(&answer.result))
+        }
+        Body::CallsAnswer { .. } if form.json => CommandOutput::line(form.value(&reply.line), exit::OK),
+        Body::CallsAnswer { instances, .. } => CommandOutput::line(offers(instances, form), exit::OK),
+        _ => CommandOutput::error(unexpected(talk.address(), &reply.line)),
+    }
+}
+
+/// Columns of the service list, with one row for each service of each provider.
+const OFFERS: Columns =
+    Columns { titles: &["SERVICE", "METHODS", "WHERE", "BY"], numbers: &[], dispensable: &[2], coloured: None };
+
+/// The same, if a service has a version or a description.
+const DESCRIBED_OFFERS: Columns =
+    Columns { titles: &["SERVICE", "METHODS", "WHERE", "BY", "VERSION", "DESCRIPTION"], ..OFFERS };
+
+fn offers(instances: &[Instance], form: Form) -> String {
+    let mut rows: Vec<[String; 6]> = Vec::new();
+    for instance in instances {
+        let by = table::name_and_id(Some(&instance.name), Some(instance.server_id.tag()));
+        for offer in &instance.services {
+            let place = instance.place.as_str().to_owned();
+            let version = offer.version().unwrap_or_default().to_owned();
+            let description = offer.description().unwrap_or_default().to_owned();
+            rows.push([offer.name.to_string(), methods(offer), place, by.clone(), version, description]);
+        }
+    }
+    if rows.is_empty() {
+        return "no service is offered here; start a worker or a master with --services DIR".to_owned();
+    }
+    rows.order();
+    if rows.iter().any(|[.., version, description]| !version.is_empty() || !description.is_empty()) {
+        return table::grid(&DESCRIBED_OFFERS, &rows, form.room()).join("\n");
+    }
+    let rows: Vec<[String; 4]> = rows.into_iter().map(|[plain @ .., _, _]| plain).collect();
+    table::grid(&OFFERS, &rows, form.room()).join("\n")
+}
+
+/// Methods as `list, read*`; a star marks those that are safe to repeat.
+fn methods(offer: &ServiceOffer) -> String {
+    if offer.methods.is_empty() {
+        return "(any)".to_owned();
+    }
+    let star = |method| if offer.idempotent.contains(method) { "*" } else { "" };
+    let names: Vec<String> = offer.methods.iter().map(|method| format!("{method}{}", star(method))).collect();
+    names.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use mutirao_api::scripted::{Act, Script, redirect};
+    use mutirao_wire::{CallAnswer, ErrorAnswer, ErrorCode, Place, ServerId, ServiceName};
+
+    use super::*;
+
+    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+
+    #[derive(Parser, Debug)]
+    struct Line {
+        #[command(flatten)]
+        call: CallArgs,
+    }
+
+    fn run(words: &[&str], acts: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Body>) {
+        let args = Line::try_parse_from(["call"].iter().chain(words)).unwrap_or_else(|error| panic!("{error}")).call;
+        let script = Script::new("a:1", acts);
+        let (to, wanted) = args.read().unwrap();
+        let outcome = call(Box::new(script.at(&to.to)), wanted, &mut |address| Box::new(script.at(address)));
+        (conclude(outcome, PLAIN), script.told())
+    }
+
+    fn result(json: &str) -> Act {
+        let (result, served_by) = (Json::new(json).unwrap(), ServerId::new("s").unwrap());
+        Act::Say(Body::CallAnswer(Box::new(CallAnswer { result, served_by, reason: None })))
+    }
+
+    #[test]
+    fn a_call_prints_its_result_wherever_it_was_served() {
+        let words = ["a:1", "primes.count", "{\"TO\":10}", "--timeout", "2"];
+        let (shown, told) = run(&words, [redirect("b:1", 1), result("4")]);
+        assert_eq!((shown.out.as_str(), shown.code), ("4\n", exit::OK));
+        let calls: Vec<_> = told
+            .iter()
+            .map(|body| match body {
+                Body::Call(call) => (call.params.as_str(), call.timeout.as_secs(), call.hops),
+                other => panic!("{other:?}"),
+            })
+            .collect();
+        assert_eq!(calls, [("{\"TO\":10}", 2, 0), ("{\"TO\":10}", 2, 1)]);
+    }
+
+    #[test]
+    fn a_call_whose_answer_is_lost_is_not_repeated() {
+        let (shown, told) = run(&["a:1", "x"], [Act::Close]);
+        assert_eq!((shown.code, told.len()), (exit::FAILURE, 1));
+    }
+
+    #[test]
+    fn an_error_is_one_sentence() {
+        let none = ErrorAnswer::new("CALL", ErrorCode::NoService, "nobody offers x");
+        let (shown, _) = run(&["a:1", "x"], [Act::Say(Body::Error(Box::new(none)))]);
+        assert_eq!(shown.err, "error: a:1 refused: nobody offers x (NO_SERVICE)\n");
+    }
+
+    #[test]
+    fn without_a_service_it_tells_who_offers_what() {
+        let name = |text: &str| ServiceName::new(text).unwrap();
+        let offer = |service: &str, methods: &[&str], idempotent: &[&str]| ServiceOffer {
+            name: name(service),
+            methods: methods.iter().map(|text| name(text)).collect(),
+            idempotent: idempotent.iter().map(|text| name(text)).collect(),
+        };
+        let server_id = ServerId::new("3fa9c1d2-0000-4000-8000-000000000000").unwrap();
+        let services = vec![offer("files", &["list", "read"], &["read"]), offer("any", &[], &[])];
+        let instance = Instance { server_id: server_id.clone(), name: "w1".to_owned(), place: Place::Worker, services };
+        let listing = |instances| Act::Say(Body::CallsAnswer { server_id: server_id.clone(), instances });
+        let (shown, told) = run(&["a:1"], [listing(vec![instance])]);
+        assert_eq!(told, [Body::Calls]);
+        let lines: Vec<String> =
+            shown.out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        assert_eq!(
+            lines,
+            ["SERVICE METHODS WHERE BY", "any (any) worker w1 3fa9c1d2", "files list, read* worker w1 3fa9c1d2"]
+        );
+        let (shown, _) = run(&["a:1"], [listing(Vec::new())]);
+        assert!(shown.out.contains("no service is offered") && shown.code == exit::OK);
+    }
+
+    #[test]
+    fn bad_arguments_are_refused() {
+        for (words, what) in [
+            (&["a:1", "x", "{"][..], "not JSON"),
+            (&["a:1", "x", "--timeout", "2h"], "1 ms to 1 h"),
+            (&["a:1", "--to", "b:1"], "both name a node"),
+            (&["--all"], "needs SERVICE.METHOD"),
+            (&["x", "1", "2"], "unexpected argument"),
+        ] {
+            let line = Line::try_parse_from(["call"].iter().chain(words)).map_err(|error| error.to_string());
+            let error = line.and_then(|line| line.call.read()).unwrap_err();
+            assert!(error.contains(what), "{words:?}: {error}");
+        }
+    }
+}

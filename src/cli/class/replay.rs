@@ -1,0 +1,75 @@
+//! `node class replay`: plays one side of a recording, and fails if the live program differs from the other side.
+
+use std::io::{self, Write};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mutirao_classroom::recording::read;
+use mutirao_classroom::recording::replay::{Replay, Side, script};
+use mutirao_cli_support::option_types::{Span, parse_port};
+use mutirao_wire::Address;
+
+use super::record;
+use crate::cli::{exit, path};
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("side").args(["to", "port"]).required(true))]
+#[command(after_long_help = "Examples:
+  node class replay talk.ndjson --to 127.0.0.1:9101
+  node class replay talk.ndjson --port 9101 --client W-1")]
+pub(crate) struct ReplayArgs {
+    /// A file that `node class record` has written
+    #[arg(value_parser = path::parser())]
+    file: PathBuf,
+    /// Play the client, against this server
+    #[arg(long, value_name = "HOST:PORT")]
+    to: Option<Address>,
+    /// Play the server, on this TCP port; 0 takes any free one
+    #[arg(long, value_parser = parse_port)]
+    port: Option<u16>,
+    /// IP address to listen on
+    #[arg(long, value_name = "IP", default_value = "127.0.0.1", conflicts_with = "to")]
+    host: IpAddr,
+    /// The recorded client, as named in the diagram [default: the first]
+    #[arg(long, value_name = "NAME")]
+    client: Option<String>,
+    /// The recorded server [default: the first of that client]
+    #[arg(long, value_name = "NAME")]
+    server: Option<String>,
+    /// Play only this connection of the two; can be repeated
+    #[arg(long, value_name = "NUMBER")]
+    conn: Vec<u64>,
+    /// How much longer than in the recording the program may take for a line
+    #[arg(long, value_name = "SECONDS", default_value = "5")]
+    #[arg(value_parser = Span::within(Duration::from_millis(1), Duration::from_secs(3600), "1ms to 1h"))]
+    timeout: Span,
+    /// Keep the recorded pauses, up to a minute each
+    #[arg(long)]
+    pace: bool,
+    /// Also count other values, further keys and further lines as differences
+    #[arg(long)]
+    strict: bool,
+}
+
+/// The error is an exit code, whose cause has been printed.
+pub(crate) fn run(args: ReplayArgs) -> Result<(), u8> {
+    let names = [args.client.as_deref(), args.server.as_deref()];
+    let chosen = read(&args.file).and_then(|records| script(&records, names, &args.conn));
+    let (pair, steps) = chosen.map_err(|error| exit::error(exit::USAGE, error))?;
+    let side = match args.to {
+        Some(to) => Side::Client(to),
+        None => {
+            let listener = record::bind(args.host, args.port.unwrap_or_default())?;
+            let (sender, callers) = crossbeam_channel::bounded(0);
+            std::thread::spawn(move || listener.incoming().map_while(Result::ok).try_for_each(|new| sender.send(new)));
+            Side::Server(callers)
+        }
+    };
+    let say = |line: &str| drop(writeln!(io::stdout(), "{line}"));
+    let replay = Replay { side, timeout: args.timeout.0, pace: args.pace, strict: args.strict };
+    let differences =
+        replay.play(&steps, say).map_err(|error| exit::error(exit::FAILURE, format!("{pair}: {error}")))?;
+    say(&format!("{pair}: played to the end; differences: {differences}"));
+    if differences == 0 { Ok(()) } else { Err(exit::FAILURE) }
+}

@@ -1,0 +1,85 @@
+//! `node class supervisor` and `node class collector`, which differ in their port: show the farms that report on the
+//! dashboard, until Ctrl-C.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use mutirao_api::setup::listen;
+use mutirao_cli_support::interrupts::interrupts;
+use mutirao_cli_support::option_types::{BindHost, parse_port};
+use mutirao_cli_support::options::{OptionError, check};
+use mutirao_http::Sites;
+use mutirao_runtime as runtime;
+
+use crate::cli::node::console::Console;
+use crate::cli::node::options::{LogLevel, Output};
+use crate::cli::node::run::Failure;
+use crate::cli::{credentials, exit, path};
+
+const EXAMPLES: &str = "\
+Examples:
+  node class supervisor --port 8000
+  node class supervisor --host 0.0.0.0 --insecure
+  node class supervisor --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
+
+#[derive(Args, Debug)]
+#[command(after_long_help = EXAMPLES)]
+pub(crate) struct SupervisorArgs {
+    /// TCP port for the reports and the page; 0 takes any free one
+    #[arg(long, default_value = "8000", value_parser = parse_port)]
+    port: u16,
+
+    /// IP address to listen on, or localhost
+    #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
+    host: BindHost,
+
+    /// Allow an address that other machines can reach. Anybody there can report and watch
+    #[arg(long)]
+    insecure: bool,
+
+    /// Append the reports to reports.jsonl and reports.csv in this directory
+    #[arg(long, value_name = "DIR", value_parser = path::parser())]
+    out: Option<PathBuf>,
+
+    /// Further host name under which browsers may open the page; can be repeated
+    #[arg(long, value_name = "NAME")]
+    http_host: Vec<String>,
+
+    /// Certificate (PEM), to accept TLS as well as plain TCP
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    tls_cert: Option<PathBuf>,
+
+    /// Private key (PEM) of --tls-cert
+    #[arg(long, value_name = "FILE", value_parser = path::parser())]
+    tls_key: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: SupervisorArgs) -> u8 {
+    serve(args).unwrap_or_else(|failure| exit::error(failure.exit_code(), failure))
+}
+
+fn serve(args: SupervisorArgs) -> Result<u8, Failure> {
+    let (host, risk) = (args.host.0, "anybody who reaches this address can report and watch");
+    let open = !host.to_canonical().is_loopback();
+    check(!open || args.insecure, || format!("--host {host}: {risk}; add --insecure if you trust this network"))
+        .map_err(Failure::Options)?;
+    let certificates = credentials::certificates(args.tls_cert, args.tls_key, None, false).map_err(Failure::Options)?;
+    let stop = interrupts(false).map_err(Failure::Console)?;
+    let listener = listen((host, args.port).into())?;
+    let unusable =
+        |error| Failure::Options(OptionError(format!("cannot write to the directory for the reports: {error}")));
+    let files = args.out.as_deref().map(runtime::class::open_files).transpose().map_err(unusable)?;
+    let address = listener.local_addr().to_string();
+    // At other levels, lines that differ only in a number count as repeats, such as those of two addresses.
+    let console = Console::start(Output::None, LogLevel::Debug, false, &address).map_err(Failure::Console)?;
+    let page = if host.is_unspecified() { &format!("localhost:{}", listener.local_addr().port()) } else { &address };
+    log::info!("listening for reports on {address}; the page is http://{page}/");
+    if open {
+        log::warn!("--insecure: {risk}");
+    }
+    let hosts = args.http_host.into_iter().chain(sysinfo::System::host_name()).collect();
+    let sites = Sites { hosts, origins: Vec::new(), local_names: open };
+    let ended = runtime::class::run(listener, sites, certificates, files, &stop);
+    console.finish();
+    Ok(ended.map_or_else(|error| exit::error(exit::FAILURE, format!("cannot serve {address}: {error}")), |()| exit::OK))
+}

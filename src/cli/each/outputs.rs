@@ -1,0 +1,165 @@
+//! Follows the accepted jobs of `node each` to their ends: passes on their outputs, with `-k` in the order of the inputs, and
+//! tells the thread that submits when it may go on and when `--halt` stops it.
+
+use std::io;
+
+use crossbeam_channel::Sender;
+use mutirao_batch::exchange::Exchange;
+use mutirao_batch::results::{Outcome, ResultsError, Tally, results};
+use mutirao_batch::shelf::{Backlog, Shelf};
+use mutirao_wire::{Address, Body, JobId, Json};
+use serde::{Deserialize, Serialize};
+
+use super::halt::{Halt, When};
+use crate::cli::batch::collect::{Collector, Work};
+use crate::cli::exit;
+use crate::cli::job::change::change_many;
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::exit_code;
+
+/// The number of an input, from 1, and its command.
+pub(super) type Numbered = (u64, String);
+
+/// What the thread that submits must know.
+pub(super) enum News {
+    /// The job of this input has ended.
+    Ended(u64),
+    /// The job of this input has ended, and no further job may start.
+    Halt(u64, When),
+}
+
+/// An ended job whose output waits for those of earlier inputs.
+#[derive(Deserialize, Serialize)]
+struct Early {
+    master: String,
+    id: String,
+    command: String,
+    status: String,
+    result: Option<String>,
+    reason: Option<String>,
+}
+
+/// The settings and the state of the thread that collects.
+pub(super) struct Outputs<'a> {
+    pub(super) to: &'a ToArgs,
+    pub(super) collector: Collector<'a>,
+    pub(super) keeps_order: bool,
+    pub(super) halt: Option<Halt>,
+    /// The number of inputs, or 0 if it is not known.
+    pub(super) total: usize,
+    pub(super) has_files: bool,
+    /// Gets news only if `tells` is set. It is closed when nothing is collected any more.
+    pub(super) news: Sender<News>,
+    pub(super) tells: bool,
+}
+
+/// How far the jobs have come.
+#[derive(Default)]
+struct Course {
+    tally: Tally,
+    /// The exit code, once `--halt` has stopped the batch.
+    halted: Option<u8>,
+    /// Jobs that were put aside before they started, and are still to be cancelled.
+    put_aside: Vec<(Address, JobId)>,
+    early: Shelf<Early>,
+    /// The inputs up to this number have been printed.
+    printed: u64,
+    highest: u64,
+}
+
+impl Outputs<'_> {
+    /// Returns the exit code, and whether the same command should begin anew instead of continuing.
+    pub(super) fn run(mut self, jobs: &Backlog<Numbered>) -> (u8, bool) {
+        let mut course = Course::default();
+        let mut exchange = Exchange::patient(&self.to.open());
+        exchange.may_gather = !self.tells;
+        let outcome = results(jobs, exchange, None, &mut |ended, _| {
+            self.collector.bar.set_length(jobs.count().max(self.total as u64));
+            ended.iter().try_for_each(|job| self.take(job, &mut course))
+        });
+        if jobs.count() == 0 {
+            return (exit::OK, true);
+        }
+        let outcome = outcome.and_then(|_| Ok(self.print_early(&mut course, true)?)).map(|()| course.tally);
+        // If this fails they stay BURIED, and do not run either.
+        change_many(self.to, course.put_aside, Body::Cancel);
+        let is_over = match &outcome {
+            Err(ResultsError::Output(error)) => error.kind() == io::ErrorKind::BrokenPipe,
+            other => other.is_ok(),
+        };
+        let is_whole = outcome.is_ok() && !self.collector.is_incomplete;
+        let code = self.collector.conclude(outcome);
+        match self.halt.filter(|_| is_whole) {
+            Some(halt) => (course.halted.unwrap_or_else(|| halt.code(course.tally, self.total)), true),
+            None => (code, is_over),
+        }
+    }
+
+    fn take(&mut self, job: &Outcome<'_, Numbered>, course: &mut Course) -> io::Result<()> {
+        let (number, command) = job.about;
+        let is_put_aside = job.status == "BURIED"
+            && job.result.is_none()
+            && job.reason.is_some_and(|why| why.starts_with("somebody buried"));
+        if course.halted.is_some() && (is_put_aside || job.status == "CANCELLED") {
+            course.put_aside.extend(is_put_aside.then(|| (job.master.clone(), job.id.clone())));
+            return Ok(());
+        }
+        let is_ok = job.status == "OK";
+        *(if is_ok { &mut course.tally.ok } else { &mut course.tally.failed }) += 1;
+        if let Some(halt) = self.halt.filter(|_| course.halted.is_none()) {
+            let failure = || job.result.and_then(exit_code).filter(|code| *code != 0).unwrap_or(exit::FAILURE);
+            course.halted = halt.check(course.tally, if is_ok { exit::OK } else { failure() }, self.total);
+            if course.halted.is_some() {
+                let _: Result<(), _> = self.news.send(News::Halt(*number, halt.when));
+                let running = if halt.when == When::Now { "are cancelled" } else { "may finish" };
+                eprintln!("halting after input {number}: no more jobs are started, and the running ones {running}");
+            }
+        }
+        if self.tells {
+            let _: Result<(), _> = self.news.send(News::Ended(*number));
+        }
+        if !self.keeps_order || *number == course.printed + 1 {
+            course.printed += 1;
+            let Outcome { master, id, status, ended, result, reason, .. } = *job;
+            let about = &self.work(command.clone());
+            self.collector.show(&Outcome { master, id, about, status, ended, result, reason })?;
+            return self.print_early(course, false);
+        }
+        let early = Early {
+            master: job.master.to_string(),
+            id: job.id.to_string(),
+            command: command.clone(),
+            status: job.status.to_owned(),
+            result: job.result.map(|result| result.as_str().to_owned()),
+            reason: job.reason.map(str::to_owned),
+        };
+        course.early.put(*number, &early);
+        course.highest = course.highest.max(*number);
+        Ok(())
+    }
+
+    /// Prints the outputs whose turn has come. At the end, inputs without a job are passed over.
+    fn print_early(&mut self, course: &mut Course, is_at_end: bool) -> io::Result<()> {
+        while course.printed < course.highest {
+            match course.early.take(course.printed + 1)? {
+                None if is_at_end => {}
+                None => break,
+                Some(Early { master, id, command, status, result, reason }) => self.collector.show(&Outcome {
+                    master: &master.parse().map_err(io::Error::other)?,
+                    id: &JobId::new(id).ok_or(io::ErrorKind::InvalidData)?,
+                    about: &self.work(command),
+                    status: &status,
+                    ended: true,
+                    result: result.and_then(Json::new).as_ref(),
+                    reason: reason.as_deref(),
+                })?,
+            }
+            course.printed += 1;
+        }
+        Ok(())
+    }
+
+    fn work(&self, text: String) -> Work {
+        Work { text, is_shell: true, has_files: self.has_files }
+    }
+}

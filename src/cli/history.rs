@@ -1,0 +1,106 @@
+//! `node history`: searches the ended jobs and past events of all masters.
+
+use std::time::Duration;
+
+use clap::Args;
+use mutirao_api::ask::{AskError, Conversation};
+use mutirao_api::question::{Told, question};
+use mutirao_sorted::SortedSet;
+use mutirao_wire::text::one_line;
+use mutirao_wire::time::age_text;
+use mutirao_wire::{Body, HISTORY_PAGE, HistoryAnswer, HistoryKind, HistoryQuery, ServerId, ServiceName};
+
+use crate::cli::exit;
+use crate::cli::node_args::{NodeArgs, is_plain_address};
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::submit::work::parse_service;
+
+/// Options of `node history`.
+#[derive(Args, Debug)]
+pub(crate) struct HistoryArgs {
+    /// The id of a job, loan, worker or node, its first four or more characters, or a name
+    #[arg(value_name = "ID", value_parser = parse_id)]
+    about: Option<String>,
+
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Only jobs and events of this service
+    #[arg(long, value_name = "NAME", value_parser = parse_service)]
+    service: Option<ServiceName>,
+
+    /// Only jobs and events of this worker, by name or id
+    #[arg(long, value_name = "NAME", value_parser = parse_id)]
+    worker: Option<String>,
+
+    /// Only jobs with this status, or events of this kind, such as NOK or PEER_TIMEOUT
+    #[arg(long, value_parser = parse_state)]
+    state: Option<&'static str>,
+
+    /// Only entries of this kind: job, loan, election, failure or event
+    #[arg(long, value_parser = parse_kind)]
+    kind: Option<HistoryKind>,
+
+    /// The most entries to show
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+
+    /// Print the node's answers unchanged, one line for each page
+    #[arg(long)]
+    json: bool,
+}
+
+fn parse_id(text: &str) -> Result<String, &'static str> {
+    ServerId::new(text).map(|_| text.to_owned()).ok_or("expected 1 to 128 bytes without control characters")
+}
+
+fn parse_state(text: &str) -> Result<&'static str, String> {
+    HistoryQuery::state_of(text).ok_or_else(|| format!("expected {}", HistoryQuery::STATES))
+}
+
+fn parse_kind(text: &str) -> Result<HistoryKind, String> {
+    HistoryKind::parse(&text.to_ascii_lowercase())
+        .ok_or_else(|| format!("expected one of {}", HistoryKind::ALL.map(HistoryKind::as_str).join(", ")))
+}
+
+/// Searches and prints the entries. What is missing is said on standard error.
+pub(crate) fn run(args: HistoryArgs) -> u8 {
+    let HistoryArgs { about, node, service, worker, state, kind, limit, json } = args;
+    if let Some(address) = about.as_deref().filter(|word| is_plain_address(word)) {
+        eprintln!("note: {address} is searched for; to ask the node at this address, write --to {address}");
+    }
+    let query = HistoryQuery { about, service, worker, state, kind, ..HistoryQuery::default() };
+    CommandOutput::answer(search(&mut node.to().open(), &query, limit), Form::here(json), |all| listing(&all)).print()
+}
+
+/// Joins pages until they have `limit` entries.
+fn search(talk: &mut dyn Conversation, query: &HistoryQuery, mut limit: u32) -> Result<Told<HistoryAnswer>, AskError> {
+    let (mut lines, mut all) = (Vec::new(), HistoryAnswer::default());
+    while limit > 0 {
+        let query = HistoryQuery { limit: Some(limit.min(HISTORY_PAGE)), before: all.next, ..query.clone() };
+        // The master waits this long for its peers.
+        let (line, page) = question::<HistoryAnswer>(talk, Body::History(Box::new(query)), Duration::from_secs(2))?;
+        limit = if page.next.is_some() { limit.saturating_sub(page.entries.len().max(1) as u32) } else { 0 };
+        lines.extend(line);
+        all.entries.extend(page.entries);
+        all.unreached.extend(page.unreached);
+        all.next = page.next;
+    }
+    Ok((lines, all))
+}
+
+fn listing(all: &HistoryAnswer) -> CommandOutput {
+    let mut rows = vec![["AGE", "MASTER", "STATE", "DETAIL"].map(str::to_owned)];
+    rows.extend(all.entries.iter().map(|entry| {
+        let job = entry.about.as_ref().filter(|_| entry.kind == HistoryKind::Job).map(|id| format!("{id}: "));
+        [age_text(entry.age), entry.master_name.clone(), entry.state.clone(), job.unwrap_or_default() + &entry.detail]
+    }));
+    let [a, m, s] = [0, 1, 2].map(|at| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0));
+    let line = |[age, master, state, detail]: &[String; 4]| format!("{age:>a$}  {master:m$}  {state:s$}  {detail}");
+    let lines: Vec<String> = rows.iter().map(|row| one_line(&line(row))).collect();
+    let text = if all.entries.is_empty() { "nothing found".to_owned() } else { lines.join("\n") };
+    let missing = all.unreached.iter().map(|it| format!("not searched: {} at {}: {}", it.name, it.address, it.reason));
+    let more = all.next.as_ref().map(|_| "there are older entries; raise --limit to see them".to_owned());
+    let err = SortedSet::from_iter(missing.chain(more)).iter().map(|note| one_line(note) + "\n").collect();
+    CommandOutput { err, ..CommandOutput::line(text, exit::OK) }
+}

@@ -1,0 +1,490 @@
+//! `node job ls`: shows the number of jobs by status, or lists the jobs.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use clap::Args;
+use mutirao_api::ask::{AskError, Conversation};
+use mutirao_api::connection::Connection;
+use mutirao_api::failover::is_standby;
+use mutirao_api::question::{Told, each_page, each_page_of_jobs, question};
+use mutirao_batch::fields::{parse_key, parse_name};
+use mutirao_batch::inputs::quoted;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::text::{bytes_text, one_line, printable};
+use mutirao_wire::time::age_text;
+use mutirao_wire::{
+    BatchName, BatchesAnswer, Body, DEFAULT_QUEUE, ErrorCode, JOBS_PAGE, JobCounts, JobRecord, JobStatus, JobView,
+    JobsAnswer, JobsQuery, NamesQuery, QueueName, RecordsAnswer, RecordsQuery, ServiceName, Share, literal, quote,
+};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::cli::admin::token::parse_ttl;
+use crate::cli::batch::{self, jobs};
+use crate::cli::everywhere::Scope;
+use crate::cli::node_args::{NodeArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::fit;
+use crate::cli::submit::work::{parse_service, runs_command};
+use crate::cli::{exit, queue};
+
+/// Options of `node job ls`.
+#[derive(Args, Debug)]
+pub(crate) struct JobsArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Also list the jobs, in the order in which they were accepted
+    #[arg(long)]
+    list: bool,
+
+    /// List only jobs with this status
+    #[arg(long, alias = "state", value_name = "STATUS", value_parser = parse_status)]
+    status: Option<JobStatus>,
+
+    /// List only jobs of this service
+    #[arg(long, value_name = "NAME", value_parser = parse_service)]
+    service: Option<ServiceName>,
+
+    /// List only jobs of this batch
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    batch: Option<BatchName>,
+
+    /// List only jobs of this queue
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    queue: Option<QueueName>,
+
+    /// List only jobs that this worker runs or has finished, by name or id
+    #[arg(long, value_name = "NAME", value_parser = parse_key)]
+    worker: Option<String>,
+
+    /// List only jobs that were accepted at most this long ago, such as 10m or 2d
+    #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
+    since: Option<Duration>,
+
+    /// List only jobs that were accepted at least this long ago
+    #[arg(long, value_name = "SECONDS", value_parser = parse_ttl)]
+    before: Option<Duration>,
+
+    /// Show the number of jobs by status and the limits of each master, instead of the list
+    #[arg(long, conflicts_with_all = ["status", "service", "batch", "queue", "worker", "since", "before"])]
+    summary: bool,
+
+    #[command(flatten)]
+    scope: Scope,
+
+    /// Print JSON with all fields, one line for each page
+    #[arg(long)]
+    json: bool,
+}
+
+fn parse_status(text: &str) -> Result<JobStatus, String> {
+    JobStatus::parse(&text.to_ascii_uppercase())
+        .ok_or_else(|| format!("expected one of {}", JobStatus::ALL.map(JobStatus::as_str).join(", ")))
+}
+
+impl JobsArgs {
+    fn query(&self) -> RecordsQuery {
+        literal!(RecordsQuery {
+            status: self.status,
+            service: self.service.clone(),
+            batch: self.batch.clone(),
+            queue: self.queue.clone(),
+            worker: self.worker.clone(),
+            max_age: self.since,
+            min_age: self.before,
+            ..RecordsQuery::default()
+        })
+    }
+}
+
+/// Prints the jobs or their numbers, and returns the exit code.
+pub(crate) fn run(args: &JobsArgs) -> u8 {
+    let to = args.node.to();
+    let form = Form::here(args.json);
+    if args.summary || (!args.list && args.query() == RecordsQuery::default()) {
+        return args.scope.sections(&to, form, |talk| overview(talk, form, args.scope)).print();
+    }
+    match list(args, &to, form, &mut io::stdout().lock()) {
+        Ok(()) => exit::OK,
+        Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
+        Err(failure) => CommandOutput::error(failure).print(),
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Ask(#[from] AskError),
+    #[error("standard output: {0}")]
+    Output(#[from] io::Error),
+    #[error("this master has an older version, which filters only by --status and --service")]
+    Older,
+    #[error("{0}")]
+    Unknown(String),
+}
+
+fn list(args: &JobsArgs, to: &ToArgs, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut talk = if args.scope.local { to.open() } else { to.join()? };
+    if !args.scope.as_before {
+        check_names(args, to)?;
+    }
+    match talk.masters().are_several() && !args.scope.local {
+        true => show_all(&talk, &args.query(), form, out),
+        false => show(args, &mut talk, form, out),
+    }
+}
+
+/// Fails if the batch or queue that was named does not exist, which an empty list would hide.
+fn check_names(args: &JobsArgs, to: &ToArgs) -> Result<(), Failure> {
+    let lacks = |has: &(dyn Fn(&mut Connection) -> Result<bool, AskError> + Sync)| {
+        args.scope.gather(to, has).is_ok_and(|all| all.away.is_empty() && all.found.iter().all(|part| !part.answer))
+    };
+    let has_batch = |talk: &mut Connection| {
+        let query = Body::Batches(Box::new(NamesQuery { name: args.batch.clone(), after: None }));
+        Ok(!question::<BatchesAnswer>(talk, query, Duration::ZERO)?.1.batches.is_empty())
+    };
+    let has_queue = |talk: &mut Connection| Ok(!queue::known(talk, args.queue.as_ref())?.1.is_empty());
+    match (&args.batch, &args.queue) {
+        (Some(name), _) if lacks(&has_batch) => Err(Failure::Unknown(batch::unknown(name))),
+        (_, Some(name)) if lacks(&has_queue) => Err(Failure::Unknown(queue::unknown(name))),
+        _ => Ok(()),
+    }
+}
+
+/// Lists the jobs of several masters, oldest first. With `--json`, each master has one line.
+fn show_all(talk: &Connection, query: &RecordsQuery, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut all = jobs::records(talk, query, form.json)?;
+    if all.away.is_empty() {
+        // The master that runs such a job has answered, so the filter has left out the job itself.
+        all.found.iter_mut().for_each(|part| part.answer.retain(|job| !is_standby(&job.view)));
+    }
+    let parts = all.noted();
+    let mut out = io::BufWriter::new(out);
+    if form.json {
+        for mut part in parts {
+            let page = literal!(RecordsAnswer { jobs: std::mem::take(&mut part.answer), more: false });
+            writeln!(out, "{}", form.value(&part.signed(&Form::encoded(Body::RecordsAnswer(Box::new(page))))))?;
+        }
+        return Ok(out.flush()?);
+    }
+    let lists = parts.iter().map(|part| part.answer.iter().map(|job| (&part.name, job)));
+    let jobs = jobs::oldest_first(lists, |(_, job)| job.view.age);
+    let rows = || jobs.iter().map(|(master, job)| cells(&job.view, Some(job), master));
+    let hidden = empty_columns(&rows().take(JOBS_PAGE).collect::<Vec<_>>());
+    let width = form.room().width;
+    for cells in [TITLES.map(str::to_owned)].into_iter().chain(rows()) {
+        writeln!(out, "{}", row(&cells, width, &hidden))?;
+    }
+    Ok(out.flush()?)
+}
+
+fn empty_columns(jobs: &[Cells]) -> Vec<usize> {
+    OPTIONAL.into_iter().filter(|column| jobs.iter().all(|cells| cells[*column].is_empty())).collect()
+}
+
+/// Lists the jobs of one master, each page as it arrives.
+fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+    let simple =
+        literal!(RecordsQuery { status: args.status, service: args.service.clone(), ..RecordsQuery::default() });
+    let query = args.query();
+    let counts =
+        args.json.then(|| question::<JobsAnswer>(talk, Body::Jobs(Box::default()), Duration::ZERO)).transpose()?;
+    let (width, mut titles) = (form.room().width, Some(TITLES.map(str::to_owned)));
+    let mut hidden: Option<Vec<usize>> = None;
+    let mut print = |line: String, jobs: &mut dyn Iterator<Item = Cells>| {
+        let jobs: Vec<Cells> = jobs.collect();
+        let hidden = hidden.get_or_insert_with(|| empty_columns(&jobs));
+        let text: String = match args.json {
+            true => form.value(&line) + "\n",
+            false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width, hidden) + "\n").collect(),
+        };
+        Ok(out.write_all(text.as_bytes())?)
+    };
+    let listed = each_page_of_records(talk, &query, |_, line, page| {
+        let line = counts.as_ref().and_then(|(counts, _)| joined(&counts.concat(), &line, page.more)).unwrap_or(line);
+        print(line, &mut page.jobs.iter().map(|job| cells(&job.view, Some(job), "")))
+    });
+    match listed {
+        Err(Failure::Ask(error)) if error.is_code(&ErrorCode::UnknownTask) => {}
+        listed => return listed,
+    }
+    if query != simple {
+        return Err(Failure::Older);
+    }
+    let query = JobsQuery { list: true, status: query.status, service: query.service, after: None };
+    each_page_of_jobs(talk, query, |_, line, page| {
+        print(line, &mut page.jobs.iter().flatten().map(|job| cells(job, None, "")))
+    })
+}
+
+/// Requests all pages of the records that match.
+pub(crate) fn each_page_of_records<E: From<AskError>>(
+    talk: &mut dyn Conversation,
+    query: &RecordsQuery,
+    take: impl FnMut(&mut dyn Conversation, String, RecordsAnswer) -> Result<(), E>,
+) -> Result<(), E> {
+    each_page(
+        talk,
+        Duration::ZERO,
+        |after| Body::Records(Box::new(literal!(RecordsQuery { after, ..query.clone() }))),
+        take,
+    )
+}
+
+/// The answer to JOBS with a page of records as its list, so that scripts find the same keys at any master.
+fn joined(counts: &str, records: &str, more: bool) -> Option<String> {
+    let records: SortedMap<&str, &RawValue> = serde_json::from_str(records).ok()?;
+    Some(format!("{},\"JOBS\":{},\"MORE\":{more}}}", counts.trim_end().strip_suffix('}')?, records.get("JOBS")?))
+}
+
+/// The number of jobs by status, and the queues if any are in use.
+fn overview(talk: &mut dyn Conversation, form: Form, scope: Scope) -> Result<Told<String>, AskError> {
+    let (lines, answer) = question(talk, Body::Jobs(Box::default()), Duration::ZERO)?;
+    let mut text = summary(&answer, if scope.as_before { "kick" } else { "job retry" });
+    if form.json {
+        return Ok((lines, text));
+    }
+    let (_, mut queues) = match queue::known(talk, None) {
+        Err(error) if error.is_code(&ErrorCode::UnknownTask) => return Ok((lines, text)),
+        queues => queues?,
+    };
+    queues.retain(queue::is_used);
+    if queues.iter().any(|queue| queue.share != Share::default() || queue.name.as_str() != DEFAULT_QUEUE) {
+        text += &format!("\n\n{}", queue::table(&queues, form));
+    }
+    Ok((lines, text))
+}
+
+/// The command of a job as it would be typed, or else its parameters. Empty if the master has not kept them.
+pub(crate) fn work_text(job: &JobRecord) -> String {
+    let Some(params) = &job.params else { return String::new() };
+    let value = if runs_command(&job.view) { params.value() } else { Value::Null };
+    let words: Vec<&str> = value["command"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    match words[..] {
+        [] => value["line"].as_str().unwrap_or(params.as_str()).to_owned(),
+        ["sh", "-c", line] | ["cmd", "/D", "/V:OFF", "/S", "/C", line] => line.to_owned(),
+        _ => words.iter().map(|word| quoted(word.as_bytes())).collect::<Vec<_>>().join(" "),
+    }
+}
+
+/// Formats the number of jobs by status. `retry` is the spelling of the command that retries jobs.
+fn summary(answer: &JobsAnswer, retry: &str) -> String {
+    let advice = format!("   node {retry} --all queues them again");
+    let JobCounts { delayed, queued, running, ok, nok, cancelled, buried } = answer.counts;
+    let open = delayed + queued + running;
+    let oldest = answer.oldest.map(|age| format!("   oldest {}", age_text(age))).unwrap_or_default();
+    let mut lines: Vec<String> = Vec::new();
+    for status in JobStatus::ALL {
+        let (count, note) = match status {
+            JobStatus::Delayed => (delayed, ""),
+            JobStatus::Queued => (queued, oldest.as_str()),
+            JobStatus::Running => (running, ""),
+            JobStatus::Ok => (ok, ""),
+            JobStatus::Nok => (nok, ""),
+            JobStatus::Cancelled => (cancelled, ""),
+            JobStatus::Buried => (buried, if buried > 0 { advice.as_str() } else { "" }),
+        };
+        lines.push(format!("{:<9} {count:>10}{note}", status.as_str()));
+    }
+    lines.push(format!("open      {open:>10}   of {}", answer.max_jobs));
+    lines.push(format!("bytes     {:>10}   of {}", bytes_text(answer.bytes), bytes_text(answer.max_bytes)));
+    let trouble = answer.disk.as_ref().map(|disk| format!("   {}", printable(disk))).unwrap_or_default();
+    lines.push(format!("durable   {:>10}{trouble}", answer.durability.as_str()));
+    lines.join("\n")
+}
+
+type Cells = [String; 15];
+
+const TITLES: [&str; 15] = [
+    "JOB_ID",
+    "STATUS",
+    "SERVICE.METHOD",
+    "ATTEMPT",
+    "AGE",
+    "WORKER",
+    "STARTED",
+    "DURATION",
+    "CPU",
+    "MEMORY",
+    "EXIT",
+    "OWNER",
+    "MASTER",
+    "COMMAND",
+    "REASON",
+];
+
+/// Widths of all columns but the last. They are fixed because each page is printed as it arrives. A longer cell shifts
+/// the rest of its line.
+const WIDTHS: [usize; 14] = [16, 9, 14, 7, 6, 8, 10, 8, 6, 9, 4, 8, 8, 24];
+
+/// The columns that are shown only if a job of the first page has a value for them.
+const OPTIONAL: [usize; 4] = [8, 9, 11, 12];
+
+/// The columns that a narrow terminal omits, in this order, to leave room for the command.
+const DISPENSABLE: [usize; 7] = [4, 3, 2, 6, 8, 9, 12];
+
+/// The row of a job. An older master has no records.
+fn cells(job: &JobView, record: Option<&JobRecord>, master: &str) -> Cells {
+    let target = match (&job.service, &job.method) {
+        (Some(service), Some(method)) => format!("{service}.{method}"),
+        (Some(service), None) => service.to_string(),
+        _ => String::new(),
+    };
+    [
+        job.job_id.to_string(),
+        job.status.as_str().to_owned(),
+        target,
+        job.attempt.to_string(),
+        job.age.map(age_text).unwrap_or_default(),
+        record
+            .and_then(|it| it.worker_name.clone())
+            .or_else(|| Some(job.worker.as_ref()?.tag().to_owned()))
+            .unwrap_or_default(),
+        record.and_then(|it| it.started).map(|ago| age_text(ago) + " ago").unwrap_or_default(),
+        record.and_then(|it| it.duration).map(age_text).unwrap_or_default(),
+        record.and_then(|it| it.cpu).map(age_text).unwrap_or_default(),
+        record.and_then(|it| it.peak_memory).map(bytes_text).unwrap_or_default(),
+        record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
+        record.and_then(|it| it.options.owner.clone()).unwrap_or_default(),
+        master.to_owned(),
+        record.map(|it| quote(&work_text(it), 200)).unwrap_or_default(),
+        job.reason.clone().unwrap_or_default(),
+    ]
+}
+
+fn row(cells: &Cells, width: u16, hidden: &[usize]) -> String {
+    let mut shown: Vec<(usize, usize)> = WIDTHS.into_iter().enumerate().collect();
+    shown.retain(|(at, _)| !hidden.contains(at));
+    for column in DISPENSABLE {
+        if shown.iter().map(|(_, width)| width + 2).sum::<usize>() > width.into() {
+            shown.retain(|(at, _)| *at != column);
+        }
+    }
+    let padded: String = shown.into_iter().map(|(at, width)| format!("{:<width$}  ", cells[at])).collect();
+    fit(&one_line((padded + &cells[WIDTHS.len()]).trim_end()), width)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use clap::Parser;
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{Durability, ErrorAnswer, JobId, ServerId};
+
+    use super::*;
+    use crate::cli::output::command_output::tests::job;
+
+    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+
+    #[derive(Parser, Debug)]
+    struct Line {
+        #[command(flatten)]
+        jobs: JobsArgs,
+    }
+
+    pub(crate) fn answer(ids: &[&str], status: JobStatus, more: bool) -> JobsAnswer {
+        let jobs = ids.iter().map(|id| JobView {
+            job_id: JobId::new(*id).unwrap(),
+            service: ServiceName::new("sleep"),
+            method: Some(ServiceName::run()),
+            age: Some(Duration::from_secs(90)),
+            worker: ServerId::new("3fa9c1d2-0000-4000-8000-000000000000"),
+            reason: Some("because\n\u{1b}[2J".to_owned()),
+            ..job(status)
+        });
+        JobsAnswer {
+            counts: JobCounts { delayed: 1, queued: 2, running: 3, ok: 4, nok: 5, cancelled: 6, buried: 7 },
+            bytes: 2048,
+            oldest: Some(Duration::from_millis(1500)),
+            max_jobs: 1000,
+            max_bytes: 1 << 30,
+            durability: Durability::Fsync,
+            disk: Some("it is slow".to_owned()),
+            jobs: Some(jobs.collect()),
+            more,
+        }
+    }
+
+    fn say(answer: JobsAnswer) -> Act {
+        Act::Say(Body::JobsAnswer(Box::new(answer)))
+    }
+
+    fn run(words: &[&str], acts: impl IntoIterator<Item = Act>) -> (String, Vec<JobsQuery>) {
+        let args = Line::try_parse_from(["jobs"].iter().chain(words)).unwrap_or_else(|error| panic!("{error}")).jobs;
+        // The master has an older version. Tests with processes cover the present one.
+        let unknown = Body::Error(Box::new(ErrorAnswer::new("", ErrorCode::UnknownTask, "unknown")));
+        let mut acts = Vec::from_iter(acts);
+        acts.insert(usize::from(words.is_empty()), Act::Say(unknown));
+        let mut script = Script::new("a:1", acts);
+        let mut out = Vec::new();
+        match words {
+            [] => out = overview(&mut script, PLAIN, Scope::default()).unwrap().1.into(),
+            _ => show(&args, &mut script, PLAIN, &mut out).unwrap(),
+        }
+        let asked = script.told().into_iter().filter_map(|body| match body {
+            Body::Jobs(query) => Some(*query),
+            Body::Records(_) | Body::Queues(_) => None,
+            other => panic!("{other:?}"),
+        });
+        (String::from_utf8(out).unwrap(), asked.collect())
+    }
+
+    #[test]
+    fn the_queue_is_told_by_status_with_its_oldest_and_its_limits() {
+        let (out, asked) = run(&[], [say(JobsAnswer { jobs: None, ..answer(&[], JobStatus::Ok, false) })]);
+        assert_eq!(asked, [JobsQuery::default()]);
+        let lines: Vec<String> =
+            out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        for line in [
+            "DELAYED 1",
+            "QUEUED 2 oldest 1.5 s",
+            "RUNNING 3",
+            "OK 4",
+            "NOK 5",
+            "CANCELLED 6",
+            "BURIED 7 node job retry --all queues them again",
+            "open 6 of 1000",
+            "bytes 2.0 KiB of 1.0 GiB",
+            "durable fsync it is slow",
+        ] {
+            assert!(lines.iter().any(|shown| shown == line), "{line} is missing in\n{out}");
+        }
+    }
+
+    #[test]
+    fn a_listing_goes_through_all_pages() {
+        let pages = [
+            say(answer(&["a-1-1", "a-1-2"], JobStatus::Queued, true)),
+            say(answer(&["a-1-3"], JobStatus::Queued, false)),
+        ];
+        let (out, asked) = run(&["--status", "queued", "--service", "sleep"], pages);
+        assert_eq!(
+            asked.iter().map(|query| query.after.as_ref().map(JobId::as_str)).collect::<Vec<_>>(),
+            [None, Some("a-1-2")]
+        );
+        assert!(
+            asked.iter().all(|query| query.status == Some(JobStatus::Queued) && query.service.is_some() && query.list)
+        );
+        let lines: Vec<&str> = out.lines().collect();
+        assert_eq!(lines.len(), 4, "one title, three jobs:\n{out}");
+        let words: Vec<&str> = lines[3].split_whitespace().collect();
+        assert_eq!(words, ["a-1-3", "QUEUED", "sleep.run", "1", "1", "min", "3fa9c1d2", "because", "\\u001b[2J"]);
+        assert_eq!(lines[0].find("STATUS"), lines[1].find("QUEUED"));
+    }
+
+    #[test]
+    fn a_node_that_says_more_and_does_not_go_on_is_left() {
+        let circle = (0..9).map(|_| say(answer(&["a-1-1"], JobStatus::Ok, true)));
+        let (_, asked) = run(&["--list"], circle);
+        assert_eq!(asked.len(), 2);
+        let (_, asked) = run(&["--list"], [say(answer(&[], JobStatus::Ok, true))]);
+        assert_eq!(asked.len(), 1);
+    }
+
+    #[test]
+    fn an_unknown_status_is_refused_with_those_that_are() {
+        let error = Line::try_parse_from(["jobs", "--status", "lost"]).unwrap_err().to_string();
+        assert!(error.contains("QUEUED") && error.contains("BURIED"), "{error}");
+    }
+}

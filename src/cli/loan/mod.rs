@@ -1,0 +1,420 @@
+//! `node loan ls`: shows the lent and borrowed workers of a master. With `--follow` it also reports events about loans
+//! and workers. `--totals` is in `totals`.
+
+pub(super) mod totals;
+
+use std::io::{self, Write};
+use std::thread;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use comfy_table::Color;
+use mutirao_api::ask::{AskError, Conversation};
+use mutirao_api::connection::Connection;
+use mutirao_api::event_stream::{EventStream, StreamEvent};
+use mutirao_api::question::{Told, question};
+use mutirao_cli_support::credentials;
+use mutirao_demo::without_counts;
+use mutirao_wire::text::one_line;
+use mutirao_wire::time::age_text;
+use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
+
+use crate::cli::everywhere::{Gathered, Part, Scope};
+use crate::cli::exit;
+use crate::cli::node::view::{event_text, json, unix_now};
+use crate::cli::node_args::{NodeArgs, ToArgs};
+use crate::cli::output::command_output::{Form, unwritten};
+use crate::cli::output::table::{self, Columns};
+
+/// Options of `node loan ls`.
+#[derive(Args, Debug)]
+#[command(after_long_help = EXAMPLES)]
+pub(crate) struct LoansArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Continue with a line for each event about loans and workers, until Ctrl-C
+    #[arg(long)]
+    follow: bool,
+
+    /// Show the slot time that each master has lent to and borrowed from the others, across restarts
+    #[arg(long, conflicts_with = "follow")]
+    totals: bool,
+
+    /// Output format
+    #[arg(long, value_enum, value_name = "FORM", default_value = "text")]
+    output: Shape,
+
+    /// Print JSON
+    #[arg(long, conflicts_with = "output")]
+    json: bool,
+
+    #[command(flatten)]
+    scope: Scope,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  node loan ls
+  node loan ls 127.0.0.1:9102 --follow
+  node loan ls --totals
+  node loan ls --json
+
+OUT: lent by this master; IN: borrowed by this master. LEASE is the remaining
+time. A loan `slots-N` is of slots: it has no lease, it is listed while its jobs
+run, and each master gives it a number of its own. With --totals, two slots for
+an hour are 2 h.
+
+With --json, answers are printed with the key MASTER, one line for each page.
+Events are printed as lines with the counts local, lent and borrowed, which are
+null if the master does not answer.";
+
+/// `--output` of `node loan ls`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Shape {
+    /// For people
+    Text,
+    /// For programs
+    Json,
+}
+
+/// Number of own workers here, own workers that are lent, and borrowed workers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Counts {
+    local: u64,
+    lent: u64,
+    borrowed: u64,
+}
+
+/// Requests the loans and prints them.
+pub(crate) fn run(args: &LoansArgs) -> u8 {
+    let to = args.node.to();
+    let form = Form::here(args.json || args.output == Shape::Json);
+    if args.follow {
+        return follow_all(&to, args.scope, if form.json { Shape::Json } else { Shape::Text });
+    }
+    let current = |talk: &mut Connection| pages(talk).map(|(lines, answer)| (lines, listing(&answer, form)));
+    let account = |talk: &mut Connection| match totals::pages(talk)? {
+        Some((lines, account)) => Ok((lines, totals::listing(account))),
+        None => {
+            let why = "it keeps no account of favours, because it runs an older version; upgrade it";
+            Err(AskError::Refused(talk.address().clone(), ErrorAnswer::new("", ErrorCode::NotFound, why)))
+        }
+    };
+    args.scope.sections(&to, form, |talk| if args.totals { account(talk) } else { current(talk) }).print()
+}
+
+/// Follows each master that answers now, on a thread of its own. Returns the exit code of the first one that ends.
+fn follow_all(to: &ToArgs, scope: Scope, shape: Shape) -> u8 {
+    let masters = match scope.local {
+        true => Ok(vec![Part { address: to.first_there(), name: String::new(), answer: () }]),
+        false => scope.gather(to, |talk| pages(talk).map(drop)).map(Gathered::noted),
+    };
+    let masters = match masters {
+        Ok(masters) => masters,
+        Err(error) => return exit::error(exit::FAILURE, error),
+    };
+    let (ended, codes) = crossbeam_channel::unbounded();
+    for master in masters {
+        let mut node = credentials::connection(&master.address, to.patience.0);
+        let ended = ended.clone();
+        thread::spawn(move || ended.send(follow(shape, &master, &mut node)));
+    }
+    drop(ended);
+    codes.recv().unwrap_or(exit::FAILURE)
+}
+
+/// Requests all pages. Returns all loans, with the counts of the last page.
+pub(crate) fn pages(talk: &mut dyn Conversation) -> Result<Told<LoansAnswer>, AskError> {
+    let mut replies = Vec::new();
+    let mut loans: Vec<LoanView> = Vec::new();
+    loop {
+        let after: Option<LoanId> = loans.last().map(|last| last.loan_id.clone());
+        let (line, mut answer) = question::<LoansAnswer>(talk, Body::Loans { after: after.clone() }, Duration::ZERO)?;
+        loans.append(&mut answer.loans);
+        // Without progress this would loop forever.
+        let more = answer.more && loans.last().map(|last| &last.loan_id) > after.as_ref();
+        replies.extend(line);
+        if !more {
+            return Ok((replies, LoansAnswer { loans, more: false, ..answer }));
+        }
+    }
+}
+
+const LOANS: Columns = Columns {
+    titles: &["LOAN", "WAY", "WORKER", "PEER", "STATUS", "EPOCH", "LEASE", "AGE", "DONE", "REASON"],
+    numbers: &[6, 7, 8],
+    dispensable: &[5, 9, 6, 7, 8],
+    coloured: Some((4, colour)),
+};
+
+fn colour(status: &str) -> Color {
+    match status {
+        "ACTIVE" => table::WELL,
+        "ENDED" => table::OVER,
+        _ => table::UNUSUAL,
+    }
+}
+
+/// The counts, why the master does or does not ask for workers, and the loans.
+fn listing(answer: &LoansAnswer, form: Form) -> String {
+    let LoansAnswer { local, lent, borrowed, asks, .. } = answer;
+    let mut lines = vec![format!("local {local}, lent {lent}, borrowed {borrowed}"), one_line(asks)];
+    if answer.loans.is_empty() {
+        lines.push("no loans now; --totals shows what was lent and borrowed so far".to_owned());
+        return lines.join("\n");
+    }
+    lines.push(String::new());
+    let rows: Vec<[String; 10]> = answer.loans.iter().map(row).collect();
+    lines.extend(table::grid(&LOANS, &rows, form.room()));
+    lines.join("\n")
+}
+
+fn row(loan: &LoanView) -> [String; 10] {
+    let peer = ServerId::new(loan.peer.as_str()).map_or_else(|| loan.peer.clone(), |id| id.tag().to_owned());
+    let lease = match loan.lease {
+        Some(lease) => age_text(lease),
+        None if loan.status == LoanState::Ended || loan.is_of_slots() => String::new(),
+        None => "open".to_owned(),
+    };
+    // Only a loan of 2026/2 has a UUID as its id, and its epoch is one number.
+    let is_of_course = loan.loan_id.as_str().parse::<uuid::Uuid>().is_ok();
+    let epoch = loan.epoch.map(|epoch| if is_of_course { epoch.counter.to_string() } else { epoch.to_string() });
+    [
+        loan.loan_id.to_string(),
+        if loan.out { "OUT" } else { "IN" }.to_owned(),
+        loan.worker.tag().to_owned(),
+        peer,
+        loan.status.as_str().to_owned(),
+        epoch.unwrap_or_default(),
+        lease,
+        age_text(loan.age),
+        // Only the borrower knows the number of finished jobs.
+        if loan.out { String::new() } else { loan.done.to_string() },
+        loan.reason.clone(),
+    ]
+}
+
+/// Prints events until standard output is closed or the credentials are refused. Returns the exit code.
+fn follow(shape: Shape, master: &Part<()>, node: &mut Connection) -> u8 {
+    let address = &master.address;
+    let mut following = EventStream::new(address.clone(), credentials::current());
+    loop {
+        let line = match (following.next(Duration::from_secs(1)), shape) {
+            (StreamEvent::Nothing, _) => continue,
+            (StreamEvent::Event(event), _) if !event.kind.is_about_farm() => continue,
+            (StreamEvent::Event(event), _) => told(&event, counts(node), shape),
+            (StreamEvent::Lost(error), _) if error.is_denied() => return exit::error(exit::FAILURE, error),
+            // With JSON output, only events go to standard output.
+            (StreamEvent::Begun, Shape::Json) => {
+                eprintln!("following {address}");
+                continue;
+            }
+            (StreamEvent::Lost(error), Shape::Json) => {
+                eprintln!("{}; tries again", one_line(&error.to_string()));
+                continue;
+            }
+            (StreamEvent::Begun, Shape::Text) => match counts(node) {
+                Some(now) => format!("{} following {address}  [{}]", clock(), now.text()),
+                None => format!("{} following {address}", clock()),
+            },
+            (StreamEvent::Lost(error), Shape::Text) => {
+                format!("{} {}; tries again", clock(), one_line(&error.to_string()))
+            }
+        };
+        let line = match shape {
+            Shape::Json => master.signed(&line),
+            Shape::Text if master.name.is_empty() => line,
+            Shape::Text => line.replacen(' ', &format!(" {} ", one_line(&master.name)), 1),
+        };
+        if let Err(error) = writeln!(io::stdout(), "{line}") {
+            return unwritten(&error, exit::OK);
+        }
+    }
+}
+
+/// Requests the current counts.
+fn counts(talk: &mut dyn Conversation) -> Option<Counts> {
+    let (_, LoansAnswer { local, lent, borrowed, .. }) =
+        question(talk, Body::Loans { after: None }, Duration::ZERO).ok()?;
+    Some(Counts { local, lent, borrowed })
+}
+
+impl Counts {
+    fn text(self) -> String {
+        format!("local {}, lent {}, borrowed {}", self.local, self.lent, self.borrowed)
+    }
+}
+
+/// The current time of day in UTC, as in the log of a node.
+fn clock() -> String {
+    let millis = (unix_now() * 1000.0) as u64;
+    let (seconds, rest) = (millis / 1000 % 86_400, millis % 1000);
+    format!("{:02}:{:02}:{:02}.{rest:03}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
+}
+
+#[derive(serde::Serialize)]
+struct JsonEvent<'a> {
+    event: String,
+    time: f64,
+    seq: u64,
+    server_id: Option<&'a str>,
+    detail: &'a str,
+    local: Option<u64>,
+    lent: Option<u64>,
+    borrowed: Option<u64>,
+}
+
+/// An event on one line, followed by the counts.
+fn told(event: &Event, counts: Option<Counts>, shape: Shape) -> String {
+    if shape == Shape::Json {
+        return json(&JsonEvent {
+            event: event.kind.as_str().to_ascii_lowercase(),
+            time: unix_now(),
+            seq: event.seq,
+            server_id: event.server_id.as_ref().map(|id| id.as_str()),
+            detail: &event.detail,
+            local: counts.map(|now| now.local),
+            lent: counts.map(|now| now.lent),
+            borrowed: counts.map(|now| now.borrowed),
+        });
+    }
+    let Some(now) = counts else { return format!("{} {}", clock(), one_line(&event_text(event))) };
+    let event = Event { detail: without_counts(&event.detail).to_owned(), ..event.clone() };
+    format!("{} {}  [{}]", clock(), one_line(&event_text(&event)), now.text())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{Epoch, EventKind};
+
+    use super::*;
+
+    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+
+    #[derive(Parser, Debug)]
+    struct Line {
+        #[command(flatten)]
+        loans: LoansArgs,
+    }
+
+    fn loan(id: &str, out: bool, status: LoanState) -> LoanView {
+        LoanView {
+            loan_id: LoanId::new(id).unwrap(),
+            worker: ServerId::new("22033f58-cda6-4cf0-abfb-213c6d65c90b").unwrap(),
+            out,
+            peer: "790ef0b8-da2c-48b4-b92a-3d499f4aa843".to_owned(),
+            status,
+            epoch: Some(Epoch { generation: 0, counter: 16_777_217 }),
+            lease: (status != LoanState::Ended).then_some(Duration::from_millis(3800)),
+            agreed: true,
+            age: Duration::from_millis(1200),
+            done: 11,
+            reason: "it works\nhere".to_owned(),
+        }
+    }
+
+    fn answer(loans: Vec<LoanView>, more: bool) -> LoansAnswer {
+        let server_id = ServerId::new("m").unwrap();
+        LoansAnswer { server_id, local: 3, lent: 0, borrowed: 2, asks: "asks nobody".to_owned(), loans, more }
+    }
+
+    fn page(ids: &[&str], more: bool) -> Act {
+        let loans = ids.iter().map(|id| loan(id, false, LoanState::Active)).collect();
+        Act::Say(Body::LoansAnswer(Box::new(answer(loans, more))))
+    }
+
+    #[test]
+    fn arguments_have_their_defaults_and_their_forms() {
+        let parsed = |words: &[&str]| Line::try_parse_from(["loans"].iter().chain(words)).map(|line| line.loans);
+        let plain = parsed(&["b:9102"]).unwrap();
+        assert_eq!(
+            (plain.node.to().to.to_string().as_str(), plain.follow, plain.output),
+            ("b:9102", false, Shape::Text)
+        );
+        assert_eq!(parsed(&["--follow", "--output", "json", "b:1"]).unwrap().output, Shape::Json);
+        assert!(parsed(&["--output", "xml"]).is_err() && parsed(&["lab"]).is_err());
+    }
+
+    #[test]
+    fn all_pages_are_asked_for_and_a_circle_is_left() {
+        let mut script = Script::new("a:1", [page(&["a-1", "a-2"], true), page(&["a-3"], false)]);
+        let (replies, all) = pages(&mut script).unwrap();
+        assert_eq!((replies.len(), all.loans.len(), all.borrowed), (2, 3, 2));
+        assert_eq!(script.told()[1], Body::Loans { after: LoanId::new("a-2") });
+        let mut script = Script::new("a:1", (0..9).map(|_| page(&["a-1"], true)));
+        pages(&mut script).unwrap();
+        assert_eq!(script.told().len(), 2);
+        let mut script = Script::new("a:1", [page(&[], true)]);
+        assert_eq!(pages(&mut script).unwrap().1.loans.len(), 0);
+    }
+
+    #[test]
+    fn the_listing_has_the_counts_the_reason_and_a_row_for_each_loan() {
+        let loans = vec![loan("a-1", false, LoanState::Active), loan("a-2", true, LoanState::Ended)];
+        let text = listing(&answer(loans, false), PLAIN);
+        let lines: Vec<String> =
+            text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        assert_eq!(lines[..3], ["local 3, lent 0, borrowed 2", "asks nobody", ""]);
+        assert_eq!(lines[3], "LOAN WAY WORKER PEER STATUS EPOCH LEASE AGE DONE REASON");
+        assert_eq!(lines[4], "a-1 IN 22033f58 790ef0b8 ACTIVE 0.16777217 3.8 s 1.2 s 11 it works here");
+        assert_eq!(lines[5], "a-2 OUT 22033f58 790ef0b8 ENDED 0.16777217 1.2 s it works here");
+        assert!(listing(&answer(Vec::new(), false), PLAIN).contains("--totals"));
+        let open = LoanView { lease: None, ..loan("a-1", false, LoanState::Active) };
+        assert_eq!(row(&open)[6], "open");
+        let of_slots = LoanView { loan_id: LoanId::new("slots-1").unwrap(), epoch: None, ..open };
+        assert_eq!(row(&of_slots)[5..7], ["", ""], "slots have no epoch and no lease");
+    }
+
+    #[test]
+    fn an_event_is_a_line_with_the_counts_after_it() {
+        let detail =
+            "w1 of m2 works here, lease 4.9 s; 1 worker borrowed in total; 3 own workers here, 0 lent, 0 borrowed";
+        let event = Event {
+            seq: 7,
+            kind: EventKind::WorkerBorrowed,
+            server_id: None,
+            address: None,
+            detail: detail.to_owned(),
+        };
+        let counts = Some(Counts { local: 3, lent: 0, borrowed: 1 });
+        let text = told(&event, counts, Shape::Text);
+        let (time, rest) = text.split_once(' ').unwrap();
+        assert!(time.len() == 13 && time.ends_with('Z'), "{time}");
+        assert_eq!(
+            rest,
+            "WORKER_BORROWED: w1 of m2 works here, lease 4.9 s; 1 worker borrowed in total  [local 3, lent 0, borrowed 1]"
+        );
+        assert!(told(&event, None, Shape::Text).ends_with("0 borrowed"), "the node's own where it cannot be asked");
+        let line: serde_json::Value = serde_json::from_str(&told(&event, counts, Shape::Json)).unwrap();
+        assert_eq!(
+            (&line["event"], &line["borrowed"], &line["seq"]),
+            (&"worker_borrowed".into(), &1.into(), &7.into())
+        );
+        let line: serde_json::Value = serde_json::from_str(&told(&event, None, Shape::Json)).unwrap();
+        assert!(line["local"].is_null() && line.get("lent").is_some());
+    }
+
+    #[test]
+    fn only_counts_are_taken_for_counts() {
+        for kept in [
+            "",
+            "a; b",
+            "x; 3 own workers here",
+            "x;  own workers here, 0 lent, 0 borrowed",
+            "3 own workers here, 0 lent, 0 borrowed",
+        ] {
+            assert_eq!(without_counts(kept), kept);
+        }
+        assert_eq!(without_counts("x; 12 own workers here, 0 lent, 3 borrowed"), "x");
+    }
+
+    #[test]
+    fn jobs_peers_and_leaders_are_no_loans() {
+        let all: Vec<EventKind> = EventKind::ALL.into_iter().filter(|kind| kind.is_about_farm()).collect();
+        assert_eq!(all.len(), 15);
+        assert!(!all.contains(&EventKind::JobEnded) && !all.contains(&EventKind::PeerAlive));
+    }
+}

@@ -1,0 +1,274 @@
+//! `node lock ls`, `schedule ls` and `schedule reset`. A lock and a schedule are both a named lease of the group.
+
+use std::time::Duration;
+
+use clap::Args;
+use jiff::tz::TimeZone;
+use mutirao_api::Client;
+use mutirao_api::ask::{AskError, Conversation};
+use mutirao_api::question::{AGREEMENT, Told, all_pages, question};
+use mutirao_cli_support::option_types::Span;
+use mutirao_group::is_reserved;
+use mutirao_wire::text::printable;
+use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
+use serde_json::json;
+
+use super::timetables::{self, Timetables};
+use crate::cli::node::view::unix_now;
+use crate::cli::node_args::{NodeArgs, RequestArgs};
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{self, Columns};
+
+/// Options of `node lock ls` and `node schedule ls`.
+#[derive(Args, Debug)]
+pub(crate) struct ListArgs {
+    /// Read this node's own copy, which may be out of date, instead of asking the majority
+    #[arg(long)]
+    local: bool,
+
+    /// List locks and schedules together
+    #[arg(long)]
+    all: bool,
+
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Print the node's answers, with SCHEDULE, NEXT_RUN and LAST_RUN added to each schedule
+    #[arg(long)]
+    json: bool,
+}
+
+/// Options of `node schedule reset`.
+#[derive(Args, Debug)]
+pub(crate) struct ResetArgs {
+    /// Name of the schedule
+    name: String,
+
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+/// What a named lease is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Lock,
+    Schedule,
+}
+
+/// Resets a schedule, and prints what has changed.
+pub(crate) fn run_reset(args: &ResetArgs) -> u8 {
+    let shown = |text: String| args.request.form().either(&text, &json!({"NAME": args.name, "DETAIL": text}));
+    reset(&mut args.request.to.open(), &args.name, unix_now() as u64).map_or_else(CommandOutput::error, shown).print()
+}
+
+/// Prints the leases of this kind.
+pub(crate) fn list(args: &ListArgs, kind: Kind) -> u8 {
+    let to = args.node.to();
+    let local = args.local;
+    let form = Form::here(args.json);
+    let (mut talk, mut timetables) = (to.open(), Timetables::new());
+    let mut outcome = leases(&mut talk, local);
+    if let Ok((lines, leases)) = &mut outcome {
+        match timetables::read(&mut Client::over(talk), leases) {
+            Ok(found) => timetables = found,
+            // Older masters have no shared values.
+            Err(error) if error.is_code(&ErrorCode::UnknownTask) => {}
+            Err(error) => eprintln!("warning: schedules and results are not shown: {error}"),
+        }
+        lines.iter_mut().for_each(|line| *line = timetables::add_to(line, &timetables));
+        let count = leases.len();
+        let is_schedule = |lease: &Lease| lease.tick > 0 || timetables.contains_key(&lease.name);
+        // The leader keeps the leases of instances for itself; `node app ls` shows those.
+        leases
+            .retain(|lease| !is_reserved(&lease.name) && (args.all || is_schedule(lease) == (kind == Kind::Schedule)));
+        if leases.len() < count {
+            lines.iter_mut().for_each(|line| *line = with_only(line, leases));
+        }
+        timetables.retain(|name, _| leases.iter().any(|lease| lease.name == *name));
+    }
+    let text = |leases: Vec<Lease>| match kind {
+        _ if !leases.is_empty() || args.all => listing(&leases, &timetables, form),
+        Kind::Lock => "no locks: node lock run NAME -- COMMAND takes one".to_owned(),
+        Kind::Schedule => "no schedules: node schedule run NAME --every 1h -- COMMAND starts one".to_owned(),
+    };
+    CommandOutput::answer(outcome, form, text).print()
+}
+
+/// A page of the node's answer without the leases that are not in `kept`.
+fn with_only(line: &str, kept: &[Lease]) -> String {
+    let mut page: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
+    if let Some(leases) = page.get_mut("LEASES").and_then(serde_json::Value::as_array_mut) {
+        leases.retain(|lease| kept.iter().any(|kept| lease["NAME"] == kept.name));
+    }
+    page.to_string()
+}
+
+/// Why a timetable was not reset.
+#[derive(Debug, thiserror::Error)]
+enum ResetError {
+    #[error("there is no schedule `{}`; `node schedule ls` lists them", printable(.0))]
+    Unknown(String),
+    #[error(
+        "the leader runs version 0.1, which cannot reset a schedule; update it first, or use another name for the schedule"
+    )]
+    Old,
+    #[error(transparent)]
+    Ask(#[from] AskError),
+}
+
+/// Resets a timetable whose last tick is in the future. `unix`: current time in seconds since 1970, which becomes the
+/// last tick.
+fn reset(talk: &mut dyn Conversation, name: &str, unix: u64) -> Result<String, ResetError> {
+    let (_, leases) = leases(talk, false)?;
+    let lease = leases.into_iter().find(|lease| lease.name == name);
+    let lease = lease.ok_or_else(|| ResetError::Unknown(name.to_owned()))?;
+    let shown = printable(name);
+    if lease.tick <= unix {
+        return Ok(format!("nothing to reset: no run of `{shown}` is claimed in the future"));
+    }
+    let mut say = |action| {
+        let request = LeaseRequest { name: name.to_owned(), action };
+        question(talk, Body::Lease(Box::new(request)), AGREEMENT).map(|(_, lease): Told<Lease>| lease)
+    };
+    // A tick can only be changed by the holder of the lease. If there is a holder, its grant is used, and it learns of
+    // the change when it renews. Otherwise a short lease is taken.
+    let (holder, fence, is_ours) = match lease.holder {
+        Some(holder) => (holder, lease.fence, false),
+        None => {
+            let holder = format!("reset-{}", uuid::Uuid::new_v4().simple());
+            let acquire = LeaseAction::Acquire { holder: holder.clone(), ttl: DEFAULT_LEASE_TTL, wait: Duration::ZERO };
+            (holder, say(acquire)?.fence, true)
+        }
+    };
+    let done = say(LeaseAction::Tick { holder: holder.clone(), fence, tick: unix, back: true });
+    if is_ours {
+        say(LeaseAction::Release { holder, fence })?;
+    }
+    match done {
+        Err(error) if error.is_code(&ErrorCode::Claimed) => Err(ResetError::Old),
+        Err(error) => Err(error.into()),
+        Ok(_) => {
+            let ahead = Span(Duration::from_secs(lease.tick - unix));
+            Ok(format!("reset `{shown}`: dropped a run that was claimed {ahead} in the future; the schedule resumes"))
+        }
+    }
+}
+
+/// Requests all pages of the list of leases.
+pub(crate) fn leases(talk: &mut dyn Conversation, local: bool) -> Result<Told<Vec<Lease>>, AskError> {
+    let page = |after| Body::LeaseQuestion { local, after };
+    let (lines, pages) = all_pages::<LeasesAnswer>(talk, AGREEMENT, page)?;
+    Ok((lines, pages.into_iter().flat_map(|page| page.leases).collect()))
+}
+
+const LEASES: Columns = Columns {
+    titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK"],
+    numbers: &[2, 3, 4],
+    dispensable: &[3, 4],
+    coloured: None,
+};
+
+const TIMETABLES: Columns = Columns {
+    titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK", "SCHEDULE", "NEXT RUN", "LAST RUN", "RESULT"],
+    dispensable: &[3, 4, 2, 5, 1],
+    ..LEASES
+};
+
+const OWNED: Columns = Columns {
+    titles: &["NAME", "HOLDER", "FENCE", "TTL", "TICK", "SCHEDULE", "NEXT RUN", "LAST RUN", "RESULT", "OWNER"],
+    ..TIMETABLES
+};
+
+fn listing(leases: &[Lease], timetables: &Timetables, form: Form) -> String {
+    if leases.is_empty() {
+        return "no locks: node lock run NAME -- COMMAND takes one".to_owned();
+    }
+    let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
+    let cells = |lease: &Lease| timetables.get(&lease.name).map(|it| it.cells(&zone)).unwrap_or_default();
+    let owner = |lease: &Lease| timetables.get(&lease.name).and_then(|it| it.owner.clone()).unwrap_or_default();
+    let rows: Vec<_> = leases.iter().map(|lease| [&row(lease)[..], &cells(lease), &[owner(lease)]].concat()).collect();
+    let columns = if timetables.values().any(|it| it.owner.is_some()) { &OWNED } else { &TIMETABLES };
+    table::grid(if timetables.is_empty() { &LEASES } else { columns }, &rows, form.room()).join("\n")
+}
+
+fn row(lease: &Lease) -> [String; 5] {
+    let tick = if lease.tick == 0 { String::new() } else { lease.tick.to_string() };
+    let holder = lease.holder.clone().unwrap_or_else(|| "(free)".to_owned());
+    [lease.name.clone(), holder, lease.fence.to_string(), Span(lease.ttl).to_string(), tick]
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::ErrorAnswer;
+
+    use super::*;
+
+    fn lease(name: &str, holder: Option<&str>, tick: u64) -> Lease {
+        let holder = holder.map(str::to_owned);
+        Lease { name: name.to_owned(), holder, fence: 7, ttl: Duration::from_millis(1500), tick }
+    }
+
+    fn page(names: &[&str], more: bool) -> Act {
+        let leases = names.iter().map(|name| lease(name, None, 0)).collect();
+        Act::Say(Body::LeasesAnswer(Box::new(LeasesAnswer { index: 9, local: false, leases, more })))
+    }
+
+    #[test]
+    fn all_pages_are_asked_for_and_a_circle_is_left() {
+        let mut script = Script::new("a:1", [page(&["a", "b"], true), page(&["c"], false)]);
+        assert_eq!(leases(&mut script, true).unwrap().1.len(), 3);
+        assert_eq!(script.told()[1], Body::LeaseQuestion { local: true, after: Some("b".to_owned()) });
+        let mut script = Script::new("a:1", (0..9).map(|_| page(&["a"], true)));
+        leases(&mut script, false).unwrap();
+        assert_eq!(script.told().len(), 2);
+        let mut script = Script::new("a:1", [page(&[], true)]);
+        assert_eq!(leases(&mut script, false).unwrap().1.len(), 0);
+    }
+
+    #[test]
+    fn a_timetable_is_reset_under_the_grant_of_its_holder_or_a_short_one() {
+        let found = |holder, tick| {
+            let leases = vec![lease("report", holder, tick)];
+            Act::Say(Body::LeasesAnswer(Box::new(LeasesAnswer { index: 9, local: false, leases, more: false })))
+        };
+        let done = || Act::Say(Body::LeaseAnswer(Box::new(lease("report", None, 0))));
+        let asked = |script: &Script| -> Vec<String> {
+            let told = script.told().into_iter().filter_map(|body| match body {
+                Body::Lease(request) => Some(request.action),
+                _ => None,
+            });
+            told.map(|action| match action {
+                LeaseAction::Tick { holder, fence: 7, tick: 100, back: true } if holder == "me" => "BACK".to_owned(),
+                action => action.word().to_owned(),
+            })
+            .collect()
+        };
+        let mut held = Script::new("a:1", [found(Some("me"), 3700), done()]);
+        let said = reset(&mut held, "report", 100).unwrap();
+        assert!(said.contains("3600 s in the future"), "{said}");
+        assert_eq!(asked(&held), ["BACK"]);
+        let mut free = Script::new("a:1", [found(None, 3700), done(), done(), done()]);
+        reset(&mut free, "report", 100).unwrap();
+        assert_eq!(asked(&free), ["ACQUIRE", "TICK", "RELEASE"]);
+        let mut well = Script::new("a:1", [found(None, 100)]);
+        assert!(reset(&mut well, "report", 100).unwrap().contains("no run"));
+        assert!(asked(&well).is_empty());
+        // Version 0.1 ignores BACK.
+        let claimed = ErrorAnswer::new("LEASE", ErrorCode::Claimed, "");
+        let mut old = Script::new("a:1", [found(Some("me"), 3700), Act::Say(Body::Error(Box::new(claimed)))]);
+        assert!(reset(&mut old, "report", 100).unwrap_err().to_string().contains("version 0.1"));
+        let mut none = Script::new("a:1", [found(None, 3700)]);
+        assert!(reset(&mut none, "reprot", 100).unwrap_err().to_string().contains("no schedule `reprot`"));
+    }
+
+    #[test]
+    fn the_listing_tells_who_holds_what() {
+        let form = Form { json: false, terminal: false, colour: false };
+        let text = listing(&[lease("backup", Some("me"), 0), lease("report", None, 60)], &Timetables::new(), form);
+        let lines: Vec<String> =
+            text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        assert_eq!(lines, ["NAME HOLDER FENCE TTL TICK", "backup me 7 1.5 s", "report (free) 7 1.5 s 60"]);
+        assert!(listing(&[], &Timetables::new(), form).contains("no locks"));
+    }
+}

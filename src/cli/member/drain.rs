@@ -1,0 +1,159 @@
+//! `node member drain`, `resume` and `release`: decide about one worker or master.
+
+use std::error::Error;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use mutirao_api::ask::AskError;
+use mutirao_api::connection::Connection;
+use mutirao_api::question::{Told, farm, question};
+use mutirao_sorted::SortedSet;
+use mutirao_wire::text::printable;
+use mutirao_wire::{Address, Body, Control, ControlAction, ControlAnswer, LoanState, ServerId};
+
+use crate::cli::everywhere::{Scope, gather};
+use crate::cli::node_args::{Named, RequestArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::submit::work::WaitLimit;
+use crate::cli::{exit, loan};
+
+/// How long the master may be unreachable while `--wait` waits. It may be restarting.
+const AWAY: Duration = Duration::from_secs(60);
+
+/// The shortest time between two lines about the progress.
+const TELL_EVERY: Duration = Duration::from_secs(1);
+
+#[derive(Args, Debug)]
+pub(crate) struct ControlArgs {
+    /// Name or id, as printed by `node member ls`
+    #[arg(value_parser = |text: &str| ServerId::new(text).ok_or("expected the name or id of a worker or master"))]
+    worker: ServerId,
+
+    #[command(flatten)]
+    request: RequestArgs,
+
+    #[command(flatten)]
+    scope: Scope,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ControlCommand {
+    /// Take a worker or a master out for maintenance: it finishes its jobs, and gets no more
+    #[command(after_long_help = EXAMPLES, mut_arg("worker", |arg| arg.value_name("WORKER|MASTER")))]
+    Drain {
+        #[command(flatten)]
+        args: ControlArgs,
+
+        /// Wait until its machine can be switched off, or for this long
+        #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true,
+              default_missing_value = WaitLimit::FOR_EVER)]
+        wait: Option<WaitLimit>,
+    },
+    /// Put a drained worker or master back into service
+    #[command(mut_arg("worker", |arg| arg.value_name("WORKER|MASTER")))]
+    Resume(ControlArgs),
+    /// `loan end`.
+    #[command(skip)]
+    Release(ControlArgs),
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  node member drain w1 --wait
+  node member drain ana --wait=10m --to 10.0.0.2:9101
+  node member resume w1
+
+A drained master also hands over its workers and its leadership. A drain lasts
+until `node member resume`, even across restarts. If the time of --wait is over
+first, the exit code is 6 and the drain goes on.";
+
+/// Sends the request, and prints what happens now.
+pub(crate) fn run(command: ControlCommand) -> u8 {
+    let (action, ControlArgs { mut worker, request, scope }, wait) = match command {
+        ControlCommand::Drain { args, wait } => (ControlAction::Drain, args, wait),
+        ControlCommand::Resume(args) => (ControlAction::Resume, args, None),
+        ControlCommand::Release(args) => (ControlAction::Release, args, None),
+    };
+    let mut to = request.to;
+    if !scope.local {
+        match locate(&to, action, &worker) {
+            Ok(Some((master, id))) => {
+                to = ToArgs::of(Named(vec![master]), to.patience);
+                worker = id;
+            }
+            Ok(None) => {}
+            Err(error) => return exit::error(exit::FAILURE, error),
+        }
+    }
+    let mut outcome = ask(&mut to.open(), action, &worker);
+    if let Some(WaitLimit(limit)) = wait {
+        outcome = outcome.and_then(|(_, answer)| await_safety(&to, answer, limit));
+    }
+    let is_late = wait.is_some() && outcome.as_ref().is_ok_and(|(_, answer)| !answer.safe);
+    let shown = CommandOutput::answer(outcome, Form::here(request.json), |answer| printable(&answer.detail));
+    CommandOutput { code: if is_late { exit::UNFINISHED } else { shown.code }, ..shown }.print()
+}
+
+/// Finds the worker that a word means, and the master to ask about it. `None` if it is no worker of a master that answers:
+/// the named node then knows whether it is a master, or a drained worker that is gone.
+fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> Result<Option<(Address, ServerId)>, Box<dyn Error>> {
+    let names = |id: &ServerId| [id.as_str(), id.tag()].contains(&word.as_str());
+    let is_release = action == ControlAction::Release;
+    let matching = |talk: &mut Connection| {
+        let workers = farm(talk)?.1.into_iter().filter(|it| names(&it.worker) || it.name == word.as_str());
+        let open = loan::pages(talk)?.1.loans.into_iter().filter(|it| it.status != LoanState::Ended);
+        let lent =
+            open.filter(|it| (it.out && names(&it.worker)) || (is_release && it.loan_id.as_str() == word.as_str()));
+        Ok(workers.map(|it| it.worker).chain(lent.map(|it| it.worker)).collect::<SortedSet<_>>())
+    };
+    // A token may allow the change but not the lists, and then the named master decides.
+    let Ok(all) = gather(&to.join()?, matching) else { return Ok(None) };
+    let mut parts = all.noted();
+    // Names are unique only within a farm, so the master that was named comes first.
+    if parts[0].address == to.to && !parts[0].answer.is_empty() {
+        parts.truncate(1);
+    }
+    let found: Vec<_> = parts.iter().flat_map(|part| part.answer.iter().map(move |id| (part, id))).collect();
+    let Some((part, id)) = found.first() else { return Ok(None) };
+    match found.iter().find(|(_, other)| other != id) {
+        None => Ok(Some((part.address.clone(), (*id).clone()))),
+        Some((_, other)) => {
+            Err(format!("several workers are called `{word}`; expected an id, such as {id} or {other}").into())
+        }
+    }
+}
+
+fn ask(master: &mut Connection, action: ControlAction, node: &ServerId) -> Result<Told<ControlAnswer>, AskError> {
+    question(master, Body::Control(Box::new(Control { action, worker: node.clone() })), Duration::ZERO)
+}
+
+/// Asks until the drained node can be switched off or the time is over, and tells on standard error what it waits for.
+fn await_safety(to: &ToArgs, drained: ControlAnswer, limit: Option<Duration>) -> Result<Told<ControlAnswer>, AskError> {
+    eprintln!("{}", printable(&drained.detail));
+    let mut master = to.open();
+    if let Some(address) = drained.address {
+        master = mutirao_cli_support::credentials::connection(&address, to.patience.0);
+        // That master may not have heard of its drain yet.
+        ask(&mut master, ControlAction::Drain, &drained.worker)?;
+    }
+    let began = Instant::now();
+    let (mut answered, mut told) = (began, None::<(String, Instant)>);
+    loop {
+        let is_over = limit.is_some_and(|limit| began.elapsed() >= limit);
+        let state = match ask(&mut master, ControlAction::Check, &drained.worker) {
+            Ok(last) if last.1.safe || is_over => return Ok(last),
+            Ok((_, answer)) => {
+                answered = Instant::now();
+                printable(&answer.detail)
+            }
+            Err(error) if error.retry() && !is_over && answered.elapsed() < AWAY => error.to_string(),
+            Err(error) => return Err(error),
+        };
+        if told.as_ref().is_none_or(|(last, at)| *last != state && at.elapsed() >= TELL_EVERY) {
+            eprintln!("{state}");
+            told = Some((state, Instant::now()));
+        }
+        sleep((began.elapsed() / 20).clamp(Duration::from_millis(5), Duration::from_millis(250)));
+    }
+}

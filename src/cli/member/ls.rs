@@ -1,0 +1,329 @@
+//! `node member ls`: one table of all masters, each followed by its workers.
+
+use std::time::Duration;
+
+use clap::Args;
+use comfy_table::Color;
+use mutirao_api::ask::AskError;
+use mutirao_api::connection::Connection;
+use mutirao_api::question::{elect, farm};
+use mutirao_sorted::{Order, SortedMap};
+use mutirao_wire::text::one_line;
+use mutirao_wire::time::age_text;
+use mutirao_wire::{
+    DRAINED, ElectAnswer, LoanState, LoanView, NodeEntry, Role, ServerId, ServiceName, Status, WorkerState, WorkerView,
+};
+use serde::Serialize;
+use serde_json::json;
+
+use super::masters;
+use crate::cli::everywhere::{Gathered, Part, Scope};
+use crate::cli::member::{group, workers};
+use crate::cli::node_args::{NodeArgs, ToArgs};
+use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
+use crate::cli::output::table::{self, Columns, name_and_id};
+use crate::cli::submit::work::parse_service;
+use crate::cli::{exit, loan};
+
+/// Time between two looks of `--follow`.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Options of `node member ls`.
+#[derive(Args, Debug)]
+pub(crate) struct ListArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Only the workers that offer this service, and the masters that offer it themselves or through their workers
+    #[arg(long, value_name = "NAME", value_parser = parse_service)]
+    service: Option<ServiceName>,
+
+    /// Print status, place and name of each member, and a line for each change until Ctrl-C
+    #[arg(long, conflicts_with = "json")]
+    follow: bool,
+
+    #[command(flatten)]
+    scope: Scope,
+
+    /// Print one JSON object with all members
+    #[arg(long)]
+    json: bool,
+}
+
+/// What one master knows.
+struct View {
+    masters: Vec<NodeEntry>,
+    workers: Vec<WorkerView>,
+    loans: Vec<LoanView>,
+    group: Option<ElectAnswer>,
+}
+
+/// A master or worker. What is not known of it is `None` or empty.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+struct Member {
+    name: String,
+    server_id: String,
+    role: &'static str,
+    /// For a worker that does not speak the native dialect: `2026/2` or `foreign`.
+    kind: Option<&'static str>,
+    /// For a master of the group: `leads`, `votes` or `learns`.
+    part: Option<&'static str>,
+    /// The name of the master that a worker belongs to.
+    farm: Option<String>,
+    lent_to: Option<String>,
+    address: Option<String>,
+    status: &'static str,
+    running: Option<u64>,
+    slots: Option<u32>,
+    waiting: Option<u64>,
+    done: Option<u64>,
+    failed: Option<u64>,
+    last_seen_ms: Option<u64>,
+    services: Vec<String>,
+    has: String,
+    /// Why it gets no jobs, or who uses its slots.
+    reason: String,
+}
+
+/// Prints the members, and returns the exit code.
+pub(crate) fn run(args: &ListArgs) -> u8 {
+    let to = args.node.to();
+    match args.follow {
+        true => follow(&to, args.scope, args.service.as_ref()),
+        false => list(&to, args.scope, args.service.as_ref(), Form::here(args.json)).print(),
+    }
+}
+
+/// The table. The exit code is 1 if the group has lost its majority.
+fn list(to: &ToArgs, scope: Scope, service: Option<&ServiceName>, form: Form) -> CommandOutput {
+    let all = match scope.gather(to, |talk| view(talk, service)) {
+        Ok(all) => all,
+        Err(error) => return CommandOutput::error(error),
+    };
+    let unreached: Vec<String> = all.away.iter().map(ToString::to_string).collect();
+    let parts = all.noted();
+    let group = parts[0].answer.group.as_ref();
+    let members = merged(&parts, service);
+    let has_lost_majority = group.is_some_and(|group| group.group_id.is_some() && !group.quorum);
+    let fields = json!({"QUORUM": group.is_some_and(|group| group.quorum), "MEMBERS": members, "UNREACHED": unreached});
+    let shown = form.either(listing(group, &members, form), &fields);
+    CommandOutput { code: if has_lost_majority { exit::FAILURE } else { exit::OK }, ..shown }
+}
+
+/// Prints each member, and then each change of its status. Whether a worker has a job is no such change.
+fn follow(to: &ToArgs, scope: Scope, service: Option<&ServiceName>) -> u8 {
+    let line = |member: Member| {
+        let status = if matches!(member.status, "IDLE" | "BUSY") { "ALIVE" } else { member.status };
+        ((member.address.or(member.farm).unwrap_or_default(), member.name), status)
+    };
+    let look = || {
+        let Gathered { found, .. } = scope.gather(to, |talk| view(talk, service))?;
+        Ok(merged(&found, service).into_iter().map(line).collect::<SortedMap<_, _>>())
+    };
+    match look() {
+        Ok(_) => unwritten(&masters::watch(WATCH_INTERVAL, look), exit::OK),
+        Err(error) => exit::error(exit::FAILURE, error),
+    }
+}
+
+fn view(talk: &mut Connection, service: Option<&ServiceName>) -> Result<View, AskError> {
+    Ok(View {
+        workers: farm(talk)?.1,
+        masters: masters::entries(talk, service)?.1,
+        loans: loan::pages(talk).map(|(_, answer)| answer.loans).unwrap_or_default(),
+        group: elect(talk).ok().map(|(_, group)| group),
+    })
+}
+
+/// Each member once: a master is followed by its workers, and guests from elsewhere come last.
+fn merged(parts: &[Part<View>], service: Option<&ServiceName>) -> Vec<Member> {
+    let mut masters = masters(parts, service.is_none());
+    let name_of = |word: &str| {
+        let master = masters.iter().find(|it| it.server_id == word || it.address.as_deref() == Some(word));
+        master.map_or_else(|| word.to_owned(), |master| master.name.clone())
+    };
+    let mut workers = SortedMap::<&ServerId, Member>::new();
+    for Part { name, answer, .. } in parts {
+        let is_wanted = |worker: &&WorkerView| service.is_none_or(|service| worker.services.contains(service));
+        for view in answer.workers.iter().filter(is_wanted) {
+            let member = Member {
+                farm: Some(view.owner.as_deref().map_or_else(|| name.clone(), name_of)),
+                lent_to: view.owner.as_ref().map(|_| name.clone()),
+                ..worker(view, &answer.loans)
+            };
+            // A worker that has just moved is still AWAY at its last master.
+            if view.status != WorkerState::Away || !workers.contains_key(&view.worker) {
+                workers.insert(&view.worker, member);
+            }
+        }
+    }
+    // Only its loan tells of a worker whose borrower was not asked.
+    for Part { name, answer, .. } in parts.iter().filter(|_| service.is_none()) {
+        for loan in answer.loans.iter().filter(|loan| loan.out && loan.status != LoanState::Ended) {
+            workers.entry(&loan.worker).or_insert_with(|| Member {
+                name: loan.worker.tag().to_owned(),
+                server_id: loan.worker.to_string(),
+                role: "worker",
+                farm: Some(name.clone()),
+                lent_to: Some(name_of(&loan.peer)),
+                status: "LENT",
+                ..Member::default()
+            });
+        }
+    }
+    let mut workers: Vec<Member> = workers.into_values().collect();
+    workers.order_by(|one, other| one.name.cmp(&other.name));
+    masters.order_by(|one, other| one.name.cmp(&other.name));
+    let mut all = Vec::new();
+    for master in masters {
+        let farm = Some(master.name.clone());
+        all.push(master);
+        all.extend(workers.extract_if(.., |worker| worker.farm == farm));
+    }
+    all.extend(workers);
+    all
+}
+
+/// The masters that any of those asked knows. With `absent_ones`, also the members of the group that none has heard from.
+fn masters(parts: &[Part<View>], absent_ones: bool) -> Vec<Member> {
+    let mut entries: Vec<&NodeEntry> = parts.iter().flat_map(|part| &part.answer.masters).collect();
+    // The freshest entry of a master is its own.
+    entries.order_by_key(|entry| entry.last_seen.unwrap_or(Duration::MAX));
+    let mut all = Vec::<Member>::new();
+    for entry in entries.into_iter().filter(|entry| entry.role != Some(Role::Worker)) {
+        let mut member = master(entry);
+        let is_same = |known: &&mut Member| match entry.server_id {
+            Some(_) => known.server_id == member.server_id,
+            None => known.address == member.address,
+        };
+        match all.iter_mut().find(is_same) {
+            // Only the others say that a master is drained.
+            Some(known) if entry.reason.starts_with(DRAINED) => known.reason = std::mem::take(&mut member.reason),
+            Some(_) => {}
+            None => all.push(member),
+        }
+    }
+    for (member, part) in parts[0].answer.group.iter().flat_map(group::parts) {
+        match all.iter_mut().find(|known| known.server_id == member.server_id.as_str()) {
+            Some(known) => known.part = Some(part),
+            None if absent_ones => {
+                let address = Some(member.address.to_string());
+                all.retain(|known| !known.server_id.is_empty() || known.address != address);
+                all.push(Member {
+                    name: member.name.clone(),
+                    server_id: member.server_id.to_string(),
+                    role: "master",
+                    part: Some(part),
+                    address,
+                    status: member.status.as_str(),
+                    ..Member::default()
+                });
+            }
+            None => {}
+        }
+    }
+    all
+}
+
+fn master(entry: &NodeEntry) -> Member {
+    let is_out = entry.status != Status::Alive || entry.reason.starts_with(DRAINED);
+    let load = entry.load.as_ref().filter(|_| entry.status == Status::Alive);
+    Member {
+        name: entry.name.clone().unwrap_or_default(),
+        server_id: entry.server_id.as_ref().map(ToString::to_string).unwrap_or_default(),
+        role: "master",
+        address: Some(entry.address.to_string()),
+        status: entry.status.as_str(),
+        running: load.map(|load| load.running),
+        waiting: load.map(|load| load.pending),
+        last_seen_ms: entry.last_seen.map(|age| age.as_millis() as u64),
+        reason: if is_out { entry.reason.clone() } else { String::new() },
+        ..Member::default()
+    }
+}
+
+fn worker(view: &WorkerView, loans: &[LoanView]) -> Member {
+    let (why, has) = workers::reason_and_stock(view);
+    let trouble = Some(why).filter(|_| !matches!(view.status, WorkerState::Idle | WorkerState::Busy));
+    let lent_slots = loans.iter().filter(|loan| loan.is_of_slots() && loan.worker == view.worker);
+    Member {
+        name: view.name.clone(),
+        server_id: view.worker.to_string(),
+        role: "worker",
+        kind: workers::foreign_kind(view),
+        status: view.status.as_str(),
+        running: Some(view.running.into()),
+        slots: Some(view.slots),
+        done: Some(view.done),
+        failed: Some(view.failed),
+        last_seen_ms: Some(view.last_seen.as_millis() as u64),
+        services: view.services.iter().map(ToString::to_string).collect(),
+        has: has.to_owned(),
+        reason: trouble.into_iter().chain(lent_slots.map(|loan| loan.reason.as_str())).collect::<Vec<_>>().join("; "),
+        ..Member::default()
+    }
+}
+
+const MEMBERS: Columns = Columns {
+    titles: &[
+        "NAME/ID", "ROLE", "FARM", "ADDRESS", "STATUS", "RUNNING", "WAITING", "DONE", "FAILED", "SEEN", "SERVICES",
+        "HAS",
+    ],
+    numbers: &[5, 6, 7, 8, 9],
+    dispensable: &[11, 9, 10, 8, 7, 2, 3, 6],
+    coloured: Some((4, colour)),
+};
+
+fn colour(status: &str) -> Color {
+    match status {
+        "ALIVE" | "IDLE" | "BUSY" => table::WELL,
+        "TIMEOUT" | "QUARANTINED" => table::BROKEN,
+        "LEFT" => table::OVER,
+        _ => table::UNUSUAL,
+    }
+}
+
+impl Member {
+    fn title(&self) -> String {
+        let id = ServerId::new(self.server_id.as_str());
+        name_and_id(Some(self.name.as_str()).filter(|name| !name.is_empty()), id.as_ref().map(ServerId::tag))
+    }
+
+    fn row(&self) -> [String; 12] {
+        let number = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
+        let more = self.part.map(str::to_owned).or_else(|| Some(format!("lent to {}", self.lent_to.as_ref()?)));
+        [
+            self.title() + &self.kind.map(|kind| format!(" ({kind})")).unwrap_or_default(),
+            more.map_or_else(|| self.role.to_owned(), |more| format!("{}, {more}", self.role)),
+            self.farm.clone().unwrap_or_default(),
+            self.address.clone().unwrap_or_default(),
+            self.status.to_owned(),
+            number(self.running) + &self.slots.map(|slots| format!("/{slots}")).unwrap_or_default(),
+            number(self.waiting),
+            number(self.done),
+            number(self.failed),
+            self.last_seen_ms.map(Duration::from_millis).map(age_text).unwrap_or_default(),
+            self.services.join(" "),
+            self.has.clone(),
+        ]
+    }
+}
+
+/// The state of the group, the table, and the reasons, which are too long for a column.
+fn listing(group: Option<&ElectAnswer>, all: &[Member], form: Form) -> String {
+    if all.is_empty() {
+        return "no member offers this service; `node member resolve` also finds backends".to_owned();
+    }
+    let rows: Vec<_> = all.iter().map(Member::row).collect();
+    let reason = |member: &Member| {
+        let who = member.address.clone().filter(|_| member.name.is_empty()).unwrap_or_else(|| member.title());
+        (!member.reason.is_empty()).then(|| one_line(&format!("{who}: {}", member.reason)))
+    };
+    let mut notes: Vec<String> = all.iter().filter_map(reason).collect();
+    if all.iter().all(|member| member.role == "master") {
+        notes.push("no workers yet: start one with node worker --master HOST:PORT".to_owned());
+    }
+    let paragraphs = [group.map(group::standing).unwrap_or_default(), table::grid(&MEMBERS, &rows, form.room()), notes];
+    paragraphs.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
+}

@@ -1,0 +1,150 @@
+//! `node nodes` and `node resolve`: the registry of a master together with that master, for people and for scripts.
+
+use std::fmt::Display;
+use std::io::{self, Write};
+use std::thread::sleep;
+use std::time::Duration;
+
+use clap::Args;
+use mutirao_api::ask::AskError;
+use mutirao_api::connection::Connection;
+use mutirao_api::question::{Told, all_pages, question};
+use mutirao_proxy::discovery::instances;
+use mutirao_sorted::{Order, SortedMap, SortedSet};
+use mutirao_wire::text::one_line;
+use mutirao_wire::{Body, HelloAnswer, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, ServiceName, Status};
+use serde_json::json;
+
+use crate::cli::node_args::{NodeArgs, RequestArgs};
+use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
+use crate::cli::submit::work::parse_service;
+use crate::cli::{exit, status};
+
+/// Time between two requests of `--watch`. Events would not tell of changed services.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Args, Debug)]
+pub(crate) struct NodesArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Only masters that offer this service, themselves or through their workers
+    #[arg(long, value_name = "NAME", value_parser = parse_service)]
+    service: Option<ServiceName>,
+
+    /// Print status, address and name of each node, and a line for each change until Ctrl-C
+    #[arg(long, conflicts_with = "json")]
+    watch: bool,
+
+    /// Print the answers to NODES unchanged; they leave out the asked node
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct ResolveArgs {
+    /// A service of web servers, else a service of masters, else the name of a master
+    name: String,
+
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+pub(crate) fn list(args: &NodesArgs) -> u8 {
+    let (mut node, form) = (args.node.to().open(), Form::here(args.json));
+    let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, form.room()).get(1..) {
+        Some(lines) => lines.join("\n"),
+        None => "no master offers this service; `node member resolve` also finds backends".to_owned(),
+    };
+    match entries(&mut node, args.service.as_ref()) {
+        Ok(_) if args.watch => {
+            let row = |it: NodeEntry| ((it.address, it.name.unwrap_or(it.key)), it.status.as_str());
+            let look = || {
+                let (_, all) = entries(&mut node, args.service.as_ref()).inspect_err(|_| node.hang_up())?;
+                Ok(all.into_iter().map(row).collect())
+            };
+            unwritten(&watch(WATCH_INTERVAL, look), exit::OK)
+        }
+        outcome => CommandOutput::answer(outcome, form, table).print(),
+    }
+}
+
+pub(crate) fn resolve(ResolveArgs { name, request }: &ResolveArgs) -> u8 {
+    let to = &request.to;
+    let output = match addresses(&mut to.open(), name) {
+        Ok(found) if found.is_empty() => {
+            CommandOutput::error(format!("{} knows no healthy service or master named `{}`", to.to, one_line(name)))
+        }
+        Ok(found) => {
+            let found = Vec::from_iter(found);
+            request.form().either(found.join("\n"), &json!({"NAME": name, "ADDRESSES": found}))
+        }
+        Err(error) => CommandOutput::error(error),
+    };
+    output.print()
+}
+
+fn addresses(node: &mut Connection, name: &str) -> Result<SortedSet<String>, AskError> {
+    let healthy = |entry: &NodeEntry| (entry.status == Status::Alive).then(|| entry.address.to_string());
+    let mut found = SortedSet::new();
+    if let Some(service) = ServiceName::new(name) {
+        found.extend(instances(node, &service, &[], None)?.iter().map(|it| it.target.address.to_string()));
+        // A connection speaks either HTTP or lines.
+        node.hang_up();
+        if found.is_empty() {
+            found.extend(entries(node, Some(&service))?.1.iter().filter_map(healthy));
+        }
+    }
+    if found.is_empty() {
+        found.extend(entries(node, None)?.1.iter().filter(|it| it.name.as_deref() == Some(name)).filter_map(healthy));
+    }
+    Ok(found)
+}
+
+/// The node and its registry, ordered by address.
+pub(super) fn entries(node: &mut Connection, service: Option<&ServiceName>) -> Result<Told<Vec<NodeEntry>>, AskError> {
+    let (lines, pages) = all_pages::<NodesAnswer>(node, Duration::ZERO, |after| {
+        let query = NodesQuery { after, ..NodesQuery::default() };
+        match service.cloned() {
+            Some(service) => Body::NodesOffering(Box::new(NodesOffering { service, query })),
+            None => Body::Nodes(Box::new(query)),
+        }
+    })?;
+    let own = question::<HelloAnswer>(node, Body::Hello, Duration::ZERO)?.1.presence;
+    let fits = service.is_none_or(|it| it.as_str() == "system" || own.services.iter().any(|offer| offer.name == *it));
+    let mut all = Vec::from_iter(fits.then(|| NodeEntry::own(own)));
+    all.extend(pages.into_iter().flat_map(|page| page.nodes));
+    all.order_by(|one, other| one.address.cmp(&other.address));
+    Ok((lines, all))
+}
+
+/// Prints the changes of what `look` finds: the status of each node, by its place and name. Ends only if standard output
+/// cannot be written. A node that is no longer listed is printed as `REMOVED`.
+pub(super) fn watch<P: Display + Ord>(
+    interval: Duration,
+    mut look: impl FnMut() -> Result<SortedMap<(P, String), &'static str>, AskError>,
+) -> io::Error {
+    let mut shown = SortedMap::new();
+    let mut is_failing = false;
+    loop {
+        match look() {
+            Ok(current) => {
+                let removed = shown.keys().filter(|who| !current.contains_key(*who)).map(|who| (who, &"REMOVED"));
+                let changed = current.iter().filter(|(who, status)| shown.get(*who) != Some(*status));
+                for ((address, name), status) in removed.chain(changed) {
+                    if let Err(error) = writeln!(io::stdout(), "{}", one_line(&format!("{status:7} {address} {name}")))
+                    {
+                        return error;
+                    }
+                }
+                (shown, is_failing) = (current, false);
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut is_failing, true) {
+                    eprintln!("warning: {error}; trying again");
+                }
+            }
+        }
+        sleep(interval);
+    }
+}

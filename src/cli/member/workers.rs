@@ -1,0 +1,195 @@
+//! `node workers`: shows the workers of a master.
+
+use std::time::Duration;
+
+use clap::Args;
+use comfy_table::Color;
+use mutirao_api::ask::Conversation;
+use mutirao_api::question::farm;
+use mutirao_wire::text::one_line;
+use mutirao_wire::time::age_text;
+use mutirao_wire::{ServerId, WorkerState, WorkerView};
+
+use crate::cli::loan;
+use crate::cli::node_args::NodeArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{self, Columns, name_and_id};
+
+/// Options of `node workers`.
+#[derive(Args, Debug)]
+pub(crate) struct WorkersArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+
+    /// Print the node's answers unchanged, one line for each page
+    #[arg(long)]
+    json: bool,
+}
+
+/// Requests the workers and prints them.
+pub(crate) fn run(args: &WorkersArgs) -> u8 {
+    let form = Form::here(args.json);
+    let mut node = args.node.to().open();
+    let workers = farm(&mut node);
+    CommandOutput::answer(workers, form, |workers| listing(&workers, form) + &slot_loans(&mut node)).print()
+}
+
+/// A paragraph about lent and borrowed slots, or nothing. The table shows neither whose jobs a worker runs, nor the
+/// workers of other masters whose slots are borrowed.
+fn slot_loans(talk: &mut dyn Conversation) -> String {
+    let all = loan::pages(talk).map(|(_, answer)| answer.loans).unwrap_or_default();
+    let lines: Vec<String> = all.iter().filter(|loan| loan.is_of_slots()).map(|loan| one_line(&loan.reason)).collect();
+    if lines.is_empty() { String::new() } else { format!("\n\n{}", lines.join("\n")) }
+}
+
+const FARM: Columns = Columns {
+    titles: &["NAME/ID", "STATUS", "RUNNING", "DONE", "FAILED", "SEEN", "SERVICES", "OWNER"],
+    numbers: &[2, 3, 4, 5],
+    dispensable: &[7, 5, 4, 3, 6],
+    coloured: Some((1, colour)),
+};
+
+const WITH_STOCKS: Columns = Columns {
+    titles: &["NAME/ID", "STATUS", "RUNNING", "DONE", "FAILED", "SEEN", "SERVICES", "OWNER", "HAS"],
+    dispensable: &[7, 5, 4, 3, 6, 8],
+    ..FARM
+};
+
+/// Why a worker has its status, and what it has. An older worker does not tell the latter.
+pub(crate) fn reason_and_stock(worker: &WorkerView) -> (&str, &str) {
+    let stock = worker.reason.rsplit_once(mutirao_farm::farm::HAS).filter(|(_, stock)| stock.starts_with("memory="));
+    stock.unwrap_or((&worker.reason, ""))
+}
+
+/// Columns in the live table of a master. There, a narrow terminal omits the owner last.
+pub(crate) const LIVE: Columns = Columns {
+    titles: &["WORKER", "STATUS", "RUNNING", "DONE", "FAILED", "SEEN", "SERVICES", "OWNER"],
+    dispensable: &[5, 6, 4, 3, 7],
+    ..FARM
+};
+
+/// Row of a worker in the live table. `since` is added to its ages.
+pub(crate) fn live_row(worker: &WorkerView, since: Duration) -> [String; 8] {
+    let mut cells = row(worker, since);
+    if let Some(owner) = worker.owner.as_deref().and_then(ServerId::new) {
+        cells[7] = owner.tag().to_owned();
+    }
+    cells
+}
+
+fn colour(status: &str) -> Color {
+    match WorkerState::parse(status) {
+        Some(WorkerState::Idle | WorkerState::Busy) => table::WELL,
+        Some(WorkerState::Quarantined) => table::BROKEN,
+        Some(WorkerState::Draining | WorkerState::Away) | None => table::UNUSUAL,
+    }
+}
+
+fn listing(workers: &[WorkerView], form: Form) -> String {
+    if workers.is_empty() {
+        return "no workers yet: start one with node worker --master HOST:PORT".to_owned();
+    }
+    let mut rows: Vec<Vec<String>> = workers.iter().map(|worker| row(worker, Duration::ZERO).into()).collect();
+    let has_stocks = workers.iter().any(|worker| !reason_and_stock(worker).1.is_empty());
+    for (row, worker) in rows.iter_mut().zip(workers).filter(|_| has_stocks) {
+        row.push(reason_and_stock(worker).1.to_owned());
+    }
+    let mut lines = table::grid(if has_stocks { &WITH_STOCKS } else { &FARM }, &rows, form.room());
+    // Explain why a worker gets no jobs.
+    let troubles = workers.iter().filter(|worker| !matches!(worker.status, WorkerState::Idle | WorkerState::Busy));
+    let reasons: Vec<String> = troubles
+        .filter(|worker| !worker.reason.is_empty())
+        .map(|worker| {
+            one_line(&format!(
+                "{}: {}",
+                name_and_id(Some(&worker.name), Some(worker.worker.tag())),
+                reason_and_stock(worker).0
+            ))
+        })
+        .collect();
+    if !reasons.is_empty() {
+        lines.push(String::new());
+        lines.extend(reasons);
+    }
+    lines.join("\n")
+}
+
+/// What a worker speaks, unless that is the native dialect.
+pub(crate) fn foreign_kind(worker: &WorkerView) -> Option<&'static str> {
+    // A worker of 2026/2 may be one of ours, and the master cannot tell. No other foreign worker has this service.
+    let is_of_course = matches!(&worker.services[..], [only] if only.as_str() == mutirao_wire::course::SUM_RANGE);
+    (!worker.native).then_some(if is_of_course { "2026/2" } else { "foreign" })
+}
+
+/// Row of a worker. `since` is added to its ages.
+fn row(worker: &WorkerView, since: Duration) -> [String; 8] {
+    let services: Vec<&str> = worker.services.iter().map(|service| service.as_str()).collect();
+    let id = name_and_id(Some(&worker.name), Some(worker.worker.tag()));
+    [
+        foreign_kind(worker).map_or_else(|| id.clone(), |kind| format!("{id} ({kind})")),
+        worker.status.as_str().to_owned(),
+        format!("{}/{}", worker.running, worker.slots),
+        worker.done.to_string(),
+        worker.failed.to_string(),
+        age_text(worker.last_seen + since),
+        services.join(" "),
+        worker.owner.clone().unwrap_or_default(),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_api::scripted::{Act, Script};
+    use mutirao_wire::{Body, ServiceName, WorkersAnswer};
+
+    use super::*;
+
+    const PLAIN: Form = Form { json: false, terminal: false, colour: false };
+
+    fn worker(id: &str, status: WorkerState) -> WorkerView {
+        WorkerView {
+            worker: ServerId::new(id).unwrap(),
+            name: "w".to_owned(),
+            status,
+            native: id != "w9",
+            owner: None,
+            slots: 4,
+            running: 1,
+            done: 10,
+            failed: 2,
+            services: vec![ServiceName::new("sleep").unwrap(), ServiceName::new("primes").unwrap()],
+            last_seen: Duration::from_millis(1500),
+            reason: "it failed fast\nthree times".to_owned(),
+        }
+    }
+
+    fn page(ids: &[&str], more: bool) -> Act {
+        let workers = ids.iter().map(|id| worker(id, WorkerState::Busy)).collect();
+        let server_id = ServerId::new("m").unwrap();
+        Act::Say(Body::WorkersAnswer(Box::new(WorkersAnswer { server_id, workers, more })))
+    }
+
+    #[test]
+    fn all_pages_are_asked_for_and_a_circle_is_left() {
+        let mut script = Script::new("a:1", [page(&["w1", "w2"], true), page(&["w3"], false)]);
+        assert_eq!(farm(&mut script).unwrap().1.len(), 3);
+        assert_eq!(script.told()[1], Body::Workers { after: ServerId::new("w2") });
+        let mut script = Script::new("a:1", (0..9).map(|_| page(&["w1"], true)));
+        farm(&mut script).unwrap();
+        assert_eq!(script.told().len(), 2);
+        let mut script = Script::new("a:1", [page(&[], true)]);
+        assert_eq!(farm(&mut script).unwrap().1.len(), 0);
+    }
+
+    #[test]
+    fn the_farm_is_a_table_with_the_reasons_of_those_that_get_no_work() {
+        let text = listing(&[worker("w1", WorkerState::Busy), worker("w9", WorkerState::Quarantined)], PLAIN);
+        let lines: Vec<String> =
+            text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        assert_eq!(lines[0], "NAME/ID STATUS RUNNING DONE FAILED SEEN SERVICES OWNER");
+        assert_eq!(lines[1], "w w1 BUSY 1/4 10 2 1.5 s sleep primes");
+        assert_eq!(lines[2], "w w9 (foreign) QUARANTINED 1/4 10 2 1.5 s sleep primes");
+        assert_eq!(lines[3..], ["", "w w9: it failed fast three times"]);
+        assert!(listing(&[], PLAIN).contains("node worker --master"));
+    }
+}

@@ -1,0 +1,280 @@
+//! The settings of the proxy that are both options and keys of its file. An option is the default for its key.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use clap::Args;
+use mutirao_auth::Secret;
+use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::options::list;
+use mutirao_proxy::{Algorithm, Checks, Config, Forwarding, RouteConfig, Target};
+use mutirao_wire::{Address, Host};
+use serde::Deserialize;
+
+use crate::cli::node::option_source::explain_toml;
+use crate::cli::node::shared_options::{network, one_or_more};
+use crate::cli::submit::work::parse_service;
+
+/// Gives the key of sticky cookies. It is called only if a route needs it.
+type Key<'a> = &'a dyn Fn() -> Result<Secret, String>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct File {
+    forwarding: ForwardingArgs,
+    route: Vec<RouteArgs>,
+}
+
+#[derive(Args, Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub(super) struct RouteArgs {
+    #[arg(skip)]
+    name: Option<String>,
+    #[arg(skip)]
+    host: String,
+    #[arg(skip)]
+    path: String,
+
+    /// Servers to forward to, separated by commas; URL=3 gives one the weight 3
+    #[arg(short, long, value_name = "URL", value_delimiter = ',')]
+    backends: Vec<String>,
+
+    /// Forward to the healthy servers that have registered for this service at --registry
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
+
+    /// How a backend is chosen [default: round_robin, or weighted if there are weights]
+    #[arg(short, long, value_name = "NAME")]
+    algorithm: Option<Algorithm>,
+
+    /// Keep each client at one backend, with the signed cookie SERVERID
+    #[arg(short, long, action = clap::ArgAction::SetTrue)]
+    sticky_sessions: Option<bool>,
+
+    /// Running requests for each backend; further ones wait [default: no limit]
+    #[arg(long, value_name = "N")]
+    max_connections: Option<NonZeroU32>,
+
+    /// Send each backend its own name as Host, instead of the name that the client has used
+    #[arg(long, action = clap::ArgAction::SetTrue)]
+    rewrite_host: Option<bool>,
+
+    /// Host that health checks ask for [default: that of the route, or else the backend's own]
+    #[arg(long, value_name = "HOST")]
+    health_host: Option<String>,
+
+    /// Path that health checks ask for, or none [default: /health]
+    #[arg(long, value_name = "PATH")]
+    health_path: Option<String>,
+
+    /// Time between the checks of a healthy backend [default: 10]
+    #[arg(short = 'i', long, value_name = "SECONDS")]
+    health_interval: Option<Span>,
+
+    /// Time that a backend has to answer a check [default: 5]
+    #[arg(short = 't', long, value_name = "SECONDS")]
+    health_timeout: Option<Span>,
+
+    /// Passed checks in a row that bring a backend back [default: 2]
+    #[arg(long, value_name = "N")]
+    health_rise: Option<NonZeroU32>,
+
+    /// Failed checks in a row that take a backend out [default: 2]
+    #[arg(long, value_name = "N")]
+    health_fall: Option<NonZeroU32>,
+
+    /// Time in which a new or recovered backend reaches its full share [default: 5]
+    #[arg(long, value_name = "SECONDS")]
+    slow_start: Option<Span>,
+}
+
+#[derive(Args, Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub(super) struct ForwardingArgs {
+    /// Time that a backend has to accept a connection [default: 2]
+    #[arg(long, value_name = "SECONDS")]
+    connect_timeout: Option<Span>,
+
+    /// Longest silence of a backend or a client within a request or a response [default: 30]
+    #[arg(long, value_name = "SECONDS")]
+    timeout: Option<Span>,
+
+    /// Time that a request may wait for a free backend [default: 5]
+    #[arg(long, value_name = "SECONDS")]
+    queue_timeout: Option<Span>,
+
+    /// Time that a client's connection stays open between requests [default: 75]
+    #[arg(long, value_name = "SECONDS")]
+    idle_timeout: Option<Span>,
+
+    /// Other backends to try after a failure, where that is safe [default: 2]
+    #[arg(long, value_name = "N")]
+    retries: Option<u8>,
+
+    /// Address or network whose forwarding headers are believed; can be repeated
+    #[arg(long, value_name = "IP|CIDR")]
+    #[serde(deserialize_with = "one_or_more")]
+    trusted_proxy: Option<Vec<String>>,
+
+    /// Print each request as a line of JSON
+    #[arg(long, action = clap::ArgAction::SetTrue)]
+    access_log: Option<bool>,
+}
+
+/// Joins the text of a file, which may be empty, with the options. Backends among the options form the route `default`.
+pub(super) fn resolve(
+    text: &str,
+    options: &RouteArgs,
+    forwarding: &ForwardingArgs,
+    key: Key<'_>,
+) -> Result<Config, String> {
+    let file: File = toml::from_str(text).map_err(|error| explain_toml(error, text))?;
+    let mut routes = Vec::new();
+    if options.has_backends() {
+        routes.push(options.clone().resolve(options, key)?);
+    }
+    for (route, number) in file.route.into_iter().zip(1..) {
+        let route = route.resolve(options, key).map_err(|error| format!("route {number}: {error}"))?;
+        if let Some(twin) =
+            routes.iter().find(|it| it.name == route.name || (it.host == route.host && it.path == route.path))
+        {
+            return Err(format!("route {number} has the same name, or the same host and path, as {:?}", twin.name));
+        }
+        routes.push(route);
+    }
+    if routes.is_empty() {
+        return Err("there are no backends; expected --backends, --service, or --config with a [[route]]".to_owned());
+    }
+    Ok(Config { forwarding: file.forwarding.resolve(forwarding)?, routes, ..Config::default() })
+}
+
+/// A duration that must not be 0.
+fn positive(name: &str, span: Option<Span>, default: Duration) -> Result<Duration, String> {
+    let duration = Some(span.map_or(default, |span| span.0)).filter(|it| it.as_millis() > 0);
+    duration.ok_or_else(|| format!("{name} is too short; expected at least 1ms"))
+}
+
+impl RouteArgs {
+    fn has_backends(&self) -> bool {
+        !self.backends.is_empty() || self.service.is_some()
+    }
+
+    fn resolve(self, options: &RouteArgs, key: Key<'_>) -> Result<RouteConfig, String> {
+        if !self.has_backends() {
+            return Err("it has neither backends nor a service".to_owned());
+        }
+        let (host, path) = (self.host.trim_end_matches('.').to_ascii_lowercase(), self.path.trim_end_matches('/'));
+        if !host.is_empty() && host.strip_prefix("*.").unwrap_or(&host).parse::<Host>().is_err() {
+            return Err(format!("host {host:?}: expected a name without a port, such as shop.example or *.example"));
+        }
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~!$&'()+,=:@".contains(&byte);
+        let is_segment = |segment: &str| !["", ".", ".."].contains(&segment) && segment.bytes().all(is_plain);
+        if !path.is_empty() && !path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_segment)) {
+            return Err(format!("path {path:?}: expected a prefix in ASCII without patterns or escapes, such as /api"));
+        }
+        let health_host = self.health_host.clone().or(options.health_host.clone());
+        let is_host = |text: &str| text.parse::<Address>().or_else(|_| format!("{text}:80").parse()).is_ok();
+        if let Some(text) = health_host.as_ref().filter(|it| !is_host(it) || it.contains(char::is_whitespace)) {
+            return Err(format!("health-host {text:?}: expected a name with an optional port, such as shop.example"));
+        }
+        let backends = self.backends.iter().map(|text| text.parse()).collect::<Result<Vec<Target>, _>>()?;
+        let usual = if backends.iter().all(|it| it.weight == 1) { Algorithm::RoundRobin } else { Algorithm::Weighted };
+        let name = Some(self.name.clone().unwrap_or(format!("{host}{path}"))).filter(|name| !name.is_empty());
+        Ok(RouteConfig {
+            name: name.unwrap_or_else(|| "default".to_owned()),
+            host,
+            path: path.to_owned(),
+            backends,
+            service: self.service.as_deref().map(parse_service).transpose().map_err(|it| format!("service: {it}"))?,
+            algorithm: self.algorithm.or(options.algorithm).unwrap_or(usual),
+            max_connections: self.max_connections.or(options.max_connections).map(u32::from),
+            rewrites_host: self.rewrite_host.or(options.rewrite_host).unwrap_or(false),
+            health_host,
+            checks: self.checks(options)?,
+            sticky: self.sticky_sessions.or(options.sticky_sessions).unwrap_or(false).then(key).transpose()?,
+        })
+    }
+
+    fn checks(&self, options: &RouteArgs) -> Result<Checks, String> {
+        let usual = Checks::default();
+        let path = self.health_path.clone().or(options.health_path.clone()).or(usual.path).filter(|it| it != "none");
+        if let Some(path) =
+            path.as_ref().filter(|it| !it.starts_with('/') || !it.bytes().all(|it| it.is_ascii_graphic()))
+        {
+            return Err(format!("health-path {path:?}: expected a path such as /health, or none"));
+        }
+        Ok(Checks {
+            path,
+            interval: positive("health-interval", self.health_interval.or(options.health_interval), usual.interval)?,
+            timeout: positive("health-timeout", self.health_timeout.or(options.health_timeout), usual.timeout)?,
+            rise: self.health_rise.or(options.health_rise).map_or(usual.rise, u32::from),
+            fall: self.health_fall.or(options.health_fall).map_or(usual.fall, u32::from),
+            slow_start: self.slow_start.or(options.slow_start).map_or(usual.slow_start, |span| span.0),
+            client: usual.client,
+        })
+    }
+}
+
+impl ForwardingArgs {
+    fn resolve(self, options: &ForwardingArgs) -> Result<Forwarding, String> {
+        let (usual, trusted) = (Forwarding::default(), self.trusted_proxy.or(options.trusted_proxy.clone()));
+        let connect_timeout = self.connect_timeout.or(options.connect_timeout);
+        Ok(Forwarding {
+            connect_timeout: positive("connect-timeout", connect_timeout, usual.connect_timeout)?,
+            timeout: positive("timeout", self.timeout.or(options.timeout), usual.timeout)?,
+            queue_timeout: self.queue_timeout.or(options.queue_timeout).map_or(usual.queue_timeout, |span| span.0),
+            idle_timeout: positive("idle-timeout", self.idle_timeout.or(options.idle_timeout), usual.idle_timeout)?,
+            retries: self.retries.or(options.retries).unwrap_or(usual.retries),
+            trusted_proxies: list("trusted-proxy", trusted, network, "an IP address, or a network such as 10.1.0.0/16")
+                .map_err(|error| error.0)?,
+            access_log: self.access_log.or(options.access_log).unwrap_or(usual.access_log),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str, options: &RouteArgs) -> Result<Config, String> {
+        resolve(text, options, &ForwardingArgs::default(), &|| Ok(Secret::new([b'k'; 32]).unwrap()))
+    }
+
+    #[test]
+    fn options_are_defaults_and_form_a_route() {
+        let options = RouteArgs { backends: vec!["A:1=3".into()], sticky_sessions: Some(true), ..RouteArgs::default() };
+        let text = "forwarding.timeout = '1m'\n[[route]]\nhost = 'Shop.test'\npath = '/api/'\nservice = 'api'\n\
+                    [[route]]\npath = '/b'\nbackends = ['https://b/']\nsticky-sessions = false\nalgorithm = 'p2c'";
+        let Config { routes, forwarding, .. } = read(text, &options).unwrap();
+        let seen: Vec<_> =
+            routes.iter().map(|it| format!("{} {:?} {}", it.name, it.algorithm, it.sticky.is_some())).collect();
+        assert_eq!(seen, ["default Weighted true", "shop.test/api RoundRobin true", "/b P2c false"]);
+        assert_eq!([&routes[0].backends[0].url, &routes[2].backends[0].url], ["http://a:1", "https://b:443"]);
+        assert_eq!(forwarding.timeout.as_secs(), 60);
+    }
+
+    #[test]
+    fn mistakes_are_named_and_passwords_are_not() {
+        for (line, expected) in [
+            ("backend = ['http://u:hunter2@a']", "line 3"),
+            ("backends = ['http://u:hunter2=@a']", "password"),
+            ("backends = ['http://a/app']", "without a path"),
+            ("backends = ['ftp://a']", "not a backend"),
+            ("backends = ['a:99999']", "not a backend"),
+            ("backends = ['a=0']", "1 to 1000"),
+            ("algorithm = 'random'", "least_connections"),
+            ("host = 'a:80'", "without a port"),
+            ("path = '/a/*'", "route 1: path"),
+            ("path = '/a/..'", "route 1: path"),
+            ("health-path = '/a b'", "health-path"),
+            ("health-host = 'a b'", "health-host"),
+            ("health-host = \"a\\r\\nB: c\"", "health-host"),
+            ("health-interval = 0", "too short"),
+            ("[[route]]\npath = '/'\nname = 'b'\nservice = 'b'", "route 2 has the same"),
+            ("[[route]]\npath = '/a'", "neither"),
+        ] {
+            let error = read(&format!("[[route]]\nservice = 'a'\n{line}"), &RouteArgs::default()).err().unwrap();
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{line}: {error}");
+        }
+    }
+}

@@ -1,0 +1,320 @@
+//! `node submit --file`: submits a file of jobs over one connection, with a progress bar and a summary. With `--wait`
+//! it also prints their results. It reports why it waits, and how many jobs were accepted if it is interrupted.
+//!
+//! The file is read twice, to check all of it and to send it. Neither needs more memory for a longer file.
+
+use std::error::Error;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use indicatif::ProgressBar;
+use mutirao_api::waiting::nobody_offers;
+use mutirao_batch::exchange::Exchange;
+use mutirao_batch::fields::new_key;
+use mutirao_batch::job_file::{Copying, Place, Reader, Settings};
+use mutirao_batch::pipeline::Pipeline;
+use mutirao_batch::results::{Awaited, ResultsError, Tally, results, row, rows};
+use mutirao_batch::shelf::Backlog;
+use mutirao_batch::submitter::{Submitter, Verdict};
+use mutirao_sorted::SortedSet;
+use mutirao_wire::files::RESULT_IN_FILE;
+use mutirao_wire::text::{Decoder, printable};
+use mutirao_wire::time::age_text;
+use mutirao_wire::{BatchName, Json, MAX_SERVICES};
+
+use super::SubmitArgs;
+use super::after::OpenBatches;
+use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
+use super::work::WaitLimit;
+use crate::cli::exit;
+use crate::cli::output::command_output::left_out;
+use mutirao_api::files::inputs::{Inputs, Naming};
+
+/// How to continue after an interruption.
+const REST: &str = "submit the same file again within 20 h to send only the others";
+
+/// How to continue after an interruption, with `--wait`.
+const REST_AND_WAIT: &str = "run the same command within 20 h to send only the others and wait for all results";
+
+/// Time between two progress messages if there is no terminal for a progress bar.
+const TOLD_EVERY: Duration = Duration::from_secs(10);
+
+/// What the check of a file has found.
+#[derive(Default)]
+struct Survey {
+    total: usize,
+    bad: Problems,
+    newer_option: Option<&'static str>,
+    /// The first job of each service, and of each set of needs within it.
+    firsts: Vec<Place>,
+    batches: SortedSet<BatchName>,
+}
+
+/// Checks every line. Without `skip_bad` it stops at a line that is too long, which may have no end.
+fn check(text: impl Read, settings: &Settings<'_>, skip_bad: bool) -> io::Result<Survey> {
+    let mut survey = Survey::default();
+    let mut kinds = SortedSet::new();
+    let mut reader = Reader::new(text);
+    while (skip_bad || !reader.is_in_long_line)
+        && let Some(checked) = reader.next_job(settings)?
+    {
+        match checked {
+            Ok((job, kind)) => {
+                if kinds.len() < MAX_SERVICES && kinds.insert(kind) {
+                    survey.firsts.push(job.about.place);
+                }
+                survey.newer_option = survey.newer_option.or(job.newer_option);
+                survey.total += 1;
+            }
+            Err((line, what)) => survey.bad.add(line, what),
+        }
+    }
+    Ok(Survey { batches: reader.batches, ..survey })
+}
+
+/// Submits the jobs of a file and returns the exit code.
+pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error>> {
+    let unread = |error| format!("--file {}: {error}", file.display());
+    let source: Box<dyn Read> =
+        if file.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(file).map_err(unread)?) };
+    let defaults = |target: &_| args.job.defaults(target);
+    let env = &args.job.env;
+    let files = Inputs::for_many(&args.files.input, Naming::LastPart)?;
+    let mut options = args.job.options();
+    let mut text = Copying::new(Decoder::new(source));
+    let settings = Settings { run: &new_key(), defaults: &defaults, options: &options, env };
+    let Survey { total, bad, newer_option, firsts, batches } = match check(&mut text, &settings, args.skip_bad) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            return Ok(exit::error(exit::USAGE, format!("{}; nothing was sent", unread(error))));
+        }
+        survey => survey.map_err(unread)?,
+    };
+    bad.name("line");
+    if bad.count > 0 && !args.skip_bad {
+        eprintln!(
+            "error: {} invalid lines in {}, so nothing was sent; correct them, or add --skip-bad to skip them",
+            bad.count,
+            file.display()
+        );
+        return Ok(exit::USAGE);
+    }
+    let (text, mut work) = text.finish().map_err(unread)?;
+    if !env.is_empty() {
+        work.extend(format!("{env:?}").bytes());
+    }
+    if !files.is_empty() {
+        work.extend(files.identity(None).unwrap_or_else(new_key).bytes());
+    }
+    let record = submitting::record(&args.to, &work, args.again);
+    let before = record.count.min(total);
+    let age = age_text(record.age);
+    if total == 0 && bad.count == 0 {
+        eprintln!("note: there are no jobs in {}", file.display());
+    } else if before == total && before > 0 && args.wait.is_some() {
+        eprintln!(
+            "all {total} jobs were already accepted {age} ago; waiting only for their results. To submit all again: --again"
+        );
+    } else if before > 0 {
+        eprintln!(
+            "{before} of {total} jobs were already accepted {age} ago, in a run that was interrupted; submitting only the \
+             other {}. To submit all again: --again",
+            total - before
+        );
+    }
+    let mut master = args.to.open();
+    let mut hold = None;
+    if before < total {
+        master = choose_master(&args.to, &record, newer_option)?;
+        hold = files.share(&record.run, &mut master, &mut options)?;
+        // Directories among the inputs are a newer option, too.
+        master.require(newer_option.or(options.newer_option(&defaults(&"shell".parse()?))))?;
+    }
+
+    let open = OpenBatches::begin(&args.to, &batches);
+    let bar = &progress_bar(total);
+    let rest = if args.wait.is_some() { REST_AND_WAIT } else { REST };
+    let watch = Watch::start(Some(total), rest.to_owned(), &record, bar)?;
+    let run = record.run.clone();
+    let settings = Settings { run: &run, defaults: &defaults, options: &options, env };
+    // With `--wait`, standard output is reserved for the results.
+    let exchange = Exchange::new(0, &master, args.json && args.wait.is_none());
+    let mut submitter = Submitter::new(exchange, record, GIVE_UP);
+    submitter.is_pinned = hold.is_some() || options.after.is_some();
+    let mut reader = Reader::new(text);
+    let accepted = Backlog::default();
+    let mut refused = Problems::default();
+    let mut unsure = 0;
+    let send = || -> Result<(), Box<dyn Error>> {
+        loop {
+            while submitter.has_room()
+                && let Some(checked) = reader.next_job(&settings).map_err(unread)?
+            {
+                let Ok((job, _)) = checked else { continue };
+                submitter.add(job)?;
+            }
+            if submitter.is_idle() {
+                let missing = total - submitter.added;
+                return if missing == 0 {
+                    if refused.count == 0 {
+                        open.close();
+                    }
+                    Ok(())
+                } else {
+                    Err(format!("{missing} jobs are too long with --input").into())
+                };
+            }
+            watch.update(&submitter);
+            let verdicts = submitter.turn()?;
+            watch.update(&submitter);
+            if args.wait.is_none() {
+                bar.inc(verdicts.len() as u64);
+            }
+            let mut awaited = Vec::new();
+            for (job, verdict) in verdicts {
+                let (status, why) = match verdict {
+                    Verdict::Accepted(id) => {
+                        if firsts.binary_search(&job.place).is_ok()
+                            && let Some(note) = nobody_offers(&mut args.to.open(), &id)
+                        {
+                            bar.suspend(|| eprintln!("line {}: {note}", job.place));
+                        }
+                        awaited.extend(args.wait.map(|_| (id, job)));
+                        continue;
+                    }
+                    Verdict::Refused(why) => ("REFUSED", why),
+                    Verdict::Unsure(why) => ("UNKNOWN", why),
+                };
+                unsure += usize::from(status == "UNKNOWN");
+                if args.wait.is_some() {
+                    // A closed pipe is not an error.
+                    let _: io::Result<()> =
+                        io::stdout().write_all(&row(job.place, None, job.key.as_deref(), status, None, Some(&why)));
+                }
+                refused.add(job.place, why);
+            }
+            accepted.extend(awaited);
+        }
+    };
+    let started = Instant::now();
+    let (outcome, took, results) = thread::scope(|scope| {
+        let accepted = &accepted;
+        let results = args.wait.map(|wait| scope.spawn(move || wait_for(args, wait, total, bar, accepted)));
+        let outcome = send();
+        let took = started.elapsed();
+        watch.rest();
+        accepted.close();
+        drop(hold);
+        (outcome, took, results.map(|thread| thread.join().expect("the thread of the results does not panic")))
+    });
+    bar.finish_and_clear();
+
+    refused.name("line");
+    let done = &submitter.exchange.jobs;
+    let sum = summary(done, unsure, submitter.earlier, bad.count, took);
+    // With `--json` or `--wait`, standard output is reserved for answers or results.
+    let printed =
+        if args.json || results.is_some() { writeln!(io::stderr(), "{sum}") } else { writeln!(io::stdout(), "{sum}") };
+    if let Err(error) = outcome {
+        let has_begun = before + done.accepted > 0;
+        return Err(if has_begun { format!("{error}\nerror: {}", watch.unfinished()).into() } else { error });
+    }
+    let (code, ended) = results.map_or((exit::OK, true), told);
+    if done.gave_up {
+        eprintln!("error: {}", watch.unfinished());
+    } else if ended {
+        submitter.record.finish();
+    }
+    Ok(if refused.count == 0 && printed.is_ok() { code } else { exit::FAILURE })
+}
+
+/// Prints the results of the accepted jobs, and the progress. Also returns how many results are cut.
+fn wait_for(
+    args: &SubmitArgs,
+    wait: WaitLimit,
+    total: usize,
+    bar: &ProgressBar,
+    accepted: &Backlog<Awaited>,
+) -> Result<(Tally, usize), ResultsError> {
+    let until = wait.0.map(|wait| Instant::now() + wait);
+    let mut told = Instant::now();
+    let mut cut = 0;
+    let tally = results(accepted, Exchange::patient(&args.to.open()), until, &mut |jobs, tally| {
+        for job in jobs.iter().filter(|job| job.result.is_some_and(is_cut)) {
+            cut += 1;
+            let id = printable(job.id.as_str());
+            bar.suspend(|| eprintln!("line {}: the result of job {id} has only a part of its output", job.about.place));
+        }
+        let Tally { ok, failed, .. } = tally;
+        if bar.is_hidden() && told.elapsed() >= TOLD_EVERY {
+            told = Instant::now();
+            eprintln!("{} of {total} jobs have ended, {failed} of them failed", ok + failed);
+        }
+        bar.set_position((ok + failed) as u64);
+        bar.suspend(|| io::stdout().write_all(&rows(jobs)).and_then(|()| io::stdout().flush()))
+    })?;
+    Ok((tally, cut))
+}
+
+fn is_cut(result: &Json) -> bool {
+    result.as_str() == RESULT_IN_FILE || left_out(result).is_some()
+}
+
+/// Prints how the jobs ended. Returns the exit code, and whether all have ended.
+fn told(results: Result<(Tally, usize), ResultsError>) -> (u8, bool) {
+    match results {
+        Ok((tally, cut)) => {
+            let code = tally.report();
+            (if cut > 0 { exit::FAILURE } else { code }, tally.unfinished == 0)
+        }
+        Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => (exit::OK, true),
+        Err(error) => {
+            eprintln!("error: results are missing: {error}; {REST_AND_WAIT}");
+            (error.exit_code(), false)
+        }
+    }
+}
+
+/// `10000 accepted in 0.31 s (32258/s), 0 refused`. `before`: jobs that were accepted in an interrupted run.
+fn summary(jobs: &Pipeline, unsure: usize, before: usize, bad: usize, took: Duration) -> String {
+    let seconds = took.as_secs_f64();
+    // Avoid a division by zero.
+    let rate = jobs.accepted as f64 / seconds.max(1e-6);
+    let mut text =
+        format!("{} accepted in {seconds:.2} s ({rate:.0}/s), {} refused", jobs.accepted, jobs.refused - unsure);
+    if unsure > 0 {
+        text += &format!(", {unsure} may have been accepted");
+    }
+    if before > 0 {
+        text += &format!(", {before} were accepted before");
+    }
+    // After an interruption, the known keys are from the same file.
+    if jobs.known > 0 && before == 0 {
+        text += &format!(", {} were known by their keys", jobs.known);
+    }
+    if bad > 0 {
+        text += &format!(", {bad} invalid lines skipped");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_batch::pipeline::Fate;
+
+    use super::*;
+
+    #[test]
+    fn the_sum_tells_rate_refusals_and_what_was_known_or_left_out() {
+        let mut jobs = Pipeline::new(3);
+        jobs.take();
+        jobs.settle(0, Fate::Accepted { known: false });
+        jobs.settle(1, Fate::Refused("no".to_owned()));
+        assert_eq!(summary(&jobs, 0, 0, 0, Duration::from_millis(500)), "1 accepted in 0.50 s (2/s), 1 refused");
+        jobs.settle(2, Fate::Accepted { known: true });
+        let text = summary(&jobs, 0, 0, 4, Duration::from_millis(500));
+        assert_eq!(text, "2 accepted in 0.50 s (4/s), 1 refused, 1 were known by their keys, 4 invalid lines skipped");
+    }
+}

@@ -1,0 +1,413 @@
+//! `node submit`: submits one job, or a file of jobs.
+
+pub(super) mod after;
+pub(super) mod files;
+pub(super) mod job_args;
+pub(super) mod job_file;
+pub(super) mod needs_args;
+pub(super) mod submitting;
+pub(super) mod work;
+
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use mutirao_api::ask::{self, AskError, Conversation, Reply, follow};
+use mutirao_api::failover::go_to_key;
+use mutirao_api::waiting::{Waiting, nobody_offers};
+use mutirao_batch::fields::{add_env, keeping_output, new_key, parse_key};
+use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch};
+
+use super::job::job_output::OutputWriter;
+use crate::cli::exit;
+use crate::cli::node::option_source::{time_after_wait, typed};
+use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::{self, CommandOutput, Form};
+use files::FileArgs;
+use job_args::JobSettings;
+use work::{Target, WaitLimit, command_params, parse_json};
+
+/// Options of `node submit`.
+#[derive(Args, Debug)]
+#[command(after_long_help = EXAMPLES)]
+pub(crate) struct SubmitArgs {
+    /// Service and method to run; a service alone means its method run
+    #[arg(value_name = "SERVICE.METHOD", required_unless_present = "file")]
+    pub(crate) target: Option<Target>,
+
+    /// Parameters: any JSON value [default: null]
+    #[arg(value_name = "PARAMS", value_parser = parse_json)]
+    pub(crate) params: Option<Json>,
+
+    /// For shell.run: the command and its arguments, instead of PARAMS
+    #[arg(value_name = "COMMAND", last = true, conflicts_with = "params")]
+    pub(crate) command: Vec<String>,
+
+    #[command(flatten)]
+    pub(crate) to: ToArgs,
+
+    /// Submit one job for each line of this file, - for standard input: {"SERVICE":..,"METHOD":..,"PARAMS":..}, and
+    /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS,
+    /// MEMORY, NEEDS and AFTER to override the options.
+    /// All lines are checked before the first job is sent
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "key", "follow"])]
+    pub(crate) file: Option<PathBuf>,
+
+    /// Submit every job of the file, including those that an interrupted run has already submitted
+    #[arg(long, requires = "file")]
+    pub(crate) again: bool,
+
+    /// Skip invalid lines of the file and submit the others
+    #[arg(long, conflicts_with = "target")]
+    pub(crate) skip_bad: bool,
+
+    #[command(flatten)]
+    pub(crate) job: JobSettings,
+
+    /// Idempotency key: jobs with the same key are submitted only once [default: a new key]
+    #[arg(long, value_name = "KEY", value_parser = parse_key)]
+    pub(crate) key: Option<String>,
+
+    /// Wait until the job, or all jobs of the file, have ended, or for this long, and print the results
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true,
+          default_missing_value = WaitLimit::FOR_EVER)]
+    pub(crate) wait: Option<WaitLimit>,
+
+    /// If this master is overloaded and names another one, submit the job there
+    #[arg(long)]
+    pub(crate) follow: bool,
+
+    /// Print the node's answers unchanged
+    #[arg(long)]
+    pub(crate) json: bool,
+
+    #[command(flatten)]
+    pub(crate) files: FileArgs,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  node submit sleep.run '{\"ms\":500}'
+  node submit --wait primes.count '{\"n\":100000}'
+  node submit --wait shell.run -- make -j4     passes on output and exit code
+  node submit --wait shell.run -- tar cz /srv > srv.tgz
+  node submit --key report-7 --attempts 5 reports.build '{\"month\":7}'
+  node submit resize.run --input photo.jpg --output small.jpg
+  node submit --file jobs.ndjson
+  node submit --file jobs.ndjson --wait > results.ndjson
+  node submit --file jobs.ndjson --batch july
+
+If submitting a file is interrupted (Ctrl-C, kill -9, a lost connection), run
+the same command again within 20 hours, with the same master.
+It sends only the jobs that were not accepted yet; --again sends all of them.
+After a complete run, the same command submits all jobs again. Equal lines are
+separate jobs unless they have the same KEY.
+
+With --file and --wait, standard output has one line of JSON for each job, in
+the order in which they end: LINE, KEY if the file has one, JOB_ID, STATUS,
+REASON, and RESULT byte for byte. The exit code is 1 if any job failed or
+its result has only a part of its output.
+
+Without --wait, the id and the status of the job are printed. With --wait, its
+RESULT is printed; the id goes to standard error as soon as the job is accepted.
+For NOK, BURIED and CANCELLED the exit code is 1 and standard error has the
+reason. If the job has not ended within the time limit, the exit code is 6.
+
+The output of shell.run arrives complete and unchanged, however long it is. If
+it is read too slowly, the command pauses, for at most 5 minutes. If output is
+missing, standard error says so and the exit code is not 0.";
+
+/// Submits the job and prints its status or result.
+pub(crate) fn run(args: &SubmitArgs) -> u8 {
+    if let Some(file) = &args.file {
+        return job_file::submit(args, file).unwrap_or_else(|error| exit::error(exit::FAILURE, error));
+    }
+    let submit = match args.submit() {
+        Ok(submit) => submit,
+        Err(what) => return exit::error(exit::USAGE, what),
+    };
+    if let (Some(time), Some(params)) = (time_after_wait(&typed()), &args.params)
+        && params.as_str() == time
+    {
+        eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
+    }
+    let mut master = args.to.open();
+    if let Err(error) = master.require(args.job.options().newer_option(&submit)) {
+        return exit::error(exit::FAILURE, error);
+    }
+    if let Some(away) = args.key.as_ref().and_then(|key| go_to_key(&mut master, key)) {
+        eprintln!("note: {away} does not answer, so it is not known whether it has a job with this key");
+    }
+    let mut options = args.job.options();
+    let options = match args.files.upload(&mut master, &submit.params, &mut options) {
+        Ok(()) => keeping_output(&submit, options),
+        Err(error) => return exit::error(exit::FAILURE, error),
+    };
+    let mut open = |address: &Address| {
+        let mut talk = args.to.open();
+        talk.move_to(address);
+        Box::new(talk) as Box<dyn Conversation>
+    };
+    let mut printed = OutputWriter::of_new_job(options.retry_on_exit);
+    let mut print = |output: &JobOutput| printed.write(output);
+    // Standard output is reserved for the result.
+    let mut told = |id: &JobId| eprintln!("job {id}");
+    let sent = send(args, (&submit, &options), &mut master, &mut open, &mut print, Some(&mut told), &mut sleep);
+    let outcome = sent.map(|(other, reply)| {
+        if let Some(other) = other {
+            master.move_to(other.address());
+        }
+        // With `--wait`, this is reported while waiting.
+        if args.time_limit().is_none()
+            && let Body::JobAnswer(answer) = &reply.message.body
+            && let Some(note) = nobody_offers(&mut master, &answer.job.job_id)
+        {
+            eprintln!("note: {note}");
+        }
+        reply
+    });
+    let faults = printed.finish(outcome.as_ref().ok());
+    let rest = |outcome, streamed| conclude(args, outcome, streamed);
+    match args.time_limit() {
+        Some(_) => args.files.saving().conclude(&master, outcome, args.json, printed.any(), rest),
+        None => rest(outcome, false),
+    }
+    .with_faults(faults)
+    .print()
+}
+
+impl SubmitArgs {
+    /// Builds the job from the arguments. The error names the argument that does not fit.
+    fn submit(&self) -> Result<Submit, String> {
+        let target = self.target.as_ref().ok_or("SERVICE.METHOD is missing")?;
+        let params = match (&self.params, self.command.as_slice()) {
+            (Some(params), _) => params.clone(),
+            (None, []) => Json::null(),
+            (None, command) if target.is_shell() => command_params(command),
+            (None, _) => {
+                return Err("only shell.run takes a command after `--`; expected PARAMS, a JSON value".to_owned());
+            }
+        };
+        let mut submit = Submit {
+            params,
+            // The key makes it safe to submit the job again after a lost connection.
+            key: Some(self.key.clone().unwrap_or_else(new_key)),
+            follow: self.follow,
+            ..self.job.defaults(target)
+        };
+        add_env(&mut submit, &self.job.env).map(|()| submit)
+    }
+
+    /// `None` if the command does not wait for the job, and `Some(None)` if it waits without a limit.
+    fn time_limit(&self) -> Option<Option<Duration>> {
+        self.wait.map(|wait| wait.0).or(self.files.saving().is_wanted().then_some(None))
+    }
+
+    fn is_shell(&self) -> bool {
+        self.target.as_ref().is_some_and(Target::is_shell)
+    }
+}
+
+/// Submits the job, follows redirects, and waits for the end if requested. While it waits, `told` gets the id of the
+/// accepted job and `print` its output. Also returns the conversation with the master that a redirect has led to.
+fn send(
+    args: &SubmitArgs,
+    (submit, options): (&Submit, &JobOptions),
+    master: &mut dyn Conversation,
+    open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
+    print: &mut dyn FnMut(&JobOutput),
+    mut told: Option<&mut dyn FnMut(&JobId)>,
+    pause: &mut dyn FnMut(Duration),
+) -> Result<(Option<Box<dyn Conversation>>, Reply), AskError> {
+    let until = args.time_limit().map(|wait| wait.map(|wait| Instant::now() + wait));
+    let mut one = |talk: &mut dyn Conversation, hops: u32| {
+        let Some(until) = until else {
+            return ask::submit(talk, &Submit { hops, ..submit.clone() }, options, pause);
+        };
+        // Output that may be saved as a file is fetched afterwards.
+        let output = if args.is_shell() && !args.files.saving().is_wanted() { Watch::Bytes } else { Watch::No };
+        let told = told.as_mut().map(|told| &mut **told as &mut dyn FnMut(&JobId));
+        let mut waiting = Waiting { until, output, print, told, pause, tell: |text| eprintln!("{text}") };
+        let wait = Some(waiting.wait());
+        waiting.run(talk, Body::submit(Submit { hops, wait, output, ..submit.clone() }, options.clone()))
+    };
+    follow(master, open, &mut one)
+}
+
+fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
+    let form = Form::here(args.json);
+    let (line, answer) = match outcome.and_then(|reply| reply.read::<JobAnswer>(&args.to.to)) {
+        Ok(read) => read,
+        Err(error) => return CommandOutput::error(error),
+    };
+    if args.time_limit().is_some() {
+        return command_output::job(&answer, &line, form, args.is_shell(), streamed);
+    }
+    // Without `--wait`, acceptance is success.
+    let text = if args.json { form.value(&line) } else { command_output::status_line(&answer) };
+    CommandOutput::line(text, exit::OK)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use mutirao_api::scripted::{Act, Script, redirect};
+    use mutirao_wire::{ErrorAnswer, ErrorCode, JobAnswer, JobStatus, JobTask, JobView};
+
+    use super::*;
+    use crate::cli::output::command_output::tests::job;
+
+    #[derive(Parser, Debug)]
+    struct Line {
+        #[command(flatten)]
+        submit: SubmitArgs,
+    }
+
+    fn parsed(words: &[&str]) -> Result<SubmitArgs, clap::Error> {
+        Line::try_parse_from(["submit"].iter().chain(words)).map(|line| line.submit)
+    }
+
+    fn args(words: &[&str]) -> SubmitArgs {
+        parsed(words).unwrap_or_else(|error| panic!("{words:?}: {error}"))
+    }
+
+    fn answer(status: JobStatus, result: Option<&str>) -> Act {
+        let job = JobView { result: result.and_then(Json::new), ..job(status) };
+        Act::Say(Body::JobAnswer(Box::new(JobAnswer { task: JobTask::Submit, duplicate: false, job })))
+    }
+
+    /// Runs the command against a scripted node. Returns the outcome and the SUBMITs that were sent.
+    fn run(words: &[&str], acts: impl IntoIterator<Item = Act>) -> (CommandOutput, Vec<Submit>) {
+        let args = args(words);
+        let script = Script::new("127.0.0.1:9101", acts);
+        let submit = args.submit().unwrap();
+        let mut open = |address: &Address| Box::new(script.at(address)) as Box<dyn Conversation>;
+        let outcome = send(
+            &args,
+            (&submit, &args.job.options()),
+            &mut script.at(&args.to.to),
+            &mut open,
+            &mut |_| {},
+            None,
+            &mut |_| {},
+        )
+        .map(|(_, reply)| reply);
+        let sent = script.told().into_iter().filter_map(|body| match body {
+            Body::Submit(submit) => Some(*submit),
+            _ => None,
+        });
+        (conclude(&args, outcome, false), sent.collect())
+    }
+
+    #[test]
+    fn options_become_the_fields_of_the_job() {
+        let words = [
+            "--priority",
+            "9",
+            "--delay",
+            "1m",
+            "--timeout",
+            "2",
+            "--attempts",
+            "5",
+            "--key",
+            "k",
+            "--follow",
+            "a.b",
+            "[1]",
+        ];
+        let submit = args(&words).submit().unwrap();
+        assert_eq!((submit.service.as_str(), submit.method.as_str(), submit.params.as_str()), ("a", "b", "[1]"));
+        assert_eq!(
+            (submit.priority, submit.delay, submit.timeout),
+            (9, Duration::from_secs(60), Some(Duration::from_secs(2)))
+        );
+        assert_eq!((submit.attempts, submit.key.as_deref(), submit.follow), (Some(5), Some("k"), true));
+        let plain = args(&["a"]).submit().unwrap();
+        assert_eq!((plain.method.as_str(), plain.params.as_str(), plain.priority), ("run", "null", 4));
+        assert_eq!((plain.timeout, plain.attempts, plain.wait), (None, None, None));
+    }
+
+    #[test]
+    fn a_job_always_has_a_key_and_each_its_own() {
+        let key = || args(&["a"]).submit().unwrap().key.unwrap();
+        let (one, other) = (key(), key());
+        assert!(one != other && one.len() == 36 && one.as_bytes()[14] == b'4', "{one}");
+    }
+
+    #[test]
+    fn bad_arguments_are_refused_with_what_was_expected() {
+        for (words, what) in [
+            (&["a", "{\"n\":x}"][..], "not JSON: expected value at column 6"),
+            (&["a.b.c"], "SERVICE.METHOD"),
+            (&["--priority", "10", "a"], "0..=9"),
+            (&["--attempts", "0", "a"], "1..=100"),
+            (&["--delay", "31days", "a"], "expected seconds"),
+            (&["--delay", "721h", "a"], "0 to 30 days"),
+            (&["--timeout", "0", "a"], "1 ms to 365 days"),
+            (&["--key", "", "a"], "1 to 128 bytes"),
+            (&["--to", "lab", "a"], "has no port"),
+            (&[], "SERVICE.METHOD"),
+            (&["--file", "f", "a"], "cannot be used with"),
+            (&["--file", "f", "--follow"], "cannot be used with"),
+            (&["--skip-bad", "a"], "cannot be used with"),
+        ] {
+            let error = parsed(words).unwrap_err().to_string();
+            assert!(error.contains(what), "{words:?}: {error}");
+        }
+        assert!(args(&["sleep.run", "--", "ls"]).submit().unwrap_err().contains("shell.run"));
+    }
+
+    #[test]
+    fn a_command_stands_after_two_dashes_with_its_own_options() {
+        let args = args(&["--wait", "shell.run", "--", "ls", "--all", "-l"]);
+        assert_eq!(args.wait, Some(WaitLimit(None)));
+        assert_eq!(args.submit().unwrap().params.as_str(), r#"{"command":["ls","--all","-l"]}"#);
+        assert!(parsed(&["shell.run", "{}", "--", "ls"]).is_err(), "one or the other");
+    }
+
+    #[test]
+    fn without_waiting_an_accepted_job_is_told_by_id_and_status() {
+        let (shown, sent) = run(&["a"], [answer(JobStatus::Queued, None)]);
+        assert_eq!((shown.out.as_str(), shown.code), ("a-1-1 QUEUED\n", exit::OK));
+        assert_eq!((sent[0].wait, sent[0].output), (None, Watch::No));
+    }
+
+    #[test]
+    fn a_lost_answer_is_asked_for_again_under_the_same_key() {
+        let (shown, sent) = run(&["a"], [Act::Close, Act::Refuse, Act::Close, answer(JobStatus::Queued, None)]);
+        assert_eq!((shown.code, sent.len()), (exit::OK, 3));
+        assert!(sent.iter().all(|submit| submit.key == sent[0].key));
+        let (shown, sent) = run(&["a"], (0..500).map(|_| Act::Close));
+        assert_eq!(shown.code, exit::FAILURE);
+        let doubt = format!("may have been accepted: ask for it with the key `{}`", sent[0].key.as_ref().unwrap());
+        assert!(shown.err.contains("closed the connection") && shown.err.contains(&doubt), "{}", shown.err);
+    }
+
+    #[test]
+    fn waiting_prints_the_result_or_the_reason() {
+        let (shown, sent) = run(&["--wait=5", "a"], [answer(JobStatus::Ok, Some("[7]"))]);
+        assert_eq!((shown.out.as_str(), shown.code), ("[7]\n", exit::OK));
+        assert!(sent[0].wait.is_some_and(|wait| wait <= Duration::from_secs(5)) && sent[0].output == Watch::No);
+        let (shown, sent) = run(&["--wait", "shell.run", "--", "x"], [answer(JobStatus::Nok, Some(r#"{"EXIT":3}"#))]);
+        assert_eq!((shown.code, shown.err.as_str(), sent[0].output), (3, "", Watch::Bytes));
+        let (shown, _) = run(&["--wait=0", "a"], [answer(JobStatus::Running, None)]);
+        assert_eq!(shown.code, exit::UNFINISHED);
+    }
+
+    #[test]
+    fn an_overloaded_master_sends_on_who_follows() {
+        let (shown, sent) = run(&["--follow", "a"], [redirect("b:1", 1), answer(JobStatus::Queued, None)]);
+        assert_eq!(shown.code, exit::OK);
+        assert_eq!(sent.iter().map(|submit| submit.hops).collect::<Vec<_>>(), [0, 1]);
+    }
+
+    #[test]
+    fn a_refusal_is_one_sentence_on_standard_error() {
+        let full = ErrorAnswer::new("SUBMIT", ErrorCode::QueueFull, "the queue holds 5 jobs");
+        let (shown, sent) = run(&["a"], [Act::Say(Body::Error(Box::new(full)))]);
+        assert_eq!((shown.code, sent.len()), (exit::FAILURE, 1));
+        assert!(shown.err.ends_with("(QUEUE_FULL); trying again may help\n"), "{}", shown.err);
+    }
+}

@@ -1,0 +1,5 @@
+//! `node tool`: commands for those who test a cluster or talk to a node by hand.
+
+pub(super) mod load;
+pub(super) mod send;
+pub(super) mod simulate;

@@ -1,0 +1,66 @@
+//! `node tool simulate --gossip`: prints how gossip behaves in large clusters and under faults.
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use mutirao_cli_support::option_types::Span;
+use mutirao_sim::gossip;
+
+use crate::cli::exit;
+
+/// The simulated time for each rate of loss.
+const LOSS_TIME: Duration = Duration::from_secs(60);
+
+#[derive(Args, Clone, Debug, PartialEq, Eq)]
+pub(super) struct GossipArgs {
+    /// Measure gossip instead: convergence, traffic, packet loss, suspended nodes, a partition and shared values
+    #[arg(long, group = "measurement", conflicts_with_all = ["world", "within", "log"])]
+    pub(super) gossip: bool,
+
+    /// Size of the largest cluster; 10000 nodes need about 1 GB of memory
+    #[arg(long, value_name = "N", default_value_t = 1000, requires = "gossip", value_parser = clap::value_parser!(u16).range(10..=10_000))]
+    nodes: u16,
+
+    /// Simulated length of the partition, at least a minute
+    #[arg(long, value_name = "SECONDS", default_value = "3600", requires = "gossip")]
+    partition: Span,
+}
+
+/// `seeds`: how often the short experiments are repeated.
+pub(super) fn run(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> u8 {
+    if args.partition.0 < Duration::from_secs(60) {
+        return exit::error(exit::USAGE, "--partition is too short to be noticed; expected at least 60 seconds");
+    }
+    report(args, plot, seed, seeds).map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
+}
+
+fn report(args: &GossipArgs, plot: Option<&Path>, seed: u64, seeds: u64) -> Result<(), String> {
+    let broken = |seed: u64| move |what: String| format!("invariant violated: {what}; repeat it with --seed {seed}");
+    println!("seed {seed}\n        seconds until all know              sent per node and second: idle, during changes");
+    println!(" nodes  joined stopped  killed unplugged    packets   bytes packets   bytes");
+    let mut sizes = Vec::new();
+    for nodes in [10, 100, 1000].into_iter().filter(|nodes| *nodes < args.nodes).chain([args.nodes]) {
+        let size = gossip::scale(nodes.into(), true, seed).map_err(broken(seed))?;
+        let [join, leave, kill, unplug] = [size.join, size.leave, size.kill, size.unplug].map(|it| it.as_secs_f64());
+        let [idle, busy] = [&size.idle, &size.busy].map(|it| format!("{:8.1}{:8.0}", it.packets, it.bytes));
+        println!("{nodes:6}{join:8.2}{leave:8.2}{kill:8.2}{unplug:10.2}   {idle}{busy}");
+        sizes.push(size);
+    }
+    if let Some(file) = plot {
+        std::fs::write(file, gossip::plot(&sizes)).map_err(|error| format!("--plot {}: {error}", file.display()))?;
+    }
+    for percent in [0, 5, 10, 20, 30] {
+        let (suspicions, timeouts) = gossip::loss(percent, LOSS_TIME, seed);
+        println!(
+            "{percent:2} % loss, 100 nodes for a minute: {suspicions} false suspicions, {timeouts} false timeouts"
+        );
+    }
+    let healed = gossip::partition(10, args.partition.0, seed).map_err(broken(seed))?;
+    println!("10 nodes split for {} s: healed in {:.1} s", args.partition.0.as_secs(), healed.as_secs_f64());
+    (seed..seed.saturating_add(seeds)).try_for_each(|seed| gossip::suspension(seed).map_err(broken(seed)))?;
+    println!("1 of 20 nodes suspended for 10 s: no other was marked TIMEOUT in {seeds} runs");
+    (seed..seed.saturating_add(seeds)).try_for_each(|seed| gossip::values(seed).map_err(broken(seed)))?;
+    println!("shared values with churn, partitions, loss and wrong clocks: equal on all nodes in {seeds} runs");
+    Ok(())
+}

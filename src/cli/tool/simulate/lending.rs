@@ -1,0 +1,52 @@
+//! `node tool simulate --lending`: prints how close clusters of several sizes come to one pool of all their slots.
+
+use std::path::Path;
+
+use clap::Args;
+use mutirao_sim::scale::{self, Figures, Size, Workload};
+
+use crate::cli::exit;
+
+/// The workers of each master, and the slots of each worker.
+const WORKERS: usize = 5;
+const SLOTS: u32 = 20;
+
+#[derive(Args, Clone, Debug, PartialEq, Eq)]
+pub(super) struct LendingArgs {
+    /// Measure lending instead: the time of three workloads beside that of one ideal pool, and the messages per job
+    #[arg(long, group = "measurement", conflicts_with_all = ["world", "within", "log", "seeds"])]
+    pub(super) lending: bool,
+
+    /// Size of the largest cluster, in masters with 100 slots each; 100 masters take minutes
+    #[arg(long, value_name = "N", default_value_t = 10, requires = "lending", value_parser = clap::value_parser!(u16).range(2..=250))]
+    masters: u16,
+}
+
+pub(super) fn run(args: &LendingArgs, plot: Option<&Path>, seed: u64) -> u8 {
+    report(args.masters.into(), plot, seed).map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)
+}
+
+fn report(most: usize, plot: Option<&Path>, seed: u64) -> Result<(), String> {
+    println!("seed {seed}; messages are those between masters about slots and loans, without heartbeats and gossip");
+    println!("                                         time / that of an ideal pool");
+    println!("masters   slots  workload        jobs    last result   mean of a job   messages per job");
+    let mut rows = Vec::new();
+    for masters in [3, 10, 30, 100].into_iter().filter(|masters| *masters < most).chain([most]) {
+        let size = Size { masters, workers: WORKERS, slots: SLOTS };
+        let mut row = Vec::new();
+        for workload in Workload::ALL {
+            let name = workload.name();
+            let figures = scale::measure(size, workload, seed)
+                .map_err(|what| format!("{masters} masters, {name}: {what}; repeat it with --seed {seed}"))?;
+            let Figures { jobs, last_ratio, mean_ratio, messages_per_job } = figures;
+            let slots = size.all_slots();
+            println!(
+                "{masters:7}{slots:8}  {name:12}{jobs:8}{last_ratio:15.3}{mean_ratio:16.3}{messages_per_job:19.3}"
+            );
+            row.push(figures);
+        }
+        rows.push((masters, row));
+    }
+    let Some(file) = plot else { return Ok(()) };
+    std::fs::write(file, scale::plot(&rows)).map_err(|error| format!("--plot {}: {error}", file.display()))
+}
