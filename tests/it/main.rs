@@ -1,34 +1,44 @@
-//! The program and the library as their users meet them, by subject. `cargo test` runs these tests.
+//! The program and the library as their users meet them, by command. `cargo test` runs these tests.
 //!
 //! An ignored test says which other program it needs, or that it is a slow variant of its neighbours. Other slow tests
 //! are in `tests/slow`, and those in namespaces or on mounts are in `tests/root`.
 
-mod classroom;
+mod admin;
+mod app;
+#[cfg(unix)]
+mod batch;
+mod call;
+mod class;
 mod cli;
 #[cfg(unix)]
 mod compatibility;
-mod course;
+#[cfg(target_os = "linux")]
+mod demo;
+pub(crate) mod doctor;
 mod documentation;
-#[cfg(target_os = "linux")]
-mod fleet;
-#[cfg(target_os = "linux")]
-mod fleet_logs;
-mod group;
+#[cfg(unix)]
+mod each;
 mod harness;
+#[cfg(unix)]
+mod history;
 mod http;
-mod jobs;
-mod kit;
+mod job;
 mod library;
+mod loan;
+mod lock;
+mod member;
 #[cfg(unix)]
 mod mqtt;
-mod peers;
+mod node;
 #[cfg(target_os = "linux")]
 mod processes;
-#[cfg(target_os = "linux")]
-mod programs;
 mod protocol;
 mod proxy;
-mod security;
-mod services;
+mod submit;
 #[path = "../support/mod.rs"]
 mod support;
+mod tool;
+#[cfg(target_os = "linux")]
+mod top;
+mod value;
+mod why;

@@ -1,17 +1,6 @@
-//! The command line: starting a node, local clusters, live views and `node doctor`.
+//! What all commands share: their examples, their spellings, and their view of the whole cluster.
 
-#[cfg(target_os = "linux")]
-mod cluster;
-pub(crate) mod doctor;
 mod everywhere;
 mod examples;
-mod originals;
 #[cfg(target_os = "linux")]
 mod spellings;
-mod start;
-#[cfg(unix)]
-mod state;
-#[cfg(target_os = "linux")]
-mod terminal;
-#[cfg(target_os = "linux")]
-mod top;

@@ -3,7 +3,6 @@
 mod api;
 #[cfg(unix)]
 mod attention;
-mod board;
 #[cfg(unix)]
 mod browser;
 #[cfg(unix)]
@@ -12,6 +11,7 @@ mod browser_driver;
 mod browser_timeline;
 #[cfg(unix)]
 mod browser_views;
+mod dashboard;
 mod metrics;
 mod openapi;
 #[cfg(unix)]

@@ -1,7 +1,9 @@
-//! The line protocol: its documented examples, and input that breaks its rules.
+//! The line protocol: its documented examples, the generations of the classroom, and input that breaks its rules.
 
 mod corpus;
+mod course;
 #[cfg(unix)]
 mod hostile;
 mod json_suite;
+mod sprints;
 mod transcripts;

@@ -32,7 +32,7 @@ struct Film {
 }
 
 const PUSHED: Film = Film {
-    text: include_str!("../../../fixtures/2025-2-pushed.ndjson"),
+    text: include_str!("../../../../fixtures/2025-2-pushed.ndjson"),
     dialect: "2025-2",
     names: &[
         ("masterA", &["SERVER_1"]),
@@ -46,7 +46,7 @@ const PUSHED: Film = Film {
 };
 
 const DIALLED: Film = Film {
-    text: include_str!("../../../fixtures/2026-1-dialled.ndjson"),
+    text: include_str!("../../../../fixtures/2026-1-dialled.ndjson"),
     dialect: "2026-1",
     names: &[
         ("masterA", &["A"]),
@@ -60,7 +60,7 @@ const DIALLED: Film = Film {
 };
 
 const QUEUED: Film = Film {
-    text: include_str!("../../../fixtures/2026-1-queued.ndjson"),
+    text: include_str!("../../../../fixtures/2026-1-queued.ndjson"),
     dialect: "2026-1",
     names: &[
         ("masterA", &["MASTER_8", "MASTER-P2-A433"]),

@@ -9,7 +9,7 @@ use crate::support::fake_peer::Closing;
 use crate::support::ports::free_port;
 use crate::support::{FakePeer, NodeProcess, wait_until};
 
-const SEED: &str = include_str!("../../../fixtures/seed.ndjson");
+const SEED: &str = include_str!("../../../../fixtures/seed.ndjson");
 
 /// One exchange on one connection of the recording.
 struct Exchange {

@@ -5,7 +5,7 @@ use std::io::{PipeWriter, Write};
 
 use rustix::process::Signal;
 
-use super::batches::{Desk, has};
+use crate::batch::{Desk, has};
 use crate::support::process::Process;
 use crate::support::shell::words;
 use crate::support::wait_until;

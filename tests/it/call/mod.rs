@@ -1,6 +1,10 @@
 //! Services as they really run: threads, processes, their trees, and the programs of the examples.
 
 mod bench;
+#[cfg(unix)]
+pub(crate) mod broadcast;
+#[cfg(unix)]
+mod cache;
 mod calls;
 #[cfg(unix)]
 mod programs;

@@ -508,7 +508,7 @@ fn a_master_with_a_secret_refuses_these_messages_without_a_token() {
 #[test]
 fn a_course_file_of_format_1_opens() {
     let [a, b] = teams();
-    let text = include_str!("../../fixtures/course-format-1.json");
+    let text = include_str!("../../../fixtures/course-format-1.json");
     let text = text.replace("61107", &a.port.to_string()).replace("61108", &b.port.to_string());
     let book = serde_json::from_str::<Value>(&text).unwrap()["book"].take();
     let mut master = b.our_master(&[&a], &EAGER);

@@ -1,5 +1,7 @@
-//! Secrets, tokens, permissions, TLS and encryption at rest.
+//! `node admin`: secrets, tokens, permissions, TLS, encryption at rest and backups.
 
+#[cfg(unix)]
+mod backup;
 mod commands;
 mod expiry;
 mod neighbours;

@@ -14,7 +14,7 @@ use crate::support::process::Process;
 use crate::support::student::python;
 
 /// The lines between workers and masters in their order. An idle exchange is kept at most three times in a row.
-const TALKS: &str = include_str!("../../../fixtures/worker_talks.ndjson");
+const TALKS: &str = include_str!("../../../../fixtures/worker_talks.ndjson");
 
 /// What each worker and each master told each other, as `worker` and `master`.
 fn pairs() -> Vec<(String, Recording)> {
@@ -92,7 +92,7 @@ fn our_worker_understands_recorded_masters() {
 }
 
 /// Every different line of the worker cycle, and every datagram of discovery.
-const CYCLE: &str = include_str!("../../../fixtures/cycle.ndjson");
+const CYCLE: &str = include_str!("../../../../fixtures/cycle.ndjson");
 
 #[test]
 fn every_recorded_line_of_the_worker_cycle_is_understood() {

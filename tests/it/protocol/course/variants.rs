@@ -266,7 +266,7 @@ fn our_worker_follows_orders_that_answer_alive_and_end_the_connection() {
 #[test]
 fn a_report_is_posted_under_the_chosen_name_and_a_refusal_is_told() {
     let site = Site::new();
-    let (supervisor, port) = crate::classroom::supervisor::supervisor(&site, "");
+    let (supervisor, port) = crate::protocol::sprints::supervisor::supervisor(&site, "");
     let master = site.node(&format!("--supervisor http://127.0.0.1:{port} --supervisor-name farm_7"));
     says(&supervisor, "farm_7 reports from 127.0.0.1");
     wait_until("the answer", || master.ask(r#"{"TASK":"HELLO"}"#)["SUPERVISOR_REACHED"] == true);

@@ -172,7 +172,7 @@ fn a_master_on_the_port_of_discovery_leaves_it_to_discovery() {
     socket.send(br#"{"TYPE":"DISCOVERY","WORKER_UUID":"w"}"#).unwrap();
     let count = socket.recv(&mut buffer).unwrap();
     assert_eq!(decode(None, &buffer[..count]).unwrap()["TYPE"], "DISCOVERY_REPLY");
-    crate::cli::doctor::finds(&Site::new(), &node.address(), "udp WARNING", "another --port");
+    crate::doctor::finds(&Site::new(), &node.address(), "udp WARNING", "another --port");
 }
 
 /// A connection that has been challenged, and the line that proves this secret there.
@@ -221,7 +221,7 @@ fn a_running_cluster_replaces_its_secret_and_then_refuses_the_old_one() {
     write("a", new);
     wait_until("one has switched", || secrets(first)[0] != old_fingerprint);
     works(&old_token);
-    crate::cli::doctor::finds(&site, &format!("{} --secret-file a", tap.address), "secret WARNING", "rotation");
+    crate::doctor::finds(&site, &format!("{} --secret-file a", tap.address), "secret WARNING", "rotation");
     site.token("worker", "--role worker");
     let late = site.node(&format!("worker --token-file worker --master {}", tap.address));
     wait_until("an old worker token still works", || metric(first, &old_token, "workers{") == 2);

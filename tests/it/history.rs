@@ -6,7 +6,7 @@ use std::fs;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::broadcast::peer_of;
+use crate::call::broadcast::peer_of;
 use crate::support::farm::{Master, worker};
 use crate::support::process::{NodeProcess, exits};
 use crate::support::wait::wait_for;

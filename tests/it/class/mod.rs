@@ -1,0 +1,8 @@
+//! `node class`: checker, partner and recorder.
+
+mod check;
+mod course;
+mod generated;
+mod partner;
+#[cfg(unix)]
+mod record;

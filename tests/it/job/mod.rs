@@ -1,0 +1,5 @@
+//! Jobs, from their submission to their result, with real masters and workers.
+
+mod attempts;
+mod copies;
+mod farm;

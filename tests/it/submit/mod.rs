@@ -1,0 +1,13 @@
+//! `node submit`: files of jobs, and jobs with files, needs and predecessors.
+
+#[cfg(unix)]
+mod after;
+#[cfg(unix)]
+mod failover;
+#[cfg(unix)]
+mod files;
+mod job_file;
+#[cfg(unix)]
+mod needs;
+#[cfg(unix)]
+mod trees;

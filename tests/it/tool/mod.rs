@@ -1,0 +1,3 @@
+//! `node tool`.
+
+mod load;

@@ -1,0 +1,5 @@
+//! `node value`, and shared values on the line protocol.
+
+mod commands;
+#[cfg(unix)]
+mod protocol;
