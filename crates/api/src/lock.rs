@@ -6,7 +6,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
-use mutirao_runtime as runtime;
 use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest};
 use uuid::Uuid;
 
@@ -40,7 +39,7 @@ impl Lock {
 
     /// Whether the lease is still held. It is lost when it could not be renewed for 10 s.
     pub fn is_held(&self) -> bool {
-        runtime::now().as_micros() < self.until.load(Ordering::Acquire)
+        mutirao_os::now().as_micros() < self.until.load(Ordering::Acquire)
     }
 
     /// Asks for the lease and waits until it is free, at most `wait`, up to 60 s. `None` if somebody else holds it.
@@ -91,7 +90,7 @@ struct Tenure {
     name: String,
     holder: String,
     fence: u64,
-    /// When the lease ends if it is not renewed, in microseconds of [`runtime::now`].
+    /// When the lease ends if it is not renewed, in microseconds of [`mutirao_os::now`].
     until: Arc<AtomicU64>,
 }
 
@@ -103,7 +102,7 @@ impl Tenure {
 
     /// Renews the lease, which then lasts a whole TTL from the moment of the request.
     fn renew(&mut self) -> Result<(), AskError> {
-        let sent = runtime::now();
+        let sent = mutirao_os::now();
         self.ask(LeaseAction::Renew { holder: self.holder.clone(), fence: self.fence }, Duration::ZERO)?;
         self.until.store((sent + DEFAULT_LEASE_TTL).as_micros(), Ordering::Release);
         Ok(())

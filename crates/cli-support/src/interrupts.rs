@@ -20,7 +20,7 @@ pub fn interrupts(hangup: bool) -> io::Result<Receiver<()>> {
     #[cfg(unix)]
     {
         use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-        let wanted = [SIGINT, SIGTERM].into_iter().filter(|signal| !mutirao_runtime::is_ignored(*signal));
+        let wanted = [SIGINT, SIGTERM].into_iter().filter(|signal| !mutirao_os::is_ignored(*signal));
         let wanted: Vec<_> = wanted.chain(hangup.then_some(SIGHUP)).collect();
         let mut signals = signal_hook::iterator::Signals::new(&wanted)?;
         for signal in wanted {

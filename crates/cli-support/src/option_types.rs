@@ -6,9 +6,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 use std::time::Duration;
 
-use mutirao_runtime::DISCOVERY_PORT;
 use mutirao_wire::time::parse_duration;
-use mutirao_wire::{Address, Dialect, Durability, Host, MAX_NAME_BYTES, Permille, is_valid_name};
+use mutirao_wire::{Address, DISCOVERY_PORT, Dialect, Durability, Host, MAX_NAME_BYTES, Permille, is_valid_name};
 use serde::Deserialize;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{self, Deserializer, Unexpected, Visitor};

@@ -25,7 +25,7 @@ pub fn stored_key(directory: &Path, seal: Option<&SealKey>) -> Result<(Secret, O
     let path = directory.join(KEY_FILE);
     let failed = |error: &dyn Display| format!("cannot use {} as the key of sticky cookies: {error}", path.display());
     if !path.exists() {
-        mutirao_store::create_dir(directory).map_err(|error| failed(&error))?;
+        mutirao_os::create_dir(directory).map_err(|error| failed(&error))?;
         let draft = path.with_extension(uuid::Uuid::new_v4().to_string());
         match seal.map(|seal| Keyring::new(directory, KEY_FILE, seal, nonce() + &nonce()).encode()) {
             Some(sealed) => {

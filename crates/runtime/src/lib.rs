@@ -61,12 +61,12 @@ mod work;
 mod tests;
 
 pub use browsers::class;
-pub use datagrams::udp::{DISCOVERY_PORT, Discovery};
+pub use datagrams::udp::Discovery;
 pub use disk::stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
-pub use event_loop::clock::wall_clock;
 pub use event_loop::inside;
 pub use guard::NeighbourLogin;
 pub use launch::{Launch, Protocols, Storage};
+use mutirao_os::wall_clock;
 pub use mutirao_service::{Services, ServicesAtRest};
 pub use os::Alarm;
 pub use security::Security;
@@ -81,18 +81,6 @@ pub use work::instances;
 /// The log target of the event loop and the core. It begins with the library's name, so that one filter covers all
 /// targets.
 const LOG: &str = "mutirao::node";
-
-/// The current time of the clock that counts suspension, if the system has one. On Unix, other processes of this
-/// machine read the same clock.
-pub fn now() -> mutirao_wire::time::Time {
-    os::now()
-}
-
-/// Whether a signal was ignored when this process started, as under `nohup`. It must then stay ignored.
-#[cfg(unix)]
-pub fn is_ignored(signal: i32) -> bool {
-    os::is_ignored(signal)
-}
 
 /// Everything that a node is started with.
 pub struct Settings {

@@ -1,8 +1,10 @@
-//! Atomic file replacement, and directories that only their owner can enter.
+//! Replaces and removes files.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
+
+use mutirao_os::sync_dir;
 
 /// Replaces the file `name` in `dir` atomically: readers, and a restart after a power cut, find either the old bytes
 /// or the new ones.
@@ -30,39 +32,6 @@ pub(super) fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 /// Removes a file or a directory, if it exists.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     if_found(if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }).map(drop)
-}
-
-/// Makes renames in `dir` durable.
-#[cfg(unix)]
-pub fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
-/// Does nothing: other systems cannot open a directory as a file, and their file systems journal renames.
-#[cfg(not(unix))]
-pub fn sync_dir(_dir: &Path) -> io::Result<()> {
-    Ok(())
-}
-
-/// Creates `dir` and its parents durably. On Unix, only the owner can enter the created directories.
-pub fn create_dir(dir: &Path) -> io::Result<()> {
-    let dir = std::path::absolute(dir)?;
-    let missing = dir.ancestors().take_while(|path| !path.exists()).count();
-    create_scratch_dir(&dir)?;
-    // The name of a directory is stored in its parent. A parent that may not be read cannot be synced.
-    dir.ancestors().skip(1).take(missing).try_for_each(|parent| match sync_dir(parent) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        result => result,
-    })
-}
-
-/// Like [`create_dir`], without waiting for the disk. A power cut may lose the directory.
-pub fn create_scratch_dir(dir: &Path) -> io::Result<()> {
-    let mut builder = fs::DirBuilder::new();
-    builder.recursive(true);
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.create(dir)
 }
 
 #[cfg(test)]

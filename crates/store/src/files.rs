@@ -16,10 +16,11 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::files::{HOLD, Listing, MAX_FILES};
 use uuid::Uuid;
 
-use super::disk::{create_dir, create_scratch_dir, if_found, sync_dir};
+use super::disk::if_found;
 use super::seal::content::Content;
 use super::state_dir::{io_error, unreadable};
 use super::{Dir, Seal, StateError};
+use mutirao_os::{create_dir, create_scratch_dir, sync_dir};
 
 /// The directory of the files in the state directory.
 pub const FILES: &str = "files";

@@ -17,9 +17,10 @@ use mutirao_state_machine::JobNumber;
 use mutirao_wire::incident::IncidentKind;
 use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
 
-use super::disk::{create_dir, if_found};
+use super::disk::if_found;
 use super::log::writer::{WritingThread, write_until_closed};
 use super::{Dir, Seal};
+use mutirao_os::create_dir;
 
 /// The name of the directory.
 pub(super) const HISTORY: &str = "history";

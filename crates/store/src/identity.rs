@@ -68,7 +68,7 @@ impl StateDir {
             };
             removed.map_err(io_error("remove", &file))?;
         }
-        disk::sync_dir(self.path()).map_err(io_error("sync", self.path()))
+        mutirao_os::sync_dir(self.path()).map_err(io_error("sync", self.path()))
     }
 
     /// A new id for a node that stores nothing (`--ephemeral`).

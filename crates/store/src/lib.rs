@@ -54,7 +54,6 @@ mod state_dir;
 pub mod values;
 mod writer;
 
-pub use disk::create_dir;
 pub use error::StateError;
 pub use log::writer::LogWriter;
 pub use place::Owner;

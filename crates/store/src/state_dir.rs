@@ -9,7 +9,6 @@
 //!    there are several, none is opened: [`StateError::Several`].
 //! 4. A new directory, unless another machine uses a matching one: [`StateError::InUseElsewhere`].
 
-use std::env;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -18,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::mark::{self, MARK, Mark};
 use super::place::{self, Owner};
-use super::{Dir, Keyring, StateError, disk};
+use super::{Dir, Keyring, StateError};
 
 /// The lock file. Never deleted: otherwise one process could hold a lock on the deleted file while another locks a
 /// new one.
@@ -181,7 +180,7 @@ impl StateDir {
     }
 
     fn create(path: &Path) -> Result<StateDir, StateError> {
-        disk::create_dir(path).map_err(io_error("make the directory", path))?;
+        mutirao_os::create_dir(path).map_err(io_error("make the directory", path))?;
         StateDir::lock(path, PATIENCE)
     }
 
@@ -231,7 +230,7 @@ impl StateDir {
         fs::rename(&self.path, &name)?;
         self.mark.moved_to(&name);
         self.moved_from = Some(std::mem::replace(&mut self.path, name));
-        self.path.parent().map_or(Ok(()), disk::sync_dir)
+        self.path.parent().map_or(Ok(()), mutirao_os::sync_dir)
     }
 
     /// Starts to renew the mark that shows other machines that the directory is in use. If another machine takes the
@@ -309,22 +308,7 @@ fn check_base(base: &Path) -> Result<(), StateError> {
 /// The default base directory: `$XDG_STATE_HOME/mutirao` or `~/.local/state/mutirao` on Unix,
 /// `~/Library/Application Support/mutirao` on macOS, `%LOCALAPPDATA%\mutirao` on Windows.
 pub fn default_base() -> Result<PathBuf, StateError> {
-    base_from(env::consts::OS, |name| env::var_os(name).map(PathBuf::from))
-}
-
-fn base_from(system: &str, var: impl Fn(&'static str) -> Option<PathBuf>) -> Result<PathBuf, StateError> {
-    // The XDG specification says to ignore relative paths. An empty variable counts as not set.
-    let absolute = |name| var(name).filter(|path| path.has_root());
-    let need = |missing| absolute(missing).ok_or(StateError::NoHome { missing });
-    let base = match system {
-        "windows" => need("LOCALAPPDATA")?,
-        "macos" => need("HOME")?.join("Library").join("Application Support"),
-        _ => match absolute("XDG_STATE_HOME") {
-            Some(base) => base,
-            None => need("HOME")?.join(".local").join("state"),
-        },
-    };
-    Ok(base.join("mutirao"))
+    mutirao_os::state_directory().map_err(|missing| StateError::NoHome { missing })
 }
 
 fn holder(mut lock: &File) -> Option<u32> {
@@ -534,17 +518,8 @@ mod tests {
     }
 
     #[test]
-    fn the_default_place_follows_the_system() {
-        let vars = |pairs: &'static [(&str, &str)]| {
-            move |name: &str| pairs.iter().find(|pair| pair.0 == name).map(|pair| PathBuf::from(pair.1))
-        };
-        let linux = |pairs| base_from("linux", vars(pairs));
-        assert_eq!(linux(&[("HOME", "/h")]).unwrap(), Path::new("/h/.local/state/mutirao"));
-        assert_eq!(linux(&[("HOME", "/h"), ("XDG_STATE_HOME", "/s")]).unwrap(), Path::new("/s/mutirao"));
-        assert_eq!(linux(&[("HOME", "/h"), ("XDG_STATE_HOME", "s")]).unwrap(), Path::new("/h/.local/state/mutirao"));
-        let mac = base_from("macos", vars(&[("HOME", "/h")])).unwrap();
-        assert_eq!(mac, Path::new("/h/Library/Application Support/mutirao"));
-        let error = base_from("windows", vars(&[])).unwrap_err().to_string();
+    fn a_missing_home_is_named_with_a_remedy() {
+        let error = StateError::NoHome { missing: "LOCALAPPDATA" }.to_string();
         assert!(error.contains("LOCALAPPDATA") && error.contains("--ephemeral"), "{error}");
     }
 

@@ -56,7 +56,7 @@ pub use dialect::opening::judge;
 pub use dialect::{CloseReason, Decoded, Dialect, DialectMemory, Edge, ErrorCounts, Opening, Prepared};
 pub use encode::{Object, ReportNames, encode, encode_named_report, encode_report, push_number};
 pub use error::{ErrorAnswer, ErrorCode};
-pub use framing::datagram::{Undecodable, decode_datagram, encode_datagram};
+pub use framing::datagram::{DISCOVERY_PORT, Undecodable, decode_datagram, encode_datagram};
 pub use framing::session::{MAX_WAITING, Session, Turn};
 pub use jobs::after::*;
 pub use jobs::copies::*;

@@ -90,7 +90,7 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
     let label = backup::verify(BufReader::new(&part)).map_err(incomplete)?;
     part.as_file().sync_all()?;
     part.persist(&args.file)?;
-    mutirao_store::disk::sync_dir(folder)?;
+    mutirao_os::sync_dir(folder)?;
     Ok((label, bytes))
 }
 

@@ -19,7 +19,7 @@ use mutirao_api::connection::Connection;
 use mutirao_api::credentials::Credentials;
 use mutirao_api::question::all_pages;
 use mutirao_cli_support::credentials;
-use mutirao_runtime::wall_clock;
+use mutirao_os::wall_clock;
 use mutirao_sorted::Order;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery, DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::Bits;

@@ -7,11 +7,10 @@ use mutirao_api::worker_defaults;
 use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::option_types::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_runtime::DISCOVERY_PORT;
 use mutirao_service::{SumRange, check_devices};
 use mutirao_state_machine::WorkerConfig;
-use mutirao_wire::course;
 use mutirao_wire::needs::Stock;
+use mutirao_wire::{DISCOVERY_PORT, course};
 use serde::Deserialize;
 
 use super::option_source::read_file;

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use mutirao_auth::nonce;
+use mutirao_os::{create_dir, state_directory};
 use mutirao_runtime::files::Remote;
 use mutirao_runtime::files::tree::{Item, Parcel, at, inside, walk};
-use mutirao_store::{create_dir, default_base};
 use mutirao_wire::files::{FOR_ONE_JOB, MAX_TREE_ENTRIES, PARAMS_FILE, STDIN_FILE};
 use mutirao_wire::text::{Decoder, to_utf8};
 use mutirao_wire::{JobOptions, ServiceName};
@@ -306,7 +306,7 @@ struct Record {
 impl Record {
     /// `None` if it cannot be stored, or another command uploads the same files. The upload then begins anew.
     fn open(identity: &str) -> Option<Record> {
-        let dir = default_base().ok()?.join("uploads");
+        let dir = state_directory().ok()?.join("uploads");
         let path = dir.join(Uuid::new_v5(&Uuid::NAMESPACE_URL, identity.as_bytes()).to_string());
         create_dir(&dir).ok()?;
         let mut file = File::options().create(true).read(true).append(true).open(&path).ok()?;

@@ -17,7 +17,7 @@ use super::{Moment, os};
 pub(super) fn now() -> Moment {
     // With a clock before 1970, no tick is due.
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    Moment { at: runtime::now(), unix }
+    Moment { at: mutirao_os::now(), unix }
 }
 
 /// When this process started, if called early. Until then it has only computed, so its CPU time is its age.
@@ -54,7 +54,7 @@ impl Alarm {
         let wait = move || {
             let mut events = Events::with_capacity(4);
             loop {
-                let (at, now) = (due.load(Ordering::SeqCst), runtime::now());
+                let (at, now) = (due.load(Ordering::SeqCst), mutirao_os::now());
                 if Time::from_micros(at) <= now {
                     let far = Time::FAR.as_micros();
                     // If it was set to another time meanwhile, that one counts.
@@ -76,7 +76,7 @@ impl Alarm {
 
     /// Sets the time of the alarm, or turns it off with `None`. A past time rings almost at once.
     pub(super) fn set(&self, at: Option<Time>) {
-        let soon = runtime::now() + SOON;
+        let soon = mutirao_os::now() + SOON;
         self.at.store(at.map_or(Time::FAR, |at| at.max(soon)).as_micros(), Ordering::SeqCst);
         if let Err(error) = self.waker.wake() {
             // Cannot happen, because the thread lives as long as this process.
@@ -94,13 +94,13 @@ mod tests {
     #[test]
     fn it_rings_at_its_time_and_not_when_it_was_set_to_later() {
         let (rings, rang) = unbounded();
-        let alarm = Alarm::new(move || rings.send(runtime::now()).unwrap()).unwrap();
+        let alarm = Alarm::new(move || rings.send(mutirao_os::now()).unwrap()).unwrap();
         for pause in [0, 5, 30] {
-            let at = runtime::now() + Duration::from_millis(pause);
+            let at = mutirao_os::now() + Duration::from_millis(pause);
             alarm.set(Some(at));
             assert!(rang.recv_timeout(Duration::from_secs(20)).unwrap() >= at);
         }
-        alarm.set(Some(runtime::now() + Duration::from_millis(20)));
+        alarm.set(Some(mutirao_os::now() + Duration::from_millis(20)));
         alarm.set(None);
         assert!(rang.recv_timeout(Duration::from_millis(60)).is_err());
         alarm.set(Some(Time::from_micros(1)));

@@ -20,7 +20,8 @@ use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 use crate::event_loop::tokens;
 use crate::limits::DATAGRAMS_PER_TURN;
-use crate::{Certificates, DISCOVERY_PORT, Discovery, LOG, Security};
+use crate::{Certificates, Discovery, LOG, Security};
+use mutirao_wire::DISCOVERY_PORT;
 
 const _: () = assert!(MAX_PACKET_BYTES + SEAL_BYTES <= MAX_DATAGRAM_BYTES);
 

@@ -23,9 +23,6 @@ use crate::limits::{
 };
 use crate::{BindError, os};
 
-/// The default port for discovery, as in the classroom.
-pub const DISCOVERY_PORT: u16 = 5000;
-
 /// The multicast group for discovery, as in the classroom.
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
 

@@ -1,7 +1,6 @@
 //! The clock of the event loop.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
+pub(crate) use mutirao_os::wall_clock;
 use mutirao_wire::time::Time;
 
 use crate::os;
@@ -23,11 +22,6 @@ impl Clock {
         self.last = self.last.max(os::now());
         self.last
     }
-}
-
-/// The time since 1970 by the wall clock, which people and programs may set. Zero if it shows an earlier date.
-pub fn wall_clock() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]

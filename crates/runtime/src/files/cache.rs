@@ -13,8 +13,8 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{mem, thread};
 
 use mutirao_auth::nonce;
+use mutirao_os::create_scratch_dir;
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_store::disk::create_scratch_dir;
 use mutirao_store::files::check_room;
 use mutirao_wire::files::Listing;
 

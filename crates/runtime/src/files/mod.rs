@@ -109,7 +109,7 @@ impl Files {
             search_at: match (&storage.dir, config.queue.durability) {
                 (Some(dir), Durability::Memory) if dir.join("jobs").exists() => Time::FAR,
                 (Some(dir), _) if dir.join(FILES).exists() => Time::ZERO,
-                _ => super::now() + HOUR,
+                _ => mutirao_os::now() + HOUR,
             },
             runs: SortedMap::new(),
         }

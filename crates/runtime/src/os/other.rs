@@ -3,7 +3,7 @@
 use std::io;
 
 use mio::{Registry, Token};
-pub(crate) use mutirao_service::tree::now;
+pub(crate) use mutirao_os::now;
 use socket2::{Socket, TcpKeepalive};
 
 use super::super::limits::{CONNECTIONS, KEEPALIVE_IDLE};

@@ -70,10 +70,10 @@ struct Waiting {
 /// Stops the instances that no other worker has taken over, and waits for their end. Unless `is_graceful`, they get
 /// as little time as after the death of their worker.
 pub(crate) fn stop_all(Processes { mut running, .. }: Processes, is_graceful: bool) {
-    let began = crate::now();
+    let began = mutirao_os::now();
     let kill_at = |grace| began + if is_graceful { grace } else { Duration::from_secs(1) };
     running.values_mut().for_each(|it| it.guarded.stop(kill_at(it.grace)));
-    running.values().for_each(|it| it.guarded.wait(kill_at(it.grace).since(crate::now())));
+    running.values().for_each(|it| it.guarded.wait(kill_at(it.grace).since(mutirao_os::now())));
 }
 
 impl Reactor {

@@ -8,6 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
+use mutirao_os::now;
 use mutirao_wire::time::Time;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
@@ -17,7 +18,7 @@ use super::deadlines::{Deadlines, Step};
 use super::link::{Link, Order, Report, Start};
 use super::members::{self, Members};
 use super::meter::Meter;
-use super::this_process::{TIED, myself, now};
+use super::this_process::{TIED, myself};
 use super::{Rules, children};
 
 /// How long processes may outlive the first one before they count as left behind. The reader of a pipe needs a moment.

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
+use mutirao_os::now;
 use mutirao_wire::time::Time;
 use mutirao_wire::usage::Usage;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 
 use super::members::Members;
-use super::this_process::now;
 
 /// The time until the first look, and the shortest between two. A command that ends earlier costs no look.
 const SOON: Duration = Duration::from_millis(20);

@@ -58,11 +58,9 @@ use mutirao_wire::time::Time;
 use mutirao_wire::usage::Usage;
 use serde::{Deserialize, Serialize};
 #[cfg(unix)]
-pub use this_process::{is_ignored, now};
-#[cfg(unix)]
 pub use unix::{Ending, Tree};
 #[cfg(windows)]
-pub use windows::{Ending, Tree, now};
+pub use windows::{Ending, Tree};
 
 /// Lets commands and service programs be ended even if this program is killed. Call it first in `main`.
 ///

@@ -1,4 +1,4 @@
-//! What a guard needs of its own process: how the program becomes one, its clock, and its signals.
+//! What a guard needs of its own process: how the program becomes one, and its signals.
 
 use std::ffi::OsString;
 use std::os::fd::AsFd;
@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{env, io};
 
-use mutirao_wire::time::Time;
-use rustix::time::{ClockId, clock_gettime};
+use mutirao_os::is_ignored;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 
 use super::guard;
@@ -25,31 +24,6 @@ pub(super) const TIED: &str = "__guard-exec";
 
 /// Whether this program understands those arguments.
 static USES_GUARDS: AtomicBool = AtomicBool::new(false);
-
-#[cfg(any(target_os = "linux", target_os = "android"))]
-const CLOCK: ClockId = ClockId::Boottime;
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
-const CLOCK: ClockId = ClockId::Monotonic;
-
-/// Time since the machine started, including suspension if the system counts it.
-pub fn now() -> Time {
-    let time = clock_gettime(CLOCK);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    let nanos = u64::try_from(time.tv_nsec).unwrap_or(0);
-    Time::from_micros(seconds.saturating_mul(1_000_000).saturating_add(nanos / 1_000))
-}
-
-/// Whether a signal was ignored when this process started. Without unsafe code, only Linux tells. On other systems
-/// SIGHUP counts as ignored, so its default action stays in effect.
-pub fn is_ignored(signal: i32) -> bool {
-    if !cfg!(target_os = "linux") {
-        return signal == SIGHUP;
-    }
-    let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return false };
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    mask & (1 << (signal - 1)) != 0
-}
 
 pub(super) fn use_guards() {
     USES_GUARDS.store(true, Ordering::Relaxed);

@@ -12,6 +12,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mutirao_os::now;
 use mutirao_wire::Stream;
 use mutirao_wire::time::Time;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -20,7 +21,7 @@ use rustix::process::{Pid, Signal};
 
 use super::link::{Link, Order, Report, Start, line};
 use super::members::Members;
-use super::this_process::{GUARD, myself, now};
+use super::this_process::{GUARD, myself};
 use super::{End, Lease, Rules, Streams, children, guard, meter};
 
 /// How long a dropped tree is waited for.

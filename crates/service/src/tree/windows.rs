@@ -7,13 +7,14 @@ use std::os::windows::io::{AsHandle, AsRawHandle};
 use std::os::windows::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{RecvTimeoutError, bounded};
+use mutirao_os::now;
 use mutirao_wire::Stream;
-use mutirao_wire::time::{Time, micros};
+use mutirao_wire::time::Time;
 use process_wrap::std::resume_process;
 use win32job::{ExtendedLimitInfo, Job};
 
@@ -28,12 +29,6 @@ const CHECK_LEASE: Duration = Duration::from_millis(100);
 const CREATE_SUSPENDED: u32 = 0x4;
 /// A process with this flag does not get the Ctrl-C that is meant for its owner.
 const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
-
-/// Returns the time since the first call, including any suspension. A microsecond is added, so that it is never zero.
-pub fn now() -> Time {
-    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    Time::from_micros(1 + micros(START.elapsed()))
-}
 
 struct State {
     /// `None` when it is closed.

@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use super::{Label, read};
-use crate::disk::{create_dir, if_found, remove, sync_dir};
+use crate::disk::{if_found, remove};
 use crate::identity::IDENTITY;
 use crate::seal::convert::{DIRECTORIES, SMALL_FILES};
 use crate::{Dir, Keyring, SealKey, StateDir, StateError, revocations};
+use mutirao_os::{create_dir, sync_dir};
 
 const UNPACKING: &str = "unpacking";
 const RESTORING: &str = "restoring";

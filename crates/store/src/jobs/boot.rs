@@ -18,9 +18,10 @@ use mutirao_state_machine::JobSpec;
 use mutirao_wire::{StoredOptions, Submit};
 use serde::{Deserialize, Serialize};
 
-use crate::disk::{if_found, sync_dir};
+use crate::disk::if_found;
 use crate::state_dir::{io_error, unreadable};
 use crate::{Dir, StateError};
+use mutirao_os::sync_dir;
 
 /// Name of the file. It is outside the jobs directory, so that deleting the jobs does not reset the count.
 pub(crate) const BOOT: &str = "boot.json";

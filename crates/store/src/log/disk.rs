@@ -94,7 +94,7 @@ impl FileDisk {
     pub(crate) fn new(dir: &Dir, kind: &'static str) -> Result<FileDisk, StateError> {
         let own = dir.join(kind);
         if !own.is_dir() {
-            disk::create_dir(&own).map_err(io_error("make the directory", &own))?;
+            mutirao_os::create_dir(&own).map_err(io_error("make the directory", &own))?;
         }
         Ok(FileDisk { dir: own, seal: dir.seal.clone(), kind, open: None })
     }
@@ -174,7 +174,7 @@ impl Disk for FileDisk {
     }
 
     fn sync_dir(&mut self) -> io::Result<()> {
-        disk::sync_dir(&self.dir)
+        mutirao_os::sync_dir(&self.dir)
     }
 
     fn path(&self, segment: u32) -> PathBuf {

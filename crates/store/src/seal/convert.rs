@@ -125,7 +125,7 @@ impl StateDir {
         for name in leftovers.chain([files::WORK.to_owned()]) {
             remove(&dir.join(name))?;
         }
-        disk::sync_dir(dir)?;
+        mutirao_os::sync_dir(dir)?;
         remove(&stage)?;
         if target == Target::Sealed {
             return keyring.update(|ring| ring.moving = None);
@@ -141,7 +141,7 @@ impl StateDir {
 }
 
 fn copy(from: &Dir, to: &Dir, owner: &ServerId) -> Result<(), StateError> {
-    disk::create_dir(&to.path).map_err(io_error("make the directory", &to.path))?;
+    mutirao_os::create_dir(&to.path).map_err(io_error("make the directory", &to.path))?;
     for name in SMALL_FILES {
         let file = from.join(name);
         let Some(content) = from.read(name).map_err(unreadable(&file))? else { continue };
@@ -153,7 +153,7 @@ fn copy(from: &Dir, to: &Dir, owner: &ServerId) -> Result<(), StateError> {
     }
     for name in DIRECTORIES.into_iter().filter(|name| from.join(name).exists()) {
         let path = to.join(name);
-        disk::create_dir(&path).map_err(io_error("make the directory", &path))?;
+        mutirao_os::create_dir(&path).map_err(io_error("make the directory", &path))?;
         match name {
             group::GROUP => group::frame::convert::<group::frame::Group>(from, to)?,
             values::VALUES => group::frame::convert::<values::Values>(from, to)?,
@@ -161,9 +161,9 @@ fn copy(from: &Dir, to: &Dir, owner: &ServerId) -> Result<(), StateError> {
             history::HISTORY => history::convert(from, to).map_err(io_error("copy", &from.join(name)))?,
             _ => files::convert(from, to)?,
         }
-        disk::sync_dir(&path).map_err(io_error("sync", &path))?;
+        mutirao_os::sync_dir(&path).map_err(io_error("sync", &path))?;
     }
-    [to, from].into_iter().try_for_each(|dir| disk::sync_dir(&dir.path).map_err(io_error("sync", &dir.path)))
+    [to, from].into_iter().try_for_each(|dir| mutirao_os::sync_dir(&dir.path).map_err(io_error("sync", &dir.path)))
 }
 
 /// Checks that the data can be replaced, and that the disk has room for a copy. Returns its size in bytes.

@@ -10,6 +10,9 @@ use crate::encode::Object;
 use crate::{Address, Datagram, Host, MAX_DATAGRAM_BYTES, MAX_QUOTE, MasterOffer, ServerId, quote};
 use mutirao_primitives::{json_mistake, line};
 
+/// The default port for discovery, as in the classroom.
+pub const DISCOVERY_PORT: u16 = 5000;
+
 /// Why a datagram is ignored. Nobody answers it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Undecodable {

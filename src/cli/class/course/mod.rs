@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use mutirao_api::connection::{Connection, ConnectionError};
-use mutirao_runtime::wall_clock;
+use mutirao_os::wall_clock;
 use mutirao_sorted::Order;
 use mutirao_store::default_base;
 use mutirao_wire::course::{Envelope, Manifest, Party, Payload, TaskResult};

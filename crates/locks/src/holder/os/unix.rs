@@ -9,7 +9,6 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use mutirao_runtime as runtime;
 use mutirao_service::tree::Streams;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{Access, access};
@@ -50,7 +49,7 @@ pub(in crate::holder) fn shared_group() -> Option<i32> {
 /// of the terminal, too.
 pub(in crate::holder) fn watch_signals(events: Sender<Input>, shares: bool) -> io::Result<()> {
     let wanted = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
-    let wanted = wanted.into_iter().filter(|signal| !runtime::is_ignored(*signal));
+    let wanted = wanted.into_iter().filter(|signal| !mutirao_os::is_ignored(*signal));
     let mut signals = SignalsInfo::<WithOrigin>::new(wanted)?;
     let wait = move || {
         for origin in signals.forever() {

@@ -1,0 +1,79 @@
+//! Where a user's state is kept, and directories that only their owner can enter.
+
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+/// The directory for this user's state: `$XDG_STATE_HOME/mutirao` or `~/.local/state/mutirao` on Unix,
+/// `~/Library/Application Support/mutirao` on macOS, `%LOCALAPPDATA%\mutirao` on Windows. It need not exist.
+///
+/// The error is the name of the environment variable that is missing.
+pub fn state_directory() -> Result<PathBuf, &'static str> {
+    base_from(env::consts::OS, |name| env::var_os(name).map(PathBuf::from))
+}
+
+fn base_from(system: &str, var: impl Fn(&'static str) -> Option<PathBuf>) -> Result<PathBuf, &'static str> {
+    // The XDG specification says to ignore relative paths. An empty variable counts as not set.
+    let absolute = |name| var(name).filter(|path| path.has_root());
+    let need = |missing| absolute(missing).ok_or(missing);
+    let base = match system {
+        "windows" => need("LOCALAPPDATA")?,
+        "macos" => need("HOME")?.join("Library").join("Application Support"),
+        _ => match absolute("XDG_STATE_HOME") {
+            Some(base) => base,
+            None => need("HOME")?.join(".local").join("state"),
+        },
+    };
+    Ok(base.join("mutirao"))
+}
+
+/// Makes renames in `dir` durable.
+#[cfg(unix)]
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    fs::File::open(dir)?.sync_all()
+}
+
+/// Does nothing: other systems cannot open a directory as a file, and their file systems journal renames.
+#[cfg(not(unix))]
+pub fn sync_dir(_dir: &Path) -> io::Result<()> {
+    Ok(())
+}
+
+/// Creates `dir` and its parents durably. On Unix, only the owner can enter the created directories.
+pub fn create_dir(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let missing = dir.ancestors().take_while(|path| !path.exists()).count();
+    create_scratch_dir(&dir)?;
+    // The name of a directory is stored in its parent. A parent that may not be read cannot be synced.
+    dir.ancestors().skip(1).take(missing).try_for_each(|parent| match sync_dir(parent) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        result => result,
+    })
+}
+
+/// Like [`create_dir`], without waiting for the disk. A power cut may lose the directory.
+pub fn create_scratch_dir(dir: &Path) -> io::Result<()> {
+    let mut builder = fs::DirBuilder::new();
+    builder.recursive(true);
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.create(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_place_follows_the_system() {
+        let vars = |pairs: &'static [(&str, &str)]| {
+            move |name: &str| pairs.iter().find(|pair| pair.0 == name).map(|pair| PathBuf::from(pair.1))
+        };
+        let linux = |pairs| base_from("linux", vars(pairs));
+        assert_eq!(linux(&[("HOME", "/h")]).unwrap(), Path::new("/h/.local/state/mutirao"));
+        assert_eq!(linux(&[("HOME", "/h"), ("XDG_STATE_HOME", "/s")]).unwrap(), Path::new("/s/mutirao"));
+        assert_eq!(linux(&[("HOME", "/h"), ("XDG_STATE_HOME", "s")]).unwrap(), Path::new("/h/.local/state/mutirao"));
+        let mac = base_from("macos", vars(&[("HOME", "/h")])).unwrap();
+        assert_eq!(mac, Path::new("/h/Library/Application Support/mutirao"));
+        assert_eq!(base_from("windows", vars(&[])), Err("LOCALAPPDATA"));
+    }
+}
