@@ -3,7 +3,7 @@
 /// Heads and bodies of HTTP messages.
 pub mod framing {
     #[doc(inline)]
-    pub use mutirao_http::framing::{
+    pub use mutirao_http_framing::{
         BodyCopier, BodyDecoder, FieldSpace, Head, Length, MAX_BODY_BYTES, MAX_FIELDS, MAX_HEAD_BYTES, Reader,
         ResponseHead, Violation, field_space,
     };

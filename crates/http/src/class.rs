@@ -6,9 +6,9 @@ use mutirao_wire::ErrorCode;
 use mutirao_wire::time::Time;
 use serde_json::json;
 
-use super::framing::{Head, Reader};
 use super::response::{DateField, Delivery, EVENT_STREAM, JSON};
 use super::{Response, Sites, asset, dashboard};
+use mutirao_http_framing::{Head, Reader};
 
 /// What a request needs from the supervisor.
 pub trait Backend {

@@ -7,8 +7,8 @@ use mutirao_wire::{Address, Body, ErrorCode, MAX_QUOTE, json_mistake, quote};
 use serde::Deserialize;
 
 use super::answers::Form;
-use super::framing::Head;
 use super::{Api, Caller, Need, Response, View};
+use mutirao_http_framing::Head;
 
 /// Most entries on one page of a list.
 const PAGE: usize = mutirao_wire::WORKERS_PAGE;

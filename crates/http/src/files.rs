@@ -12,9 +12,9 @@ use mutirao_wire::{ErrorCode, JobId, JobRef, Permission, Role, ServiceName, SetN
 
 use super::answers::Form;
 use super::context::{Action, Context, Handled, invalid, respond};
-use super::framing::{Head, Length};
 use super::response::DateField;
 use super::{Caller, Delivery, Need, Response, View};
+use mutirao_http_framing::{Head, Length};
 
 const ID: &str = "1 to 64 letters, digits, _ and -";
 

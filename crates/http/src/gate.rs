@@ -8,10 +8,10 @@ use std::time::Duration;
 use mutirao_auth::{Authority, Revocations, Secret, unauthorized};
 use mutirao_wire::Permission;
 
-use super::framing::Head;
 use super::response::{DateField, Delivery};
 use super::tokens::{refuse, token_of};
 use super::{Response, Sites};
+use mutirao_http_framing::Head;
 
 /// The beginnings of field names that show that the caller only passes the request on.
 const FORWARDING: [&str; 4] = ["forwarded", "x-forwarded-", "x-real-ip", "via"];
@@ -67,7 +67,7 @@ pub fn write_last(mut response: Response, head: &Head<'_>, wall: Duration, out: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::framing::field_space;
+    use mutirao_http_framing::field_space;
 
     #[test]
     fn without_a_secret_only_loopback_addresses_get_in() {

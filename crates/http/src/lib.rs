@@ -1,10 +1,9 @@
-//! HTTP/1.1 without I/O: the framing of messages, and the API of a node. `docs/http.md` describes both for users.
+//! HTTP/1.1 without I/O: the API of a node, on top of `http-framing`. `docs/http.md` describes it for users.
 //!
 //! The event loop keeps one `Api` and a `Session` for each connection. It passes bytes and a view of the node in, and gets
 //! response bytes or a request for the core out. Errors are responses; after a framing error the connection ends.
 //!
 //! ```text
-//!   framing     heads and bodies; knows nothing of the API
 //!   session     one connection: a request at a time, its caller, event streams
 //!   browsers    checks Host and Origin
 //!   routes      the table of all routes;  context: what a handler gets
@@ -25,7 +24,6 @@ mod context;
 mod documents;
 mod files;
 mod followers;
-pub mod framing;
 pub mod gate;
 mod openapi;
 mod probe;

@@ -9,7 +9,7 @@ use flate2::write::GzEncoder;
 use mutirao_wire::{ErrorAnswer, ErrorCode, push_number};
 use serde_json::{Value, json};
 
-use super::framing::{Head, Violation};
+use mutirao_http_framing::{Head, Violation};
 
 pub const JSON: &str = "application/json";
 pub(super) const HTML: &str = "text/html; charset=utf-8";

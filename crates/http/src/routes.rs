@@ -3,9 +3,9 @@
 use mutirao_wire::{MAX_QUOTE, Permission, quote};
 
 use super::context::{Context, Handled};
-use super::framing::Head;
 use super::response::{Response, TEXT};
 use super::{board, documents, files, redirect, roll_call, rpc, servers, status, tasks, tokens, values};
+use mutirao_http_framing::Head;
 
 /// One method on one path.
 pub(super) struct Route {

@@ -12,11 +12,11 @@ use mutirao_wire::{Address, Body, ErrorCode, Message, Permission, ServerId, Toke
 
 use super::answers::{self, Form};
 use super::context::{Action, Context, Handled, Target};
-use super::framing::{Head, Reader, Receiver};
 use super::response::{Delivery, EVENT_STREAM};
 use super::routes::{self, HEALTH, ROUTES, Route};
 use super::values::Uploads;
 use super::{Api, Registration, Response, RollCall, Transfer, Upward, View, files, tokens, upward};
+use mutirao_http_framing::{Head, Reader, Receiver};
 
 /// A connection is closed after this time without a request. Common load balancers close theirs first, after 60 s.
 const IDLE: Duration = Duration::from_secs(75);

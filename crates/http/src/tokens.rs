@@ -11,9 +11,9 @@ use subtle::ConstantTimeEq;
 
 use super::answers::Form;
 use super::context::{Context, Handled, ask, respond};
-use super::framing::Head;
 use super::response::accepts;
 use super::{Caller, Response, View};
+use mutirao_http_framing::Head;
 
 /// Sets the rights of the caller for this request. Those of earlier requests do not count, because a proxy may send the
 /// requests of many users on one connection.

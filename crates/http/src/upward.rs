@@ -12,9 +12,9 @@ use mutirao_wire::{Address, DEFAULT_CALL, MAX_CALL, ServiceName};
 use serde_json::json;
 
 use super::context::Context;
-use super::framing::Head;
 use super::routes::Route;
 use super::{Caller, Response, View};
+use mutirao_http_framing::Head;
 
 const CALL: &str = "/rpc/{service}/{method}";
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use mutirao_http::framing::Head;
+use mutirao_http_framing::Head;
 
 /// Called by all event loops, so it must never block.
 pub trait LocalRoutes: Send + Sync {

@@ -7,7 +7,7 @@ use std::io::Write;
 use std::path::Path;
 
 use mutirao_auth::{Secret, nonce};
-use mutirao_http::framing::Head;
+use mutirao_http_framing::Head;
 use mutirao_store::{Keyring, SealKey};
 use subtle::ConstantTimeEq;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 use mutirao_auth::Secret;
-use mutirao_http::framing::{Head, field_space};
+use mutirao_http_framing::{Head, field_space};
 
 use super::balance::{Algorithm, Balancer, Candidate};
 use super::health::{Health, Input, Standing};

@@ -11,8 +11,8 @@ use std::{env, process, thread};
 use mutirao_api::connection::Connection;
 use mutirao_cli_support::exit;
 use mutirao_cli_support::option_types::Span;
-use mutirao_http::framing::{Head, Reader};
 use mutirao_http::{Delivery, Response};
+use mutirao_http_framing::{Head, Reader};
 use mutirao_wire::time::Time;
 use serde_json::{Map, Value, json};
 

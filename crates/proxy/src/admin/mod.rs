@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mutirao_auth::Secret;
-use mutirao_http::framing::Head;
 use mutirao_http::gate::{Gate, write_last};
 use mutirao_http::{JSON, Response, asset, proxy_page};
+use mutirao_http_framing::Head;
 use mutirao_os::wall_clock;
 use mutirao_runtime::metrics::Metrics;
 use mutirao_wire::{ErrorCode, Permission};

@@ -42,7 +42,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn of(head: &mutirao_http::framing::Head<'_>) -> Request {
+    pub(super) fn of(head: &mutirao_http_framing::Head<'_>) -> Request {
         Request { method: head.method.into(), host: head.host.into(), path: head.path.into() }
     }
 }

@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
-use mutirao_http::framing::{Head, Reader, field_space};
+use mutirao_http_framing::{Head, Reader, field_space};
 use mutirao_runtime::transport::Stream;
 use mutirao_wire::time::Time;
 use mutirao_wire::{HEAD_DEADLINE, Opening, judge};

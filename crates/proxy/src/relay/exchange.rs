@@ -2,7 +2,7 @@
 //!
 //! After `101 Switching Protocols`, each direction is a body that ends with its connection.
 
-use mutirao_http::framing::{BodyCopier, Head, Length, ResponseHead, field_space};
+use mutirao_http_framing::{BodyCopier, Head, Length, ResponseHead, field_space};
 
 use super::failure::Failure;
 use super::headers::{self, HopByHop, Origin, Peer, put};

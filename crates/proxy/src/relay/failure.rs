@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
-use mutirao_http::framing::Violation;
+use mutirao_http_framing::Violation;
 
 use crate::Counters;
 

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use httparse::Header;
 use ipnet::IpNet;
-use mutirao_http::framing::{Head, Length, items};
+use mutirao_http_framing::{Head, Length, items};
 use smol_str::{SmolStr, ToSmolStr};
 
 /// Appends texts to a buffer.

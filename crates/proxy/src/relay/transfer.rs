@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use mutirao_http::framing::Head;
+use mutirao_http_framing::Head;
 use mutirao_wire::time::spoken;
 
 use super::access_log::{Entry, Request};

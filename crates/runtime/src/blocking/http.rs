@@ -5,7 +5,7 @@
 use std::fmt::Display;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 
-use mutirao_http::framing::{BodyDecoder, Length, MAX_HEAD_BYTES, ResponseHead, field_space};
+use mutirao_http_framing::{BodyDecoder, Length, MAX_HEAD_BYTES, ResponseHead, field_space};
 
 use super::Stream;
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError, never};
-use mutirao_http::framing::Length;
+use mutirao_http_framing::Length;
 use mutirao_wire::Address;
 use mutirao_wire::files::{EXECUTABLES, Listing, is_file_name};
 use mutirao_wire::text::printable;

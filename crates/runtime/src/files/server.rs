@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::RecvError;
-use mutirao_http::framing::{BodyDecoder, Length};
 use mutirao_http::{Operation, Response, Transfer};
+use mutirao_http_framing::{BodyDecoder, Length};
 use mutirao_state_machine::LinkId;
 use mutirao_store::files::{FileStore, Upload};
 use mutirao_wire::files::OWNER;

@@ -220,7 +220,7 @@ impl Connection {
     pub(crate) fn output_limit(&self) -> usize {
         let stream = (self.streams || self.http.is_some()) && self.outbound.is_none();
         // The longest shared value needs room for its head, and for short responses before it.
-        let extra = if self.http.is_some() { http::framing::MAX_BODY_BYTES } else { 0 };
+        let extra = if self.http.is_some() { mutirao_http_framing::MAX_BODY_BYTES } else { 0 };
         if stream { OUTPUT_LIMIT + extra } else { ASKED_LIMIT }
     }
 

@@ -12,7 +12,7 @@ use super::{BodyDecoder, Head, Length, MAX_BODY_BYTES, MAX_HEAD_BYTES, Violation
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Takes a request from a [`Reader`].
-pub(crate) trait Receiver {
+pub trait Receiver {
     type Output;
     type Error: From<Violation>;
 
@@ -70,7 +70,8 @@ impl Reader {
     }
 
     /// Like [`Reader::read`], for a receiver that may allow long bodies.
-    pub(crate) fn read_for<R: Receiver>(
+    #[doc(hidden)]
+    pub fn read_for<R: Receiver>(
         &mut self,
         input: &mut &[u8],
         now: Time,

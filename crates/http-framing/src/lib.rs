@@ -15,8 +15,7 @@ mod tests;
 pub use body::{BodyDecoder, Length};
 pub use copier::BodyCopier;
 pub use head::{FieldSpace, Head, field_space};
-pub use reader::Reader;
-pub(super) use reader::Receiver;
+pub use reader::{Reader, Receiver};
 pub use response::ResponseHead;
 
 /// Bytes of a head, and of the extensions and trailers of a chunked body. Cookies of other programs on `localhost` fit.
