@@ -69,11 +69,13 @@ pub use mutirao_api::{Changes, Client, Error, Events, Lock, Master, Member, Setu
 #[doc(inline)]
 pub use mutirao_auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
 #[doc(inline)]
-pub use mutirao_runtime::{Certificates, Running, Stop};
+pub use mutirao_runtime::{Running, Stop};
 #[doc(inline)]
 pub use mutirao_service::{Context, Failure, JobFiles, Service};
 #[doc(inline)]
 pub use mutirao_store::SealKey;
+#[doc(inline)]
+pub use mutirao_transport::Certificates;
 #[doc(inline)]
 pub use mutirao_wire::shared::{Change, Entry, Version};
 #[doc(inline)]

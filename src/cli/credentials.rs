@@ -12,8 +12,9 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mutirao_api::credentials::{Credentials, Login};
 use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenError, TokenRequest, TokenRole, inspect};
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_runtime::{CertificateFiles, Certificates, TokenFile, expiry};
 use mutirao_store::SealKey;
+use mutirao_transport::expiry;
+use mutirao_transport::{CertificateFiles, Certificates, TokenFile};
 use mutirao_wire::{Token, literal};
 
 use crate::cli::node::options::complete;

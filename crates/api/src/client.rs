@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_runtime::Certificates;
+use mutirao_transport::Certificates;
 use mutirao_wire::files::{RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{
     Address, Body, Call, CallAnswer, DEFAULT_CALL, Event, JobAnswer, JobId, JobOptions, JobOutput, JobRef, JobStatus,

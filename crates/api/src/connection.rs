@@ -11,7 +11,7 @@ use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
-use mutirao_runtime::blocking::{SHORTEST, Stream, is_timeout};
+use mutirao_transport::blocking::{SHORTEST, Stream, is_timeout};
 use mutirao_wire as wire;
 use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, Host};
 use serde::de::IgnoredAny;

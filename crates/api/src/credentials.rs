@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mutirao_runtime::{Certificates, TokenFile};
+use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::Token;
 
 /// By default nothing: plain TCP without a token.

@@ -46,11 +46,13 @@ pub mod settings {
     #[doc(inline)]
     pub use mutirao_loans::whole::{Lend, LoanConfig};
     #[doc(inline)]
-    pub use mutirao_runtime::{CertificateFiles, Security, Tls};
+    pub use mutirao_runtime::{Security, Tls};
     #[doc(inline)]
     pub use mutirao_service::{ExecutorConfig, Redis, builtins};
     #[doc(inline)]
     pub use mutirao_state_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
+    #[doc(inline)]
+    pub use mutirao_transport::CertificateFiles;
     #[doc(inline)]
     pub use mutirao_wire::{Dialect, Durability, Permille, Role, Watch};
 
@@ -63,11 +65,13 @@ pub mod errors {
     #[doc(inline)]
     pub use mutirao_auth::{SecretError, TokenError};
     #[doc(inline)]
-    pub use mutirao_runtime::{BindError, CertificateError, RunError, TlsError};
+    pub use mutirao_runtime::{BindError, RunError, TlsError};
     #[doc(inline)]
     pub use mutirao_state_machine::ConfigError;
     #[doc(inline)]
     pub use mutirao_store::{SealError, StateError};
+    #[doc(inline)]
+    pub use mutirao_transport::CertificateError;
     pub use mutirao_wire::TargetError;
     #[doc(inline)]
     pub use mutirao_wire::{AddressError, ErrorAnswer, ErrorCode};

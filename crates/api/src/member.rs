@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use mutirao_auth::{TokenRequest, TokenRole};
 use mutirao_core::CoreView;
-use mutirao_runtime::{Certificates, Running, Settings};
+use mutirao_runtime::{Running, Settings};
 use mutirao_service::ExecutorConfig;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Config;
+use mutirao_transport::Certificates;
 use mutirao_wire::shared::Version;
 use mutirao_wire::{Address, Event, NodeEntry, Role, Status};
 

@@ -8,11 +8,12 @@ use std::thread;
 use std::time::Duration;
 
 use mutirao_auth::Secret;
-use mutirao_runtime::{Certificates, Launch, Running, Stop, TokenFile};
+use mutirao_runtime::{Launch, Running, Stop};
 use mutirao_service::{Context, ExecutorConfig, Failure, Redis, Service, System};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, WorkerConfig};
 use mutirao_store::SealKey;
+use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::{Address, DISCOVERY_PORT, Event, MAX_SLOTS, Role, ServiceName, ServiceOffer, Target, Token};
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mutirao_runtime::tls;
+use mutirao_transport::tls;
 use mutirao_wire::text;
 
 /// Why the options cannot be used: names the option and what was expected.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use mio::{Events, Interest, Poll, Token, Waker};
-use mutirao_runtime::transport::Stream;
+use mutirao_transport::stream::Stream;
 use mutirao_wire::time::Backoff;
 
 use crate::options::Broker;

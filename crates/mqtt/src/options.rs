@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mutirao_auth::{Rights, TokenRequest, TokenRole};
 use mutirao_cli_support::options::{OptionError, check, list, read_password};
-use mutirao_runtime::Certificates;
+use mutirao_transport::Certificates;
 use mutirao_wire::{Address, literal};
 use percent_encoding::percent_decode_str;
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use crossbeam_channel::{Sender, bounded};
-use mutirao_runtime::Certificates;
+use mutirao_transport::Certificates;
 use mutirao_wire::Host;
 use mutirao_wire::text::printable;
 use serde::{Deserialize, Serialize};

@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use crossbeam_channel::Receiver;
 use mutirao_api::connection::resolve;
-use mutirao_runtime::blocking::{Stream, http, is_timeout};
 use mutirao_sorted::Order;
+use mutirao_transport::blocking::{Stream, http, is_timeout};
 use mutirao_wire::Address;
 use serde_json::Value;
 

@@ -4,7 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use mutirao_auth::Secret;
-use mutirao_runtime::Certificates;
+use mutirao_transport::Certificates;
 use mutirao_wire::{Address, ServiceName};
 
 use super::{Algorithm, Forwarding};

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use mutirao_runtime::Certificates;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_transport::Certificates;
 use mutirao_wire::{Address, ServiceName};
 
 use super::discovery::Instance;

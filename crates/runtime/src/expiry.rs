@@ -1,4 +1,4 @@
-//! Tells of tokens and certificates that expire soon, in the log and in metrics.
+//! Shows tokens and certificates that expire soon in metrics.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -9,28 +9,6 @@ use mutirao_wire::expiry::{Lifetime, Urgency};
 use crate::metrics::page::Page;
 use crate::metrics::page::Value::Gauge;
 use crate::wall_clock;
-
-/// The log target of all that concerns the renewal of credentials. Commands that have no log show only this.
-pub const LOG: &str = "mutirao::expiry";
-
-/// Enough for a process that changes between two tokens because a node refuses both.
-const REMEMBERED: usize = 8;
-
-/// The last warnings about one credential: when it was to expire, and how urgent that was.
-#[derive(Default)]
-pub(crate) struct Warned(Vec<(u64, Urgency)>);
-
-impl Warned {
-    /// Logs a warning each time the credential becomes more urgent, so at most three times.
-    pub(crate) fn follow(&mut self, lifetime: &Lifetime, now: u64) {
-        let warning = (lifetime.expires, lifetime.urgency(now));
-        if lifetime.urgency(now) >= Urgency::Soon && !self.0.contains(&warning) {
-            self.0.insert(0, warning);
-            self.0.truncate(REMEMBERED);
-            log::warn!(target: LOG, "{}; {}", lifetime.describe(now), lifetime.remedy());
-        }
-    }
-}
 
 /// The metrics of these credentials, in the Prometheus text format. No two may have the same holder and kind.
 pub fn metrics(lifetimes: &[Lifetime]) -> String {

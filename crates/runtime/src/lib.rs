@@ -8,9 +8,9 @@
 //!   lib          the public interface: Listener, Settings, Watcher, run, start
 //!   launch       all that a node starts with: Launch, Storage, Protocols
 //!   event_loop   waits, reads, fires timers, drives the core, writes; messages from other threads
-//!   sockets      accepts, dials, reads, writes and closes TCP connections, plain or through `tls`
+//!   sockets      accepts, dials, reads, writes and closes TCP connections, plain or through TLS
 //!   guard        authenticates connections and checks permissions
-//!   token_file   follows the file of a token;  expiry: warns before tokens and certificates expire
+//!   expiry       metrics of tokens and certificates that expire soon
 //!   browsers     HTTP connections, the dashboard and its viewers
 //!   datagrams    discovery of masters, and gossip
 //!   disk         interfaces to the threads that store jobs, the group, history and values
@@ -19,7 +19,6 @@
 //!   supervisor   sends a master's reports, on a thread of its own
 //!   metrics      counts what happens, for Prometheus
 //!   host         measures this machine
-//!   blocking     connections and the HTTP client of other threads and of programs
 //!   limits       all limits, with their reasons
 //!   os           differences between operating systems
 //! ```
@@ -37,7 +36,6 @@ use mutirao_store::Writer;
 use mutirao_wire::{DialectMemory, Event, LoadAnswer, NodeEntry};
 use ring::rand::{SecureRandom, SystemRandom};
 
-pub mod blocking;
 mod browsers;
 mod datagrams;
 mod disk;
@@ -53,8 +51,6 @@ pub mod os;
 mod security;
 mod sockets;
 mod supervisor;
-pub mod tls;
-mod token_file;
 mod work;
 
 #[cfg(test)]
@@ -68,14 +64,12 @@ pub use guard::NeighbourLogin;
 pub use launch::{Launch, Protocols, Storage};
 use mutirao_os::wall_clock;
 pub use mutirao_service::{Services, ServicesAtRest};
+use mutirao_transport::{Certificates, TokenFile, blocking, tls};
 pub use os::Alarm;
 pub use security::Security;
 pub use sockets::listener;
 pub use sockets::listener::Listener;
-pub use sockets::transport;
 pub use supervisor::{Reporting, Supervisor, Tls, TlsError};
-pub use tls::{CertificateError, CertificateFiles, Certificates};
-pub use token_file::TokenFile;
 pub use work::instances;
 
 /// The log target of the event loop and the core. It begins with the library's name, so that one filter covers all

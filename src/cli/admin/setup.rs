@@ -18,9 +18,9 @@ use clap::Args;
 use mutirao_auth::{Secret, TokenRequest, TokenRole};
 use mutirao_cli_support::ProgramName;
 use mutirao_cli_support::option_types::Advertise;
-use mutirao_runtime::Certificates;
-use mutirao_runtime::tls::server_name;
 use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_transport::Certificates;
+use mutirao_transport::tls::server_name;
 use mutirao_wire::{Address, Host, Iso8601, literal};
 use rcgen::KeyPair;
 

@@ -10,7 +10,7 @@ use crossbeam_channel::Receiver;
 use indicatif::ProgressBar;
 use mutirao_batch::exchange::Exchange;
 use mutirao_batch::results::{Outcome, ResultsError, Tally, results};
-use mutirao_runtime::files::Remote;
+use mutirao_transport::files::Remote;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{BatchName, JobId, Json, Stream};
 use serde_json::json;

@@ -7,7 +7,8 @@ use mutirao_auth::{AnyClaims, TokenRequest, TokenRole};
 use mutirao_cli_support::option_types::Peer;
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_loans::slots::{Grant, Neighbour};
-use mutirao_runtime::{CertificateFiles, Certificates, NeighbourLogin};
+use mutirao_runtime::NeighbourLogin;
+use mutirao_transport::{CertificateFiles, Certificates};
 use mutirao_wire::{Address, MAX_NAME_BYTES, Token, literal, quote};
 
 use crate::cli::credentials::{follow_token, read_any_token};

@@ -11,9 +11,10 @@ use mutirao_group::AgreementConfig;
 use mutirao_loans::slots::{Rule, SlotConfig};
 use mutirao_loans::whole::{Lend, LoanConfig};
 use mutirao_mqtt::MqttOptions;
-use mutirao_runtime::{Certificates, Reporting, Security};
+use mutirao_runtime::{Reporting, Security};
 use mutirao_service::{ExecutorConfig, System};
 use mutirao_state_machine::{Config, LoadConfig, PeerHint, QueueConfig, WorkerConfig};
+use mutirao_transport::Certificates;
 use mutirao_wire::{Address, Dialect, Durability, Permille, Role, literal};
 
 use super::neighbours;

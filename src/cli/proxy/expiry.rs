@@ -6,7 +6,8 @@ use std::{io, thread};
 
 use mutirao_api::connection::Connection;
 use mutirao_api::credentials::{Credentials, Login};
-use mutirao_runtime::{Certificates, TokenFile, expiry};
+use mutirao_runtime::expiry;
+use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
 use mutirao_wire::{Address, Body, Message, encode};
 use serde_json::Value;

@@ -21,8 +21,8 @@ use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::{BindHost, Span, parse_port};
 use mutirao_cli_support::options::{OptionError, read_text};
 use mutirao_proxy::{Admin, Config, Relay, Shared, discovery, stored_key};
-use mutirao_runtime::Certificates;
 use mutirao_store::Keyring;
+use mutirao_transport::Certificates;
 use mutirao_wire::Address;
 use settings::{ForwardingArgs, RouteArgs};
 

@@ -12,8 +12,8 @@ use mutirao_api::ask::{AskError, Reply};
 use mutirao_api::connection::Connection;
 use mutirao_api::files::{WATCHER, Watcher, is_dash, save_all, store};
 pub(crate) use mutirao_api::files::{replace, results};
-use mutirao_runtime::files::Remote;
-use mutirao_runtime::files::tree::{self, Arrival, Content, at, inside, plain_name};
+use mutirao_transport::files::Remote;
+use mutirao_transport::files::tree::{self, Arrival, Content, at, inside, plain_name};
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE, is_reserved};
 use mutirao_wire::{Body, JobOptions, JobStatus, JobView, Json, Stream};
 

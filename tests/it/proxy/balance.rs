@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use mutirao_api::connection::Connection;
 use mutirao_api::credentials::Credentials;
-use mutirao_runtime::Certificates;
+use mutirao_transport::Certificates;
 use serde_json::{Value, json};
 
 use crate::support::proxy::{Backend, Proxy, ok};

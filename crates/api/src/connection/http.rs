@@ -3,7 +3,7 @@
 use std::io::{self, BufReader, ErrorKind};
 use std::time::Instant;
 
-use mutirao_runtime::blocking::http::{self, Head};
+use mutirao_transport::blocking::http::{self, Head};
 use mutirao_wire::{Address, ErrorAnswer, ErrorCode, MAX_HOPS};
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use mutirao_runtime::files::tree::Parcel;
+use mutirao_transport::files::tree::Parcel;
 use mutirao_wire::files::{OF_APP, archive_name};
 use mutirao_wire::{Address, Body, MembersAnswer, Status};
 use ring::digest::{Context, SHA256};

@@ -8,8 +8,8 @@ use std::io::{self, Seek, Write};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use mutirao_runtime::files::Remote;
-use mutirao_runtime::files::tree::{self, Arrival, Content, at, make_place};
+use mutirao_transport::files::Remote;
+use mutirao_transport::files::tree::{self, Arrival, Content, at, make_place};
 use mutirao_wire::files::Listing;
 use mutirao_wire::{JobId, JobRef};
 use uuid::Uuid;

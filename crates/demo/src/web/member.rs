@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, bounded};
 use mutirao_proxy::checker::is_healthy;
 use mutirao_runtime::Listener;
-use mutirao_runtime::blocking::{Stream, http, is_timeout};
 use mutirao_service::tree::{Rules, Tree};
+use mutirao_transport::blocking::{Stream, http, is_timeout};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::Backoff;
 

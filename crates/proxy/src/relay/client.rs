@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
 use mutirao_http_framing::{Head, Reader, field_space};
-use mutirao_runtime::transport::Stream;
+use mutirao_transport::stream::Stream;
 use mutirao_wire::time::Time;
 use mutirao_wire::{HEAD_DEADLINE, Opening, judge};
 

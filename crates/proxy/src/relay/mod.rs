@@ -32,7 +32,8 @@ use std::time::{Duration, Instant};
 
 use access_log::AccessLog;
 use event_loop::{EventLoop, Mail, Mailbox};
-use mutirao_runtime::{Certificates, Listener};
+use mutirao_runtime::Listener;
+use mutirao_transport::Certificates;
 use queue::Queue;
 
 use super::{LocalRoutes, Shared};

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use mio::Registry;
 use mio::event::Event;
 use mio::net::TcpStream;
-use mutirao_runtime::transport::Stream;
 use mutirao_sorted::SortedMap;
+use mutirao_transport::stream::Stream;
 use slab::Slab;
 
 use super::event_loop::Source;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mio::event::Event;
 use mio::net::TcpStream;
-use mutirao_runtime::transport::{Stream, Transport};
+use mutirao_transport::stream::{Stream, Transport};
 
 /// Bytes of one read. A sender is not read while this much of its data waits for the receiver.
 pub(super) const WINDOW: usize = 64 * 1024;

@@ -32,8 +32,8 @@ use serde_json::Value;
 
 use super::Remote;
 use super::cache::write_input;
-use super::client::{BUFFER, pass_on};
 use super::tree::{Arrival, Content, make_place, read_download, refused, unpack};
+use mutirao_transport::files::{BUFFER, pass_on};
 
 /// The directory of a job that has the outputs of its predecessors.
 const DIRECTORY: &str = "after";

@@ -128,7 +128,7 @@ fn fetch_set(store: &FileStore, set: &str, sources: Vec<Remote>) -> io::Result<(
         let bytes = remote.list()?.files.remove(&name).ok_or_else(|| io::Error::other("no other master has them"))?;
         let mut upload = store.write(set, INPUTS, &name, 0, Some(bytes))?;
         read_download(&remote, &name, &mut |from| {
-            super::client::pass_on(io::Read::take(from, bytes), |piece| upload.append(piece))?
+            mutirao_transport::files::pass_on(io::Read::take(from, bytes), |piece| upload.append(piece))?
         })?;
         upload.end().map(drop)
     };

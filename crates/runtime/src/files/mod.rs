@@ -4,21 +4,17 @@
 //!   mod      the master's part: orders, pushes to other masters, and deleting sets
 //!   server   serves one request for a file
 //!   claims   keeps a set from being deleted while it is uploaded for a new job
-//!   client   uploads and downloads, and resumes them; also for the command line
 //!   worker   fetches the inputs before a run, and delivers the outputs after it
 //!   after    gives a job the outputs of the jobs that it has waited for
 //!   cache    keeps the inputs of a batch on its worker
 //!   apps     keeps the inputs of apps on every master, and gives each instance a copy
-//!   tree     packs and unpacks directories; also for the command line
 //! ```
 
 mod after;
 pub(crate) mod apps;
 mod cache;
 mod claims;
-mod client;
 mod server;
-pub mod tree;
 mod worker;
 
 use std::collections::VecDeque;
@@ -27,13 +23,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io, mem};
 
-pub use client::Remote;
 use mutirao_auth::{Rights, nonce};
 use mutirao_core::{CoreInput, FilePush};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, RunId};
 use mutirao_store::Seal;
 use mutirao_store::files::{FILES, FileStore, WORK};
+use mutirao_transport::files::{Remote, tree};
 use mutirao_wire::files::{FileOrder, INPUTS, OWNER, folder_of};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;

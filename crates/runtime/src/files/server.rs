@@ -15,12 +15,12 @@ use serde_json::json;
 use socket2::SockRef;
 
 use super::after::Bundle;
-use super::client::{BUFFER, STALLED, pass_on};
 use crate::disk::backup::Source;
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 use crate::limits::LINGER_BYTES;
 use crate::sockets::transport::Transport;
+use mutirao_transport::files::{BUFFER, STALLED, pass_on};
 
 /// Requests that are served at a time. Each has a thread and one [`BUFFER`].
 const MAX_SERVING: usize = 64;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mutirao_auth::Rights;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
+use mutirao_transport::expiry::Warned;
 use mutirao_wire::expiry::{CredentialKind, ExpiryQuery, Lifetime, Urgency};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
@@ -14,7 +15,7 @@ use mutirao_wire::{Body, Message, Permission, RequestId, Token};
 use super::{Guard, Handshake};
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
-use crate::expiry::{Warned, most_urgent_of_each};
+use crate::expiry::most_urgent_of_each;
 use crate::sockets::connection::Phase;
 use crate::{Certificates, TokenFile};
 

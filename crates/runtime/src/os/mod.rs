@@ -7,7 +7,6 @@
 //! | `out_of_descriptors` | whether accepting failed because descriptors or buffers have run out |
 //! | `free_bytes` | the free space on the disk of a directory, if the system tells it |
 //! | `keepalive` | the TCP keepalive settings that the system supports |
-//! | `SHORT_READ_DRAINS` | whether a read that does not fill the buffer has emptied the socket |
 //! | `ACCEPTED_INHERIT` | whether accepted sockets inherit the options of their listener |
 //! | `REUSE_ADDRESS` | whether the option SO_REUSEADDR has the same meaning as on Unix |
 //! | `share_port` | lets several programs of this machine receive the same datagrams |

@@ -13,9 +13,6 @@ pub(crate) fn free_bytes(_directory: &std::path::Path) -> Option<u64> {
     None
 }
 
-/// Here, mio rearms a socket only after it has returned `WouldBlock`.
-pub(crate) const SHORT_READ_DRAINS: bool = false;
-
 /// Not guaranteed here.
 pub(crate) const ACCEPTED_INHERIT: bool = false;
 

@@ -19,9 +19,6 @@ pub(crate) fn free_bytes(directory: &std::path::Path) -> Option<u64> {
     Some(if lacks_inodes { 0 } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
 
-/// Edge-triggered epoll and kqueue report bytes that arrive after a short read.
-pub(crate) const SHORT_READ_DRAINS: bool = true;
-
 /// Linux copies TCP_NODELAY and keepalive from the listener. Other systems do not guarantee that.
 pub(crate) const ACCEPTED_INHERIT: bool = cfg!(target_os = "linux");
 

@@ -9,4 +9,5 @@ pub(crate) mod opening;
 pub(crate) mod outbox;
 pub(crate) mod resolver;
 pub(crate) mod traffic;
-pub mod transport;
+
+pub(crate) use mutirao_transport::stream as transport;

@@ -1,13 +1,11 @@
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::time::Instant;
 
 use mio::{Events, Interest, Poll, Token};
 
 use super::*;
-use crate::limits::READ_BUFFER;
-use crate::sockets::outbox::{Outbox, Pool};
 
 /// Writes a certificate for `name` that is its own authority.
 fn files(dir: &Path, name: &str) -> CertificateFiles {
@@ -27,9 +25,8 @@ fn transfer(client: &Certificates, server: &Certificates, host: &str, bytes: &[u
     // This keeps the socket open, so that only `close_notify` ends the input.
     let _open = socket.try_clone()?;
     let mut client = client.connect(unblocked(socket)?, &host.parse().unwrap())?;
-    let (mut out, mut pool) = (Outbox::default(), Pool::default());
-    out.buffer(&mut pool).extend_from_slice(bytes);
-    assert!(!out.flush(&mut client, &mut pool)?.all, "nothing is sent before the handshake");
+    let mut unsent = bytes;
+    assert!(!send(&mut client, &mut unsent)?, "nothing is sent before the handshake");
     let (mut accepted, mut first) = (listener.accept()?.0, [0; 7]);
     accepted.read_exact(&mut first)?;
     let mut sides = vec![server.accept(unblocked(accepted)?, &first)?, client];
@@ -37,7 +34,7 @@ fn transfer(client: &Certificates, server: &Certificates, host: &str, bytes: &[u
     for (at, side) in sides.iter_mut().enumerate() {
         poll.registry().register(side.socket(), Token(at), Interest::READABLE | Interest::WRITABLE)?;
     }
-    let (mut got, mut buffer, deadline) = (Vec::new(), vec![0; READ_BUFFER], Instant::now() + Duration::from_secs(60));
+    let (mut got, mut buffer, deadline) = (Vec::new(), vec![0; 64 * 1024], Instant::now() + Duration::from_secs(60));
     while Instant::now() < deadline {
         let _ = poll.poll(&mut events, Some(Duration::from_secs(1)));
         for Token(at) in events.iter().map(|event| event.token()) {
@@ -59,12 +56,26 @@ fn transfer(client: &Certificates, server: &Certificates, host: &str, bytes: &[u
             }
             if at == 0 {
                 side.flush()?;
-            } else if out.flush(side, &mut pool)?.all {
+            } else if send(side, &mut unsent)? {
                 sides.pop();
             }
         }
     }
     panic!("the transfer stalled after {} bytes", got.len());
+}
+
+/// Writes as much as the connection takes. Returns whether all has reached the socket.
+fn send(to: &mut impl Write, unsent: &mut &[u8]) -> io::Result<bool> {
+    let mut write_all = || {
+        while !unsent.is_empty() {
+            *unsent = &unsent[to.write(unsent)?..];
+        }
+        to.flush()
+    };
+    match write_all() {
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(false),
+        result => result.map(|()| true),
+    }
 }
 
 #[test]

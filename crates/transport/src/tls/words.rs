@@ -4,7 +4,7 @@ use memchr::memmem;
 use rustls::{AlertDescription as Alert, CertificateError as Fault, Error};
 
 /// Explains a failed handshake. `option` names the trusted authorities of this side.
-pub(crate) fn explain(error: &Error, option: &str) -> String {
+pub fn explain(error: &Error, option: &str) -> String {
     let untrusted =
         format!("its certificate comes from an authority that is not trusted here; name the authority with {option}");
     match error {

@@ -22,9 +22,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-pub use configs::ANY_MASTER;
-pub(crate) use configs::client_config;
-pub use configs::read;
+pub use configs::client_config;
+pub use configs::{ANY_MASTER, read};
 use configs::{Configs, Contents};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use mio::net::TcpStream;
@@ -33,11 +32,14 @@ use mutirao_wire::expiry::Lifetime;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
 pub use stream::TlsStream;
-pub(crate) use trust::Trust;
-pub(crate) use words::explain;
+pub use trust::Trust;
+pub use words::explain;
 
 use crate::expiry::Warned;
-use crate::sockets::transport::Transport;
+use crate::stream::Transport;
+
+/// The log target. It is that of the event loop, which asks for the renewal.
+const LOG: &str = "mutirao::node";
 
 /// Time between two looks at the files. A change counts once two looks agree, since files are replaced one by one.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
@@ -168,7 +170,7 @@ impl Certificates {
     }
 
     /// Certificates that trust the same authority, but show none. Reads its file again.
-    pub(crate) fn without_identity(&self) -> io::Result<Certificates> {
+    pub fn without_identity(&self) -> io::Result<Certificates> {
         let files = CertificateFiles { authority: self.0.files.authority.clone(), ..CertificateFiles::default() };
         files.load().map_err(io::Error::other)
     }
@@ -190,14 +192,14 @@ impl Certificates {
     }
 
     /// Like `connect`. Errors name the parts of `--neighbour` instead of the options for TLS.
-    pub(crate) fn connect_to_neighbour(&self, socket: TcpStream, host: &Host) -> io::Result<Box<dyn Transport>> {
+    pub fn connect_to_neighbour(&self, socket: TcpStream, host: &Host) -> io::Result<Box<dyn Transport>> {
         let mut stream = self.client(socket, host)?;
         stream.explain = words::explain_for_neighbour;
         Ok(Box::new(stream))
     }
 
     /// Like `connect`, for any socket.
-    pub(crate) fn client<S: Read + Write>(&self, socket: S, host: &Host) -> io::Result<TlsStream<S>> {
+    pub fn client<S: Read + Write>(&self, socket: S, host: &Host) -> io::Result<TlsStream<S>> {
         let config = self.configs().client.ok_or_else(|| invalid("calling a node with TLS needs --tls-ca".into()))?;
         let connection = ClientConnection::new(config, server_name(host).map_err(invalid)?);
         let mut stream = TlsStream::new(socket, connection.map_err(io::Error::other)?.into());
@@ -223,16 +225,19 @@ fn reload(shared: &Weak<Shared>, ended: &Receiver<()>, loaded: Contents, configu
             match contents.and_then(|contents| configure(&shared.files, &contents)) {
                 Ok(configs) => {
                     *shared.configs.lock().unwrap_or_else(PoisonError::into_inner) = configs;
-                    log::info!(target: super::LOG, "tls: reloaded the certificates");
+                    log::info!(target: LOG, "tls: reloaded the certificates");
                 }
-                Err(error) => log::warn!(target: super::LOG, "tls: {error}; the previous certificates stay in use"),
+                Err(error) => log::warn!(target: LOG, "tls: {error}; the previous certificates stay in use"),
             }
         }
         let paths = shared.files.identity.iter().map(|(chain, _)| chain).chain(&shared.files.authority);
         for ((lifetime, path), warned) in
             Certificates(Arc::clone(&shared)).lifetimes().into_iter().zip(paths).zip(&mut warned)
         {
-            warned.follow(&lifetime.of(&format!("this process ({})", path.display())), crate::wall_clock().as_secs());
+            warned.follow(
+                &lifetime.of(&format!("this process ({})", path.display())),
+                mutirao_os::wall_clock().as_secs(),
+            );
         }
     }
 }

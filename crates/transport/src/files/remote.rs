@@ -22,10 +22,10 @@ use crate::blocking::Stream;
 use crate::blocking::http::{self, Head};
 
 /// Bytes of a file that a transfer holds in memory.
-pub(super) const BUFFER: usize = 128 * 1024;
+pub const BUFFER: usize = 128 * 1024;
 
 /// A connection that moves nothing for this long counts as cut.
-pub(super) const STALLED: Duration = Duration::from_secs(30);
+pub const STALLED: Duration = Duration::from_secs(30);
 
 /// How long a master may be unreachable. A restarted one is back within seconds.
 const AWAY: Duration = Duration::from_secs(60);
@@ -50,7 +50,7 @@ pub struct Remote {
     /// The time limit for a connection.
     pub patience: Duration,
     /// Transfers end when the sender is dropped.
-    pub(super) stop: Receiver<()>,
+    pub stop: Receiver<()>,
     /// Gets the position in the current file.
     pub progress: Arc<dyn Fn(u64) + Send + Sync>,
     /// The furthest such position.
@@ -97,13 +97,13 @@ impl Remote {
     }
 
     /// The inputs of a set, as a node reaches them.
-    pub(super) fn of_node(address: Address, tls: Option<Certificates>, set: &str, ticket: Option<String>) -> Remote {
+    pub fn of_node(address: Address, tls: Option<Certificates>, set: &str, ticket: Option<String>) -> Remote {
         let field = ticket.map(|ticket| format!("File-Ticket: {ticket}\r\n")).unwrap_or_default();
         Remote::new(address, tls, format!("/files/{set}"), move || field.clone())
     }
 
     /// Another folder of the same set.
-    pub(super) fn in_folder(&self, folder: &str) -> Remote {
+    pub fn in_folder(&self, folder: &str) -> Remote {
         let (others, field) = (Arc::clone(&self.fields), format!("File-Folder: {folder}\r\n"));
         Remote { fields: Arc::new(move || others() + &field), ..self.clone() }
     }
@@ -173,7 +173,7 @@ impl Remote {
     }
 
     /// Waits for some time. Fails if the transfers are stopped.
-    pub(super) fn pause(&self, time: Duration) -> io::Result<()> {
+    pub fn pause(&self, time: Duration) -> io::Result<()> {
         if self.stop.recv_timeout(time) == Err(RecvTimeoutError::Disconnected) { Err(stopped()) } else { Ok(()) }
     }
 
@@ -289,7 +289,7 @@ fn refusal(link: &mut Link, status: u16, length: u64) -> Fault {
 }
 
 /// Passes all of `from` to `take`, in pieces. The outer error is that of reading, and includes an early end.
-pub(super) fn pass_on<E>(
+pub fn pass_on<E>(
     mut from: io::Take<impl Read>,
     mut take: impl FnMut(&[u8]) -> Result<(), E>,
 ) -> io::Result<Result<(), E>> {

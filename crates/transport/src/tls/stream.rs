@@ -11,8 +11,7 @@ use mutirao_wire::expiry::Lifetime;
 use rustls::{Connection, Error};
 
 use super::dates::Dated;
-use crate::os;
-use crate::sockets::transport::Transport;
+use crate::stream::{SHORT_READ_DRAINS, Transport};
 
 /// A socket with TLS. What is written during the handshake is sent after it.
 pub struct TlsStream<S: Read + Write> {
@@ -47,12 +46,12 @@ impl<S: Read + Write> TlsStream<S> {
         }
     }
 
-    pub(crate) fn is_handshaking(&self) -> bool {
+    pub fn is_handshaking(&self) -> bool {
         self.tls.is_handshaking()
     }
 
     /// Reads the socket once, through `scratch`, and decrypts what has come.
-    pub(crate) fn receive(&mut self, scratch: &mut [u8]) -> io::Result<()> {
+    pub fn receive(&mut self, scratch: &mut [u8]) -> io::Result<()> {
         let read = self.socket.read(scratch);
         let count = read.inspect_err(|error| self.unannounced &= error.kind() != ErrorKind::WouldBlock)?;
         // Many programs close without `close_notify`. Lines and HTTP messages show by themselves whether they are whole.
@@ -174,6 +173,6 @@ impl Transport for TlsStream<TcpStream> {
     }
 
     fn short_read_drains(&self) -> bool {
-        os::SHORT_READ_DRAINS && !self.unannounced
+        SHORT_READ_DRAINS && !self.unannounced
     }
 }

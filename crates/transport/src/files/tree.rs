@@ -17,7 +17,7 @@ use mutirao_wire::files::{
 use tar::{EntryType, Header};
 
 use super::Remote;
-use super::client::BUFFER;
+use super::remote::BUFFER;
 
 /// The unit of a tar archive in bytes. Two empty blocks end it.
 const BLOCK: u64 = 512;
@@ -303,7 +303,7 @@ pub fn receive_packed(remote: &Remote, listing: &Listing, take: &mut Receiver<'_
 }
 
 /// Lets `read` read a file to its end while it is downloaded.
-pub(super) fn read_download(
+pub fn read_download(
     remote: &Remote,
     name: &str,
     read: &mut (dyn FnMut(&mut dyn BufRead) -> io::Result<()> + Send),
@@ -324,7 +324,7 @@ pub(super) fn read_download(
 }
 
 /// Reads an archive to its end. `count` is the number of entries so far, in all archives of the folder.
-pub(super) fn unpack(from: impl Read, count: &mut usize, take: &mut Receiver<'_>) -> io::Result<()> {
+pub fn unpack(from: impl Read, count: &mut usize, take: &mut Receiver<'_>) -> io::Result<()> {
     let allowed = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(Limited { from, allowed: &allowed });
     for entry in archive.entries()? {
@@ -433,7 +433,7 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
 }
 
 /// An error that another attempt would have, too.
-pub(super) fn refused(detail: impl Into<String>) -> io::Error {
+pub fn refused(detail: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidInput, detail.into())
 }
 

@@ -28,8 +28,8 @@ type Signed = Result<HandshakeSignatureValid, Error>;
 
 /// What this side trusts. It verifies the certificates of servers.
 #[derive(Clone, Debug)]
-pub(crate) struct Trust {
-    pub(crate) roots: RootCertStore,
+pub struct Trust {
+    pub roots: RootCertStore,
     /// The certificates in the user's file.
     named: Vec<CertificateDer<'static>>,
     /// Whether a certificate with the name [`ANY_MASTER`] is accepted for every host.
@@ -39,13 +39,13 @@ pub(crate) struct Trust {
 
 impl Trust {
     /// Trusts nothing yet.
-    pub(crate) fn new() -> Trust {
+    pub fn new() -> Trust {
         let algorithms = default_provider().signature_verification_algorithms;
         Trust { roots: RootCertStore::empty(), named: Vec::new(), knows_masters: false, algorithms }
     }
 
     /// Adds the certificates in a file to the trusted ones. There must be at least one.
-    pub(crate) fn add(&mut self, pem: &[u8]) -> Result<(), String> {
+    pub fn add(&mut self, pem: &[u8]) -> Result<(), String> {
         for certificate in certificates(pem)? {
             self.roots.add(certificate.clone()).map_err(|_| "a certificate in it is damaged")?;
             self.named.push(certificate);

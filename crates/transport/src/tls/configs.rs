@@ -122,7 +122,7 @@ impl Configs {
 }
 
 /// The configuration of every client: TLS 1.2 and 1.3.
-pub(crate) fn client_config(trust: Trust, identity: Option<Arc<SingleCertAndKey>>) -> Arc<ClientConfig> {
+pub fn client_config(trust: Trust, identity: Option<Arc<SingleCertAndKey>>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
     let builder = builder.with_safe_default_protocol_versions().expect(HAS_VERSIONS);
     let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(trust));

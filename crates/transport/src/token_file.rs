@@ -13,7 +13,8 @@ use mutirao_wire::expiry::Lifetime;
 use mutirao_wire::{Iso8601, Token, text};
 
 use crate::expiry::{LOG, Warned};
-use crate::{tls, wall_clock};
+use crate::tls;
+use mutirao_os::wall_clock;
 
 /// Time between two looks at the file. A fault is logged once two looks agree, since the file may be half written.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
@@ -72,7 +73,7 @@ impl TokenFile {
     }
 
     /// The last usable token in the file, even if a node has refused it.
-    pub(crate) fn newest(&self) -> Token {
+    pub fn newest(&self) -> Token {
         self.state().newest.clone()
     }
 

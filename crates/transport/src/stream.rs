@@ -7,7 +7,9 @@ use std::ops::{Deref, DerefMut};
 use mio::net::TcpStream;
 use mutirao_wire::expiry::Lifetime;
 
-use crate::os;
+/// Edge-triggered epoll and kqueue report bytes that arrive after a short read. On Windows, mio rearms a socket only
+/// after it has returned `WouldBlock`.
+pub(crate) const SHORT_READ_DRAINS: bool = cfg!(unix);
 
 /// A connection as a stream of bytes. Nothing here blocks: reading and writing return [`io::ErrorKind::WouldBlock`]
 /// instead, and so does flushing while a layer holds bytes that the socket does not accept yet. The event loop flushes
@@ -46,7 +48,7 @@ impl Transport for TcpStream {
     }
 
     fn short_read_drains(&self) -> bool {
-        os::SHORT_READ_DRAINS
+        SHORT_READ_DRAINS
     }
 }
 
@@ -57,7 +59,7 @@ pub enum Stream {
 }
 
 impl Stream {
-    pub(crate) fn is_encrypted(&self) -> bool {
+    pub fn is_encrypted(&self) -> bool {
         matches!(self, Stream::Layered(_))
     }
 }
