@@ -65,9 +65,9 @@ pub mod time;
 pub mod wire;
 
 #[doc(inline)]
-pub use mutirao_api::{Changes, Client, Error, Events, Lock, Master, Member, Setup, StartError, Upload, Worker};
-#[doc(inline)]
 pub use mutirao_auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
+#[doc(inline)]
+pub use mutirao_client::{Changes, Client, Error, Events, Lock, Master, Member, Setup, StartError, Upload, Worker};
 #[doc(inline)]
 pub use mutirao_runtime::{Running, Stop};
 #[doc(inline)]

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_api::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
-use mutirao_api::question::question;
 use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::Span;
+use mutirao_client::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
+use mutirao_client::question::question;
 use mutirao_sorted::Order;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
@@ -194,7 +194,7 @@ fn methods(offer: &ServiceOffer) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_api::scripted::{Act, Script, redirect};
+    use mutirao_client::scripted::{Act, Script, redirect};
     use mutirao_wire::{CallAnswer, ErrorAnswer, ErrorCode, Place, ServerId, ServiceName};
 
     use super::*;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
-use mutirao_api::credentials::{Credentials, Login};
 use mutirao_auth::{AnyClaims, Claims, Secret, SecretError, TokenError, TokenRequest, TokenRole, inspect};
 use mutirao_cli_support::options::{OptionError, check};
+use mutirao_client::credentials::{Credentials, Login};
 use mutirao_store::SealKey;
 use mutirao_transport::expiry;
 use mutirao_transport::{CertificateFiles, Certificates, TokenFile};

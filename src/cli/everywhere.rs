@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::question::{Told, question};
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::question::{Told, question};
 use mutirao_sorted::Order;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Body, ErrorCode, HelloAnswer};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::question::{Told, question};
+use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::question::{Told, question};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;

@@ -9,13 +9,13 @@ use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::credentials::Credentials;
-use mutirao_api::masters::{Masters, parse_addresses};
-use mutirao_api::question::{AGREEMENT, Answer, question};
 use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::Span;
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::credentials::Credentials;
+use mutirao_client::masters::{Masters, parse_addresses};
+use mutirao_client::question::{AGREEMENT, Answer, question};
 use mutirao_wire::{Address, AddressError, Body};
 
 use super::output::command_output::{CommandOutput, Form};

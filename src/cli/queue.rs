@@ -4,11 +4,11 @@ use std::error::Error;
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_api::Client;
-use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::failover::is_standby;
-use mutirao_api::question::{Told, all_pages};
 use mutirao_batch::fields::parse_name;
+use mutirao_client::Client;
+use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::failover::is_standby;
+use mutirao_client::question::{Told, all_pages};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{
     Body, JobStatus, NamesQuery, QueueView, QueuesAnswer, RecordsQuery, SHARE_PREFIX, ServiceName, Share, literal,

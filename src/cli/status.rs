@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_api::ask::{AskError, excerpt};
-use mutirao_api::connection::{Connection, ConnectionError};
-use mutirao_api::question::{Told, each_page, question};
 use mutirao_cli_support::credentials;
+use mutirao_client::ask::{AskError, excerpt};
+use mutirao_client::connection::{Connection, ConnectionError};
+use mutirao_client::question::{Told, each_page, question};
 use mutirao_wire as wire;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
@@ -106,7 +106,7 @@ impl Report {
     fn native(node: &mut Connection, hello: Told<HelloAnswer>, rtt: Duration) -> Result<Report, StatusError> {
         let load = question(node, Body::Load, Duration::ZERO)?;
         // Workers and very old nodes refuse this request.
-        let group = mutirao_api::question::elect(node).ok();
+        let group = mutirao_client::question::elect(node).ok();
         let (mut lines, mut nodes) = (Vec::new(), Vec::new());
         let page = |after| Body::Nodes(Box::new(NodesQuery { after, ..NodesQuery::default() }));
         let all = each_page(node, Duration::ZERO, page, |_, line, page: NodesAnswer| {
@@ -273,7 +273,7 @@ mod tests {
     use std::io::{BufRead, BufReader, Write};
     use std::net::TcpStream;
 
-    use mutirao_api::scripted::peer;
+    use mutirao_client::scripted::peer;
     use mutirao_wire::{GroupId, Member, RaftId, ServerId};
 
     use super::*;

@@ -7,9 +7,9 @@ use std::io::{self, Read, Write};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mutirao_api::Client;
-use mutirao_api::ask::AskError;
 use mutirao_batch::fields::parse_key;
+use mutirao_client::Client;
+use mutirao_client::ask::AskError;
 use mutirao_wire::Body;
 use mutirao_wire::shared::{Change, Entry, MAX_TTL, MAX_VALUE_BYTES};
 use mutirao_wire::text::{bytes_text, printable};

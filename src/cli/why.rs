@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::connection::Connection;
-use mutirao_api::failover::Search;
-use mutirao_api::question::{Told, all_pages, question};
 use mutirao_batch::fields::parse_key;
+use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::connection::Connection;
+use mutirao_client::failover::Search;
+use mutirao_client::question::{Told, all_pages, question};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{
@@ -217,7 +217,7 @@ fn find(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Match>, AskError>
             found.push(Match { kind, queries });
         }
     };
-    for worker in known(mutirao_api::question::farm(talk))?.map(|(_, workers)| workers).unwrap_or_default() {
+    for worker in known(mutirao_client::question::farm(talk))?.map(|(_, workers)| workers).unwrap_or_default() {
         if is(word, worker.worker.as_str()) || word == worker.name {
             add("worker", vec![WhyQuery::Worker(worker.worker)]);
         }
@@ -227,7 +227,7 @@ fn find(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Match>, AskError>
             add("peer", queries);
         }
     }
-    if let Some((_, group)) = known(mutirao_api::question::elect(talk))? {
+    if let Some((_, group)) = known(mutirao_client::question::elect(talk))? {
         for member in group.voters.iter().chain(&group.learners) {
             if is(word, member.server_id.as_str()) || word == member.name {
                 add("peer", peer(&member.server_id, &member.address));
@@ -282,7 +282,7 @@ fn leases(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, A
 
 /// The group of a master, if the word is the name or id of the group.
 fn group(talk: &mut dyn Conversation, word: &str) -> Result<Option<Explanation>, AskError> {
-    let Some((lines, group)) = known(mutirao_api::question::elect(talk))? else { return Ok(None) };
+    let Some((lines, group)) = known(mutirao_client::question::elect(talk))? else { return Ok(None) };
     let named = word == group.group || group.group_id.as_ref().is_some_and(|id| is(word, id.as_str()));
     let why = [Some(group::who_leads(&group)), group.reason].into_iter().flatten().collect::<Vec<_>>().join("; ");
     Ok(named.then(|| Explanation { kind: "members", line: lines.concat(), why: Some(why), decisions: Vec::new() }))
@@ -304,7 +304,7 @@ fn known<T>(outcome: Result<T, AskError>) -> Result<Option<T>, AskError> {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_api::scripted::{Act, Script};
+    use mutirao_client::scripted::{Act, Script};
     use mutirao_wire::{ErrorAnswer, ErrorCode, LeasesAnswer};
 
     use super::*;

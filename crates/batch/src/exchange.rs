@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_api::ask::{AskError, decode, refusal};
-use mutirao_api::connection::{Connection, ConnectionError, WATCH_EVERY};
-use mutirao_api::failover::Check;
-use mutirao_api::masters::Masters;
 use mutirao_cli_support::credentials;
+use mutirao_client::ask::{AskError, decode, refusal};
+use mutirao_client::connection::{Connection, ConnectionError, WATCH_EVERY};
+use mutirao_client::failover::Check;
+use mutirao_client::masters::Masters;
 use mutirao_wire::{Address, Body, ErrorCode, RequestId};
 
 use crate::pipeline::{Pipeline, WINDOW};

@@ -483,7 +483,7 @@ mod tests {
             method: target.method.clone(),
             priority: 7,
             attempts: Some(2),
-            ..mutirao_api::scripted::submit(None)
+            ..mutirao_client::scripted::submit(None)
         }
     }
 

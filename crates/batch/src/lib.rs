@@ -1,7 +1,7 @@
 //! Submits many jobs over one connection and collects their results, for `node submit --file`, `each`, `batch` and
 //! `demo`. Their arguments and progress bars belong to the command line.
 //!
-//! It may use `cli-support`, `api` and what is below that.
+//! It may use `cli-support`, `client` and what is below that.
 //!
 //! ```text
 //!   job_file   reads and checks a file of jobs          fields     checks of single fields

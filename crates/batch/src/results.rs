@@ -8,10 +8,10 @@ use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_api::ask::{AskError, line, refusal};
-use mutirao_api::question::question;
-use mutirao_api::waiting::status_query;
 use mutirao_cli_support::exit;
+use mutirao_client::ask::{AskError, line, refusal};
+use mutirao_client::question::question;
+use mutirao_client::waiting::status_query;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
@@ -310,8 +310,8 @@ mod tests {
     use std::io::{BufRead, Write};
 
     use crossbeam_channel::unbounded;
-    use mutirao_api::connection::Connection;
-    use mutirao_api::scripted::peer;
+    use mutirao_client::connection::Connection;
+    use mutirao_client::scripted::peer;
 
     use super::*;
 

@@ -8,10 +8,10 @@ use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_api::ask::{AskError, line, refusal};
-use mutirao_api::connection::Connection;
-use mutirao_api::question::question;
-use mutirao_api::waiting::status_query;
+use mutirao_client::ask::{AskError, line, refusal};
+use mutirao_client::connection::Connection;
+use mutirao_client::question::question;
+use mutirao_client::waiting::status_query;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobOptions, JobRef, Message, RequestId, Submit};
 
@@ -319,7 +319,7 @@ mod tests {
     use std::net::{Ipv4Addr, TcpListener};
     use std::sync::{Arc, Mutex};
 
-    use mutirao_api::scripted::{peer, submit as job};
+    use mutirao_client::scripted::{peer, submit as job};
     use mutirao_sorted::SortedSet;
     use mutirao_wire as wire;
     use mutirao_wire::{ErrorAnswer, JobTask};

@@ -4,8 +4,8 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use mutirao_api::connection::Connection;
-use mutirao_api::credentials::Credentials;
+use mutirao_client::connection::Connection;
+use mutirao_client::credentials::Credentials;
 use mutirao_wire::Address;
 
 static CURRENT: OnceLock<Credentials> = OnceLock::new();

@@ -1,7 +1,7 @@
 //! What every command of the program needs: exit codes, the types of option values, credentials, signals and the
 //! program's name. The command line and the crates with the logic of single commands share it.
 //!
-//! It may use `api` and what is below that. It defines no command.
+//! It may use `client` and what is below that. It defines no command.
 
 pub mod credentials;
 pub mod exit;

@@ -3,12 +3,12 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::question::each_page_of_jobs;
 use mutirao_batch::exchange::Exchange;
 use mutirao_batch::record::Record;
 use mutirao_batch::submitter::{Job, Submitter, Verdict};
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::question::each_page_of_jobs;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
 use mutirao_wire::{Address, JobOptions, JobStatus, JobsQuery, Json, Submit};
@@ -103,7 +103,7 @@ mod tests {
     use std::io::{BufRead, Write};
     use std::sync::{Arc, Mutex};
 
-    use mutirao_api::scripted::peer;
+    use mutirao_client::scripted::peer;
     use mutirao_sorted::SortedSet;
 
     use super::*;

@@ -6,9 +6,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::connection::Connection;
-use mutirao_api::question::{Told, elect, farm, question};
+use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::connection::Connection;
+use mutirao_client::question::{Told, elect, farm, question};
 use mutirao_wire::{
     Address, Body, JobsAnswer, LoansAnswer, NodeEntry, NodesAnswer, Role, ServerId, Status, WorkerView,
 };

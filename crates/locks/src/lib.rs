@@ -1,7 +1,7 @@
 //! `node lock run`: runs a command on one machine of a cluster at a time, under a named lease. It also starts the
 //! instances of apps, which run under leases too. The arguments belong to the command line.
 //!
-//! It may use `cli-support`, `api` and what is below that. Start reading at `holder/mod.rs`.
+//! It may use `cli-support`, `client` and what is below that. Start reading at `holder/mod.rs`.
 
 mod holder;
 pub mod record;

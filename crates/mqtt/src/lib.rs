@@ -8,7 +8,7 @@
 //! The node believes whatever the bridge asks. So the bridge passes on no message as it is: it builds each request itself,
 //! after checking what the options allow.
 //!
-//! It may use `cli-support`, `api` and what is below that. The arguments belong to the command line.
+//! It may use `cli-support`, `client` and what is below that. The arguments belong to the command line.
 
 mod devices;
 mod jobs;

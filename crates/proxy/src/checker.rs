@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use crossbeam_channel::Receiver;
-use mutirao_api::connection::resolve;
+use mutirao_client::connection::resolve;
 use mutirao_sorted::Order;
 use mutirao_transport::blocking::{Stream, http, is_timeout};
 use mutirao_wire::Address;

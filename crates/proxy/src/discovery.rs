@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{Address, ServiceName};
 use serde_json::Value;

@@ -5,9 +5,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::question::{AGREEMENT, question};
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::question::{AGREEMENT, question};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{AppLines, AppLogs, LogLine};
 use mutirao_wire::text::one_line;

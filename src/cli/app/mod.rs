@@ -12,10 +12,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::files::apps::Archive;
-use mutirao_api::question::{AGREEMENT, question};
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::files::apps::Archive;
+use mutirao_client::question::{AGREEMENT, question};
 use mutirao_wire::apps::{AppChange, AppChanged, AppView, DEFAULT_LEASE, Declaration, InstanceState, MAX_INSTANCES};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;

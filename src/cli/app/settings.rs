@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_api::files::apps::Archive;
 use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::option_types::Span;
+use mutirao_client::files::apps::Archive;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::apps::{Declaration, Environment, MAX_APP_NAME, MAX_INSTANCES, MAX_SPEC_BYTES};
 use mutirao_wire::{AppName, LEASE_TTL, MAX_SLOTS, Needs, literal, text};

@@ -1,8 +1,8 @@
 //! `node app ls`.
 
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::question::{AGREEMENT, Told, all_pages};
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::question::{AGREEMENT, Told, all_pages};
 use mutirao_wire::apps::{AppView, AppsAnswer, AppsQuery, InstanceState, InstanceView};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::question::{Told, question};
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::question::{Told, question};
 use mutirao_wire::apps::{InstanceState, InstanceView};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;

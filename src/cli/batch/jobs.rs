@@ -5,10 +5,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::failover::is_standby;
-use mutirao_api::question::{Told, all_pages};
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::failover::is_standby;
+use mutirao_client::question::{Told, all_pages};
 
 use mutirao_wire::{
     Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, NamesQuery, RecordsQuery,

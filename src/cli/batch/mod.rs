@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
-use mutirao_api::masters::AWAY;
-use mutirao_api::question::Told;
 use mutirao_batch::fields::parse_name;
+use mutirao_client::masters::AWAY;
+use mutirao_client::question::Told;
 use mutirao_sorted::Order;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use mutirao_api::ask::AskError;
+use mutirao_client::ask::AskError;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::expiry::{Lifetime, Urgency};
 use mutirao_wire::gossip::Bits;
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn the_loopback_peer_of_another_machine_is_not_looked_for_here() {
-        use mutirao_api::question::Answer;
+        use mutirao_client::question::Answer;
         fn read<T: Answer>(task: &str) -> T {
             let line = serde_json::json!({
                 "TASK": task, "RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": "192.0.2.1:1", "CLOCK_MS": 0, "UDP": "ON",

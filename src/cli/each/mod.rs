@@ -20,7 +20,6 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, unbounded};
 use indicatif::ProgressBar;
-use mutirao_api::waiting::nobody_offers;
 use mutirao_batch::exchange::Exchange;
 use mutirao_batch::fields::{add_env, new_key, parse_name};
 use mutirao_batch::inputs::{Input, Shell};
@@ -28,6 +27,7 @@ use mutirao_batch::pipeline::WINDOW;
 use mutirao_batch::shelf::{Backlog, Shelf};
 use mutirao_batch::submitter::{Job, Submitter, Verdict};
 use mutirao_cli_support::interrupts::is_interrupted;
+use mutirao_client::waiting::nobody_offers;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, BatchName, Body, JobId, JobOptions, Json, MAX_JSON_BYTES, Submit};
 use serde_json::json;
@@ -43,7 +43,7 @@ use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output;
 use halt::{Halt, When};
 use inputs::InputArgs;
-use mutirao_api::files::inputs::{self as files, Naming};
+use mutirao_client::files::inputs::{self as files, Naming};
 use outputs::{News, Numbered, Outputs};
 
 /// How many inputs are read ahead.

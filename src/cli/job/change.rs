@@ -4,13 +4,13 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use mutirao_api::ask::{AskError, Conversation, ask, line, refusal};
-use mutirao_api::failover::ask_about;
-use mutirao_api::masters::AWAY;
-use mutirao_api::question::each_page_of_jobs;
 use mutirao_batch::exchange::Exchange;
 use mutirao_batch::fields::parse_key;
 use mutirao_batch::pipeline::Fate;
+use mutirao_client::ask::{AskError, Conversation, ask, line, refusal};
+use mutirao_client::failover::ask_about;
+use mutirao_client::masters::AWAY;
+use mutirao_client::question::each_page_of_jobs;
 use mutirao_wire::{
     Address, Body, ErrorCode, JobAnswer, JobId, JobRecord, JobRef, JobStatus, JobsQuery, Message, RecordsQuery,
     RequestId, literal,
@@ -199,7 +199,7 @@ fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed: &mut u64)
 
 #[cfg(test)]
 mod tests {
-    use mutirao_api::scripted::{Act, Script};
+    use mutirao_client::scripted::{Act, Script};
     use mutirao_wire::{ErrorAnswer, JobAnswer, JobId, JobStatus, JobTask};
 
     use super::*;

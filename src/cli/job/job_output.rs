@@ -5,7 +5,7 @@
 
 use std::io::{self, Write};
 
-use mutirao_api::ask::Reply;
+use mutirao_client::ask::Reply;
 use mutirao_wire::{Body, JobOutput, Json, Stream};
 
 use crate::cli::output::command_output;

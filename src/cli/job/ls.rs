@@ -4,12 +4,12 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::connection::Connection;
-use mutirao_api::failover::is_standby;
-use mutirao_api::question::{Told, each_page, each_page_of_jobs, question};
 use mutirao_batch::fields::{parse_key, parse_name};
 use mutirao_batch::inputs::quoted;
+use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::connection::Connection;
+use mutirao_client::failover::is_standby;
+use mutirao_client::question::{Told, each_page, each_page_of_jobs, question};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::text::{bytes_text, one_line, printable};
 use mutirao_wire::time::age_text;
@@ -369,7 +369,7 @@ fn row(cells: &Cells, width: u16, hidden: &[usize]) -> String {
 #[cfg(test)]
 pub(crate) mod tests {
     use clap::Parser;
-    use mutirao_api::scripted::{Act, Script};
+    use mutirao_client::scripted::{Act, Script};
     use mutirao_wire::{Durability, ErrorAnswer, JobId, ServerId};
 
     use super::*;

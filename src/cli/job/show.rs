@@ -5,9 +5,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_api::ask::{AskError, Conversation, Reply};
-use mutirao_api::failover::ask_about;
-use mutirao_api::waiting::{Waiting, status_query};
+use mutirao_client::ask::{AskError, Conversation, Reply};
+use mutirao_client::failover::ask_about;
+use mutirao_client::waiting::{Waiting, status_query};
 use mutirao_wire::{JobAnswer, JobOutput, Watch};
 
 use super::job_output::OutputWriter;
@@ -83,7 +83,7 @@ fn conclude(args: &ResultArgs, outcome: Result<Reply, AskError>, streamed: bool)
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_api::scripted::{Act, Script};
+    use mutirao_client::scripted::{Act, Script};
     use mutirao_wire::{
         Body, ErrorAnswer, ErrorCode, JobAnswer, JobRef, JobStatus, JobTask, JobView, Json, ServiceName,
     };

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use comfy_table::Color;
-use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::connection::Connection;
-use mutirao_api::event_stream::{EventStream, StreamEvent};
-use mutirao_api::question::{Told, question};
 use mutirao_cli_support::credentials;
+use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::connection::Connection;
+use mutirao_client::event_stream::{EventStream, StreamEvent};
+use mutirao_client::question::{Told, question};
 use mutirao_demo::without_counts;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
@@ -287,7 +287,7 @@ fn told(event: &Event, counts: Option<Counts>, shape: Shape) -> String {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_api::scripted::{Act, Script};
+    use mutirao_client::scripted::{Act, Script};
     use mutirao_wire::{Epoch, EventKind};
 
     use super::*;

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::question::{Told, question};
+use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::question::{Told, question};
 use mutirao_sorted::Order;
 use mutirao_wire::Body;
 use mutirao_wire::favours::{Favours, TotalsAnswer, TotalsQuery};
@@ -17,7 +17,7 @@ enum Said {
     Loans,
 }
 
-impl mutirao_api::question::Answer for Said {
+impl mutirao_client::question::Answer for Said {
     fn of(body: Body) -> Option<Said> {
         match body {
             Body::TotalsAnswer(answer) => Some(Said::Totals(*answer)),
@@ -70,7 +70,7 @@ fn slot_time(time: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_api::scripted::{Act, Script};
+    use mutirao_client::scripted::{Act, Script};
     use mutirao_wire::{ServerId, decode};
 
     use super::*;

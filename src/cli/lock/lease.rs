@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::tz::TimeZone;
-use mutirao_api::Client;
-use mutirao_api::ask::{AskError, Conversation};
-use mutirao_api::question::{AGREEMENT, Told, all_pages, question};
 use mutirao_cli_support::option_types::Span;
+use mutirao_client::Client;
+use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::question::{AGREEMENT, Told, all_pages, question};
 use mutirao_group::is_reserved;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, DEFAULT_LEASE_TTL, ErrorCode, Lease, LeaseAction, LeaseRequest, LeasesAnswer};
@@ -199,7 +199,7 @@ fn row(lease: &Lease) -> [String; 5] {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_api::scripted::{Act, Script};
+    use mutirao_client::scripted::{Act, Script};
     use mutirao_wire::ErrorAnswer;
 
     use super::*;

@@ -3,8 +3,8 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use mutirao_api::Client;
-use mutirao_api::ask::AskError;
+use mutirao_client::Client;
+use mutirao_client::ask::AskError;
 use mutirao_locks::record::{RUN_PREFIX, RunRecord, SCHEDULE_PREFIX, ScheduleRecord};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Lease;

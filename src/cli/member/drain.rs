@@ -5,9 +5,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::question::{Told, farm, question};
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::question::{Told, farm, question};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Address, Body, Control, ControlAction, ControlAnswer, LoanState, ServerId};

@@ -3,7 +3,7 @@
 
 use clap::{Args, Subcommand};
 use comfy_table::Color;
-use mutirao_api::question::elect;
+use mutirao_client::question::elect;
 use mutirao_wire::text::{one_line, printable};
 use mutirao_wire::{Address, Body, ElectAnswer, GroupId, Member, MembersAction, MembersDone, ServerId, Status};
 use serde_json::json;

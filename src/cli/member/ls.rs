@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 use comfy_table::Color;
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::question::{elect, farm};
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::question::{elect, farm};
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;

@@ -6,9 +6,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::question::{Told, all_pages, question};
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::question::{Told, all_pages, question};
 use mutirao_proxy::discovery::instances;
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::text::one_line;

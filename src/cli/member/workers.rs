@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use comfy_table::Color;
-use mutirao_api::ask::Conversation;
-use mutirao_api::question::farm;
+use mutirao_client::ask::Conversation;
+use mutirao_client::question::farm;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ServerId, WorkerState, WorkerView};
@@ -139,7 +139,7 @@ fn row(worker: &WorkerView, since: Duration) -> [String; 8] {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_api::scripted::{Act, Script};
+    use mutirao_client::scripted::{Act, Script};
     use mutirao_wire::{Body, ServiceName, WorkersAnswer};
 
     use super::*;

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::process;
 use std::time::Duration;
 
-use mutirao_api::setup::{listen, written};
-use mutirao_api::{Setup, StartError, StatePlace};
 use mutirao_cli_support::options::OptionError;
+use mutirao_client::setup::{listen, written};
+use mutirao_client::{Setup, StartError, StatePlace};
 use mutirao_runtime::inside::run_beside;
 use mutirao_runtime::{Launch, Listener, RunError, Stop, Tls, TlsError};
 use mutirao_sorted::Order;

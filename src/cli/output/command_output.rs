@@ -4,8 +4,8 @@ use std::io::{self, IsTerminal, Write};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use mutirao_api::ask::{AskError, job_line};
-use mutirao_api::question::Told;
+use mutirao_client::ask::{AskError, job_line};
+use mutirao_client::question::Told;
 use mutirao_wire::text::printable;
 use mutirao_wire::{Body, JobAnswer, JobStatus, Json, Message, Stream, encode};
 
@@ -273,7 +273,7 @@ pub(crate) mod tests {
 
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 
-    pub(crate) use mutirao_api::scripted::job;
+    pub(crate) use mutirao_client::scripted::job;
 
     fn concluded(status: JobStatus, result: &str, reason: &str, shell: bool, streamed: bool) -> CommandOutput {
         let (result, reason) = (Json::new(result), Some(reason.to_owned()).filter(|reason| !reason.is_empty()));

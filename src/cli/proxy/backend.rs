@@ -4,9 +4,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use mutirao_api::ask::AskError;
 use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::Span;
+use mutirao_client::ask::AskError;
 use mutirao_wire::Address;
 use mutirao_wire::text::printable;
 use serde_json::{Value, json};

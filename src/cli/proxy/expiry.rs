@@ -4,8 +4,8 @@
 use std::time::Duration;
 use std::{io, thread};
 
-use mutirao_api::connection::Connection;
-use mutirao_api::credentials::{Credentials, Login};
+use mutirao_client::connection::Connection;
+use mutirao_client::credentials::{Credentials, Login};
 use mutirao_runtime::expiry;
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::expiry::{ExpiryQuery, Lifetime};

@@ -13,13 +13,13 @@ use std::{io, thread};
 
 use clap::Args;
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded, select};
-use mutirao_api::connection::Connection;
-use mutirao_api::credentials::Credentials;
-use mutirao_api::setup::listen;
 use mutirao_auth::Secret;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::{BindHost, Span, parse_port};
 use mutirao_cli_support::options::{OptionError, read_text};
+use mutirao_client::connection::Connection;
+use mutirao_client::credentials::Credentials;
+use mutirao_client::setup::listen;
 use mutirao_proxy::{Admin, Config, Relay, Shared, discovery, stored_key};
 use mutirao_store::Keyring;
 use mutirao_transport::Certificates;

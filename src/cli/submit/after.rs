@@ -4,13 +4,13 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_api::Client;
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
-use mutirao_api::failover::is_standby;
-use mutirao_api::masters::AWAY;
-use mutirao_api::question::question;
-use mutirao_api::waiting::status_query;
+use mutirao_client::Client;
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
+use mutirao_client::failover::is_standby;
+use mutirao_client::masters::AWAY;
+use mutirao_client::question::question;
+use mutirao_client::waiting::status_query;
 use mutirao_wire::{
     Address, BatchName, BatchesAnswer, Body, ErrorCode, JobAnswer, JobId, JobRef, MAX_AFTER, MAX_DELAY, NamesQuery,
     OPEN_PREFIX, ServiceName,

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use mutirao_api::ask::{AskError, Reply};
-use mutirao_api::connection::Connection;
-use mutirao_api::files::{WATCHER, Watcher, is_dash, save_all, store};
-pub(crate) use mutirao_api::files::{replace, results};
+use mutirao_client::ask::{AskError, Reply};
+use mutirao_client::connection::Connection;
+use mutirao_client::files::{WATCHER, Watcher, is_dash, save_all, store};
+pub(crate) use mutirao_client::files::{replace, results};
 use mutirao_transport::files::Remote;
 use mutirao_transport::files::tree::{self, Arrival, Content, at, inside, plain_name};
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE, is_reserved};
@@ -19,7 +19,7 @@ use mutirao_wire::{Body, JobOptions, JobStatus, JobView, Json, Stream};
 
 use crate::cli::output::command_output::{self, CommandOutput};
 use crate::cli::path;
-use mutirao_api::files::inputs::{Inputs, Naming};
+use mutirao_client::files::inputs::{Inputs, Naming};
 
 /// Lets transfers show their notes, and a progress bar for each large file if there is a terminal.
 pub(crate) fn show_transfers() {

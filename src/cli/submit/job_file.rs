@@ -11,7 +11,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use mutirao_api::waiting::nobody_offers;
 use mutirao_batch::exchange::Exchange;
 use mutirao_batch::fields::new_key;
 use mutirao_batch::job_file::{Copying, Place, Reader, Settings};
@@ -19,6 +18,7 @@ use mutirao_batch::pipeline::Pipeline;
 use mutirao_batch::results::{Awaited, ResultsError, Tally, results, row, rows};
 use mutirao_batch::shelf::Backlog;
 use mutirao_batch::submitter::{Submitter, Verdict};
+use mutirao_client::waiting::nobody_offers;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::files::RESULT_IN_FILE;
 use mutirao_wire::text::{Decoder, printable};
@@ -31,7 +31,7 @@ use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_
 use super::work::WaitLimit;
 use crate::cli::exit;
 use crate::cli::output::command_output::left_out;
-use mutirao_api::files::inputs::{Inputs, Naming};
+use mutirao_client::files::inputs::{Inputs, Naming};
 
 /// How to continue after an interruption.
 const REST: &str = "submit the same file again within 20 h to send only the others";

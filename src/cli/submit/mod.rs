@@ -13,10 +13,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_api::ask::{self, AskError, Conversation, Reply, follow};
-use mutirao_api::failover::go_to_key;
-use mutirao_api::waiting::{Waiting, nobody_offers};
 use mutirao_batch::fields::{add_env, keeping_output, new_key, parse_key};
+use mutirao_client::ask::{self, AskError, Conversation, Reply, follow};
+use mutirao_client::failover::go_to_key;
+use mutirao_client::waiting::{Waiting, nobody_offers};
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch};
 
 use super::job::job_output::OutputWriter;
@@ -252,7 +252,7 @@ fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool)
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mutirao_api::scripted::{Act, Script, redirect};
+    use mutirao_client::scripted::{Act, Script, redirect};
     use mutirao_wire::{ErrorAnswer, ErrorCode, JobAnswer, JobStatus, JobTask, JobView};
 
     use super::*;

@@ -3,8 +3,8 @@
 use std::io::{self, BufRead, BufReader, Write};
 
 use clap::Args;
-use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_cli_support::credentials;
+use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_wire::text::{Decoder, printable};
 use serde_json::Value;
 
@@ -150,7 +150,7 @@ mod tests {
     use std::net::TcpStream;
     use std::time::Duration;
 
-    use mutirao_api::scripted::peer;
+    use mutirao_client::scripted::peer;
     use mutirao_wire::Address;
 
     use super::*;

@@ -14,9 +14,9 @@ use std::{env, thread};
 
 use clap::Args;
 use crossbeam_channel::{Receiver, bounded, never, select};
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
 use mutirao_cli_support::interrupts::interrupts;
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event;
 use serde_json::Value;

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use mutirao_api::connection::Connection;
-use mutirao_api::credentials::Credentials;
+use mutirao_client::connection::Connection;
+use mutirao_client::credentials::Credentials;
 use mutirao_transport::Certificates;
 use serde_json::{Value, json};
 

@@ -8,9 +8,9 @@ use std::thread::sleep;
 use std::time::{Duration, SystemTime};
 use std::{env, process, thread};
 
-use mutirao_api::connection::Connection;
 use mutirao_cli_support::exit;
 use mutirao_cli_support::option_types::Span;
+use mutirao_client::connection::Connection;
 use mutirao_http::{Delivery, Response};
 use mutirao_http_framing::{Head, Reader};
 use mutirao_wire::time::Time;

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
-use mutirao_api::connection::Connection;
 use mutirao_cli_support::exit;
 use mutirao_cli_support::interrupts::interrupts;
+use mutirao_client::connection::Connection;
 use mutirao_runtime::Listener;
 use mutirao_sorted::Order;
 use mutirao_wire::Address;

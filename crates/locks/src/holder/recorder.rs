@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
-use mutirao_api::Client;
-use mutirao_api::ask::AskError;
-use mutirao_api::connection::Connection;
 use mutirao_cli_support::credentials;
+use mutirao_client::Client;
+use mutirao_client::ask::AskError;
+use mutirao_client::connection::Connection;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use mutirao_wire::time::Time;

@@ -8,10 +8,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use mutirao_api::ask::{line, refusal};
-use mutirao_api::connection::{Connection, ConnectionError};
 use mutirao_cli_support::option_types::Span;
 use mutirao_cli_support::{ProgramName, credentials, exit};
+use mutirao_client::ask::{line, refusal};
+use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_service::tree::{self, Lease, Rules, Tree};
 use mutirao_wire as wire;
 use mutirao_wire::text::one_line;

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, value_parser};
-use mutirao_api::connection::Connection;
 use mutirao_cli_support::option_types::{Collector, GroupLabel};
+use mutirao_client::connection::Connection;
 use mutirao_store::disk;
 use mutirao_wire::course::{Manifest, Master, Party};
 use mutirao_wire::{Address, Host};

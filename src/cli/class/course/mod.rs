@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use mutirao_api::connection::{Connection, ConnectionError};
+use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_os::wall_clock;
 use mutirao_sorted::Order;
 use mutirao_store::default_base;

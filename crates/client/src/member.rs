@@ -33,7 +33,7 @@ const POLL: Duration = Duration::from_millis(25);
 /// lend workers or offer services. Dropping it leaves the cluster.
 ///
 /// ```
-/// # mod mutirao { pub use {mutirao_api::*, mutirao_service::Failure, serde_json::json}; }
+/// # mod mutirao { pub use {mutirao_client::*, mutirao_service::Failure, serde_json::json}; }
 /// use mutirao::Member;
 ///
 /// let mut first = Member::new(0);

@@ -36,7 +36,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// another one when its own cannot be reached.
 ///
 /// ```
-/// # mod mutirao { pub use {mutirao_api::*, mutirao_service::Failure, serde_json::json}; }
+/// # mod mutirao { pub use {mutirao_client::*, mutirao_service::Failure, serde_json::json}; }
 /// use mutirao::{Client, json};
 ///
 /// # let master = mutirao::Master::new().port(0).start()?;
