@@ -67,7 +67,9 @@ pub mod wire;
 #[doc(inline)]
 pub use mutirao_auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
 #[doc(inline)]
-pub use mutirao_client::{Changes, Client, Error, Events, Lock, Master, Member, Setup, StartError, Upload, Worker};
+pub use mutirao_builders::{Master, Member, Setup, StartError, Worker};
+#[doc(inline)]
+pub use mutirao_client::{Changes, Client, Error, Events, Lock, Upload};
 #[doc(inline)]
 pub use mutirao_runtime::{Running, Stop};
 #[doc(inline)]

@@ -1,7 +1,7 @@
 //! What [`Setup`](crate::Setup) consists of.
 
 #[doc(inline)]
-pub use mutirao_client::settings::{
+pub use mutirao_builders::settings::{
     AgreementConfig, CertificateFiles, Config, Dialect, Durability, ExecutorConfig, IpNet, Lend, LoadConfig,
     LoanConfig, PeerHint, Permille, QueueConfig, Redis, Role, Security, StatePlace, Tls, Watch, WorkerConfig, builtins,
 };

@@ -52,7 +52,7 @@ pub enum AskError {
     /// A shared value is longer than 1 MiB.
     #[error("the value is longer than 1 MiB, so nothing was published; publish a path or a URL instead")]
     ValueTooLong,
-    /// The [`Member`](crate::Member) does not run.
+    /// The `Member` does not run.
     #[error("this member does not run; call `join` or `start` first")]
     Stopped,
     /// The request was redirected too often.

@@ -35,14 +35,11 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// It learns the other masters of the cluster from the first. It finds a job at whichever of them has it, and goes on with
 /// another one when its own cannot be reached.
 ///
-/// ```
-/// # mod mutirao { pub use {mutirao_client::*, mutirao_service::Failure, serde_json::json}; }
+/// ```no_run
+/// # mod mutirao { pub use {mutirao_client::*, serde_json::json}; }
 /// use mutirao::{Client, json};
 ///
-/// # let master = mutirao::Master::new().port(0).start()?;
-/// # let worker = mutirao::Worker::new().master(master.address()).ephemeral().start()?;
-/// # let address = master.address();
-/// let mut client = Client::new(address)?;
+/// let mut client = Client::new("127.0.0.1:9101")?;
 /// let job = client.submit("primes.count", json!({ "n": 100 }))?;
 /// println!("{}", client.wait(&job)?);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -68,8 +65,15 @@ impl Client {
         Ok(Client::over(Masters::new(all[0].clone(), all).connection(PATIENCE, Credentials::default())))
     }
 
-    pub(super) fn showing(address: Address, credentials: Credentials) -> Client {
+    #[doc(hidden)]
+    pub fn showing(address: Address, credentials: Credentials) -> Client {
         Client::over(Connection::new(address, PATIENCE).showing(credentials))
+    }
+
+    /// A client of another node, with the same credentials.
+    #[doc(hidden)]
+    pub fn of_another(&self, address: Address) -> Client {
+        Client::showing(address, self.node.credentials.clone())
     }
 
     #[doc(hidden)]

@@ -7,10 +7,10 @@ use mutirao_wire::shared::{Change, Entry, KeyPage, Keys, MAX_VALUE_BYTES, Publis
 use mutirao_wire::{Body, ErrorCode};
 
 use super::ask::{AskError as Error, unexpected};
-use super::client::Client;
 use super::connection::Connection;
 use super::event_stream::{EventStream, StreamEvent};
 use super::question::{all_pages, question};
+use crate::Client;
 
 impl Client {
     /// Sets a shared value of at most 1 MiB. A key has 1 to 128 bytes without control characters.

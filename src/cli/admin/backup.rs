@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mutirao_client::StartError;
+use mutirao_builders::StartError;
 use mutirao_store::backup::{self, Label, Restored};
 use mutirao_store::{Owner, StateDir, default_base};
 use serde_json::json;

@@ -4,10 +4,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use mutirao_builders::setup::listen;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_cli_support::option_types::{BindHost, parse_port};
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_client::setup::listen;
 use mutirao_http::Sites;
 use mutirao_runtime as runtime;
 

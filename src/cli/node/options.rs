@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mutirao_builders::{Setup, StatePlace};
 use mutirao_cli_support::option_types::{Peer, Peers, Span, Supervisor};
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_client::{Setup, StatePlace};
 use mutirao_group::AgreementConfig;
 use mutirao_loans::slots::{Rule, SlotConfig};
 use mutirao_loans::whole::{Lend, LoanConfig};

@@ -4,16 +4,14 @@
 //! there, and the announcement comes when the node has its id. Warnings and errors about the state tell the operator how
 //! to use another.
 
-use std::env;
 use std::ffi::OsString;
-use std::fs;
 use std::path::{Path, PathBuf};
-use std::process;
 use std::time::Duration;
+use std::{env, fs, process};
 
+use mutirao_builders::setup::{listen, written};
+use mutirao_builders::{Setup, StartError, StatePlace};
 use mutirao_cli_support::options::OptionError;
-use mutirao_client::setup::{listen, written};
-use mutirao_client::{Setup, StartError, StatePlace};
 use mutirao_runtime::inside::run_beside;
 use mutirao_runtime::{Launch, Listener, RunError, Stop, Tls, TlsError};
 use mutirao_sorted::Order;

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use mutirao_batch::fields::parse_memory;
+use mutirao_builders::worker_defaults;
 use mutirao_cli_support::option_types::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_client::worker_defaults;
 use mutirao_service::{SumRange, check_devices};
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::needs::Stock;
@@ -278,7 +278,7 @@ mod tests {
     use std::time::Duration;
 
     use clap::{CommandFactory, Parser};
-    use mutirao_client::{Setup, StatePlace};
+    use mutirao_builders::{Setup, StatePlace};
     use mutirao_wire::{Dialect, Role};
 
     use super::*;

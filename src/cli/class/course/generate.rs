@@ -9,12 +9,12 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
+use mutirao_builders::{Master, Setup, Worker};
 use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::Span;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, question};
 use mutirao_client::waiting::{nobody_offers, status_query};
-use mutirao_client::{Master, Setup, Worker};
 use mutirao_service::SumRange;
 use mutirao_state_machine::LoadConfig;
 use mutirao_wire::course::{Party, Payload, Range, SUM_RANGE};

@@ -16,10 +16,10 @@ use mutirao_transport::Certificates;
 use mutirao_wire::shared::Version;
 use mutirao_wire::{Address, Event, NodeEntry, Role, Status};
 
-use super::ask::AskError as Error;
-use super::client::Client;
-use super::credentials::{Credentials, Login};
 use super::setup::{Setup, StartError, StatePlace, listen};
+use mutirao_client::Client;
+use mutirao_client::ask::AskError as Error;
+use mutirao_client::credentials::{Credentials, Login};
 
 /// How long a stopping member waits for a peer to fetch its last writes.
 const HANDOVER: Duration = Duration::from_secs(3);
@@ -33,7 +33,7 @@ const POLL: Duration = Duration::from_millis(25);
 /// lend workers or offer services. Dropping it leaves the cluster.
 ///
 /// ```
-/// # mod mutirao { pub use {mutirao_client::*, mutirao_service::Failure, serde_json::json}; }
+/// # mod mutirao { pub use {mutirao_builders::*, mutirao_client::*, mutirao_service::Failure, serde_json::json}; }
 /// use mutirao::Member;
 ///
 /// let mut first = Member::new(0);
@@ -232,7 +232,7 @@ fn hand_over(own: &mut Client, peers: &[NodeEntry]) {
 /// Clients of a few live masters among these peers.
 fn clients(own: &Client, peers: &[NodeEntry]) -> Vec<Client> {
     let live = peers.iter().filter(|peer| peer.status == Status::Alive && peer.role == Some(Role::Master)).take(8);
-    live.map(|peer| Client::showing(peer.address.clone(), own.node.credentials.clone()).patience(HANDOVER)).collect()
+    live.map(|peer| own.of_another(peer.address.clone()).patience(HANDOVER)).collect()
 }
 
 fn versions(client: &mut Client) -> Option<Versions> {

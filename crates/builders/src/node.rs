@@ -177,7 +177,7 @@ macro_rules! builder {
 /// Builds a master: it accepts jobs and gives them to its workers. The defaults are those of the command line.
 ///
 /// ```
-/// # mod mutirao { pub use {mutirao_client::*, mutirao_service::Failure, serde_json::json}; }
+/// # mod mutirao { pub use {mutirao_builders::*, mutirao_client::*, mutirao_service::Failure, serde_json::json}; }
 /// use mutirao::Master;
 ///
 /// # let dir = tempfile::tempdir()?;
@@ -223,7 +223,7 @@ impl Master {
 /// Builds a worker: it runs the jobs of one master at a time. The defaults are those of the command line.
 ///
 /// ```
-/// # mod mutirao { pub use {mutirao_client::*, mutirao_service::Failure, serde_json::json}; }
+/// # mod mutirao { pub use {mutirao_builders::*, mutirao_client::*, mutirao_service::Failure, serde_json::json}; }
 /// use mutirao::{Client, Failure, Master, Worker, json};
 ///
 /// # let master = Master::new().port(0).start()?;
