@@ -152,7 +152,9 @@ fn kills(options: &Options, kind: Kind, targets: &mut Targets) -> Result<Option<
     times.sort();
     let middle = Duration::from_secs_f64(median(times.iter().map(Duration::as_secs_f64)));
     // The smallest that nine in ten do not exceed.
-    let (least, most, p90) = (times[0], times[kills - 1], times[(kills * 9).div_ceil(10) - 1]);
+    let least = times[0];
+    let most = times[kills - 1];
+    let p90 = times[(kills * 9).div_ceil(10) - 1];
     println!(
         "failover, {kills} kills\n  {:<11} min {:>8}  median {:>8}  p90 {:>8}  max {:>8}",
         cluster.name(),
@@ -179,7 +181,9 @@ fn keep_busy(options: &Options, cluster: &mut Cluster, targets: &mut Targets) ->
     let term = |cluster: &Cluster| cluster.stands().iter().flatten().map(|it| it.term).max().unwrap_or(0);
     let mut clients = Commits::connect(cluster, &[leader], 100)?;
     let length = if options.smoke { Duration::from_millis(500) } else { BUSY };
-    let (cores, before, end) = (machine::cores()?.len(), term(cluster), AtomicBool::new(false));
+    let cores = machine::cores()?.len();
+    let before = term(cluster);
+    let end = AtomicBool::new(false);
     let round = thread::scope(|scope| {
         for _ in 0..cores {
             scope.spawn(|| {

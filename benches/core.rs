@@ -86,7 +86,8 @@ impl Bench {
         let now = Time::from_micros(1_000_000);
         let node = Node::new(config, identity, 1, now)?;
         let mut bench = Bench { node, now, depth, count: 0 };
-        let (local, remote) = (SocketAddr::from(([127, 0, 0, 1], 9101)), SocketAddr::from(([127, 0, 0, 1], 40_000)));
+        let local = SocketAddr::from(([127, 0, 0, 1], 9101));
+        let remote = SocketAddr::from(([127, 0, 0, 1], 40_000));
         for link in [CLIENT, WORKER] {
             bench.node.handle(Input::LinkOpened { link, local, remote }, now);
         }
@@ -159,7 +160,8 @@ impl Bench {
 
     /// Jobs for about this long: nanoseconds a job.
     fn round(&mut self, length: Duration) -> Result<f64, Failure> {
-        let (mut spent, mut jobs) = (Duration::ZERO, 0);
+        let mut spent = Duration::ZERO;
+        let mut jobs = 0;
         let mut orders = Vec::new();
         let end = Instant::now() + length;
         while Instant::now() < end {

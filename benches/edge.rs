@@ -166,7 +166,8 @@ fn measure(
 
 /// Nanoseconds a line over `length`.
 fn time(buffer: &[u8], length: Duration, work: &mut dyn FnMut(&[u8]) -> usize) -> f64 {
-    let (begin, mut lines) = (Instant::now(), 0);
+    let begin = Instant::now();
+    let mut lines = 0;
     loop {
         // A clock reading costs as much as a few lines: read it seldom.
         for _ in 0..16 {
@@ -183,7 +184,9 @@ fn time(buffer: &[u8], length: Duration, work: &mut dyn FnMut(&[u8]) -> usize) -
 /// messages came; the answers are in `out`.
 fn decode(bytes: &[u8], answer: Option<&Body>, prepared: &Prepared, out: &mut Vec<u8>) -> usize {
     let now = Time::from_micros(1);
-    let (mut edge, mut input, mut messages) = (Edge::inbound(), bytes, 0);
+    let mut edge = Edge::inbound();
+    let mut input = bytes;
+    let mut messages = 0;
     out.clear();
     while let Some(decoded) = edge.poll(prepared, &mut input, now, out) {
         let Decoded::Message(message) = black_box(decoded) else { break };

@@ -158,7 +158,8 @@ fn idle(options: &Options, server: &Server, conns: u64, figures: &mut Figures) -
 
 /// CPU time over `window`, in percent of one core.
 fn idle_cpu(pid: u32, window: Duration) -> Result<f64, Failure> {
-    let (begin, before) = (Instant::now(), machine::spent_by(pid)?);
+    let begin = Instant::now();
+    let before = machine::spent_by(pid)?;
     sleep(window);
     let used = machine::spent_by(pid)?.since(before).cpu;
     Ok(used.as_secs_f64() / begin.elapsed().as_secs_f64() * 100.0)
@@ -167,12 +168,14 @@ fn idle_cpu(pid: u32, window: Duration) -> Result<f64, Failure> {
 /// Resident memory once it no longer changes.
 fn settled_rss(pid: u32) -> Result<u64, Failure> {
     let begin = Instant::now();
-    let (mut rss, mut since) = (machine::rss_of(pid)?, Instant::now());
+    let mut rss = machine::rss_of(pid)?;
+    let mut since = Instant::now();
     while since.elapsed() < SETTLED && begin.elapsed() < SETTLE_WITHIN {
         sleep(Duration::from_millis(20));
         let now = machine::rss_of(pid)?;
         if now != rss {
-            (rss, since) = (now, Instant::now());
+            rss = now;
+            since = Instant::now();
         }
     }
     Ok(rss)

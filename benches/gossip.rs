@@ -74,7 +74,8 @@ fn spread(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), F
 /// The seconds for a value, a join, a stop, a kill and a suspension, and the false alarms.
 fn spread_of(options: &Options, node: Option<&Path>) -> Result<([f64; 5], usize), Failure> {
     let (size, rounds) = if options.smoke { (9, 1) } else { (50, 3) };
-    let (mut swarm, mut times) = (Swarm::start(node, size)?, <[Vec<Duration>; 5]>::default());
+    let mut swarm = Swarm::start(node, size)?;
+    let mut times = <[Vec<Duration>; 5]>::default();
     swarm.watch_values()?;
     // Until the news of the start is over.
     sleep(span(options, 5));
@@ -87,7 +88,8 @@ fn spread_of(options: &Options, node: Option<&Path>) -> Result<([f64; 5], usize)
         times[1].push(swarm.join()?);
         sleep(span(options, 1) / 2);
     }
-    let (until, threads) = (Instant::now() + span(options, 15), 8 * machine::cores()?.len());
+    let until = Instant::now() + span(options, 15);
+    let threads = 8 * machine::cores()?.len();
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(|| while Instant::now() < until {}))));
     let alarms = swarm.accusations(&swarm.members);
     let medians = times.each_ref().map(|all| median(all.iter().map(Duration::as_secs_f64)));
@@ -103,7 +105,8 @@ fn spread_of(options: &Options, node: Option<&Path>) -> Result<([f64; 5], usize)
 
 fn idle(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), Failure> {
     let (few, many) = if options.smoke { (2, 3) } else { (25, 100) };
-    let ([_, before, less], [cpu, packets, more]) = (idle_of(options, node, few)?, idle_of(options, node, many)?);
+    let [_, before, less] = idle_of(options, node, few)?;
+    let [cpu, packets, more] = idle_of(options, node, many)?;
     println!("memory for a member of the own group: {:.0} bytes", (more - less) / (many - few) as f64);
     targets.note(format!("{many} idle nodes use under 10 % of a core"), cpu < 10.0, format!("{cpu:.1} %"));
     targets.note("packets a node and second do not grow", packets <= before, format!("{before:.1}, then {packets:.1}"));
@@ -122,9 +125,11 @@ fn idle_of(options: &Options, node: &Path, size: usize) -> Result<[f64; 3], Fail
     };
     // The start has raised the load of every node, and its fall is news too.
     sleep(span(options, 8 + size as u32 / 5));
-    let (begun, before) = (Instant::now(), counters()?);
+    let begun = Instant::now();
+    let before = counters()?;
     sleep(span(options, 10));
-    let (seconds, after) = (begun.elapsed().as_secs_f64(), counters()?);
+    let seconds = begun.elapsed().as_secs_f64();
+    let after = counters()?;
     let [cpu, packets] = [0, 1].map(|at| (after[at] - before[at]) / seconds);
     let rss = median(pids().map(machine::rss_of).collect::<Result<Vec<_>, _>>()?.into_iter().map(|it| it as f64));
     println!("{size} idle nodes: {cpu:.1} % of a core in total; each {packets:.1} packets/s and {:.1} MB", rss / 1e6);
@@ -133,10 +138,12 @@ fn idle_of(options: &Options, node: &Path, size: usize) -> Result<[f64; 3], Fail
 
 fn memory(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), Failure> {
     const PAGE: usize = 100;
-    let (pages, server) = (if options.smoke { 4 } else { 100 }, Server::required(Program::Node(node))?);
+    let pages = if options.smoke { 4 } else { 100 };
+    let server = Server::required(Program::Node(node))?;
     // All members have this address, so that their probes come here.
     let address = format!("127.0.0.1:{}", free_port());
-    let (listener, _probes) = (TcpListener::bind(&address)?, UdpSocket::bind(&address)?);
+    let listener = TcpListener::bind(&address)?;
+    let _probes = UdpSocket::bind(&address)?;
     let id = |nth: usize| format!("{nth:08x}-0000-4000-8000-000000000000");
     let member = |nth| {
         let profile = json!({"VERSION": 1, "RUN": format!("{nth:016x}"), "NAME": format!("master-{nth}"),
@@ -147,7 +154,8 @@ fn memory(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), F
     if query(server.address, &pull)?["RESPONSE"] != "OK" {
         return Err("the node takes no part in gossip".into());
     }
-    let (stream, mut resident) = (listener.accept()?.0, Vec::new());
+    let stream = listener.accept()?.0;
+    let mut resident = Vec::new();
     let requests = BufReader::new(&stream).lines().map_while(|line| serde_json::from_str::<Value>(&line.ok()?).ok());
     for (page, request) in (0..=pages).zip(requests.filter(|request| request["ACTION"] == "PULL")) {
         resident.push(machine::rss_of(server.pid)? as f64);
@@ -165,7 +173,8 @@ fn memory(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), F
 
 fn suspend(options: &Options, node: &Path, targets: &mut Targets) -> Result<(), Failure> {
     let (size, at_once) = if options.smoke { (2, 2) } else { (20, 10) };
-    let (mut alarms, mut noticed) = (0, 0);
+    let mut alarms = 0;
+    let mut noticed = 0;
     for first in (0..size).step_by(at_once) {
         let mut swarms = (0..at_once).map(|_| Swarm::start(Some(node), size)).collect::<Result<Vec<_>, _>>()?;
         // Each run suspends another member, so the leader, voters and learners all have their turn.

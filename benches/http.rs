@@ -97,7 +97,8 @@ fn measure(options: &Options, path: &Path, task: &'static str, one_core: bool) -
     let mut secret = tempfile::NamedTempFile::new()?;
     write!(secret, "{}", uuid::Uuid::new_v4())?;
     let secret = secret.path().to_string_lossy();
-    let (mut arguments, mut authorization) = (vec!["--cpu-threshold", "0"], String::new());
+    let mut arguments = vec!["--cpu-threshold", "0"];
+    let mut authorization = String::new();
     if let Some(tls) = tls {
         arguments.extend(["--tls-cert", &tls.certificate, "--tls-key", &tls.key]);
     }
@@ -141,7 +142,8 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
     let name = measurement.marked_name();
     match (measurement.task, &measurement.series[..]) {
         ("health", [node, nginx]) if measurement.one_core => {
-            let (rate, cpu) = (node.rate_ratio(nginx), node.cpu_ratio(nginx));
+            let rate = node.rate_ratio(nginx);
+            let cpu = node.cpu_ratio(nginx);
             targets.note(
                 format!("{name}: rate at least 1.2 of nginx"),
                 rate >= 1.2,
@@ -157,7 +159,8 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
 
 fn slow(options: &Options, path: &Path, targets: &mut Targets) -> Result<Value, Failure> {
     // A full run outlasts the node's time limits, so that it includes the closing and reopening of connections.
-    let (clients, length) = (if options.smoke { 300 } else { 4000 }, options.round(0.03) * 35);
+    let clients = if options.smoke { 300 } else { 4000 };
+    let length = options.round(0.03) * 35;
     let mut cluster = Cluster::start(Kind::Node(path.to_owned()))?.ok_or("the node is not installed")?;
     let leader = cluster.leader()?;
     let to = cluster.address(leader);
@@ -167,7 +170,9 @@ fn slow(options: &Options, path: &Path, targets: &mut Targets) -> Result<Value, 
     let before = (events("PEER_TIMEOUT")?, events("LEADER")?);
 
     let mut crowd = SlowClients::connect(to, clients)?;
-    let (end, mut latency, healthy) = (Instant::now() + length, histogram(), Expected::new(HEALTHY));
+    let end = Instant::now() + length;
+    let mut latency = histogram();
+    let healthy = Expected::new(HEALTHY);
     let reopened = std::thread::scope(|scope| -> Result<u64, Failure> {
         let running = scope.spawn(|| crowd.run(end));
         while Instant::now() < end {
@@ -179,7 +184,8 @@ fn slow(options: &Options, path: &Path, targets: &mut Targets) -> Result<Value, 
         Ok(running.join().map_err(|_| "the thread of the slow clients panicked")??)
     })?;
     let open = metric(to, "mutirao_connections")?;
-    let (timeouts, leaders) = (events("PEER_TIMEOUT")? - before.0, events("LEADER")? - before.1);
+    let timeouts = events("PEER_TIMEOUT")? - before.0;
+    let leaders = events("LEADER")? - before.1;
 
     let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| Duration::from_nanos(latency.value_at_quantile(quantile)));
     println!("slow, {clients} slow connections for {length:.0?}: {reopened} opened again, {open} open at the end");

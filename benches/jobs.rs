@@ -302,7 +302,8 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
             }
         }
         _ => {
-            let (rate, p99) = (node.rate(), node.latency(0.99));
+            let rate = node.rate();
+            let p99 = node.latency(0.99);
             if measurement.conns == 16 {
                 let figure = format!("{:.0}/s, p99 {:?}", rate, p99);
                 let reached = rate >= 100_000.0 && p99 < Duration::from_millis(1);

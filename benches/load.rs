@@ -49,7 +49,8 @@ fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
     if bench.options.wants("truth delays") {
         bench.delays()?;
     }
-    let (has_nginx, has_wrk) = (bench.has("nginx"), bench.has("wrk"));
+    let has_nginx = bench.has("nginx");
+    let has_wrk = bench.has("wrk");
     if has_nginx && bench.options.wants("truth nginx") {
         bench.nginx()?;
     }
@@ -83,7 +84,8 @@ impl Bench<'_> {
     }
 
     fn judge(&mut self, what: &str, reported: &Value, truth: f64) {
-        let (reported, error) = (number(reported), (number(reported) / truth - 1.0) * 100.0);
+        let reported = number(reported);
+        let error = (reported / truth - 1.0) * 100.0;
         let figure = format!("{reported:.1} for {truth:.1}, {error:+.2} %");
         self.targets.note(format!("{what} within 2 %"), error.abs() <= 2.0, figure);
     }
@@ -98,7 +100,8 @@ impl Bench<'_> {
     fn delays(&mut self) -> Result<(), Failure> {
         static SERVED: AtomicUsize = AtomicUsize::new(0);
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let (address, (note, notes)) = (listener.local_addr()?, mpsc::channel());
+        let address = listener.local_addr()?;
+        let (note, notes) = mpsc::channel();
         thread::spawn(move || {
             for (stream, note) in listener.incoming().flatten().zip(std::iter::repeat(note)) {
                 thread::spawn(move || {
@@ -171,8 +174,8 @@ impl Bench<'_> {
         if !self.options.wants(&name) {
             return Ok(());
         }
-        let (url, settings) =
-            (format!("http://{}/health", server.address), format!("--concurrent 64 --pipeline {depth}"));
+        let url = format!("http://{}/health", server.address);
+        let settings = format!("--concurrent 64 --pipeline {depth}");
         let ours = |target: &str| {
             let report = self.load(1, &format!("{target} {settings}"))?;
             Ok([number(&report["achieved_rate"]), number(&report["good"])])
@@ -206,7 +209,8 @@ impl Bench<'_> {
 
 /// The rate and the number of requests.
 fn wrk(url: &str, depth: usize, duration: Duration) -> Result<[f64; 2], Failure> {
-    let (mut command, script) = (Command::new("wrk"), tempfile::NamedTempFile::new()?);
+    let mut command = Command::new("wrk");
+    let script = tempfile::NamedTempFile::new()?;
     if depth > 1 {
         fs::write(
             &script,
@@ -228,7 +232,8 @@ fn with_cpu(generate: impl FnOnce() -> Result<[f64; 2], Failure>) -> Result<[f64
         let stat = fs::read_to_string("/proc/self/stat")?;
         Ok(stat.rsplit_once(") ").unwrap_or_default().1.split(' ').skip(13).take(2).flat_map(str::parse::<f64>).sum())
     };
-    let (before, [rate, requests]) = (ticks()?, generate()?);
+    let before = ticks()?;
+    let [rate, requests] = generate()?;
     Ok([rate, (ticks()? - before) * 1e4 / requests.max(1.0)])
 }
 

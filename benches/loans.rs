@@ -81,8 +81,11 @@ fn help(options: &Options, node: &Path, targets: &mut Targets) -> Result<Value, 
     hungry.wait("the lender to be ALIVE", |farm| {
         farm.ask(&json!({"TASK": "NODES"})).is_ok_and(|nodes| nodes.to_string().contains("\"ALIVE\""))
     })?;
-    let (there, here) = (lender.events()?, hungry.events()?);
-    let (mut first, mut home, mut all) = (Vec::new(), Vec::new(), Vec::new());
+    let there = lender.events()?;
+    let here = hungry.events()?;
+    let mut first = Vec::new();
+    let mut home = Vec::new();
+    let mut all = Vec::new();
     for nth in 0..if options.smoke { 1 } else { LOANS } {
         if nth > 0 {
             std::thread::sleep(PAUSE);
@@ -248,7 +251,8 @@ fn while_the_crowd_lives(
     stream.set_nonblocking(true)?;
     let begun = Instant::now();
     stream.write_all(line)?;
-    let (mut answer, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut answer = Vec::new();
+    let mut buffer = [0; 4096];
     while !answer.ends_with(b"\n") {
         match stream.read(&mut buffer) {
             Ok(0) => return Err("the master closed the connection of a client".into()),

@@ -129,7 +129,8 @@ fn measure(options: &Options, case: &Case, cores: &[usize]) -> Result<(Measureme
 
 /// Starts a proxy with backends of its own, and sends one request on each connection.
 fn start(case: &Case, kind: Kind<'_>, tls: Option<&Tls>) -> Result<Option<(Server, Load)>, Failure> {
-    let (backends, websocket) = (Backends::bind(case.bytes)?, case.name.starts_with("websocket"));
+    let backends = Backends::bind(case.bytes)?;
+    let websocket = case.name.starts_with("websocket");
     let proxy = Proxy { kind, backends: backends.addresses, threads: case.threads, tls, websocket };
     let Some(server) = Server::start(Program::Proxy(&proxy))? else { return Ok(None) };
     let (request, expected) = if websocket { (UPGRADE, Expected::upgrade()) } else { (REQUEST, Expected::new("xxxx")) };
@@ -167,9 +168,11 @@ fn usage_of(server: &Server, load: &Load, series: &Series) -> Result<Usage, Fail
 fn judge(case: &Case, measurement: &Measurement, usage: &[Usage], targets: &mut Targets) {
     let Some(target) = case.target else { return };
     let name = measurement.marked_name();
-    let (node, ours) = (&measurement.series[0], &usage[0]);
+    let node = &measurement.series[0];
+    let ours = &usage[0];
     if let Some(nginx) = measurement.series("nginx") {
-        let (rate, cpu) = (node.rate_ratio(nginx), node.cpu_ratio(nginx));
+        let rate = node.rate_ratio(nginx);
+        let cpu = node.cpu_ratio(nginx);
         let figure = format!("{rate:.2}, cpu {cpu:.2}");
         targets.note(format!("{name}: rate at least {target} of nginx"), rate >= target, figure);
     }

@@ -75,7 +75,8 @@ struct Yard {
 impl Yard {
     fn start(options: &Options, node: &Path) -> Result<Yard, Failure> {
         let node = Server::required(Program::Node(node))?;
-        let (mut ours, mut redis) = (Vec::new(), None);
+        let mut ours = Vec::new();
+        let mut redis = None;
         if !options.no_yardsticks {
             for kind in [Kind::Fixed, Kind::Split, Kind::Typed] {
                 ours.push(Server::required(Program::Ours(kind))?);
@@ -143,7 +144,8 @@ fn judge(measurement: &Measurement, targets: &mut Targets) {
     let name = measurement.marked_name();
     let Some(node) = measurement.series("node") else { return };
     if let Some(limit) = measurement.series("limit").filter(|_| measurement.depth == 1) {
-        let (rate, cpu) = (node.rate_ratio(limit), node.cpu_ratio(limit));
+        let rate = node.rate_ratio(limit);
+        let cpu = node.cpu_ratio(limit);
         targets.note(
             format!("{name}: rate at least 0.9 of the limit, or cpu at most 1.15 of it"),
             rate >= 0.9 || cpu <= 1.15,

@@ -72,7 +72,8 @@ fn worker_name(lane: usize) -> String {
 impl Workload for Node {
     fn hello(&mut self, lane: usize, out: &mut Vec<u8>) {
         if lane != CLIENT {
-            let (name, slots) = (worker_name(lane), self.crew.slots);
+            let name = worker_name(lane);
+            let slots = self.crew.slots;
             let alive = format!(
                 "{{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"{name}\",\"SLOTS\":{slots},\"SERVICES\":[\"bench\"]}}\n"
             );
@@ -104,7 +105,8 @@ impl Workload for Node {
     }
 
     fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
-        let (mut taken, mut done) = (0, 0);
+        let mut taken = 0;
+        let mut done = 0;
         while let Some(end) = memchr::memchr(b'\n', &bytes[taken..]) {
             let line = &bytes[taken..taken + end];
             taken += end + 1;
@@ -159,9 +161,11 @@ impl Workload for Nats {
     }
 
     fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
-        let (mut taken, mut done) = (0, 0);
+        let mut taken = 0;
+        let mut done = 0;
         while let Some(end) = memchr::memchr(b'\n', &bytes[taken..]) {
-            let (line, after) = (&bytes[taken..taken + end], taken + end + 1);
+            let line = &bytes[taken..taken + end];
+            let after = taken + end + 1;
             if line.starts_with(b"MSG ") {
                 if bytes.len() < after + PAYLOAD + 2 {
                     break;
@@ -228,10 +232,12 @@ impl Workload for Gearman {
     }
 
     fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
-        let (mut taken, mut done) = (0, 0);
+        let mut taken = 0;
+        let mut done = 0;
         while bytes.len() >= taken + 12 {
             let number = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-            let (kind, length) = (number(taken + 4), number(taken + 8) as usize);
+            let kind = number(taken + 4);
+            let length = number(taken + 8) as usize;
             if bytes.len() < taken + 12 + length {
                 break;
             }
@@ -302,9 +308,11 @@ impl Workload for Beanstalk {
     }
 
     fn take(&mut self, lane: usize, bytes: &[u8], out: &mut Vec<u8>) -> Result<(usize, usize), Failure> {
-        let (mut taken, mut done) = (0, 0);
+        let mut taken = 0;
+        let mut done = 0;
         while let Some(end) = memchr::memchr(b'\n', &bytes[taken..]) {
-            let (line, after) = (&bytes[taken..taken + end], taken + end + 1);
+            let line = &bytes[taken..taken + end];
+            let after = taken + end + 1;
             if let Some(rest) = line.strip_prefix(b"RESERVED ") {
                 if bytes.len() < after + PAYLOAD + 2 {
                     break;

@@ -171,7 +171,8 @@ impl Cluster {
             }
             Kind::Etcd | Kind::QuickEtcd => {
                 let mut command = command("etcd", "--logger zap --initial-cluster-state new");
-                let (clients, peers) = (url(self.ports[nth]), url(self.peer_ports[nth]));
+                let clients = url(self.ports[nth]);
+                let peers = url(self.peer_ports[nth]);
                 let all: Vec<String> =
                     self.peer_ports.iter().enumerate().map(|(nth, port)| format!("m{nth}={}", url(*port))).collect();
                 command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
@@ -205,12 +206,15 @@ impl Cluster {
             let field = |number| grpc::number(&message, number).ok_or("a broken StatusResponse");
             let own = grpc::header(&message).and_then(|header| grpc::number(header, 2)).ok_or("no header")?;
             // leader 4, raftTerm 6, raftAppliedIndex 7.
-            let (leader, term, applied) = (field(4)?, field(6)?, field(7)?);
+            let leader = field(4)?;
+            let term = field(6)?;
+            let applied = field(7)?;
             // Its voters were given at the start.
             return Ok(Stand { leads: leader == own, led: leader != 0, term, applied, voters: 3 });
         }
         let ask = |task: &str| query(address, &json!({"TASK": task}));
-        let (elect, agree) = (ask("ELECT")?, ask("AGREE")?);
+        let elect = ask("ELECT")?;
+        let agree = ask("AGREE")?;
         Ok(Stand {
             leads: elect["STATE"] == "LEADER",
             led: elect["LEADER_RAFT_ID"].is_number() && elect["STATE"] != "LEARNER",
@@ -225,7 +229,8 @@ impl Cluster {
 fn etcd_status(address: SocketAddr) -> Result<Vec<u8>, Failure> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(ANSWER_WITHIN))?;
-    let (mut out, mut answers) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut answers = Vec::new();
     let mut connection = Connection::new();
     grpc::hello(&mut out);
     connection.call("/etcdserverpb.Maintenance/Status", &[], &mut out)?;

@@ -139,7 +139,8 @@ const TASKS: [Task; 7] = [
 
 /// Times the tasks, prints the medians, and returns them in seconds.
 pub(crate) fn run(options: &Options, node: &Path, targets: &mut Targets) -> Result<Value, Failure> {
-    let (jobs, mut all) = (if options.smoke { 4 } else { 40 }, json!({}));
+    let jobs = if options.smoke { 4 } else { 40 };
+    let mut all = json!({});
     for task in &TASKS {
         let name = format!("everyday: {}", task.name);
         if !options.wants(&name) || options.smoke && task.name == TIMETABLE {

@@ -23,14 +23,17 @@ const LOST: Duration = Duration::from_secs(30);
 /// follows with all that the leader has.
 pub(crate) fn once(cluster: &mut Cluster) -> Result<Duration, Failure> {
     let leader = cluster.leader()?;
-    let (gone, done) = (AtomicBool::new(false), AtomicBool::new(false));
+    let gone = AtomicBool::new(false);
+    let done = AtomicBool::new(false);
     let (begin, first) = thread::scope(|scope| -> Result<_, Failure> {
         let survivors = (0..3).filter(|nth| *nth != leader);
         let mut clients = Vec::new();
         for nth in survivors {
-            let (address, is_etcd) = (cluster.address(nth), cluster.is_etcd());
+            let address = cluster.address(nth);
+            let is_etcd = cluster.is_etcd();
             let stream = TcpStream::connect(address)?;
-            let (gone, done) = (&gone, &done);
+            let gone = &gone;
+            let done = &done;
             clients
                 .push(scope.spawn(move || tried(stream, address, is_etcd, gone, done).map_err(|why| why.to_string())));
         }
@@ -56,7 +59,9 @@ fn tried(
     done: &AtomicBool,
 ) -> Result<Option<Instant>, Failure> {
     stream.set_nodelay(true)?;
-    let (mut out, mut input, mut buffer) = (Vec::new(), Vec::new(), [0; 16 * 1024]);
+    let mut out = Vec::new();
+    let mut input = Vec::new();
+    let mut buffer = [0; 16 * 1024];
     let mut connection = is_etcd.then(Connection::new);
     if is_etcd {
         grpc::hello(&mut out);

@@ -75,13 +75,17 @@ fn large(options: &Options, node: &Path, dir: &Path, targets: &mut Targets) -> R
         }
     };
     small_job()?;
-    let (begun, mut client, mut latencies, mut rss) = (Instant::now(), Owned(client.spawn()?), Vec::new(), 0);
+    let begun = Instant::now();
+    let mut client = Owned(client.spawn()?);
+    let mut latencies = Vec::new();
+    let mut rss = 0;
     while latencies.is_empty() || client.0.try_wait()?.is_none() {
         latencies.push(small_job()?);
         rss = rss.max(machine::rss_of(master.pid)?);
         std::thread::sleep(Duration::from_millis(2));
     }
-    let (seconds, mb) = (rounded(begun.elapsed().as_secs_f64()), rounded(rss as f64 / 1e6));
+    let seconds = rounded(begun.elapsed().as_secs_f64());
+    let mb = rounded(rss as f64 / 1e6);
     check_output(dir)?;
     latencies.sort_by(f64::total_cmp);
     let [p50, p99, most] = [50, 99, 100].map(|percent| latencies[(latencies.len() - 1) * percent / 100]);

@@ -92,7 +92,8 @@ impl Connection {
         let mut taken = 0;
         while let Some(head) = self.input.get(taken..taken + 9) {
             let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
-            let (kind, flags) = (head[3], head[4]);
+            let kind = head[3];
+            let flags = head[4];
             let stream = u32::from_be_bytes([head[5] & 0x7f, head[6], head[7], head[8]]);
             if length > FRAME {
                 return Err(format!("a frame of {length} bytes"));

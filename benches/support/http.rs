@@ -49,7 +49,8 @@ impl Expected {
     pub(crate) fn fetch(&self, to: SocketAddr, tls: Option<&Tls>, request: &str) -> Result<String, Failure> {
         let mut stream = Transport::connect(to, tls)?;
         stream.write_all(request.as_bytes())?;
-        let (mut response, mut buffer) = (Vec::new(), [0; 4096]);
+        let mut response = Vec::new();
+        let mut buffer = [0; 4096];
         while self.first(&response)?.is_none() {
             match stream.read(&mut buffer)? {
                 0 => return Err("the connection ended before the response did".into()),
@@ -77,7 +78,8 @@ pub(crate) fn nginx_conf(port: u16, response: &str, tls: Option<&Tls>) -> String
         _ => format!("add_header {name} {value:?};"),
     };
     let headers: String = head.lines().filter_map(|line| line.split_once(": ")).map(directive).collect();
-    let (paths, tls) = (nginx_temp_paths(), nginx_tls(tls));
+    let paths = nginx_temp_paths();
+    let tls = nginx_tls(tls);
     format!(
         "daemon off; master_process off; pid nginx.pid; events {{}}
          http {{

@@ -85,7 +85,8 @@ impl Proxy<'_> {
         }
         let headers: String =
             headers.iter().map(|(name, value)| format!("proxy_set_header {name} '{value}';")).collect();
-        let (paths, tls) = (nginx_temp_paths(), nginx_tls(self.tls));
+        let paths = nginx_temp_paths();
+        let tls = nginx_tls(self.tls);
         format!(
             "daemon off; worker_processes {threads}; pid nginx.pid; events {{ worker_connections 512; }}
              http {{

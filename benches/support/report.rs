@@ -175,7 +175,8 @@ impl Measurement {
         let ours = self.series("node");
         for series in &self.series {
             let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|quantile| human(series.latency(quantile)));
-            let (rate, cpu) = (count(series.rate()), format!("{:.2} us", series.cpu_ns() / 1e3));
+            let rate = count(series.rate());
+            let cpu = format!("{:.2} us", series.cpu_ns() / 1e3);
             let name = series.name;
             let bytes = series.reply_bytes;
             let bytes = if bytes == 0 { String::new() } else { format!("of {bytes:>3} B   ") };

@@ -38,14 +38,16 @@ impl SlowClients {
 
     /// Keeps all clients going until `end`. Returns how many connections were opened again.
     pub(crate) fn run(&mut self, end: Instant) -> io::Result<u64> {
-        let (mut due, mut reopened) = (Instant::now(), 0);
+        let mut due = Instant::now();
+        let mut reopened = 0;
         let step = PACE.div_f64(self.streams.len() as f64);
         for nth in (0..self.streams.len()).cycle().take_while(|_| Instant::now() < end) {
             due += step;
             if nth % 16 == 0 {
                 std::thread::sleep(due.saturating_duration_since(Instant::now()));
             }
-            let (stream, (_, more)) = (&mut self.streams[nth], KINDS[nth % KINDS.len()]);
+            let stream = &mut self.streams[nth];
+            let (_, more) = KINDS[nth % KINDS.len()];
             // Any response to an unfinished request means that the server has given up on it.
             let refused = more != LARGE && stream.read(&mut [0]).is_ok();
             if refused || stream.write(more.as_bytes()).is_err_and(|error| error.kind() != ErrorKind::WouldBlock) {

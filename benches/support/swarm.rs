@@ -97,8 +97,10 @@ impl Swarm<'_> {
     fn add(&mut self) -> Result<(), Failure> {
         let port = free_port();
         let rpc = format!("-rpc-addr=127.0.0.1:{}", free_port());
-        let (address, directory) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port)), tempfile::tempdir()?);
-        let (seed, (log, writer)) = (self.members.first().map(|first| first.address), std::io::pipe()?);
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let directory = tempfile::tempdir()?;
+        let seed = self.members.first().map(|first| first.address);
+        let (log, writer) = std::io::pipe()?;
         let mut command = Command::new(self.node.unwrap_or(Path::new("serf")));
         if self.node.is_some() {
             command.arg(format!("--port={port}")).arg("--data-dir").arg(directory.path());
@@ -124,7 +126,8 @@ impl Swarm<'_> {
 
     /// From a signal to the newest member until all others tell this about it.
     pub(crate) fn remove(&mut self, signal: Signal, news: News) -> Result<Duration, Failure> {
-        let (member, begun) = (self.members.pop().ok_or("no member is left")?, Instant::now());
+        let member = self.members.pop().ok_or("no member is left")?;
+        let begun = Instant::now();
         member.signal(signal)?;
         Ok(self.known_to_all(news, &member)? - begun)
     }

@@ -50,8 +50,8 @@ pub(crate) fn measure(
     let begun = Instant::now();
     let (least, most) = watch(&farms, workers, &mut viewers, steps)?;
     let [least, most] = [least, most].map(|bytes| bytes as f64 / begun.elapsed().as_secs_f64());
-    let (name, disturbed) =
-        (format!("viewers, {masters} masters with {workers} workers each"), disturbances()? - before);
+    let name = format!("viewers, {masters} masters with {workers} workers each");
+    let disturbed = disturbances()? - before;
     println!("{name}: {count} viewers got {snapshot} B at first, then {least:.0} to {most:.0} B/s");
     targets.note(format!("{name}: below 5 KB/s"), least > 0.0 && most < 5000.0, format!("{most:.0} B/s"));
     targets.note(format!("{name}: no TIMEOUT and no election"), disturbed == 0, format!("{disturbed} such events"));

@@ -105,7 +105,8 @@ fn broadcast(talk: &mut dyn Conversation, call: Call, form: Form) -> CommandOutp
         Ok(told) => told,
         Err(error) => return CommandOutput::error(error),
     };
-    let (mut out, mut faults) = (String::new(), Vec::new());
+    let mut out = String::new();
+    let mut faults = Vec::new();
     for node in answer.results {
         match node.error {
             Some(error) => faults.push(printable(&format!("{}: {error}", node.server_id))),
@@ -216,7 +217,8 @@ mod tests {
     }
 
     fn result(json: &str) -> Act {
-        let (result, served_by) = (Json::new(json).unwrap(), ServerId::new("s").unwrap());
+        let result = Json::new(json).unwrap();
+        let served_by = ServerId::new("s").unwrap();
         Act::Say(Body::CallAnswer(Box::new(CallAnswer { result, served_by, reason: None })))
     }
 

@@ -48,7 +48,8 @@ pub(super) enum HelpCommand {
 pub(super) fn run(command: HelpCommand, called: ProgramName) -> u8 {
     match command {
         HelpCommand::Completions { shell, name } => {
-            let (name, mut script) = (name.unwrap_or(called), Vec::new());
+            let name = name.unwrap_or(called);
+            let mut script = Vec::new();
             clap_complete::generate(shell, &mut super::command(name), name.as_str(), &mut script);
             print(&script, exit::OK)
         }

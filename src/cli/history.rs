@@ -75,7 +75,8 @@ pub(crate) fn run(args: HistoryArgs) -> u8 {
 
 /// Joins pages until they have `limit` entries.
 fn search(talk: &mut dyn Conversation, query: &HistoryQuery, mut limit: u32) -> Result<Told<HistoryAnswer>, AskError> {
-    let (mut lines, mut all) = (Vec::new(), HistoryAnswer::default());
+    let mut lines = Vec::new();
+    let mut all = HistoryAnswer::default();
     while limit > 0 {
         let query = HistoryQuery { limit: Some(limit.min(HISTORY_PAGE)), before: all.next, ..query.clone() };
         // The master waits this long for its peers.

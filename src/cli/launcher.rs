@@ -234,7 +234,10 @@ mod tests {
             std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
             file
         };
-        let (first, own, text, last) = (place("a", 0o755), place("b", 0o755), place("c", 0o644), place("d", 0o755));
+        let first = place("a", 0o755);
+        let own = place("b", 0o755);
+        let text = place("c", 0o644);
+        let last = place("d", 0o755);
         let path = |files: &[&PathBuf]| env::join_paths(files.iter().map(|file| file.parent().unwrap())).unwrap();
         assert_eq!(next_node(&own, &path(&[&first, &own, &text, &last])), Some(last.clone()));
         assert_eq!(next_node(&last, &path(&[&first, &own, &last, &own])), None);

@@ -264,7 +264,9 @@ mod tests {
 
     /// Splits an example into words like a shell. The command ends before `|`, `<`, `>` or three spaces.
     fn words(example: &str) -> Vec<OsString> {
-        let (mut words, mut word, mut quoted) = (Vec::new(), String::new(), false);
+        let mut words = Vec::new();
+        let mut word = String::new();
+        let mut quoted = false;
         for letter in example.split("   ").next().unwrap_or_default().chars().chain([' ']) {
             match letter {
                 '\'' => quoted = !quoted,

@@ -30,7 +30,8 @@ pub(super) fn toml_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Op
 pub(super) fn with_home(path: PathBuf, home: Option<PathBuf>) -> Result<PathBuf, String> {
     let mut parts = path.components();
     let Some(Component::Normal(first)) = parts.next() else { return Ok(path) };
-    let (first, rest) = (first.to_string_lossy(), parts.as_path());
+    let first = first.to_string_lossy();
+    let rest = parts.as_path();
     if !first.starts_with('~') || path.exists() {
         return Ok(path);
     }

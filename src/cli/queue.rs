@@ -52,10 +52,12 @@ fn parse_limit(text: &str) -> Result<Limit, &'static str> {
 
 /// Makes the changes, if any, and prints the queues.
 pub(crate) fn run(args: &QueueArgs) -> Result<u8, Box<dyn Error>> {
-    let (to, form) = (&args.request.to, Form::here(args.request.json));
+    let to = &args.request.to;
+    let form = Form::here(args.request.json);
     let is_set = args.weight.is_some() || args.limit.is_some();
     if let Some(name) = args.name.as_ref().filter(|_| is_set) {
-        let (mut client, key) = (Client::over(to.open()), format!("{SHARE_PREFIX}{name}"));
+        let mut client = Client::over(to.open());
+        let key = format!("{SHARE_PREFIX}{name}");
         let old = client.read(&key)?.and_then(|value| Share::parse(&value)).unwrap_or_default();
         match (args.weight.unwrap_or(old.weight), args.limit.map_or(old.limit, |limit| limit.0.map(u64::from))) {
             (1, None) => client.delete(&key),

@@ -107,7 +107,8 @@ impl Report {
         let load = question(node, Body::Load, Duration::ZERO)?;
         // Workers and very old nodes refuse this request.
         let group = mutirao_client::question::elect(node).ok();
-        let (mut lines, mut nodes) = (Vec::new(), Vec::new());
+        let mut lines = Vec::new();
+        let mut nodes = Vec::new();
         let page = |after| Body::Nodes(Box::new(NodesQuery { after, ..NodesQuery::default() }));
         let all = each_page(node, Duration::ZERO, page, |_, line, page: NodesAnswer| {
             lines.push(line);

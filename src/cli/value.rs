@@ -107,7 +107,8 @@ pub(crate) fn run(command: &ValuesCommand) -> u8 {
     | Rm { common, .. }
     | Watch(Selection { common, .. })
     | Keys(Selection { common, .. })) = command;
-    let (client, form) = (&mut Client::over(common.to.open()), Form::here(common.json));
+    let client = &mut Client::over(common.to.open());
+    let form = Form::here(common.json);
     let outcome = match command {
         Publish { key, value, ttl, .. } => match value.as_ref().map(load).transpose() {
             Ok(value) => publish(client, key, value.as_deref(), *ttl, form),
@@ -128,7 +129,8 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
 
 /// The bytes that the argument VALUE stands for.
 fn load(argument: &OsString) -> Result<Vec<u8>, String> {
-    let (text, mut value) = (argument.to_string_lossy(), Vec::new());
+    let text = argument.to_string_lossy();
+    let mut value = Vec::new();
     let failed = |error| format!("cannot read {text}: {error}; write @@ for a text that begins with @");
     let source: Box<dyn Read> = match argument.as_encoded_bytes() {
         b"@-" => Box::new(io::stdin()),

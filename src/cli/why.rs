@@ -344,7 +344,8 @@ mod tests {
     #[test]
     fn a_lease_is_found_by_its_name_and_its_holder() {
         let lease = |name: &str, holder: Option<&str>| {
-            let (name, holder) = (name.to_owned(), holder.map(str::to_owned));
+            let name = name.to_owned();
+            let holder = holder.map(str::to_owned);
             Lease { name, holder, fence: 7, ttl: Duration::from_secs(10), tick: 0 }
         };
         let told = |word| {

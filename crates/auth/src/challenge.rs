@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn a_proof_fits_one_key_one_side_one_pair_of_nonces_and_one_address() {
-        let (key, other) = (Token::new("key"), Token::new("other"));
+        let key = Token::new("key");
+        let other = Token::new("other");
         let proof = Challenge::new(&key, "1", "a:1").proof(Side::Caller, "2");
         let fits = |key, first, to, side, second| Challenge::new(key, first, to).is_proved(side, second, &proof);
         assert!(fits(&key, "1", "a:1", Side::Caller, "2"));

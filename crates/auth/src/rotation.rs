@@ -30,15 +30,18 @@ impl Secret {
         }
         let keys = read_keys(path)?;
         let secret = Secret::of(&keys);
-        let (weak, file) = (Arc::downgrade(&secret.0), path.to_owned());
+        let weak = Arc::downgrade(&secret.0);
+        let file = path.to_owned();
         let follow = move || {
-            let (mut seen, mut is_handled) = (Ok(keys), true);
+            let mut seen = Ok(keys);
+            let mut is_handled = true;
             loop {
                 thread::sleep(RELOAD_INTERVAL);
                 let Some(secret) = weak.upgrade().map(Secret) else { return };
                 let found = read_keys(&file).map_err(|error| error.to_string());
                 if found != seen {
-                    (seen, is_handled) = (found, false);
+                    seen = found;
+                    is_handled = false;
                 } else if !std::mem::replace(&mut is_handled, true)
                     && let Err(error) = found.and_then(|keys| secret.rotate(&keys))
                 {

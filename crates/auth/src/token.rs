@@ -79,7 +79,8 @@ impl TokenRequest {
         } else if !subject.as_deref().is_none_or(is_valid_name) {
             "the subject is invalid; expected 1 to 64 bytes without control characters".to_owned()
         } else {
-            let (id, expires) = (super::nonce(), now + ttl.as_secs());
+            let id = super::nonce();
+            let expires = now + ttl.as_secs();
             return Ok(Claims {
                 id,
                 subject,
@@ -274,7 +275,8 @@ pub(super) mod tests {
 
     #[test]
     fn a_token_is_valid_with_its_secret_until_it_expires() {
-        let (secret, claims) = (Secret::new([b'a'; 32]).unwrap(), claims(Client, &["a.*"]));
+        let secret = Secret::new([b'a'; 32]).unwrap();
+        let claims = claims(Client, &["a.*"]);
         let token = secret.sign(&claims).unwrap();
         let verified = Claims { signer: Some(secret.current().fingerprint), ..claims };
         assert_eq!(secret.verify(&token, 1059), Ok(AnyClaims::Own(verified)));

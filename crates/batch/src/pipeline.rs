@@ -193,7 +193,8 @@ impl Pipeline {
     }
 
     fn trouble(&mut self, why: String) {
-        (self.paused, self.last_trouble) = (true, why);
+        self.paused = true;
+        self.last_trouble = why;
         self.window = self.small_window;
     }
 

@@ -321,7 +321,8 @@ mod tests {
 
     #[test]
     fn a_row_has_the_result_byte_for_byte() {
-        let (id, result) = (JobId::new("a-1-2").unwrap(), Json::new(r#"{"z":1.50, "a":[ ]}"#).unwrap());
+        let id = JobId::new("a-1-2").unwrap();
+        let result = Json::new(r#"{"z":1.50, "a":[ ]}"#).unwrap();
         let shown = |row: Vec<u8>| String::from_utf8(row).unwrap();
         assert_eq!(
             shown(row(place(12, 1), Some(&id), Some("k\"1"), "OK", Some(&result), None)),
@@ -343,7 +344,8 @@ mod tests {
                     return;
                 }
                 let question: serde_json::Value = serde_json::from_str(&question).unwrap();
-                let (id, job) = (&question["ID"], &question["JOB_ID"]);
+                let id = &question["ID"];
+                let job = &question["JOB_ID"];
                 let end = if *job == "a-1-3" { "\"NOK\",\"REASON\":\"no ink\"" } else { "\"OK\",\"RESULT\":1.0" };
                 let answer = format!(
                     "{{\"TASK\":\"RESULT\",\"RESPONSE\":\"OK\",\"JOB_ID\":{job},\"STATUS\":{end},\"ATTEMPT\":1,\"ID\":{id}}}\n"

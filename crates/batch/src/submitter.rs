@@ -353,9 +353,11 @@ mod tests {
     /// A node that follows the script and then repeats its last act. It recognises jobs by their keys, which it returns.
     fn node(script: Vec<Act>) -> (Address, Arc<Mutex<SortedSet<String>>>) {
         let has = Arc::<Mutex<SortedSet<String>>>::default();
-        let (keys, mut nth) = (Arc::clone(&has), 0);
+        let keys = Arc::clone(&has);
+        let mut nth = 0;
         let address = peer(move |mut stream| {
-            let (mut line, mut silent) = (String::new(), false);
+            let mut line = String::new();
+            let mut silent = false;
             while stream.read_line(&mut line).is_ok_and(|length| length > 0) {
                 let asked: serde_json::Value = serde_json::from_str(&line).unwrap();
                 line.clear();

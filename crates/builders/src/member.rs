@@ -114,7 +114,9 @@ impl Member {
     /// # Errors
     /// [`StartError::NotJoined`] after twice `config.timeout`, 12 s by default. The member then runs and keeps trying.
     pub fn join(&mut self) -> Result<SocketAddr, StartError> {
-        let (address, begun, config) = (self.start()?, Instant::now(), self.setup().config);
+        let address = self.start()?;
+        let begun = Instant::now();
+        let config = self.setup().config;
         let mut wanted = None;
         while !config.peers.is_empty()
             && let Err(obstacle) = self.check_joined(&mut wanted)
@@ -138,7 +140,8 @@ impl Member {
         let Some(first) = peers.first() else { return Ok(()) };
         let theirs = clients(own, &peers).iter_mut().find_map(versions);
         let theirs = theirs.ok_or_else(|| format!("no peer lists its values; {}: {}", first.address, first.reason))?;
-        let (wanted, ours) = (wanted.get_or_insert_with(|| theirs.clone()), versions(own).unwrap_or_default());
+        let wanted = wanted.get_or_insert_with(|| theirs.clone());
+        let ours = versions(own).unwrap_or_default();
         let has_all = is_ready && theirs.keys().all(|key| ours.get(key) >= wanted.get(key));
         if has_all { Ok(()) } else { Err("it is still fetching values".into()) }
     }
@@ -160,7 +163,8 @@ impl Member {
         let bind = setup.config.bind;
         let former = self.address.filter(|former| bind.port() == 0 && former.ip() == bind.ip());
         let listener = former.and_then(|former| listen(former).ok()).map_or_else(|| listen(bind), Ok)?;
-        let (address, client) = (listener.local_addr(), own_client(&setup, listener.local_addr()));
+        let address = listener.local_addr();
+        let client = own_client(&setup, listener.local_addr());
         let mut launch = setup.open_all(listener)?;
         launch.settings = Settings { stored_group: None, group: None, loans: None, services: None, ..launch.settings };
         self.running = Some((launch.start(|_: &Event| ())?, client));
@@ -218,7 +222,8 @@ impl Drop for Member {
 
 /// Others fetch values from the node that has them, so a write just before the end would otherwise reach nobody.
 fn hand_over(own: &mut Client, peers: &[NodeEntry]) {
-    let (begun, mut peers) = (Instant::now(), clients(own, peers));
+    let begun = Instant::now();
+    let mut peers = clients(own, peers);
     for nth in (0..peers.len()).cycle() {
         if versions(&mut peers[nth]) == versions(own) {
             return;

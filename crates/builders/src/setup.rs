@@ -179,7 +179,8 @@ impl Setup {
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), StartError> {
         let Security { secret, token, certificates, .. } = &self.security;
-        let (bind, is_master) = (self.config.bind, self.config.role == Role::Master);
+        let bind = self.config.bind;
+        let is_master = self.config.role == Role::Master;
         if token.is_some() && (is_master || secret.is_some()) {
             return Err(StartError::Security("a token is only for a worker that does not have the secret"));
         }

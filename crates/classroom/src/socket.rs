@@ -172,7 +172,9 @@ impl Link {
 
     /// Waits for the next line that is not blank. An object without a newline counts at the end of the stream, or after a pause.
     pub(crate) fn receive(&self, limit: Duration) -> Heard {
-        let (end, mut unread, mut chunk) = (Instant::now() + limit, lock(&self.unread), [0; 8192]);
+        let end = Instant::now() + limit;
+        let mut unread = lock(&self.unread);
+        let mut chunk = [0; 8192];
         loop {
             let blank = unread.len() - unread.trim_ascii_start().len();
             unread.drain(..blank);
@@ -229,8 +231,10 @@ impl Server {
     ) -> io::Result<Server> {
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
-        let (address, log) = (listener.local_addr()?, log.clone());
-        let ((tell, heard), (stop, stopped)) = (bounded(MAX_STEPS), bounded(0));
+        let address = listener.local_addr()?;
+        let log = log.clone();
+        let (tell, heard) = bounded(MAX_STEPS);
+        let (stop, stopped) = bounded(0);
         let read = Arc::new(move |link: Link| {
             loop {
                 match link.receive(Duration::from_secs(60)) {

@@ -410,7 +410,8 @@ mod tests {
     use crate::scripted::{Act, Script, redirect, submit};
 
     fn call(hops: u32) -> Body {
-        let (service, method) = (ServiceName::new("a").unwrap(), ServiceName::run());
+        let service = ServiceName::new("a").unwrap();
+        let method = ServiceName::run();
         let timeout = Duration::from_secs(1);
         Body::Call(Box::new(Call { service, method, params: Json::null(), timeout, hops, ignored: None }))
     }

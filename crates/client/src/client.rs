@@ -225,9 +225,11 @@ impl Client {
     /// Calls `SERVICE.METHOD` directly, without a job: nothing is stored, and nothing is repeated. The node passes the call
     /// on to a worker or peer that offers the service.
     pub fn call(&mut self, target: &str, params: Value) -> Result<Value, Error> {
-        let (Target { service, method }, timeout) = (target.parse()?, self.timeout);
+        let Target { service, method } = target.parse()?;
+        let timeout = self.timeout;
         let call = Call { service, method, params: Json::of(&params), timeout, hops: 0, ignored: None };
-        let (patience, credentials) = (self.node.patience(), self.node.credentials.clone());
+        let patience = self.node.patience();
+        let credentials = self.node.credentials.clone();
         let mut open = |address: &Address| {
             Box::new(Connection::new(address.clone(), patience).showing(credentials.clone())) as Box<dyn Conversation>
         };

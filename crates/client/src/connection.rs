@@ -257,7 +257,8 @@ impl Connection {
 
     /// Sends complete lines on the open connection. Fails if there is none.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), ConnectionError> {
-        let (address, wait) = (self.address.clone(), self.wait());
+        let address = self.address.clone();
+        let wait = self.wait();
         let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(address)) };
         let stream = &mut link.stream;
         let written = stream
@@ -300,7 +301,8 @@ impl Connection {
     }
 
     fn read_line(&mut self, deadline: Option<Instant>) -> Result<Option<String>, ConnectionError> {
-        let (address, wait) = (self.address.clone(), self.wait());
+        let address = self.address.clone();
+        let wait = self.wait();
         let Some(link) = &mut self.link else { return Ok(None) };
         let mut searched = 0;
         loop {
@@ -353,7 +355,8 @@ impl Connection {
     /// Connects, with TLS if there are certificates.
     fn dial(&mut self) -> Result<(), ConnectionError> {
         self.hang_up();
-        let (address, wait) = (self.address.clone(), self.wait());
+        let address = self.address.clone();
+        let wait = self.wait();
         let stream = connect(&address, wait, self.tells)?;
         if self.abrupt {
             // If this fails, the node only notices the closed connection later.
@@ -444,7 +447,8 @@ fn connect(address: &Address, wait: Duration, tells: bool) -> Result<TcpStream, 
 pub fn resolve(address: &Address, wait: Duration) -> Result<Vec<SocketAddr>, ConnectionError> {
     let Host::Name(name) = &address.host else { return Ok(address.socket().into_iter().collect()) };
     let (found, told) = bounded(1);
-    let (name, port) = (name.clone(), address.port);
+    let name = name.clone();
+    let port = address.port;
     let unknown = |error| ConnectionError::UnknownHost(address.clone(), error);
     let lookup = move || {
         let sockets = (name.as_str(), port).to_socket_addrs().map(Iterator::collect::<Vec<_>>);

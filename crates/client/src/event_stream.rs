@@ -71,7 +71,8 @@ impl<T> EventStream<T> {
             }
             return match self.begin() {
                 Ok(()) => {
-                    (self.stands, self.told) = (true, false);
+                    self.stands = true;
+                    self.told = false;
                     StreamEvent::Begun
                 }
                 Err(error) => self.lost(error),

@@ -67,7 +67,8 @@ impl Lock {
                     return tenure.until.store(0, Ordering::Release);
                 }
             }
-            let (holder, fence) = (tenure.holder.clone(), tenure.fence);
+            let holder = tenure.holder.clone();
+            let fence = tenure.fence;
             // Otherwise the lease becomes free by itself, after 10 s.
             let _ = tenure.ask(LeaseAction::Release { holder, fence }, Duration::ZERO);
         });

@@ -126,7 +126,8 @@ pub fn all_pages<T: Page>(
     more: Duration,
     body: impl Fn(Option<T::Key>) -> Body,
 ) -> Result<Told<Vec<T>>, AskError> {
-    let (mut lines, mut pages) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut pages = Vec::new();
     each_page(talk, more, body, |_, line, page| {
         lines.push(line);
         pages.push(page);

@@ -47,7 +47,8 @@ impl Client {
     pub fn watch(&self, prefix: &str) -> Result<Changes, Error> {
         let pick = |body| if let Body::Change(change) = body { Some(*change) } else { None };
         let stream = EventStream::of(self.another_connection(), Body::Watch { prefix: prefix.to_owned() }, pick);
-        let (reader, (told, unconfirmed)) = (Client::over(self.another_connection()), Default::default());
+        let reader = Client::over(self.another_connection());
+        let (told, unconfirmed) = Default::default();
         Ok(Changes { stream: Some(stream.begun()?), reader, told, unconfirmed, has_caught_up: false })
     }
 
@@ -63,12 +64,14 @@ impl Client {
         value: Option<&[u8]>,
         ttl: Option<Duration>,
     ) -> Result<(String, Version), Error> {
-        let (size, mut sent) = (value.map_or(0, <[u8]>::len), 0);
+        let size = value.map_or(0, <[u8]>::len);
+        let mut sent = 0;
         if size > MAX_VALUE_BYTES {
             return Err(Error::ValueTooLong);
         }
         loop {
-            let (part, offset) = (value.map(|value| piece(&value[sent..])), sent as u64);
+            let part = value.map(|value| piece(&value[sent..]));
+            let offset = sent as u64;
             sent += part.map_or(0, <[u8]>::len);
             let request = Publish { key: key.to_owned(), value: part.map(Into::into), ttl, offset, more: sent < size };
             let (line, answer) =
@@ -83,7 +86,8 @@ impl Client {
     /// A whole value with its description.
     #[doc(hidden)]
     pub fn entry(&mut self, key: &str) -> Result<Option<Entry>, Error> {
-        let (mut value, mut version) = (Vec::new(), None);
+        let mut value = Vec::new();
+        let mut version = None;
         loop {
             let request = Read { key: key.to_owned(), offset: value.len() as u64, whole: false };
             let (line, entry) = match question::<Entry>(self.node.roam(), Body::Read(request.into()), Duration::ZERO) {
@@ -91,7 +95,8 @@ impl Client {
                 outcome => outcome?,
             };
             if *version.get_or_insert_with(|| entry.version.clone()) != entry.version {
-                (value, version) = (Vec::new(), None);
+                value = Vec::new();
+                version = None;
                 continue;
             }
             let part = entry.value.as_deref().unwrap_or_default();

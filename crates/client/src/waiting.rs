@@ -350,7 +350,8 @@ mod tests {
         key: Option<&str>,
         until: Option<Instant>,
     ) -> (Result<JobStatus, AskError>, String, usize) {
-        let (mut out, mut pauses) = (String::new(), 0);
+        let mut out = String::new();
+        let mut pauses = 0;
         let mut print = |output: &JobOutput| out += str::from_utf8(&output.data).unwrap();
         let mut pause = |_| pauses += 1;
         let mut waiting =
@@ -400,7 +401,8 @@ mod tests {
             let seen = std::cell::RefCell::new(String::new());
             let mut print = |output: &JobOutput| seen.borrow_mut().push_str(str::from_utf8(&output.data).unwrap());
             let mut told = |id: &JobId| *seen.borrow_mut() += &format!("told {id}, ");
-            let (told, pause) = (Some(&mut told as &mut dyn FnMut(&JobId)), &mut |_| ());
+            let told = Some(&mut told as &mut dyn FnMut(&JobId));
+            let pause = &mut |_| ();
             let mut waiting =
                 Waiting { until: None, output: Watch::Bytes, print: &mut print, told, pause, tell: |_| {} };
             let first = Submit { wait: Some(MAX_WAIT), ..submit(Some("k")) };

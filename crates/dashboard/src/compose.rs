@@ -45,8 +45,8 @@ impl Collector {
         };
         let mut reports = Vec::new();
         for known in masters {
-            let (key, report) =
-                (key_of(&known.entry.key), known.entry.server_id.as_ref().and_then(|id| self.report(id)));
+            let key = key_of(&known.entry.key);
+            let report = known.entry.server_id.as_ref().and_then(|id| self.report(id));
             reports.extend(report.map(|report| (key.clone(), report)));
             state.masters.entry(key).or_insert_with(|| master(known, report, now));
         }
@@ -85,9 +85,11 @@ impl Collector {
         let lent =
             report.loans.iter().filter(|it| it.out && !matches!(it.status, LoanState::Proposed | LoanState::Ended));
         for loan in lent.filter(|loan| !loan.is_of_slots()) {
-            let (id, key) = (loan.worker.to_string(), key_of(loan.worker.as_str()));
+            let id = loan.worker.to_string();
+            let key = key_of(loan.worker.as_str());
             if !state.workers.contains_key(&key) && state.workers.len() < MAX_WORKERS {
-                let (name, at) = (self.names.get(&key).unwrap_or(&key).clone(), master_named(state, &loan.peer));
+                let name = self.names.get(&key).unwrap_or(&key).clone();
+                let at = master_named(state, &loan.peer);
                 state.workers.insert(
                     key,
                     Worker { id, name, home: owner.to_owned(), at, status: "LENT".into(), ..Worker::default() },
@@ -101,7 +103,8 @@ fn master(Known { entry, is_suspect }: &Known, report: Option<&Report>, now: Dur
     let heard = entry.last_seen.map(|ago| now.saturating_sub(ago));
     let is_late = report.is_some_and(|report| report.time + FRESH < now);
     let is_current = entry.status == Status::Alive && !is_suspect && !is_late;
-    let (answer, stats) = (report.and_then(|it| it.load.as_ref()), report.and_then(|it| it.stats.as_ref()));
+    let answer = report.and_then(|it| it.load.as_ref());
+    let stats = report.and_then(|it| it.stats.as_ref());
     let load = answer.map(|answer| answer.load).or(entry.load);
     let listed = report.map_or(0, |report| report.workers.len() as u64);
     // LOAD and WORKERS are answered at different moments, so a complete list is believed instead of the count.
@@ -204,7 +207,8 @@ fn master_named(state: &mut State, name: &str) -> String {
     let known =
         state.masters.iter().find(|(_, master)| master.id == name || master.name == name || master.address == name);
     let key = known.map_or_else(|| key_of(&quote(name, 64)), |(key, _)| key.clone());
-    let (status, reason) = (Status::Unknown.as_str(), "it is known only from a loan");
+    let status = Status::Unknown.as_str();
+    let reason = "it is known only from a loan";
     let unknown = || Master { name: key.clone(), status: status.into(), reason: reason.into(), ..Master::default() };
     state.masters.entry(key.clone()).or_insert_with(unknown);
     key

@@ -19,7 +19,8 @@ impl Feed {
         let mut next = serde_json::to_value(state).expect("the keys of a state are texts and numbers");
         prune(&mut next);
         let patch = difference(&self.state, &next);
-        (self.state, self.text) = (next, None);
+        self.state = next;
+        self.text = None;
         format!("event: patch\ndata: {patch}\n\n")
     }
 
@@ -60,7 +61,8 @@ mod tests {
     #[test]
     fn a_patch_has_only_what_changed_and_deletes_with_null() {
         let worker = |status: &str| Worker { name: "a\nb".into(), status: status.into(), ..Worker::default() };
-        let (mut feed, mut state) = (Feed::default(), State::default());
+        let mut feed = Feed::default();
+        let mut state = State::default();
         state.workers = [("1".into(), worker("AWAY")), ("2".into(), worker("")), ("3".into(), worker(""))].into();
         feed.advance(&state);
         assert_eq!(feed.snapshot().lines().count(), 3, "no text can end the event");

@@ -114,8 +114,11 @@ mod tests {
     proptest! {
         #[test]
         fn nothing_is_lost_and_each_teller_keeps_its_order(steps in proptest::collection::vec((0..3usize, 0..40u64, 0..WINDOW), 0..60)) {
-            let (mut merge, mut clocks, mut now) = (Merge::default(), [1000u64; 3], 1000u64);
-            let (mut told, mut pushed) = (Vec::new(), 0);
+            let mut merge = Merge::default();
+            let mut clocks = [1000u64; 3];
+            let mut now = 1000u64;
+            let mut told = Vec::new();
+            let mut pushed = 0;
             for (teller, pause, late) in steps {
                 clocks[teller] = clocks[teller].max(now.saturating_sub(late)) + pause;
                 now = now.max(clocks[teller]);

@@ -136,7 +136,8 @@ impl Plan {
         };
         for kill in &options.kill {
             let who = plan.all().find(|who| plan.name(*who) == kill.name).ok_or_else(|| {
-                let (masters, workers) = (plan.masters, plan.masters * plan.workers);
+                let masters = plan.masters;
+                let workers = plan.masters * plan.workers;
                 format!("--kill {}: there is no such node; expected m1 to m{masters} or w1 to w{workers}", kill.name)
             })?;
             if plan.kills.iter().any(|(_, other)| *other == who) {
@@ -216,7 +217,8 @@ impl Plan {
         let held: Vec<TcpListener> =
             walk.filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()).take(self.masters).collect();
         self.ports = held.iter().filter_map(|listener| Some(listener.local_addr().ok()?.port())).collect();
-        let (found, needed) = (self.ports.len(), self.masters);
+        let found = self.ports.len();
+        let needed = self.masters;
         if found == needed {
             Ok(())
         } else {

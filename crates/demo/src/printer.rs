@@ -91,7 +91,8 @@ impl Presenter for Printer {
             Item::Begins { dir } => {
                 for master in plan.masters() {
                     let workers: Vec<String> = plan.workers_of(master).map(|worker| plan.name(worker)).collect();
-                    let (name, address) = (plan.name(master), plan.address(master));
+                    let name = plan.name(master);
+                    let address = plan.address(master);
                     self.of_cluster(at, &format!("{name} at {address}, workers {}", workers.join(" ")))?;
                 }
                 self.of_cluster(at, &format!("state and logs in {}", dir.display()))

@@ -380,7 +380,8 @@ impl<'a> Runner<'a> {
     fn handle_end(&mut self, who: NodeIndex) -> Result<(), Trouble> {
         let Some(child) = self.children.remove(&who) else { return Ok(()) };
         self.looks.remove(&who);
-        let (name, told) = (self.plan.name(who), child.told);
+        let name = self.plan.name(who);
+        let told = child.told;
         let (status, last) = child.bury();
         if who == NodeIndex(0) {
             self.first_master_died = Some(Instant::now());
@@ -470,7 +471,8 @@ impl<'a> Runner<'a> {
 
     /// Whether a worker is registered with its own master only. If that master is dead, any other one counts.
     fn is_home(&self, worker: NodeIndex) -> bool {
-        let (name, home) = (self.plan.name(worker), self.plan.home(worker));
+        let name = self.plan.name(worker);
+        let home = self.plan.home(worker);
         let lives = self.children.contains_key(&home);
         let mut places = 0;
         let mut well = true;
@@ -541,7 +543,8 @@ impl<'a> Runner<'a> {
     }
 
     fn submit_to(&mut self, master: NodeIndex) -> Result<(), Trouble> {
-        let (address, tell) = (self.plan.address(master), self.tell.clone());
+        let address = self.plan.address(master);
+        let tell = self.tell.clone();
         let Plan { jobs, job, waves, .. } = *self.plan;
         if waves {
             self.wave = (master, Instant::now());
@@ -613,7 +616,8 @@ impl<'a> Runner<'a> {
     /// Reports nodes that were to be killed later, because everything is done.
     fn report_skipped_kills(&mut self) {
         for (after, who) in std::mem::take(&mut self.kills) {
-            let (name, after) = (self.plan.name(who), super::seconds(after));
+            let name = self.plan.name(who);
+            let after = super::seconds(after);
             self.say(&format!("not killing {name}: everything was done within {after} after the jobs were submitted"));
         }
     }

@@ -105,7 +105,8 @@ impl Presenter for Tour {
                 painter.bold("In a mutirão, neighbours come to help the one whose harvest is too large. Here:")?;
                 for master in plan.masters() {
                     let workers: Vec<String> = plan.workers_of(master).map(|worker| plan.name(worker)).collect();
-                    let (name, address) = (plan.name(master), plan.address(master));
+                    let name = plan.name(master);
+                    let address = plan.address(master);
                     painter
                         .line(&format!("  {name}, a master at {address}, with its workers {}", workers.join(", ")))?;
                 }
@@ -131,7 +132,9 @@ impl Presenter for Tour {
                     .line(&format!("Now with help: m1 gets the same {} jobs, and any worker may run them.", plan.jobs))
             }
             Item::JobsCome => {
-                let (jobs, ms, alone) = (plan.jobs, plan.job.as_millis(), plan.alone().as_secs_f64());
+                let jobs = plan.jobs;
+                let ms = plan.job.as_millis();
+                let alone = plan.alone().as_secs_f64();
                 painter.line("")?;
                 painter.line(&format!(
                     "m1 gets {jobs} jobs of {ms} ms now. Its three workers alone would take {alone:.1} s."

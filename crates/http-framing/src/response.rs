@@ -43,7 +43,9 @@ impl<'a> ResponseHead<'a> {
         };
         let status = response.code.filter(|code| *code >= 100).ok_or(invalid("the status is below 100"))?;
         let is_http_11 = response.version == Some(1);
-        let (mut length, mut persists, mut closes) = (None, is_http_11, false);
+        let mut length = None;
+        let mut persists = is_http_11;
+        let mut closes = false;
         for Header { name, value } in &*response.headers {
             let declared = if name.eq_ignore_ascii_case("content-length") {
                 let digits = str::from_utf8(value).ok().filter(|digits| !digits.starts_with('+'));
@@ -65,7 +67,8 @@ impl<'a> ResponseHead<'a> {
                 return Err(invalid("the length of the body is declared twice"));
             }
         }
-        let (reason, keep_alive) = (response.reason.unwrap_or_default(), persists && !closes);
+        let reason = response.reason.unwrap_or_default();
+        let keep_alive = persists && !closes;
         Ok(Some(ResponseHead { status, reason, fields: response.headers, bytes, length, keep_alive }))
     }
 }

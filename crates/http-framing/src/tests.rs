@@ -6,9 +6,11 @@ use super::*;
 
 /// Each request as `method host path?query body`, with `!` if the connection ends after it, and the status of a violation.
 fn read(text: &str, piece: usize) -> String {
-    let (mut reader, mut seen) = (Reader::default(), Vec::new());
+    let mut reader = Reader::default();
+    let mut seen = Vec::new();
     let show = |head: &Head<'_>, body: &[u8]| {
-        let (Head { method, host, path, query, .. }, end) = (head, if head.keep_alive { "" } else { "!" });
+        let Head { method, host, path, query, .. } = head;
+        let end = if head.keep_alive { "" } else { "!" };
         format!("{method} {host} {path}?{query} {}{end}", body.escape_ascii())
     };
     for mut input in text.as_bytes().chunks(piece) {
@@ -88,7 +90,8 @@ fn requests_are_read_as_the_rfcs_require() {
 
 #[test]
 fn every_part_of_a_request_has_a_limit() {
-    let (long, body) = ("a".repeat(MAX_HEAD_BYTES), "a".repeat(MAX_BODY_BYTES));
+    let long = "a".repeat(MAX_HEAD_BYTES);
+    let body = "a".repeat(MAX_BODY_BYTES);
     check("9112 3: target", &format!("GET /{long}"), "414");
     check("9110 5.4: field", &format!("<post>A: {long}"), "431");
     check("9110 5.4: fields", &format!("<post>{}|", "A: b|".repeat(MAX_FIELDS)), "431");
@@ -101,7 +104,8 @@ fn every_part_of_a_request_has_a_limit() {
 
 #[test]
 fn dripping_bytes_does_not_extend_the_deadlines() {
-    let (mut reader, mut out) = (Reader::default(), Vec::new());
+    let mut reader = Reader::default();
+    let mut out = Vec::new();
     let at = |seconds: u64| Time::from_micros(seconds * 1_000_000);
     for (now, bytes, deadline) in [
         (0, "POST / HTTP/1.0\r\n", Some(10)),

@@ -106,8 +106,8 @@ fn next_page(body: &Body) -> Option<(&'static str, String)> {
 
 fn broadcast(answer: &BroadcastAnswer, now: u64) -> String {
     let entries = answer.results.iter().map(|entry| {
-        let (node, result) =
-            (Json::string(entry.server_id.as_str()), entry.result.as_ref().map_or("null", Json::as_str));
+        let node = Json::string(entry.server_id.as_str());
+        let result = entry.result.as_ref().map_or("null", Json::as_str);
         match &entry.error {
             Some(error) => format!(r#"{{"node_id":{node},"error":{},"success":false}}"#, Json::string(error)),
             None => format!(r#"{{"node_id":{node},"result":{{"result":{result},"error":null}},"success":true}}"#),

@@ -43,7 +43,8 @@ impl Exchange<'_> {
         let Some(read) = read.transpose() else { return false };
         let (Ok(mut response) | Err(mut response)) = read.unwrap_or_else(|violation| Err(violation.into()));
         // As in HTTP/1.0, a stream ends with its connection and needs no chunks.
-        (delivery.keep_alive, delivery.is_http_10) = (false, true);
+        delivery.keep_alive = false;
+        delivery.is_http_10 = true;
         response.write(&delivery, DateField::default().at(Duration::from_micros(now.as_micros())), out);
         true
     }

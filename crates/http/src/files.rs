@@ -183,7 +183,8 @@ pub(super) fn backup(context: &mut Context<'_>) -> Handled {
 }
 
 fn transfer(context: &Context<'_>, set: &str, folder: &str) -> Handled {
-    let (head, name) = (context.head, context.argument(1).into_owned());
+    let head = context.head;
+    let name = context.argument(1).into_owned();
     if context.view.node.config().role != Role::Master {
         return Err(Response::error(ErrorCode::NotAMaster, "a worker stores no files; ask its master"));
     }
@@ -227,7 +228,9 @@ fn put(head: &Head<'_>) -> Result<Operation, Response> {
     let part = |text: &str| {
         let (range, total) = text.strip_prefix("bytes ")?.split_once('/')?;
         let (first, last) = range.split_once('-')?;
-        let (first, last, total): (u64, u64, u64) = (first.parse().ok()?, last.parse().ok()?, total.parse().ok()?);
+        let first: u64 = first.parse().ok()?;
+        let last: u64 = last.parse().ok()?;
+        let total: u64 = total.parse().ok()?;
         (first <= last && last < total && length == Some(last - first + 1)).then_some((first, Some(total)))
     };
     let expected = "`bytes FIRST-LAST/TOTAL` that fits Content-Length";

@@ -50,7 +50,8 @@ pub(super) fn note(context: &mut Context<'_>, service: Option<&ServiceName>) -> 
         Some(format!("{scheme}://{}", SocketAddr::new(context.caller.ip, port.parse().ok()?)))
     })?;
     let Some(key) = url.zip(service.cloned()) else { return Ok(()) };
-    let (listed, now) = (&mut context.api.followers.0, context.view.now);
+    let listed = &mut context.api.followers.0;
+    let now = context.view.now;
     listed.retain(|other, until| now < *until && *other != key);
     if listed.len() < MAX_LISTED {
         listed.insert(key, now + LIFETIME);

@@ -90,7 +90,8 @@ struct Builder<'a> {
 impl Builder<'_> {
     /// Adds a route that sends a task, unless its method allows no request of the task. `own`: the note of the route.
     fn task(&mut self, route: &Route, task: &TaskSchema, own: &Note) {
-        let (is_get, is_general) = (route.method == "GET", route.path == TASK_PATH);
+        let is_get = route.method == "GET";
+        let is_general = route.path == TASK_PATH;
         let shows_usage = is_get && is_general;
         let mut requests = task.requests.clone();
         requests.retain(|(_, needs)| !is_get || matches!(needs, Permission::Public | Permission::Read));

@@ -31,7 +31,8 @@ impl ProbeCache {
         if caller.credential.is_none() {
             request.clone_into(&mut self.request);
             response.clone_into(&mut self.response);
-            (self.caller, self.until) = (Some((caller.basic_rights.clone(), caller.encrypted)), now + LIFETIME);
+            self.caller = Some((caller.basic_rights.clone(), caller.encrypted));
+            self.until = now + LIFETIME;
         }
     }
 }
@@ -44,7 +45,9 @@ mod tests {
     fn only_the_same_request_of_an_equal_caller_is_answered_and_only_briefly() {
         let caller =
             |encrypted, rights| Caller::new([127, 0, 0, 1].into(), ([127, 0, 0, 1], 1).into(), encrypted, rights);
-        let (mut cache, first, now) = (ProbeCache::default(), caller(true, Rights::Anonymous), Time::ZERO);
+        let mut cache = ProbeCache::default();
+        let first = caller(true, Rights::Anonymous);
+        let now = Time::ZERO;
         cache.keep(b"a", b"b", &first, now);
         assert_eq!(cache.response_to(b"a", &first, now), Some(&b"b"[..]));
         assert_eq!(cache.response_to(b"aa", &first, now), None);

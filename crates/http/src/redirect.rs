@@ -31,7 +31,8 @@ pub(super) fn to_best(context: &mut Context<'_>) -> Handled {
 }
 
 pub(super) fn home(context: &mut Context<'_>) -> Handled {
-    let (own, hops) = (context.view.node.load(), context.hops()?);
+    let own = context.view.node.load();
+    let hops = context.hops()?;
     let is_busy = own.hot || own.load.saturated;
     let best = is_busy.then(|| best_peer(context)).flatten();
     let better = best.filter(|(score, _)| own.load.saturated || *score < own.score).map(|(_, peer)| peer);

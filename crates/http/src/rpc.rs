@@ -78,7 +78,8 @@ fn read_call(context: &Context<'_>, service: &str, method: &str, params: Json) -
     }
     let within_limits = |text: &str| parse_duration(text).filter(|it| it.as_millis() > 0 && *it <= MAX_CALL);
     let timeout = context.read("timeout", "a duration from 1ms to 1h", within_limits)?.unwrap_or(DEFAULT_CALL);
-    let (service, method) = (name("service", service)?, name("method", method)?);
+    let service = name("service", service)?;
+    let method = name("method", method)?;
     Ok(Call { service, method, params, timeout, hops: context.hops()?, ignored: None })
 }
 

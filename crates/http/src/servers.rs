@@ -109,7 +109,8 @@ impl Servers {
     pub fn polled(&mut self, address: &Address, polled: Option<Polled>, now: Time) {
         let Some(server) = self.0.get_mut(address) else { return };
         server.failures = if polled.is_some() { 0 } else { server.failures.saturating_add(1) };
-        (server.last_poll, server.next_poll) = (polled, Some(now + POLL_INTERVAL));
+        server.last_poll = polled;
+        server.next_poll = Some(now + POLL_INTERVAL);
     }
 
     /// The number of healthy servers of a service in the whole cluster.
@@ -181,7 +182,8 @@ pub(super) fn others(context: &Context<'_>) -> Vec<Listed> {
 
 pub(super) fn list(context: &mut Context<'_>) -> Handled {
     let own = context.view.node.load();
-    let (load, saturated) = (Some((own.load.cpu, own.score)), own.load.saturated);
+    let load = Some((own.load.cpu, own.score));
+    let saturated = own.load.saturated;
     let own = Listed { url: context.own_url(), ago: Duration::ZERO, service: None, load, saturated, managed: false };
     let service = context.parameter("service").map(|name| rpc::name("service", &name)).transpose()?;
     followers::note(context, service.as_ref())?;
@@ -239,11 +241,13 @@ mod tests {
     #[test]
     fn a_server_is_polled_while_it_is_registered_and_listed_while_it_answers() {
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        let (mut servers, address) = (Servers::default(), address_of("http://127.0.0.1/").unwrap());
+        let mut servers = Servers::default();
+        let address = address_of("http://127.0.0.1/").unwrap();
         let registration = Registration { address: address.clone(), from: None, service: None };
         servers.resolved(registration, Ok(address.socket().unwrap()), at(0));
         let good = Some(Polled { cpu: Some(Permille::new(500)), rtt: Duration::from_millis(10) });
-        let (scored, unscored) = (Some(Some(Score(38_000))), Some(None));
+        let scored = Some(Some(Score(38_000)));
+        let unscored = Some(None);
         for (now, poll, listed) in
             [(0, good, scored), (2, None, unscored), (4, None, unscored), (6, None, None), (8, good, scored)]
         {

@@ -119,15 +119,19 @@ impl Session {
     /// Takes at most one request from the front of `input`. The session must not be busy.
     pub fn poll(&mut self, api: &mut Api, view: View<'_>, input: &mut &[u8], out: &mut Vec<u8>) -> Option<Need> {
         debug_assert!(!self.is_busy());
-        let (request, start, is_new) = (*input, out.len(), self.reader.deadline().is_none());
+        let request = *input;
+        let start = out.len();
+        let is_new = self.reader.deadline().is_none();
         if is_new && let Some(response) = api.probe.response_to(request, &self.caller, view.now) {
             out.extend_from_slice(response);
-            (*input, self.since) = (&[], view.now);
+            *input = &[];
+            self.since = view.now;
             self.served =
                 Some(Served { route: HEALTH, path: ROUTES[HEALTH].path, status: 200, code: None, begun: view.now });
             return None;
         }
-        let (exchange, caller) = (&mut self.exchange, &mut self.caller);
+        let exchange = &mut self.exchange;
+        let caller = &mut self.caller;
         exchange.delivery.head_only |= is_new && input.starts_with(b"HEAD ");
         let read = self.reader.read_for(input, view.now, out, Arrival { exchange, api, view, caller });
         let handled = read.transpose()?.unwrap_or_else(Err);
@@ -137,10 +141,12 @@ impl Session {
             Ok(Action::Wait(mut need, form)) => {
                 if let Need::Transfer(transfer) = &mut need {
                     let delivery = &mut self.exchange.delivery;
-                    (delivery.keep_alive, delivery.validates) = (false, false);
+                    delivery.keep_alive = false;
+                    delivery.validates = false;
                     transfer.delivery = delivery.clone();
                 }
-                (self.state, self.exchange.form) = (State::Waiting, form);
+                self.state = State::Waiting;
+                self.exchange.form = form;
                 return Some(need);
             }
         }
@@ -176,7 +182,8 @@ impl Session {
         self.since = view.now;
         self.state = if delivery.keep_alive { State::Reading } else { State::Closing };
         if streams && !delivery.head_only {
-            (self.state, self.exchange.delivery) = (State::Streaming, delivery);
+            self.state = State::Streaming;
+            self.exchange.delivery = delivery;
             self.stream(view, b"retry: 1000\n\n", out);
         }
     }

@@ -85,7 +85,8 @@ pub(super) fn date(view: View<'_>, ago: Duration) -> String {
 }
 
 pub(super) fn health(context: &mut Context<'_>) -> Handled {
-    let (view, Health(made, body)) = (context.view, &mut context.api.health);
+    let view = context.view;
+    let Health(made, body) = &mut context.api.health;
     if made.replace(view.now.as_micros() / 100_000) != *made {
         let health = json!({
             "status": "healthy",
@@ -110,7 +111,8 @@ pub(super) fn ready(context: &mut Context<'_>) -> Handled {
 
 /// Reports checks as the components of Kubernetes do, with the parameters `verbose` and `exclude`.
 fn probe(context: &Context<'_>, checks: &[(&str, bool)]) -> Handled {
-    let (mut text, mut passed) = (String::new(), true);
+    let mut text = String::new();
+    let mut passed = true;
     for (name, is_good) in checks {
         let is_excluded = context.parameters().any(|(key, value)| key == "exclude" && value == *name);
         passed &= *is_good || is_excluded;
@@ -149,8 +151,10 @@ pub(super) fn load(context: &mut Context<'_>) -> Handled {
 }
 
 pub(super) fn cluster(context: &mut Context<'_>) -> Handled {
-    let (view, totals) = (context.view, &context.api.totals);
-    let (census, requests) = (Census::of(view), totals.requests.max(1) as f64);
+    let view = context.view;
+    let totals = &context.api.totals;
+    let census = Census::of(view);
+    let requests = totals.requests.max(1) as f64;
     let total = census.live() + census.suspected + census.dead;
     let peers = view.node.registry(view.now).into_iter().filter(|peer| peer.status == Status::Alive);
     let loads = peers.filter_map(|peer| Some((peer.key, peer.load?.running)));

@@ -26,7 +26,8 @@ pub(super) fn authenticate(caller: &mut Caller, head: &Head<'_>, view: View<'_>)
     {
         return view.authority.recheck(&caller.rights, now).map_err(|error| refuse(head, error));
     }
-    (caller.rights, caller.credential) = (caller.basic_rights.clone(), None);
+    caller.rights = caller.basic_rights.clone();
+    caller.credential = None;
     if let Some(shown) = shown {
         let token = token_of(shown).ok_or_else(|| unauthorized("Authorization is invalid; expected `Bearer TOKEN`"));
         caller.rights = token.and_then(|token| view.authority.check(&token, now)).map_err(|it| refuse(head, it))?;

@@ -87,7 +87,8 @@ impl Snapshot {
         }
         let loans = node.loan_views(now).into_iter();
         let lent = loans.filter(|it| it.out && !matches!(it.status, LoanState::Proposed | LoanState::Ended));
-        let (lent, drained) = (lent.map(|it| it.worker).collect(), node.drained_workers().cloned().collect());
+        let lent = lent.map(|it| it.worker).collect();
+        let drained = node.drained_workers().cloned().collect();
         Snapshot { load: node.load().load, masters: node.masters(now), workers, lent, drained }
     }
 }
@@ -113,7 +114,9 @@ pub(super) struct Devices {
 
 impl Devices {
     pub(super) fn new(master: Identity, base: String, options: &MqttOptions) -> Devices {
-        let (discovery, switches, forget) = (options.discovery.clone(), options.switches, options.forget);
+        let discovery = options.discovery.clone();
+        let switches = options.switches;
+        let forget = options.forget;
         let began = Instant::now();
         let workers = SortedMap::new();
         Devices { master, base, discovery, switches, forget, began, workers, machine: None }
@@ -162,8 +165,11 @@ impl Devices {
         let mut workers = std::mem::take(&mut self.workers);
         workers.retain(|id, worker| {
             let level = slug(id.tag());
-            let (object, topic) = (format!("worker_{level}"), format!("{}/workers/{level}", self.base));
-            let (view, is_lent, is_drained) = (now.workers.get(id), now.lent.contains(id), now.drained.contains(id));
+            let object = format!("worker_{level}");
+            let topic = format!("{}/workers/{level}", self.base);
+            let view = now.workers.get(id);
+            let is_lent = now.lent.contains(id);
+            let is_drained = now.drained.contains(id);
             worker.is_known = view.is_some() || is_lent || is_drained;
             if worker.is_known {
                 worker.seen = Instant::now();
@@ -242,7 +248,8 @@ impl Devices {
 
     /// The discovery message of a device with all its sensors.
     fn config(&self, object: &str, topic: &str, (name, model): (&str, &str), rows: &[Row]) -> Value {
-        let (id, version) = (self.unique_id(object), env!("CARGO_PKG_VERSION"));
+        let id = self.unique_id(object);
+        let version = env!("CARGO_PKG_VERSION");
         let components = rows.iter().map(|(field, name, sensor)| {
             let mut entity = match sensor {
                 Sensor::Level => json!({"state_class": "measurement"}),

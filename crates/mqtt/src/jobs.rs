@@ -217,7 +217,8 @@ impl Jobs {
         if options.queue.is_some() || options.files.is_some() {
             return Err(bad("`QUEUE` and `FILES` cannot be used over MQTT"));
         }
-        let (service, method) = (submit.service.as_str(), submit.method.as_str());
+        let service = submit.service.as_str();
+        let method = submit.method.as_str();
         if self.rights.as_ref().is_none_or(|rights| rights.require_method(service, method).is_err()) {
             return Err(forbidden(format!("`{service}.{method}` is not allowed over MQTT; see --mqtt-method")));
         }

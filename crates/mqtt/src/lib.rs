@@ -105,7 +105,8 @@ struct Bridge {
 impl Bridge {
     /// Returns when the node has ended.
     fn serve(&mut self, news: &Receiver<News>) {
-        let (ticks, nothing) = (tick(TICK), never());
+        let ticks = tick(TICK);
+        let nothing = never();
         loop {
             let has_room = self.jobs.has_room() && self.switching < MAX_SWITCHING;
             select! {

@@ -108,7 +108,8 @@ fn broker(url: &str, given: &Given) -> Result<Broker, OptionError> {
         format!("--mqtt contains a password, which others could see; use --mqtt-password-file or {PASSWORD}")
     })?;
     let user = user.map(|user| percent_decode_str(user).decode_utf8_lossy().into_owned());
-    let (host, port) = (host.trim_end_matches('/'), if is_tls { 8883 } else { 1883 });
+    let host = host.trim_end_matches('/');
+    let port = if is_tls { 8883 } else { 1883 };
     let address = host.parse::<Address>().or_else(|_| format!("{host}:{port}").parse()).ok();
     let address = address.filter(|it| it.port != 0 && !it.is_wildcard());
     let address = address.ok_or_else(|| OptionError(format!("--mqtt: the host or the port is invalid; {URL}")))?;

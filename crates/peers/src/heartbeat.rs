@@ -170,7 +170,8 @@ impl Heartbeat {
     /// The connection could not be made.
     pub(crate) fn refused(&mut self, now: Time, rng: &mut Rng) {
         // The port may belong to another program next time.
-        (self.quiet, self.mute) = (false, 0);
+        self.quiet = false;
+        self.mute = 0;
         self.back_off(now, rng);
     }
 
@@ -194,7 +195,8 @@ impl Heartbeat {
             return None;
         }
         self.channel = Channel::Open { link, asked: None, answered: true };
-        (self.failures, self.mute) = (0, 0);
+        self.failures = 0;
+        self.mute = 0;
         Some(now.since(asked))
     }
 
@@ -247,7 +249,8 @@ impl Heartbeat {
     /// pending answer.
     pub(crate) fn hurry(&mut self, now: Time) {
         self.skip_missed(now);
-        (self.next, self.wanted) = (self.next.min(now), true);
+        self.next = self.next.min(now);
+        self.wanted = true;
     }
 
     /// With `Some`, stops the regular heartbeats to a live peer, or the calls to one that is not.
@@ -316,7 +319,8 @@ mod tests {
     }
 
     fn opened_at(now: Time) -> (Heartbeat, Rng) {
-        let (mut beat, mut rng) = (Heartbeat::new(INTERVAL, TIMEOUT, now), Rng::new(1));
+        let mut beat = Heartbeat::new(INTERVAL, TIMEOUT, now);
+        let mut rng = Rng::new(1);
         assert!(matches!(beat.tick(now, &mut rng), Some(Step::Dial { .. })));
         beat.dialling(LinkId(1));
         beat.opened(now);
@@ -362,7 +366,8 @@ mod tests {
 
     #[test]
     fn attempts_back_off_up_to_the_interval_and_never_stop() {
-        let (mut beat, mut rng) = (Heartbeat::new(INTERVAL, TIMEOUT, second(0)), Rng::new(1));
+        let mut beat = Heartbeat::new(INTERVAL, TIMEOUT, second(0));
+        let mut rng = Rng::new(1);
         let mut now = second(0);
         let mut waits = Vec::new();
         for n in 0..40 {
@@ -404,7 +409,8 @@ mod tests {
     #[test]
     fn a_peer_that_closes_without_an_answer_each_time_is_called_every_ten_seconds_at_last() {
         let (mut beat, mut rng) = opened_at(second(0));
-        let (mut now, mut calls) = (second(0), 0);
+        let mut now = second(0);
+        let mut calls = 0;
         while now < second(120) {
             beat.tick(now, &mut rng);
             beat.closed(now, &mut rng);
@@ -456,7 +462,8 @@ mod tests {
 
     #[test]
     fn news_of_a_peer_shortens_the_wait_but_not_to_nothing() {
-        let (mut beat, mut rng) = (Heartbeat::new(INTERVAL, TIMEOUT, second(0)), Rng::new(1));
+        let mut beat = Heartbeat::new(INTERVAL, TIMEOUT, second(0));
+        let mut rng = Rng::new(1);
         beat.rest(Time::FAR);
         for ms in 0..100 {
             beat.nudge(Time::ZERO + Duration::from_millis(ms));

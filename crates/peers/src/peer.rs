@@ -105,8 +105,12 @@ impl Peer {
             None => sample,
             Some(old) => (old.saturating_mul(RTT_WEIGHT - 1).saturating_add(sample)) / RTT_WEIGHT,
         });
-        (self.seen, self.silent, self.trouble, self.mute) = (Some(now), now, None, false);
-        (self.label, self.remark) = (None, None);
+        self.seen = Some(now);
+        self.silent = now;
+        self.trouble = None;
+        self.mute = false;
+        self.label = None;
+        self.remark = None;
         std::mem::replace(&mut self.status, Status::Alive) != Status::Alive
     }
 

@@ -140,7 +140,8 @@ impl Registry {
     }
 
     fn tick_row(&mut self, key: Key, now: Time) {
-        let (timeout, forget) = (self.timeout, self.forget);
+        let timeout = self.timeout;
+        let forget = self.forget;
         let Some(peer) = self.peers.get_mut(&key) else { return };
         if peer.timeout_due(timeout) <= now {
             peer.lost(Status::Timeout, now);
@@ -192,7 +193,8 @@ impl Registry {
     pub fn refused(&mut self, link: LinkId, reason: String, now: Time) {
         self.on_link(link, |peer, rng| {
             peer.beat.refused(now, rng);
-            (peer.mute, peer.trouble) = (false, Some(reason));
+            peer.mute = false;
+            peer.trouble = Some(reason);
             peer.refusal = None;
         });
         self.by_link.remove(&link);
@@ -232,7 +234,8 @@ impl Registry {
     /// not answered.
     pub fn gives_tasks(&mut self, link: LinkId) -> bool {
         let quiet = self.on_link(link, |peer, _| {
-            let (known, quiet) = (peer.beat.is_quiet(), peer.seen.is_some() && peer.beat.fall_quiet());
+            let known = peer.beat.is_quiet();
+            let quiet = peer.seen.is_some() && peer.beat.fall_quiet();
             (quiet, (quiet && !known).then(|| peer.address.clone()))
         });
         let Some((quiet, news)) = quiet else { return false };
@@ -287,7 +290,8 @@ impl Registry {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         let known = named.or_else(|| peer.server_id.take()).or_else(|| ServerId::new(peer.address.to_string()));
         let Some(server_id) = known else { return };
-        (peer.is_self, peer.server_id) = (false, Some(server_id.clone()));
+        peer.is_self = false;
+        peer.server_id = Some(server_id.clone());
         if peer.answered(rtt, now) {
             let detail = "answered the heartbeat, but not with ALIVE".to_owned();
             self.out.notice(Notice::changed(peer, EventKind::PeerAlive, detail));
@@ -309,7 +313,10 @@ impl Registry {
         let server_id = named.unwrap_or(server_id);
         if server_id == self.own_id {
             let news = !std::mem::replace(&mut peer.is_self, true);
-            (peer.server_id, peer.presence, peer.seen, peer.status) = (None, None, None, Status::Unknown);
+            peer.server_id = None;
+            peer.presence = None;
+            peer.seen = None;
+            peer.status = Status::Unknown;
             let asked = self.asks_doubles && presence.is_some_and(|presence| presence.role == Role::Master);
             if !asked {
                 // Another program may use this address later.

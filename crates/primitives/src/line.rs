@@ -182,7 +182,8 @@ impl Lines {
     fn scan<'a>(&mut self, input: &mut &'a [u8], now: Time) -> Option<Framed<'a>> {
         let bytes = *input;
         // The range of the input that belongs to the line.
-        let (mut start, mut end) = (0, 0);
+        let mut start = 0;
+        let mut end = 0;
         self.begun = if self.tail.is_empty() { now } else { self.begun };
         self.last = now;
         while let Some(&byte) = bytes.get(end) {
@@ -190,7 +191,8 @@ impl Lines {
             match step {
                 Step::Take => {}
                 Step::Drop | Step::Anew => {
-                    (self.tail, self.begun) = (Vec::new(), now);
+                    self.tail = Vec::new();
+                    self.begun = now;
                     start = end + usize::from(step == Step::Drop);
                 }
                 Step::EndBefore | Step::EndAfter => {
@@ -200,7 +202,8 @@ impl Lines {
             }
             end += 1;
             if self.grows_too_long(&bytes[start..end]) {
-                (self.tail, *input) = (Vec::new(), &bytes[end..]);
+                self.tail = Vec::new();
+                *input = &bytes[end..];
                 return Some(Framed::TooLong);
             }
         }
@@ -237,7 +240,8 @@ impl Lines {
         if self.scan.patience().is_some_and(|pause| now >= self.last + pause) {
             return self.end_by_silence(now).map(Framed::Line);
         }
-        (self.tail, self.scan) = (Vec::new(), Scan::START);
+        self.tail = Vec::new();
+        self.scan = Scan::START;
         Some(Framed::TooSlow)
     }
 
@@ -302,7 +306,8 @@ mod tests {
 
     /// All lines of a stream that arrives in pieces of `size` bytes, as text.
     fn all(stream: &[u8], size: usize) -> Vec<String> {
-        let (mut lines, mut found) = (Lines::new(), Vec::new());
+        let mut lines = Lines::new();
+        let mut found = Vec::new();
         let mut note = |line: &[u8]| found.push(String::from_utf8_lossy(line.trim_ascii()).into_owned());
         for mut piece in stream.chunks(size) {
             while !piece.is_empty() {

@@ -43,7 +43,8 @@ pub fn json_mistake(line: &[u8]) -> Option<&'static str> {
 /// The first mistake in a JSON value.
 fn in_value(text: &str) -> Option<&'static str> {
     let mut chars = text.char_indices().peekable();
-    let (mut depth, mut last) = (0_usize, ' ');
+    let mut depth = 0_usize;
+    let mut last = ' ';
     while let Some((at, char)) = chars.next() {
         let rest = &text[at..];
         match char {

@@ -27,7 +27,8 @@ pub fn decode_exactly(bytes: Vec<u8>) -> Result<String, String> {
     let mut decoded = Vec::with_capacity(bytes.len());
     Decoder::new(bytes.as_slice()).read_to_end(&mut decoded).map_err(|error| error.to_string())?;
     String::from_utf8(decoded).map_err(|error| {
-        let (good, what) = (error.utf8_error().valid_up_to(), not_utf8(error.utf8_error()));
+        let good = error.utf8_error().valid_up_to();
+        let what = not_utf8(error.utf8_error());
         let line = 1 + error.as_bytes()[..good].iter().filter(|byte| **byte == b'\n').count();
         format!("line {line}: {what}")
     })
@@ -75,7 +76,8 @@ pub fn bytes_text(bytes: u64) -> String {
         if amount < 1024.0 {
             break;
         }
-        (amount, unit) = (amount / 1024.0, next);
+        amount = amount / 1024.0;
+        unit = next;
     }
     if unit == "B" { format!("{bytes} B") } else { format!("{amount:.1} {unit}") }
 }

@@ -106,7 +106,9 @@ pub(crate) struct Percentiles {
 impl Backend {
     /// Creates a backend and starts its checks. Fails if the system has no thread for them.
     pub(super) fn start(target: &Target, tls: Option<Certificates>, mut health: Health) -> io::Result<Arc<Backend>> {
-        let (address, created, (checker, changes)) = (target.address.clone(), Instant::now(), bounded(1));
+        let address = target.address.clone();
+        let created = Instant::now();
+        let (checker, changes) = bounded(1);
         if health.checks.path.is_none() && address.socket().is_some() {
             health.handle(Input::CheckPassed, created);
         }
@@ -185,7 +187,8 @@ impl Backend {
         let mut samples: Vec<u32> = self.samples.iter().map(|it| it.load(Relaxed)).filter(|it| *it > 0).collect();
         samples.sort_unstable();
         let at = |percent: usize| f64::from(samples[(samples.len() * percent).div_ceil(100) - 1]) / 1000.0;
-        let (known, live) = (lock(&self.state), &self.live);
+        let known = lock(&self.state);
+        let live = &self.live;
         let (state, reason) = match known.health.standing(now) {
             _ if live.draining.load(SeqCst) => ("draining", None),
             Standing::Unchecked => ("unchecked", None),
@@ -236,7 +239,8 @@ impl Backend {
 
     pub(super) fn handle(&self, input: Input<'_>, now: Instant) {
         let health = &mut lock(&self.state).health;
-        let (before, wait) = (health.standing(now), health.next_check(now));
+        let before = health.standing(now);
+        let wait = health.next_check(now);
         health.handle(input, now);
         self.live.steady.store(health.is_steady(now), Relaxed);
         if health.next_check(now) < wait {
@@ -253,7 +257,8 @@ impl Backend {
 
     pub(super) fn configure(&self, weight: u32, checks: &Checks) {
         let mut state = lock(&self.state);
-        (state.weight, state.health.checks) = (weight, checks.clone());
+        state.weight = weight;
+        state.health.checks = checks.clone();
         let _ = self.checker.try_send(());
     }
 

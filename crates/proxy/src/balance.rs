@@ -89,7 +89,8 @@ impl Balancer {
 
     /// Smooth weighted round robin: the turns of a heavy backend are spread between those of the others.
     fn in_turn(&mut self) -> Option<usize> {
-        let (mut best, mut total) = (self.candidates.first()?.index, 0.0);
+        let mut best = self.candidates.first()?.index;
+        let mut total = 0.0;
         for candidate in &self.candidates {
             self.credits[candidate.index] += candidate.weight;
             total += candidate.weight;
@@ -118,7 +119,8 @@ impl Balancer {
             let values = self.candidates.iter().filter_map(value);
             values.clone().sum::<f64>() / values.count().max(1) as f64
         };
-        let (score, latency) = (mean(|it| it.score), mean(|it| it.latency));
+        let score = mean(|it| it.score);
+        let latency = mean(|it| it.latency);
         // Relative to their means, scores and latencies can be compared.
         let cost = |it: &Candidate| match it.score {
             Some(own) => (own + BASE_SCORE) / (score + BASE_SCORE),

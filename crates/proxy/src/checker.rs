@@ -123,7 +123,8 @@ mod tests {
         let listening = TcpListener::bind("[::1]:0").or_else(|_| TcpListener::bind("127.0.0.1:0")).unwrap();
         let refusing = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         refusing.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
-        let (good, bad) = (listening.local_addr().unwrap(), refusing.local_addr().unwrap().as_socket().unwrap());
+        let good = listening.local_addr().unwrap();
+        let bad = refusing.local_addr().unwrap().as_socket().unwrap();
         let passive = Checks { path: None, interval: Duration::MAX, ..Checks::default() };
         for checks in [&Checks::default(), &passive] {
             let backend =

@@ -56,7 +56,8 @@ pub fn instances(
         for entry in &page {
             entry["address"].as_str().unwrap_or_default().clone_into(&mut after);
             if let Ok(target) = Target::new(&after, 1) {
-                let (score, is_managed) = (entry["score"].as_f64(), entry["managed"] == true);
+                let score = entry["score"].as_f64();
+                let is_managed = entry["managed"] == true;
                 found.insert(target.url.clone(), Instance { target, score, is_managed });
             }
         }

@@ -92,7 +92,9 @@ impl Health {
         self.streak = if self.is_up == Some(passed) { 0 } else { self.streak + 1 };
         let needed = if passed { self.checks.rise } else { self.checks.fall };
         if self.streak >= needed || !self.was_up {
-            (self.is_up, self.streak, self.failures) = (Some(passed), 0, 0);
+            self.is_up = Some(passed);
+            self.streak = 0;
+            self.failures = 0;
             self.returns = self.starts_slowly.then_some(now);
             self.was_up |= passed;
             self.starts_slowly |= passed;

@@ -98,7 +98,8 @@ impl Shared {
     /// Adds a backend, changes its weight, or ends its drain. Without a name, it means the routes that have the backend,
     /// or else the only route. Without a weight, a known backend keeps its own.
     pub(crate) fn add(&self, route: Option<&str>, url: &str, weight: Option<u32>) -> Result<Arc<Backend>, ChangeError> {
-        let (target, table) = (Target::new(url, weight.unwrap_or(1)).map_err(ChangeError::Invalid)?, self.table());
+        let target = Target::new(url, weight.unwrap_or(1)).map_err(ChangeError::Invalid)?;
+        let table = self.table();
         let has_it = |route: &Route| route.backends().any(|it| it.url == target.url);
         let is_meant = |it: &&Arc<Route>| route.map_or(table.routes.len() == 1 || has_it(it), |name| it.name == name);
         if !table.routes.iter().any(|it| is_meant(&it)) {
@@ -117,7 +118,8 @@ impl Shared {
                 }
             }
         })?;
-        let (backend, now) = (self.backend(url)?, Instant::now());
+        let backend = self.backend(url)?;
+        let now = Instant::now();
         backend.set_draining(false);
         if matches!(backend.standing(now), Standing::Down | Standing::Ejected) {
             backend.handle(Input::Readmitted, now);
@@ -166,10 +168,12 @@ impl Shared {
 
     fn change(&self, edit: impl FnOnce(&mut Sources)) -> Result<(), ChangeError> {
         let mut current = lock(&self.sources);
-        let (mut sources, old) = (current.clone(), self.table());
+        let mut sources = current.clone();
+        let old = self.table();
         edit(&mut sources);
         let new = Arc::new(sources.build(&old).map_err(ChangeError::Invalid)?);
-        (*current, *lock(&self.table)) = (sources, Arc::clone(&new));
+        *current = sources;
+        *lock(&self.table) = Arc::clone(&new);
         for gone in old.backends.iter().filter(|old| new.backends.iter().all(|it| it.id != old.id)) {
             gone.set_removed();
             log::info!("backend {} is removed", gone.url);
@@ -181,7 +185,9 @@ impl Shared {
 
 impl Sources {
     fn build(&mut self, old: &Table) -> Result<Table, String> {
-        let (mut routes, mut backends, mut settings) = (Vec::new(), Vec::<Arc<Backend>>::new(), Vec::new());
+        let mut routes = Vec::new();
+        let mut backends = Vec::<Arc<Backend>>::new();
+        let mut settings = Vec::new();
         let configs = self.config.routes.clone();
         let targets: Vec<Vec<Target>> = configs.iter().map(|route| self.targets(route)).collect();
         let all_checks: Vec<Checks> = configs.iter().map(|it| it.client_checks(self.config.serves_tls)).collect();
@@ -222,7 +228,8 @@ impl Sources {
         let listed = route.backends.iter().chain(lists.flatten());
         self.removed.retain(|(name, url)| *name != route.name || listed.clone().any(|it| it.url == *url));
         let added = self.added.iter().filter(|((name, _), _)| *name == route.name).map(|(_, target)| target);
-        let (mut seen, key) = (self.removed.clone(), |it: &Target| (route.name.clone(), it.url.clone()));
+        let mut seen = self.removed.clone();
+        let key = |it: &Target| (route.name.clone(), it.url.clone());
         let targets = listed.chain(added).filter(|it| seen.insert(key(it)));
         targets.map(|it| self.added.get(&key(it)).unwrap_or(it).clone()).collect()
     }

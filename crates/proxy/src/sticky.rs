@@ -79,7 +79,9 @@ impl Route {
         if self.sticky_sessions
             && let Some(member) = self.members.iter().find(|it| it.backend.id == backend.id)
         {
-            let (value, path, secure) = (&member.cookie, &self.path, if secure { "; Secure" } else { "" });
+            let value = &member.cookie;
+            let path = &self.path;
+            let secure = if secure { "; Secure" } else { "" };
             write!(out, "Set-Cookie: SERVERID={value}; Path={path}; HttpOnly{secure}\r\n").expect("a Vec takes all");
         }
     }

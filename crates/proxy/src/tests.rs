@@ -23,7 +23,8 @@ fn weighing(weights: &[f64]) -> Vec<Candidate> {
 
 /// The choices for 12,000 neighbouring clients. `holds`: no request ends.
 fn choices(algorithm: Algorithm, candidates: &[Candidate], holds: bool) -> Vec<usize> {
-    let (mut balancer, mut candidates) = (Balancer::new(10, 7), candidates.to_vec());
+    let mut balancer = Balancer::new(10, 7);
+    let mut candidates = candidates.to_vec();
     let choose = |client| {
         balancer.candidates.clone_from(&candidates);
         let index = balancer.choose(algorithm, Ipv4Addr::from_bits(client).into()).unwrap();
@@ -39,7 +40,8 @@ fn choices(algorithm: Algorithm, candidates: &[Candidate], holds: bool) -> Vec<u
 #[track_caller]
 fn assert_shares(choices: &[usize], parts: &[f64], sigmas: f64) {
     for (index, part) in parts.iter().enumerate() {
-        let (share, count) = (part / parts.iter().sum::<f64>(), choices.iter().filter(|it| **it == index).count());
+        let share = part / parts.iter().sum::<f64>();
+        let count = choices.iter().filter(|it| **it == index).count();
         let mean = share * choices.len() as f64;
         assert!((count as f64 - mean).abs() <= sigmas * (mean * (1.0 - share)).sqrt(), "{index}: {count} for {mean}");
     }
@@ -76,7 +78,8 @@ fn running_requests_are_spread_far_more_evenly_than_by_chance() {
 #[test]
 fn removing_one_of_n_backends_moves_only_its_clients_and_spreads_them() {
     for n in [2, 5, 10] {
-        let (mut parts, all) = (vec![1.0; n], weighing(&vec![1.0; n]));
+        let mut parts = vec![1.0; n];
+        let all = weighing(&vec![1.0; n]);
         let [before, after] = [&all[..], &all[1..]].map(|it| choices(Algorithm::IpHash, it, false));
         assert_shares(&before, &parts, 4.0);
         let (from, to): (Vec<_>, Vec<_>) = before.into_iter().zip(after).filter(|(from, to)| from != to).unzip();
@@ -99,8 +102,12 @@ fn least_score_prefers_the_best_without_herding() {
 
 #[test]
 fn checks_rise_and_fall_and_only_a_return_is_slow() {
-    let (mut health, now) = (Health::new(Checks::default(), false), Instant::now());
-    let (pass, fail, up, down) = (Input::CheckPassed, Input::CheckFailed("refused"), Standing::Up(1.0), Standing::Down);
+    let mut health = Health::new(Checks::default(), false);
+    let now = Instant::now();
+    let pass = Input::CheckPassed;
+    let fail = Input::CheckFailed("refused");
+    let up = Standing::Up(1.0);
+    let down = Standing::Down;
     let start = [(fail, down, 1), (pass, up, 10), (fail, up, 1), (pass, up, 10), (fail, up, 1), (fail, down, 1)];
     let back = [(pass, down, 1), (fail, down, 1), (pass, down, 1), (pass, Standing::Up(0.1), 10)];
     for (input, standing, wait) in start.into_iter().chain(back) {
@@ -112,7 +119,8 @@ fn checks_rise_and_fall_and_only_a_return_is_slow() {
 
 #[test]
 fn ejections_double_until_a_request_succeeds() {
-    let (mut health, mut now) = (Health::new(Checks::default(), false), Instant::now());
+    let mut health = Health::new(Checks::default(), false);
+    let mut now = Instant::now();
     health.handle(Input::CheckPassed, now);
     for lengths in [&[0, 0][..], &[0, 0, 1, 2, 4, 8, 16, 30, 30], &[0, 0, 1]] {
         for seconds in lengths {
@@ -183,7 +191,8 @@ fn the_most_specific_route_wins_and_no_path_escapes_it() {
 #[test]
 fn ejected_backends_are_the_last_resort_and_drained_ones_are_none() {
     let shared = shared(&[RouteConfig { max_connections: Some(1), ..route("") }]);
-    let (table, now) = (shared.table(), Instant::now());
+    let table = shared.table();
+    let now = Instant::now();
     let pick = |pinned, tried: &[u64]| table.routes[0].pick(CLIENT, pinned, tried, now).map(|it| it.id);
     let [one, other] = &table.backends[..] else { panic!("the route has two backends") };
     let held = one.lease(1);
@@ -200,7 +209,8 @@ fn ejected_backends_are_the_last_resort_and_drained_ones_are_none() {
 
 #[test]
 fn a_reload_keeps_counters_and_the_changes_of_the_operator() {
-    let (shared, now) = (shared(&[route("")]), Instant::now());
+    let shared = shared(&[route("")]);
+    let now = Instant::now();
     let drained = shared.drain("127.0.0.1:1").unwrap();
     (1..=100).for_each(|ms| drained.responded(200, Duration::from_millis(ms), now));
     shared.remove("127.0.0.1:2").unwrap();
@@ -218,7 +228,8 @@ fn a_reload_keeps_counters_and_the_changes_of_the_operator() {
 #[test]
 fn a_cookie_is_valid_for_one_key_and_one_route() {
     let sticky = |name, key| shared(&[RouteConfig { sticky: Secret::new([key; 32]).ok(), ..route(name) }]).table();
-    let (table, mut line) = (sticky("/a", b'k'), Vec::new());
+    let table = sticky("/a", b'k');
+    let mut line = Vec::new();
     table.routes[0].write_cookie(&table.backends[1], true, &mut line);
     let cookie = line.strip_prefix(b"Set-Cookie: ").unwrap().strip_suffix(b"; Path=/a; HttpOnly; Secure\r\n").unwrap();
     let request = [b"GET / HTTP/1.0\r\nCookie: a=\xff; SERVERID=; SERVERID=a_b_c; ", cookie, b"\r\n\r\n"].concat();

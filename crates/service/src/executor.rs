@@ -232,7 +232,8 @@ impl Drop for Executor {
 }
 
 fn hand_to_pool(runs: &Arc<Runs>, running: Arc<Running>, service: Arc<dyn Service>) {
-    let (shared, id) = (Arc::clone(runs), running.run.run);
+    let shared = Arc::clone(runs);
+    let id = running.run.run;
     let job = move || {
         if !running.take() {
             return;

@@ -105,7 +105,9 @@ mod tests {
             let bytes = text.as_bytes();
             let mut cuts: Vec<usize> = cuts.into_iter().map(|cut| cut % (bytes.len() + 1)).collect();
             cuts.sort_unstable();
-            let (mut joiner, mut got, mut from) = (Joiner::default(), String::new(), 0);
+            let mut joiner = Joiner::default();
+            let mut got = String::new();
+            let mut from = 0;
             for cut in cuts.into_iter().chain([bytes.len()]) {
                 got += &String::from_utf8(joiner.whole(&bytes[from..cut])).expect("only whole characters");
                 from = cut;

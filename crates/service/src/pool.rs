@@ -171,10 +171,13 @@ mod tests {
     #[test]
     fn no_more_than_the_limit_work_at_a_time_and_all_get_their_turn() {
         let pool = Pool::new(3);
-        let (busy, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let busy = Arc::new(AtomicUsize::new(0));
+        let most = Arc::new(AtomicUsize::new(0));
         let (done, all) = channel();
         for _ in 0..200 {
-            let (busy, most, done) = (Arc::clone(&busy), Arc::clone(&most), done.clone());
+            let busy = Arc::clone(&busy);
+            let most = Arc::clone(&most);
+            let done = done.clone();
             let job = move || {
                 most.fetch_max(busy.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 thread::yield_now();

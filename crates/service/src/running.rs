@@ -138,7 +138,8 @@ impl Running {
     /// Creates a run whose time starts immediately. `most` is the time limit of its service.
     pub(super) fn new(run: Run, workspace: Option<Arc<Workspace>>, most: Option<Duration>, runs: &Runs) -> Running {
         let timeout = most.map_or(run.timeout, |most| most.min(run.timeout));
-        let (counts, report) = (Arc::clone(&runs.counts), Arc::clone(&runs.report));
+        let counts = Arc::clone(&runs.counts);
+        let report = Arc::clone(&runs.report);
         let deadline = Instant::now() + timeout;
         Running {
             allotment: runs.take_allotment(run.run),

@@ -91,7 +91,8 @@ impl Runs {
     /// its own end.
     pub(super) fn add(&self, running: Arc<Running>) -> bool {
         let mut state = self.state();
-        let (id, alarm) = (running.run.run, running.deadline);
+        let id = running.run.run;
+        let alarm = running.deadline;
         if state.runs.contains_key(&id) {
             return false;
         }

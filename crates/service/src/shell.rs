@@ -318,7 +318,8 @@ fn fitting(kept: usize, result: impl Fn(usize) -> Value) -> Value {
         return whole;
     }
     // Binary search between a size that fits and one that does not.
-    let (mut fitting, mut too_much) = (0, kept);
+    let mut fitting = 0;
+    let mut too_much = kept;
     while too_much - fitting > 64 {
         let most = fitting.midpoint(too_much);
         if fits(&result(most)) { fitting = most } else { too_much = most }

@@ -47,7 +47,8 @@ impl Printed {
             Ok(()) => self.workspace = Some(workspace),
             Err(error) => {
                 log::warn!("cannot keep the {} of a command: {error}", self.stream.as_str());
-                (self.file, self.lost) = (None, Some(error));
+                self.file = None;
+                self.lost = Some(error);
                 // A part must not pass for the whole.
                 let _ = fs::remove_file(workspace.root.join(self.stream.as_str()));
             }

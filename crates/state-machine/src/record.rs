@@ -217,7 +217,9 @@ impl StoredGroup {
                 if term == self.term && self.vote.is_some() && vote != self.vote {
                     return Err("a vote is changed within its term");
                 }
-                (self.term, self.vote, self.commit) = (term, vote, commit.max(self.snapshot_index()));
+                self.term = term;
+                self.vote = vote;
+                self.commit = commit.max(self.snapshot_index());
             }
             GroupWrite::Append(entries) => {
                 let Some(first) = entries.first().map(|entry| entry.index) else { return Ok(()) };

@@ -216,7 +216,8 @@ mod tests {
             begin in 0..300u32,
             steps in prop::collection::vec((0..4u8, 0..400u32), 0..200),
         ) {
-            let (mut line, mut plain) = (RingSet::default(), BTreeSet::new());
+            let mut line = RingSet::default();
+            let mut plain = BTreeSet::new();
             for entry in 0..begin {
                 prop_assert_eq!(line.insert(entry), plain.insert(entry));
             }

@@ -172,7 +172,8 @@ impl FileStore {
     /// `InvalidInput` if `from` would leave a gap. They change nothing.
     pub fn write(&self, set: &str, folder: &str, name: &str, from: u64, total: Option<u64>) -> io::Result<Upload<'_>> {
         self.check_size(total.unwrap_or(0))?;
-        let (dir, path) = (self.set_dir(set), self.path(set, folder, name, false));
+        let dir = self.set_dir(set);
+        let path = self.path(set, folder, name, false);
         let stem = self.stem(set, folder, name);
         if self.stems(set, folder)?.iter().filter(|other| **other != stem).count() >= MAX_FILES {
             return Err(io::Error::new(ErrorKind::FileTooLarge, format!("a job may have {MAX_FILES} files at most")));
@@ -334,7 +335,8 @@ pub(super) fn convert(from: &Dir, to: &Dir) -> Result<(), StateError> {
         let files = entries(dir).and_then(|entries| from.describe(dir, entries)).map_err(unreadable(dir))?;
         for (Entry { path, set, folder, name, is_complete }, _) in files {
             let mut source = Content::open(&path, &from.seal, is_complete).map_err(unreadable(&path))?;
-            let (dir, target) = (to.set_dir(&set), to.path(&set, &folder, &name, is_complete));
+            let dir = to.set_dir(&set);
+            let target = to.path(&set, &folder, &name, is_complete);
             let copy =
                 create_dir(&dir).and_then(|()| Content::write(&target, &to.seal, &format!("{set}/{folder}/{name}"), 0));
             let mut copy = copy.map_err(io_error("write", &target))?;
@@ -362,7 +364,8 @@ pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
 
 #[cfg(not(unix))]
 pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
-    let (disks, dir) = (sysinfo::Disks::new_with_refreshed_list(), std::path::absolute(dir).ok()?);
+    let disks = sysinfo::Disks::new_with_refreshed_list();
+    let dir = std::path::absolute(dir).ok()?;
     let around = disks.iter().filter(|disk| dir.starts_with(disk.mount_point()));
     around.max_by_key(|disk| disk.mount_point()).map(sysinfo::Disk::available_space)
 }

@@ -37,7 +37,8 @@ pub struct HistoryStore(WritingThread<(Records, i64)>);
 impl HistoryStore {
     /// Reads what is intact in this state directory. Fails only if no thread can be started.
     pub fn open(state: &Dir, master: &ServerId, epoch: i64) -> io::Result<(HistoryStore, Records)> {
-        let (dir, seed) = (state.join(HISTORY), crc32fast::hash(master.as_str().as_bytes()));
+        let dir = state.join(HISTORY);
+        let seed = crc32fast::hash(master.as_str().as_bytes());
         let mut logs = RINGS.map(|(name, capacity)| Log {
             path: dir.join(format!("{name}.v1.log")),
             capacity,
@@ -46,7 +47,8 @@ impl HistoryStore {
             seal: state.seal.clone(),
             ..Log::default()
         });
-        let (found, (queue, queued)) = (logs.each_mut().map(|log| log.read(epoch)), unbounded());
+        let found = logs.each_mut().map(|log| log.read(epoch));
+        let (queue, queued) = unbounded();
         let thread = WritingThread::start("history", HISTORY, queue, move || write_all(&dir, &mut logs, &queued))?;
         Ok((HistoryStore(thread), found))
     }
@@ -148,8 +150,10 @@ impl Log {
         let (seq, at, state, node, name, text, loan, job): Line<String> = serde_json::from_str(json).ok()?;
         let what = match job {
             Some((number, service, method, attempt, took_ms)) => {
-                let (number, status) = (JobNumber(number), JobStatus::parse(&state)?);
-                let (service, method) = (ServiceName::new(service)?, ServiceName::new(method)?);
+                let number = JobNumber(number);
+                let status = JobStatus::parse(&state)?;
+                let service = ServiceName::new(service)?;
+                let method = ServiceName::new(method)?;
                 What::Job { number, status, service, method, attempt, took_ms, owner: loan.map(Box::from) }
             }
             None => match IncidentKind::parse(&state) {
@@ -157,7 +161,8 @@ impl Log {
                 None => What::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new) },
             },
         };
-        let (at, node) = (at.saturating_sub(epoch), node.and_then(ServerId::new));
+        let at = at.saturating_sub(epoch);
+        let node = node.and_then(ServerId::new);
         Some((Record { seq, at, node, what, text: text.into() }, name.map(Arc::from)))
     }
 
@@ -187,7 +192,8 @@ impl Log {
                 // A rename over an existing file would make ext4 flush the data, which delays the syncs of jobs.
                 if_found(fs::remove_file(self.path.with_extension("old")))?;
                 if_found(fs::rename(&self.path, self.path.with_extension("old")))?;
-                (self.lines, self.bytes) = (0, 0);
+                self.lines = 0;
+                self.bytes = 0;
             }
             create_dir(dir)?;
             let open =
@@ -202,7 +208,8 @@ impl Log {
             let text = self.unwritten[..count].concat();
             file.write_all(&text)?;
             self.unwritten.drain(..count);
-            (self.lines, self.bytes) = (self.lines + count, self.bytes + text.len() as u64);
+            self.lines = self.lines + count;
+            self.bytes = self.bytes + text.len() as u64;
         }
         Ok(())
     }
@@ -255,7 +262,8 @@ mod tests {
     #[test]
     fn a_file_that_is_cut_or_damaged_anywhere_loses_only_those_lines() {
         let dir = tempfile::tempdir().unwrap();
-        let (dir, path) = (dir.path(), dir.path().join("a.log"));
+        let dir = dir.path();
+        let path = dir.join("a.log");
         write(&mut open(dir).0, dir, 0..3).unwrap();
         let whole = fs::read(&path).unwrap();
         for at in 0..whole.len() {

@@ -218,7 +218,9 @@ pub(super) fn other_machine(dir: &Path) -> Option<String> {
 /// State, node, boot id and machine name; `None` if the line is incomplete.
 fn parts(text: &str) -> Option<(&str, &str, &str, &str)> {
     let mut words = text.strip_suffix('\n')?.split(' ');
-    let (state, _beat, node) = (words.next()?, words.next()?, words.next()?);
+    let state = words.next()?;
+    let _beat = words.next()?;
+    let node = words.next()?;
     Some((state, node, words.next()?, words.next()?))
 }
 

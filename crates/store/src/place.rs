@@ -205,7 +205,8 @@ mod tests {
     #[test]
     fn a_state_directory_is_known_by_its_content() {
         let dir = tempfile::tempdir().unwrap();
-        let (master, worker) = (master("127.0.0.1:9101"), Owner::Worker("w"));
+        let master = master("127.0.0.1:9101");
+        let worker = Owner::Worker("w");
         assert!(!master.is_kept_in(dir.path()) && !worker.is_kept_in(dir.path()));
         fs::write(dir.path().join(IDENTITY), "").unwrap();
         assert!(!master.is_kept_in(dir.path()) && worker.is_kept_in(dir.path()));

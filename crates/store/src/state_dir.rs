@@ -387,7 +387,8 @@ mod tests {
     #[test]
     fn of_several_that_fit_none_is_taken_and_nothing_changes() {
         let base = tempfile::tempdir().unwrap();
-        let (one, other) = (leave(base.path(), "11111111-10.0.0.1-9101"), leave(base.path(), "22222222-10.0.0.1-9101"));
+        let one = leave(base.path(), "11111111-10.0.0.1-9101");
+        let other = leave(base.path(), "22222222-10.0.0.1-9101");
         let error = open(base.path(), BIND).unwrap_err();
         assert!(matches!(&error, StateError::Several { dirs } if *dirs == [one.clone(), other.clone()]), "{error:?}");
         assert_eq!(fs::read_dir(base.path()).unwrap().count(), 2);
@@ -420,10 +421,12 @@ mod tests {
     fn two_masters_on_one_port_of_two_addresses_have_a_directory_each() {
         let base = tempfile::tempdir().unwrap();
         let ids = |dirs: [&StateDir; 2]| dirs.map(|dir| dir.identity().unwrap().unwrap());
-        let (one, two) = (open(base.path(), BIND).unwrap(), open(base.path(), "127.0.0.2:9101").unwrap());
+        let one = open(base.path(), BIND).unwrap();
+        let two = open(base.path(), "127.0.0.2:9101").unwrap();
         let before = [one.create_identity().unwrap(), two.create_identity().unwrap()];
         drop((one, two));
-        let (two, one) = (open(base.path(), "127.0.0.2:9101").unwrap(), open(base.path(), BIND).unwrap());
+        let two = open(base.path(), "127.0.0.2:9101").unwrap();
+        let one = open(base.path(), BIND).unwrap();
         assert_eq!(ids([&one, &two]), before);
     }
 
@@ -476,7 +479,8 @@ mod tests {
             dir.identity().unwrap().map_or_else(|| dir.create_identity().map(drop).unwrap(), drop);
             dir
         };
-        let (first, second) = (open(None), open(None));
+        let first = open(None);
+        let second = open(None);
         let path = second.path().to_owned();
         assert!(path.to_string_lossy().ends_with("-worker-2"), "{}", path.display());
         drop(second);
@@ -496,7 +500,8 @@ mod tests {
         }
         let open = |name| StateDir::open_worker(base.path(), name).unwrap();
         assert_eq!(content(&open(Some("w"))), named);
-        let (first, second) = (open(None), open(None));
+        let first = open(None);
+        let second = open(None);
         assert_eq!([content(&first), content(&second)], ["11111111-worker-1", "11111111-worker-2"]);
         assert_eq!(open(None).age(), None, "the third is new");
     }

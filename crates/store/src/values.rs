@@ -62,7 +62,8 @@ pub struct Write {
 
 impl Write {
     fn body(&self, header: &str, records: &Batch) -> Vec<u8> {
-        let (mut body, wall) = (header.as_bytes().to_vec(), format!("{} ", self.wall.as_millis()));
+        let mut body = header.as_bytes().to_vec();
+        let wall = format!("{} ", self.wall.as_millis());
         for record in records {
             body.extend_from_slice(wall.as_bytes());
             record.entry(self.now).encode(&mut body);
@@ -80,7 +81,9 @@ struct Log<D> {
 impl<D: Disk> Log<D> {
     fn open(disk: D) -> Result<(Log<D>, Stored), StateError> {
         let mut files = disk.list().map_err(disk.cannot("find", 1))?;
-        let (mut stored, mut newest, mut start) = (Vec::new(), Newest::default(), Boundary::default());
+        let mut stored = Vec::new();
+        let mut newest = Newest::default();
+        let mut start = Boundary::default();
         if let Some(file) = files.pop() {
             let bytes = read_all(&disk, file)?;
             let damaged = |what: &str| damaged::<Values>(&disk, file, 0, what);
@@ -104,7 +107,8 @@ impl<D: Disk> Log<D> {
 
     fn store(&mut self, write: &Write) -> Result<(), DiskError> {
         if let Some(table) = &write.table {
-            let (old, number) = (self.end.file, self.end.written.batch + 1);
+            let old = self.end.file;
+            let number = self.end.written.batch + 1;
             let frame =
                 frame::stored::<Values>(&self.end.disk, self.end.next_file()?, number, &write.body(HEADER, table));
             match self.end.begin_file(&frame, number, "write") {
@@ -203,7 +207,8 @@ mod tests {
     fn fill(mut log: Log<SimDisk>) -> Batch {
         let mut table = Batch::new();
         for key in 0..12 {
-            let (version, value) = (Version::parse("0000000000000001-a").unwrap(), Some([key * 20, b'\n'].into()));
+            let version = Version::parse("0000000000000001-a").unwrap();
+            let value = Some([key * 20, b'\n'].into());
             let batch = vec![Record { key: key.to_string().into(), version, value, expires: None }.into()];
             let write =
                 Write { batch, table: log.wants_table().then(|| table.clone()), now: Time::ZERO, wall: Duration::ZERO };

@@ -38,7 +38,8 @@ impl Json {
     /// Like [`Json::trusted`], but removes blanks between tokens.
     #[doc(hidden)]
     pub fn compact(text: &str) -> Json {
-        let (mut in_string, mut is_escaped) = (false, false);
+        let mut in_string = false;
+        let mut is_escaped = false;
         let is_kept = |c: &char| {
             let ends = *c == '"' && !is_escaped;
             is_escaped = in_string && *c == '\\' && !is_escaped;

@@ -280,8 +280,9 @@ impl Worker {
                 self.out.log(LogLevel::Info, text.clone());
                 self.out.decision(&self.me, text);
             }
-            (self.assignment.owner, self.assignment.home, self.assignment.loan) =
-                (Some(terms.owner), Some(address), None);
+            self.assignment.owner = Some(terms.owner);
+            self.assignment.home = Some(address);
+            self.assignment.loan = None;
             return;
         }
         self.assignment.owner = Some(terms.owner);
@@ -343,7 +344,9 @@ impl Worker {
         };
         if stays {
             // The worker is already there. Either only its owner has changed, or it was about to leave and now stays.
-            (self.assignment.home, self.assignment.loan, self.assignment.moving) = (Some(here), None, None);
+            self.assignment.home = Some(here);
+            self.assignment.loan = None;
+            self.assignment.moving = None;
             let text = format!("it belongs to the master here now, epoch {}", native.epoch);
             self.out.log(LogLevel::Info, text.clone());
             self.out.decision(&self.me, text);
@@ -359,7 +362,9 @@ impl Worker {
             let last = now + native.stay.unwrap_or_else(|| longest_stay(lease));
             let stranger = native.stay.is_some() || order.registers;
             let until = native.lease.map_or(last, |lease| now + lease);
-            let (lease, at, registers) = (native.lease, target.clone(), order.registers);
+            let lease = native.lease;
+            let at = target.clone();
+            let registers = order.registers;
             Loan { id: Some(id), lease, until, last, stranger, at, registers }
         });
         let is_hosted = is_home && order.target_id.is_some_and(|host| host != native.owner);
@@ -379,7 +384,8 @@ impl Worker {
         let loan = self.assignment.loan_at(here);
         if native.loan_id != loan {
             let named = |loan: &Option<LoanId>| loan.as_ref().map_or("no loan".to_owned(), |id| format!("loan {id}"));
-            let (told, is) = (named(&native.loan_id), named(&loan));
+            let told = named(&native.loan_id);
+            let is = named(&loan);
             let text = format!(
                 "RETURN from the master at {here} is ignored: it names {told}, but this worker is there on {is}"
             );
@@ -448,8 +454,12 @@ impl Worker {
         match (order.kind, order.target) {
             (MoveKind::Redirect, Some(target)) if is_home && target != *here => {
                 self.assignment.home = Some(here.clone());
-                let (lease, registers) = (None, order.registers);
-                let (until, last, stranger, at) = (Time::FAR, Time::FAR, false, target.clone());
+                let lease = None;
+                let registers = order.registers;
+                let until = Time::FAR;
+                let last = Time::FAR;
+                let stranger = false;
+                let at = target.clone();
                 let loan = Loan { id: None, lease, until, last, stranger, at, registers };
                 self.begin_move(target, Some(loan), Time::FAR, "its master lends it", now);
             }
@@ -475,7 +485,9 @@ impl Worker {
     /// Follows the order of an owner of generation 2026/2 to go to a borrower.
     pub(super) fn go_on_loan(&mut self, id: LoanId, at: Address, now: Time) {
         self.assignment.home = self.tied().map(|tie| tie.address.clone());
-        let (id, until, last) = (Some(id), Time::FAR, Time::FAR);
+        let id = Some(id);
+        let until = Time::FAR;
+        let last = Time::FAR;
         let loan = Loan { id, lease: None, until, last, stranger: true, at: at.clone(), registers: true };
         self.begin_move(at, Some(loan), Time::FAR, "its master lends it", now);
     }
@@ -534,7 +546,8 @@ impl Worker {
             self.begin_move(home, None, now + GRACE, &why, now);
         } else {
             let text = format!("it goes home to {home}: its lease of {lease} s ended before {} accepted it", loan.at);
-            (self.assignment.loan, self.assignment.next) = (None, Some(home));
+            self.assignment.loan = None;
+            self.assignment.next = Some(home);
             self.out.decision(&self.me, text);
         }
         true
@@ -565,7 +578,8 @@ impl Worker {
     /// for jobs starts now.
     pub(super) fn lost_master(&mut self, address: &Address) {
         if let Some(moving) = self.assignment.moving.take() {
-            (self.assignment.loan, self.assignment.next) = (moving.loan, Some(moving.target));
+            self.assignment.loan = moving.loan;
+            self.assignment.next = Some(moving.target);
             return;
         }
         let away = self.assignment.home.as_ref().is_some_and(|home| home != address);

@@ -67,7 +67,11 @@ pub(super) struct Enrolment {
 impl Enrolment {
     pub(super) fn new(seed: u64) -> Enrolment {
         let (settings, met, standing, due) = Default::default();
-        let (stamper, loan, request, next_beat, result) = (Stamper::new(seed), None, None, None, None);
+        let stamper = Stamper::new(seed);
+        let loan = None;
+        let request = None;
+        let next_beat = None;
+        let result = None;
         Enrolment {
             settings,
             stamper,
@@ -100,7 +104,9 @@ impl Enrolment {
 impl Worker {
     /// Passes in the settings, the stored state, and a reading of the wall clock.
     pub fn enrol(&mut self, settings: Settings, standing: Standing, wall: (Duration, Time)) {
-        (self.course.settings, self.course.standing, self.course.stamper.wall) = (settings, standing, wall);
+        self.course.settings = settings;
+        self.course.standing = standing;
+        self.course.stamper.wall = wall;
         self.course.trials = Some(Trials::default());
     }
 
@@ -136,7 +142,8 @@ impl Worker {
         // An orphan must not become the worker of whoever takes it in.
         let is_free = self.assignment.owner.is_none() && !self.assignment.is_lent_to(&address);
         let Some(tie) = self.tie().filter(|tie| tie.address == address && is_free) else { return };
-        let (link, was_watched) = (tie.link(), std::mem::take(&mut tie.watched));
+        let link = tie.link();
+        let was_watched = std::mem::take(&mut tie.watched);
         tie.beats = None;
         link.into_iter().for_each(|link| self.out.push(Effect::Close { link }));
         if was_watched {
@@ -164,7 +171,8 @@ impl Worker {
             (None, None) if is_told && is_free => Payload::GetStatus { loan_id: self.course.stamper.id() },
             (None, None) => return false,
         };
-        (self.course.next_beat, self.course.beats) = (None, 0);
+        self.course.next_beat = None;
+        self.course.beats = 0;
         let request = self.stamp(payload, now);
         self.send_request(request, 0, now);
         true
@@ -213,7 +221,8 @@ impl Worker {
             if contact + SILENCE <= now {
                 return self.give_up("has not answered three heartbeats", now);
             }
-            (self.course.next_beat, self.course.beats) = (self.beat_after(now), self.course.beats + 1);
+            self.course.next_beat = self.beat_after(now);
+            self.course.beats += 1;
             let beat = self
                 .stamp(Payload::Heartbeat { sequence: self.course.beats, assignment_epoch: self.current_epoch() }, now);
             self.send_envelope(beat);
@@ -246,7 +255,8 @@ impl Worker {
         let request = match (self.jobs.task(), self.course.result.clone()) {
             (Some(Held::Done(status)), Some(mut envelope)) => {
                 if let (Payload::Result(result), true) = (&mut envelope.payload, status.ok) {
-                    (result.status, result.error_code) = ("ok".to_owned(), None);
+                    result.status = "ok".to_owned();
+                    result.error_code = None;
                     result.result = status.result.as_ref().map(Json::value);
                 }
                 envelope
@@ -333,7 +343,8 @@ impl Worker {
                     self.course.conflicts = 0;
                 }
                 self.join_foreign();
-                (self.course.next_beat, self.course.guesses) = (self.beat_after(now), 0);
+                self.course.next_beat = self.beat_after(now);
+                self.course.guesses = 0;
                 Duration::ZERO
             }
             // The order follows.
@@ -400,7 +411,8 @@ impl Worker {
         } else {
             Some("unsupported_task")
         };
-        let (status, error_code) = ("nok".to_owned(), Some(fault.unwrap_or("execution_failed").to_owned()));
+        let status = "nok".to_owned();
+        let error_code = Some(fault.unwrap_or("execution_failed").to_owned());
         let failure =
             TaskResult { task_id, task_label, attempt_id, assignment_epoch, loan_id, status, result: None, error_code };
         let result = Envelope { request_id, ..self.stamp(Payload::Result(failure), now) };
@@ -410,7 +422,8 @@ impl Worker {
         let run =
             Run { service, params: Json::of(&parameters), timeout: TASK_TIME, ..self.jobs.take_task(&Json::null()) };
         self.out.notice(Notice::Start(Box::new(run)));
-        (self.course.request, self.course.result) = (None, Some(result));
+        self.course.request = None;
+        self.course.result = Some(result);
         self.wait_until(Time::FAR);
     }
 }

@@ -81,7 +81,8 @@ impl Discovery {
         if matches!(self.state, State::Pausing { until } if until > now) {
             return;
         }
-        let (repeat, until) = (Some(now + REPEAT), now + COLLECT);
+        let repeat = Some(now + REPEAT);
+        let until = now + COLLECT;
         self.state = State::Collecting { asked: false, repeat, until, found: SortedMap::new() };
     }
 
@@ -160,7 +161,8 @@ impl Discovery {
             self.state = State::Pausing { until: now + pause };
             return Step::Nobody { pause };
         };
-        (self.state, self.failures) = (State::Idle, 0);
+        self.state = State::Idle;
+        self.failures = 0;
         Step::Elected { name: name.clone(), address: place.address.clone(), all: found.keys().cloned().collect() }
     }
 }
@@ -185,7 +187,8 @@ mod tests {
     }
 
     fn collecting() -> (Discovery, Rng) {
-        let (mut discovery, mut rng) = (Discovery::new(), Rng::new(1));
+        let mut discovery = Discovery::new();
+        let mut rng = Rng::new(1);
         discovery.begin(ms(0));
         assert_eq!(discovery.tick(ms(0), &mut rng), Some(Step::Ask { first: true }));
         assert_eq!(discovery.tick(ms(0), &mut rng), None);

@@ -151,7 +151,8 @@ impl Jobs {
         } else if !self.bookings.admits(&needs, self.slots, self.runs.len()) {
             Some(NO_ROOM.to_owned())
         } else {
-            let (is_full, done) = (self.listed + bytes > MAX_JOBS_BYTES, self.held.len() - self.runs.len());
+            let is_full = self.listed + bytes > MAX_JOBS_BYTES;
+            let done = self.held.len() - self.runs.len();
             is_full.then(|| format!("{done}{UNACKNOWLEDGED}"))
         };
         if let Some(why) = refusal {
@@ -437,7 +438,9 @@ mod tests {
 
     fn order(attempt: Attempt, call: bool) -> JobOrder {
         let service = ServiceName::new("sleep").unwrap();
-        let (method, params, timeout) = (ServiceName::run(), Json::null(), Duration::from_secs(1));
+        let method = ServiceName::run();
+        let params = Json::null();
+        let timeout = Duration::from_secs(1);
         JobOrder { attempt, call, service, method, params, timeout, output: Watch::No }
     }
 

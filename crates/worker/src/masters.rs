@@ -115,7 +115,8 @@ mod tests {
 
     #[test]
     fn a_round_is_the_configured_ones_in_order_and_then_the_failover_list() {
-        let (mut masters, mut rng) = (Masters::new(&[at(2), at(1), at(2)]), Rng::new(1));
+        let mut masters = Masters::new(&[at(2), at(1), at(2)]);
+        let mut rng = Rng::new(1);
         assert_eq!(calls(&mut masters, &mut rng), [2, 1]);
         masters.joined(&at(2), Some(&[at(1), at(7), at(8), at(7), "0.0.0.0:9".parse().unwrap()]));
         assert_eq!(calls(&mut masters, &mut rng), [1, 7, 8], "continues after the lost master, each master once");
@@ -130,7 +131,8 @@ mod tests {
 
     #[test]
     fn pauses_double_from_half_a_second_to_half_a_minute_and_start_anew_after_a_success() {
-        let (mut masters, mut rng) = (Masters::new(&[at(1)]), Rng::new(1));
+        let mut masters = Masters::new(&[at(1)]);
+        let mut rng = Rng::new(1);
         let mut pauses = Vec::new();
         while pauses.len() < 10 {
             if let Next::Pause(pause) = masters.next(&mut rng) {

@@ -134,7 +134,9 @@ fn attempt(master: usize, job: usize, attempt: u32) -> Attempt {
 /// The numbers of a job's master and of the job.
 fn parts(attempt: &Attempt) -> (usize, usize) {
     let mut digits = attempt.job_id.as_str().chars().filter_map(|c| c.to_digit(10)).map(|digit| digit as usize);
-    let (master, _, job) = (digits.next().unwrap(), digits.next(), digits.next().unwrap());
+    let master = digits.next().unwrap();
+    let _ = digits.next();
+    let job = digits.next().unwrap();
     (master, job)
 }
 
@@ -174,7 +176,8 @@ impl World {
                 Effect::Output(Output::Open { address: called, .. }) => {
                     let master = (0..self.masters.len()).find(|master| address(*master) == called).unwrap();
                     assert!(self.links.iter().all(|link| !link.worker_end), "one session link at a time");
-                    let (up, down) = (VecDeque::new(), VecDeque::new());
+                    let up = VecDeque::new();
+                    let down = VecDeque::new();
                     let ends = (true, false);
                     let link =
                         Link { master, worker_end: ends.0, master_end: ends.1, cut: false, session: false, up, down };
@@ -182,7 +185,8 @@ impl World {
                 }
                 Effect::Close { .. } => {
                     let link = self.links.iter_mut().find(|link| link.worker_end).unwrap();
-                    (link.worker_end, link.cut) = (false, true);
+                    link.worker_end = false;
+                    link.cut = true;
                     link.down.clear();
                 }
                 Effect::Output(Output::Send { message, .. }) => {
@@ -227,13 +231,18 @@ impl World {
             Place::Tied(tie) => tie,
             place => panic!("{place:?}"),
         };
-        (tie.contact, tie.drops, tie.unanswered, tie.said, tie.rtt) = (NOW, 0, 0, None, None);
+        tie.contact = NOW;
+        tie.drops = 0;
+        tie.unanswered = 0;
+        tie.said = None;
+        tie.rtt = None;
         tie.away = tie.away.map(|_| NOW);
         match &mut tie.line {
             Line::Down { due } => *due = LATER,
             Line::Dialling { link, since } => (*link, *since) = (LinkOwner::Worker.link(0), NOW),
             Line::Up { link, since, stage } => {
-                (*link, *since) = (LinkOwner::Worker.link(0), NOW);
+                *link = LinkOwner::Worker.link(0);
+                *since = NOW;
                 match stage {
                     Stage::Asked { until } => *until = LATER,
                     Stage::Native { refresh, asked } => (*refresh, *asked) = (LATER, asked.map(|_| LATER)),
@@ -353,7 +362,9 @@ impl World {
         let drop = named.iter().filter(|one| !wanted(one)).cloned().collect();
         let server_id = ServerId::new(format!("M{master}")).unwrap();
         let name = format!("m{master}");
-        let (failover, open, terms) = (Vec::new(), None, None);
+        let failover = Vec::new();
+        let open = None;
+        let terms = None;
         let welcome = WorkerWelcome { server_id, name, timeout: TIMEOUT, failover, drop, open, terms };
         let sent = self.masters[master].iter().enumerate().filter_map(|(job, state)| match state {
             Job::Sent(number) => Some(attempt(master, job, *number)),
@@ -472,7 +483,8 @@ impl World {
                 self.worker.closed(self.worker_link(), "cut", NOW);
             }
             Action::MasterHearsCut(at) => {
-                (self.links[at].master_end, self.links[at].session) = (false, false);
+                self.links[at].master_end = false;
+                self.links[at].session = false;
                 self.links[at].down.clear();
                 if self.links[at].worker_end {
                     // The worker has yet to notice.
@@ -559,8 +571,10 @@ impl Job {
 }
 
 fn order(attempt: Attempt) -> Body {
-    let (service, method) = (ServiceName::new("sleep").unwrap(), ServiceName::run());
-    let (params, timeout) = (Json::null(), TIMEOUT);
+    let service = ServiceName::new("sleep").unwrap();
+    let method = ServiceName::run();
+    let params = Json::null();
+    let timeout = TIMEOUT;
     Body::Job(JobOrder { attempt, call: false, service, method, params, timeout, output: Watch::No }.into())
 }
 

@@ -284,7 +284,8 @@ impl Worker {
             if now.since(since) >= STEADY {
                 tie.drops = 0;
             }
-            let (joined, spare) = (tie.joined, std::mem::take(&mut tie.spare));
+            let joined = tie.joined;
+            let spare = std::mem::take(&mut tie.spare);
             let address = tie.address.clone();
             self.hang_up_calls(link);
             let reason = quote(reason, MAX_QUOTE);
@@ -408,7 +409,8 @@ impl Worker {
             self.draining = Some(now + self.grace);
             self.reason = "it was told to stop".to_owned();
             if !self.jobs.is_idle() {
-                let (running, within) = (self.jobs.running(), Seconds(self.grace));
+                let running = self.jobs.running();
+                let within = Seconds(self.grace);
                 self.out.log(
                     LogLevel::Info,
                     format!("draining: {running} jobs are still running and have {within} s to finish; a second signal ends them at once"),
@@ -417,7 +419,8 @@ impl Worker {
             }
         } else if self.place != Place::Gone {
             // Called again: stop waiting.
-            (self.draining, self.overtime) = (Some(now), Duration::ZERO);
+            self.draining = Some(now);
+            self.overtime = Duration::ZERO;
         }
         self.tick(now);
     }
@@ -587,7 +590,8 @@ impl Worker {
     /// The link is closed as intended. Plans the next one.
     pub(super) fn set_due(&mut self, due: Time) {
         if let Some(tie) = self.tie() {
-            (tie.line, tie.away) = (Line::Down { due }, None);
+            tie.line = Line::Down { due };
+            tie.away = None;
         }
     }
 

@@ -228,7 +228,8 @@ impl Worker {
     pub(super) fn begin_cycle(&mut self, link: LinkId, now: Time) {
         let here = self.is_foreign_owner();
         let Some(tie) = self.tie() else { return };
-        let (ask_task, address) = (std::mem::take(&mut tie.ask_task), tie.address.clone());
+        let ask_task = std::mem::take(&mut tie.ask_task);
+        let address = tie.address.clone();
         if tie.variant != Some(Variant::Piggyback) && !std::mem::replace(&mut tie.watched, true) {
             self.out.notice(Notice::Watch(address));
         }
@@ -270,8 +271,10 @@ impl Worker {
         if !self.assignment.loan.as_ref().is_some_and(|loan| loan.at == tie.address && loan.registers) {
             return false;
         }
-        let (home, owner) = (self.assignment.home.clone(), self.assignment.owner_said_at(&tie.address));
-        let (worker, listens) = (self.me.clone(), self.listens.clone());
+        let home = self.assignment.home.clone();
+        let owner = self.assignment.owner_said_at(&tie.address);
+        let worker = self.me.clone();
+        let listens = self.listens.clone();
         // All kinds of masters are understood, but one that is asked for an ACK answers sooner.
         let wants_ack = owner.is_some() || listens.is_some();
         let body = Body::Register(Box::new(Registration { worker, home, owner, listens, wants_ack }));
@@ -590,7 +593,8 @@ impl Worker {
 
     /// The master answered with an error.
     fn error(&mut self, link: LinkId, error: &ErrorAnswer, now: Time) {
-        let (code, detail) = (quote(error.code.as_str(), 40), quote(&error.detail, MAX_QUOTE));
+        let code = quote(error.code.as_str(), 40);
+        let detail = quote(&error.detail, MAX_QUOTE);
         match self.session() {
             Some((_, Stage::Asked { .. })) => {
                 let joined = self.tie().is_some_and(|tie| tie.joined);
@@ -655,7 +659,8 @@ impl Worker {
     /// something recently.
     fn may_only_push(&mut self, now: Time) -> Option<Time> {
         let single = matches!(&self.source, Source::List(masters) if masters.is_single());
-        let (foreign, native) = (self.is_foreign_owner(), self.native_owner().is_some());
+        let foreign = self.is_foreign_owner();
+        let native = self.native_owner().is_some();
         let tie = self.tie()?;
         let here = tie.joined && foreign;
         if tie.beats == Some(true) && (here || (single && !native)) {
@@ -709,7 +714,8 @@ impl Worker {
         }
         let Some(tie) = self.tie() else { return };
         tie.away = None;
-        let (news, address) = (!std::mem::replace(&mut tie.joined, true), tie.address.clone());
+        let news = !std::mem::replace(&mut tie.joined, true);
+        let address = tie.address.clone();
         self.course.trials.iter_mut().for_each(|trials| trials.end(&address));
         if let Source::List(masters) = &mut self.source
             && !self.assignment.is_lent_to_stranger(&address)

@@ -52,7 +52,8 @@ impl Worker {
     /// Notes the master's dialect, and ends the node's own heartbeats to it.
     pub(super) fn adopt_variant(&mut self, variant: Variant) {
         let Some(tie) = self.tie() else { return };
-        (tie.variant, tie.beats) = (Some(variant), None);
+        tie.variant = Some(variant);
+        tie.beats = None;
         let watched = std::mem::take(&mut tie.watched).then(|| tie.address.clone());
         watched.into_iter().for_each(|address| self.out.notice(Notice::Unwatch(address)));
     }
@@ -109,7 +110,8 @@ impl Worker {
         } else {
             ("heartbeat", json!({"worker_id": self.me.as_str(), "seq": beat.seq}))
         };
-        let (id, unix_ms) = (self.course.stamper.id(), self.course.stamper.unix_ms(beat.sent));
+        let id = self.course.stamper.id();
+        let unix_ms = self.course.stamper.unix_ms(beat.sent);
         self.out.send(link, master.message(&self.name, content, id, unix_ms));
     }
 

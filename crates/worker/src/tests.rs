@@ -32,13 +32,16 @@ fn one(job: u32, attempt: u32) -> Attempt {
 }
 
 fn job(attempt: Attempt) -> Body {
-    let (service, method) = (ServiceName::new("sleep").unwrap(), ServiceName::run());
-    let (params, timeout) = (Json::null(), Duration::from_secs(9));
+    let service = ServiceName::new("sleep").unwrap();
+    let method = ServiceName::run();
+    let params = Json::null();
+    let timeout = Duration::from_secs(9);
     Body::Job(JobOrder { attempt, call: false, service, method, params, timeout, output: Watch::No }.into())
 }
 
 fn welcome(master: &str, drop: Vec<Attempt>) -> Body {
-    let (server_id, name) = (ServerId::new(master).unwrap(), master.to_owned());
+    let server_id = ServerId::new(master).unwrap();
+    let name = master.to_owned();
     Body::WorkerWelcome(Box::new(WorkerWelcome {
         server_id,
         name,
@@ -477,7 +480,8 @@ fn who_holds_jobs_calls_its_master_at_a_fixed_pace_until_it_is_lost_there() {
         harness.pass(AGAIN);
         let (next, address) = harness.dialled();
         assert_eq!(address, at(1));
-        (link, swallowed) = (next, swallowed + 1);
+        link = next;
+        swallowed = swallowed + 1;
     }
     assert_eq!(swallowed, 7, "10 s divided by 1.25 s");
     assert!(!harness.logged("FALLBACK"));
@@ -776,7 +780,8 @@ fn a_master_with_less_patience_than_the_interval_hears_of_its_worker_often_enoug
         other => panic!("{other:?}"),
     };
     harness.say(link, welcome());
-    let (mut heard, begun) = (harness.now, harness.now);
+    let mut heard = harness.now;
+    let begun = harness.now;
     harness.take();
     while harness.now < begun + Duration::from_secs(20) {
         harness.pass(Duration::from_millis(20));

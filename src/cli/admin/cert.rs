@@ -134,7 +134,8 @@ impl CertArgs {
 
     fn usage(&self) -> String {
         let words = |name: &str| self.files(name).map(|path| shell_word(&path.to_string_lossy()));
-        let (program, [ca, ca_key]) = (ProgramName::typed(), words("ca"));
+        let program = ProgramName::typed();
+        let [ca, ca_key] = words("ca");
         let line = |start: &str, name: &str| {
             let [certificate, key] = words(name);
             format!("  {program}{start} --tls-ca {ca} --tls-cert {certificate} --tls-key {key}\n")
@@ -176,7 +177,8 @@ pub(super) fn names_of_master(hosts: &[String]) -> Vec<&str> {
 /// A certificate (PEM) for `key`. Without `hosts` it is valid only for a client.
 pub(super) fn sign(issuer: &Authority, key: &KeyPair, name: &str, hosts: &[&str], days: u32) -> Outcome<String> {
     let mut params = params(name, hosts, days)?;
-    (params.is_ca, params.key_usages) = (IsCa::ExplicitNoCa, vec![DigitalSignature]);
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![DigitalSignature];
     params.extended_key_usages = if hosts.is_empty() { vec![ClientAuth] } else { vec![ServerAuth, ClientAuth] };
     Ok(params.signed_by(key, issuer)?.pem())
 }
@@ -188,7 +190,8 @@ fn authority_name(key: &KeyPair) -> String {
 
 fn authority(key: &KeyPair) -> Outcome<CertificateParams> {
     let mut params = params(&authority_name(key), &[], CA_DAYS)?;
-    (params.is_ca, params.key_usages) = (IsCa::Ca(BasicConstraints::Constrained(0)), vec![KeyCertSign, CrlSign]);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyCertSign, CrlSign];
     Ok(params)
 }
 
@@ -198,7 +201,8 @@ fn params(name: &str, hosts: &[&str], days: u32) -> Outcome<CertificateParams> {
     params.distinguished_name.push(DnType::CommonName, format!("{name:.64}"));
     // Valid since yesterday, because the clocks of other machines may be behind.
     let now = rcgen::date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed()?;
-    (params.not_before, params.not_after) = (now - DAY, now + DAY * days);
+    params.not_before = now - DAY;
+    params.not_after = now + DAY * days;
     params.use_authority_key_identifier_extension = true;
     Ok(params)
 }

@@ -170,7 +170,8 @@ pub(crate) fn run(command: AppCommand) -> Outcome {
             };
         }
         AppCommand::Ps { name, request } => {
-            let (apps, form) = (show::apps(&mut request.to.open(), name.as_ref()), Form::here(request.json));
+            let apps = show::apps(&mut request.to.open(), name.as_ref());
+            let form = Form::here(request.json);
             let text = |apps: Vec<AppView>| match name {
                 Some(name) if apps.is_empty() => {
                     CommandOutput::error(format!("there is no app `{name}`; `node app ls` lists them"))
@@ -280,7 +281,10 @@ fn carry_out(changes: Vec<AppChange>, archives: &[Archive], args: &ChangeArgs) -
 
 /// Waits until an app is settled or has failed, and tells its progress on standard error.
 fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &ChangeArgs) -> Result<u8, AskError> {
-    let (mut told, mut answered, mut placed, mut restarts) = (String::new(), Instant::now(), Instant::now(), None);
+    let mut told = String::new();
+    let mut answered = Instant::now();
+    let mut placed = Instant::now();
+    let mut restarts = None;
     loop {
         let app = match show::apps(master, Some(name)).map(|(_, mut apps)| apps.pop()) {
             Ok(Some(app)) => app,

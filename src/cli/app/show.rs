@@ -45,11 +45,13 @@ pub(super) fn table(apps: &[AppView], form: Form) -> String {
     if apps.is_empty() {
         return "no apps; `node app run` starts one".to_owned();
     }
-    let (mut rows, mut reasons) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut reasons = Vec::new();
     for app in apps {
         reasons.extend(app.warning.iter().map(|text| format!("{}: warning: {}", app.name, printable(text))));
         for InstanceView { index, revision, worker, report, .. } in &app.instances {
-            let (name, cell) = (format!("{}.{index}", app.name), |text: Option<String>| text.unwrap_or("-".into()));
+            let name = format!("{}.{index}", app.name);
+            let cell = |text: Option<String>| text.unwrap_or("-".into());
             let when = if report.state == InstanceState::Ready && report.restarts > 0 { "last failure: " } else { "" };
             reasons.extend(report.reason.iter().map(|reason| format!("{name}: {when}{}", printable(reason))));
             let is_timed =

@@ -132,7 +132,8 @@ pub(crate) fn run(args: CheckArgs) -> u8 {
         _ => eprintln!("{}", lang.say("warning")),
     }
     let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0.into());
-    let (neighbours, worker_port) = (args.neighbour, args.worker_port);
+    let neighbours = args.neighbour;
+    let worker_port = args.worker_port;
     let time_limit = args.time_limit.unwrap_or(TIME_LIMIT.max(wait.max(timeout) * 6));
     let options = Options {
         target,

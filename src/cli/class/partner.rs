@@ -83,7 +83,9 @@ pub(crate) fn run(args: PartnerArgs) -> u8 {
         },
     };
     eprintln!("{} {home}", if listener.is_some() { "listening on" } else { "working for" });
-    let (work, slow, die_after) = (args.work.0, args.slow.0, args.die_after.unwrap_or(u64::MAX));
+    let work = args.work.0;
+    let slow = args.slow.0;
+    let die_after = args.die_after.unwrap_or(u64::MAX);
     let plan = Plan { generation, home, name, peers, tasks, work, slow, rude, seed, die_after };
     let end = interrupts(true).and_then(|stop| partner::run(plan, listener, &stop));
     end.map_or_else(|error| exit::error(exit::FAILURE, error), |()| exit::OK)

@@ -109,7 +109,8 @@ fn record(args: &ListenArgs, to: Address) -> Result<Vec<Record>, u8> {
     // Without a buffer, no record of a line that was passed on is lost at Ctrl-C.
     let (sender, records) = crossbeam_channel::bounded(0);
     std::thread::spawn(move || relay::serve(&listener, &to, &sender));
-    let (mut kept, mut size) = (Vec::new(), 0_usize);
+    let mut kept = Vec::new();
+    let mut size = 0_usize;
     while let Some(record) = crossbeam_channel::select! { recv(records) -> next => next.ok(), recv(stop) -> _ => None }
     {
         let line = serde_json::to_string(&record).expect("all keys are strings") + "\n";

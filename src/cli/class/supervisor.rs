@@ -59,7 +59,8 @@ pub(crate) fn run(args: SupervisorArgs) -> u8 {
 }
 
 fn serve(args: SupervisorArgs) -> Result<u8, Failure> {
-    let (host, risk) = (args.host.0, "anybody who reaches this address can report and watch");
+    let host = args.host.0;
+    let risk = "anybody who reaches this address can report and watch";
     let open = !host.to_canonical().is_loopback();
     check(!open || args.insecure, || format!("--host {host}: {risk}; add --insecure if you trust this network"))
         .map_err(Failure::Options)?;

@@ -189,7 +189,8 @@ pub(super) fn own_secrets(secrets: &[Bits]) -> Finding {
 
 /// Two nodes work together if each accepts the secret that the other uses.
 pub(super) fn secrets(node: &Visit, peer: &Visit) -> Finding {
-    let (ours, theirs) = (&node.answer.secrets, &peer.answer.secrets);
+    let ours = &node.answer.secrets;
+    let theirs = &peer.answer.secrets;
     let accepts = |one: &[Bits], other: &[Bits]| other.first().is_some_and(|used| one.contains(used));
     let both = format!("{}, but {} {}", own_secrets(theirs).detail, node.at, own_secrets(ours).detail);
     if ours.first() == theirs.first() && ours.len() == theirs.len() && ours.iter().all(|it| theirs.contains(it)) {
@@ -208,7 +209,8 @@ mod tests {
     #[test]
     fn a_loopback_address_is_wrong_on_a_network_and_a_wildcard_everywhere() {
         let level = |told: &str, is_on_network| {
-            let (server_id, told) = (ServerId::new("a").unwrap(), told.parse().unwrap());
+            let server_id = ServerId::new("a").unwrap();
+            let told = told.parse().unwrap();
             let node = DoctorAnswer {
                 server_id,
                 address: told,
@@ -232,7 +234,8 @@ mod tests {
             });
             T::of(mutirao_wire::decode(line.to_string().as_bytes()).unwrap().body).unwrap()
         }
-        let (answer, (found, told)) = (read::<DoctorAnswer>("DOCTOR"), crossbeam_channel::unbounded());
+        let answer = read::<DoctorAnswer>("DOCTOR");
+        let (found, told) = crossbeam_channel::unbounded();
         let node = Visit { at: answer.address.clone(), answer, ahead: 0.0, error: 0.0 };
         let doctor = super::super::Doctor { wait: Default::default(), found };
         doctor.check_peer(&read::<mutirao_wire::NodesAnswer>("NODES").nodes[0], &node);

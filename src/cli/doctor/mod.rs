@@ -74,8 +74,11 @@ struct Doctor {
 
 /// Prints the findings. The exit code is 1 if one of them is a problem.
 pub(crate) fn run(args: &DoctorArgs) -> u8 {
-    let (to, sample, (found, told)) = (args.node.to(), args.peers.into(), unbounded());
-    let (at, deadline) = (to.to.clone(), Instant::now() + to.patience.0);
+    let to = args.node.to();
+    let sample = args.peers.into();
+    let (found, told) = unbounded();
+    let at = to.to.clone();
+    let deadline = Instant::now() + to.patience.0;
     Doctor { wait: to.patience.0 / 3, found }.spawn(move |doctor| doctor.check_node(&at, sample));
     let mut all = Vec::new();
     let end = loop {
@@ -93,7 +96,8 @@ pub(crate) fn run(args: &DoctorArgs) -> u8 {
     let mut expiring = HashSet::new();
     all.retain(|it| it.check != "expiry" || expiring.insert(it.detail.clone()));
     let count = |level| all.iter().filter(|it| it.level == level).count();
-    let (problems, warnings) = (count(Level::Problem), count(Level::Warning));
+    let problems = count(Level::Problem);
+    let warnings = count(Level::Warning);
     let text = if args.json {
         json!({"PROBLEMS": problems, "WARNINGS": warnings, "FINDINGS": all}).to_string()
     } else {
@@ -112,7 +116,8 @@ fn describe(findings: &[Finding], is_named: bool) -> String {
         lines += &format!("  {:<7}  {check:<7}  {detail}\n", format!("{level:?}").to_uppercase());
         lines.extend(solution.map(|solution| format!("{:20}solution: {solution}\n", "")));
     }
-    let (kind, verdict) = (if is_named { "node" } else { "peer" }, if lines.is_empty() { ": OK" } else { "" });
+    let kind = if is_named { "node" } else { "peer" };
+    let verdict = if lines.is_empty() { ": OK" } else { "" };
     format!("{kind} {}{verdict}\n{lines}", findings[0].node)
 }
 
@@ -234,8 +239,8 @@ impl Doctor {
     fn check_network(&self, Visit { at, answer, .. }: &Visit, has_remote_peers: bool) {
         let is_on_network = has_remote_peers || !at.is_loopback();
         let address = findings::address(answer, is_on_network, |told| Ok(self.visit(told)?.answer.server_id));
-        let (is_reached, has_socket) =
-            (address.level == Level::Ok, matches!(answer.udp, UdpState::On | UdpState::Unanswered));
+        let is_reached = address.level == Level::Ok;
+        let has_socket = matches!(answer.udp, UdpState::On | UdpState::Unanswered);
         self.report(at, "address", address);
         if !has_socket {
             self.report(at, "udp", findings::udp_state(answer.udp));
@@ -251,7 +256,8 @@ impl Doctor {
         // Not connected: a node with several addresses may answer from another one.
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.set_read_timeout(Some(self.wait / ECHO_TRIES)).ok()?;
-        let (mut largest, mut buffer) = (None, [0; SMALL_ECHO_BYTES]);
+        let mut largest = None;
+        let mut buffer = [0; SMALL_ECHO_BYTES];
         for _ in 0..ECHO_TRIES {
             for bytes in [SMALL_ECHO_BYTES, MAX_DATAGRAM_BYTES] {
                 // A failure shows as a missing answer.

@@ -191,7 +191,8 @@ fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn 
     let query = args.query();
     let counts =
         args.json.then(|| question::<JobsAnswer>(talk, Body::Jobs(Box::default()), Duration::ZERO)).transpose()?;
-    let (width, mut titles) = (form.room().width, Some(TITLES.map(str::to_owned)));
+    let width = form.room().width;
+    let mut titles = Some(TITLES.map(str::to_owned));
     let mut hidden: Option<Vec<usize>> = None;
     let mut print = |line: String, jobs: &mut dyn Iterator<Item = Cells>| {
         let jobs: Vec<Cells> = jobs.collect();

@@ -249,7 +249,8 @@ impl Counts {
 /// The current time of day in UTC, as in the log of a node.
 fn clock() -> String {
     let millis = (unix_now() * 1000.0) as u64;
-    let (seconds, rest) = (millis / 1000 % 86_400, millis % 1000);
+    let seconds = millis / 1000 % 86_400;
+    let rest = millis % 1000;
     format!("{:02}:{:02}:{:02}.{rest:03}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 

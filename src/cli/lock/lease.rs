@@ -66,7 +66,8 @@ pub(crate) fn list(args: &ListArgs, kind: Kind) -> u8 {
     let to = args.node.to();
     let local = args.local;
     let form = Form::here(args.json);
-    let (mut talk, mut timetables) = (to.open(), Timetables::new());
+    let mut talk = to.open();
+    let mut timetables = Timetables::new();
     let mut outcome = leases(&mut talk, local);
     if let Ok((lines, leases)) = &mut outcome {
         match timetables::read(&mut Client::over(talk), leases) {

@@ -57,7 +57,8 @@ impl Timetable {
 
 /// Reads the records of these leases. Values that are no records are ignored.
 pub(crate) fn read(client: &mut Client, leases: &[Lease]) -> Result<Timetables, AskError> {
-    let (keys, mut timetables) = (client.keys(SCHEDULE_PREFIX)?, Timetables::new());
+    let keys = client.keys(SCHEDULE_PREFIX)?;
+    let mut timetables = Timetables::new();
     for key in keys.iter().map(|entry| &entry.key) {
         let Some(lease) = leases.iter().find(|lease| key.strip_prefix(SCHEDULE_PREFIX) == Some(&lease.name)) else {
             continue;

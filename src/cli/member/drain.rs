@@ -138,7 +138,8 @@ fn await_safety(to: &ToArgs, drained: ControlAnswer, limit: Option<Duration>) ->
         ask(&mut master, ControlAction::Drain, &drained.worker)?;
     }
     let began = Instant::now();
-    let (mut answered, mut told) = (began, None::<(String, Instant)>);
+    let mut answered = began;
+    let mut told = None::<(String, Instant)>;
     loop {
         let is_over = limit.is_some_and(|limit| began.elapsed() >= limit);
         let state = match ask(&mut master, ControlAction::Check, &drained.worker) {

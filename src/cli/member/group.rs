@@ -168,7 +168,9 @@ fn colour(status: &str) -> Color {
 pub(crate) fn who_leads(answer: &ElectAnswer) -> String {
     let name = one_line(&answer.group);
     let Some(id) = &answer.group_id else { return format!("no group `{name}` yet") };
-    let (id, term, spare) = (id.short(), answer.term, answer.spare);
+    let id = id.short();
+    let term = answer.term;
+    let spare = answer.spare;
     match &answer.leader {
         Some(leader) => format!("group `{name}` {id}: {} leads at term {term}, {spare} spare", one_line(&leader.name)),
         None => format!("group `{name}` {id}: nobody leads at term {term}"),

@@ -51,7 +51,8 @@ pub(crate) struct ResolveArgs {
 }
 
 pub(crate) fn list(args: &NodesArgs) -> u8 {
-    let (mut node, form) = (args.node.to().open(), Form::here(args.json));
+    let mut node = args.node.to().open();
+    let form = Form::here(args.json);
     let table = |nodes: Vec<NodeEntry>| match status::peers(&nodes, form.room()).get(1..) {
         Some(lines) => lines.join("\n"),
         None => "no master offers this service; `node member resolve` also finds backends".to_owned(),
@@ -137,7 +138,8 @@ pub(super) fn watch<P: Display + Ord>(
                         return error;
                     }
                 }
-                (shown, is_failing) = (current, false);
+                shown = current;
+                is_failing = false;
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_failing, true) {

@@ -100,7 +100,8 @@ impl Console {
             // Wakes the thread that waits in `finish`.
             drop(end);
         })?;
-        let (feed, sightings) = (Feed { items, dropped }, Sightings::default());
+        let feed = Feed { items, dropped };
+        let sightings = Sightings::default();
         Ok(Console {
             feed,
             form,

@@ -58,7 +58,8 @@ impl Options {
         let default = Config::default();
         let host = args.host.map_or(default.bind.ip(), |host| host.0);
         let bind = SocketAddr::new(host, args.port.unwrap_or(default.bind.port()));
-        let (security, redis) = (args.shared.clone().security()?, args.shared.redis()?);
+        let security = args.shared.clone().security()?;
+        let redis = args.shared.redis()?;
         let needs_tokens = security.secret.is_some() || security.token.is_some();
         crate::cli::originals::check_variables(worker.is_some(), needs_tokens)?;
         let exposed = !host.to_canonical().is_loopback() && !needs_tokens;
@@ -99,7 +100,8 @@ impl Options {
         })?;
         let forget_owner = args.forget_owner.map_or(Duration::from_secs(60).max(timeout * 2), |span| span.0);
         check(forget_owner > timeout && forget_owner <= Duration::from_secs(48 * 3600), || {
-            let (given, timeout) = (Span(forget_owner), Span(timeout));
+            let given = Span(forget_owner);
+            let timeout = Span(timeout);
             format!("--forget-owner {given}: expected more than --timeout {timeout}, at most 48 h")
         })?;
         let forget = args.forget.map_or(Duration::from_secs(600).max(timeout * 2), |span| span.0);
@@ -125,7 +127,8 @@ impl Options {
         check(hold <= MAX_HOLD, || format!("--hold {}: expected at most 1 h", Span(hold)))?;
         let cpu_threshold = args.cpu_threshold.map_or(Permille::new(700), |percent| percent.0);
 
-        let (fresh, ephemeral) = (args.fresh == Some(true), args.ephemeral == Some(true));
+        let fresh = args.fresh == Some(true);
+        let ephemeral = args.ephemeral == Some(true);
         check(!(fresh && ephemeral), || {
             "--fresh discards the stored state and --ephemeral ignores it; expected only one of them".to_owned()
         })?;
@@ -168,7 +171,8 @@ impl Options {
         let (neighbours, logins) = neighbours::read(named, &peers, security.certificates.as_ref())?;
         let hint = |peer: &Peer| PeerHint { older: peer.dialect == Some(Dialect::Gen2025_2), workers: peer.workers };
         let hints = peers.iter().map(|peer| (peer.address.clone(), hint(peer)));
-        let (log_level, output) = (args.log_level.unwrap_or(LogLevel::Info), args.output.unwrap_or(Output::Auto));
+        let log_level = args.log_level.unwrap_or(LogLevel::Info);
+        let output = args.output.unwrap_or(Output::Auto);
         let config = Config {
             interval,
             timeout,

@@ -135,7 +135,9 @@ mod tests {
 
     /// Returns the shown messages, if these messages arrive at the given seconds, until the end of `last`.
     fn shown(messages: &[(u64, String)], last: u64) -> Vec<String> {
-        let (mut repeats, begin, mut shown) = (Repeats::default(), Instant::now(), Vec::new());
+        let mut repeats = Repeats::default();
+        let begin = Instant::now();
+        let mut shown = Vec::new();
         for second in 0..=last {
             let now = begin + Duration::from_secs(second);
             shown.extend(repeats.due(now));
@@ -178,8 +180,10 @@ mod tests {
 
     #[test]
     fn a_change_of_state_makes_what_is_said_of_the_same_peer_news_again() {
-        let (mut repeats, now) = (Repeats::default(), Instant::now());
-        let (alive, other) = (line(0, "ALIVE a:1 (12345678): answered"), line(0, "ALIVE a:2 (2f1e9b3c): answered"));
+        let mut repeats = Repeats::default();
+        let now = Instant::now();
+        let alive = line(0, "ALIVE a:1 (12345678): answered");
+        let other = line(0, "ALIVE a:2 (2f1e9b3c): answered");
         assert!(repeats.admits(&alive, now) && repeats.admits(&other, now));
         assert!(!repeats.admits(&other, now) && !repeats.admits(&alive, now));
         assert_eq!(repeats.changed("2f1e9b3c"), std::slice::from_ref(&other), "what was left out is not lost");
@@ -192,7 +196,8 @@ mod tests {
 
     #[test]
     fn the_memory_is_bounded() {
-        let (mut repeats, now) = (Repeats::default(), Instant::now());
+        let mut repeats = Repeats::default();
+        let now = Instant::now();
         assert!((0..5000).all(|peer| repeats.admits(&line(0, &format!("peer p{peer} calls")), now)));
         assert_eq!(repeats.shown.len(), MOST);
         assert!(repeats.due(now + EVERY).is_empty() && repeats.shown.is_empty());

@@ -67,7 +67,9 @@ impl<O: Write, E: Write> Screen<O, E> {
         err: E,
         room: impl Fn() -> Room + Send + 'static,
     ) -> Screen<O, E> {
-        let (out, err, room) = (Some(out), Some(err), Box::new(room));
+        let out = Some(out);
+        let err = Some(err);
+        let room = Box::new(room);
         Screen { form, address, out, err, room, latest: None, drawn: 0, repeats: None }
     }
 
@@ -193,7 +195,8 @@ mod tests {
     const ROOM: Room = Room { width: 80, height: 24, colour: false };
 
     fn shown(form: Form, items: Vec<Item>) -> (String, String) {
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let mut screen = Screen::new(form, "127.0.0.1:9101".to_owned(), &mut out, &mut err, || ROOM);
         items.into_iter().for_each(|item| screen.show(item));
         drop(screen);
@@ -228,8 +231,8 @@ mod tests {
     #[test]
     fn above_a_table_the_log_leaves_out_what_is_the_same_in_each_line() {
         let log = |form, line: &str| shown(form, vec![Item::Log(line.as_bytes().to_vec())]).1;
-        let (table, line) =
-            (Form::Table { live: true, shared: true }, "2026-11-21T23:55:09.839Z INFO  [93d0b36c] HOT: [x] y\n");
+        let table = Form::Table { live: true, shared: true };
+        let line = "2026-11-21T23:55:09.839Z INFO  [93d0b36c] HOT: [x] y\n";
         assert_eq!(log(table, line), "23:55:09 HOT: [x] y\n");
         assert_eq!(log(table, "2026-11-21T23:55:09.839Z WARN  state: new\n"), "23:55:09 WARN state: new\n");
         assert_eq!(log(Form::Text, line), line);
@@ -237,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_message_that_repeats_is_shown_once_until_the_state_changes() {
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let mut screen = Screen::new(Form::None, String::new(), &mut out, &mut err, || ROOM).without_repeats();
         let line = || Item::Log(b"2026-11-21T23:55:09.839Z INFO  [93d0b36c] nobody answered m2\n".to_vec());
         assert_eq!(screen.patience(), None);
@@ -285,7 +289,8 @@ mod tests {
                 Ok(())
             }
         }
-        let (mut closed, mut err) = (Closed(0), Vec::new());
+        let mut closed = Closed(0);
+        let mut err = Vec::new();
         let mut screen = Screen::new(Form::Text, String::new(), &mut closed, &mut err, || ROOM);
         screen.show(registry());
         screen.show(registry());

@@ -206,7 +206,8 @@ pub(crate) fn dropped(result: &Json, stream: Stream) -> u64 {
 pub(crate) fn left_out(result: &Json) -> Option<String> {
     // Results can be long and few are incomplete, so check for the field name first.
     let ran = if result.as_str().contains("LEFT_OUT") { CommandResult::of(result)? } else { return None };
-    let (left_out, kept) = (ran.left_out, ran.out.len() + ran.err.len());
+    let left_out = ran.left_out;
+    let kept = ran.out.len() + ran.err.len();
     let text = format!(
         "the result has only the last {kept} bytes that the command printed; {left_out} bytes before them were dropped. \
          `node submit --wait shell.run` prints all output"
@@ -276,7 +277,8 @@ pub(crate) mod tests {
     pub(crate) use mutirao_client::scripted::job;
 
     fn concluded(status: JobStatus, result: &str, reason: &str, shell: bool, streamed: bool) -> CommandOutput {
-        let (result, reason) = (Json::new(result), Some(reason.to_owned()).filter(|reason| !reason.is_empty()));
+        let result = Json::new(result);
+        let reason = Some(reason.to_owned()).filter(|reason| !reason.is_empty());
         let job = JobView { result, reason, ..job(status) };
         super::job(&JobAnswer { task: JobTask::Submit, duplicate: false, job }, "LINE", PLAIN, shell, streamed)
     }

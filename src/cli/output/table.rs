@@ -372,7 +372,9 @@ mod tests {
     fn the_workers_of_a_master_stand_below_its_peers_and_are_counted_by_whose_they_are() {
         let mut view = with_workers(many(1), 3);
         if let Some(farm) = &mut view.farm {
-            (farm.local, farm.borrowed, farm.lent) = (2, 1, 4);
+            farm.local = 2;
+            farm.borrowed = 1;
+            farm.lent = 4;
         }
         view.load.load.saturated = true;
         let lines = live(&view, "x", Room { width: 80, ..ROOM });

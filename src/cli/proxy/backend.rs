@@ -140,7 +140,8 @@ fn remove(args: &BackendArgs) -> Outcome<String> {
 /// Succeeds only after it has seen the backend draining and idle, because scripts stop the server next.
 fn drain(args: &BackendArgs, timeout: Option<Span>) -> Outcome<String> {
     let (url, mut answer) = args.change(json!({ "action": "drain" }))?;
-    let (began, mut told) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut told = String::new();
     while answer["backend"]["state"] == "draining" {
         let Some(open) = running(&answer["backend"]) else {
             return Ok(args.proxy.output(&answer, format!("drained {url}; it can be stopped now")));
@@ -169,7 +170,8 @@ fn running(report: &Value) -> Option<String> {
 
 fn table(status: &Value) -> String {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), printable);
-    let (mut rows, mut reasons) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut reasons = Vec::new();
     for (url, report) in status["node_stats"].as_object().into_iter().flatten() {
         let has_it = |route: &&Value| route["backends"].as_array().is_some_and(|urls| urls.contains(&json!(url)));
         let routes = status["routes"].as_array().into_iter().flatten().filter(has_it);

@@ -95,7 +95,8 @@ struct Export<'a> {
 impl Export<'_> {
     fn watch(&mut self, file: &Path) -> Result<(), String> {
         let signals = interrupts(false).map_err(|error| format!("cannot handle signals: {error}"))?;
-        let (Span(interval), mut last) = (self.args.interval, Ok(()));
+        let Span(interval) = self.args.interval;
+        let mut last = Ok(());
         loop {
             let outcome = self.update(file);
             match &outcome {
@@ -162,8 +163,8 @@ fn locate(file: &Path) -> io::Result<(PathBuf, String)> {
 /// Runs the command in a shell. What it leaves running stays, because a reload may start a new server process.
 fn reload(command: &str) -> io::Result<()> {
     let (shell, option) = if cfg!(windows) { ("cmd", "/C") } else { ("sh", "-c") };
-    let (mut child, began) =
-        (Command::new(shell).args([option, command]).stdin(Stdio::null()).spawn()?, Instant::now());
+    let mut child = Command::new(shell).args([option, command]).stdin(Stdio::null()).spawn()?;
+    let began = Instant::now();
     while began.elapsed() < RELOAD_WITHIN {
         match child.try_wait()? {
             Some(status) if status.success() => return Ok(()),

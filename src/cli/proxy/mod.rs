@@ -237,9 +237,11 @@ impl ProxyArgs {
         let Some(path) = self.config.as_ref().filter(|path| path.is_file()) else {
             return stop.recv().unwrap_or_default();
         };
-        let (mut tried, mut previous) = (Ok(first.clone()), Ok(first));
+        let mut tried = Ok(first.clone());
+        let mut previous = Ok(first);
         while stop.recv_timeout(WATCH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            let (is_asked, text) = (hangup.swap(false, Ordering::Relaxed), self.read_file());
+            let is_asked = hangup.swap(false, Ordering::Relaxed);
+            let text = self.read_file();
             // A file that is still changing may be half written.
             if is_asked || (text != tried && text == previous) {
                 match text.clone().and_then(&reload) {

@@ -163,7 +163,8 @@ impl RouteArgs {
         if !self.has_backends() {
             return Err("it has neither backends nor a service".to_owned());
         }
-        let (host, path) = (self.host.trim_end_matches('.').to_ascii_lowercase(), self.path.trim_end_matches('/'));
+        let host = self.host.trim_end_matches('.').to_ascii_lowercase();
+        let path = self.path.trim_end_matches('/');
         if !host.is_empty() && host.strip_prefix("*.").unwrap_or(&host).parse::<Host>().is_err() {
             return Err(format!("host {host:?}: expected a name without a port, such as shop.example or *.example"));
         }
@@ -217,7 +218,8 @@ impl RouteArgs {
 
 impl ForwardingArgs {
     fn resolve(self, options: &ForwardingArgs) -> Result<Forwarding, String> {
-        let (usual, trusted) = (Forwarding::default(), self.trusted_proxy.or(options.trusted_proxy.clone()));
+        let usual = Forwarding::default();
+        let trusted = self.trusted_proxy.or(options.trusted_proxy.clone());
         let connect_timeout = self.connect_timeout.or(options.connect_timeout);
         Ok(Forwarding {
             connect_timeout: positive("connect-timeout", connect_timeout, usual.connect_timeout)?,

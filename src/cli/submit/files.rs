@@ -252,7 +252,8 @@ fn is_empty(result: &Json) -> bool {
 /// Writes all that a command has printed on a stream. If the master does not have all, it writes the end and fails
 /// with `NotFound`.
 pub(crate) fn copy_stream(remote: &Remote, result: &Json, stream: Stream, out: &mut dyn Write) -> io::Result<()> {
-    let ((end, is_cut), name) = (command_output::stream(result, stream).unwrap_or_default(), stream.as_str());
+    let (end, is_cut) = command_output::stream(result, stream).unwrap_or_default();
+    let name = stream.as_str();
     let why = match is_cut.then(|| remote.list()) {
         None => return out.write_all(&end),
         Some(Ok(listing)) if listing.files.contains_key(name) => return remote.download(name, 0, out),

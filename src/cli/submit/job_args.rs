@@ -86,7 +86,8 @@ impl JobSettings {
 
     /// The settings that [`Submit`] has no fields for.
     pub(crate) fn options(&self) -> JobOptions {
-        let (batch, queue) = (self.batch.clone(), self.queue.clone());
+        let batch = self.batch.clone();
+        let queue = self.queue.clone();
         literal!(JobOptions {
             batch,
             queue,

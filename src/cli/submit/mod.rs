@@ -332,7 +332,8 @@ mod tests {
     #[test]
     fn a_job_always_has_a_key_and_each_its_own() {
         let key = || args(&["a"]).submit().unwrap().key.unwrap();
-        let (one, other) = (key(), key());
+        let one = key();
+        let other = key();
         assert!(one != other && one.len() == 36 && one.as_bytes()[14] == b'4', "{one}");
     }
 

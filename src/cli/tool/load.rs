@@ -164,7 +164,8 @@ fn summary(report: &Report) -> String {
 }
 
 fn show(report: &Report) -> String {
-    let (Report { started, good, unsent, resent, .. }, failed) = (report, report.errors.values().sum::<u64>());
+    let Report { started, good, unsent, resent, .. } = report;
+    let failed = report.errors.values().sum::<u64>();
     let mut out = format!("target     {}", summary(report));
     out += &format!("requests   {started} started, {good} good, {failed} failed, {unsent} unsent, {resent} resent\n");
     for (label, counts) in [("error", &report.errors), ("redirect", &report.redirects)] {
@@ -195,11 +196,13 @@ fn compare(before: &Path, after: &Path) -> Result<String, String> {
         let report = read(file).and_then(|text| serde_json::from_str::<Report>(&text).map_err(|it| it.to_string()));
         report.map_err(|error| format!("{}: {error}; expected a report from `load --json`", file.display()))
     });
-    let (before, after) = (before?, after?);
+    let before = before?;
+    let after = after?;
     let mut out = format!("before     {}after      {}", summary(&before), summary(&after));
     out += "\n    before     after  change %\n";
     let mut row = |label: &str, decimals, value: &dyn Fn(&Report) -> Option<f64>| {
-        let (old, new) = (value(&before), value(&after));
+        let old = value(&before);
+        let new = value(&after);
         let change = old.zip(new).map(|(old, new)| (new / old - 1.0) * 100.0).filter(|it| it.is_finite());
         let cells = [cell(old, decimals), cell(new, decimals), cell(change, 1)].concat();
         out += &format!("{cells}  {}\n", label.replace('\n', " "));

@@ -88,10 +88,12 @@ fn watch(
     to: &ToArgs,
     signals: &Receiver<()>,
 ) -> Result<(), Box<dyn Error>> {
-    let (mut node, first) = (open(to), to.clone());
+    let mut node = open(to);
+    let first = to.clone();
     // After a failure, begin at the first node again: a worker may have another master by now.
     let states = repeat(EVERY, move || node.get(STATE).inspect_err(|_| node = open(&first)));
-    let (events, mut reasons) = (repeat(Duration::ZERO, event::read), never());
+    let events = repeat(Duration::ZERO, event::read);
+    let mut reasons = never();
     loop {
         terminal.draw(|frame| view.draw(frame, Instant::now()))?;
         select! {

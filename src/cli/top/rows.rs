@@ -61,7 +61,8 @@ impl Source {
     /// The rows of each pane. `open`: whether farms list their workers by default. `roomy`: whether each remedy
     /// gets a row of its own.
     pub(super) fn rows(&self, open: bool, roomy: bool) -> [Vec<Row>; PANES] {
-        let (mut farms, mut queue) = (Vec::new(), Vec::new());
+        let mut farms = Vec::new();
+        let mut queue = Vec::new();
         let mut masters: Vec<_> = self.state.masters.iter().collect();
         let mut workers: Vec<_> = self.state.workers.iter().collect();
         masters.sort_by_cached_key(|(_, master)| natural(&master.name));
@@ -160,7 +161,8 @@ impl Source {
         let [running, waiting, capacity, release] = [master.running, master.waiting, master.capacity, master.release]
             .map(|number| number.map_or("-".to_owned(), |number| number.to_string()));
         let oldest = master.oldest.map_or("-".to_owned(), |since| age(self.state.now.saturating_sub(since)));
-        let (limits, was) = (format!("{capacity}/{release}"), if self.lost { "was " } else { "" });
+        let limits = format!("{capacity}/{release}");
+        let was = if self.lost { "was " } else { "" };
         let mut text = format!("{workers:>7} {running:>4} {waiting:>6} {oldest:>6} {limits:>7} {was}{}", master.status);
         text += &self.staleness(master);
         let flags = [(master.leader, " leader"), (master.saturated, " saturated")];
@@ -204,7 +206,9 @@ impl Source {
         events.retain(|(_, it)| [self.name(&it.master), self.name(&it.about), &it.text].iter().any(|it| self.fits(it)));
         events.order_by_key(|(_, event)| event.time);
         let rows = events.into_iter().rev().map(|(key, event)| {
-            let (hour, minute, second) = (event.time / 3600 % 24, event.time / 60 % 60, event.time % 60);
+            let hour = event.time / 3600 % 24;
+            let minute = event.time / 60 % 60;
+            let second = event.time % 60;
             let sentence = if event.sentence.is_empty() { &event.text } else { &event.sentence };
             let text = format!("{hour:02}:{minute:02}:{second:02} {sentence}");
             let detail = format!("{} {}", event.kind, event.text);

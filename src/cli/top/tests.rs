@@ -20,7 +20,8 @@ fn cluster(masters: usize, each: usize) -> State {
         state["masters"][&name] = json!({"id": name, "name": name, "status": "ALIVE"});
     }
     for n in 0..masters * each {
-        let (name, home) = (format!("w{n}"), format!("m{}", n / each));
+        let name = format!("w{n}");
+        let home = format!("m{}", n / each);
         let at = if n + 1 == masters * each { "m0" } else { &home };
         state["workers"][&name] = json!({"id": name, "name": name, "home": home, "at": at, "slots": 1});
     }
@@ -73,7 +74,8 @@ fn a_small_cluster_fits_on_one_screen_and_old_data_says_so() {
 fn a_worker_whose_slots_are_lent_stays_in_its_farm() {
     let mut state = cluster(3, 2);
     let worker = state.workers.get_mut("w4").unwrap();
-    (worker.running, worker.slots) = (3, 4);
+    worker.running = 3;
+    worker.slots = 4;
     worker.borrowers = [("m0".to_owned(), true), ("m1".to_owned(), true)].into_iter().collect();
     state.masters.get_mut("m2").unwrap().lent_slots = Some(3);
     shows(&mut view_of(state, true), &[], &["4, 2 lent", "ALIVE, lends 3 slots", "w4 3/4 busy, slots lent to m0, m1"]);

@@ -65,12 +65,16 @@ impl View {
     }
 
     pub(super) fn update(&mut self, state: State, now: Instant) {
-        (self.source.state, self.heard, self.failure) = (state, Some(now), None);
+        self.source.state = state;
+        self.heard = Some(now);
+        self.failure = None;
     }
 
     pub(super) fn press(&mut self, key: KeyEvent) -> Option<Action> {
-        let (pane, Source { filter, toggled, routine, .. }) = (&mut self.panes[self.focus], &mut self.source);
-        let (row, last) = (pane.rows.get(pane.selected), pane.rows.len().saturating_sub(1));
+        let pane = &mut self.panes[self.focus];
+        let Source { filter, toggled, routine, .. } = &mut self.source;
+        let row = pane.rows.get(pane.selected);
+        let last = pane.rows.len().saturating_sub(1);
         match (key.code, &mut self.explained) {
             (code, _) if key.modifiers == KeyModifiers::CONTROL => return code.is_char('c').then_some(Action::Quit),
             (KeyCode::Char(letter), _) if self.typing => filter.push(letter),
@@ -159,7 +163,8 @@ impl View {
         let areas: [Rect; PANES] = Layout::vertical(heights.map(|height| Length(height as u16))).areas(area);
         for (nth, rows) in rows.into_iter().enumerate() {
             self.panes[nth].fill(rows, heights[nth].saturating_sub(1));
-            let (Pane { rows, selected, top, height }, (title, heads)) = (&self.panes[nth], TITLES[nth]);
+            let Pane { rows, selected, top, height } = &self.panes[nth];
+            let (title, heads) = TITLES[nth];
             let hint =
                 if nth == ATTENTION && rows.len() == self.source.state.attention.len() { REMEDIES } else { heads };
             let mut title = format!(" {title:width$} {hint}");
@@ -179,7 +184,8 @@ impl View {
         self.update(state, Instant::now());
         let mut rows = self.source.rows(true, true);
         rows[EVENTS].truncate(20);
-        let (mut lines, width) = (self.head(0).to_vec(), self.name_width(&rows));
+        let mut lines = self.head(0).to_vec();
+        let width = self.name_width(&rows);
         for (nth, rows) in rows.iter().enumerate().filter(|(nth, rows)| is_shown(*nth, rows)) {
             let (title, heads) = TITLES[nth];
             lines.push(format!("\n{title:width$} {heads}").trim_end().to_owned());
@@ -219,7 +225,8 @@ impl View {
             return self.safe(&row.text);
         }
         let mut name = self.safe(&row.name);
-        let (letters, mut half) = (name.chars().collect::<Vec<_>>(), width / 2);
+        let letters = name.chars().collect::<Vec<_>>();
+        let mut half = width / 2;
         while Line::from(name.as_str()).width() > width {
             half = half.min(letters.len() / 2).saturating_sub(1);
             name = letters[..half].iter().chain(&['.', '.']).chain(&letters[letters.len() - half..]).collect();

@@ -73,7 +73,8 @@ impl<'a> Caller<'a> {
 
     pub(super) fn reconnect(&mut self) -> Outcome {
         self.link.close();
-        (self.link, self.used) = (self.run.connect_to(self.link.channel.address)?, false);
+        self.link = self.run.connect_to(self.link.channel.address)?;
+        self.used = false;
         Ok(())
     }
 

@@ -59,7 +59,8 @@ pub(super) fn is_strict(message: &Value) -> bool {
 pub(super) fn loans(run: &Run) -> Outcome<usize> {
     struct Smallest(Option<usize>);
     let smallest = run.keep(|| {
-        let (from, own) = (peer::desk(run)?.address(run), run.style.get());
+        let from = peer::desk(run)?.address(run);
+        let own = run.style.get();
         // A request for no workers moves none at most masters.
         let mut tries = vec![(own, 0), (own, 1), (Style::Upper, 1), (Style::Older, 1)];
         tries.truncate(if run.guessed.get() { 4 } else { 3 - usize::from(own == Style::Older) });

@@ -106,7 +106,8 @@ pub(super) fn compare(run: &Run, message: &Value) {
 /// The address under the first of these names: `NAME_address`, `NAME_host` and `NAME_port`, or an object `NAME`.
 pub(super) fn address(message: &Value, names: &str) -> Option<Address> {
     names.split(' ').find_map(|name| {
-        let (get, inner) = (|keys: &str| text(message, &keys.replace('*', name)), field(message, name));
+        let get = |keys: &str| text(message, &keys.replace('*', name));
+        let inner = field(message, name);
         let pairs = [(get("*_host *_ip"), get("*_port")), (text(inner, "ip host"), text(inner, "port"))];
         let joined = pairs.iter().flat_map(|(host, port)| [format!("{host}:{port}"), format!("[{host}]:{port}")]);
         joined.chain([get("*_address *")]).find_map(|text| text.parse().ok())
@@ -193,7 +194,8 @@ pub(super) fn ack(message: &Value) -> Value {
 
 /// Answers what every master answers at once, whichever case runs.
 pub(super) fn routine(link: &Link, message: &Value) {
-    let (workers, name) = (field(message, "workers_uuid"), field(message, "selected_master"));
+    let workers = field(message, "workers_uuid");
+    let name = field(message, "selected_master");
     link.send(&Style::of(message).write(match kind(message) {
         "heartbeat" if message.as_object().is_some_and(|fields| fields.len() == 1) => {
             json!({"SERVER_ID": NAME, "SERVER_UUID": NAME, "TASK": "HEARTBEAT", "RESPONSE": "ALIVE"})

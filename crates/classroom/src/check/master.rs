@@ -276,7 +276,8 @@ fn empty_queue(run: &Run) -> Outcome {
 
 fn discovery(run: &Run) -> Outcome {
     let port = run.options.discovery.ok_or(not_reached("needs-discovery"))?;
-    let (local, id) = ((run.ip.get(), 0).into(), run.uuid());
+    let local = (run.ip.get(), 0).into();
+    let id = run.uuid();
     let udp = Udp::bind(local, &run.log).map_err(|error| cannot_listen(local, &error))?;
     let searches = [json!({"TYPE": "DISCOVERY", "WORKER_UUID": id}), json!({"TASK": "FIND_MASTER", "WORKER_UUID": id})];
     let reply = searches.into_iter().find_map(|search| {

@@ -285,7 +285,8 @@ impl Run {
 
     /// Runs one case.
     pub fn check(&self, case: &'static Case) -> Checked {
-        let (start, blocked) = (Instant::now(), self.blocked.borrow().clone());
+        let start = Instant::now();
+        let blocked = self.blocked.borrow().clone();
         self.drawn.set((case.id, 0));
         self.notes.take();
         // What a worker has said meanwhile is answered in this case.
@@ -410,7 +411,8 @@ fn within<T>(limit: Duration, mut attempt: impl FnMut() -> Outcome<Option<T>>) -
     loop {
         schedule::in_time()?;
         // One attempt begins after the limit, so that a stall of this process is not blamed on the program.
-        let (last, found) = (start.elapsed() >= limit, attempt()?);
+        let last = start.elapsed() >= limit;
+        let found = attempt()?;
         if last || found.is_some() {
             return Ok(found);
         }

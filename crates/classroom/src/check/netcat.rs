@@ -12,7 +12,8 @@ const MAX_WRITES: usize = 16;
 
 /// A `printf` command for exactly this text. It has only printable ASCII, and writes a long run of blanks or `x` briefly.
 fn printf(text: &str) -> String {
-    let (mut format, mut arguments) = (String::new(), String::new());
+    let mut format = String::new();
+    let mut arguments = String::new();
     for run in text.as_bytes().chunk_by(|a, b| a == b) {
         format += &match run[0] {
             byte @ (b'x' | b' ') if run.len() > 100 => {
@@ -75,7 +76,8 @@ pub(super) fn line(steps: &[Step]) -> Option<String> {
             writes.remove(at);
         }
     }
-    let (mut clock, mut last) = (0, None);
+    let mut clock = 0;
+    let mut last = None;
     for step in writes.into_iter().take(MAX_WRITES) {
         clock += last.replace(step.at).map_or(0, |last| ((step.at - last).as_millis() / 100).max(3));
         match talks.iter_mut().find(|(channel, _)| *channel == step.channel) {
@@ -89,7 +91,8 @@ pub(super) fn line(steps: &[Step]) -> Option<String> {
     let sleep = |tenths| if tenths == 0 { String::new() } else { format!("sleep {}.{}; ", tenths / 10, tenths % 10) };
     for (channel, writes) in talks {
         let start = writes.first().map_or(0, |write| write.0);
-        let (mut input, mut now) = (String::new(), start);
+        let mut input = String::new();
+        let mut now = start;
         for (at, text) in writes {
             input += &format!("{}{}; ", sleep(at - now), printf(text));
             now = at;
@@ -98,7 +101,8 @@ pub(super) fn line(steps: &[Step]) -> Option<String> {
         let idle = if hung_up { (now - start) / 10 + 1 } else { (clock - start) / 10 + 2 };
         let stay = idle - (now - start) / 10;
         let flags = if channel.way == Way::UdpAsked { " -u" } else { "" };
-        let (ip, port) = (channel.address.ip(), channel.address.port());
+        let ip = channel.address.ip();
+        let port = channel.address.port();
         jobs.push(format!("( {}({input}sleep {stay}) | nc{flags} {ip} {port} & {})", sleep(start), stop(idle)));
     }
     Some(match jobs.as_slice() {

@@ -29,8 +29,11 @@ pub(super) struct Desk {
 
 pub(super) fn desk(run: &Run) -> Outcome<Rc<Desk>> {
     run.keep(|| {
-        let (attended, home, id) = (Arc::new(AtomicBool::new(false)), run.options.for_workers(), run.uuid());
-        let (left_to_case, registers) = (attended.clone(), Arc::new(AtomicBool::new(false)));
+        let attended = Arc::new(AtomicBool::new(false));
+        let home = run.options.for_workers();
+        let id = run.uuid();
+        let left_to_case = attended.clone();
+        let registers = Arc::new(AtomicBool::new(false));
         let asked_at = Arc::new(Mutex::new(Instant::now()));
         let latest = asked_at.clone();
         let reflex = move |link: &Link, message: &Value| {
@@ -132,7 +135,8 @@ pub(super) fn silent_neighbour(run: &Run) -> Outcome {
 
 pub(super) fn stays_quiet(run: &Run) -> Outcome {
     require(!run.options.neighbours.is_empty(), not_reached("needs-neighbour"))?;
-    let (desk, mut worker) = (desk(run)?, Caller::worker(run, 1)?);
+    let desk = desk(run)?;
+    let mut worker = Caller::worker(run, 1)?;
     worker.work(|_| false).map_err(Finding::blocks)?;
     // A master may need a while to notice that its queue is empty. The quiet during earlier cases counts too.
     let empty_since = run.empty_since.get().unwrap_or_else(Instant::now);
@@ -146,7 +150,8 @@ pub(super) fn stays_quiet(run: &Run) -> Outcome {
 
 /// Sends a request for help, and returns its id.
 fn request(run: &Run, workers: usize, load: u32) -> Outcome<(Caller<'_>, String)> {
-    let (asker, id) = (Caller::client(run)?, run.uuid());
+    let asker = Caller::client(run)?;
+    let id = run.uuid();
     asker.link.send(&run.style.get().help(id.clone(), desk(run)?.address(run), workers, load));
     Ok((asker, id))
 }
@@ -174,7 +179,8 @@ pub(super) fn two_requests(run: &Run) -> Outcome {
 /// A worker that belongs to the checker as a neighbour.
 pub(super) fn guest(run: &Run) -> Outcome<Caller<'_>> {
     let mut worker = Caller::worker(run, 0)?;
-    (worker.id, worker.borrowed) = (run.uuid(), true);
+    worker.id = run.uuid();
+    worker.borrowed = true;
     Ok(worker)
 }
 
@@ -220,7 +226,8 @@ pub(super) fn employs(run: &Run) -> Outcome {
 
 pub(super) fn releases(run: &Run) -> Outcome {
     detect::loans(run).map_err(Finding::blocks)?;
-    let (desk, wait) = (desk(run)?, run.options.wait);
+    let desk = desk(run)?;
+    let wait = run.options.wait;
     let loaded = !run.options.neighbours.is_empty() && kind(&Caller::worker(run, 1)?.work(|_| true)?) == "task";
     let request = desk.request(run, if loaded { wait } else { Duration::ZERO });
     let mut worker = guest(run)?;
@@ -255,7 +262,8 @@ pub(super) fn releases(run: &Run) -> Outcome {
 
 /// Keeps the crew idle, and asks for workers until the master accepts: it may have a cool-down.
 fn borrow<'a>(run: &'a Run, crew: &mut [Caller], count: usize) -> Outcome<(Caller<'a>, Value)> {
-    let (mut reason, mut busy) = (String::new(), 0);
+    let mut reason = String::new();
+    let mut busy = 0;
     let accepted = within(run.options.wait, || {
         for worker in crew.iter_mut() {
             busy += usize::from(kind(&worker.work(|_| true).map_err(Finding::blocks)?) == "task" && !reason.is_empty());
@@ -280,7 +288,8 @@ fn borrow<'a>(run: &'a Run, crew: &mut [Caller], count: usize) -> Outcome<(Calle
 
 /// Borrows workers and brings them home, with or without a notice. Returns the ids of those that moved.
 pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>> {
-    let (desk, style) = (detect::loans(run).and_then(|_| desk(run))?, run.style.get());
+    let desk = detect::loans(run).and_then(|_| desk(run))?;
+    let style = run.style.get();
     master::serves_many(run)?;
     let mut crew = (1..=CREW).map(|number| Caller::worker(run, number)).collect::<Outcome<Vec<_>>>()?;
     if master::living(run).is_ok() && style != Style::Older && !run.wants_no_name.get() {
@@ -294,7 +303,8 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
     if offered.iter().any(|id| id.eq_ignore_ascii_case(NAME)) {
         run.note(failed("heartbeat-as-worker"));
     }
-    let (mut moved, mut away) = (Vec::new(), Vec::new());
+    let mut moved = Vec::new();
+    let mut away = Vec::new();
     let mut first_move = None;
     within(run.options.wait, || {
         sleep(MOMENT);

@@ -155,7 +155,8 @@ impl Language {
 
     /// The first line of a report.
     pub fn heading(self, run: &Run) -> String {
-        let (target, seed) = (run.options.target, run.options.seed);
+        let target = run.options.target;
+        let seed = run.options.seed;
         if run.is_undecided() {
             return format!("{} {target} (--seed {seed}). {}", self.say("heading"), self.say("undecided"));
         }
@@ -216,7 +217,8 @@ impl Language {
 
     /// One case as text. What `earlier` cases have shown is not explained again.
     pub fn text(self, run: &Run, result: &Checked, earlier: &[Checked], verbose: bool) -> String {
-        let (case, verdict) = (result.case, self.say(&name(result.verdict)));
+        let case = result.case;
+        let verdict = self.say(&name(result.verdict));
         let title = self.title(case).to_owned() + &self.reference(result, earlier);
         format!("{:<13} {verdict:<20} {title}\n{}", case.id, self.details(run, result, earlier, verbose))
     }
@@ -234,7 +236,8 @@ impl Language {
                     format!("# {}\n\n{summary}\n\n{}\n|---|---|---|\n", self.heading(run), self.say("columns"));
                 let mut sections = String::new();
                 for (at, result) in results.iter().enumerate() {
-                    let (id, verdict) = (result.case.id, self.say(&name(result.verdict)));
+                    let id = result.case.id;
+                    let verdict = self.say(&name(result.verdict));
                     let earlier = &results[..if verbose { 0 } else { at }];
                     let reference = self.reference(result, earlier);
                     table += &format!("| {id} | {verdict}{reference} | {} |\n", self.title(result.case));
@@ -251,7 +254,8 @@ impl Language {
     fn json(self, run: &Run, results: &[Checked]) -> Value {
         let cases = results.iter().map(|Checked { case, verdict, findings, steps, .. }| {
             let findings = findings.iter().map(|finding| {
-                let ([what, hint], expected) = (self.explain(finding), self.expected(case, finding));
+                let [what, hint] = self.explain(finding);
+                let expected = self.expected(case, finding);
                 json!({"key": finding.key, "verdict": finding.verdict, "what": what, "hint": hint, "expected": expected})
             });
             json!({"id": case.id, "role": word(&case.role), "title": self.title(case), "verdict": verdict,
@@ -263,7 +267,8 @@ impl Language {
     }
 
     fn junit(self, run: &Run, results: &[Checked]) -> String {
-        let (tests, failures) = (results.len(), count(results, Verdict::Failed));
+        let tests = results.len();
+        let failures = count(results, Verdict::Failed);
         let skipped = count(results, Verdict::NotReached) + count(results, Verdict::NotApplicable);
         let mut out = format!(
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
@@ -278,7 +283,9 @@ impl Language {
                 Verdict::Passed | Verdict::Differs => format!("<system-out>{details}</system-out>"),
                 _ => format!("<skipped message=\"{message}\"/><system-out>{details}</system-out>"),
             };
-            let (role, id, time) = (word(&result.case.role), result.case.id, result.took.as_secs_f64());
+            let role = word(&result.case.role);
+            let id = result.case.id;
+            let time = result.took.as_secs_f64();
             out += &format!("<testcase classname=\"{role}\" name=\"{id}\" time=\"{time:.3}\">{body}</testcase>\n");
         }
         out + "</testsuite>\n"
@@ -287,7 +294,9 @@ impl Language {
 
 /// The steps with their connections numbered from 1, and with only the first end of each connection that carried something.
 fn numbered(steps: &[Step]) -> Vec<Step> {
-    let (mut known, mut ended, mut steps) = (Vec::new(), Vec::new(), steps.to_vec());
+    let mut known = Vec::new();
+    let mut ended = Vec::new();
+    let mut steps = steps.to_vec();
     steps.retain_mut(|step| {
         let connection = step.channel.connection;
         if matches!(step.event, Event::Closed | Event::HungUp) {

@@ -97,7 +97,8 @@ impl Stage {
             let mut reply = json!({"TYPE": "DISCOVERY_REPLY", "MASTER_NAME": name, "MASTER_IP": udp.ip_towards(from), "STATUS": "AVAILABLE"});
             master.inspect(|master| reply["MASTER_PORT"] = self.address(run, *master).port().into());
             if text(&search, "task") == "find_master" {
-                (reply["TASK"], reply["SERVER_UUID"]) = ("MASTER_FOUND".into(), field(&search, "server_uuid").clone());
+                reply["TASK"] = "MASTER_FOUND".into();
+                reply["SERVER_UUID"] = field(&search, "server_uuid").clone();
             }
             udp.send(&reply, from);
         }

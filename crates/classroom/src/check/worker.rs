@@ -120,7 +120,8 @@ fn fails_task(run: &Run) -> Outcome {
 }
 
 fn reconnects(run: &Run) -> Outcome {
-    let (stage, mut count) = (stage(run)?, 0);
+    let stage = stage(run)?;
+    let mut count = 0;
     stage.turn(run, HOME)?.0.close();
     if !stage.comes(run, HOME, run.options.wait)? {
         return run.mistake_of_2026("no-reconnect");
@@ -155,7 +156,8 @@ fn moves(run: &Run, from: usize, dial: bool, order: &Value, limit: Duration) -> 
 /// Sends the worker away, in each known way until one works. Returns whether it has to be dialled.
 fn lend(run: &Run) -> Outcome<bool> {
     struct Ways(RefCell<Vec<(Style, bool)>>);
-    let (stage, own) = (stage(run)?, run.style.get());
+    let stage = stage(run)?;
+    let own = run.style.get();
     let styles = [(own, true), (Style::Older, run.guessed.get()), (Style::Upper, own == Style::Official)];
     let all = styles.into_iter().filter(|style| style.1).flat_map(|(style, _)| [(style, false), (style, true)]);
     let ways = run.keep(|| Ok(Ways(RefCell::new(all.collect()))))?;
@@ -236,7 +238,8 @@ fn names_owner(run: &Run) -> Outcome {
 }
 
 fn busy(run: &Run) -> Outcome {
-    let (stage, dial) = (stage(run)?, lent(run)?);
+    let stage = stage(run)?;
+    let dial = lent(run)?;
     release(run, dial).map_err(Finding::blocks)?;
     require(!dial, not_applicable("dialled"))?;
     stage.open(run, AWAY, None)?;

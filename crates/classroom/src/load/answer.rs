@@ -116,7 +116,8 @@ impl Reader {
     }
 
     fn head(&mut self, input: &mut &[u8], method: &str) -> Result<Option<Part>, &'static str> {
-        let (mut head, mut space) = (httparse::Response::new(&mut []), [const { MaybeUninit::uninit() }; 128]);
+        let mut head = httparse::Response::new(&mut []);
+        let mut space = [const { MaybeUninit::uninit() }; 128];
         let parsed = ParserConfig::default().parse_response_with_uninit_headers(&mut head, input, &mut space);
         let Status::Complete(bytes) = parsed.map_err(|_| INVALID)? else { return Ok(None) };
         *input = &input[bytes..];
@@ -149,7 +150,8 @@ impl Reader {
     /// Notes the end of the connection, which completes a body without a length.
     pub(super) fn end(&mut self) {
         if self.part == Part::UntilClose {
-            (self.part, self.closes) = (Part::Body(0), true);
+            self.part = Part::Body(0);
+            self.closes = true;
         }
     }
 }
@@ -168,7 +170,9 @@ mod tests {
             HTTP/1.1 503 Busy\r\nTransfer-Encoding: gzip, chunked\r\n\r\n3;a=b\r\n\r\n0\r\n0\r\nA: b\r\n\r\n\
             HTTP/1.1 304 Same\r\nContent-Length: 9\r\n\r\n";
         for size in 1..=stream.len() {
-            let (mut reader, mut rest, mut answers) = (Reader::default(), Vec::new(), Vec::new());
+            let mut reader = Reader::default();
+            let mut rest = Vec::new();
+            let mut answers = Vec::new();
             for piece in stream.chunks(size) {
                 rest.extend_from_slice(piece);
                 let mut input = &rest[..];

@@ -75,7 +75,9 @@ impl<'a> Generator<'a> {
         let origins = vec![(plan.request.url.origin.clone(), Some(address))];
         let connections = (0..clients).map(|_| Connection::default()).collect();
         let free = (0..clients).cycle().take(clients * plan.pipeline).collect();
-        let (poll, buffer, tally) = (Poll::new()?, vec![0; 64 * 1024], Tally::default());
+        let poll = Poll::new()?;
+        let buffer = vec![0; 64 * 1024];
+        let tally = Tally::default();
         let (resting, to_read, to_write) = Default::default();
         Ok(Self {
             plan,
@@ -95,7 +97,9 @@ impl<'a> Generator<'a> {
     }
 
     pub(super) fn run(mut self) -> io::Result<Tally> {
-        let (plan, index, start) = (self.plan, self.index as f64, *self.shared.start.wait());
+        let plan = self.plan;
+        let index = self.index as f64;
+        let start = *self.shared.start.wait();
         let message = Arc::new((plan.request.clone(), plan.request.encode()));
         // The threads take turns in one schedule.
         let due =
@@ -103,7 +107,9 @@ impl<'a> Generator<'a> {
         let end = start + plan.duration;
         // Small batches keep the server at work while answers are read.
         let mut events = Events::with_capacity(32);
-        let (mut tick, mut idle, runnable) = (start + TICK, Duration::ZERO, runnable_time());
+        let mut tick = start + TICK;
+        let mut idle = Duration::ZERO;
+        let runnable = runnable_time();
         while !self.shared.stop.load(Ordering::Relaxed) {
             let now = Instant::now();
             if now >= tick {
@@ -125,7 +131,8 @@ impl<'a> Generator<'a> {
                     self.close(id, &class);
                 }
             }
-            let (next, before) = (next(self.tally.started), Instant::now());
+            let next = next(self.tally.started);
+            let before = Instant::now();
             if next.is_none() && self.free.len() == self.clients * plan.pipeline {
                 break;
             }
@@ -163,7 +170,8 @@ impl<'a> Generator<'a> {
             _ => {}
         }
         for event in &*events {
-            let (id, connection) = (event.token().0, &mut self.connections[event.token().0]);
+            let id = event.token().0;
+            let connection = &mut self.connections[event.token().0];
             connection.connected = true;
             connection.trusts_short_read &= !event.is_read_closed();
             self.to_read.push(id);
@@ -190,7 +198,8 @@ impl<'a> Generator<'a> {
     }
 
     fn connect(&mut self, id: usize) -> io::Result<()> {
-        let ((origin, address), connection) = (&self.origins[id / self.clients], &mut self.connections[id]);
+        let (origin, address) = &self.origins[id / self.clients];
+        let connection = &mut self.connections[id];
         let mut socket = mio::net::TcpStream::connect(address.ok_or(ErrorKind::HostUnreachable)?)?;
         // If the connection has failed already, reading will tell why.
         let _ = socket.set_nodelay(true);
@@ -204,7 +213,8 @@ impl<'a> Generator<'a> {
             Box::new(socket)
         });
         if let Some(hello) = self.plan.request.hello().filter(|_| id < self.clients) {
-            (connection.output, connection.awaits_hello) = (hello.into_bytes().into(), true);
+            connection.output = hello.into_bytes().into();
+            connection.awaits_hello = true;
         }
         Ok(())
     }
@@ -251,7 +261,8 @@ impl<'a> Generator<'a> {
         } else if (bytes == self.buffer.len() || !connection.trusts_short_read) && !self.to_read.contains(&id) {
             self.to_read.push(id);
         }
-        let (now, mut input) = (Instant::now(), take(&mut connection.input));
+        let now = Instant::now();
+        let mut input = take(&mut connection.input);
         input.extend_from_slice(&self.buffer[..bytes]);
         let mut rest = &input[..];
         while let Some((request, answer)) = self.connections[id].next_answer(&mut rest)? {
@@ -261,7 +272,8 @@ impl<'a> Generator<'a> {
                 return Ok(());
             }
         }
-        let (connection, left) = (&mut self.connections[id], rest.len());
+        let connection = &mut self.connections[id];
+        let left = rest.len();
         if connection.written == 0 && !connection.awaits_hello && !rest.trim_ascii().is_empty() {
             count(&mut self.tally.errors, "answer without a request", 1);
             self.reopen(id);
@@ -302,7 +314,8 @@ impl<'a> Generator<'a> {
         if request.redirects == self.plan.redirects {
             return if request.redirects == 0 { Ok(None) } else { Err("too many redirects") };
         }
-        let (origin, bytes) = (&next.url.origin, next.encode());
+        let origin = &next.url.origin;
+        let bytes = next.encode();
         let at = self.origins.iter().position(|(known, _)| known == origin).unwrap_or(self.origins.len());
         if at == MAX_ORIGINS {
             return Err("redirects to too many servers");
@@ -352,7 +365,8 @@ impl Connection {
         if take(&mut self.awaits_hello) {
             return if let Answer::Error(class) = answer { Err(class) } else { self.next_answer(input) };
         }
-        (self.written, self.has_answered) = (self.written - 1, true);
+        self.written = self.written - 1;
+        self.has_answered = true;
         Ok(self.pending.pop_front().zip(Some(answer)))
     }
 }

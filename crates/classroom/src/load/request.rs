@@ -87,7 +87,9 @@ impl Url {
 
     /// Resolves the target of a redirect. `None` if it is invalid, or changes between lines and HTTP.
     fn join(&self, to: &str) -> Option<Url> {
-        let (scheme, host, file) = (self.origin.scheme(), &self.authority, self.file());
+        let scheme = self.origin.scheme();
+        let host = &self.authority;
+        let file = self.file();
         let text = match to.as_bytes() {
             _ if !self.origin.http => format!("{scheme}{to}"),
             [b'/', b'/', ..] => format!("{scheme}{}", &to[2..]),
@@ -95,9 +97,11 @@ impl Url {
             [b'?', ..] => format!("{scheme}{host}{file}{to}"),
             _ if to.split(['/', '?']).next()?.contains(':') => to.to_owned(),
             _ => {
-                let (mut directory, mut to) = (file.rsplit_once('/')?.0, to.trim_start_matches("./"));
+                let mut directory = file.rsplit_once('/')?.0;
+                let mut to = to.trim_start_matches("./");
                 while let Some(rest) = to.strip_prefix("../") {
-                    (directory, to) = (directory.rsplit_once('/').unwrap_or_default().0, rest);
+                    directory = directory.rsplit_once('/').unwrap_or_default().0;
+                    to = rest;
                 }
                 format!("{scheme}{host}{directory}/{to}")
             }
@@ -165,7 +169,8 @@ impl Request {
         if redirect.status == 303 && self.method != "HEAD"
             || matches!(redirect.status, 301 | 302) && self.method == "POST"
         {
-            (next.method, next.body) = ("GET".to_owned(), None);
+            next.method = "GET".to_owned();
+            next.body = None;
         }
         if let Some(line) = self.body.as_ref().filter(|_| !self.url.origin.http) {
             let mut fields: SortedMap<String, Box<RawValue>> = serde_json::from_slice(line).ok()?;

@@ -76,7 +76,8 @@ pub(super) fn master(partner: Arc<Partner>, listener: TcpListener) {
         });
     }
     serve(listener, move |stream| {
-        let (who, mut link) = (stream.peer_addr()?, BufReader::new(stream));
+        let who = stream.peer_addr()?;
+        let mut link = BufReader::new(stream);
         loop {
             match master.answer(&next(&master.partner, &mut link)?) {
                 Some(Value::Null) => {}
@@ -110,7 +111,8 @@ impl Master {
     }
 
     fn visit(&self, peer: &Address) -> io::Result<Value> {
-        let (plan, load) = (&self.partner.plan, self.farm().waiting);
+        let plan = &self.partner.plan;
+        let load = self.farm().waiting;
         let help = match plan.generation {
             Generation::Seed => return self.call(peer, json!({"TASK": "HEARTBEAT"})),
             Generation::G2025_2 => json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": place(&plan.home)}),
@@ -133,7 +135,9 @@ impl Master {
     /// Returns the answer: JSON null if the message needs none, and `None` if it is not understood.
     fn answer(&self, got: &Value) -> Option<Value> {
         use Generation::{G2025_2, G2026_1, Seed};
-        let (farm, payload, name) = (&mut *self.farm(), &got["payload"], &self.name);
+        let farm = &mut *self.farm();
+        let payload = &got["payload"];
+        let name = &self.name;
         let word = ["type", "RESPONSE", "STATUS", "WORKER", "TASK"].iter().find_map(|key| got[key].as_str())?;
         Some(match (self.partner.plan.generation, word) {
             (Seed, "HEARTBEAT") => json!({"TASK": "HEARTBEAT", "RESPONSE": "ALIVE", "SERVER_ID": name}),
@@ -152,7 +156,8 @@ impl Master {
                 json!({"SERVER_UUID": name, "RESPONSE": "RELEASE_ACK", "WORKERS_UUID": got.get("WORKERS_UUID")?})
             }
             (G2026_1, "request_help") => {
-                let (id, count) = (got.get("request_id")?, payload["workers_needed"].as_u64()?);
+                let id = got.get("request_id")?;
+                let count = payload["workers_needed"].as_u64()?;
                 let to = address(&payload["master_address"]).or(self.locate(farm, &payload["master_id"]));
                 let detail = |id| json!({"id": id, "address": self.partner.plan.home.to_string()});
                 let (kind, payload) = match to.ok_or("refused").and_then(|to| farm.promise(to, count as usize)) {
@@ -175,7 +180,8 @@ impl Master {
 
     /// The answer to ALIVE.
     fn employ(&self, farm: &mut Farm, id: &str, owner: &Value) -> Value {
-        let (is_upper, name) = (self.partner.plan.generation == Generation::G2025_2, &self.name);
+        let is_upper = self.partner.plan.generation == Generation::G2025_2;
+        let name = &self.name;
         if let Some(borrower) = farm.lent.remove(id).filter(|_| is_upper) {
             self.tell(borrower, json!({"SERVER_UUID": name, "RESPONSE": "RELEASE_COMPLETED", "WORKERS_UUID": [id]}));
         }
@@ -247,7 +253,8 @@ impl Worker<'_> {
     /// Works for one master until it is sent away.
     fn stay(&mut self, at: &Address) -> io::Result<()> {
         let plan = &self.partner.plan;
-        let (is_typed, mut beat) = (plan.generation == Generation::G2026_1, Instant::now());
+        let is_typed = plan.generation == Generation::G2026_1;
+        let mut beat = Instant::now();
         let mut alive = json!({"WORKER": "ALIVE", "WORKER_UUID": self.id});
         if *at != plan.home {
             alive["SERVER_UUID"] = self.owner.clone();

@@ -101,7 +101,8 @@ impl Partner {
 
     /// The next line. Fails at the end of the connection, and if the line lacks its newline.
     fn receive(&self, from: &mut BufReader<TcpStream>) -> io::Result<Vec<u8>> {
-        let (who, mut line) = (from.get_ref().peer_addr()?, Vec::new());
+        let who = from.get_ref().peer_addr()?;
+        let mut line = Vec::new();
         let read = from.take(MAX_LINE).read_until(b'\n', &mut line);
         let text = String::from_utf8_lossy(&line);
         match read {
@@ -118,7 +119,8 @@ impl Partner {
     /// Sends a message. What happens to the n-th one depends only on the seed.
     fn send(&self, mut to: &TcpStream, mut message: Value) -> io::Result<()> {
         sleep(self.plan.slow);
-        let (who, number) = (to.peer_addr()?, self.sent.fetch_add(1, Ordering::Relaxed) + 1);
+        let who = to.peer_addr()?;
+        let number = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
         let dice = Uuid::new_v5(&Uuid::from_u64_pair(self.plan.seed, number), b"").into_bytes();
         let is = |kind, one_in: u8| self.plan.rude.contains(&kind) && dice[kind as usize].is_multiple_of(one_in);
         if number > self.plan.die_after || (number < self.plan.die_after && is(Rudeness::Drop, 16)) {
@@ -128,8 +130,10 @@ impl Partner {
         let mut text = String::new();
         if is(Rudeness::Join, 4) {
             let mut odd = if message["version"].is_null() { json!({}) } else { message.clone() };
-            (odd["type"], odd["payload"]) = (json!("small_talk"), json!({}));
-            (odd["request_id"], odd["message_id"]) = (json!(Uuid::new_v4()), json!(Uuid::new_v4()));
+            odd["type"] = json!("small_talk");
+            odd["payload"] = json!({});
+            odd["request_id"] = json!(Uuid::new_v4());
+            odd["message_id"] = json!(Uuid::new_v4());
             text = format!("{odd}\n");
         }
         if is(Rudeness::Fields, 4) {

@@ -43,7 +43,8 @@ impl Children {
     }
 
     pub(super) fn start(&mut self, partner: Arc<Partner>, listener: Option<TcpListener>) -> io::Result<()> {
-        let (plan, home) = (&partner.plan, &partner.plan.home);
+        let plan = &partner.plan;
+        let home = &partner.plan.home;
         let own = listener.iter().map(|_| (home.clone(), home.clone())).collect();
         let relay = Relay { partner: partner.clone(), names: Arc::new(Mutex::new(own)) };
         let inner = |outer| relay.inner(outer).ok_or_else(|| io::Error::other("cannot open a port on loopback"));
@@ -69,7 +70,8 @@ impl Children {
             log
         } else {
             let name = plan.name.as_ref().map_or(String::new(), |name| format!(" --name={name}"));
-            let (master, work) = (inner(home)?, plan.work.as_millis());
+            let master = inner(home)?;
+            let work = plan.work.as_millis();
             self.spawn(&format!("worker --ephemeral --slots 1 --work {work}ms --master {master},dialect=2026-2{name}"))?
         };
         thread::spawn(move || (log.count(), partner.end.send(Err(io::Error::other("the node has ended")))));
@@ -88,8 +90,9 @@ impl Relay {
     fn inner(&self, outer: &Address) -> Option<Address> {
         let mut names = self.names.lock().ok()?;
         if names.len() < MAX_MASTERS && names.iter().all(|it| it.0 != *outer) {
-            let (listener, relay, to) =
-                (TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).ok()?, self.clone(), outer.clone());
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
+            let relay = self.clone();
+            let to = outer.clone();
             names.push((outer.clone(), Address::of(listener.local_addr().ok()?)));
             serve(listener, move |node| relay.join(&node, relay.partner.dial(&to)?));
         }
@@ -98,7 +101,8 @@ impl Relay {
 
     /// Passes lines both ways until the connection ends.
     fn join(&self, mut node: &TcpStream, outside: TcpStream) -> io::Result<()> {
-        let (answers, mut requests) = (BufReader::new(node), BufReader::new(outside.try_clone()?));
+        let answers = BufReader::new(node);
+        let mut requests = BufReader::new(outside.try_clone()?);
         let outer = |inner: &Address| self.names.lock().ok()?.iter().find(|it| it.1 == *inner).map(|it| it.0.clone());
         thread::scope(|scope| {
             scope.spawn(move || {
@@ -130,7 +134,8 @@ impl Relay {
 
 fn translate(value: &mut Value, other: &dyn Fn(&Address) -> Option<Address>) {
     if let Some(to) = value.get("host").and(address(value)).and_then(|from| other(&from)) {
-        (value["host"], value["port"]) = (json!(to.host.to_string()), json!(to.port));
+        value["host"] = json!(to.host.to_string());
+        value["port"] = json!(to.port);
     }
     value.as_object_mut().into_iter().flatten().for_each(|(_, inner)| translate(inner, other));
 }

@@ -162,7 +162,8 @@ impl Diagram {
                 svg += &text(104, y + 4, "note", label);
                 continue;
             };
-            let (back, colour) = (if from < to { -8 } else { 8 }, if label.starts_with('(') { "#aaa" } else { "#26b" });
+            let back = if from < to { -8 } else { 8 };
+            let colour = if label.starts_with('(') { "#aaa" } else { "#26b" };
             svg += &text((from + to) / 2, y - 6, "label", label);
             svg += &format!("<path d='M{from} {y}H{to}m0 0l{back} -3v6z' stroke='{colour}' fill='{colour}'/>\n");
         }

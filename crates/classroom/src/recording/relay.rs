@@ -32,8 +32,8 @@ struct Connection {
 pub fn serve(listener: &TcpListener, to: &Address, records: &Sender<Record>) {
     let started = Instant::now();
     for (client, number) in listener.incoming().zip(1..) {
-        let (connection, to) =
-            (Connection { number, client: OnceLock::new(), started, records: records.clone() }, to.clone());
+        let connection = Connection { number, client: OnceLock::new(), started, records: records.clone() };
+        let to = to.clone();
         if client.and_then(|client| thread::Builder::new().spawn(move || connection.relay(&client, &to))).is_err() {
             // Out of files or threads, until other connections end.
             thread::sleep(PAUSE);
@@ -66,7 +66,8 @@ impl Connection {
 
     fn copy(&self, mut source: &TcpStream, mut sink: &TcpStream, dir: Direction) {
         let ends = [source, sink].map(|stream| stream.peer_addr().ok().map(|address| address.to_string()));
-        let (mut buffer, mut line) = ([0; 16_384], Vec::new());
+        let mut buffer = [0; 16_384];
+        let mut line = Vec::new();
         loop {
             match source.read(&mut buffer) {
                 Err(error) if is_pause(&error) => self.flush(&mut line, dir, &ends),
@@ -98,12 +99,14 @@ impl Connection {
         }
         let line = std::mem::take(line);
         let raw = String::from_utf8_lossy(&line).into_owned();
-        let (json, base64) = (parse(&raw), (raw.as_bytes() != line).then(|| BASE64_STANDARD.encode(&line)));
+        let json = parse(&raw);
+        let base64 = (raw.as_bytes() != line).then(|| BASE64_STANDARD.encode(&line));
         let name = NAMES.iter().find_map(|path| json.as_ref()?.pointer(path)?.as_str()).map(|name| quote(name, 40));
         if let Some(name) = name.filter(|name| dir == Direction::ToServer && !["", "server"].contains(&&**name)) {
             let _ = self.client.set(name);
         }
-        let ([from, to], [src, dst]) = (self.names(dir), ends.clone());
+        let [from, to] = self.names(dir);
+        let [src, dst] = ends.clone();
         self.record(Event::Data(Data { conn: self.number, dir, from, to, src, dst, raw, base64, json }));
     }
 }

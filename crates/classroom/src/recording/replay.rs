@@ -51,7 +51,8 @@ pub fn script(records: &[Record], names: [Option<&str>; 2], only: &[u64]) -> Res
         parties.values().find(|pair| pair.iter().zip(names).all(|(is, name)| name.is_none_or(|name| name == *is)));
     let pair =
         pair.ok_or_else(|| format!("no such connection; the recording has these clients and servers: {choices:?}"))?;
-    let (mut steps, mut last) = (Vec::<Step>::new(), BTreeMap::new());
+    let mut steps = Vec::<Step>::new();
+    let mut last = BTreeMap::new();
     for Record { t, event } in records {
         let (conn, dir, bytes) = match event {
             Event::Data(data) => (data.conn, data.dir, data.bytes()),
@@ -76,7 +77,9 @@ pub fn script(records: &[Record], names: [Option<&str>; 2], only: &[u64]) -> Res
 impl Replay {
     /// Plays the steps, tells each to `say`, and counts the differences. Fails where the conversation cannot go on.
     pub fn play(&self, steps: &[Step], mut say: impl FnMut(&str)) -> Result<usize, String> {
-        let (mut links, mut ids, mut differences) = (BTreeMap::new(), Ids::default(), 0);
+        let mut links = BTreeMap::new();
+        let mut ids = Ids::default();
+        let mut differences = 0;
         let ends: BTreeMap<u64, usize> = steps.iter().map(|step| step.conn).zip(0..).collect();
         for (index, Step { t, conn, dir, bytes }) in steps.iter().enumerate() {
             let pause = Duration::from_secs_f64((t - steps[index.saturating_sub(1)].t).clamp(0.0, 60.0));
@@ -90,7 +93,8 @@ impl Replay {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(self.open(index == 0, pause).map_err(failed)?),
             };
-            let (raw, mut found) = (String::from_utf8_lossy(bytes), Vec::new());
+            let raw = String::from_utf8_lossy(bytes);
+            let mut found = Vec::new();
             if ours && bytes.is_empty() {
                 let _ = link.get_ref().shutdown(Shutdown::Write);
             } else if ours {
@@ -134,7 +138,9 @@ impl Replay {
 
 /// The next line, or what has come of it in time. Heartbeats follow the program's own clock, so unexpected ones are skipped.
 fn next_line(link: &mut BufReader<TcpStream>, recorded: &str, within: Duration) -> Result<String, String> {
-    let (started, mut line, mut byte) = (Instant::now(), Vec::new(), [0]);
+    let started = Instant::now();
+    let mut line = Vec::new();
+    let mut byte = [0];
     let text = |line: &[u8]| String::from_utf8_lossy(line).into_owned();
     let skips = !kind(recorded).to_lowercase().contains("heartbeat");
     let mut why = format!("nothing came for {:.1} s", within.as_secs_f64());

@@ -80,7 +80,9 @@ impl Class {
             let step = (now - ago) / THROUGHPUT_STEP * THROUGHPUT_STEP;
             *self.throughput.entry(step).or_default() += ended * (ago + 1) / seconds - ended * ago / seconds;
         }
-        (farm.heard, farm.timed_out, farm.report) = (now, false, report);
+        farm.heard = now;
+        farm.timed_out = false;
+        farm.report = report;
         self.farms.insert(index, farm);
         Ok(())
     }
@@ -93,7 +95,8 @@ impl Class {
             self.farms.remove(stale.ok_or("there are too many farms; a master must keep its id between reports")?);
         }
         self.farms_seen += 1;
-        let (key, mut name) = (self.farms_seen.to_string(), report.name.clone());
+        let key = self.farms_seen.to_string();
+        let mut name = report.name.clone();
         self.record(&key, "PEER_LEARNT", format!("{name} reports from {ip}"), now);
         if let Some(other) = self.farms.iter().find(|farm| farm.name == name).map(|farm| farm.ip) {
             self.record(&key, "TWINS", format!("{name} is also the name of a farm at {other}"), now);
@@ -107,7 +110,8 @@ impl Class {
 
     /// The events that a new report causes. Their texts follow the name of the farm.
     fn changes(&self, farm: &Farm, new: &Report, now: u64) -> Vec<(&'static str, String)> {
-        let (old, mut changes) = (&farm.report, Vec::new());
+        let old = &farm.report;
+        let mut changes = Vec::new();
         let mut note = |happened: bool, kind, text: String| changes.extend(happened.then_some((kind, text)));
         note(farm.timed_out, "PEER_ALIVE", "reports again".into());
         note(
@@ -185,7 +189,8 @@ impl Class {
         self.events.retain(|_, event| now < event.time + 3600);
         self.throughput.retain(|step, _| now < step + 300);
         let masters = self.farms.iter().map(|farm| (farm.key.clone(), farm.master(now))).collect();
-        let (events, throughput) = (self.events.clone(), self.throughput.clone());
+        let events = self.events.clone();
+        let throughput = self.throughput.clone();
         let mut state = State { now, masters, events, throughput, ..State::default() };
         self.farms.iter().for_each(|farm| self.add_loans(farm, &mut state));
         self.farms.iter().for_each(|farm| farm.count_unlisted(&mut state));

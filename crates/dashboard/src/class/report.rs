@@ -76,7 +76,8 @@ impl Report {
         let figure = |keys: &[&str]| number(find(json, keys));
         let exceeds = |value: Option<u64>, limit| value.zip(limit).is_some_and(|(value, limit)| value > limit);
         let cpu = number(find(find(json, &["cpu"]), &["usage_percent"])).or_else(|| figure(&["cpu_percent"]));
-        let (waiting, capacity) = (figure(&["tasks_pending"]), figure(&["max_task", "saturation_threshold"]));
+        let waiting = figure(&["tasks_pending"]);
+        let capacity = figure(&["max_task", "saturation_threshold"]);
         let loans = find(json, &["borrowed_workers", "loans"]).as_array().into_iter().flatten();
         let loans: Vec<Loan> = loans.filter_map(|loan| Loan::read(loan, &id)).take(MAX_LOANS).collect();
         let count = |out, keys| figure(keys).unwrap_or(0).max(loans.iter().filter(|it| it.out == out).count() as u64);

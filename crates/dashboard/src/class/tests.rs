@@ -193,7 +193,8 @@ proptest! {
     fn no_json_panics_or_leaves_a_worker_without_masters(
         steps in prop::collection::vec((any_json(), "a|b", "in|out", "a|b|c", 0..2u8, 0..40u64), 1..10),
     ) {
-        let (mut class, mut now) = (Class::default(), T);
+        let mut class = Class::default();
+        let mut now = T;
         for (json, id, direction, peer, machine, pause) in steps {
             now += pause;
             let mut report = farm(&id, &[(&direction, &peer)]);

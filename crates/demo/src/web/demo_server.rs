@@ -63,9 +63,12 @@ fn serve(mut stream: TcpStream, id: &str, url: &str) -> io::Result<()> {
     // Longer than the proxy keeps an idle connection, so that no request meets one that is closing.
     let patience = Some(Duration::from_secs(300));
     stream.set_read_timeout(patience).and(stream.set_write_timeout(patience))?;
-    let (mut reader, mut buffer, mut open) = (Reader::default(), [0; 8192], true);
+    let mut reader = Reader::default();
+    let mut buffer = [0; 8192];
+    let mut open = true;
     while open && let count @ 1.. = stream.read(&mut buffer)? {
-        let (mut input, mut out) = (&buffer[..count], Vec::new());
+        let mut input = &buffer[..count];
+        let mut out = Vec::new();
         while open {
             let handle = |head: &Head<'_>, _: &[u8]| (respond(head, id, url), Delivery::of(head));
             let (response, delivery) = match reader.read(&mut input, Time::ZERO, &mut out, handle) {

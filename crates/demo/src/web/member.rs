@@ -83,7 +83,9 @@ impl<'a> Member<'a> {
 
     /// Has the next tick start a process, unless one runs.
     pub(super) fn start(&mut self) {
-        (self.due, self.pauses, self.failure) = (Some(Instant::now()), PAUSES, None);
+        self.due = Some(Instant::now());
+        self.pauses = PAUSES;
+        self.failure = None;
     }
 
     /// Asks the process to end. It is killed after `--grace`.
@@ -117,7 +119,8 @@ impl<'a> Member<'a> {
             }
             return Ok(());
         };
-        let (WebOptions { grace, start_timeout, .. }, age) = (self.options, now - process.started);
+        let WebOptions { grace, start_timeout, .. } = self.options;
+        let age = now - process.started;
         match process.ended.try_recv() {
             Ok((how, _)) if !process.is_stopping => return Err(process.illness.take().unwrap_or(how)),
             Ok((_, true)) => return Err(format!("was killed after --grace {grace}")),
@@ -130,7 +133,8 @@ impl<'a> Member<'a> {
                 if before.is_none() {
                     output.say(format!("{} is healthy at {}", self.label.1, super::url(self.port)));
                 }
-                (process.misses, self.proven) = (Some(0), true);
+                process.misses = Some(0);
+                self.proven = true;
                 self.pauses = if age > PAUSES.longest { PAUSES } else { self.pauses };
             }
             (Ok(Err(_)), Some(misses)) if misses + 1 < MAX_MISSES => process.misses = Some(misses + 1),

@@ -24,11 +24,14 @@ pub(super) struct Output {
 
 impl Output {
     pub(super) fn start() -> io::Result<Output> {
-        let ((lines, waiting), (printing, done)) = (bounded(1024), bounded(0));
+        let (lines, waiting) = bounded(1024);
+        let (printing, done) = bounded(0);
         let output = Output { lines, lost: Arc::default(), done };
-        let (lost, began) = (Arc::clone(&output.lost), Instant::now());
+        let lost = Arc::clone(&output.lost);
+        let began = Instant::now();
         thread::Builder::new().spawn(move || -> io::Result<()> {
-            let (mut printer, _printing) = (Printer::here(), printing);
+            let mut printer = Printer::here();
+            let _printing = printing;
             for (at, label, text) in waiting {
                 match label {
                     Some((colour, name)) => printer.named(at - began, colour, &format!("{name:8}"), &text)?,

@@ -142,7 +142,8 @@ impl Cluster<'_> {
 
     /// Takes a server out of service and waits for its requests. `false` if somebody else had taken it out.
     fn drain(&mut self, index: usize) -> Result<bool, Halt> {
-        let (name, url) = (self.members[index].name().to_owned(), url(self.members[index].port));
+        let name = self.members[index].name().to_owned();
+        let url = url(self.members[index].port);
         let was_listed = self.status()?["node_stats"][&url]["state"].as_str().is_some_and(|state| state != "draining");
         if was_listed {
             self.change("drain", index)?;

@@ -30,7 +30,8 @@ impl Breakers {
     /// The instance has failed.
     pub(super) fn failed(&mut self, who: &ServerId, now: Time) {
         if let Some((count, last)) = self.failures.get_mut(who) {
-            (*count, *last) = (count.saturating_add(1), now);
+            *count = count.saturating_add(1);
+            *last = now;
         } else if self.failures.len() < MAX_REMEMBERED {
             self.failures.insert(who.clone(), (1, now));
         }
@@ -50,7 +51,8 @@ mod tests {
 
     #[test]
     fn three_failures_in_a_row_open_it_for_five_seconds() {
-        let (mut breakers, who) = (Breakers::default(), ServerId::new("w").unwrap());
+        let mut breakers = Breakers::default();
+        let who = ServerId::new("w").unwrap();
         let at = |ms: u64| Time::ZERO + Duration::from_millis(ms);
         breakers.failed(&who, at(0));
         breakers.failed(&who, at(1));

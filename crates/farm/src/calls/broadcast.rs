@@ -83,7 +83,8 @@ impl Calls {
             return self.out.error(reply, ErrorAnswer::new("BROADCAST", ErrorCode::Busy, detail));
         }
         let answer = BroadcastAnswer { omitted: 0, reason: request.ignored.clone(), results: Vec::new() };
-        let (reply, deadline) = (Some(reply), now + request.timeout);
+        let reply = Some(reply);
+        let deadline = now + request.timeout;
         let mut gathering = Gathering { reply, begun: now, deadline, parts: SortedMap::new(), answer, bytes: 0 };
         // A peer must give up on its silent workers while this node still waits for its other results.
         let timeout = request.timeout - std::time::Duration::from_millis(request.timeout.as_millis() as u64 / 10);
@@ -168,7 +169,8 @@ mod tests {
     fn a_full_answer_fits_into_a_line_keeps_the_failures_and_counts_the_rest() {
         for (nodes, length) in [(3, 60_000), (100, 1000), (1500, 1)] {
             let answer = BroadcastAnswer { omitted: 0, reason: None, results: Vec::new() };
-            let (begun, deadline) = (Time::ZERO, Time::ZERO);
+            let begun = Time::ZERO;
+            let deadline = Time::ZERO;
             let mut gathering = Gathering { reply: None, begun, deadline, parts: SortedMap::new(), answer, bytes: 0 };
             for n in 0..nodes {
                 gathering.add(ServerId::new(format!("{n:\"<36}")).unwrap(), Ok(Json::string(&"x".repeat(length))));
@@ -180,7 +182,8 @@ mod tests {
             assert!(results.iter().any(|entry| entry.result.is_some()));
 
             let body = Body::BroadcastAnswer(Box::new(gathering.answer));
-            let (message, mut line) = (Message { id: RequestId::new("\u{1}".repeat(128)), body }, Vec::new());
+            let message = Message { id: RequestId::new("\u{1}".repeat(128)), body };
+            let mut line = Vec::new();
             encode(&message, &mut line);
             assert!(line.len() <= MAX_LINE_BYTES && decode(line.trim_ascii_end()).unwrap() == message);
         }

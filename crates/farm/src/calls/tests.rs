@@ -15,7 +15,8 @@ fn id(text: &str) -> ServerId {
 }
 
 fn request() -> Call {
-    let (service, method) = (ServiceName::new("s").unwrap(), ServiceName::run());
+    let service = ServiceName::new("s").unwrap();
+    let method = ServiceName::run();
     Call { service, method, params: Json::null(), timeout: Duration::from_secs(1), hops: 0, ignored: None }
 }
 

@@ -72,7 +72,8 @@ impl Farm {
     pub fn take_away(&mut self, link: LinkId, why: &str) {
         let Some(worker) = self.key_on(link).and_then(|key| self.workers.get_mut(&key)) else { return };
         for (attempt, running) in worker.running.iter_mut().filter(|(_, running)| !running.unwanted) {
-            (running.unwanted, worker.failed) = (true, worker.failed + 1);
+            running.unwanted = true;
+            worker.failed = worker.failed + 1;
             let reason = format!("worker {}: {why}", worker.name);
             self.out.notice(Notice::Lost {
                 attempt: attempt.clone(),

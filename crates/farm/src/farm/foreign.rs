@@ -130,7 +130,8 @@ impl Farm {
                 return None;
             }
             None => {
-                let (name, kind) = (name_of(&id), Kind::Foreign(Foreign::new(self.now)));
+                let name = name_of(&id);
+                let kind = Kind::Foreign(Foreign::new(self.now));
                 let borrowed = owner.as_ref().map_or(String::new(), |o| format!("; borrowed from {}", quote(o, 64)));
                 let Some(key) = self.join(id.clone(), name, owner, host, kind) else {
                     let text = format!("the farm is full: NO_TASK to {id} at {host}");
@@ -148,7 +149,8 @@ impl Farm {
         };
         self.relink(key, link);
         let worker = self.workers.get_mut(&key)?;
-        (worker.host, worker.seen) = (host, self.now);
+        worker.host = host;
+        worker.seen = self.now;
         Some(key)
     }
 
@@ -290,7 +292,8 @@ impl Farm {
         }
         let outcome = outcome(status, r#"{"STATUS":"OK"}"#, true);
         let worker = self.workers.get_mut(&key)?;
-        let (id, called) = (worker.id.clone(), worker.called());
+        let id = worker.id.clone();
+        let called = worker.called();
         let (attempt, running) = worker.running.pop_first()?;
         let late = if running.unwanted { ", too late" } else { "" };
         let text = format!("worker {called} has finished {}{late}: {}", told(&attempt), ending(&outcome));

@@ -403,7 +403,8 @@ mod tests {
             workers in prop::collection::vec((0..3usize, 0..6u32), 1..6),
         ) {
             let offers = [offer("x", &["run"], &[]), offer("x", &["run", "stop"], &[]), offer("x", &[], &[])];
-            let (x, run) = (name("x"), name("run"));
+            let x = name("x");
+            let run = name("run");
             let mut index = Index::default();
             let mut table = SortedMap::new();
             for (key, (kind, load)) in (0..).zip(workers) {

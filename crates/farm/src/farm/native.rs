@@ -57,7 +57,8 @@ impl Farm {
             self.out.push(Effect::Unanswered { reply });
             return self.close(link);
         }
-        let (joined, kind) = (known.is_none(), Kind::Native(Native { slots, ..Native::default() }));
+        let joined = known.is_none();
+        let kind = Kind::Native(Native { slots, ..Native::default() });
         let Some(key) = known.or_else(|| self.join(id.clone(), name.clone(), owner.clone(), host, kind)) else {
             let detail = format!("this master has {MAX_WORKERS} workers, and takes no more");
             let error = ErrorAnswer::new("WORKER", ErrorCode::Busy, detail);
@@ -71,7 +72,10 @@ impl Farm {
         self.offer(key, services);
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let was_guest = worker.owner.is_some();
-        (worker.name, worker.owner, worker.host, worker.seen) = (name, owner, host, self.now);
+        worker.name = name;
+        worker.owner = owner;
+        worker.host = host;
+        worker.seen = self.now;
         worker.has_seen(epoch, loan_id.as_ref(), terms.as_ref().map(|terms| terms.epoch));
         if let Some(terms) = &terms {
             worker.bind(&self.server_id, &terms.owner, terms.epoch);
@@ -149,7 +153,8 @@ impl Farm {
     /// Welcomes a worker when all its claims are answered, and resends attempts that were lost on the way.
     fn welcome(&mut self, key: WorkerKey) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
-        let (id, link) = (worker.id.clone(), worker.link);
+        let id = worker.id.clone();
+        let link = worker.link;
         let Some(native) = worker.native_mut() else { return };
         let Some(welcome) = native.welcome.take_if(|welcome| welcome.claims.is_empty()) else { return };
         let mut lost = Vec::new();
@@ -217,7 +222,8 @@ impl Farm {
     #[inline]
     pub(super) fn native_status(&mut self, key: Option<WorkerKey>, ended: Ended) -> Option<Ended> {
         let Some(worker) = key.and_then(|key| self.workers.get_mut(&key)) else { return self.unless_repeated(ended) };
-        let (key, Ended { attempt, outcome, .. }) = (worker.key, &ended);
+        let key = worker.key;
+        let Ended { attempt, outcome, .. } = &ended;
         if let Some(running) = worker.running.remove(attempt) {
             // The log names the jobs of borrowed workers. For other workers the end of the job is logged anyway.
             if worker.owner.is_some() {
@@ -258,7 +264,8 @@ impl Farm {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let id = worker.id.clone();
         let Some(native) = worker.native_mut() else { return };
-        let (calls, welcome) = (std::mem::take(&mut native.calls), native.welcome.take());
+        let calls = std::mem::take(&mut native.calls);
+        let welcome = native.welcome.take();
         if let Some(welcome) = welcome {
             self.out.push(Effect::Unanswered { reply: welcome.reply });
         }

@@ -80,7 +80,8 @@ impl Farm {
         // A native worker gets the order after its welcome. A foreign worker gets it when it asks for work or waits to
         // be pushed.
         let due = worker.native().is_some_and(|native| native.welcome.is_none()) && !worker.awaits_disk();
-        let (link, order) = (worker.link.filter(|_| due), ordered.order.clone());
+        let link = worker.link.filter(|_| due);
+        let order = ordered.order.clone();
         worker.ordered = Some(Box::new(ordered));
         if let Some(link) = link {
             self.send_order(link, order);
@@ -101,7 +102,8 @@ impl Farm {
         let until = self.now + ANSWERS_WITHIN;
         let Some(worker) = self.workers.get_mut(&key) else { return false };
         let order = worker.ordered.as_ref().map(|ordered| ordered.order.clone());
-        let (id, idle) = (worker.id.clone(), worker.running.is_empty());
+        let id = worker.id.clone();
+        let idle = worker.running.is_empty();
         let (Some(foreign), Some(order)) = (worker.foreign_mut(), order) else { return false };
         match (foreign.call, foreign.listens.clone()) {
             (Call::UnderWay { .. }, _) => true,
@@ -173,7 +175,8 @@ impl Farm {
         self.advance(now);
         let Some(key) = self.key_of(worker) else { return self.stays_after_push(worker) };
         if let Some(worker) = self.workers.get_mut(&key) {
-            (worker.ordered, worker.reserved) = (None, false);
+            worker.ordered = None;
+            worker.reserved = false;
             let id = worker.id.clone();
             if let Some(foreign) = worker.foreign_mut()
                 && let Call::UnderWay { .. } = std::mem::replace(&mut foreign.call, Call::None)

@@ -208,7 +208,9 @@ mod tests {
 
     #[test]
     fn proof_is_another_workers_and_a_minute_old_at_most() {
-        let (mut successes, one, two) = (Successes::default(), WorkerKey(1), WorkerKey(2));
+        let mut successes = Successes::default();
+        let one = WorkerKey(1);
+        let two = WorkerKey(2);
         successes.note(&primes(), one, second(0));
         assert!(!successes.by_another(&primes(), one, second(0)));
         assert!(successes.by_another(&primes(), two, second(60)));

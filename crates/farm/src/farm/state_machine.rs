@@ -175,7 +175,8 @@ impl Farm {
             // The worker is settled later, once for all changes.
             Some(worker) if worker.native().is_some() && status.attempt.is_some() => worker.seen = self.now,
             Some(worker) => {
-                let (key, works) = (worker.key, worker.foreign().is_some() && !worker.running.is_empty());
+                let key = worker.key;
+                let works = worker.foreign().is_some() && !worker.running.is_empty();
                 self.note_word(key);
                 if works {
                     return self.foreign_status(key, reply, status);
@@ -189,7 +190,8 @@ impl Farm {
         }
         match (id, status.attempt.take()) {
             (Some(worker), Some(attempt)) => {
-                let (ack, retry) = (Ack { reply, worker, native: true }, status.retry);
+                let ack = Ack { reply, worker, native: true };
+                let retry = status.retry;
                 return self.native_status(key, Ended { attempt, outcome: outcome(status, "null", retry), ack });
             }
             (None, Some(attempt)) => {
@@ -297,7 +299,8 @@ impl Farm {
             picked.running.get_or_insert_with(order.attempt.clone(), running);
         }
         if picked.running.len() == had {
-            let (attempt, worker) = (order.attempt.clone(), picked.id.clone());
+            let attempt = order.attempt.clone();
+            let worker = picked.id.clone();
             let reason = "the worker had no free slot".to_owned();
             self.out.notice(Notice::Lost { attempt, worker, reason, loss: Loss::TakenAway });
             return None;
@@ -465,7 +468,8 @@ impl Farm {
                 let proved = self.successes.by_another(service, key, now);
                 let begun = worker.conduct.failed(service, now.since(running.begun), proved, now);
                 let Some(quarantine) = begun else { return };
-                let (detail, worker) = (quarantine.reason.clone(), worker.id.clone());
+                let detail = quarantine.reason.clone();
+                let worker = worker.id.clone();
                 self.out.decision(&worker, format!("quarantined: {detail}"));
                 self.out.event(EventKind::WorkerQuarantined, Some(worker), detail);
             }

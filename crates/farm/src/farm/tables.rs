@@ -181,7 +181,8 @@ impl Farm {
         };
         for (attempt, running) in worker.running.iter().filter(|(_, running)| !running.unwanted) {
             let loss = if running.gate.is_some() { Loss::TakenAway } else { loss };
-            let (worker, reason) = (worker.id.clone(), format!("worker {}: {reason}", worker.id));
+            let reason = format!("worker {}: {reason}", worker.id);
+            let worker = worker.id.clone();
             self.out.notice(Notice::Lost { attempt: attempt.clone(), worker, reason, loss });
         }
     }

@@ -58,7 +58,8 @@ impl Farm {
     /// loans.
     pub fn figures(&self, now: Time) -> WorkersReport {
         let mut figures = WorkersReport { registered: self.workers.len() as u64, ..WorkersReport::default() };
-        let (mut slots, mut running) = (0, 0);
+        let mut slots = 0;
+        let mut running = 0;
         for worker in self.workers.values() {
             let (state, _) = worker.state(self.timeout, now);
             let runs = u64::from(worker.busy_slots());
@@ -71,7 +72,8 @@ impl Farm {
                 figures.available += has - runs;
             }
             if state != WorkerState::Away {
-                (slots, running) = (slots + has, running + runs);
+                slots = slots + has;
+                running = running + runs;
             }
         }
         figures.utilization = Permille::of(running, slots);

@@ -21,7 +21,8 @@ pub(crate) fn not_found(name: &AppName) -> Refused {
 
 /// The record after a change. It may equal the one before.
 pub(crate) fn changed(apps: &Apps, change: &AppChange) -> Result<AppRecord, Refused> {
-    let (name, stored) = (change.name(), apps.records.get(change.name()));
+    let name = change.name();
+    let stored = apps.records.get(change.name());
     let running = stored.filter(|record| !record.stopped);
     let existing = |record: Option<&AppRecord>| record.cloned().ok_or_else(|| not_found(name));
     let (wish, base) = match change {

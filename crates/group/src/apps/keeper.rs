@@ -246,15 +246,16 @@ impl Keeper {
 
     fn send_report(&mut self, now: Time) {
         let Some((link, _)) = self.link else { return };
-        (self.count, self.report_at) = (self.count + 1, now + self.pace);
+        self.count = self.count + 1;
+        self.report_at = now + self.pace;
         let Some(id) = RequestId::new(format!("{REPORT}{}", self.count)) else { return };
         if self.sent.len() >= OPEN_REPORTS {
             self.sent.pop_front();
         }
         self.sent.push_back((id.clone(), now));
         let report = |it: &Instance| literal!(InstanceReport { age: now.since(it.since), ..it.report.clone() });
-        let (instances, lines) =
-            (self.instances.values().map(report).collect(), self.log.after(self.own.logged, BATCH).0);
+        let instances = self.instances.values().map(report).collect();
+        let lines = self.log.after(self.own.logged, BATCH).0;
         let answered = self.answered_at.map(|at| now.since(at));
         let body = Body::FleetSync(Box::new(literal!(AppSync { answered, instances, lines, ..self.own.clone() })));
         self.out.send(link, Message { id: Some(id), body });
@@ -277,7 +278,8 @@ impl Keeper {
         let is_forbidden = self.own.open && !self.own.for_anybody;
         let mut unwanted: Vec<u64> = self.instances.keys().copied().collect();
         for order in answer.orders {
-            let (fence, stop) = (order.fence, order.stop || is_forbidden);
+            let fence = order.fence;
+            let stop = order.stop || is_forbidden;
             let limits = Limits { term_at: sent + order.lease / 10 * 7, kill_at: sent + order.lease / 10 * 8 };
             unwanted.retain(|other| *other != fence);
             if let Some(instance) = self.instances.get_mut(&fence) {
@@ -333,11 +335,13 @@ impl Keeper {
     pub fn heard(&mut self, process: u64, news: ProcessNews, now: Time) {
         self.step_instances(now);
         let Some((&fence, it)) = self.instances.iter_mut().find(|(_, it)| it.process == Some(process)) else { return };
-        let (state, start_within) = (it.report.state, it.order.spec.as_ref().map(|spec| spec.start_within));
+        let state = it.report.state;
+        let start_within = it.order.spec.as_ref().map(|spec| spec.start_within);
         match news {
             ProcessNews::Printed(lines) => lines.into_iter().for_each(|text| self.print(fence, text)),
             ProcessNews::Ended(how) => {
-                (it.process, it.report.address) = (None, None);
+                it.process = None;
+                it.report.address = None;
                 match state {
                     Starting | Ready => self.fail(fence, how, now),
                     Stopping => self.enter(fence, Stopped, &how, now),
@@ -357,7 +361,8 @@ impl Keeper {
             ProcessNews::Ending => (it.report.address, it.due) = (None, Time::FAR),
             ProcessNews::Checked(_) if it.report.address.is_none() => {}
             ProcessNews::Checked(Ok(())) => {
-                (it.misses, it.due) = (0, now + CHECK_READY);
+                it.misses = 0;
+                it.due = now + CHECK_READY;
                 if state == Starting {
                     let is_checked = it.order.spec.as_ref().is_some_and(|spec| spec.health.is_some());
                     let why = if is_checked { "its health check has passed" } else { "it keeps running" };
@@ -366,7 +371,8 @@ impl Keeper {
             }
             ProcessNews::Checked(Err(why)) if state == Starting => match start_within {
                 Some(limit) if now < it.since + limit => {
-                    (it.due, it.report.reason) = (now + CHECK_STARTING, Some(format!("health check: {why}")));
+                    it.due = now + CHECK_STARTING;
+                    it.report.reason = Some(format!("health check: {why}"));
                 }
                 _ => self.fail(
                     fence,
@@ -375,7 +381,8 @@ impl Keeper {
                 ),
             },
             ProcessNews::Checked(Err(why)) => {
-                (it.misses, it.due) = (it.misses + 1, now + CHECK_READY);
+                it.misses = it.misses + 1;
+                it.due = now + CHECK_READY;
                 if it.misses >= MISSES {
                     self.fail(fence, format!("{MISSES} health checks have failed: {why}"), now);
                 }
@@ -385,7 +392,9 @@ impl Keeper {
 
     fn print(&mut self, fence: u64, text: String) {
         let Some(Instance { order, .. }) = self.instances.get(&fence) else { return };
-        let (name, session, seq) = (order.name.clone(), self.own.session, self.log.last + 1);
+        let name = order.name.clone();
+        let session = self.own.session;
+        let seq = self.log.last + 1;
         self.log.push(literal!(LogLine { name, index: order.index, session, seq, nth: 0, text }), 0);
         self.log.trim(LOG_ROOM);
     }
@@ -400,7 +409,9 @@ impl Keeper {
         if matches!(state, Starting | Ready | Backoff) {
             it.report.reason.clone_from(&it.failure);
         }
-        (it.report.state, it.since, self.report_at) = (state, now, self.report_at.min(now + SOON));
+        it.report.state = state;
+        it.since = now;
+        self.report_at = self.report_at.min(now + SOON);
         let text = format!("{}: {why}", state.as_str());
         let level = if state == Backoff { LogLevel::Warn } else { LogLevel::Info };
         self.out.log(level, format!("instance {}.{} is {text}", it.order.name, it.order.index));
@@ -411,9 +422,11 @@ impl Keeper {
         let Some(it) = self.instances.get_mut(&fence) else { return };
         let before = if it.report.state == Ready && now >= it.since + RECOVERED { 0 } else { it.report.failures };
         let pause = PAUSES.pause(before);
-        (it.report.failures, it.report.restarts) = (before.saturating_add(1), it.report.restarts.saturating_add(1));
+        it.report.failures = before.saturating_add(1);
+        it.report.restarts = it.report.restarts.saturating_add(1);
         let text = format!("{why}; restart in {} s", Seconds(pause));
-        (it.due, it.failure) = (now + pause, Some(why));
+        it.due = now + pause;
+        it.failure = Some(why);
         self.enter(fence, Backoff, &text, now);
     }
 
@@ -429,7 +442,8 @@ impl Keeper {
         while let Some(fence) = self.instances.iter().find(is_due).map(|(fence, _)| *fence) {
             let hindrance = self.hindrance(&self.instances[&fence]);
             let Some(it) = self.instances.get_mut(&fence) else { return };
-            let (Order { name, index, revision, .. }, limits) = (&it.order, it.limits);
+            let Order { name, index, revision, .. } = &it.order;
+            let limits = it.limits;
             let Some(spec) = it.order.spec.as_ref().filter(|_| now < limits.term_at) else {
                 let why = if it.keeps_running() { "it is surplus" } else { "its lease could not be renewed" };
                 self.give_up(fence, why, now);
@@ -469,7 +483,8 @@ impl Keeper {
                     });
                     self.processes.push_back((self.count, ProcessOrder::Start(launch)));
                     let why = format!("revision {revision}, fencing number {fence}");
-                    (it.process, it.misses) = (Some(self.count), 0);
+                    it.process = Some(self.count);
+                    it.misses = 0;
                     self.enter(fence, Starting, &why, now);
                 }
             }

@@ -83,7 +83,8 @@ impl Scheduler {
         let next = (instances.iter().map(|instance| instance.ttl).fold(shortest, Duration::min) / 8).min(REPORT_EVERY);
         // Reports may arrive although no answer does. Such a worker must not keep leases that it has never heard of.
         let silent_at = said.answered.map_or(now, |ago| now + (next * MISSED_REPORTS).saturating_sub(ago));
-        let (mut orders, mut specs) = (Vec::new(), 0);
+        let mut orders = Vec::new();
+        let mut specs = 0;
         for instance in instances {
             let is_new = said.instances.iter().all(|report| report.fence != instance.fence);
             if (is_new && silent_at <= now) || !renew(&instance) {

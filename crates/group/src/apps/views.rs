@@ -21,7 +21,9 @@ impl Scheduler {
             let instances = || instances.iter().filter(|instance| instance.app == *name);
             let mut views: Vec<InstanceView> =
                 instances().map(|instance| self.instance_view(instance, record, now)).collect();
-            let (copies, revision, updating) = (record.copies, record.current.number, record.fallback.is_some());
+            let copies = record.copies;
+            let revision = record.current.number;
+            let updating = record.fallback.is_some();
             let obstacle = |old: Option<&Instance>| {
                 let replaces = old.map(|instance| instance.fence);
                 placement.obstacle(Wish { app: name, spec: &record.current.spec, replaces, stops_first: true })
@@ -58,7 +60,8 @@ impl Scheduler {
     }
 
     fn instance_view(&self, instance: &Instance, record: &AppRecord, now: Time) -> InstanceView {
-        let (worker, said) = (self.workers.get(&instance.holder), self.report_of(instance).cloned());
+        let worker = self.workers.get(&instance.holder);
+        let said = self.report_of(instance).cloned();
         let mut report =
             said.unwrap_or(literal!(InstanceReport { state: InstanceState::Starting, ..InstanceReport::default() }));
         report.fence = instance.fence;
@@ -70,7 +73,8 @@ impl Scheduler {
             None => (report.state, report.reason) = (InstanceState::Unknown, Some(format!("no report yet; {moves}"))),
             Some(worker) if worker.silent_at <= now => {
                 let reason = format!("no contact with its worker; {moves}");
-                (report.state, report.reason) = (InstanceState::Unknown, Some(reason));
+                report.state = InstanceState::Unknown;
+                report.reason = Some(reason);
             }
             Some(_) if self.retiring.contains_key(&instance.fence) => report.state = InstanceState::Stopping,
             Some(worker) => {

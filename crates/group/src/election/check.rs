@@ -126,7 +126,8 @@ impl Validator<'_> {
         }
         match &agree.kind {
             AgreeKind::Append { prev_log_index, prev_log_term, entries, leader_commit } => {
-                let (prev_index, prev_term) = (*prev_log_index, *prev_log_term);
+                let prev_index = *prev_log_index;
+                let prev_term = *prev_log_term;
                 if prev_index > MAX_INDEX || prev_term > term || (prev_index == 0) != (prev_term == 0) {
                     return invalid("PREV_LOG_INDEX or PREV_LOG_TERM is beyond what TERM allows");
                 }
@@ -277,7 +278,8 @@ pub(super) fn validate_change(change: &VoterChange, sets: &VoterSets, me: RaftId
     if add_learners.contains(&me) || remove.contains(&me) {
         return Err(Refused::NotNow("the leader must hand over the leadership first"));
     }
-    let (votes, learns) = (|id: &RaftId| sets.voters.contains(id), |id: &RaftId| sets.learners.contains(id));
+    let votes = |id: &RaftId| sets.voters.contains(id);
+    let learns = |id: &RaftId| sets.learners.contains(id);
     if let Some(id) = add_voters.iter().find(|id| votes(id)) {
         return invalid(format!("{id} is already a voter"));
     }

@@ -80,7 +80,8 @@ impl Clock {
     pub(super) fn delayed(&mut self, by: Duration, now: Time) {
         self.counted = self.counted + by;
         if by >= self.lag {
-            (self.lag, self.lag_since) = (by, now);
+            self.lag = by;
+            self.lag_since = now;
         }
     }
 

@@ -188,7 +188,9 @@ pub(super) fn peer_message_of(
         }
         MessageType::MsgAppendResponse => {
             let hint = message.reject.then_some((message.reject_hint, message.log_term));
-            let (success, match_index, commit_index) = (!message.reject, message.index, message.commit);
+            let success = !message.reject;
+            let match_index = message.index;
+            let commit_index = message.commit;
             let kind = AgreeAnswerKind::Append { success, match_index, hint, commit_index };
             return Some(PeerMessage::Answer(AgreeAnswer { envelope, kind }));
         }
@@ -220,8 +222,10 @@ pub(super) fn message_of(peer_message: &PeerMessage) -> Option<Message> {
             ..
         }) => {
             message.set_msg_type(if *pre { MessageType::MsgRequestPreVote } else { MessageType::MsgRequestVote });
-            (message.index, message.log_term) = (*last_log_index, *last_log_term);
-            (message.commit, message.commit_term) = (*commit_index, *commit_term);
+            message.index = *last_log_index;
+            message.log_term = *last_log_term;
+            message.commit = *commit_index;
+            message.commit_term = *commit_term;
             if *transfer {
                 message.context = TRANSFER.into();
             }
@@ -233,12 +237,14 @@ pub(super) fn message_of(peer_message: &PeerMessage) -> Option<Message> {
                 MessageType::MsgRequestVoteResponse
             });
             message.reject = !vote.granted;
-            (message.commit, message.commit_term) = (vote.commit_index, vote.commit_term);
+            message.commit = vote.commit_index;
+            message.commit_term = vote.commit_term;
         }
         PeerMessage::Agree(agree) => match &agree.kind {
             AgreeKind::Append { prev_log_index, prev_log_term, entries, leader_commit } => {
                 message.set_msg_type(MessageType::MsgAppend);
-                (message.index, message.log_term) = (*prev_log_index, *prev_log_term);
+                message.index = *prev_log_index;
+                message.log_term = *prev_log_term;
                 message.commit = *leader_commit;
                 message.set_entries(entries.iter().map(entry_of).collect::<Vec<Entry>>().into());
             }
@@ -253,7 +259,8 @@ pub(super) fn message_of(peer_message: &PeerMessage) -> Option<Message> {
             AgreeAnswerKind::Append { success, match_index, hint, commit_index } => {
                 message.set_msg_type(MessageType::MsgAppendResponse);
                 message.reject = !success;
-                (message.index, message.commit) = (*match_index, *commit_index);
+                message.index = *match_index;
+                message.commit = *commit_index;
                 (message.reject_hint, message.log_term) = hint.unwrap_or_default();
             }
             AgreeAnswerKind::Heartbeat { context, commit_index } => {

@@ -124,12 +124,14 @@ impl Engine {
         now: Time,
     ) -> Result<Engine, String> {
         let membership = stored.membership.as_ref().ok_or("the stored group has no membership")?;
-        let (me, group_id) = (membership.raft_id, membership.group_id.clone());
+        let me = membership.raft_id;
+        let group_id = membership.group_id.clone();
         if me.0 == 0 {
             return Err("the stored raft id is 0; expected 1 or more".to_owned());
         }
         let log = load(stored)?;
-        let (hard, applied) = (log.start.clone(), log.head.index);
+        let hard = log.start.clone();
+        let applied = log.head.index;
         let config = raft::Config {
             id: me.0,
             election_tick: ELECTION_TICKS as usize,
@@ -241,7 +243,8 @@ impl Engine {
             self.draw(again);
         }
         if self.raw.raft.state == StateRole::Leader && now >= self.beat {
-            (self.beat, self.beats) = (now + self.beat_every(), self.beats.wrapping_add(1));
+            self.beat = now + self.beat_every();
+            self.beats = self.beats.wrapping_add(1);
             self.raw.ping();
         }
         self.spare_learners();
@@ -500,7 +503,8 @@ impl Engine {
 
     pub(super) fn take_peer_message(&mut self, peer_message: PeerMessage) -> Result<(), Refused> {
         let Some(message) = message_of(&peer_message) else { return Ok(()) };
-        let (from, index) = (RaftId(message.from), message.index);
+        let from = RaftId(message.from);
+        let index = message.index;
         let acknowledged = message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject;
         if let PeerMessage::Agree(Agree { kind: AgreeKind::Append { entries, .. }, .. }) = peer_message {
             self.stash.extend(entries.into_iter().map(|entry| ((entry.index, entry.term), entry.what)));
@@ -536,7 +540,8 @@ impl Engine {
         if self.raw.raft.lead_transferee.is_some() {
             return Err(Refused::NotNow("leadership is being handed over"));
         }
-        let (index, term) = (self.raw.raft.raft_log.last_index() + 1, self.raw.raft.term);
+        let index = self.raw.raft.raft_log.last_index() + 1;
+        let term = self.raw.raft.term;
         self.stash.insert((index, term), item);
         if propose(&mut self.raw).is_err() {
             self.stash.clear();
@@ -655,7 +660,8 @@ impl Engine {
         let at_once = self.vote_ticket <= self.written;
         let said = self.peer_messages(ready.take_messages());
         let mut peer_messages = self.peer_messages(ready.take_persisted_messages());
-        let (number, ticket) = (ready.number(), self.last_ticket);
+        let number = ready.number();
+        let ticket = self.last_ticket;
         let committed = ready.take_committed_entries();
         let reads = ready.take_read_states();
         self.raw.advance_append_async(ready);
@@ -683,7 +689,8 @@ impl Engine {
 
     /// Finds our entry for one that the crate appends.
     fn found(&mut self, entry: &Entry) -> LedgerEntry {
-        let (index, term) = (entry.index, entry.term);
+        let index = entry.index;
+        let term = entry.term;
         let what = made_by_the_crate(entry).or_else(|| self.stash.remove(&(index, term)));
         LedgerEntry { index, term, what: what.expect("the crate appends only entries that it was given") }
     }

@@ -87,7 +87,9 @@ impl Sending {
         if index != self.head.index || !lawful || next == self.offset || (next < self.offset && self.tries == 1) {
             return Progress::Wait;
         }
-        (self.offset, self.tries, self.again_at) = (next, 1, now + self.again_after);
+        self.offset = next;
+        self.tries = 1;
+        self.again_at = now + self.again_after;
         if next == self.text.len() { Progress::Done } else { Progress::Send }
     }
 
@@ -149,7 +151,8 @@ impl Engine {
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(id.0) {
             progress.matched = 0;
             progress.become_probe();
-            (progress.next_idx, progress.pending_snapshot) = (next, 0);
+            progress.next_idx = next;
+            progress.pending_snapshot = 0;
             self.sendings.remove(&id);
         }
         self.settle();
@@ -245,7 +248,8 @@ mod tests {
     fn pieces_come_together_again_at_whole_characters() {
         let text = "ação ".repeat(20_000);
         let mut sending = sending(&text);
-        let (mut receiving, mut pieces) = (None, 0);
+        let mut receiving = None;
+        let mut pieces = 0;
         loop {
             let piece = sending.piece();
             pieces += 1;
@@ -277,7 +281,8 @@ mod tests {
     #[test]
     fn who_never_answers_is_given_up() {
         let mut sending = sending("x");
-        let (mut now, mut sent) = (at(0), 1);
+        let mut now = at(0);
+        let mut sent = 1;
         loop {
             now = now + Duration::from_millis(200);
             match sending.tick(now) {

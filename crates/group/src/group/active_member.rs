@@ -100,7 +100,8 @@ impl ActiveMember {
     pub(super) fn has_proved(&mut self, link: LinkId, now: Time) {
         let Some(party) = self.proofs.party(link) else { return };
         self.versions.insert(party.raft_id, party.ledger);
-        let (raft_id, run) = (party.raft_id, party.run.clone());
+        let raft_id = party.raft_id;
+        let run = party.run.clone();
         if self.runs.insert(raft_id, run.clone()).is_some_and(|before| before != run) {
             self.engine.restarted(raft_id, now);
         }
@@ -187,7 +188,9 @@ impl ActiveMember {
 
     /// The members, in the form that the leader's policy needs.
     pub(super) fn known(&self, view: &View) -> Vec<Known> {
-        let (progress, log, own) = (self.engine.progress(), self.engine.view(), self.membership.raft_id);
+        let progress = self.engine.progress();
+        let log = self.engine.view();
+        let own = self.membership.raft_id;
         let member = |(raft_id, member): (RaftId, &NewMember)| {
             let is_own = raft_id == own;
             let linked = self.proofs.link_to(raft_id, true).is_some();

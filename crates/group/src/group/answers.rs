@@ -53,7 +53,8 @@ impl Group {
             (Body::Members(action), Applied::Admitted(raft_id)) => {
                 let (Some(active), MembersAction::Admit(admit)) = (&mut self.active, &**action) else { return };
                 active.versions.insert(*raft_id, admit.ledger);
-                let (group_id, key) = (active.membership.group_id.clone(), active.membership.key.clone());
+                let group_id = active.membership.group_id.clone();
+                let key = active.membership.key.clone();
                 let members = self.members().into_iter().map(|(member, _)| member).collect();
                 self.answer(reply, Body::Admission(Box::new(Admission { group_id, raft_id: *raft_id, key, members })));
             }
@@ -136,7 +137,8 @@ impl Group {
     }
 
     fn renew(&mut self, name: &str, holder: &str, fence: u64, now: Time) -> Result<Lease, Refusal> {
-        let (grant, lease) = (self.grant(name, fence), self.ledger().lease(name));
+        let grant = self.grant(name, fence);
+        let lease = self.ledger().lease(name);
         let mut renewed = || self.active.as_mut().is_some_and(|active| active.clock.renewed(name, grant, now).is_ok());
         match lease {
             Some(lease) if lease.fence == grant && lease.holder.as_deref() == Some(holder) && renewed() => Ok(lease),

@@ -61,7 +61,8 @@ impl Group {
         let Some(active) = self.active.as_deref_mut().filter(|active| active.leads()) else {
             return self.dispatch(pending, now);
         };
-        let (ledger, scheduler) = (&active.ledger, &mut active.scheduler);
+        let ledger = &active.ledger;
+        let scheduler = &mut active.scheduler;
         let answer = match &pending.body {
             Body::FleetSync(said) => {
                 let renew = |instance: &Instance| active.clock.renewed(&instance.lease, instance.grant, now).is_ok();

@@ -69,7 +69,8 @@ impl Search {
     fn choose_founder(&mut self, view: &View, now: Time) {
         let without = self.seen(view).filter(|sight| sight.presence.group_id.is_none());
         let best = without.map(|sight| &sight.server_id).chain([&self.own_id]).min().unwrap_or(&self.own_id).clone();
-        let (before, since) = (self.lets.0.as_ref(), self.lets.1);
+        let before = self.lets.0.as_ref();
+        let since = self.lets.1;
         let may_have_founded = before.is_some_and(|before| {
             let sight = self.seen(view).find(|sight| sight.server_id == *before);
             sight.is_some_and(|sight| {
@@ -112,7 +113,8 @@ impl Search {
             return Verdict::Wait(format!("waits for {} to agree that this node founds the group", sight.name));
         }
         if view.unanswered > 0 && now < self.patience && self.expect.is_none() {
-            let (unanswered, timeout) = (view.unanswered, Seconds(self.timeout));
+            let unanswered = view.unanswered;
+            let timeout = Seconds(self.timeout);
             return Verdict::Wait(format!("waits {timeout} s for {unanswered} peers that have not answered"));
         }
         Verdict::Found { with: seen.into_iter().map(|sight| sight.server_id.clone()).collect() }

@@ -412,7 +412,8 @@ mod tests {
             let action = LeaseAction::Acquire { holder: "me".to_owned(), ttl: Duration::from_secs(5), wait: PATIENCE };
             Body::Lease(Box::new(mutirao_wire::LeaseRequest { name: "backup".to_owned(), action }))
         };
-        let (mut follower, mut leader) = (PendingRequests::default(), PendingRequests::default());
+        let mut follower = PendingRequests::default();
+        let mut leader = PendingRequests::default();
         let id = follower.forward(LinkId(1), PendingRequest { body: acquire(), ..pending_request(8, 40) }).unwrap();
         follower.forward(LinkId(1), pending_request(8, 40));
         let reply = Reply { link: LinkId(2), id: Some(id.clone()), turn: None };

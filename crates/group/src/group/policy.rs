@@ -216,7 +216,9 @@ mod tests {
 
     fn change(add_voters: &[u64], add_learners: &[u64], remove: &[u64]) -> Option<Step> {
         let ids = |ids: &[u64]| ids.iter().map(|id| RaftId(*id)).collect();
-        let (add_voters, add_learners, remove) = (ids(add_voters), ids(add_learners), ids(remove));
+        let add_voters = ids(add_voters);
+        let add_learners = ids(add_learners);
+        let remove = ids(remove);
         Some(Step::Change(VoterChange { add_voters, add_learners, remove }))
     }
 

@@ -122,7 +122,8 @@ impl Proofs {
         }
         let challenge = entropy.challenge();
         self.links.insert(link, State::Challenged { asked: challenge.clone(), again: now + AGAIN });
-        let (group_id, Party { raft_id, server_id, run, ledger }) = (me.own.group_id.clone(), me.party());
+        let group_id = me.own.group_id.clone();
+        let Party { raft_id, server_id, run, ledger } = me.party();
         Some(Proof::Challenge { group_id, raft_id, server_id, run, challenge, ledger })
     }
 
@@ -164,7 +165,8 @@ impl Proofs {
         };
         let proof = claim.prove(&me.own.key);
         let Party { raft_id, server_id, run, ledger } = accepter;
-        let (group_id, challenge) = (me.own.group_id.clone(), countered.clone());
+        let group_id = me.own.group_id.clone();
+        let challenge = countered.clone();
         let asked = claim.asked.to_owned();
         self.links.insert(link, State::Countered { party: dialler, asked, countered, at: now, refuses });
         Ok(Proof::Counter { group_id, raft_id, server_id, run, challenge, proof, refuses, ledger })
@@ -345,7 +347,8 @@ mod tests {
     #[test]
     fn who_is_refused_hears_it_from_a_member_and_is_not_believed() {
         for refuses in [Refuses::Gone, Refuses::Twins] {
-            let (mut a, mut b) = (side(1, "key", 1), side(2, "key", 2));
+            let mut a = side(1, "key", 1);
+            let mut b = side(2, "key", 2);
             let challenge = a.challenge(DIALLED, Time::ZERO).unwrap();
             let counter = b.challenged(ACCEPTED, &challenge, Some(refuses)).unwrap();
             // An attacker on the network cannot make a member leave its group, or get access to it.
@@ -374,7 +377,8 @@ mod tests {
 
     #[test]
     fn two_that_know_the_key_prove_it_to_each_other() {
-        let (mut a, mut b) = (side(1, "key", 1), side(2, "key", 2));
+        let mut a = side(1, "key", 1);
+        let mut b = side(2, "key", 2);
         handshake(&mut a, &mut b).unwrap();
         assert_eq!(a.proofs.party(DIALLED).map(|party| party.raft_id), Some(RaftId(2)));
         assert_eq!(b.proofs.party(ACCEPTED).map(|party| party.raft_id), Some(RaftId(1)));
@@ -387,7 +391,8 @@ mod tests {
 
     #[test]
     fn who_doubts_asks_again_on_the_links_that_it_dialled() {
-        let (mut a, mut b) = (side(1, "key", 1), side(2, "key", 2));
+        let mut a = side(1, "key", 1);
+        let mut b = side(2, "key", 2);
         handshake(&mut a, &mut b).unwrap();
         a.proofs.doubt();
         b.proofs.doubt();
@@ -399,7 +404,8 @@ mod tests {
 
     #[test]
     fn another_key_or_group_is_refused_by_either_end() {
-        let (mut a, mut b) = (side(1, "key", 1), side(2, "other", 2));
+        let mut a = side(1, "key", 1);
+        let mut b = side(2, "other", 2);
         assert_eq!(handshake(&mut a, &mut b), Err(Failed::Wrong));
         assert_eq!((a.proofs.party(DIALLED), b.proofs.party(ACCEPTED)), (None, None));
         let mut c = side(3, "key", 3);
@@ -410,7 +416,8 @@ mod tests {
 
     #[test]
     fn what_was_recorded_proves_nothing_on_another_connection() {
-        let (mut a, mut b) = (side(1, "key", 1), side(2, "key", 2));
+        let mut a = side(1, "key", 1);
+        let mut b = side(2, "key", 2);
         let (challenge, counter, response) = handshake(&mut a, &mut b).unwrap();
         // An attacker repeats the member's message on a new connection.
         let fresh = LinkId(4);
@@ -439,7 +446,8 @@ mod tests {
 
     #[test]
     fn strangers_do_not_fill_the_table_without_bounds() {
-        let (mut a, mut b) = (side(1, "key", 1), side(2, "key", 2));
+        let mut a = side(1, "key", 1);
+        let mut b = side(2, "key", 2);
         let challenge = a.challenge(DIALLED, Time::ZERO).unwrap();
         for nth in 0..MAX_ACCEPTED as u64 {
             b.challenged(LinkId(nth * 2), &challenge, None).unwrap();

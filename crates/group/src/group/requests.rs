@@ -192,7 +192,8 @@ impl Group {
                     }
                     LeaseAction::Release { fence, .. } => Command::Release { fence: self.grant(&name, *fence), name },
                     LeaseAction::Tick { fence, tick, back, .. } => {
-                        let (fence, tick) = (self.grant(&name, *fence), *tick);
+                        let fence = self.grant(&name, *fence);
+                        let tick = *tick;
                         match self.claim(&name, tick, now) {
                             Claim::Ahead(_) => return self.requests.delay(pending, now),
                             Claim::Next if *back => match self.goes_back() {
@@ -383,7 +384,8 @@ impl Group {
         let Some(active) = &mut self.active else { return };
         for command in active.clock.due(now) {
             let Command::Expire { name, fence } = &command else { continue };
-            let (name, fence) = (name.clone(), *fence);
+            let name = name.clone();
+            let fence = *fence;
             if active.scheduler.keeps(&name, &active.ledger) {
                 active.clock.extend(&name, now);
             } else if active.engine.propose(command, now).is_err() {

@@ -27,7 +27,8 @@ impl Group {
     /// The voter to take over. `None`: this member does not lead, or nobody can take over.
     pub fn heir(&self, may_lead: impl Fn(&ServerId) -> bool) -> Option<RaftId> {
         let active = self.active.as_ref().filter(|active| active.leads())?;
-        let (own, voters) = (active.membership.raft_id, active.engine.view().members.voters);
+        let own = active.membership.raft_id;
+        let voters = active.engine.view().members.voters;
         let others =
             active.known(&self.view).into_iter().filter(|it| it.raft_id != own && voters.contains(&it.raft_id));
         others.into_iter().find(|it| it.reachable && it.caught_up && may_lead(&it.server_id)).map(|it| it.raft_id)
@@ -36,7 +37,8 @@ impl Group {
     /// The ids and names of the other voters. Empty if this member does not vote.
     pub fn fellow_voters(&self) -> Vec<(&ServerId, &str)> {
         let Some(active) = &self.active else { return Vec::new() };
-        let (own, voters) = (active.membership.raft_id, active.voters());
+        let own = active.membership.raft_id;
+        let voters = active.voters();
         let others = voters.iter().filter(|id| **id != own && voters.contains(&own));
         others.filter_map(|id| active.ledger.member(*id)).map(|it| (&it.server_id, it.name.as_str())).collect()
     }

@@ -43,7 +43,8 @@ impl Group {
         let voters = active.voters();
         let shown = |(raft_id, member): (RaftId, &mutirao_wire::NewMember)| {
             let status = active.status(raft_id, &self.view, &self.own.server_id);
-            let (server_id, name) = (member.server_id.clone(), member.name.clone());
+            let server_id = member.server_id.clone();
+            let name = member.name.clone();
             let member = Member { raft_id, server_id, name, address: member.address.clone(), status };
             (member, if voters.contains(&raft_id) { Votes::Voter } else { Votes::Learner })
         };
@@ -56,7 +57,8 @@ impl Group {
         let missing = self.missing(now);
         let members = self.members();
         let all = |wanted| members.iter().filter(|(_, votes)| *votes == wanted).map(|(it, _)| it.clone()).collect();
-        let (voters, learners): (Vec<Member>, Vec<Member>) = (all(Votes::Voter), all(Votes::Learner));
+        let voters: Vec<Member> = all(Votes::Voter);
+        let learners: Vec<Member> = all(Votes::Learner);
         let leader = active.and_then(|active| active.standing.leader).filter(|_| missing.is_none());
         // A joint configuration change needs a majority of both voter sets.
         let sets = active.map(|active| active.engine.view().members).unwrap_or_default();

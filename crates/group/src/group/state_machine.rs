@@ -285,7 +285,8 @@ impl Group {
     /// Checks the peers: searches for a group, or if there is one, proves its membership and manages the voters.
     pub fn look(&mut self, view: View, address: Address, now: Time) {
         self.look_at = now + LOOK;
-        (self.view, self.own.address) = (view, address);
+        self.view = view;
+        self.own.address = address;
         self.is_in_use |= !self.ledger().has_only_members();
         self.check_catch_up(now);
         self.follow_partner(now);
@@ -405,7 +406,8 @@ impl Group {
     /// message is then ignored.
     pub fn peer_message(&mut self, link: LinkId, peer_message: PeerMessage, now: Time) -> bool {
         let Some(active) = &mut self.active else { return false };
-        let (from, group_id) = (peer_message.envelope().from, &peer_message.envelope().group_id);
+        let from = peer_message.envelope().from;
+        let group_id = &peer_message.envelope().group_id;
         let proved = active
             .proofs
             .party(link)
@@ -482,7 +484,8 @@ impl Group {
         let applied = active.ledger.apply(entry);
         active.clock.applied(entry, &applied, now);
         if active.ledger.index() >= active.engine.view().snapshot + self.snapshot_every {
-            let (index, text) = (active.ledger.index(), active.ledger.text());
+            let index = active.ledger.index();
+            let text = active.ledger.text();
             active.engine.compact(index, text, now);
         }
         if let LedgerItem::Command(command) = &entry.what
@@ -599,7 +602,8 @@ impl Group {
     fn report_leader(&mut self, standing: election::Standing) {
         let Some(active) = &self.active else { return };
         let Some(leader) = standing.leader else { return };
-        let (voters, members) = (active.voters().len(), active.ledger.members().count());
+        let voters = active.voters().len();
+        let members = active.ledger.members().count();
         let spare = voters.saturating_sub(1) / 2;
         let who = if leader == active.membership.raft_id { "this node".to_owned() } else { self.called(leader) };
         let server_id = active.ledger.member(leader).map(|member| member.server_id.clone());

@@ -252,7 +252,9 @@ fn what_a_leader_that_is_gone_may_have_done_is_not_said_to_be_undone() {
 
 #[test]
 fn who_waited_in_vain_for_a_lease_that_is_free_now_is_not_told_that_nobody_holds_it() {
-    let (name, holder, ttl) = ("x".to_owned(), "a".to_owned(), Duration::from_secs(60));
+    let name = "x".to_owned();
+    let holder = "a".to_owned();
+    let ttl = Duration::from_secs(60);
     let commands = [
         Command::Acquire { name: name.clone(), holder: holder.clone(), ttl, ahead: 0 },
         Command::Tick { name: name.clone(), fence: 2, tick: 1, back: false },
@@ -339,10 +341,12 @@ fn a_loan_whose_lease_is_no_whole_milliseconds_is_the_same_loan_when_it_is_said_
         epoch: Epoch { generation: 0, counter },
         lease,
     };
-    let (fine, whole) = (Duration::from_micros(19_945_844), Duration::from_millis(19_945));
+    let fine = Duration::from_micros(19_945_844);
+    let whole = Duration::from_millis(19_945);
     for (mark, lease) in [(1, fine), (2, whole), (3, fine)] {
         group.ask(mark, LoanAction::Record(LoanRecord::Lend(loan(mark, lease))), now);
-        let (mut said, mut effects) = (Vec::new(), drain(&mut group));
+        let mut said = Vec::new();
+        let mut effects = drain(&mut group);
         while !effects.is_empty() {
             write_all(&mut group, &effects, now);
             said.extend(effects);
@@ -392,7 +396,8 @@ fn the_only_one_that_votes_is_not_removed_and_who_was_refused_does_not_mean_to_l
 
 /// A leader without other members, started from the stored state.
 fn leader(stored: StoredGroup) -> (Group, Time) {
-    let (mut group, mut now) = (group(stored), at(0));
+    let mut group = group(stored);
+    let mut now = at(0);
     let mut effects = drain(&mut group);
     while group.role() != GroupRole::Leader || !effects.is_empty() {
         write_all(&mut group, &effects, now);
@@ -413,7 +418,8 @@ fn answer(group: &mut Group, action: LeaseAction, now: Time) -> Body {
             _ => None,
         })
     };
-    let (mut effects, mut answer) = (drain(group), None);
+    let mut effects = drain(group);
+    let mut answer = None;
     while !effects.is_empty() {
         answer = answer.or(said(&effects));
         write_all(group, &effects, now);

@@ -155,7 +155,8 @@ impl Group {
         let Some(active) = self.active.as_mut().filter(|active| active.leads()) else { return };
         let known = active.known(&self.view);
         active.policy.look(&known, now);
-        let (sets, own) = (active.engine.view().members, active.membership.raft_id);
+        let sets = active.engine.view().members;
+        let own = active.membership.raft_id;
         let joint = !sets.voters_outgoing.is_empty();
         if joint || active.change.is_some_and(|index| index > active.ledger.index()) {
             return;

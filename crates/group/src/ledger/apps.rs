@@ -152,7 +152,8 @@ impl Instance {
         taken: Option<&Instance>,
     ) -> Command {
         let side = if taken.is_some_and(|instance| instance.lease.ends_with('a')) { 'b' } else { 'a' };
-        let (name, holder) = (format!("{INSTANCE}{app}:{index}{side}"), format!("{}/{holder}", record.current.number));
+        let name = format!("{INSTANCE}{app}:{index}{side}");
+        let holder = format!("{}/{holder}", record.current.number);
         Command::Acquire { name, holder, ttl: record.current.spec.lease, ahead: 0 }
     }
 

@@ -110,7 +110,8 @@ impl LeaseClock {
         if term.is_over {
             return Err(NotRenewed::Ending);
         }
-        let (ttl, ends) = (term.ttl, term.ends.max(now + term.ttl));
+        let ttl = term.ttl;
+        let ends = term.ends.max(now + term.ttl);
         self.ends_at(name, ends);
         Ok(ttl)
     }

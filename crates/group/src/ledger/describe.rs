@@ -54,11 +54,13 @@ fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
     };
     match command {
         Command::Found { group_id, group, member } => {
-            let (name, address) = (short(&member.name), &member.address);
+            let name = short(&member.name);
+            let address = &member.address;
             format!("the group `{}` is founded as {} by `{name}` at {address}", short(group), group_id.short())
         }
         Command::Admit(new) => {
-            let (name, address) = (short(&new.name), &new.address);
+            let name = short(&new.name);
+            let address = &new.address;
             match ledger.member_by_state(&new.state_id) {
                 Some((id, _)) => format!("member {id} `{name}` at {address} is admitted"),
                 None => format!("`{name}` at {address} is admitted"),
@@ -80,7 +82,9 @@ fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
             None => format!("{} is {} everywhere", short(name), short(value.as_str())),
         },
         Command::Acquire { name, holder, ttl, ahead } => {
-            let (name, holder, term) = (short(name), short(holder), span(*ttl));
+            let name = short(name);
+            let holder = short(holder);
+            let term = span(*ttl);
             match ledger.lease(&name).filter(|lease| lease.holder.as_deref() == Some(holder.as_str())) {
                 Some(lease) if lease.fence == index => {
                     format!(
@@ -105,7 +109,9 @@ fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
         }
         Command::Adopt { workers } => {
             let one = |it: &mutirao_wire::Adoption| {
-                let (worker, owner, from) = (it.worker.tag(), server(&it.owner), server(&it.from));
+                let worker = it.worker.tag();
+                let owner = server(&it.owner);
+                let from = server(&it.from);
                 format!("{owner} adopts the worker {worker} of {from}, generation {}", it.generation)
             };
             match workers.as_slice() {
@@ -115,8 +121,10 @@ fn of_command(command: &Command, index: u64, ledger: &Ledger) -> String {
             }
         }
         Command::Lend(loan) => {
-            let (owner, borrower) = (server(&loan.owner), server(&loan.borrower));
-            let (worker, term) = (loan.worker.tag(), span(loan.lease));
+            let owner = server(&loan.owner);
+            let borrower = server(&loan.borrower);
+            let worker = loan.worker.tag();
+            let term = span(loan.lease);
             format!("{owner} lends the worker {worker} to {borrower} for {term}, epoch {}", loan.epoch)
         }
         Command::End { loan_id, reason } => format!("loan {loan_id} has ended: {}", short(reason)),

@@ -85,7 +85,8 @@ impl Leases {
         }
         let (least, most) = LEASE_TTL;
         if !(least..=most).contains(&ttl) {
-            let (least, most) = (least.as_millis(), most.as_millis());
+            let least = least.as_millis();
+            let most = most.as_millis();
             return Err(contradicts(format!("`TTL_MS`: expected {least} to {most}")));
         }
         match self.0.get(name) {
@@ -140,7 +141,8 @@ impl Leases {
         let state = self.0.entry(name.to_owned()).or_insert(free);
         if state.holder.is_none() {
             state.holder = Some(holder.to_owned());
-            (state.fence, state.ahead) = (index, ahead);
+            state.fence = index;
+            state.ahead = ahead;
             state.ttl = ttl;
         }
         // Never shorten the TTL of a grant, because the holder may miss this answer and rely on the longer one.
@@ -153,7 +155,8 @@ impl Leases {
     pub(super) fn free(&mut self, name: &str, index: u64) -> u64 {
         let Some(state) = self.0.get_mut(name) else { return 0 };
         let fence = state.fence;
-        (state.holder, state.heard) = (None, index);
+        state.holder = None;
+        state.heard = index;
         if state.tick == 0 {
             self.0.remove(name);
         }

@@ -270,7 +270,8 @@ impl Ledger {
 
     fn check_set(&self, name: &str, value: &mutirao_wire::Json) -> Result<(), Refusal> {
         let Some(setting) = SettingName::parse(name) else {
-            let (name, known) = (quote(name, MAX_QUOTE), SettingName::known());
+            let name = quote(name, MAX_QUOTE);
+            let known = SettingName::known();
             return Err(contradicts(format!("`NAME`: there is no setting `{name}`; there are {known}")));
         };
         if value.as_str() == "null" {
@@ -301,7 +302,8 @@ impl Ledger {
             Command::Admit(member) => Applied::Admitted(self.admit(member)),
             Command::Move { raft_id, name, address } => {
                 if let Some(member) = self.members.get_mut(raft_id) {
-                    (member.name, member.address) = (name.clone(), address.clone());
+                    member.name = name.clone();
+                    member.address = address.clone();
                 }
                 Applied::Done
             }
@@ -384,7 +386,8 @@ impl Ledger {
             return applied;
         }
         let Some(setting) = SettingName::parse(name) else { return Applied::Done };
-        let (before, index) = (self.agreed(setting), self.index);
+        let before = self.agreed(setting);
+        let index = self.index;
         let after = setting.read(value).ok();
         if before == after {
             return Applied::Done;

@@ -103,7 +103,8 @@ fn drawn(draw: &Draw, ledger: &Ledger, index: u64) -> LedgerEntry {
     let raft_id = RaftId(which + 1);
     let command = match kind {
         0..=4 => {
-            let (holder, ttl) = (["x", "y", "z", "", "w"][other as usize].into(), Duration::from_secs(other + which));
+            let holder = ["x", "y", "z", "", "w"][other as usize].into();
+            let ttl = Duration::from_secs(other + which);
             Command::Acquire { name, holder, ttl, ahead: which * 1000 }
         }
         5..=7 => Command::Release { name, fence },
@@ -186,7 +187,8 @@ proptest! {
     fn the_laws_hold_over_random_entries(draws in proptest::collection::vec(draw(), 1..120)) {
         let mut log = Log::founded();
         let mut seen = Seen { last_number: 1, ..Seen::default() };
-        let (mut twin, mut restored) = (log.ledger.clone(), log.ledger.clone());
+        let mut twin = log.ledger.clone();
+        let mut restored = log.ledger.clone();
         for (nth, draw) in draws.iter().enumerate() {
             let entry = drawn(draw, &log.ledger, nth as u64 + 2);
             let before = log.ledger.clone();

@@ -107,7 +107,9 @@ impl Stamper {
 
     /// A message with a new `request_id`.
     pub fn stamp(&mut self, source: Party, destination: Party, payload: Payload, now: Time) -> Envelope {
-        let (message_id, request_id, timestamp_ms) = (self.id(), self.id(), self.unix_ms(now));
+        let message_id = self.id();
+        let request_id = self.id();
+        let timestamp_ms = self.unix_ms(now);
         Envelope { message_id, request_id, timestamp_ms, source, destination, payload, digest: Uuid::nil() }
     }
 }

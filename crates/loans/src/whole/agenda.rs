@@ -65,7 +65,9 @@ mod tests {
 
     #[test]
     fn each_worker_is_due_once_and_when_it_was_said_last() {
-        let (mut agenda, a, b) = (Agenda::default(), ServerId::new("a").unwrap(), ServerId::new("b").unwrap());
+        let mut agenda = Agenda::default();
+        let a = ServerId::new("a").unwrap();
+        let b = ServerId::new("b").unwrap();
         agenda.set(&a, Some(Time::from_micros(5)));
         agenda.set(&b, Some(Time::from_micros(3)));
         agenda.set(&a, Some(Time::from_micros(1)));

@@ -30,8 +30,11 @@ pub(super) struct Context {
 
 impl Context {
     pub(super) fn new(own: LocalMaster, config: LoanConfig, boot: u64, seed: u64) -> Context {
-        let (orders, tokens, proposals) = (0, 0, 0);
-        let (rng, out) = (Rng::new(seed), Outbox::default());
+        let orders = 0;
+        let tokens = 0;
+        let proposals = 0;
+        let rng = Rng::new(seed);
+        let out = Outbox::default();
         Context { own, config, boot: boot.min(MAX_BOOT), orders, tokens, proposals, rng, out }
     }
 
@@ -149,7 +152,8 @@ mod tests {
 
     #[test]
     fn a_later_start_outranks_all_orders_of_an_earlier_one() {
-        let (mut first, mut second) = (ctx("a", 1), ctx("a", 2));
+        let mut first = ctx("a", 1);
+        let mut second = ctx("a", 2);
         let last = (0..1000).filter_map(|_| first.epoch(3)).last().unwrap();
         assert!(second.epoch(3).unwrap() > last);
         assert!(second.epoch(2).unwrap() < last, "the generation counts first");
@@ -157,7 +161,8 @@ mod tests {
 
     #[test]
     fn orders_of_one_start_never_reach_those_of_the_next() {
-        let (mut first, mut second) = (ctx("a", 1), ctx("a", 2));
+        let mut first = ctx("a", 1);
+        let mut second = ctx("a", 2);
         first.orders = (1 << ORDER_BITS) - 2;
         let last = first.counter().unwrap();
         assert_eq!((first.counter(), first.orders_left()), (None, 0));
@@ -174,7 +179,8 @@ mod tests {
     #[test]
     fn marks_are_uuids_of_version_4_and_differ() {
         let mut ctx = ctx("a", 1);
-        let (a, b) = (ctx.request_id(), ctx.request_id());
+        let a = ctx.request_id();
+        let b = ctx.request_id();
         assert_ne!(a, b);
         assert_eq!(a.as_str().as_bytes()[14], b'4');
     }

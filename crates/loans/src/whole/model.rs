@@ -193,7 +193,9 @@ fn loans(master: usize, boot: u64) -> Loans {
 
 /// The load of a master, whose jobs all need `service`.
 fn load(saturated: bool, service: &str) -> Saturation {
-    let (pending, released, hold) = (if saturated { 101 } else { 0 }, !saturated, std::time::Duration::ZERO);
+    let pending = if saturated { 101 } else { 0 };
+    let released = !saturated;
+    let hold = std::time::Duration::ZERO;
     let need = || Need { service: ServiceName::new(service).unwrap(), waiting: pending, own: true };
     let needs = if saturated { vec![need()] } else { Vec::new() };
     Saturation { saturated, released, pending, capacity: 100, release: 60, hold, workers: 1, needs }
@@ -202,7 +204,8 @@ fn load(saturated: bool, service: &str) -> Saturation {
 impl Worker {
     /// A worker that is at home and has seen no order.
     pub(super) fn new() -> Worker {
-        let (at, works) = (Some(B), Epoch::default());
+        let at = Some(B);
+        let works = Epoch::default();
         Worker { at, target: None, seen: None, works, loan_id: None, orders: VecDeque::new() }
     }
 
@@ -222,10 +225,13 @@ impl Worker {
         }
         self.seen = Some(order.epoch);
         if order.away {
-            (self.loan_id, self.target) = (order.loan_id.clone(), Some(A));
+            self.loan_id = order.loan_id.clone();
+            self.target = Some(A);
         } else {
             // It stays, even if it was about to leave.
-            (self.target, self.loan_id, self.works) = (None, None, order.epoch);
+            self.target = None;
+            self.loan_id = None;
+            self.works = order.epoch;
         }
         true
     }
@@ -276,7 +282,8 @@ impl World {
     }
 
     fn carry_out(&mut self, master: usize, effect: Effect) {
-        let (other, life) = (1 - master, self.boots[master]);
+        let other = 1 - master;
+        let life = self.boots[master];
         match effect {
             Effect::Notice(Notice::Ask { token, .. }) => self.send(other, Said::Ask(life, token)),
             Effect::Notice(Notice::Act { token, action, .. }) => match action {
@@ -323,7 +330,9 @@ impl World {
             Effect::Notice(Notice::AtHome { epoch, .. }) => {
                 // The worker reads the welcome before anything else.
                 if self.worker.at == Some(B) && self.worker.seen.is_none_or(|seen| seen < epoch) {
-                    (self.worker.seen, self.worker.works, self.worker.target) = (Some(epoch), epoch, None);
+                    self.worker.seen = Some(epoch);
+                    self.worker.works = epoch;
+                    self.worker.target = None;
                 }
             }
 
@@ -338,7 +347,8 @@ impl World {
     }
 
     fn tell(&mut self, from: usize, kind: MoveKind, native: mutirao_wire::NativeMove) {
-        let (away, ends) = (kind == MoveKind::Redirect, from == A);
+        let away = kind == MoveKind::Redirect;
+        let ends = from == A;
         if self.worker.at == Some(from) {
             self.worker.orders.push_back(Order { away, epoch: native.epoch, loan_id: native.loan_id, ends });
         }
@@ -518,7 +528,8 @@ impl World {
     }
 
     fn actions(&self) -> Vec<Action> {
-        let (left, worker) = (&self.left, &self.worker);
+        let left = &self.left;
+        let worker = &self.worker;
         let mut actions = Vec::new();
         for (to, said) in self.said.keys() {
             actions.push(Action::Hear(*to, said.clone()));
@@ -651,7 +662,9 @@ impl World {
             Action::CrashWorker => {
                 self.left.crashes[2] -= 1;
                 self.unplug();
-                (self.worker.seen, self.worker.loan_id, self.worker.target) = (None, None, Some(B));
+                self.worker.seen = None;
+                self.worker.loan_id = None;
+                self.worker.target = Some(B);
             }
             Action::Crash(master) => {
                 self.left.crashes[master] -= 1;
@@ -660,7 +673,8 @@ impl World {
                 self.unnoticed[master] = false;
                 self.said.retain(|(to, _), _| *to != master);
                 if master == B {
-                    (self.reserved, self.proposed) = (false, Vec::new());
+                    self.reserved = false;
+                    self.proposed = Vec::new();
                 }
                 if self.worker.at == Some(master) {
                     self.worker.at = None;

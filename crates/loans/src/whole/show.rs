@@ -18,7 +18,8 @@ pub(super) struct History(VecDeque<(LoanView, Time)>);
 impl History {
     /// Adds an ended loan. `view`: its last state.
     pub(super) fn add(&mut self, mut view: LoanView, reason: &str, now: Time) {
-        (view.status, view.lease) = (LoanState::Ended, None);
+        view.status = LoanState::Ended;
+        view.lease = None;
         reason.clone_into(&mut view.reason);
         self.0.push_back((view, now));
         if self.0.len() > MAX_SHOWN_ENDED {
@@ -83,7 +84,9 @@ impl Loans {
             return Some(format!("not lent: {}", not_lent(self, candidate, candidates, now)));
         }
         let (view, ago) = self.ended(|view| view.worker == *worker, now)?;
-        let (way, peer, ago) = (way(&view), &view.peer, span(ago));
+        let way = way(&view);
+        let peer = &view.peer;
+        let ago = span(ago);
         Some(format!("not here: its loan {} ({way} {peer}) ended {ago} ago: {}", view.loan_id, view.reason))
     }
 

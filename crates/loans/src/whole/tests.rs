@@ -129,7 +129,8 @@ fn saturated(pending: u64, workers: u64) -> Saturation {
 
 fn calm(pending: u64) -> Saturation {
     let needs = needs(&[("query", pending / 2), ("sleep", pending - pending / 2)]);
-    let (released, hold) = (pending < 60, seconds(2));
+    let released = pending < 60;
+    let hold = seconds(2);
     Saturation { saturated: false, released, pending, capacity: 100, release: 60, hold, workers: 4, needs }
 }
 

@@ -54,7 +54,8 @@ impl Alarm {
         let wait = move || {
             let mut events = Events::with_capacity(4);
             loop {
-                let (at, now) = (due.load(Ordering::SeqCst), mutirao_os::now());
+                let at = due.load(Ordering::SeqCst);
+                let now = mutirao_os::now();
                 if Time::from_micros(at) <= now {
                     let far = Time::FAR.as_micros();
                     // If it was set to another time meanwhile, that one counts.

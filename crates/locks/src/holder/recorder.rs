@@ -48,7 +48,8 @@ pub(super) struct Recorder {
 impl Recorder {
     /// Starts the thread for the lease `name`. `schedule` is the text to show.
     pub(super) fn start(name: &str, ttl: Duration, schedule: String) -> io::Result<Recorder> {
-        let ((writes, queue), (alive, done)) = (unbounded(), bounded(0));
+        let (writes, queue) = unbounded();
+        let (alive, done) = bounded(0);
         let own = (format!("{SCHEDULE_PREFIX}{name}"), schedule.clone());
         thread::Builder::new().name("records".to_owned()).spawn(move || {
             publish_all(&queue, own);
@@ -61,14 +62,17 @@ impl Recorder {
     /// Records the next run, if it has changed. Here and below, `nodes` are the masters to try, in order.
     pub(super) fn planned(&mut self, fence: u64, next_run: u64, nodes: Vec<Address>) {
         if (self.schedule.fence, self.schedule.next_run) != (fence, next_run) {
-            (self.schedule.fence, self.schedule.next_run) = (fence, next_run);
+            self.schedule.fence = fence;
+            self.schedule.next_run = next_run;
             self.write(SCHEDULE_PREFIX, &self.schedule, nodes);
         }
     }
 
     /// Records the start of a run.
     pub(super) fn started(&mut self, tick: u64, fence: u64, holder: String, nodes: Vec<Address>) {
-        let (now, fence, holder) = (now(), Some(fence), Some(holder));
+        let now = now();
+        let fence = Some(fence);
+        let holder = Some(holder);
         let run = RunRecord { tick, fence, holder, started: Some(now.unix.as_secs()), ..RunRecord::default() };
         self.write(RUN_PREFIX, &run, nodes);
         self.run = Some((run, now.at));
@@ -105,7 +109,8 @@ impl Recorder {
 fn publish_all(queue: &Receiver<Write>, own: (String, String)) {
     let mut pending = SortedMap::new();
     let mut own = Some(own);
-    let (mut is_open, mut has_warned) = (true, false);
+    let mut is_open = true;
+    let mut has_warned = false;
     while is_open {
         let first = if pending.is_empty() { queue.recv().map_err(Into::into) } else { queue.recv_timeout(PAUSE) };
         is_open = !matches!(first, Err(RecvTimeoutError::Disconnected));

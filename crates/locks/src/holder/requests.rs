@@ -136,7 +136,8 @@ impl Requests {
             }
             self.pursuits[nth].next_at = now + hedge;
             if self.count(goal) < MAX_UNDER_WAY {
-                let (node, body) = (self.node(asked as usize), self.pursuits[nth].body.clone());
+                let node = self.node(asked as usize);
+                let body = self.pursuits[nth].body.clone();
                 self.pursuits[nth].asked += 1;
                 due.push(self.question(goal, node, body, patience, now));
             }

@@ -251,8 +251,9 @@ impl<'a> Runner<'a> {
     /// Sends a request on a new thread, over an open connection if there is one.
     fn ask(&mut self, question: Request) {
         let Request { ask, node, body, patience } = question;
-        let (connecting, events, idle) =
-            (self.options.patience.min(patience), self.events.clone(), Arc::clone(&self.idle));
+        let connecting = self.options.patience.min(patience);
+        let events = self.events.clone();
+        let idle = Arc::clone(&self.idle);
         let unused = || idle.lock().expect("no holder of this lock panics");
         let known = unused().iter().position(|client| *client.address() == node);
         let client = known.map(|known| unused().swap_remove(known));

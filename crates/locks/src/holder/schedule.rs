@@ -68,7 +68,8 @@ impl Schedule {
         while back < unix && self.after(unix - back) > unix {
             back = back.saturating_mul(2);
         }
-        let (mut low, mut high) = (unix.saturating_sub(back), unix);
+        let mut low = unix.saturating_sub(back);
+        let mut high = unix;
         while low < high {
             let middle = low + (high - low) / 2;
             match self.after(middle) {
@@ -186,9 +187,11 @@ mod tests {
     /// The local times of the runs in the `hours` after `from`. The timetable is looked at each minute, once by a single
     /// holder and once by a new holder each time, and both must run the same ticks, on time.
     fn runs(text: &str, zone: &str, from: &str, hours: u64) -> Vec<String> {
-        let (schedule, from) = (schedule(text, zone).unwrap(), unix(from));
+        let schedule = schedule(text, zone).unwrap();
+        let from = unix(from);
         let mut table = Timetable::new(schedule.clone(), Missed::Run, from, from);
-        let (mut last, mut runs) = (from, Vec::new());
+        let mut last = from;
+        let mut runs = Vec::new();
         for now in (from..=from + hours * 3600).step_by(60) {
             let due = table.due(now);
             assert_eq!(Timetable::new(schedule.clone(), Missed::Run, last, now).due(now), due, "{text} at {now}");
@@ -254,7 +257,8 @@ mod tests {
 
     #[test]
     fn days_that_were_missed_are_one_run_or_none() {
-        let (last, now) = (unix("2025-03-27T02:30+01:00"), unix("2025-03-30T12:00+02:00"));
+        let last = unix("2025-03-27T02:30+01:00");
+        let now = unix("2025-03-30T12:00+02:00");
         let table = |missed| Timetable::new(schedule("2:30", "Europe/Berlin").unwrap(), missed, last, now);
         assert_eq!(table(Missed::Run).due(now), Some(unix("2025-03-30T03:00+02:00")));
         assert_eq!(table(Missed::Skip).due(now), None);

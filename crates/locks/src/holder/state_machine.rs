@@ -213,7 +213,8 @@ impl Candidate {
         // A command that was stopped may have done part of its work, which scripts must be able to tell.
         let code = if held.is_some() && self.runs == 0 { exit::NOT_OBTAINED } else { exit::FAILURE };
         let why = held.or(self.trouble.take()).unwrap_or_else(|| "no master has answered".to_owned());
-        let (wait, again) = (Span(self.plan.wait.unwrap_or_default()), if self.runs == 0 { "" } else { " again" });
+        let wait = Span(self.plan.wait.unwrap_or_default());
+        let again = if self.runs == 0 { "" } else { " again" };
         self.say(format!("lock not obtained within {wait}: {why}; the command was not started{again}"));
         match confirming {
             Some(fence) => self.release(fence, code, now),
@@ -232,7 +233,8 @@ impl Candidate {
         match &mut self.phase {
             Phase::Waiting | Phase::Confirming { .. } if is_late => self.give_up(now),
             Phase::Holding(held) => {
-                let (fence, lease) = (held.fence, held.lease);
+                let fence = held.fence;
+                let lease = held.lease;
                 if now.at >= Limits::of(&lease, self.plan.grace).term_at {
                     let why = self.trouble.take().unwrap_or_else(|| "no renewal was answered in time".to_owned());
                     self.lost(&why, false, now);
@@ -285,7 +287,8 @@ impl Candidate {
 
     /// Claims the next tick if it is due.
     fn look_at_timetable(&mut self, now: Moment) {
-        let (holder, hedge) = (self.holder(), self.hedge());
+        let holder = self.holder();
+        let hedge = self.hedge();
         let Phase::Holding(held) = &mut self.phase else { return };
         let (Some(table), None, None, None) = (&mut held.table, held.tick, held.run, self.ending) else { return };
         let name = &self.plan.name;
@@ -336,7 +339,8 @@ impl Candidate {
         }
         self.runs += 1;
         held.run = Some(self.runs);
-        let (run, fence) = (self.runs, held.fence);
+        let run = self.runs;
+        let fence = held.fence;
         self.outputs.push_back(Output::Start { run, fence, holder, tick, limits });
     }
 
@@ -466,7 +470,8 @@ impl Candidate {
                 if let Some(table) = &mut held.table {
                     table.renewed(lease.tick, now.unix.as_secs());
                 }
-                let (renewed, runs) = (held.lease, held.run.is_some());
+                let renewed = held.lease;
+                let runs = held.run.is_some();
                 if now.at < renewed.renew_at() {
                     self.asks.settle(goal);
                 }
@@ -512,7 +517,9 @@ impl Candidate {
     /// Handles the loss of the lease. `at_once`: it may already belong to another holder.
     fn lost(&mut self, why: &str, at_once: bool, now: Moment) {
         let Phase::Holding(held) = &self.phase else { return };
-        let (fence, run, limits) = (held.fence, held.run, Limits::of(&held.lease, self.plan.grace));
+        let fence = held.fence;
+        let run = held.run;
+        let limits = Limits::of(&held.lease, self.plan.grace);
         let consequence = match (run, &held.foreign) {
             (Some(_), Some(who)) => format!("; {}", runs_on(who)),
             (Some(_), None) => "; stopping the command".to_owned(),
@@ -578,8 +585,10 @@ impl Candidate {
                 self.again(fence, now);
             }
             Phase::Holding(held) if held.run == Some(run) => {
-                (held.run, held.foreign) = (None, None);
-                let (fence, tick) = (held.fence, held.tick.take());
+                held.run = None;
+                held.foreign = None;
+                let fence = held.fence;
+                let tick = held.tick.take();
                 if let (Some(table), Some(tick)) = (&mut held.table, tick) {
                     table.claimed(tick, now.unix.as_secs());
                 }
@@ -647,7 +656,8 @@ impl Candidate {
     }
 
     fn release(&mut self, fence: u64, code: u8, now: Moment) {
-        let (body, hedge) = (self.release_action(fence), self.hedge());
+        let body = self.release_action(fence);
+        let hedge = self.hedge();
         self.asks.next_tenure();
         self.asks.pursue(Goal::Release, body, hedge * 5, ANSWER, now.at);
         self.phase = Phase::Releasing { until: now.at + RELEASE, code };

@@ -76,7 +76,8 @@ impl Gossip {
     /// Gives a member its state, and starts the timer of that state.
     fn enter(&mut self, member: &mut Member, state: State) {
         self.agenda.remove(&(member.due, member.server_id.clone()));
-        (member.state, member.since) = (state, self.now());
+        member.state = state;
+        member.since = self.now();
         match state {
             State::Alive => {}
             State::Suspect | State::Refused => self.plan(member, Step::Ask),
@@ -173,7 +174,8 @@ impl Gossip {
         }
         self.next_load = self.clock + (LOAD_PAUSE_PER_MEMBER * self.members.live() as u32).max(self.timing.period * 2);
         let profile = Arc::make_mut(&mut own.profile);
-        (profile.load, profile.version) = (load, profile.version.saturating_add(1));
+        profile.load = load;
+        profile.version = profile.version.saturating_add(1);
         if is_news {
             self.spread(own.rumor(true));
         }
@@ -190,7 +192,8 @@ impl Gossip {
 fn differs_much(new: LoadReport, old: LoadReport) -> bool {
     let counts = |load: LoadReport| (load.pending.checked_ilog2(), load.running.checked_ilog2(), load.workers);
     // A CPU below 15 % is idle, and its noise is no news. Otherwise masters that last announced 20 % would cause pulls for minutes.
-    let (cpu, cpu_before) = (new.cpu.get().max(150), old.cpu.get().max(150));
+    let cpu = new.cpu.get().max(150);
+    let cpu_before = old.cpu.get().max(150);
     let step = if cpu == 150 { 50 } else { 150 };
     counts(new) != counts(old) || cpu.abs_diff(cpu_before) >= step || new.memory.get().abs_diff(old.memory.get()) >= 150
 }

@@ -92,8 +92,8 @@ impl Gossip {
     pub(super) fn start_probing(&mut self) {
         if self.probes.next_period.is_none() && self.members.live() > 1 {
             let phase = Duration::from_micros(1 + self.rng.below(micros(self.timing.period)));
-            (self.probes.next_period, self.probes.periods) =
-                (Some(self.clock + phase), self.rng.below(RECONNECT_PERIODS));
+            self.probes.next_period = Some(self.clock + phase);
+            self.probes.periods = self.rng.below(RECONNECT_PERIODS);
         }
     }
 
@@ -113,7 +113,8 @@ impl Gossip {
                 self.fail_probe(number, State::Suspect);
                 continue;
             }
-            (probe.stage, probe.due) = (Stage::Indirect, self.clock + self.timing.period);
+            probe.stage = Stage::Indirect;
+            probe.due = self.clock + self.timing.period;
             let target = Arc::clone(&probe.target);
             for relay in self.others(RELAYS, Some(&target)) {
                 let packet = self.packet(Kind::Relay, relay.profile.run, number);

@@ -100,10 +100,14 @@ impl Gossip {
         }
         self.rumors.next_round = self.clock + if self.has_udp() { ROUND } else { TCP_ROUND };
         self.rumors.sort();
-        let (mut rumors, mut values, mut room, mut is_first) = (Vec::new(), Vec::new(), ROOM, false);
+        let mut rumors = Vec::new();
+        let mut values = Vec::new();
+        let mut room = ROOM;
+        let mut is_first = false;
         for waiting in &mut self.rumors.waiting {
             let Some(left) = room.checked_sub(waiting.bytes) else { continue };
-            (room, is_first) = (left, is_first || waiting.rounds == 0);
+            room = left;
+            is_first = is_first || waiting.rounds == 0;
             waiting.rounds += 1;
             match &waiting.news {
                 News::Member(rumor) => rumors.push(rumor.clone()),

@@ -183,8 +183,10 @@ impl Values {
         ttl: Option<Duration>,
         now: Time,
     ) -> Result<(), Refusal> {
-        let (old, size) = (self.table.live().get(key), value.as_ref().map_or(0, |value| value.len()));
-        let (is_new, growth) = (old.is_none() && value.is_some(), size.saturating_sub(old.map_or(0, |old| old.size())));
+        let old = self.table.live().get(key);
+        let size = value.as_ref().map_or(0, |value| value.len());
+        let is_new = old.is_none() && value.is_some();
+        let growth = size.saturating_sub(old.map_or(0, |old| old.size()));
         let unstored = |count: fn(&Unstored) -> usize| count(&self.waiting) + count(&self.storing);
         let has_own_room = || self.has_own_room(key, size, is_lease);
         let full =

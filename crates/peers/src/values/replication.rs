@@ -151,7 +151,8 @@ impl Values {
             let state = &mut self.replication;
             state.ready_by = state.ready_by.filter(|_| !repair.is_complete).map(|due| due.min(now + READY_TOGETHER));
             state.next_repair = state.next_repair.max(now + REPAIR_PAUSE);
-            (state.has_repaired, source.repair) = (true, None);
+            state.has_repaired = true;
+            source.repair = None;
         }
         let hashes: Vec<u8> = source.wanted.iter().take(KEYS_PER_FETCH).flat_map(|(key, _)| *key).collect();
         (!hashes.is_empty()).then_some(Replicate::Fetch { hashes, offset: 0 })
@@ -179,7 +180,8 @@ impl Values {
 
     fn take_ranges(&self, source: &mut Source, ranges: &[u8], is_ready: bool) -> Option<()> {
         let repair = source.repair.as_mut().filter(|it| it.rounds < MAX_ROUNDS && it.ranges.is_none())?;
-        let (mut negentropy, mut theirs) = (self.negentropy().ok()?, Vec::new());
+        let mut negentropy = self.negentropy().ok()?;
+        let mut theirs = Vec::new();
         negentropy.set_initiator();
         let ranges = negentropy.reconcile_with_ids(ranges, &mut Vec::new(), &mut theirs).ok()?;
         *repair = Repair { ranges, rounds: repair.rounds + 1, is_complete: repair.is_complete && is_ready };
@@ -248,7 +250,9 @@ impl Values {
     }
 
     fn fetch(&mut self, link: LinkId, keys: &[KeyHash], mut offset: u64, now: Time) -> Replicated {
-        let (mut done, mut entries, mut json) = (0, Vec::new(), Vec::new());
+        let mut done = 0;
+        let mut entries = Vec::new();
+        let mut json = Vec::new();
         for key in keys.iter().take(KEYS_PER_FETCH) {
             if let Some(entry) = self.read_piece(link, key, std::mem::take(&mut offset), now) {
                 if entry.next.is_some() {

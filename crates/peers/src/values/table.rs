@@ -40,7 +40,8 @@ impl Record {
     /// The entry with the whole value.
     pub fn entry(&self, now: Time) -> Entry {
         let ttl = self.expires.map(|end| end.since(now).max(Duration::from_millis(1)));
-        let (key, version) = (self.key.to_string(), self.version.clone());
+        let key = self.key.to_string();
+        let version = self.version.clone();
         Entry { key, version, size: self.size() as u64, ttl, value: self.value.clone(), next: None }
     }
 
@@ -91,7 +92,8 @@ impl Table {
     /// Takes the record if it wins. Returns whether it did.
     pub(super) fn merge(&mut self, record: &Arc<Record>) -> bool {
         let key = hash(&record.key);
-        let (age, is_tombstone) = ((record.version.clock, key), record.value.is_none());
+        let age = (record.version.clock, key);
+        let is_tombstone = record.value.is_none();
         let loses = match self.find(&key) {
             Some(old) => record.rank() <= old.rank(),
             None => is_tombstone && self.tombstones.len() == MAX_TOMBSTONES && Some(&age) < self.tombstones.first(),

@@ -47,7 +47,8 @@ fn poll_notice(values: &mut Values) -> Option<Notice> {
 
 /// Lets `to` repair itself, and returns the number of requests.
 fn repair(to: &mut Values, from: &mut Values, now: Time, channel: fn(Body) -> Body) -> usize {
-    let (mut requests, was_ready) = (0, to.is_ready());
+    let mut requests = 0;
+    let was_ready = to.is_ready();
     to.compare(address(), from.table.digest, now);
     while let Some(notice) = poll_notice(to) {
         if let Notice::Ask { request, .. } = notice {
@@ -61,7 +62,8 @@ fn repair(to: &mut Values, from: &mut Values, now: Time, channel: fn(Body) -> Bo
 
 #[test]
 fn a_repair_brings_everything_and_only_a_ready_source_makes_ready() {
-    let (mut full, mut new) = (node("a"), node("b"));
+    let mut full = node("a");
+    let mut new = node("b");
     full.stop_waiting();
     (0..3000).for_each(|key| write(&mut full, &key.to_string(), text("v").filter(|_| key % 7 > 0)).unwrap());
     for (at, unit) in ["\0", "\"", "€", "ab\n"].iter().enumerate() {
@@ -81,7 +83,8 @@ fn a_repair_brings_everything_and_only_a_ready_source_makes_ready() {
 
 #[test]
 fn limits_refuse_clients_and_delay_replicas_but_lose_nothing() {
-    let (mut sum, large) = (node("sum"), Some(Arc::from(vec![0xff; MAX_VALUE_BYTES])));
+    let mut sum = node("sum");
+    let large = Some(Arc::from(vec![0xff; MAX_VALUE_BYTES]));
     (0..64).for_each(|key| sum.publish(&key.to_string(), large.clone(), None, START).unwrap());
     assert!(write(&mut sum, "more", text("v")).unwrap_err().1.contains("64 MiB"));
     sum.poll_batch();
@@ -135,7 +138,9 @@ fn a_restart_counts_the_downtime_and_adopts_an_expiry_despite_a_wrong_clock() {
 
 #[test]
 fn damaged_comparisons_and_wrong_pieces_change_nothing() {
-    let (mut values, mut rng, mut refused) = (node("a"), Rng::new(1), 0);
+    let mut values = node("a");
+    let mut rng = Rng::new(1);
+    let mut refused = 0;
     (0..40).for_each(|key| write(&mut values, &key.to_string(), text("v")).unwrap());
     let digest = values.table.digest;
     let entry = Entry { key: "new".to_owned(), ..values.read(LINK, "1", 0, START).unwrap() };
@@ -146,7 +151,8 @@ fn damaged_comparisons_and_wrong_pieces_change_nothing() {
         let Some(Notice::Ask { request: Replicate::Compare { mut ranges }, .. }) = poll_notice(&mut values) else {
             panic!()
         };
-        let (at, byte) = (rng.below(ranges.len() as u64) as usize, [0, 2, 0xff, rng.next() as u8][round as usize % 4]);
+        let at = rng.below(ranges.len() as u64) as usize;
+        let byte = [0, 2, 0xff, rng.next() as u8][round as usize % 4];
         ranges.iter_mut().skip(at).take(1 + rng.below(12) as usize).for_each(|old| *old = byte);
         ranges.truncate(rng.below(600) as usize);
         refused += u32::from(values.asked(LINK, &Replicate::Compare { ranges: ranges.clone() }, now).is_err());

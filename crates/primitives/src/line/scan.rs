@@ -241,7 +241,8 @@ impl Scan {
     }
 
     fn go(&mut self, state: State, depth: u8) -> Step {
-        (self.state, self.depth) = (state, depth);
+        self.state = state;
+        self.depth = depth;
         Step::Take
     }
 
@@ -303,7 +304,8 @@ impl Scan {
 
     fn inside(&mut self, byte: u8) -> Step {
         if byte == b'\n' {
-            (self.place, self.extent) = (Place::Begin, Extent::Lines);
+            self.place = Place::Begin;
+            self.extent = Extent::Lines;
             return Step::Take;
         }
         if is_blank(byte) {
@@ -325,7 +327,9 @@ impl Scan {
             b'"' => self.state = State::Text,
             b'{' | b'[' if self.depth < MAX_DEPTH => self.open(byte),
             b'}' | b']' if self.kind == Kind::Deep || (self.arrays & 1 == 1) == (byte == b']') => {
-                (self.depth, self.arrays, self.last) = (self.depth - 1, self.arrays >> 1, byte);
+                self.depth = self.depth - 1;
+                self.arrays = self.arrays >> 1;
+                self.last = byte;
                 if self.depth == 0 {
                     self.state = State::Complete;
                 }

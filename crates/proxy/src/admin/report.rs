@@ -31,8 +31,10 @@ fn errors(counters: &Counters) -> SortedMap<&'static str, u64> {
 
 /// The body of `/proxy/status`.
 pub(super) fn status(shared: &Shared, protected: bool, now: Instant) -> Value {
-    let (table, counters) = (shared.table(), &shared.counters);
-    let (reports, most_general) = (reports(&table, now), table.routes.last());
+    let table = shared.table();
+    let counters = &shared.counters;
+    let reports = reports(&table, now);
+    let most_general = table.routes.last();
     let active = reports.iter().filter(|(_, report)| report.state == "healthy").map(|(url, _)| url);
     let routes = table.routes.iter().map(|route| {
         json!({
@@ -62,7 +64,8 @@ pub(super) fn status(shared: &Shared, protected: bool, now: Instant) -> Value {
 
 /// The body of `/proxy/metrics`.
 pub(super) fn metrics(shared: &Shared, now: Instant) -> String {
-    let (mut page, counters) = (Page::default(), &shared.counters);
+    let mut page = Page::default();
+    let counters = &shared.counters;
     page.one("proxy_uptime_seconds", "Time since the start.", Seconds(now - shared.started));
     page.one("proxy_clients", "Open connections of clients.", Gauge(counters.clients.load(Relaxed)));
     page.one("proxy_queued", "Requests that wait for a free backend.", Gauge(counters.queued.load(Relaxed)));

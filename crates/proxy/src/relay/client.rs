@@ -205,7 +205,8 @@ impl Client {
 
     /// Answers a request that is not forwarded.
     fn refuse(&mut self, failure: &Failure, head: Option<&Head<'_>>, cx: &mut Context) {
-        let (id, has_body) = (cx.request_id(), head.is_none_or(|head| head.method != "HEAD"));
+        let id = cx.request_id();
+        let has_body = head.is_none_or(|head| head.method != "HEAD");
         failure.respond(&id, CLOSE, has_body, &cx.common.shared.counters, &mut self.output.bytes);
         if cx.table.forwarding.access_log {
             let request = head.map(Request::of);
@@ -240,7 +241,8 @@ impl Client {
             }
             Some(_) if exchange.has_response() => exchange.keeps_client = false,
             Some(failure) => {
-                let (connection, counters) = (exchange.connection_field(), &cx.common.shared.counters);
+                let connection = exchange.connection_field();
+                let counters = &cx.common.shared.counters;
                 failure.respond(
                     &exchange.origin.request_id,
                     connection,
@@ -255,7 +257,8 @@ impl Client {
     }
 
     fn enter(&mut self, phase: Phase, cx: &Context) {
-        (self.phase, self.since) = (phase, cx.now);
+        self.phase = phase;
+        self.since = cx.now;
     }
 
     pub(super) fn granted(&mut self, ticket: u64, grant: Grant, cx: &mut Context) {

@@ -156,7 +156,9 @@ impl EventLoop {
             stop_by: None,
             last_id: uuid::Uuid::new_v4().as_u128(),
         };
-        let (clients, scheduled, scratch) = (Slab::new(), Vec::new(), vec![0; WINDOW].into());
+        let clients = Slab::new();
+        let scheduled = Vec::new();
+        let scratch = vec![0; WINDOW].into();
         Ok(EventLoop {
             cx,
             version,
@@ -197,7 +199,8 @@ impl EventLoop {
         self.cx.now = now;
         let version = self.cx.common.shared.version();
         if version != self.version {
-            (self.version, self.cx.table) = (version, self.cx.common.shared.table());
+            self.version = version;
+            self.cx.table = self.cx.common.shared.table();
         }
         // No key is given out again before all events are noted, so none reaches the wrong socket.
         events.iter().for_each(|event| self.note(event));
@@ -273,7 +276,8 @@ impl EventLoop {
                 }
             }
             Mail::Stop(end) => {
-                (self.cx.stop_by, self.next_sweep) = (Some(end), Some(self.cx.now));
+                self.cx.stop_by = Some(end);
+                self.next_sweep = Some(self.cx.now);
                 self.accept();
                 if self.acceptor.take().is_some() {
                     self.cx.common.mailboxes[1..].iter().for_each(|mailbox| mailbox.send(Mail::Stop(end)));
@@ -324,7 +328,8 @@ impl EventLoop {
     }
 
     fn sweep(&mut self) {
-        let (now, mut expired) = (self.cx.now, Vec::new());
+        let now = self.cx.now;
+        let mut expired = Vec::new();
         self.next_sweep = None;
         for (key, client) in &self.clients {
             let deadline = client.deadline(&self.cx);

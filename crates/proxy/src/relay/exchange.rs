@@ -107,7 +107,9 @@ impl Exchange {
         out: &mut Vec<u8>,
         add_fields: impl Fn(u16, &mut Vec<u8>),
     ) -> Result<(), Failure> {
-        let (length, status, had_response) = (out.len(), self.status, self.has_response());
+        let length = out.len();
+        let status = self.status;
+        let had_response = self.has_response();
         self.copy_response(input, out, add_fields).map_err(|detail| {
             out.truncate(length);
             self.status = status;

@@ -90,7 +90,8 @@ impl Queue {
 
     /// Removes the requests that need not wait any longer, and returns each with the number of its ticket.
     pub(super) fn serve(&self, table: &Table, now: Instant) -> Vec<(Owner, u64, Grant)> {
-        let (mut waiting, mut served) = (self.lock(), Vec::new());
+        let mut waiting = self.lock();
+        let mut served = Vec::new();
         // The lanes that may still move, by the number of their first ticket.
         let mut open: SortedMap<_, _> = waiting.lanes.values_mut().map(|it| (it.keys().next().copied(), it)).collect();
         while let Some((_, lane)) = open.pop_first() {

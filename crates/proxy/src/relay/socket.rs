@@ -104,7 +104,8 @@ impl Socket {
     /// Gives back input that was not used. `needs_more`: it is an incomplete head.
     pub(super) fn keep(&mut self, rest: &[u8], needs_more: bool) {
         if !rest.is_empty() {
-            (self.kept, self.needs_more) = (rest.to_vec(), needs_more);
+            self.kept = rest.to_vec();
+            self.needs_more = needs_more;
         }
     }
 

@@ -147,7 +147,8 @@ impl Transfer {
                 }
                 Err(error) => return self.try_another(lease, Failure::of_connection(&error), cx),
             };
-        let (is_established, may_be_stale) = (pooled.is_some(), pooled.is_some());
+        let is_established = pooled.is_some();
+        let may_be_stale = pooled.is_some();
         if self.demand.route.rewrites_host {
             replace_host(&mut self.outgoing.bytes, &lease.authority);
         }
@@ -181,7 +182,8 @@ impl Transfer {
         cx.pool.close(attempt.connection);
         // Closing an idle connection is no fault of the backend, so it gets another try.
         if attempt.may_be_stale && failure.status == 502 && self.is_safe_to_repeat() {
-            (self.avoids_pool, self.outgoing.sent) = (true, 0);
+            self.avoids_pool = true;
+            self.outgoing.sent = 0;
             return self.attempt(Ok(attempt.lease), cx);
         }
         self.try_another(attempt.lease, failure, cx)
@@ -199,7 +201,8 @@ impl Transfer {
         }
         self.demand.tried.push(lease.id);
         self.demand.refresh(&cx.table);
-        (self.previous, self.outgoing.sent) = (Some(failure), 0);
+        self.previous = Some(failure);
+        self.outgoing.sent = 0;
         drop(lease);
         self.seek_backend(cx)
     }
@@ -261,8 +264,11 @@ impl Transfer {
         attempt.may_be_stale = false;
         attempt.waiting = None;
         self.exchange.keeps_client &= cx.stop_by.is_none();
-        let (mut rest, out) = (&*bytes, cx.spare.equip(output));
-        let (before, had_response, secure) = (out.len(), self.exchange.has_response(), self.exchange.origin.secure);
+        let mut rest = &*bytes;
+        let out = cx.spare.equip(output);
+        let before = out.len();
+        let had_response = self.exchange.has_response();
+        let secure = self.exchange.origin.secure;
         self.exchange.response_bytes(&mut rest, out, |status, out| {
             if status < 500 && self.demand.pinned != Some(attempt.lease.id) {
                 self.demand.route.write_cookie(&attempt.lease, secure, out);
@@ -283,7 +289,8 @@ impl Transfer {
     /// Writes to the backend.
     pub(super) fn write(&mut self, cx: &mut Context) {
         let Stage::Assigned(attempt @ Attempt { is_established: true, .. }) = &mut self.stage else { return };
-        let (socket, before) = (cx.pool.socket(attempt.connection), self.outgoing.sent);
+        let socket = cx.pool.socket(attempt.connection);
+        let before = self.outgoing.sent;
         // A backend may answer early and close. Reading finds that response, or else the failure.
         let sent = socket.send(&mut self.outgoing);
         attempt.is_flushed = matches!(sent, Ok(true));

@@ -105,7 +105,9 @@ mod tests {
     #[test]
     fn entries_expire_and_the_least_recently_used_are_evicted() {
         let key = |n: u32| Key { path: ["s".into(), "m".into(), n.to_string()], version: String::new() };
-        let (mut memory, result, now) = (Memory::default(), Json::string(&"x".repeat(60_000)), Instant::now());
+        let mut memory = Memory::default();
+        let result = Json::string(&"x".repeat(60_000));
+        let now = Instant::now();
         let expires = now + Duration::from_secs(1);
         for n in 0..1000 {
             let id = memory.get(&key(n), now).unwrap_err();

@@ -123,7 +123,8 @@ impl Cache {
     /// Looks for the result of a call in memory. `time` is the cache time of its method.
     pub(super) fn in_memory(&self, run: &Run, time: Duration, version: &str) -> Result<Json, Box<Ticket>> {
         let path = [run.service.to_string(), run.method.to_string(), fingerprint(run.params.as_str())];
-        let (key, now) = (Key { path, version: version.to_owned() }, Instant::now());
+        let key = Key { path, version: version.to_owned() };
+        let now = Instant::now();
         let found = self.memory().get(&key, now);
         self.memory_hits.fetch_add(found.is_ok().into(), Ordering::Relaxed);
         found.map_err(|entry| Box::new(Ticket { key, entry, expires: now + time.min(MAX_CACHE_TIME), stamp: None }))

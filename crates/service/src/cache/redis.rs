@@ -70,7 +70,8 @@ struct Health {
 impl RedisCache {
     /// Starts the thread, and waits briefly for its first attempt to connect.
     pub(super) fn start(redis: Redis) -> io::Result<RedisCache> {
-        let ((requests, queue), (tried, first_attempt)) = (unbounded(), bounded::<()>(0));
+        let (requests, queue) = unbounded();
+        let (tried, first_attempt) = bounded::<()>(0);
         let cache = RedisCache { requests, health: Arc::default() };
         let health = Arc::clone(&cache.health);
         let mut session =

@@ -115,7 +115,9 @@ impl Manifest {
         let description = words("description", MAX_DESCRIPTION)?.unwrap_or_default();
         let concurrency = keys.take("concurrency", "1 to 1024", |value| number(value, 1, 1024))?.unwrap_or(1);
         let is_time = "a time from 1 ms to 365 days, such as \"10s\"";
-        let (ms, second, hour) = (Duration::from_millis(1), Duration::from_secs(1), Duration::from_secs(3600));
+        let ms = Duration::from_millis(1);
+        let second = Duration::from_secs(1);
+        let hour = Duration::from_secs(3600);
         let timeout = keys.take("timeout", is_time, |value| time(value, ms, mutirao_wire::MAX_JOB_TIME))?;
         let is_interval = "a time from 100 ms to 1 h, such as \"10s\"";
         let interval = keys.take("interval", is_interval, |value| time(value, 100 * ms, hour))?.unwrap_or(10 * second);
@@ -170,7 +172,8 @@ impl Manifest {
         if self.cache.is_empty() {
             return String::new();
         }
-        let (mut hash, mut buffer) = (digest::Context::new(&digest::SHA256), [0; 16 * 1024]);
+        let mut hash = digest::Context::new(&digest::SHA256);
+        let mut buffer = [0; 16 * 1024];
         hash.update(format!("{:?}", (&self.command, &self.env, &self.cache)).as_bytes());
         for mut file in self.files().flat_map(File::open) {
             while let Ok(read @ 1..) = file.read(&mut buffer) {

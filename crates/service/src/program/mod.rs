@@ -93,14 +93,16 @@ pub(super) struct Program {
 
 impl Program {
     fn new(manifest: &Manifest, version: String, commands: Sender<Command>) -> Arc<Program> {
-        let (offer, cache) = (manifest.offer.clone(), manifest.cache.clone());
+        let offer = manifest.offer.clone();
+        let cache = manifest.cache.clone();
         Arc::new(Program { offer, timeout: manifest.timeout, cache, version, commands })
     }
 
     /// Sends a request. The run must already be in the table.
     pub(super) fn request(&self, running: Arc<Running>) -> Result<(), Failure> {
         running.never_waits();
-        let (run, commands) = (running.run.run, self.commands.clone());
+        let run = running.run.run;
+        let commands = self.commands.clone();
         running.on_stop(move || drop(commands.send(Command::Stop(run))));
         let sent = self.commands.send(Command::Request(running));
         sent.map_err(|_| Failure::broken(format!("{} has just been removed", self.offer.name)))
@@ -228,7 +230,8 @@ impl Shared {
     /// Starts the thread of a program, which starts the program.
     fn start_runner(self: &Arc<Shared>, manifest: Manifest, version: String) -> io::Result<Started> {
         let (commands, told) = unbounded();
-        let (program, is_up) = (Program::new(&manifest, version, commands), Arc::new(AtomicBool::new(true)));
+        let program = Program::new(&manifest, version, commands);
+        let is_up = Arc::new(AtomicBool::new(true));
         let runner = Runner::new(manifest, self, Arc::clone(&is_up));
         let thread = thread::Builder::new().name(format!("program-{}", program.offer.name)).stack_size(512 * 1024);
         Ok(Started { program, is_up, thread: thread.spawn(move || runner.run(&told))? })

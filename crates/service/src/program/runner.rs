@@ -286,8 +286,11 @@ impl Runner {
                 self.phase = Phase::Serving;
                 self.open = 2;
                 self.is_mute_since = None;
-                (self.answers, self.rest_by, self.remark) = (AnswerParser::default(), None, None);
-                (self.unreadable, self.fail_at) = (Vec::new(), None);
+                self.answers = AnswerParser::default();
+                self.rest_by = None;
+                self.remark = None;
+                self.unreadable = Vec::new();
+                self.fail_at = None;
                 // A program that was down is checked immediately.
                 self.health_at = if self.is_up() { now + self.manifest.interval } else { now };
             }

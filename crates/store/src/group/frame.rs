@@ -27,7 +27,8 @@ pub(crate) fn stored<F: Format>(disk: &impl Disk, file: u32, batch: u64, body: &
 
 /// Copies the newest file of the log `F` to another directory, without a torn tail.
 pub(crate) fn convert<F: Format>(from: &Dir, to: &Dir) -> Result<(), StateError> {
-    let (from, mut to) = (FileDisk::new(from, F::NAME)?, FileDisk::new(to, F::NAME)?);
+    let from = FileDisk::new(from, F::NAME)?;
+    let mut to = FileDisk::new(to, F::NAME)?;
     let Some(file) = from.list().map_err(from.cannot("find", 1))?.pop() else { return Ok(()) };
     let bytes = read_all(&from, file)?;
     let (first, start) = read_first::<F>(&from, file, &bytes)?;
@@ -64,7 +65,8 @@ impl Format for Group {
         let start = &bytes[..bytes.len().min(MAX_HEAD_BYTES)];
         let line = std::str::from_utf8(&start[..memchr::memchr(b'\n', start)?]).ok()?;
         let mut words = line.strip_prefix('#')?.split(' ');
-        let (batch, length) = (words.next()?.parse().ok()?, words.next()?.parse::<usize>().ok()?);
+        let batch = words.next()?.parse().ok()?;
+        let length = words.next()?.parse::<usize>().ok()?;
         let (line, behind) = bytes.split_at(line.len() + 1);
         let records = behind.get(..length)?;
         // Encode the head again and compare: this checks the checksum, and that the numbers are in their only valid form.

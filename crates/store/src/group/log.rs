@@ -109,7 +109,8 @@ impl<D: Disk> Log<D> {
         if !self.wants_compaction() {
             return Ok(());
         }
-        let (length, end) = (self.base(self.end.file).len() as u64, self.end.written.end);
+        let length = self.base(self.end.file).len() as u64;
+        let end = self.end.written.end;
         if !self.has_past && length > end / 2 {
             // Check again only when the result can be different.
             self.weigh_at = (2 * length).max(end + self.sizes.compact / 2);
@@ -120,14 +121,17 @@ impl<D: Disk> Log<D> {
 
     /// Begins the next file with the whole state. This also stores all pending writes.
     pub(super) fn begin_file(&mut self) -> Result<(), DiskError> {
-        let (old, number, batch) = (self.end.file, self.end.next_file()?, self.end.written.batch + 1);
+        let old = self.end.file;
+        let number = self.end.next_file()?;
+        let batch = self.end.written.batch + 1;
         let frame = frame::stored::<Group>(&self.end.disk, number, batch, self.base(number).as_bytes());
         self.end.begin_file(&frame, batch, "write")?;
         if old != 0 {
             // If the removal fails, the next start removes the file.
             let _: io::Result<()> = self.end.disk.remove(old);
         }
-        (self.has_past, self.is_marked) = (false, false);
+        self.has_past = false;
+        self.is_marked = false;
         self.weigh_at = self.sizes.compact.max(2 * frame.len() as u64);
         self.pending.clear();
         Ok(())

@@ -133,7 +133,9 @@ pub fn describe(group: &StoredGroup) -> String {
         0 => String::new(),
         index => format!(" behind snapshot {index}"),
     };
-    let (id, member, term) = (membership.group_id.short(), membership.raft_id, group.term);
+    let id = membership.group_id.short();
+    let member = membership.raft_id;
+    let term = group.term;
     format!("group {id}, member {member}, term {term}, {entries}{behind}")
 }
 

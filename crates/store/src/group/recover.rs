@@ -65,7 +65,10 @@ fn add(line: Line, group: &mut StoredGroup) -> Result<(), String> {
 /// when this returns.
 pub(super) fn resume<D: Disk>(disk: D, scan: &Scan, master: &ServerId, sizes: Sizes) -> Result<Log<D>, StateError> {
     let end = Appender::open(disk, &scan.newest, &scan.leftovers, true)?;
-    let (master, state, weigh_at, pending) = (master.clone(), scan.group.clone(), sizes.compact, String::new());
+    let master = master.clone();
+    let state = scan.group.clone();
+    let weigh_at = sizes.compact;
+    let pending = String::new();
     let mut log = Log { end, sizes, master, state, is_marked: false, has_past: false, weigh_at, pending };
     let begun = if log.end.file == 0 { log.begin_file() } else { log.append_empty_batch() };
     begun.map_err(|error| log.end.unusable(&error))?;

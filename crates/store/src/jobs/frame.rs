@@ -81,7 +81,8 @@ impl Header {
         if bytes[..8] != SEGMENT_MAGIC || crc32fast::hash(&bytes[..HEADER_SUM]) != u32_at(bytes, HEADER_SUM) {
             return Err(HeaderError::Torn);
         }
-        let (found, expected) = (u32_at(bytes, 8), version(seal));
+        let found = u32_at(bytes, 8);
+        let expected = version(seal);
         if found != expected {
             let reader = if seal.is_on() { "a sealed directory has" } else { "this version reads" };
             return Err(HeaderError::Foreign(format!("format is {found}; {reader} format {expected}")));

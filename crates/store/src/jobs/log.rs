@@ -110,10 +110,12 @@ impl<D: Disk> Log<D> {
 
     /// Begins the next segment; its header says where the current one ends.
     pub(super) fn begin_segment(&mut self) -> Result<(), DiskError> {
-        let (newest, end) = (self.end.file, self.end.written);
+        let newest = self.end.file;
+        let end = self.end.written;
         let segment = self.end.next_file()?;
         let oldest = if newest == 0 { segment } else { self.oldest };
-        let (first_batch, master) = (end.batch + 1, self.master.clone());
+        let first_batch = end.batch + 1;
+        let master = self.master.clone();
         let header = Header { segment, first_batch, previous_end: end.end, oldest, master };
         self.end.begin_file(&header.encode(self.end.disk.seal()), end.batch, "create")?;
         if newest != 0 {
@@ -131,7 +133,8 @@ impl<D: Disk> Log<D> {
 
     /// Completes and writes the frame. After an error the index is as it was before the frame began.
     pub(super) fn append(&mut self, now: u64) -> Result<(), DiskError> {
-        let (batch, synced) = (self.end.written.batch + 1, self.end.synced.batch);
+        let batch = self.end.written.batch + 1;
+        let synced = self.end.synced.batch;
         frame::finish(&mut self.frame, self.end.disk.seal(), self.end.file, batch, synced, now, self.oldest);
         // Preallocate up to the end of the segment.
         let left = self.sizes.segment.saturating_sub(self.end.written.end + self.frame.len() as u64);

@@ -146,7 +146,9 @@ impl JobStore {
         if durability == Durability::Memory {
             let left_alone = left_alone(dir, master, now);
             let (barrier, lineage) = count_start(None, None)?;
-            let (jobs, bytes, segments) = (Vec::new(), 0, 0);
+            let jobs = Vec::new();
+            let bytes = 0;
+            let segments = 0;
             let recovered =
                 Recovered { boot: barrier.start.boot, jobs, rolled_back: None, left_alone, bytes, segments };
             return Ok((JobStore { log: None, barrier, lineage }, recovered));
@@ -166,7 +168,8 @@ impl JobStore {
         let jobs = std::mem::take(&mut scan.jobs);
         let rolled_back = scan.rolled_back.take();
         let log = recover::resume(disk, scan, master, durability == Durability::Fsync, log::SIZES, now)?;
-        let (bytes, segments) = (log.bytes(), log.older.len() + 1);
+        let bytes = log.bytes();
+        let segments = log.older.len() + 1;
         let recovered = Recovered { boot: barrier.start.boot, jobs, rolled_back, left_alone: None, bytes, segments };
         Ok((JobStore { log: Some(log), barrier, lineage }, recovered))
     }

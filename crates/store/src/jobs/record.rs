@@ -67,7 +67,8 @@ pub(super) fn copy(record: &[u8], stamp: u64, to: &mut Vec<u8>) -> Result<usize,
 pub(super) fn split(records: &[u8]) -> impl Iterator<Item = Result<(usize, &[u8]), &'static str>> {
     let mut at = 0;
     std::iter::from_fn(move || {
-        let (start, rest) = (at, &records[at..]);
+        let start = at;
+        let rest = &records[at..];
         let length = if rest.is_empty() { return None } else { length(rest) };
         at = length.map_or(records.len(), |length| start + length);
         Some(length.map(|length| (start, &rest[..length])))
@@ -288,7 +289,8 @@ impl<'a> Reader<'a> {
             OPEN_SPARED => Ok(StoredState::Open { attempt: self.small()?, spared: self.byte()? }),
             BEGUN => Ok(StoredState::Begun { attempt: self.small()?, spared: 0, worker: self.text()?.into() }),
             BEGUN_SPARED => {
-                let (attempt, spared) = (self.small()?, self.byte()?);
+                let attempt = self.small()?;
+                let spared = self.byte()?;
                 Ok(StoredState::Begun { attempt, spared, worker: self.text()?.into() })
             }
             ENDED => Ok(StoredState::Ended(Box::new(JobEnd {
@@ -365,7 +367,8 @@ mod tests {
             prop_assert_eq!(decode(&bytes), Ok((write.clone(), None)));
             prop_assert_eq!(open(&bytes).unwrap().0, write.number());
             if !matches!(write, JobWrite::Remove { .. }) {
-                let (mut once, mut twice) = (Vec::new(), Vec::new());
+                let mut once = Vec::new();
+                let mut twice = Vec::new();
                 prop_assert_eq!(copy(&bytes, stamp, &mut once), Ok(once.len()));
                 prop_assert_eq!(copy(&once, !stamp, &mut twice), Ok(twice.len()));
                 prop_assert_eq!(open(&once).unwrap().1, open(&bytes).unwrap().1);

@@ -43,7 +43,9 @@ pub(super) struct Scan {
 /// Reads the whole log of `master`, at wall clock time `now`. Changes nothing.
 pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Scan, StateError> {
     let damaged = |segment, at, what: &str| damaged::<Jobs>(disk, segment, at, what);
-    let (mut headers, mut leftovers, mut notes) = (BTreeMap::new(), Vec::new(), Vec::new());
+    let mut headers = BTreeMap::new();
+    let mut leftovers = Vec::new();
+    let mut notes = Vec::new();
     for segment in disk.list().map_err(disk.cannot("find", 1))?.into_iter().rev() {
         let bytes = disk.read(segment, 0, HEADER_BYTES).map_err(disk.cannot("read", segment))?;
         let is_newest = headers.is_empty() && leftovers.is_empty();
@@ -90,7 +92,8 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Sca
     let mut content = Content::default();
     let mut older = SortedMap::new();
     for segment in oldest..newest {
-        let (header, next) = (&headers[&segment], &headers[&(segment + 1)]);
+        let header = &headers[&segment];
+        let next = &headers[&(segment + 1)];
         let bytes = read_all(disk, segment)?;
         let end = next.previous_end;
         let kept = usize::try_from(end).ok().filter(|end| *end >= HEADER_BYTES).and_then(|end| bytes.get(..end));
@@ -104,7 +107,8 @@ pub(super) fn scan<D: Disk>(disk: &D, master: &ServerId, now: u64) -> Result<Sca
             return Err(damaged(segment, found.end as usize, "a stored batch is damaged"));
         }
         if found.batch.checked_add(1) != Some(next.first_batch) {
-            let (last, first) = (found.batch, next.first_batch);
+            let last = found.batch;
+            let first = next.first_batch;
             let what = format!("it ends with batch {last}; the next segment begins with batch {first}");
             return Err(damaged(segment, kept.len(), &what));
         }
@@ -125,10 +129,12 @@ fn begin(header: &Header) -> Boundary {
 
 /// Copies the segments that are needed to another directory, batch by batch, without a torn tail.
 pub(crate) fn convert(from: &Dir, to: &Dir, master: &ServerId) -> Result<(), StateError> {
-    let (from, mut to) = (FileDisk::new(from, Jobs::NAME)?, FileDisk::new(to, Jobs::NAME)?);
+    let from = FileDisk::new(from, Jobs::NAME)?;
+    let mut to = FileDisk::new(to, Jobs::NAME)?;
     let Scan { older, newest, rolled_back, .. } = scan(&from, master, 0)?;
     rolled_back.iter().for_each(|torn| log::warn!("jobs: {torn}"));
-    let (mut previous_end, mut buffer) = (0, Vec::new());
+    let mut previous_end = 0;
+    let mut buffer = Vec::new();
     for (segment, end) in older.into_iter().chain((newest.file != 0).then_some((newest.file, newest.end.end))) {
         let bytes = from.read(segment, 0, end as usize).map_err(from.cannot("read", segment))?;
         let header = Header::decode(&bytes, from.seal());
@@ -159,7 +165,9 @@ pub(super) fn resume<D: Disk>(
 ) -> Result<Log<D>, StateError> {
     let end = Appender::open(disk, &scan.newest, &scan.leftovers, fsync)?;
     let Scan { index, older, oldest, .. } = scan;
-    let (undo, frame, master) = (Vec::new(), Vec::new(), master.clone());
+    let undo = Vec::new();
+    let frame = Vec::new();
+    let master = master.clone();
     let mut log = Log { end, sizes, master, index, older, oldest, copied: None, undo, undo_before: 0, frame };
     let begun = log.settle().and_then(|()| log.append_empty_batch(now));
     begun.map_err(|error| log.end.unusable(&error))?;

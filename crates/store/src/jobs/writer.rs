@@ -52,7 +52,8 @@ impl<D: Disk, T: Fn(StoreNote)> Storing<Ticket, Box<JobWrite>> for JobThread<D, 
                 Ok(()) => self.log.commit(writes, now()),
                 Err(reason) => (writes.len(), Err(reason)),
             };
-            let (from, through) = (writes[0].0, writes[taken - 1].0);
+            let from = writes[0].0;
+            let through = writes[taken - 1].0;
             waiting.drain(..taken);
             match result {
                 Ok(()) => {

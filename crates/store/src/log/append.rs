@@ -50,8 +50,10 @@ impl<D: Disk> Appender<D> {
         }
         // Remove a file that was under construction, if there is one.
         let _: io::Result<()> = disk.remove(0);
-        let (file, end) = (newest.file, newest.end);
-        let (abandoned, filled) = (file == 0, newest.size);
+        let file = newest.file;
+        let end = newest.end;
+        let abandoned = file == 0;
+        let filled = newest.size;
         let mut log = Appender { disk, file, written: end, synced: end, must_sync, abandoned, filled, fill_from: 0 };
         if file != 0 {
             if newest.torn.is_some() {
@@ -136,8 +138,12 @@ impl<D: Disk> Appender<D> {
         let named = self.disk.rename(0, number).and_then(|()| self.disk.sync_dir());
         named.map_err(self.disk.cannot("create", number))?;
         let end = Boundary { batch, end: beginning.len() as u64 };
-        (self.file, self.written, self.synced, self.abandoned) = (number, end, end, false);
-        (self.filled, self.fill_from) = (end.end, 0);
+        self.file = number;
+        self.written = end;
+        self.synced = end;
+        self.abandoned = false;
+        self.filled = end.end;
+        self.fill_from = 0;
         Ok(())
     }
 
@@ -156,7 +162,8 @@ impl<D: Disk> Appender<D> {
     /// Writes everything from this offset on a second time and syncs it. After a failed sync, a later one skips the
     /// bytes that the failed one should have stored.
     fn write_again(&mut self, from: u64) -> Result<(), DiskError> {
-        let (file, length) = (self.file, usize::try_from(self.written.end - from).unwrap_or(usize::MAX));
+        let file = self.file;
+        let length = usize::try_from(self.written.end - from).unwrap_or(usize::MAX);
         let bytes = self.disk.read(file, from, length).map_err(self.disk.cannot("read", file))?;
         self.disk.write(file, from, &bytes).map_err(self.disk.cannot("write", file))?;
         self.disk.sync(file).map_err(self.disk.cannot("sync", file))

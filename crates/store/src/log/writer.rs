@@ -84,7 +84,8 @@ impl<T, W> LogWriter<T, W> {
         let batch = std::mem::take(&mut self.collected);
         // Sending fails only if the thread has crashed: it ends normally only after the sender is dropped.
         if let Err(refused) = self.thread.queue().send(batch) {
-            let (name, lost) = (self.thread.name, refused.0.len());
+            let name = self.thread.name;
+            let lost = refused.0.len();
             log::error!("{name}: the thread that writes to disk has crashed; {lost} writes are lost");
         }
     }
@@ -138,7 +139,8 @@ impl<M> Drop for WritingThread<M> {
     fn drop(&mut self) {
         self.queue = None;
         if self.ended.recv_timeout(FLUSH_WITHIN) == Err(RecvTimeoutError::Timeout) {
-            let (name, limit) = (self.name, FLUSH_WITHIN.as_millis());
+            let name = self.name;
+            let limit = FLUSH_WITHIN.as_millis();
             log::warn!("{name}: the disk did not finish within {limit} ms; ending without waiting for it");
         }
     }

@@ -48,7 +48,9 @@ impl Content {
     }
 
     fn of(file: File, seal: &Seal, is_complete: bool) -> Content {
-        let (seal, name, chunk) = (seal.clone(), String::new(), Vec::new());
+        let seal = seal.clone();
+        let name = String::new();
+        let chunk = Vec::new();
         Content { file, seal, id: [0; ID_BYTES], name, len: 0, is_complete, position: 0, chunk, index: 0 }
     }
 
@@ -60,9 +62,11 @@ impl Content {
         }
         let header = content.piece(0, STORED_HEADER, &header_place(path))?;
         let (id, name) = header.split_first_chunk().ok_or_else(not_authentic)?;
-        (content.id, content.name) = (*id, String::from_utf8_lossy(name).trim_end_matches('\0').to_owned());
+        content.id = *id;
+        content.name = String::from_utf8_lossy(name).trim_end_matches('\0').to_owned();
         let last = size.saturating_sub(STORED_HEADER) / STORED_CHUNK;
-        (content.len, content.index) = (last * CHUNK, last);
+        content.len = last * CHUNK;
+        content.index = last;
         match content.load(last) {
             Err(error) if error.kind() == ErrorKind::InvalidData && !is_complete => {}
             loaded => loaded?,
@@ -79,7 +83,8 @@ impl Content {
         }
         if from > 0 {
             let mut content = Content::read_from(file, path, seal, false)?;
-            let (index, kept) = (from / CHUNK, (from % CHUNK) as usize);
+            let index = from / CHUNK;
+            let kept = (from % CHUNK) as usize;
             if kept > 0 {
                 content.load(index)?;
             }
@@ -150,7 +155,8 @@ impl Content {
 
     fn load(&mut self, index: u64) -> io::Result<()> {
         let place = self.place(index, self.is_complete && index == self.len / CHUNK);
-        (self.chunk, self.index) = (self.piece(STORED_HEADER + index * STORED_CHUNK, STORED_CHUNK, &place)?, index);
+        self.chunk = self.piece(STORED_HEADER + index * STORED_CHUNK, STORED_CHUNK, &place)?;
+        self.index = index;
         Ok(())
     }
 
@@ -218,7 +224,8 @@ mod tests {
     }
 
     fn read(path: &Path, seal: &Seal, from: u64) -> io::Result<Vec<u8>> {
-        let (mut content, mut bytes) = (Content::open(path, seal, true)?, Vec::new());
+        let mut content = Content::open(path, seal, true)?;
+        let mut bytes = Vec::new();
         content.seek(SeekFrom::Start(from))?;
         content.read_to_end(&mut bytes).map(|_| bytes)
     }
@@ -229,8 +236,10 @@ mod tests {
 
     #[test]
     fn a_file_is_resumed_and_read_at_any_offset() {
-        let (dir, seal) = (tempfile::tempdir().unwrap(), Seal::temporary());
-        let (path, edges) = (dir.path().join("a.part"), [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK, 2 * CHUNK + 7]);
+        let dir = tempfile::tempdir().unwrap();
+        let seal = Seal::temporary();
+        let path = dir.path().join("a.part");
+        let edges = [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK, 2 * CHUNK + 7];
         for (size, had, from) in edges.iter().flat_map(|a| edges.iter().flat_map(move |b| edges.map(|c| (*a, *b, c)))) {
             if from <= had && from <= size {
                 write(&path, &seal, 0, &noise(had), false);
@@ -245,13 +254,17 @@ mod tests {
 
     #[test]
     fn cut_swapped_and_renamed_files_are_refused_and_a_torn_part_goes_on() {
-        let (dir, seal, bytes) = (tempfile::tempdir().unwrap(), Seal::temporary(), noise(2 * CHUNK + 9));
-        let (path, other) = (dir.path().join("a.file"), dir.path().join("b.file"));
+        let dir = tempfile::tempdir().unwrap();
+        let seal = Seal::temporary();
+        let bytes = noise(2 * CHUNK + 9);
+        let path = dir.path().join("a.file");
+        let other = dir.path().join("b.file");
         write(&path, &seal, 0, &bytes, true);
         let stored = fs::read(&path).unwrap();
         fs::write(&other, &stored).unwrap();
         assert_eq!(read(&other, &seal, 0).unwrap_err().kind(), ErrorKind::InvalidData);
-        let (mut swapped, [header, chunk]) = (stored.clone(), [STORED_HEADER, STORED_CHUNK].map(|it| it as usize));
+        let mut swapped = stored.clone();
+        let [header, chunk] = [STORED_HEADER, STORED_CHUNK].map(|it| it as usize);
         swapped[header..header + 2 * chunk].rotate_left(chunk);
         fs::write(&path, swapped).unwrap();
         assert_eq!(read(&path, &seal, 0).unwrap_err().kind(), ErrorKind::InvalidData);

@@ -56,7 +56,8 @@ impl StateDir {
     /// directory then follows the changes of the key.
     #[doc(hidden)]
     pub fn use_key(&mut self, key: Option<&SealKey>, unseal: bool, owner: &ServerId) -> Result<(), SealError> {
-        let (path, stage) = (self.path().to_owned(), self.path().join(STAGE));
+        let path = self.path().to_owned();
+        let stage = self.path().join(STAGE);
         remove(&stage).map_err(io_error("remove", &stage))?;
         let Some(key) = key else { return Ok(()) };
         match (&self.keyring, unseal) {
@@ -87,7 +88,8 @@ impl StateDir {
         self.dialects();
         drop(favours::load(&self.dir()));
         drop(peers::PeersStore::open(&self.dir()));
-        let (from, to) = (self.dir(), Dir { path: self.path().join(STAGE), seal });
+        let from = self.dir();
+        let to = Dir { path: self.path().join(STAGE), seal };
         let bytes = check(&from.path).map_err(|error| self.failed(error))?;
         if bytes > 0 {
             log::warn!("seal: converting {bytes} bytes of {:?} data to {:?}", from.seal, to.seal);
@@ -113,7 +115,8 @@ impl StateDir {
         let Some((keyring, target)) = self.keyring.as_ref().and_then(|it| Some((it, it.moving()?))) else {
             return Ok(());
         };
-        let (dir, stage) = (self.path(), self.path().join(STAGE));
+        let dir = self.path();
+        let stage = self.path().join(STAGE);
         for name in SMALL_FILES.into_iter().chain(DIRECTORIES) {
             if stage.join(name).try_exists()? {
                 remove(&dir.join(name))?;
@@ -222,7 +225,8 @@ mod tests {
         for (target, steps) in
             [Target::Sealed, Target::Plain].into_iter().flat_map(|it| (0..9usize).map(move |n| (it, n)))
         {
-            let (base, unseal) = (tempfile::tempdir().unwrap(), target == Target::Plain);
+            let base = tempfile::tempdir().unwrap();
+            let unseal = target == Target::Plain;
             let (mut dir, id, group, _) = start(base.path(), Some(&key), !unseal);
             let path = dir.path().to_owned();
             let new = || Keyring::new(&path, IDENTITY, &key, fs::read_to_string(path.join(IDENTITY)).unwrap());

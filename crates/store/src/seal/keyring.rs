@@ -208,7 +208,8 @@ impl Keyring {
     /// Stores a change atomically and durably.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Ring)) -> io::Result<()> {
         let mut shared = lock(&self.shared);
-        let (key, mut ring) = (shared.key.clone(), shared.ring.clone());
+        let key = shared.key.clone();
+        let mut ring = shared.ring.clone();
         change(&mut ring);
         shared.replace(key, ring)
     }
@@ -218,7 +219,8 @@ impl Keyring {
     /// # Errors
     /// No thread can be started.
     pub fn follow(&mut self, key: &SealKey) -> io::Result<()> {
-        let (shared, mut failure) = (Arc::clone(&self.shared), None);
+        let shared = Arc::clone(&self.shared);
+        let mut failure = None;
         let mut apply = move |found: Result<Key, String>| {
             let mut shared = lock(&shared);
             let error = found.and_then(|key| shared.rotate(key)).err();
@@ -255,7 +257,8 @@ impl Shared {
         // Proxies share their keyring, and with it the name of its temporary file.
         let _turn = File::open(&self.dir).and_then(|dir| dir.lock().map(|()| dir));
         disk::replace(&self.dir, self.name, &encode(self.name, &key, &ring))?;
-        (self.key, self.ring) = (key, ring);
+        self.key = key;
+        self.ring = ring;
         Ok(())
     }
 
@@ -263,7 +266,9 @@ impl Shared {
         if key == self.key {
             return Ok(());
         }
-        let (mut ring, new, old) = (self.ring.clone(), random(), fingerprint(&self.key));
+        let mut ring = self.ring.clone();
+        let new = random();
+        let old = fingerprint(&self.key);
         ring.data.push(new);
         // Nothing is sealed with the new data key before it is durable.
         self.replace(key, ring)
@@ -305,7 +310,8 @@ mod tests {
         let open = |key| Keyring::open(dir.path(), "ring", Some(key));
         let mut keyring = Keyring::new(dir.path(), "ring", &old, "id".into());
         keyring.store().unwrap();
-        let (seal, backup) = (keyring.seal(), open(&old).unwrap().unwrap().seal());
+        let seal = keyring.seal();
+        let backup = open(&old).unwrap().unwrap().seal();
         let before = seal.close(b"", "before");
         keyring.follow(&new).unwrap();
         let after = seal.close(b"", "after");

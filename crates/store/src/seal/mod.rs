@@ -69,7 +69,8 @@ impl Seal {
     /// Seals what `buffer` holds from offset `from` on.
     pub(super) fn close_from(&self, place: &[u8], buffer: &mut Vec<u8>, from: usize) {
         let Some(keys) = &self.0 else { return };
-        let (salt, data) = (random::<SALT_BYTES>(), keys.data.read().unwrap_or_else(PoisonError::into_inner));
+        let salt = random::<SALT_BYTES>();
+        let data = keys.data.read().unwrap_or_else(PoisonError::into_inner);
         let number = data.len() - 1;
         let (key, nonce) = piece_key(&data[number], &salt);
         let tag = key.seal_in_place_separate_tag(nonce, Aad::from(place), &mut buffer[from..]);

@@ -80,7 +80,9 @@ impl Remote {
         path: String,
         fields: impl Fn() -> String + Send + Sync + 'static,
     ) -> Remote {
-        let (fields, progress, (is_known, reached)) = (Arc::new(fields), Arc::new(drop::<u64>), Default::default());
+        let fields = Arc::new(fields);
+        let progress = Arc::new(drop::<u64>);
+        let (is_known, reached) = Default::default();
         let address = RefCell::new(address);
         Remote {
             address,
@@ -104,7 +106,8 @@ impl Remote {
 
     /// Another folder of the same set.
     pub fn in_folder(&self, folder: &str) -> Remote {
-        let (others, field) = (Arc::clone(&self.fields), format!("File-Folder: {folder}\r\n"));
+        let others = Arc::clone(&self.fields);
+        let field = format!("File-Folder: {folder}\r\n");
         Remote { fields: Arc::new(move || others() + &field), ..self.clone() }
     }
 

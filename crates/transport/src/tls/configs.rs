@@ -52,7 +52,8 @@ impl Contents {
 
     /// The certificate with its key. The paths are for errors.
     fn identity(&self, chain_path: &Path, key_path: &Path) -> Result<Arc<SingleCertAndKey>, CertificateError> {
-        let (bad_chain, bad_key) = (about("cert", chain_path), about("key", key_path));
+        let bad_chain = about("cert", chain_path);
+        let bad_key = about("key", key_path);
         let mut chain = certificates(&self.chain).map_err(expecting_pem).map_err(&bad_chain)?;
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(|_| {
             let none = || "it contains no private key; expected one in PEM form, without a password".to_owned();
@@ -102,7 +103,8 @@ impl Configs {
     pub(super) fn new(files: &CertificateFiles, contents: &Contents) -> Result<Configs, CertificateError> {
         let provider = Arc::new(default_provider());
         let identity = files.identity.as_ref().map(|(chain, key)| contents.identity(chain, key)).transpose()?;
-        let (mut client, mut callers) = (None, WebPkiClientVerifier::no_client_auth());
+        let mut client = None;
+        let mut callers = WebPkiClientVerifier::no_client_auth();
         if files.authority.is_some() {
             let mut trust = contents.trust(files)?;
             trust.knows_masters = true;

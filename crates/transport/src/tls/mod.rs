@@ -215,12 +215,14 @@ impl Certificates {
 /// Follows changes of the files until nobody uses the certificates any more.
 fn reload(shared: &Weak<Shared>, ended: &Receiver<()>, loaded: Contents, configure: Configure) {
     let mut warned = [Warned::default(), Warned::default()];
-    let (mut seen, mut is_handled) = (Ok(loaded), true);
+    let mut seen = Ok(loaded);
+    let mut is_handled = true;
     while ended.recv_timeout(RELOAD_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let Some(shared) = shared.upgrade() else { return };
         let contents = Contents::read(&shared.files);
         if contents != seen {
-            (seen, is_handled) = (contents, false);
+            seen = contents;
+            is_handled = false;
         } else if !std::mem::replace(&mut is_handled, true) {
             match contents.and_then(|contents| configure(&shared.files, &contents)) {
                 Ok(configs) => {
@@ -263,7 +265,8 @@ pub fn handshake(
     host: &Host,
     wait: Duration,
 ) -> io::Result<Box<TlsStream<std::net::TcpStream>>> {
-    let (mut tls, deadline) = (own.client(stream.try_clone()?, host)?, Instant::now() + wait);
+    let mut tls = own.client(stream.try_clone()?, host)?;
+    let deadline = Instant::now() + wait;
     stream.set_write_timeout(Some(wait))?;
     while tls.is_handshaking() {
         let left = deadline.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;

@@ -10,7 +10,8 @@ use super::*;
 /// Writes a certificate for `name` that is its own authority.
 fn files(dir: &Path, name: &str) -> CertificateFiles {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
-    let (certificate, key) = (dir.join(format!("{name}.pem")), dir.join(format!("{name}.key")));
+    let certificate = dir.join(format!("{name}.pem"));
+    let key = dir.join(format!("{name}.key"));
     fs::write(&certificate, made.cert.pem()).unwrap();
     fs::write(&key, made.signing_key.serialize_pem()).unwrap();
     Certificates::files().identity(&certificate, key).authority(certificate)
@@ -27,14 +28,18 @@ fn transfer(client: &Certificates, server: &Certificates, host: &str, bytes: &[u
     let mut client = client.connect(unblocked(socket)?, &host.parse().unwrap())?;
     let mut unsent = bytes;
     assert!(!send(&mut client, &mut unsent)?, "nothing is sent before the handshake");
-    let (mut accepted, mut first) = (listener.accept()?.0, [0; 7]);
+    let mut accepted = listener.accept()?.0;
+    let mut first = [0; 7];
     accepted.read_exact(&mut first)?;
     let mut sides = vec![server.accept(unblocked(accepted)?, &first)?, client];
-    let (mut poll, mut events) = (Poll::new()?, Events::with_capacity(2));
+    let mut poll = Poll::new()?;
+    let mut events = Events::with_capacity(2);
     for (at, side) in sides.iter_mut().enumerate() {
         poll.registry().register(side.socket(), Token(at), Interest::READABLE | Interest::WRITABLE)?;
     }
-    let (mut got, mut buffer, deadline) = (Vec::new(), vec![0; 64 * 1024], Instant::now() + Duration::from_secs(60));
+    let mut got = Vec::new();
+    let mut buffer = vec![0; 64 * 1024];
+    let deadline = Instant::now() + Duration::from_secs(60);
     while Instant::now() < deadline {
         let _ = poll.poll(&mut events, Some(Duration::from_secs(1)));
         for Token(at) in events.iter().map(|event| event.token()) {

@@ -89,7 +89,8 @@ impl LedgerEntry {
     /// Reads an entry from a JSON object. The error names the field and what was expected.
     pub fn from_json(text: &str) -> Result<LedgerEntry, String> {
         let object = JsonReader::read(text)?;
-        let (index, term) = (object.positive("INDEX")?, object.number("TERM")?);
+        let index = object.positive("INDEX")?;
+        let term = object.number("TERM")?;
         let what = match (object.value("DO"), object.value("CHANGE")) {
             (None, None) => LedgerItem::Empty,
             (Some(_), None) => LedgerItem::Command(Box::new(object.object("DO", Command::from_object)?)),
@@ -293,7 +294,8 @@ mod tests {
 
         #[test]
         fn a_command_is_read_as_it_was_rounded(command in command()) {
-            let (mut text, mut rounded) = (String::new(), String::new());
+            let mut text = String::new();
+            let mut rounded = String::new();
             command.to_json(&mut text);
             command.clone().rounded().to_json(&mut rounded);
             prop_assert_eq!(&text, &rounded);

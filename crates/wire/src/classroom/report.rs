@@ -168,7 +168,9 @@ impl fmt::Display for Iso8601 {
         let day_of_month = day_of_year - (153 * month + 2) / 5 + 1;
         let (month, next) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
         let year = year + days / CYCLE * 400 + next;
-        let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+        let hour = seconds / 3600 % 24;
+        let minute = seconds / 60 % 60;
+        let second = seconds % 60;
         write!(f, "{year:04}-{month:02}-{day_of_month:02}T{hour:02}:{minute:02}:{second:02}")?;
         match f.precision() {
             Some(_) => write!(f, ".{:03}Z", self.0.subsec_millis()),

@@ -73,7 +73,8 @@ impl Line {
 }
 
 fn read(line: &Value) -> Result<Said, Fault> {
-    let (kind, payload) = (line["type"].as_str().unwrap_or_default(), &line["payload"]);
+    let kind = line["type"].as_str().unwrap_or_default();
+    let payload = &line["payload"];
     // Answers are not checked, so that two programs never trade errors.
     match (kind, payload["status"].as_str(), payload["seq"].as_u64()) {
         ("registration_ack", Some("registered" | "reconnected" | "already_registered"), _) => {

@@ -45,7 +45,8 @@ impl Manifest {
             telemetry_destination: Option<Value>,
         }
         let file: File = serde_json::from_str(text)?;
-        let (mut it, mut faults) = (Manifest { group: file.group_label, ..Manifest::default() }, Vec::new());
+        let mut it = Manifest { group: file.group_label, ..Manifest::default() };
+        let mut faults = Vec::new();
         let mut versions = vec![("the file".to_owned(), file.version.as_ref())];
         for (at, node) in file.nodes.iter().enumerate() {
             let place = format!("nodes[{at}]");
@@ -97,7 +98,8 @@ impl Manifest {
 
     /// What is wrong with it, alone or next to `others`, and how to fix that. `local`: all teams share one machine.
     pub fn problems(&self, others: &[&Manifest], local: bool) -> Vec<String> {
-        let (group, mut found) = (&self.group, Vec::new());
+        let group = &self.group;
+        let mut found = Vec::new();
         let mut unless = |holds: bool, problem: String| found.extend((!holds).then_some(problem));
         let places = self.unversioned.join(", ");
         unless(places.is_empty(), format!("the version is missing or wrong in {places}; write \"{VERSION}\""));
@@ -105,7 +107,8 @@ impl Manifest {
         unless(is_label, format!("the group_label is `{group}`; write it like grupo_07"));
         unless(!self.masters.is_empty(), "it has no usable master; add one to `nodes`".to_owned());
         for (at, it) in self.parties().enumerate() {
-            let (id, form) = (it.node_id, if it.node_role == Role::Worker { "_worker_NN" } else { "" });
+            let id = it.node_id;
+            let form = if it.node_role == Role::Worker { "_worker_NN" } else { "" };
             let fits = it.group_label == *group && Party::labelled(id, &it.node_label).as_ref() == Some(it);
             unless(fits || !is_label, format!("{it}: wrong labels; write {group} and {group}_master_NN{form}"));
             let is_random = id.get_version_num() == 4 && id.get_variant() == Variant::RFC4122;

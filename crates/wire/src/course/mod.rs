@@ -82,7 +82,8 @@ impl Envelope {
         if version != VERSION {
             return Err(("unsupported_version", format!("expected the version {VERSION}, not `{version}`")));
         }
-        let (kind, payload): (String, Map<String, Value>) = (field(object, "type")?, field(object, "payload")?);
+        let kind: String = field(object, "type")?;
+        let payload: Map<String, Value> = field(object, "payload")?;
         if !Payload::KINDS.contains(&kind.as_str()) {
             return Err(("unsupported_type", format!("unknown type `{kind}`")));
         }
@@ -142,7 +143,8 @@ mod tests {
     use super::*;
 
     fn heartbeat(change: impl FnOnce(&mut Value)) -> Envelope {
-        let (id, party) = (derived_id("id"), Party::unknown());
+        let id = derived_id("id");
+        let party = Party::unknown();
         let mut line = json!({"version": VERSION, "type": "heartbeat", "message_id": id, "request_id": id, "timestamp_ms": 5,
             "source": party, "destination": party, "payload": {"sequence": 1, "assignment_epoch": 0}});
         change(&mut line);

@@ -92,7 +92,8 @@ impl Party {
 
     /// A native worker of this master. A name that ends in `worker_NN` gives its number. Otherwise each `choice` gives another.
     pub fn worker(&self, id: &ServerId, name: &str, choice: u8) -> Party {
-        let (id, named) = (id_of(id), name.rsplit_once("worker_").filter(|(_, number)| is_number(number)));
+        let id = id_of(id);
+        let named = name.rsplit_once("worker_").filter(|(_, number)| is_number(number));
         let number = named.map_or_else(|| number(id, choice).to_string(), |(_, number)| number.to_owned());
         Party::new(&self.group_label, id, format!("{}_worker_{number}", self.node_label), Role::Worker)
     }

@@ -416,7 +416,8 @@ codec! {
     Listed for bool {
         schema(Schema::MARK)
         read(parts, key) {
-            let (status, service) = (maybe::<JobStatus>(parts, "STATUS")?, maybe::<ServiceName>(parts, "SERVICE")?);
+            let status = maybe::<JobStatus>(parts, "STATUS")?;
+            let service = maybe::<ServiceName>(parts, "SERVICE")?;
             let has_filter = status.is_some() || service.is_some() || maybe::<JobId>(parts, "AFTER")?.is_some();
             Ok(parts.mark(key)? || has_filter)
         }
@@ -492,7 +493,8 @@ impl<T: Declared, Also: Declared> Codec<Option<String>> for Ignored<T, Also> {
         let also = Also::KEYS.iter().filter(|key| !T::KEYS.contains(key));
         let known: Vec<&str> = T::KEYS.iter().chain(also).copied().filter(|key| !key.is_empty()).collect();
         let task = parts.text("TASK", "a task", |task| Some(task.to_ascii_uppercase()))?;
-        let (ignored, known) = (ignored.join(", "), known.join(", "));
+        let ignored = ignored.join(", ");
+        let known = known.join(", ");
         Ok((!ignored.is_empty()).then(|| format!("ignored: {ignored}; the fields of {task} are {known}")))
     }
 

@@ -86,7 +86,8 @@ const SHORT: usize = 64;
 /// One of 64 bits for a key, the same in any letter case. Look-ups are inlined, so that this is a constant.
 #[inline(always)]
 fn bit(key: &str) -> u64 {
-    let (first, last) = (key.as_bytes().first(), key.as_bytes().last());
+    let first = key.as_bytes().first();
+    let last = key.as_bytes().last();
     let mix = |byte: Option<&u8>| usize::from(byte.map_or(0, |byte| byte | 0x20));
     1 << ((mix(first) * 7 + mix(last) * 31 + key.len()) % 64)
 }
@@ -194,7 +195,8 @@ impl<'a> Parts<'a> {
 
     /// An object with these fields.
     pub(crate) fn of(parts: Vec<Part<'a>>) -> Parts<'a> {
-        let (mut keys, mut may_repeat) = (0, parts.len() > SHORT);
+        let mut keys = 0;
+        let mut may_repeat = parts.len() > SHORT;
         for (at, (word, _)) in parts.iter().enumerate() {
             let is_same = |(other, _): &Part<'_>| other.eq_ignore_ascii_case(word);
             may_repeat = may_repeat || keys & bit(word) != 0 && parts[..at].iter().any(is_same);

@@ -166,7 +166,8 @@ impl<'a> Scan<'a> {
     /// Takes a value of any kind.
     fn skip_value(&mut self) -> Option<()> {
         // One bit for each open bracket, the innermost lowest: 1 for an object, 0 for an array.
-        let (mut open, mut depth) = (0_u64, 0);
+        let mut open = 0_u64;
+        let mut depth = 0;
         loop {
             match self.peek()? {
                 b'"' => {
@@ -180,12 +181,14 @@ impl<'a> Scan<'a> {
                 byte @ (b'{' | b'[') if depth < MAX_DEPTH => {
                     self.at += 1;
                     if byte == b'{' && self.take(b'}').is_none() {
-                        (open, depth) = (open << 1 | 1, depth + 1);
+                        open = open << 1 | 1;
+                        depth = depth + 1;
                         self.skip_key()?;
                         continue;
                     }
                     if byte == b'[' && self.take(b']').is_none() {
-                        (open, depth) = (open << 1, depth + 1);
+                        open = open << 1;
+                        depth = depth + 1;
                         continue;
                     }
                 }
@@ -206,7 +209,8 @@ impl<'a> Scan<'a> {
                     break;
                 }
                 self.take(if object { b'}' } else { b']' })?;
-                (open, depth) = (open >> 1, depth - 1);
+                open = open >> 1;
+                depth = depth - 1;
             }
         }
     }

@@ -262,7 +262,8 @@ const COMER: Why =
 
 fn register(said: &Loose) -> Result<Registration, Why> {
     let home = [("original_master_host", "original_master_port"), ("original_master_ip", "original_master_port")];
-    let (told, whole) = (said.id(&["original_master_id"])?, said.address(&["worker_address"], &[])?);
+    let told = said.id(&["original_master_id"])?;
+    let whole = said.address(&["worker_address"], &[])?;
     let wants_ack = told.is_some() || whole.is_some();
     let owner = if wants_ack { told } else { said.id(&["original_master_uuid"])? };
     // Some programs that use the official keys still split the worker's address in two.

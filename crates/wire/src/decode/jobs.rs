@@ -225,7 +225,8 @@ impl<'a> Rest<'a> {
     /// Takes a whole number from `least` to `most`, which must be far below the largest `u64`.
     #[inline(always)]
     fn number<T: TryFrom<u64>>(&mut self, least: u64, most: u64) -> Option<T> {
-        let (mut number, mut count) = (0, 0);
+        let mut number = 0;
+        let mut count = 0;
         while let Some(digit @ b'0'..=b'9') = self.0.as_bytes().get(count) {
             number = 10 * number + u64::from(digit - b'0');
             count += 1;

@@ -161,7 +161,8 @@ impl Request<'_, '_> {
                     return self.older(kind);
                 }
                 let tasks: Vec<&str> = TASKS.iter().map(|task| task.name).collect();
-                let (unknown, tasks) = (beginning(unknown), tasks.join(", "));
+                let unknown = beginning(unknown);
+                let tasks = tasks.join(", ");
                 let detail = format!("there is no task `{unknown}` here; the tasks are {tasks}");
                 return Err(Some(Fault { code: ErrorCode::UnknownTask, detail }));
             }

@@ -257,7 +257,8 @@ mod tests {
 
     fn status(attempt: Option<Attempt>) -> Body {
         let result = Json::new(r#"{"CPF":"111","SALDO":25.0,"lower":1,"DEEP":{"a":1},"TASK":"x","USER":"y"}"#);
-        let (worker, detail) = (Some(id("W")), None);
+        let worker = Some(id("W"));
+        let detail = None;
         Body::WorkerStatus(Box::new(WorkerStatus { worker, attempt, ok: true, result, detail, retry: true }))
     }
 
@@ -270,7 +271,9 @@ mod tests {
     }
 
     fn welcome() -> Body {
-        let (server_id, name, timeout) = (id("M"), "m".to_owned(), Duration::from_secs(6));
+        let server_id = id("M");
+        let name = "m".to_owned();
+        let timeout = Duration::from_secs(6);
         Body::WorkerWelcome(Box::new(WorkerWelcome {
             server_id,
             name,
@@ -289,7 +292,8 @@ mod tests {
     }
 
     fn hear(edge: &mut Edge, line: &str) -> Vec<Body> {
-        let (mut input, mut bodies) = (line.as_bytes(), Vec::new());
+        let mut input = line.as_bytes();
+        let mut bodies = Vec::new();
         while let Some(decoded) = edge.poll(&Prepared::new(&id("ME")), &mut input, Time::ZERO, &mut Vec::new()) {
             match decoded {
                 Decoded::Message(message) => bodies.push(message.body),
@@ -305,7 +309,8 @@ mod tests {
 
     #[test]
     fn a_native_worker_that_was_accepted_after_its_election_still_says_that_it_is_native() {
-        let (mut worker, mut master) = (Edge::outbound(None), Edge::inbound());
+        let mut worker = Edge::outbound(None);
+        let mut master = Edge::inbound();
         let election = Body::ElectionAck { worker: id("W"), selected: "m".to_owned() };
         let told = say(&mut worker, election.clone());
         assert_eq!(hear(&mut master, &told), [election]);
@@ -424,7 +429,8 @@ mod tests {
 
     #[test]
     fn two_native_edges_understand_each_other() {
-        let (mut ours, mut theirs) = (Edge::outbound(None), Edge::inbound());
+        let mut ours = Edge::outbound(None);
+        let mut theirs = Edge::inbound();
         let order = Body::Job(Arc::new(JobOrder {
             attempt: attempt(),
             call: true,

@@ -320,7 +320,8 @@ impl Edge {
     #[inline]
     pub(crate) fn opening(&self, input: &[u8]) -> Option<(Opening, &[u8])> {
         (self.phase == Phase::Opening).then(|| {
-            let (before, mut input) = (self.lines.tail(), input);
+            let before = self.lines.tail();
+            let mut input = input;
             if before.is_empty() {
                 Lines::skip_blanks(&mut input);
             }
@@ -342,7 +343,8 @@ impl Edge {
                     *input = rest;
                 }
                 Opening::Lines => {
-                    (self.phase, self.may_be_http) = (Phase::Lines, first != b"{");
+                    self.phase = Phase::Lines;
+                    self.may_be_http = first != b"{";
                     return None;
                 }
                 Opening::Http => {

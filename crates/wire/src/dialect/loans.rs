@@ -438,7 +438,8 @@ mod tests {
 
     fn order(kind: MoveKind, dialect: Option<LoanForm>) -> Body {
         let target = Some("10.0.0.1:8000".parse().unwrap());
-        let (target_id, target_name) = (Some(id("A")), None);
+        let target_id = Some(id("A"));
+        let target_name = None;
         Body::Move(Box::new(WorkerMove {
             kind,
             target,
@@ -587,8 +588,10 @@ mod tests {
     fn who_speaks_first_does_so_in_the_form_that_it_was_told() {
         let older = r#"{"TASK":"WORKER_REQUEST","REQUESTOR_INFO":{"ip":"10.0.0.1","port":8000,"needed":2},"WORKERS_NEEDED":2,"SERVER_UUID":"A"}"#;
         let envelope = r#"{"type":"request_help","request_id":"r","payload":{"master_id":"A","current_load":150,"capacity":100,"workers_needed":2,"master_address":"10.0.0.1:8000","master_host":"10.0.0.1","master_port":8000,"host":"10.0.0.1","port":8000,"master_uuid":"A","MASTER_ID":"A","CURRENT_LOAD":150,"CAPACITY":100,"WORKERS_NEEDED":2,"MASTER_ADDRESS":"10.0.0.1:8000"}}"#;
-        let (old, new) = (Some(Dialect::Gen2025_2), Some(Dialect::Gen2026_1));
-        let (older_form, newer_form) = (Some(LoanForm::Older), Some(LoanForm::Envelope));
+        let old = Some(Dialect::Gen2025_2);
+        let new = Some(Dialect::Gen2026_1);
+        let older_form = Some(LoanForm::Older);
+        let newer_form = Some(LoanForm::Envelope);
         for (told, named, said) in [
             (None, None, envelope),
             (Some(Dialect::Native), None, envelope),
@@ -640,7 +643,8 @@ mod tests {
                 assert_eq!((read.kind, read.target), (kind, order.target), "{said}");
                 said
             };
-            let (go, back) = (said(MoveKind::Redirect), said(MoveKind::Return));
+            let go = said(MoveKind::Redirect);
+            let back = said(MoveKind::Return);
             if lower {
                 assert_eq!(
                     go,
@@ -722,7 +726,10 @@ mod tests {
         assert_eq!(hears(|| Edge::outbound(None)), [&all[..6], &all[7..]].concat());
         let works = || {
             let mut edge = Edge::outbound(None);
-            let (worker, home, owner, listens) = (id("W"), None, None, None);
+            let worker = id("W");
+            let home = None;
+            let owner = None;
+            let listens = None;
             let registration = Registration { worker, home, owner, listens, wants_ack: false };
             edge.render(&Message::plain(Body::Register(Box::new(registration))), &mut Vec::new());
             edge

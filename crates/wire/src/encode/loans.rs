@@ -112,7 +112,8 @@ pub(crate) fn worker_move(order: &WorkerMove, id: Option<&RequestId>, out: &mut 
     if let Some(native) = &order.native {
         line = line.server("SERVER_ID", order.target_id.as_ref()).all(native).mark("REGISTER", order.registers);
     }
-    let (target_id, name) = (order.target_id.as_ref().map(ServerId::as_str), order.target_name.as_deref());
+    let target_id = order.target_id.as_ref().map(ServerId::as_str);
+    let name = order.target_name.as_deref();
     let payload = |payload: Object<'_>| {
         let [whole, host, port] = match order.kind {
             MoveKind::Redirect => ["new_master_address", "new_master_host", "new_master_port"],

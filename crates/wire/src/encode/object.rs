@@ -223,7 +223,8 @@ impl<'o> Object<'o> {
 
 /// Writes a number with one to three decimals, given in thousandths.
 pub(crate) fn push_thousandths(out: &mut Vec<u8>, number: u64) {
-    let (whole, rest) = (number / 1000, number % 1000);
+    let whole = number / 1000;
+    let rest = number % 1000;
     match rest {
         rest if rest % 100 == 0 => push_decimal(out, whole, rest / 100, 1),
         rest if rest % 10 == 0 => push_decimal(out, whole, rest / 10, 2),
@@ -274,7 +275,9 @@ pub(crate) fn push_text(out: &mut Vec<u8>, text: &str) {
 /// needs no loop and no call.
 #[inline(never)]
 fn push_short<const N: usize>(out: &mut Vec<u8>, text: &str) {
-    let (bytes, start, length) = (text.as_bytes(), out.len(), text.len());
+    let bytes = text.as_bytes();
+    let start = out.len();
+    let length = text.len();
     if length > 2 * N || out.capacity() - start < 2 * N + 2 || !both_ends::<N>(bytes, |byte| !is_special(byte)) {
         return push_any(out, text);
     }
@@ -321,7 +324,8 @@ pub fn push_number(out: &mut Vec<u8>, number: u64) {
 
 fn push_digits(out: &mut Vec<u8>, number: u64) {
     const EIGHT_DIGITS: u64 = 100_000_000;
-    let (high, low) = (number / EIGHT_DIGITS, number % EIGHT_DIGITS);
+    let high = number / EIGHT_DIGITS;
+    let low = number % EIGHT_DIGITS;
     if high > 0 {
         push_number(out, high);
     }

@@ -63,13 +63,15 @@ fn system(it: Object<'_>, machine: &MachineReport, usage: Permille) {
         it.number("count_physical", machine.physical_cores).close();
     };
     let memory = |it: Object<'_>| {
-        let (total, available) = (machine.memory_total, machine.memory_available.min(machine.memory_total));
+        let total = machine.memory_total;
+        let available = machine.memory_available.min(machine.memory_total);
         let used = total - available;
         let it = it.number("total_mb", total >> 20).number("available_mb", available >> 20);
         it.share("percent_used", Permille::of(used, total)).number("memory_used", used >> 20).close();
     };
     let disk = |it: Object<'_>| {
-        let (total, free) = (machine.disk_total, machine.disk_free.min(machine.disk_total));
+        let total = machine.disk_total;
+        let free = machine.disk_free.min(machine.disk_total);
         let it = it.thousandths("total_gb", gigabytes(total)).thousandths("free_gb", gigabytes(free));
         it.share("percent_used", Permille::of(total - free, total)).close();
     };
@@ -250,7 +252,8 @@ mod tests {
             performance.neighbors performance.neighbors.server_uuid performance.neighbors.status \
             performance.neighbors.last_heartbeat";
         let official: BTreeSet<String> = official.split_whitespace().map(str::to_owned).collect();
-        let (mut found, value) = (BTreeSet::new(), serde_json::from_str::<Value>(&line(&report())).unwrap());
+        let mut found = BTreeSet::new();
+        let value = serde_json::from_str::<Value>(&line(&report())).unwrap();
         keys(&value, "", &mut found);
         assert_eq!(found, official);
     }
@@ -261,7 +264,8 @@ mod tests {
         let (_, rest) = page.split_once("\n```json\n").expect("an example");
         let (example, table) = rest.split_once("\n```").expect("the example ends");
         let found = |text: &str| {
-            let (mut found, value) = (BTreeSet::new(), serde_json::from_str::<Value>(text).unwrap());
+            let mut found = BTreeSet::new();
+            let value = serde_json::from_str::<Value>(text).unwrap();
             keys(&value, "", &mut found);
             found
         };
@@ -347,7 +351,10 @@ mod tests {
         );
         let mut huge = report();
         let MachineReport { memory_total, memory_available, disk_total, disk_free, .. } = &mut huge.machine;
-        (*memory_total, *memory_available, *disk_total, *disk_free) = (1, u64::MAX, u64::MAX, 0);
+        *memory_total = 1;
+        *memory_available = u64::MAX;
+        *disk_total = u64::MAX;
+        *disk_free = 0;
         let value: Value = serde_json::from_str(&line(&huge)).unwrap();
         assert_eq!(value["performance"]["system"]["memory"]["percent_used"], 0.0, "more than all cannot be free");
         assert_eq!(value["performance"]["system"]["disk"]["percent_used"], 100.0);

@@ -685,7 +685,8 @@ fn the_longest_results_sentences_and_offers_fit_a_line() {
 
     let data = "\u{1}".repeat(MAX_OUTPUT_BYTES);
     for data in [data.clone().into_bytes(), vec![0xff; MAX_OUTPUT_BYTES], [data.as_bytes(), &[0xff]].concat()] {
-        let (job_id, at) = (attempt.job_id.clone(), Some(u64::MAX));
+        let job_id = attempt.job_id.clone();
+        let at = Some(u64::MAX);
         let output = JobOutput { job_id, attempt: u32::MAX, at, stream: Stream::Out, data, altered: false };
         for output in [output.as_text(), output] {
             let sent = line(&Message::plain(Body::JobOutput(Box::new(output.clone()))));

@@ -292,7 +292,8 @@ mod tests {
 
         /// The turns of the messages in `input`, in their order. Heartbeats are answered at once, as a node does.
         fn feed(&mut self, input: &str) -> Vec<Turn> {
-            let (mut input, mut turns) = (input.as_bytes(), Vec::new());
+            let mut input = input.as_bytes();
+            let mut turns = Vec::new();
             let me = ServerId::new("ME").unwrap();
             while let Some(decoded) = self.session.poll(&Prepared::new(&me), &mut input, Time::ZERO, &mut self.out) {
                 let Decoded::Message(message) = decoded else { panic!("{decoded:?}") };

@@ -150,7 +150,10 @@ impl JobCopy {
             return false;
         }
         if self.spec.is_some() {
-            (self.status, self.run, self.result, self.reason) = (JobStatus::Queued, None, None, None);
+            self.status = JobStatus::Queued;
+            self.run = None;
+            self.result = None;
+            self.reason = None;
             self.attempt = self.attempt.saturating_sub(1);
             return true;
         }

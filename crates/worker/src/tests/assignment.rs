@@ -35,9 +35,12 @@ fn order(kind: MoveKind, host: u8, to: &str, owner: &str, epoch: Epoch, lease_s:
         stay: None,
         grace: None,
     };
-    let (target, target_id) = (Some(at(host)), Some(server(to)));
+    let target = Some(at(host));
+    let target_id = Some(server(to));
     let native = Some(native);
-    let (target_name, dialect, registers) = (None, None, false);
+    let target_name = None;
+    let dialect = None;
+    let registers = false;
     Body::Move(Box::new(WorkerMove { kind, target, target_id, target_name, native, dialect, registers }))
 }
 
@@ -404,8 +407,12 @@ fn registering() -> (Harness, LinkId, Body) {
     let link = harness.open();
     harness.say(link, Body::NoTask);
     harness.take();
-    let (target, kind) = (Some(at(7)), MoveKind::Redirect);
-    let (target_id, target_name, native, dialect) = (None, None, None, None);
+    let target = Some(at(7));
+    let kind = MoveKind::Redirect;
+    let target_id = None;
+    let target_name = None;
+    let native = None;
+    let dialect = None;
     let order = WorkerMove { kind, target, target_id, target_name, native, dialect, registers: true };
     harness.say(link, Body::Move(Box::new(order)));
     let (next, _) = harness.dialled();
@@ -463,7 +470,11 @@ fn who_answers_a_registration_with_a_task_has_it_done_and_who_says_nothing_is_as
 #[test]
 fn a_foreign_master_that_calls_is_obeyed_and_a_native_one_orders_on_its_link() {
     let order = |kind, host| {
-        let (target, target_id, target_name, native, dialect) = (Some(at(host)), None, None, None, None);
+        let target = Some(at(host));
+        let target_id = None;
+        let target_name = None;
+        let native = None;
+        let dialect = None;
         WorkerMove { kind, target, target_id, target_name, native, dialect, registers: kind == MoveKind::Redirect }
     };
     let mut harness = Harness::new(&[1]);

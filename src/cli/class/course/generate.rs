@@ -65,7 +65,8 @@ pub(crate) struct CompareArgs {
 }
 
 pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> Outcome<()> {
-    let (talk, seed) = (&mut node.to().open(), seed.unwrap_or_else(|| Uuid::new_v4().as_fields().0));
+    let talk = &mut node.to().open();
+    let seed = seed.unwrap_or_else(|| Uuid::new_v4().as_fields().0);
     let listed = imported().into_iter().filter_map(|file| read_partly(&file).ok()).flat_map(|(it, _)| it.masters);
     let listed =
         listed.filter(|it| it.address() == *talk.address()).map(|it| it.party).next().unwrap_or_else(Party::unknown);
@@ -97,7 +98,8 @@ pub(crate) fn compare(CompareArgs { load, work }: CompareArgs) -> Outcome<()> {
         let runs = [(&load, &[7][..]), (&load, &[8, 7])].map(|(load, it)| scope.spawn(move || load.run(it, work.0)));
         runs.map(|run| run.join().expect("a run does not panic"))
     });
-    let (alone, helped) = (alone?, helped?);
+    let alone = alone?;
+    let helped = helped?;
     say(format!("without help: {}", alone.1));
     say(format!("with help:    {}", helped.1));
     say(format!("with help it took {:.0} % of the time", 100.0 * helped.0 / alone.0));
@@ -107,12 +109,16 @@ pub(crate) fn compare(CompareArgs { load, work }: CompareArgs) -> Outcome<()> {
 impl Load {
     /// Submits all tasks, and returns when that began. The first failure ends it.
     fn send(&self, talk: &Connection, master: &Party, seed: u32) -> Outcome<Instant> {
-        let (started, failure, address, patience) = (Instant::now(), OnceLock::new(), talk.address(), talk.patience);
+        let started = Instant::now();
+        let failure = OnceLock::new();
+        let address = talk.address();
+        let patience = talk.patience;
         let sender = &|first: u32| {
             let talk = &mut Connection::new(address.clone(), patience).showing(credentials::current());
             for number in (first..self.tasks).step_by(SENDERS as usize).take_while(|_| failure.get().is_none()) {
                 sleep((self.every.0 * number).saturating_sub(started.elapsed()));
-                let (id, task_kind) = (task_id(seed, number), SUM_RANGE.to_owned());
+                let id = task_id(seed, number);
+                let task_kind = SUM_RANGE.to_owned();
                 let task =
                     request(master, Payload::Submit { task_id: id.clone(), task_kind, parameters: json!(RANGE) });
                 // The protocol allows three sends of the same bytes.
@@ -130,7 +136,10 @@ impl Load {
 
     /// Waits for all tasks and checks their sums. Returns the seconds since `started`, and a summary.
     fn wait(&self, talk: &mut Connection, seed: u32, started: Instant) -> Outcome<(f64, String)> {
-        let (mut own, mut workers, mut note, tasks) = (own_workers(talk)?, Vec::new(), None, self.tasks as usize);
+        let mut own = own_workers(talk)?;
+        let mut workers = Vec::new();
+        let mut note = None;
+        let tasks = self.tasks as usize;
         while workers.len() < tasks {
             let number = workers.len() as u32;
             let job = job(talk, seed, number, Duration::from_secs(5))?.job;
@@ -152,7 +161,8 @@ impl Load {
 
     /// Starts a farm for each group in this process, and gives the load to the last. All nodes speak 2026/2.
     fn run(&self, groups: &[u8], work: Duration) -> Outcome<(f64, String)> {
-        let (mut nodes, mut masters) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut masters = Vec::new();
         for name in groups.iter().map(|group| format!("grupo_{group:02}_master_01")) {
             let master = Master::new().port(0).ephemeral().name(&name).with(|Setup { config, protocols, .. }| {
                 config.load = LoadConfig { capacity: 10, release: 4, cpu_threshold: Permille::new(0), ..config.load };

@@ -84,7 +84,8 @@ pub(crate) fn run(command: ManifestCommand) -> Result<(), String> {
 }
 
 fn create(args: CreateArgs) -> Result<(), String> {
-    let (GroupLabel(group), unwritten) = (args.group_label, |why: String| format!("{why}; nothing was written"));
+    let GroupLabel(group) = args.group_label;
+    let unwritten = |why: String| format!("{why}; nothing was written");
     let name = format!("{group}.json");
     let file = args.file.unwrap_or_else(|| name.clone().into());
     let old = [file.clone(), import_dir()?.join(name)].iter().find(|it| it.exists()).map(|it| read(it));
@@ -163,7 +164,8 @@ fn ask(master: &Master) -> Option<String> {
 
 fn import(manifest: &Manifest) -> Result<(), String> {
     // The label comes from a stranger, and must not lead out of the directory.
-    let (dir, name) = (import_dir()?, manifest.group.replace(|c: char| !c.is_ascii_alphanumeric(), "_") + ".json");
+    let dir = import_dir()?;
+    let name = manifest.group.replace(|c: char| !c.is_ascii_alphanumeric(), "_") + ".json";
     let written = mutirao_os::create_dir(&dir).and_then(|()| disk::replace(&dir, &name, manifest.text().as_bytes()));
     written.map_err(|error| format!("cannot write to {}: {error}", dir.display()))?;
     say(format!("imported as {}; nodes read it when they start", dir.join(name).display()));

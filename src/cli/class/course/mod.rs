@@ -52,8 +52,11 @@ fn read(file: &Path) -> Result<Manifest, String> {
 /// A request of a command. It calls itself a worker of the master, because strict masters ignore clients and odd labels.
 fn request(master: &Party, payload: Payload) -> Envelope {
     let id = ServerId::new("load generator").expect("a valid id");
-    let (source, destination) = (master.worker(&id, "worker_99", 0), master.clone());
-    let (message_id, request_id, timestamp_ms) = (Uuid::new_v4(), Uuid::new_v4(), wall_clock().as_millis() as u64);
+    let source = master.worker(&id, "worker_99", 0);
+    let destination = master.clone();
+    let message_id = Uuid::new_v4();
+    let request_id = Uuid::new_v4();
+    let timestamp_ms = wall_clock().as_millis() as u64;
     Envelope { message_id, request_id, timestamp_ms, source, destination, payload, digest: Uuid::nil() }
 }
 

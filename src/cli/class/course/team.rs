@@ -52,7 +52,8 @@ pub(crate) struct Team {
 impl TeamArgs {
     /// Fills options that are not set from a source of lower priority.
     pub(crate) fn or(self, other: TeamArgs) -> TeamArgs {
-        let (label, manifest) = (self.label.or(other.label), self.manifest.or(other.manifest));
+        let label = self.label.or(other.label);
+        let manifest = self.manifest.or(other.manifest);
         TeamArgs { group_label: self.group_label.or(other.group_label), label, manifest }
     }
 
@@ -124,7 +125,8 @@ impl Team {
         let mut team = args.shared.team.team(Role::Master, args.name.take(), &[])?;
         args.name = team.name.clone();
         if team.is_enrolled && args.capacity.is_none() {
-            (args.capacity, args.release) = (Some(10), args.release.or(Some(4)));
+            args.capacity = Some(10);
+            args.release = args.release.or(Some(4));
         }
         args.retry_pause = args.retry_pause.or(team.is_enrolled.then_some(Span(Default::default())));
         if let Some(Collector(address)) = &args.collector {
@@ -133,7 +135,8 @@ impl Team {
         let others = team.settings.masters.iter().filter(|it| Some(*it) != team.home.as_ref());
         args.peer.get_or_insert_default().push(Peers(others.map(|it| Peer::at(it.address())).collect()));
         let Some(own) = &team.home else { return Ok(team) };
-        let (address, port) = (own.address(), *args.port.get_or_insert(own.port));
+        let address = own.address();
+        let port = *args.port.get_or_insert(own.port);
         let listed = format!("the manifest has {} at {address}, and other programs compare that as text", own.party);
         let fix = "leave the option out, or change the manifest with `node class manifest create`";
         let told = args.advertise.get_or_insert(Advertise { host: address.host.clone(), port: None });

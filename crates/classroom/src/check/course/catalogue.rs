@@ -94,11 +94,15 @@ fn check(value: &Value, rule: &str, path: &str) -> Outcome {
 
 /// Everything that is wrong with one message, whatever came before it.
 pub(super) fn validate(message: &Value) -> Vec<Finding> {
-    let (kind, source, payload) = (text(&message["type"]), &message["source"], &message["payload"]);
+    let kind = text(&message["type"]);
+    let source = &message["source"];
+    let payload = &message["payload"];
     if message["version"] != VERSION {
         return vec![failed("ct-envelope").with(&message["version"])];
     }
-    let (group, label, role) = (text(&source["group_label"]), text(&source["node_label"]), text(&source["node_role"]));
+    let group = text(&source["group_label"]);
+    let label = text(&source["node_label"]);
+    let role = text(&source["node_role"]);
     let form = label.replace(|c: char| c.is_ascii_digit(), "0").replace("_master_00_worker", "_worker");
     let fits = form == format!("grupo_00_{role}_00") && label.get(..8) == Some(group);
     let fits = fits && (role != "worker" || label.contains("_master_"));
@@ -111,7 +115,8 @@ pub(super) fn validate(message: &Value) -> Vec<Finding> {
     ];
     if kind == "performance_report" {
         let count = |name| number(&payload[format!("workers_{name}")]);
-        let (here, limit) = (count("active_here"), |name: &str| number(&payload["thresholds"][name]));
+        let here = count("active_here");
+        let limit = |name: &str| number(&payload["thresholds"][name]);
         all.extend([
             check(source, "EXACT", "source"),
             require(message["destination"] == collector(), failed("ct-collector").with(collector())),

@@ -67,9 +67,11 @@ struct Neighbour {
 impl Neighbour {
     fn open(run: &Run, index: usize) -> Outcome<Neighbour> {
         let shared = Arc::new(Mutex::new(Mood::default()));
-        let (mood, ip) = (shared.clone(), run.connect()?.local().ip());
+        let mood = shared.clone();
+        let ip = run.connect()?.local().ip();
         let server = run.listen(run.options.neighbours.get(index).copied(), move |link, got| {
-            let (mut mood, mut got) = (lock(&shared), got.clone());
+            let mut mood = lock(&shared);
+            let mut got = got.clone();
             let is_known = got["payload"]["loan_id"] == mood.status["loan_id"];
             got["destination"] = own_master(index);
             if got["type"] == "request_help" {
@@ -255,7 +257,8 @@ impl<'a> Lending<'a> {
 
     /// The rest of a committed loan. `away` runs while the worker is gone, which then registers at home `returns` times.
     fn travel(&self, returns: usize, away: impl FnOnce() -> Outcome) -> Outcome {
-        let (run, loan) = (self.run, &self.loan);
+        let run = self.run;
+        let loan = &self.loan;
         let mut home = Vec::new();
         let absence;
         if let Some(worker) = self.lent() {
@@ -521,7 +524,9 @@ pub(super) fn borrow(run: &Run, twist: Twist) -> Outcome {
 
 /// A borrowed worker, from the answer to its registration until its release. `before` is a report from before the loan.
 fn stay(guest: &Talk, welcome: &Value, is_reported: bool, before: Option<Value>) -> Outcome {
-    let (run, loan, mut done) = (guest.run, &guest.place, 0);
+    let run = guest.run;
+    let loan = &guest.place;
+    let mut done = 0;
     let refusal = failed("ct-guest-refused").with(reason(welcome));
     // The guest of a reported loan is not in the checker's manifest.
     require(!is_refusal(welcome), if is_reported { refusal.blocks() } else { refusal })?;

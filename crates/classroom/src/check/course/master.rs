@@ -229,7 +229,8 @@ pub(super) fn result_twice(run: &Run) -> Outcome {
 }
 
 pub(super) fn worker_dies(run: &Run) -> Outcome {
-    let ((first, late), second) = (busy(run)?, enrol(run, 1)?);
+    let (first, late) = busy(run)?;
+    let second = enrol(run, 1)?;
     first.link.close();
     // The timeout on top covers a master that waits for the task's own limit of 30 s.
     let again = within(run.options.wait + run.options.timeout, || match poll(&second)? {

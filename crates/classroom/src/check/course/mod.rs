@@ -72,7 +72,8 @@ fn any_dialect(outcome: Outcome) -> Outcome {
 fn extended(talk: &Talk) -> Outcome {
     talk.beat()?;
     let mut beat = talk.heartbeat();
-    (beat["comment"], beat["source"]["comment"]) = (json!("mutirão"), json!(1));
+    beat["comment"] = json!("mutirão");
+    beat["source"]["comment"] = json!(1);
     require(talk.exchange(&beat).is_ok_and(|got| !is_refusal(&got)), differs("ct-intolerant"))
 }
 

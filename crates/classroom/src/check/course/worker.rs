@@ -16,7 +16,8 @@ fn greet<'a>(run: &'a Run, desk: &'a Server, (link, hello): Call) -> Talk<'a> {
     let payload = &hello["payload"];
     let mut talk = Talk::new(run, link, payload.get("home_master").unwrap_or(&hello["destination"]), &hello["source"]);
     let epoch = number(&payload["assignment_epoch"]) + u64::from(payload["loan_id"].is_string());
-    (talk.desk, talk.place) = (Some(desk), payload.get("loan").cloned().unwrap_or(json!({"assignment_epoch": epoch})));
+    talk.desk = Some(desk);
+    talk.place = payload.get("loan").cloned().unwrap_or(json!({"assignment_epoch": epoch}));
     talk
 }
 
@@ -60,7 +61,8 @@ fn assign(talk: &Talk, start: u64, end: u64) -> Outcome<Value> {
         "attempt_id": format!("attempt-{}", Uuid::new_v4()), "parameters": {"start": start, "end": end}});
     let task = pick(&talk.place, PLACE, task);
     talk.link.send(&reply(&request, "task_assignment", task.clone()));
-    let (result, sum) = (talk.hear("task_result")?, (start + end) * (end - start + 1) / 2);
+    let result = talk.hear("task_result")?;
+    let sum = (start + end) * (end - start + 1) / 2;
     same(&result["payload"], &task, "task_id task_label attempt_id assignment_epoch loan_id")?;
     same(&result, &request, "request_id")?;
     let wrong = failed("ct-sum").with(format!("{start} + ... + {end} = {sum}"));
@@ -84,7 +86,8 @@ pub(super) fn lost_ack(talk: &Talk, home: &Server) -> Outcome {
 
 /// Lends the worker to a second master, which releases it or dies.
 pub(super) fn loan(talk: &Talk, home: &Server, releases: bool) -> Outcome {
-    let (run, away) = (talk.run, desk(talk.run, talk.run.options.neighbours.first().copied())?);
+    let run = talk.run;
+    let away = desk(talk.run, talk.run.options.neighbours.first().copied())?;
     let borrower = own_master(usize::from(talk.me["node_label"] == own_master(0)["node_label"]));
     let borrower = located(&borrower, &Address::of((run.ip.get(), away.address.port()).into()));
     let loan = new_loan(&talk.other, &talk.me, &borrower, number(&talk.place["assignment_epoch"]) + 1);

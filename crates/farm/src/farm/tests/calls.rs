@@ -7,7 +7,11 @@ use super::*;
 use crate::farm::Notice;
 
 fn redirect() -> WorkerMove {
-    let (target, target_id, target_name, native, dialect) = (at(9101), None, None, None, None);
+    let target = at(9101);
+    let target_id = None;
+    let target_name = None;
+    let native = None;
+    let dialect = None;
     let kind = MoveKind::Redirect;
     WorkerMove { kind, target: Some(target), target_id, target_name, native, dialect, registers: true }
 }

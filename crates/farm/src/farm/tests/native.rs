@@ -408,7 +408,8 @@ fn pages_of_the_view_miss_nobody() {
     for n in 0..250 {
         world.native(n * 2, &format!("N{n:03}"), 1, &["primes"], &[]);
     }
-    let (mut seen, mut after) = (Vec::new(), None);
+    let mut seen = Vec::new();
+    let mut after = None;
     loop {
         let (views, more) = world.farm.view(after.as_ref(), world.now);
         after = views.last().map(|view| view.worker.clone());
@@ -514,7 +515,8 @@ fn order_to_go(kind: MoveKind, epoch: Epoch, loan_id: Option<LoanId>) -> WorkerM
 #[test]
 fn an_order_that_a_guest_would_not_obey_any_more_is_forgotten_when_it_comes_again() {
     let epoch = |generation, counter| Epoch { generation, counter };
-    let (home, adopted) = (MoveKind::Return, MoveKind::Redirect);
+    let home = MoveKind::Return;
+    let adopted = MoveKind::Redirect;
     // Each case has the order, the epoch that the worker has seen, the epoch of its welcome, and whether it still has
     // to go.
     for (kind, loan, order, seen, welcome, goes) in [

@@ -27,7 +27,9 @@ enum Step {
 const WORKERS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 fn step() -> impl Strategy<Value = Step> {
-    let (link, worker, job) = (|| (0..6_u64).prop_map(|n| n * 2), || 0..WORKERS.len(), || 0..40_usize);
+    let link = || (0..6_u64).prop_map(|n| n * 2);
+    let worker = || 0..WORKERS.len();
+    let job = || 0..40_usize;
     prop_oneof![
         4 => (link(), worker(), any::<bool>()).prop_map(|(link, worker, owner)| Step::Alive { link, worker, owner }),
         4 => (link(), worker(), 0..4_u32, prop::collection::vec(job(), 0..4), any::<bool>())

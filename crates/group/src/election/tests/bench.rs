@@ -55,7 +55,9 @@ pub(super) fn store(stored: &mut StoredGroup, write: &GroupWrite) {
         GroupWrite::Vote { term, vote, commit } => {
             assert!(*term >= stored.term, "terms never decrease");
             assert!(*commit <= last_stored(stored), "the commit index on disk never exceeds the stored entries");
-            (stored.term, stored.vote, stored.commit) = (*term, *vote, *commit);
+            stored.term = *term;
+            stored.vote = *vote;
+            stored.commit = *commit;
         }
         GroupWrite::Append(entries) => {
             let first = entries[0].index;
@@ -255,7 +257,8 @@ impl Bench {
                 assert_eq!(known, text, "a snapshot must equal the committed entries up to {}", head.index);
                 let member = self.members.get_mut(&id).unwrap();
                 assert!(member.applied < head.index, "a snapshot must not be older than the ledger");
-                (member.applied, member.text) = (head.index, text);
+                member.applied = head.index;
+                member.text = text;
             }
             Action::Read { mark, index } => {
                 let member = self.members.get_mut(&id).unwrap();
@@ -339,7 +342,8 @@ impl Bench {
     }
 
     pub(super) fn hand_over(&mut self, peer_message: PeerMessage) {
-        let (from, to) = (peer_message.envelope().from.0, peer_message.envelope().to.0);
+        let from = peer_message.envelope().from.0;
+        let to = peer_message.envelope().to.0;
         if self.cuts.contains(&(from, to)) || !self.runs(to) {
             return;
         }
@@ -419,7 +423,8 @@ impl Bench {
     }
 
     pub(super) fn compact(&mut self, id: u64) {
-        let (index, text) = (self.members[&id].applied, self.members[&id].text.clone());
+        let index = self.members[&id].applied;
+        let text = self.members[&id].text.clone();
         self.with(id, |engine, now| engine.compact(index, text, now));
     }
 

@@ -190,7 +190,8 @@ fn a_match_beyond_the_leaders_log_counts_for_nothing() {
     let leader = bench.elect();
     bench.run(200);
     bench.isolate(leader);
-    let (before, term) = (bench.engine(leader).view(), bench.engine(leader).standing().term);
+    let before = bench.engine(leader).view();
+    let term = bench.engine(leader).standing().term;
     let liar = if leader == 1 { 2 } else { 1 };
     let kind = AgreeAnswerKind::Append {
         success: true,

@@ -9,7 +9,8 @@ use super::bench::*;
 /// Three voters and twenty idle learners, and the leader.
 fn large() -> (Bench, u64) {
     let mut bench = Bench::new(&[1, 2, 3], 1);
-    let (leader, learners) = (bench.elect(), Vec::from_iter(4..24));
+    let leader = bench.elect();
+    let learners = Vec::from_iter(4..24);
     learners.iter().for_each(|id| bench.add(*id, joiner(*id)));
     bench.run(100);
     bench.change(leader, &[], &learners, &[]).unwrap();

@@ -83,7 +83,8 @@ impl Storm {
                 }
             }
             70..=74 => {
-                let (one, other) = (self.pick(|_, _| true).unwrap(), self.pick(|_, _| true).unwrap());
+                let one = self.pick(|_, _| true).unwrap();
+                let other = self.pick(|_, _| true).unwrap();
                 self.bench.cuts.insert((one, other));
                 if self.below(2) == 0 {
                     self.bench.isolate(one);
@@ -196,8 +197,10 @@ fn storm(seed: u64, voters: &[u64]) -> Run {
     let next_id = voters.len() as u64 + 1;
     let mut storm = Storm { bench, next_id, proposed: 0, marks: 0, changes: 0, hoped: SortedSet::new() };
     let bench = &mut storm.bench;
-    let (loss, doubled) = (bench.rng.below(4) * 60, bench.rng.below(3) * 60);
-    let (way, disk) = ([1, 10, 40, 120][bench.rng.below(4) as usize], [1, 10, 60][bench.rng.below(3) as usize]);
+    let loss = bench.rng.below(4) * 60;
+    let doubled = bench.rng.below(3) * 60;
+    let way = [1, 10, 40, 120][bench.rng.below(4) as usize];
+    let disk = [1, 10, 60][bench.rng.below(3) as usize];
     bench.weather = Weather { loss, doubled, way, disk };
     for _ in 0..160 {
         storm.act();
@@ -225,7 +228,10 @@ fn storms(voters: &[u64], seeds: u64) {
         storm(seed, voters);
         return;
     }
-    let (mut agreed, mut terms, mut installs, mut changes) = (0, 0, 0, 0);
+    let mut agreed = 0;
+    let mut terms = 0;
+    let mut installs = 0;
+    let mut changes = 0;
     for seed in 0..from_env("MUTIRAO_SIM_SEEDS").unwrap_or(seeds) {
         let told = PrintSeedOnPanic(seed);
         let run = storm(seed, voters);

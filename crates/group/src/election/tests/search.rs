@@ -93,7 +93,8 @@ fn print(bench: &Bench) -> u64 {
 fn search(way: &[Act], most: usize) -> (usize, u64) {
     let mut seen = SortedSet::new();
     let mut paths: Vec<Vec<Act>> = vec![way.to_vec()];
-    let (mut next, mut leaders) = (0, 0);
+    let mut next = 0;
+    let mut leaders = 0;
     while next < paths.len() && seen.len() < most {
         for act in acts() {
             let mut path = paths[next].clone();

@@ -239,16 +239,20 @@ impl World {
 
     fn disturb(&mut self) {
         if self.one_in(120) {
-            let (who, until) = (self.rng.below(MASTERS as u64) as usize, self.now + self.rng.below(9_000_000));
+            let who = self.rng.below(MASTERS as u64) as usize;
+            let until = self.now + self.rng.below(9_000_000);
             self.masters[who].paused_until = until;
         }
         if self.one_in(120) {
-            let (who, until) = (self.rng.below(HOLDERS as u64) as usize, self.now + self.rng.below(12_000_000));
+            let who = self.rng.below(HOLDERS as u64) as usize;
+            let until = self.now + self.rng.below(12_000_000);
             self.holders[who].paused_until = until;
         }
         if self.one_in(80) {
-            let (old, new) = (self.leader, self.rng.below(MASTERS as u64) as usize);
-            (self.leader, self.term) = (new, self.term + 1);
+            let old = self.leader;
+            let new = self.rng.below(MASTERS as u64) as usize;
+            self.leader = new;
+            self.term = self.term + 1;
             // Entries that the new leader has inherited come before its own, and are applied before it can confirm a
             // read. The others are lost.
             let waiting: Vec<(u64, u64)> = self.mail.keys().copied().collect();
@@ -441,7 +445,8 @@ impl World {
             }
             Some((_, fence)) if self.rng.below(400) == 0 => {
                 let holder = &mut self.holders[holder];
-                (holder.lease, holder.released) = (None, now);
+                holder.lease = None;
+                holder.released = now;
                 holder.lives += 1;
                 self.post(700, Mail::Release { to, fence });
             }
@@ -459,11 +464,13 @@ impl World {
 
 /// Returns the first broken invariant of these seeds, and the numbers of expired leases and renewals.
 fn search(fault: Fault, seeds: u64) -> (Option<String>, u64, u64) {
-    let (mut expired, mut renewed) = (0, 0);
+    let mut expired = 0;
+    let mut renewed = 0;
     for seed in 0..seeds {
         let mut world = World::new(seed, fault);
         let broken = world.run(2000);
-        (expired, renewed) = (expired + world.expired, renewed + world.renewed);
+        expired = expired + world.expired;
+        renewed = renewed + world.renewed;
         if let Err(error) = broken {
             return (Some(format!("seed {seed}: {error}")), expired, renewed);
         }

@@ -88,7 +88,8 @@ fn only_members_adopt_and_only_the_workers_of_members_are_adopted() {
 #[test]
 fn of_several_orphans_those_are_adopted_that_can_be() {
     let mut log = three();
-    let (good, bad) = (adoption(1, 1, 2, 1), adoption(2, 9, 2, 1));
+    let good = adoption(1, 1, 2, 1);
+    let bad = adoption(2, 9, 2, 1);
     assert_eq!(log.put(adopt(&[bad, good.clone()])), Applied::Adopted(vec![good]));
 }
 

@@ -185,7 +185,8 @@ impl Borrower {
         if self.load.needs.len() > MAX_SAID {
             wanted.push("or another that is needed");
         }
-        let (wanted, which) = (wanted.join(", "), if all == 1 { "master" } else { "masters" });
+        let wanted = wanted.join(", ");
+        let which = if all == 1 { "master" } else { "masters" };
         format!("{all} {which} known, but none that is ALIVE, not saturated, and offers {wanted}")
     }
 
@@ -267,8 +268,10 @@ impl Loans {
     /// Asks the next neighbour, or ends the round.
     fn ask_next(&mut self, now: Time) {
         let Some((whom, needed)) = self.borrower.next_of_round() else { return self.end_round(now) };
-        let (pending, capacity) = (self.borrower.load.pending, self.borrower.load.capacity);
-        let (name, count) = (&whom.name, workers(needed as usize));
+        let pending = self.borrower.load.pending;
+        let capacity = self.borrower.load.capacity;
+        let name = &whom.name;
+        let count = workers(needed as usize);
         let detail = format!("{name} is asked for {count}: {pending} jobs waiting, capacity={capacity}");
         self.ctx.record_decision(whom.peer.as_str(), detail.clone());
         self.ctx.event(EventKind::LoanAsked, None, Some(&whom.peer), detail);
@@ -276,7 +279,8 @@ impl Loans {
     }
 
     fn ask(&mut self, whom: Neighbour, needed: u32, now: Time) {
-        let (token, request_id) = (self.ctx.token(), self.ctx.request_id());
+        let token = self.ctx.token();
+        let request_id = self.ctx.request_id();
         let services = self.borrower.load.needs.iter().map(|need| need.service.clone()).collect();
         let native = NativeLoanRequest { services, group: self.ctx.own.group.clone() };
         let request = LoanRequest {
@@ -327,7 +331,8 @@ impl Loans {
             let text = format!("a late answer from {who} to a request for workers is ignored");
             return self.ctx.out.log(LogLevel::Info, text);
         };
-        let (name, peer) = (ask.whom.name.clone(), ask.whom.peer.clone());
+        let name = ask.whom.name.clone();
+        let peer = ask.whom.peer.clone();
         if let Some(form) = self.borrower.form_of(&ask.whom) {
             form.answered = true;
         }
@@ -480,11 +485,14 @@ impl Loans {
     pub fn why_asks(&self, now: Time) -> String {
         let load = &self.borrower.load;
         if let Some(ask) = self.borrower.round.as_ref().and_then(|round| round.ask.as_ref()) {
-            let (name, needed) = (&ask.whom.name, workers(ask.needed as usize));
+            let name = &ask.whom.name;
+            let needed = workers(ask.needed as usize);
             return format!("waits for {name}, which was asked for {needed} {} ago", span(now.since(ask.sent)));
         }
         if !load.saturated {
-            let (pending, capacity, hold) = (load.pending, load.capacity, span(load.hold));
+            let pending = load.pending;
+            let capacity = load.capacity;
+            let hold = span(load.hold);
             return match pending > capacity {
                 true => format!(
                     "asks nobody yet: {pending} jobs waiting are above capacity={capacity}, but not yet for {hold}"

@@ -212,7 +212,9 @@ impl Loans {
         let rest = visit.lease.map(|lease| lease.since(now));
         let lease = rest.map_or("without a lease".to_owned(), |rest| format!("lease {}", span(rest)));
         let epoch = visit.epoch.map_or(String::new(), |epoch| format!(", epoch {epoch}"));
-        let (name, id, peer) = (visit.name.clone(), visit.shown.clone(), visit.owner.peer.clone());
+        let name = visit.name.clone();
+        let id = visit.shown.clone();
+        let peer = visit.owner.peer.clone();
         let here = workers(self.borrower.guests.len());
         let detail = format!("{worker} of {name} works here on loan {id}{epoch}, {lease}; {here} borrowed in total");
         self.ctx.record_decision(worker.as_str(), detail.clone());
@@ -243,13 +245,16 @@ impl Loans {
         let Some(visit) = self.borrower.guests.get_mut(worker) else { return };
         visit.invited = true;
         visit.stays = None;
-        (visit.owner, visit.name, visit.asks_back) = (promise.owner, promise.name, promise.asks_back);
+        visit.owner = promise.owner;
+        visit.name = promise.name;
+        visit.asks_back = promise.asks_back;
         visit.home = visit.home.take().or_else(|| visit.owner.address.clone());
         if visit.loan_id.is_none()
             && !visit.native
             && let Some(terms) = &promise.terms
         {
-            (visit.loan_id, visit.shown) = (Some(terms.loan_id.clone()), terms.loan_id.clone());
+            visit.loan_id = Some(terms.loan_id.clone());
+            visit.shown = terms.loan_id.clone();
             visit.renew = Some(visit.since);
         }
         if let Some(terms) = promise.terms.filter(|terms| visit.loan_id.as_ref() == Some(&terms.loan_id)) {
@@ -257,7 +262,8 @@ impl Loans {
             visit.lease = visit.lease.filter(|_| visit.granted).max(Some(terms.lease));
             visit.granted = true;
             visit.epoch = visit.epoch.max(Some(terms.epoch));
-            (visit.term, visit.agreed) = (terms.term, terms.agreed);
+            visit.term = terms.term;
+            visit.agreed = terms.agreed;
         }
         self.borrower.settle(worker);
     }
@@ -347,8 +353,10 @@ impl Loans {
                 continue;
             };
             visit.term = *lease;
-            (visit.lease, visit.granted) = (Some(sent + *lease), true);
-            (visit.invited, visit.stays) = (true, None);
+            visit.lease = Some(sent + *lease);
+            visit.granted = true;
+            visit.invited = true;
+            visit.stays = None;
             visit.renew = Some((sent + *lease / 3).max(now + *lease / 12));
             self.borrower.settle(&worker);
         }
@@ -375,7 +383,9 @@ impl Loans {
     /// Reports that a guest has left, or that the farm considers it lost.
     pub fn gone(&mut self, worker: &ServerId, now: Time) {
         let Some(visit) = self.borrower.guests.get(worker) else { return };
-        let (owner, loan_id, asked_back) = (visit.owner.clone(), visit.loan_id.clone(), visit.asks_back);
+        let owner = visit.owner.clone();
+        let loan_id = visit.loan_id.clone();
+        let asked_back = visit.asks_back;
         let unasked = visit.stage == Stage::Active;
         let unheard = self.borrower.silent.contains(&owner.peer);
         match unasked {
@@ -410,7 +420,9 @@ impl Loans {
         }
         self.not_given(visit.stage, worker);
         let stay = span(now.since(visit.since));
-        let (name, id, done) = (&visit.name, &visit.shown, visit.done);
+        let name = &visit.name;
+        let id = &visit.shown;
+        let done = visit.done;
         let detail = format!("{worker} of {name}, loan {id}: {reason}, after {stay} and {done} jobs here");
         self.ctx.record_decision(worker.as_str(), detail.clone());
         self.ctx.event(kind, Some(worker), Some(&visit.owner.peer), detail);

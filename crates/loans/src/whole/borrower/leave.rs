@@ -82,7 +82,8 @@ impl Loans {
         let token = self.ctx.token();
         for worker in workers {
             if let Some(visit) = self.borrower.guests.get_mut(worker) {
-                (visit.stage, visit.reason) = (Stage::Announced { token }, why.to_owned());
+                visit.stage = Stage::Announced { token };
+                visit.reason = why.to_owned();
                 self.borrower.settle(worker);
             }
         }

@@ -166,7 +166,8 @@ mod tests {
             pending: u64, capacity in 1..=u64::MAX, workers: u64, runnable: u64, more: u32,
         ) {
             let load = Saturation { saturated: true, pending, capacity, workers, ..Saturation::default() };
-            let (few, many) = (load.extra(runnable), load.extra(runnable.saturating_add(u64::from(more))));
+            let few = load.extra(runnable);
+            let many = load.extra(runnable.saturating_add(u64::from(more)));
             prop_assert!(few <= many && u64::from(few) <= runnable && many <= load.extra(pending).max(few));
             prop_assert!(pending <= capacity || runnable == 0 || few >= 1);
         }

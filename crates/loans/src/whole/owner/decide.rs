@@ -272,7 +272,8 @@ mod tests {
         let cooling = Some(Duration::from_millis(1500));
         is(Facts { cooling, ..FACTS }, "refused", false, "a is cooling down for 1.5 s more");
         let rival = || Rival { has: 0, needed: 1, longer: true, services: Vec::new() };
-        let (one, two) = (vec![rival()], vec![rival(), rival()]);
+        let one = vec![rival()];
+        let two = vec![rival(), rival()];
         let kept = "the free workers are reserved for another waiting master that has no more workers than it (1 of 1 worker here idle, keep=0)";
         is(Facts { rivals: one, ..FACTS }, "no_workers_available", false, kept);
         let kept = "the free workers are reserved for other waiting masters that have no more workers than it (1 of 1 worker here idle, keep=0)";

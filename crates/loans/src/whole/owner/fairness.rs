@@ -70,7 +70,8 @@ pub(super) fn hand(has: usize, needed: usize, rivals: &[Rival], free: usize) -> 
     for _ in 0..free {
         let next = table.iter_mut().filter(|(.., wants)| *wants > 0).min_by_key(|(has, turn, _)| (*has, *turn));
         let Some((has, _, wants)) = next else { break };
-        (*has, *wants) = (*has + 1, *wants - 1);
+        *has = *has + 1;
+        *wants = *wants - 1;
     }
     needed - table.last().map_or(0, |(.., wants)| *wants)
 }
@@ -140,7 +141,8 @@ impl Loans {
             .insert(peer.clone(), WaitingBorrower { since, asked: now, needed, services: services.clone() });
         for worker in self.had_their_turn(peer, needed, &services, now) {
             let Some(loan) = self.owner.lent.get(&worker) else { continue };
-            let (theirs, mine) = (self.owner.lent_to(&loan.borrower.peer), self.owner.lent_to(peer));
+            let theirs = self.owner.lent_to(&loan.borrower.peer);
+            let mine = self.owner.lent_to(peer);
             let why = format!(
                 "{name} waits for workers and has {mine} from this master, while {} has {}",
                 loan.name,

@@ -53,7 +53,8 @@ impl Owner {
     /// Clears what no decision depends on, so that equal states compare as equal.
     pub(crate) fn forget_past(&mut self) {
         self.over = History::default();
-        (self.last_asked, self.last_told) = (None, None);
+        self.last_asked = None;
+        self.last_told = None;
         self.next_deal = if self.deals.is_empty() { 0 } else { self.next_deal };
     }
 }

@@ -68,7 +68,8 @@ impl Loans {
                 continue;
             }
             let loan = self.owner.lent.get_mut(&worker).expect("the entry still exists");
-            (loan.lease, loan.term) = (now + loan.renewal.term(&self.ctx), lease);
+            loan.lease = now + loan.renewal.term(&self.ctx);
+            loan.term = lease;
             renewed.push((id, lease));
             self.arrived(&worker);
             self.owner.settle(&worker);
@@ -107,7 +108,8 @@ impl Loans {
         if !matches!(loan.stage, Stage::Moving { .. }) {
             return;
         }
-        (loan.stage, loan.here) = (Stage::Active, false);
+        loan.stage = Stage::Active;
+        loan.here = false;
         loan.reason = format!("it works for {}", loan.name);
         let text = format!("it is at {} on loan {}", loan.name, loan.loan_id);
         self.ctx.record_decision(worker.as_str(), text);
@@ -121,7 +123,8 @@ impl Loans {
         match loan.stage {
             Stage::Proposed { deal } => self.withdraw(deal, worker, now),
             Stage::Moving { .. } => {
-                (loan.here, loan.went) = (false, Some(now));
+                loan.here = false;
+                loan.went = Some(now);
                 loan.unread = loan.unread.map(|_| now);
                 // A stranger does not report the worker's arrival, so its departure has to be enough.
                 if loan.renewal != Renewal::Lease {
@@ -217,8 +220,10 @@ impl Loans {
     /// Repeats the order for a foreign worker that asks for work here so soon that it has probably not read it.
     fn tell_again(&mut self, worker: &ServerId, now: Time) {
         let Some(loan) = self.owner.lent.get_mut(worker) else { return };
-        (loan.stage, loan.here) = (Stage::Moving { until: now + self.ctx.config.match_timeout }, true);
-        (loan.unread, loan.told) = (None, loan.told + 1);
+        loan.stage = Stage::Moving { until: now + self.ctx.config.match_timeout };
+        loan.here = true;
+        loan.unread = None;
+        loan.told = loan.told + 1;
         loan.reason = format!("it was ordered to go to {}", loan.name);
         let order = loan.order(&self.ctx, loan.lease.since(now));
         self.ctx
@@ -233,7 +238,9 @@ impl Loans {
         let Some(generation) = self.owner.lent.get(worker).map(|loan| loan.epoch.generation) else { return };
         let (Some(home), Some(epoch)) = (self.ctx.epoch(generation), self.ctx.epoch(generation)) else { return };
         let Some(loan) = self.owner.lent.get_mut(worker) else { return };
-        (loan.here, loan.ordered, loan.epoch) = (true, epoch, epoch);
+        loan.here = true;
+        loan.ordered = epoch;
+        loan.epoch = epoch;
         let order = loan.order(&self.ctx, loan.lease.since(now));
         self.owner.note_order(worker, epoch, false);
         self.ctx.out.notice(Notice::AtHome { worker: worker.clone(), epoch: home });
@@ -420,7 +427,8 @@ impl Lent {
     /// Renews the loan. A native worker leaves a stranger after its longest stay, so the loan never lasts much longer
     /// than that.
     pub(super) fn goes_on(&mut self, ctx: &Context, now: Time) {
-        (self.lease, self.term) = (now + self.renewal.term(ctx), ctx.config.lease);
+        self.lease = now + self.renewal.term(ctx);
+        self.term = ctx.config.lease;
         if self.native && self.renewal != Renewal::Lease {
             let longest = longest_stay(ctx.config.lease);
             self.lease = self.lease.min(self.since + longest + longest / 10);

@@ -372,7 +372,8 @@ impl Loans {
     /// Cancels the order about a worker with a higher epoch. The worker stays, or is home when it returns.
     fn take_back(&mut self, worker: &ServerId, reason: &str, now: Time) {
         let Some(loan) = self.owner.lent.get(worker) else { return };
-        let (generation, here) = (loan.epoch.generation, loan.here);
+        let generation = loan.epoch.generation;
+        let here = loan.here;
         // If no higher epoch is left, the order stays valid, and only the worker's return ends it.
         if let Some(epoch) = self.ctx.epoch(generation) {
             self.owner.note_order(worker, epoch, true);

@@ -39,7 +39,10 @@ impl Loans {
         let has_idle = candidates.iter().any(|one| obstacle(one, &services).is_none());
         let is_kept = well(&candidates) <= self.ctx.config.keep as usize;
         let native = Some(NativeLoanRequest { services, group: String::new() });
-        let (master, address, port, dialect) = (None, None, None, None);
+        let master = None;
+        let address = None;
+        let port = None;
+        let dialect = None;
         let request =
             LoanRequest { master, name: None, address, port, load: 0, capacity: 0, needed: 1, dialect, native };
         let rivals = self.owner.rivals(peer, now);
@@ -103,7 +106,9 @@ impl Loans {
     fn begin_offered(&mut self, worker: &ServerId, now: Time) -> Option<&mut Lent> {
         let loan = self.owner.lent.get_mut(worker).filter(|loan| loan.stage == Stage::Offered)?;
         let epoch = self.ctx.epoch(loan.epoch.generation)?;
-        (loan.ordered, loan.epoch, loan.since) = (epoch, epoch, now);
+        loan.ordered = epoch;
+        loan.epoch = epoch;
+        loan.since = now;
         loan.stage = Stage::Moving { until: now + self.ctx.config.match_timeout };
         loan.reason = format!("it was ordered to go to {}", loan.name);
         loan.goes_on(&self.ctx, now);

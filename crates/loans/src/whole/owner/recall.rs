@@ -73,8 +73,11 @@ impl Loans {
         }
         let Some(epoch) = self.ctx.epoch(loan.epoch.generation) else { return false };
         let loan = self.owner.lent.get_mut(worker).expect("the entry still exists");
-        (loan.epoch, loan.stage, loan.reason) = (epoch, Stage::Recalled { again: now }, why.to_owned());
-        let (name, borrower) = (loan.name.clone(), loan.borrower.peer.clone());
+        loan.epoch = epoch;
+        loan.stage = Stage::Recalled { again: now };
+        loan.reason = why.to_owned();
+        let name = loan.name.clone();
+        let borrower = loan.borrower.peer.clone();
         let detail = format!("{worker} is recalled from {name}: {why}; grace {}", span(self.ctx.config.grace));
         self.ctx.record_decision(worker.as_str(), detail.clone());
         self.ctx.event(EventKind::WorkerRecalled, Some(worker), Some(&borrower), detail);
@@ -87,10 +90,12 @@ impl Loans {
     /// Sends the recall to the borrower, for the first time or again.
     pub(super) fn say_recall(&mut self, worker: &ServerId, now: Time) {
         self.drop_recalls(worker);
-        let (token, request_id) = (self.ctx.token(), self.ctx.request_id());
+        let token = self.ctx.token();
+        let request_id = self.ctx.request_id();
         let Some(loan) = self.owner.lent.get_mut(worker) else { return };
         loan.stage = Stage::Recalled { again: now + self.ctx.config.answer };
-        let (to, grace) = (loan.borrower.clone(), self.ctx.config.grace);
+        let to = loan.borrower.clone();
+        let grace = self.ctx.config.grace;
         let action =
             LoanAction::Recall { loan_id: loan.loan_id.clone(), worker: worker.clone(), epoch: loan.epoch, grace };
         self.owner.recalls.insert(token, (worker.clone(), request_id.clone()));

@@ -50,7 +50,8 @@ impl Loans {
                 match outcome {
                     Ok(_) => loan.record = Record::Agreed,
                     Err(Unagreed::Never(reason) | Unagreed::Unknown(reason)) => {
-                        (loan.record, loan.unsure) = (Record::Due, unsure);
+                        loan.record = Record::Due;
+                        loan.unsure = unsure;
                         self.owner.lends_due.insert(worker.clone());
                         self.owner.propose_at.get_or_insert(now + PROPOSE_AGAIN);
                         let text = format!("loan {loan_id} is not agreed by the group: {reason}");

@@ -156,7 +156,8 @@ impl Loans {
     /// Answers the borrower, and then gives the orders.
     pub(super) fn conclude(&mut self, deal: u64, now: Time) {
         let Some(Deal { reply, name, mut offers, native, .. }) = self.owner.deals.remove(&deal) else { return };
-        let (lease, until) = (self.ctx.config.lease, now + self.ctx.config.match_timeout);
+        let lease = self.ctx.config.lease;
+        let until = now + self.ctx.config.match_timeout;
         let mut orders = Vec::new();
         let mut borrower = None;
         for offer in &mut offers {
@@ -165,12 +166,15 @@ impl Loans {
             // The worker has registered again meanwhile and was told a higher epoch.
             let outranked = self.owner.last_orders.get(worker).is_some_and(|last| last.epoch >= loan.epoch);
             if let Some(epoch) = outranked.then(|| self.ctx.epoch(loan.epoch.generation)).flatten() {
-                (loan.ordered, loan.epoch) = (epoch, epoch);
+                loan.ordered = epoch;
+                loan.epoch = epoch;
             }
-            (loan.stage, loan.since) = (Stage::Moving { until }, now);
+            loan.stage = Stage::Moving { until };
+            loan.since = now;
             loan.goes_on(&self.ctx, now);
             loan.reason = format!("it was ordered to go to {name}");
-            let (epoch, agreed) = (loan.epoch, loan.record == Record::Agreed);
+            let epoch = loan.epoch;
+            let agreed = loan.record == Record::Agreed;
             offer.terms = native.then(|| OfferTerms { loan_id: loan.loan_id.clone(), epoch, lease, agreed });
             orders.push((worker.clone(), loan.order(&self.ctx, lease)));
             borrower = Some(loan.borrower.peer.clone());
@@ -188,7 +192,8 @@ impl Loans {
         for (worker, order) in orders {
             let loan = &self.owner.lent[&worker];
             let agreed = if loan.record == Record::Agreed { "agreed" } else { "without the group's agreement" };
-            let (id, lease) = (&loan.loan_id, span(lease));
+            let id = &loan.loan_id;
+            let lease = span(lease);
             let detail = format!("{worker} goes to {name} on loan {id}, epoch {}, lease {lease}, {agreed}", loan.epoch);
             self.ctx.event(EventKind::WorkerLent, Some(&worker), Some(&borrower), detail);
             self.ctx.out.notice(Notice::Order { worker, order });

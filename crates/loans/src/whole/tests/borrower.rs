@@ -255,7 +255,8 @@ fn all_loans_of_an_owner_are_renewed_together() {
     let marks = |kind: &str| -> Vec<RequestId> {
         harness.traces.iter().filter(|trace| trace.1 == kind).filter_map(|trace| trace.2.clone()).collect()
     };
-    let (asked, answered) = (marks("loans_renew"), marks("loans_renewed"));
+    let asked = marks("loans_renew");
+    let answered = marks("loans_renewed");
     assert!(!answered.is_empty() && answered.iter().all(|mark| asked.contains(mark)), "{:?}", harness.traces);
 }
 

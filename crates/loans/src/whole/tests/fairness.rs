@@ -10,7 +10,9 @@ fn owner() -> Harness {
 /// A request of a native master, while these workers are at B.
 fn asked_by(name: &str, port: u16, needed: u32, workers: &[&str]) -> Asked {
     let from = own(name, port);
-    let (master, named, address) = (Some(from.server_id), Some(from.name), Some(from.address));
+    let master = Some(from.server_id);
+    let named = Some(from.name);
+    let address = Some(from.address);
     Asked {
         from: IpAddr::from([10, 0, 0, (port - 9100) as u8]),
         request: LoanRequest { master, name: named, address, port: Some(port), ..request(needed) },

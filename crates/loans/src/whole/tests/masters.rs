@@ -122,7 +122,9 @@ struct World {
 
 /// Short times, so that a step of one second is long. An unneeded guest leaves after three seconds.
 fn config() -> LoanConfig {
-    let (lease, grace, match_timeout) = (seconds(6), seconds(2), seconds(3));
+    let lease = seconds(6);
+    let grace = seconds(2);
+    let match_timeout = seconds(3);
     LoanConfig { lease, grace, match_timeout, ..LoanConfig::default() }
 }
 
@@ -159,7 +161,10 @@ impl World {
             world.masters.push(Some(Loans::new(own_of(master), config.clone(), 1, seed, at(0))));
             for n in 0..WORKERS {
                 let id = id(&format!("{}{n}", own_of(master).name));
-                let (seen, loan_id, lease, target) = (Epoch::default(), None, None, master);
+                let seen = Epoch::default();
+                let loan_id = None;
+                let lease = None;
+                let target = master;
                 let works = seen;
                 let worker =
                     Worker { id, owner: master, at: None, session: 0, seen, works, loan_id, lease, target, obeyed: 0 };
@@ -189,12 +194,14 @@ impl World {
         if self.chance(self.faults) {
             // The link has broken. Only some senders notice.
             if let Some((asker, token)) = token.filter(|_| self.rng.below(2) == 0) {
-                let (life, said) = (self.lives[asker], Said::Failed(token));
+                let life = self.lives[asker];
+                let said = Said::Failed(token);
                 self.later(50, Coming::Said { from: to, to: asker, life, said });
             }
             return;
         }
-        let (life, times) = (self.lives[to], 1 + u64::from(self.chance(self.faults / 2)));
+        let life = self.lives[to];
+        let times = 1 + u64::from(self.chance(self.faults / 2));
         for _ in 0..times {
             let most = if self.faults > 0 && self.chance(100) { 7000 } else { 40 };
             let ms = 1 + self.rng.below(most);
@@ -318,7 +325,9 @@ impl World {
                 self.reserved.remove(&worker);
                 let one = &mut self.workers[index];
                 if one.at == Some(master) && epoch > one.seen {
-                    (one.seen, one.works, one.loan_id) = (epoch, epoch, None);
+                    one.seen = epoch;
+                    one.works = epoch;
+                    one.loan_id = None;
                     one.obeyed += 1;
                 }
             }
@@ -349,7 +358,8 @@ impl World {
 
     /// Ends a worker's session.
     fn unplug(&mut self, worker: usize) {
-        let (session, at) = (self.workers[worker].session, self.workers[worker].at.take());
+        let session = self.workers[worker].session;
+        let at = self.workers[worker].at.take();
         self.workers[worker].session += 1;
         self.workers[worker].lease = None;
         if let Some(master) = at {
@@ -370,7 +380,9 @@ impl World {
         one.session += 1;
         one.at = Some(at);
         one.works = one.seen;
-        let (id, seen, session) = (one.id.clone(), one.seen, one.session);
+        let id = one.id.clone();
+        let seen = one.seen;
+        let session = one.session;
         if at == home {
             one.loan_id = None;
             self.reserved.remove(&id);
@@ -379,8 +391,10 @@ impl World {
             self.with(at, |loans, now| loans.home(&id, seen, 0, now));
         } else {
             let own = own_of(home);
-            let (owner, address) = (Some(own.server_id), Some(own.address));
-            let (loan_id, epoch) = (one.loan_id.clone(), Some(seen));
+            let owner = Some(own.server_id);
+            let address = Some(own.address);
+            let loan_id = one.loan_id.clone();
+            let epoch = Some(seen);
             let services = vec![service("query"), service("sleep")];
             let guest =
                 Guest { worker: id, owner, lender: None, home: address, loan_id, epoch, native: true, services };
@@ -393,7 +407,8 @@ impl World {
     fn refresh(&mut self, worker: usize, session: u64) {
         let one = &self.workers[worker];
         let (Some(master), true) = (one.at, one.session == session) else { return };
-        let (id, home) = (one.id.clone(), one.owner);
+        let id = one.id.clone();
+        let home = one.owner;
         let terms: Option<Terms> = self.masters[master].as_ref().and_then(|loans| loans.terms(&id, self.now));
         if master != home {
             let Some(Terms { lease: Some(rest), .. }) = terms else { return self.go(worker, home) };
@@ -426,7 +441,8 @@ impl World {
             let guests: Vec<_> = loans.borrower.views(self.now).into_iter().filter(live).collect();
             for view in guests {
                 let owner = master_of(&id(&view.peer)).unwrap();
-                let (worker, epoch) = (view.worker.clone(), view.epoch.unwrap_or_default());
+                let worker = view.worker.clone();
+                let epoch = view.epoch.unwrap_or_default();
                 self.uses(borrower, &worker, epoch);
                 let Some(of_owner) = self.masters[owner].as_ref() else { continue };
                 let lent = of_owner.views(self.now).into_iter().find(|lent| lent.out && lent.loan_id == view.loan_id);
@@ -458,7 +474,8 @@ impl World {
                 let one = &self.workers[worker];
                 let back = one.at == Some(master) && one.session > session;
                 if self.lives[master] == life && !back {
-                    let (id, own) = (one.id.clone(), one.owner == master);
+                    let id = one.id.clone();
+                    let own = one.owner == master;
                     self.with(master, |loans, now| if own { loans.left(&id, now) } else { loans.gone(&id, now) });
                 }
             }
@@ -474,7 +491,8 @@ impl World {
 
     fn hear(&mut self, from: usize, to: usize, said: Said) {
         let peer = own_of(from).server_id;
-        let (turn, life) = (self.next + 1_000_000, self.lives[from]);
+        let turn = self.next + 1_000_000;
+        let life = self.lives[from];
         self.next += 1;
         let reply = Reply { link: LinkId(from as u64 * 2), id: None, turn: Turn::new(turn) };
         let host = IpAddr::from([10, 0, 0, from as u8 + 1]);

@@ -189,7 +189,8 @@ fn what_one_has_promised_the_others_are_not_asked_for_though_they_could_help() {
 fn with_many(needed: u32) -> (Harness, Vec<u32>) {
     let mut harness = Harness::new("A", 9101);
     let load = full_of(&[("sleep", u64::from(needed) * 25 + 100)]);
-    let (mut had, mut asked) = (0, Vec::new());
+    let mut had = 0;
+    let mut asked = Vec::new();
     harness.loans.load(load, at(0));
     while harness.loans.wants_neighbours(harness.now) {
         harness.loans.neighbours(vec![neighbour("B", 9102)], harness.now);

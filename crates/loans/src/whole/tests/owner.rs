@@ -151,7 +151,8 @@ fn ends_of_loans_wait_for_nobody_and_are_recorded_when_that_can_be() {
 #[test]
 fn loans_of_an_earlier_life_are_ended_in_the_ledger() {
     let (mut harness, _) = lent(&["w1"]);
-    let (mine, old) = (LentWorker { loan_id: loan_of(&harness, "w1"), ..of_before("w1", 9) }, of_before("w2", 3));
+    let mine = LentWorker { loan_id: loan_of(&harness, "w1"), ..of_before("w1", 9) };
+    let old = of_before("w2", 3);
     harness.loans.in_ledger(&[mine, old.clone()], |_| true, at(1));
     let all = proposals(&harness.effects());
     assert!(matches!(&all[..], [(_, LoanRecord::End { loan_id, .. })] if *loan_id == old.loan_id));
@@ -177,7 +178,9 @@ fn of_before(worker: &str, counter: u64) -> LentWorker {
 #[test]
 fn workers_that_were_lent_before_a_start_count_as_lent_until_they_are_home() {
     let mut harness = Harness::with("B", 9102, LoanConfig { keep: 0, ..LoanConfig::default() });
-    let (one, two, three) = (of_before("w1", 3), of_before("w2", 4), of_before("w3", 5));
+    let one = of_before("w1", 3);
+    let two = of_before("w2", 4);
+    let three = of_before("w3", 5);
     let all = [one.clone(), two.clone(), three.clone()];
     harness.loans.in_ledger(&all, |worker| *worker == id("w3"), at(0));
     let ended = |effects: &[Effect]| -> Vec<LoanId> {
@@ -272,7 +275,8 @@ fn every_refusal_has_its_word_and_its_reason() {
         (
             refusal(fine(), &|asked| {
                 asked.known = None;
-                (asked.request.address, asked.request.port) = (None, None);
+                asked.request.address = None;
+                asked.request.port = None;
             }),
             "refused",
             "gave no address",
@@ -293,7 +297,8 @@ fn a_saturated_owner_refuses_and_one_that_borrows_itself_too() {
     harness.loans.neighbours(vec![neighbour("C", 9103)], at(0));
     let token = asks(&harness.effects())[0].0;
     let epoch = Epoch { generation: 0, counter: 1 };
-    let (loan_id, lease) = (LoanId::new("C-1").unwrap(), seconds(30));
+    let loan_id = LoanId::new("C-1").unwrap();
+    let lease = seconds(30);
     let terms = Some(OfferTerms { loan_id: loan_id.clone(), epoch, lease, agreed: true });
     let workers = vec![OfferedWorker { worker: id("x"), address: None, terms }];
     harness.loans.answered(token, LoanAnswer::Accepted { master: None, offered: 1, workers, dialect: None }, at(1));
@@ -309,8 +314,11 @@ fn a_saturated_owner_refuses_and_one_that_borrows_itself_too() {
         let why = harness.loans.why(&id("w1"), &[candidate("w1"), candidate("w2")], now).unwrap();
         assert_eq!(why, format!("not lent: this master itself {rests}"));
         assert_eq!(promised, now == at(3));
-        let (owner, loan_id) = (Some(id("C")), Some(loan_id.clone()));
-        let (worker, services, epoch) = (id("x"), vec![service("sleep")], Some(epoch));
+        let owner = Some(id("C"));
+        let loan_id = Some(loan_id.clone());
+        let worker = id("x");
+        let services = vec![service("sleep")];
+        let epoch = Some(epoch);
         let guest = Guest { worker, owner, lender: None, home: None, loan_id, epoch, native: true, services };
         harness.loans.came(guest, at(4));
         harness.effects();
@@ -382,7 +390,8 @@ fn after_a_loan_the_borrower_cools_down() {
 fn under_the_name_of_another_nobody_uses_up_what_is_its() {
     let mut harness = Harness::with("B", 9102, LoanConfig { cap: Some(1), keep: 0, ..LoanConfig::default() });
     let mut liar = asked(1, &["w1", "w2"]);
-    (liar.known, liar.from) = (None, IpAddr::from([10, 6, 6, 6]));
+    liar.known = None;
+    liar.from = IpAddr::from([10, 6, 6, 6]);
     harness.loans.asked(liar, at(0));
     let effects = harness.effects();
     let effects = harness.agree(effects);
@@ -438,7 +447,8 @@ fn a_worker_that_does_not_show_itself_is_taken_back() {
 #[test]
 fn a_renewal_is_the_proof_of_arrival_and_makes_the_lease_count_anew() {
     let (mut harness, _) = lent(&["w1", "w2"]);
-    let (w1, w2) = (loan_of(&harness, "w1"), loan_of(&harness, "w2"));
+    let w1 = loan_of(&harness, "w1");
+    let w2 = loan_of(&harness, "w2");
     harness.pass(at(9_000));
     let again = renew(&mut harness, "A", vec![w1.clone(), w1.clone()]);
     assert!(matches!(&again[..], [id] if *id == w1), "named once: {again:?}");
@@ -883,7 +893,8 @@ fn who_was_refused_meanwhile_has_asked() {
     harness.loans.left(&id("w1"), at(100));
     harness.loans.home(&id("w1"), Some(Epoch { generation: 0, counter: 1 << 40 }), 0, at(1000));
     let mut other = asked(1, &[]);
-    (other.known, other.request.master) = (Some(neighbour("C", 9103)), Some(id("C")));
+    other.known = Some(neighbour("C", 9103));
+    other.request.master = Some(id("C"));
     harness.loans.asked(other, at(1500));
     harness.effects();
     let why = harness.loans.why(&id("w1"), &[candidate("w1")], at(2000)).unwrap();

@@ -300,7 +300,8 @@ fn hosting(asks_back: bool, workers: &[&str]) -> Harness {
     harness.loans.neighbours(vec![lender], at(0));
     let token = asks(&harness.effects())[0].0;
     let offers = workers.iter().map(|worker| OfferedWorker { worker: id(worker), address: None, terms: None });
-    let (master, offered) = (Some(id("SERVER_2")), workers.len() as u32);
+    let master = Some(id("SERVER_2"));
+    let offered = workers.len() as u32;
     harness.loans.answered(
         token,
         LoanAnswer::Accepted { master, offered, workers: offers.collect(), dialect: None },
@@ -370,7 +371,8 @@ fn a_foreign_worker_of_a_native_owner_is_on_the_loan_that_was_promised() {
     harness.loans.load(saturated(101, 4), at(0));
     harness.loans.neighbours(vec![neighbour("B", 9102)], at(0));
     let token = asks(&harness.effects())[0].0;
-    let (loan_id, epoch) = (LoanId::new("B-1").unwrap(), Epoch { generation: 0, counter: 1 });
+    let loan_id = LoanId::new("B-1").unwrap();
+    let epoch = Epoch { generation: 0, counter: 1 };
     let terms = Some(OfferTerms { loan_id: loan_id.clone(), epoch, lease: seconds(30), agreed: false });
     let workers = vec![OfferedWorker { worker: id("W-B1"), address: None, terms }];
     harness.loans.answered(token, LoanAnswer::Accepted { master: None, offered: 1, workers, dialect: None }, at(0));
@@ -393,7 +395,8 @@ fn offered_nameless() -> Harness {
     let lender = Neighbour { native: false, member: false, ..neighbour("SERVER_2", 9107) };
     harness.loans.neighbours(vec![lender], at(0));
     let token = asks(&harness.effects())[0].0;
-    let (master, dialect) = (Some(id("SERVER_2")), Some(LoanForm::Older));
+    let master = Some(id("SERVER_2"));
+    let dialect = Some(LoanForm::Older);
     harness.loans.answered(token, LoanAnswer::Accepted { master, offered: 1, workers: Vec::new(), dialect }, at(0));
     harness.effects();
     harness

@@ -52,7 +52,8 @@ struct Running {
 impl Running {
     fn new() -> Running {
         let config = WorkerConfig { masters: vec![master(B).address], slots: 1, grace: seconds(1) };
-        let (second, id) = (seconds(1), id("w"));
+        let second = seconds(1);
+        let id = id("w");
         let mut worker = Worker::new(config, id, "w".to_owned(), second, seconds(3600), 1, at(0));
         worker.tick(at(0));
         let mut running = Running { worker, link: LinkId(0) };
@@ -81,7 +82,9 @@ impl Running {
     fn welcome(&mut self, by: usize, terms: Terms) {
         let LocalMaster { server_id, name, .. } = master(by);
         let terms = Some(Box::new(terms));
-        let (timeout, failover, drop) = (seconds(3600), Vec::new(), Vec::new());
+        let timeout = seconds(3600);
+        let failover = Vec::new();
+        let drop = Vec::new();
         self.say(Body::WorkerWelcome(Box::new(WorkerWelcome {
             server_id,
             name,
@@ -120,7 +123,8 @@ impl Running {
             Some(to) => (master(to).server_id, Some(master(to).address)),
             None => (master(B).server_id, None),
         };
-        let (target_id, native) = (Some(target_id), Some(native));
+        let target_id = Some(target_id);
+        let native = Some(native);
         let order = WorkerMove { kind, target, target_id, target_name: None, native, dialect: None, registers: false };
         self.say(Body::Move(Box::new(order)));
     }
@@ -128,7 +132,8 @@ impl Running {
 
 /// Compares the two workers after a step.
 fn agree(running: &Running, checked: &Checked) -> Result<(), TestCaseError> {
-    let (view, at_master) = (running.worker.assignment_view(), checked.at.unwrap());
+    let view = running.worker.assignment_view();
+    let at_master = checked.at.unwrap();
     prop_assert_eq!(view.epoch.unwrap_or_default(), checked.seen.unwrap_or_default());
     prop_assert_eq!(view.at, Some(master(at_master).address));
     prop_assert_eq!(view.owner, Some(master(B).server_id));
@@ -141,7 +146,8 @@ proptest! {
 
     #[test]
     fn the_worker_that_is_checked_and_the_one_that_runs_obey_the_same(steps in proptest::collection::vec(step(), 1..40)) {
-        let (mut running, mut checked) = (Running::new(), Checked::new());
+        let mut running = Running::new();
+        let mut checked = Checked::new();
         checked.seen = Some(Epoch::default());
         for step in steps {
             let here = checked.at.unwrap();
@@ -164,7 +170,8 @@ proptest! {
                         let home = Epoch { counter: seen.counter + 1, ..seen };
                         checked.at = Some(to);
                         if to == B {
-                            (checked.seen, checked.loan_id) = (Some(home), None);
+                            checked.seen = Some(home);
+                            checked.loan_id = None;
                         }
                         running.arrives(to, home);
                     } else {
@@ -177,7 +184,8 @@ proptest! {
                 }
                 Step::Welcome { epoch, loan, lease, claims } if here == A => {
                     let owner = if claims { master(A).server_id } else { id("C") };
-                    let (owner_address, lease) = (Some(address("10.0.0.9:1")), lease.then(|| seconds(3600)));
+                    let owner_address = Some(address("10.0.0.9:1"));
+                    let lease = lease.then(|| seconds(3600));
                     running.welcome(A, Terms { owner, owner_address, epoch, loan_id: loan_of(loan), lease });
                     prop_assert_eq!(running.called(), None);
                 }

@@ -20,7 +20,10 @@ fn commits_with_one_and_with_many_in_flight() {
     let mut writer = store.start(move |note| drop(send.send(note))).unwrap();
     let mut next = 0;
     for (round, in_flight) in (1..=3).flat_map(|round| [1, 100].map(|in_flight| (round, in_flight))) {
-        let (mut written, first, mut syncs, started) = (next, next, 0, Instant::now());
+        let mut written = next;
+        let first = next;
+        let mut syncs = 0;
+        let started = Instant::now();
         while started.elapsed() < LONG {
             while next < written + in_flight {
                 next += 1;
@@ -34,7 +37,8 @@ fn commits_with_one_and_with_many_in_flight() {
             syncs += 1;
         }
         let per_second = |count: u64| count as f64 / started.elapsed().as_secs_f64();
-        let (commits, syncs) = (per_second(written - first), per_second(syncs));
+        let commits = per_second(written - first);
+        let syncs = per_second(syncs);
         println!("round {round}, {in_flight:3} in flight: {commits:7.0} commits/s, {syncs:6.0} syncs/s");
     }
 }

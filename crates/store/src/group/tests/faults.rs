@@ -78,7 +78,8 @@ fn every_cut_of_the_file_is_a_prefix_of_what_was_written() {
         }
         ends.push((log.end.written.end, outcome.last().clone()));
     }
-    let (file, base) = (file[0], ends[0].0);
+    let file = file[0];
+    let base = ends[0].0;
     assert!(ends.len() > 1);
     for cut in 0..=log.end.written.end {
         let disk = disk.cut(file, cut as usize);

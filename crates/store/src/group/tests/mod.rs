@@ -41,7 +41,8 @@ fn leave(number: u64) -> GroupWrite {
 fn begin(number: u64, index: u64, term: u64) -> GroupWrite {
     let GroupWrite::Belong { state_id, membership } = belong(number) else { unreachable!() };
     let GroupWrite::Snapshot { head, text } = snapshot(index, term) else { unreachable!() };
-    let (commit, snapshot) = (index, Some((head, text)));
+    let commit = index;
+    let snapshot = Some((head, text));
     GroupWrite::Begin(Box::new(StoredGroup { membership, term, commit, snapshot, ..StoredGroup::fresh(state_id) }))
 }
 

@@ -40,7 +40,8 @@ fn a_group_survives_and_a_state_id_lasts_from_the_first_start() {
     assert_eq!((&fresh, rolled_back), (&StoredGroup::fresh(fresh.state_id.clone()), None));
     assert_eq!(describe(&fresh), "no group yet");
     drop(store);
-    let (mut ticket, mut model) = (0, fresh);
+    let mut ticket = 0;
+    let mut model = fresh;
     for batches in script().chunks(3) {
         let (store, found, rolled_back) = open_store(dir.path());
         assert_eq!((found, rolled_back), (model.clone(), None));
@@ -101,7 +102,8 @@ fn a_disk_that_is_ill_is_told_once_and_nothing_is_written_before_it_is_well() {
     }
     writer.push(LogTicket(2), vote(3, 1, 0));
     writer.flush();
-    let (before, started) = (disk.operations(), Instant::now());
+    let before = disk.operations();
+    let started = Instant::now();
     // It keeps trying.
     while disk.operations() < before + 3 {
         assert!(notes.recv_timeout(Duration::from_millis(5)).is_err(), "a note while nothing is written");

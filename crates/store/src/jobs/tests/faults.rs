@@ -212,7 +212,8 @@ fn a_flipped_bit_is_refused_or_costs_the_last_batch_and_says_so() {
 fn what_does_not_belong_is_refused_by_name() {
     let (disk, _, _) = finished(true);
     let segments = disk.clone().list().unwrap();
-    let (first, last) = (segments[0], segments[segments.len() - 1]);
+    let first = segments[0];
+    let last = segments[segments.len() - 1];
     let said = |disk: &SimDisk| scan(disk).unwrap_err().to_string();
     assert!(said(&disk.renamed(first, None)).contains("the file is missing"), "{}", said(&disk.renamed(first, None)));
     let renamed = said(&disk.renamed(last, Some(last + 1)));
@@ -292,7 +293,8 @@ fn a_sealed_batch_with_a_changed_head_is_refused_although_its_checksums_fit() {
 fn a_log_of_several_segments_is_converted_in_both_directions() {
     use crate::log::disk::FileDisk;
     use crate::{Dir, Seal};
-    let (base, (disk, _, _)) = (tempfile::tempdir().unwrap(), finished(true));
+    let base = tempfile::tempdir().unwrap();
+    let (disk, _, _) = finished(true);
     let dirs = [("a", Seal::default()), ("b", Seal::temporary()), ("c", Seal::default())]
         .map(|(name, seal)| Dir { path: base.path().join(name), seal });
     let mut first = FileDisk::new(&dirs[0], "jobs").unwrap();

@@ -191,8 +191,8 @@ impl Codec<Vec<LedgerEntry>> for Entries {
         let texts = parts.maybe_list(key, MAX_ENTRIES)?.ok_or_else(|| parts.missing(key, "a list"))?;
         let bad = |why: String| Fault::bad(key, why);
         let most: u64 = Count::read(parts, "TERM")?;
-        let (mut last, mut least): (u64, u64) =
-            (Count::read(parts, "PREV_LOG_INDEX")?, Count::read(parts, "PREV_LOG_TERM")?);
+        let mut last: u64 = Count::read(parts, "PREV_LOG_INDEX")?;
+        let mut least: u64 = Count::read(parts, "PREV_LOG_TERM")?;
         let mut entries = Vec::with_capacity(texts.len());
         for text in texts {
             if text.len() > MAX_ENTRY_BYTES {
@@ -207,7 +207,8 @@ impl Codec<Vec<LedgerEntry>> for Entries {
                 let expected = format!("expected {least}, as that before it, to {most}, the leader's");
                 return Err(bad(format!("the entry of `INDEX` {index} has `TERM` {term}; {expected}")));
             }
-            (last, least) = (index, term);
+            last = index;
+            least = term;
             entries.push(entry);
         }
         Ok(entries)

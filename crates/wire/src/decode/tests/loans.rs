@@ -65,12 +65,14 @@ fn register(worker: &str, home: Option<&str>, owner: Option<&str>, listens: Opti
 }
 
 fn release(master: Option<&str>, workers: &[&str]) -> Body {
-    let (master, workers) = (master.map(sid), workers.iter().map(|id| sid(id)).collect());
+    let master = master.map(sid);
+    let workers = workers.iter().map(|id| sid(id)).collect();
     Body::Release(Box::new(Release { master, workers }))
 }
 
 fn released(master: &str, workers: &[&str], completed: bool) -> Body {
-    let (master, workers) = (id(master), workers.iter().map(|id| sid(id)).collect());
+    let master = id(master);
+    let workers = workers.iter().map(|id| sid(id)).collect();
     Body::ReleaseAnswer(Box::new(ReleaseAnswer { master, workers, completed }))
 }
 
@@ -401,7 +403,9 @@ fn each_of_them_reads_alike_wherever_it_is_cut() {
     for (line, ..) in table() {
         let whole = format!("{line}\n");
         let hear = |pieces: &[&str]| {
-            let (mut edge, mut out, mut heard) = (Edge::inbound(), Vec::new(), Vec::<Decoded>::new());
+            let mut edge = Edge::inbound();
+            let mut out = Vec::new();
+            let mut heard = Vec::<Decoded>::new();
             for piece in pieces {
                 let mut input = piece.as_bytes();
                 heard.extend(std::iter::from_fn(|| edge.poll(&prepared, &mut input, Time::ZERO, &mut out)));
@@ -525,7 +529,9 @@ fn native_fields_stand_beside_the_payload() {
     let loan = LoanId::new("3fa9c1d2-12").unwrap();
     let line = r#"{"type":"command_redirect","request_id":"r","SERVER_ID":"A","OWNER":"B","EPOCH":[1,12],"LOAN_ID":"3fa9c1d2-12","LEASE_MS":30000,"STAY_MS":600000,"payload":{"new_master_address":"10.0.0.1:8000"}}"#;
     let Body::Move(order) = body(line) else { panic!() };
-    let (lease, stay, grace) = (Some(Duration::from_secs(30)), Some(Duration::from_secs(600)), None);
+    let lease = Some(Duration::from_secs(30));
+    let stay = Some(Duration::from_secs(600));
+    let grace = None;
     assert_eq!(
         order.native,
         Some(NativeMove { owner: sid("B"), epoch, loan_id: Some(loan.clone()), lease, stay, grace })
@@ -570,7 +576,8 @@ fn where_a_foreign_worker_listens_is_read_in_all_its_forms() {
 
 #[test]
 fn errors_of_loans_name_the_field_and_what_was_expected() {
-    let (bad, missing) = (ErrorCode::BadField, ErrorCode::MissingField);
+    let bad = ErrorCode::BadField;
+    let missing = ErrorCode::MissingField;
     let recall = r#""ACTION":"RECALL","LOAN_ID":"l","WORKER_UUID":"W","EPOCH":[0,1],"GRACE_MS":1"#;
     let lend = r#""ACTION":"RECORD","KIND":"LEND","LOAN_ID":"l","WORKER_UUID":"W","OWNER":"B","BORROWER":"A","EPOCH":[0,1],"LEASE_MS":1"#;
     let adopt = r#""ACTION":"ADOPT","SERVER_ID":"M","WORKERS":[{"WORKER_UUID":"W","OWNER":"B","GENERATION":0}]"#;
@@ -673,7 +680,8 @@ fn every_recorded_line_of_a_loan_is_a_message_on_the_link_it_came_on() {
     let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
     for line in RECORDED.lines() {
         let record: serde_json::Value = serde_json::from_str(line).unwrap();
-        let (raw, place) = (record["raw"].as_str().unwrap(), record["recording"].as_str().unwrap().to_owned());
+        let raw = record["raw"].as_str().unwrap();
+        let place = record["recording"].as_str().unwrap().to_owned();
         let (message, _) = read(raw.trim_end().as_bytes()).unwrap_or_else(|error| panic!("{raw}: {error:?}"));
         let said: serde_json::Value = serde_json::from_str(raw).unwrap();
         let word = |key: &str| said[key].as_str().unwrap_or_default().to_owned();
@@ -696,7 +704,8 @@ fn every_recorded_line_of_a_loan_is_a_message_on_the_link_it_came_on() {
         // Who opened the connection said it to one of our edges, and hears on another.
         let links = links.entry((place, record["conn"].as_u64().unwrap()));
         let (theirs, ours) = links.or_insert_with(|| (Edge::inbound(), Edge::outbound(None)));
-        let (mut input, mut out) = (raw.as_bytes(), Vec::new());
+        let mut input = raw.as_bytes();
+        let mut out = Vec::new();
         let hearer = match record["dir"] == "c>s" {
             true => {
                 ours.render(&message, &mut Vec::new());

@@ -160,7 +160,9 @@ type Said<'a> = BTreeMap<&'a str, (&'a str, Option<&'a str>)>;
 fn said<'a>(table: &[Vec<&'a str>]) -> Said<'a> {
     let header = &table[0];
     let column = |name: &str| header.iter().position(|title| title.starts_with(name));
-    let (field, of_type, required) = (column("field").unwrap_or(0), column("type"), column("required"));
+    let field = column("field").unwrap_or(0);
+    let of_type = column("type");
+    let required = column("required");
     let mut said = Said::new();
     for row in &table[2..] {
         let cell = |at: Option<usize>| at.and_then(|at| row.get(at).copied());
@@ -241,7 +243,8 @@ fn the_tables_of_fields_in_the_manual_are_those_of_the_messages() {
         (HISTORY, OF_HISTORY),
         (CONTROL, OF_CONTROL),
     ];
-    let (mut types, mut needs) = (0, 0);
+    let mut types = 0;
+    let mut needs = 0;
     for (page, expected) in pages {
         for (heading, nth, messages, except) in expected {
             let tables = tables(page, heading);

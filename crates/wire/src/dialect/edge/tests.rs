@@ -647,7 +647,8 @@ fn the_shortcut_reads_jobs_as_polling_does() {
             for added in ["", "\n", "\r", " ", "}", "x"] {
                 let text = format!("{}{added}{}{line}", &line[..at], &line[at..]);
                 for Link { mut edge, mut out, .. } in links_of_workers() {
-                    let (mut rest, mut bytes) = (text.as_str(), text.as_bytes());
+                    let mut rest = text.as_str();
+                    let mut bytes = text.as_bytes();
                     if let Some(message) = edge.poll_job(&mut rest) {
                         let before = (edge.form, edge.usual_id.clone(), out.len());
                         let polled = edge.poll(&Prepared::new(&me()), &mut bytes, Time::ZERO, &mut out);
@@ -671,7 +672,8 @@ fn the_shortcut_writes_jobs_in_the_form_of_the_link() {
     ] {
         let message = crate::decode(line.as_bytes()).unwrap();
         for Link { mut edge, .. } in links_of_workers() {
-            let (mut short, mut long) = (Vec::new(), Vec::new());
+            let mut short = Vec::new();
+            let mut long = Vec::new();
             edge.render(&message, &mut short);
             edge.render_in_form(&message, &mut long);
             assert_eq!(short, long, "{line}");

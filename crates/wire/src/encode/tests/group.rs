@@ -106,7 +106,8 @@ fn append() -> impl Strategy<Value = Agree> {
     (envelope(), previous, vec((item(), 0..2u64), 0..4), count()).prop_map(|(envelope, previous, items, commit)| {
         let (mut index, mut term) = previous;
         let entry = |(what, more): (LedgerItem, u64)| {
-            (index, term) = (index + 1, term + more);
+            index = index + 1;
+            term = term + more;
             LedgerEntry { index, term, what }
         };
         let entries = items.into_iter().map(entry).collect();
@@ -401,9 +402,14 @@ fn elections_read_as_the_paper_says() {
         Body::ElectAnswer(Box::new(answer.clone())),
         r#"{"TASK":"ELECT","RESPONSE":"OK","SERVER_ID":"A","GROUP":"default","STATE":"NONE","TERM":0,"QUORUM":false,"SPARE":0,"VOTERS":[],"LEARNERS":[],"REASON":"it waits"}"#,
     );
-    (answer.group_id, answer.raft_id, answer.state, answer.term) =
-        (Some(group()), Some(RaftId(1)), GroupRole::Follower, 4);
-    (answer.leader, answer.voters, answer.quorum, answer.reason) = (Some(beta()), vec![beta()], true, None);
+    answer.group_id = Some(group());
+    answer.raft_id = Some(RaftId(1));
+    answer.state = GroupRole::Follower;
+    answer.term = 4;
+    answer.leader = Some(beta());
+    answer.voters = vec![beta()];
+    answer.quorum = true;
+    answer.reason = None;
     assert_line(
         Body::ElectAnswer(Box::new(answer)),
         r#"{"TASK":"ELECT","RESPONSE":"OK","SERVER_ID":"A","GROUP":"default",<GROUP>,"RAFT_ID":1,"STATE":"FOLLOWER","TERM":4,"LEADER":"B","LEADER_RAFT_ID":2,"LEADER_NAME":"beta","LEADER_ADDRESS":"10.0.0.2:9101","LEADER_STATUS":"ALIVE","QUORUM":true,"SPARE":0,"VOTERS":[{<BETA>}],"LEARNERS":[]}"#,
@@ -442,7 +448,9 @@ fn the_log_reads_as_the_paper_says() {
     };
     let line = r#"{"TASK":"AGREE","KIND":"SNAPSHOT",<GROUP>,"FROM":1,"TO":2,"TERM":4,"LAST_INCLUDED_INDEX":11,"LAST_INCLUDED_TERM":3,"VOTERS":[1,2],"LEARNERS":[4],"OFFSET":24576,"DONE":true,"DATA":"{\"X\":1}\n"}"#;
     assert_line(agree(snapshot(members.clone())), line);
-    (members.voters_outgoing, members.learners_next, members.auto_leave) = (ids(&[2, 3]), ids(&[3]), true);
+    members.voters_outgoing = ids(&[2, 3]);
+    members.learners_next = ids(&[3]);
+    members.auto_leave = true;
     let joint = r#"[4],"VOTERS_OUTGOING":[2,3],"LEARNERS_NEXT":[3],"AUTO_LEAVE":true"#;
     assert_line(agree(snapshot(members)), &line.replace("[4]", joint));
 
@@ -491,11 +499,18 @@ fn the_log_reads_as_the_paper_says() {
 
 #[test]
 fn the_proof_of_the_key_is_four_lines() {
-    let (a, b, hmac) = ("a".repeat(32), "b".repeat(32), "0123456789abcdef".repeat(4));
-    let (group_id, raft_id, server_id) = (group(), RaftId(1), server("A"));
-    let (r, s) = ("c".repeat(32), "d".repeat(32));
+    let a = "a".repeat(32);
+    let b = "b".repeat(32);
+    let hmac = "0123456789abcdef".repeat(4);
+    let group_id = group();
+    let raft_id = RaftId(1);
+    let server_id = server("A");
+    let r = "c".repeat(32);
+    let s = "d".repeat(32);
     let challenge = Proof::Challenge { group_id, raft_id, server_id, run: r.clone(), challenge: a.clone(), ledger: 2 };
-    let (group_id, raft_id, server_id) = (group(), RaftId(2), server("B"));
+    let group_id = group();
+    let raft_id = RaftId(2);
+    let server_id = server("B");
     let refuses = |refuses| Proof::Counter {
         group_id: group_id.clone(),
         raft_id,
@@ -506,7 +521,8 @@ fn the_proof_of_the_key_is_four_lines() {
         refuses,
         ledger: 1,
     };
-    let (counter, gone) = (refuses(None), refuses(Some(Refuses::Gone)));
+    let counter = refuses(None);
+    let gone = refuses(Some(Refuses::Gone));
     for (proof, line) in [
         (
             challenge,
@@ -611,7 +627,8 @@ fn settings_and_leases_read_as_protocol_md_shows_them() {
         r#"{"TASK":"SETTINGS","RESPONSE":"OK","INDEX":14,"SETTINGS":[{"NAME":"capacity","VALUE":200,"INDEX":14},{"NAME":"capacity","INDEX":0}]}"#,
     );
     let lease = |action| Body::Lease(Box::new(LeaseRequest { name: "backup".to_owned(), action }));
-    let (holder, fence) = ("h".to_owned(), 7);
+    let holder = "h".to_owned();
+    let fence = 7;
     let acquire = |wait| LeaseAction::Acquire {
         holder: "h".to_owned(),
         ttl: Duration::from_secs(10),

@@ -242,7 +242,8 @@ fn whatever_is_said_of_loans_fits_a_line_at_its_longest() {
         address: Some(address.clone()),
         terms: Some(terms.clone()),
     };
-    let (master, workers) = (Some(longest_id()), (0..most).map(offered).collect());
+    let master = Some(longest_id());
+    let workers = (0..most).map(offered).collect();
     let accepted = LoanAnswer::Accepted { master: master.clone(), offered: u32::MAX, workers, dialect: None };
     let Body::LoanAnswer(read) = said(Body::LoanAnswer(Box::new(accepted))) else { panic!() };
     let LoanAnswer::Accepted { workers, .. } = *read else { panic!() };
