@@ -48,7 +48,11 @@ impl World {
             return Ok(());
         }
         if let FaultPlan::OneAtATime { repair } = context.plan.faults {
-            return if context.plan.kind == Kind::Apps { self.gentle_fault(repair) } else { self.single_fault(repair) };
+            return if context.plan.kind == Kind::Fleet {
+                self.gentle_fault(repair)
+            } else {
+                self.single_fault(repair)
+            };
         }
         let (timeout, now, hosts) = (context.plan.timeout, context.now, self.machines.len());
         let dice = &mut context.dice;

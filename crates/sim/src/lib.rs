@@ -87,13 +87,13 @@ pub enum Kind {
     /// Masters that store copies of each other's jobs, and lose their disks: is no job lost or repeated?
     Copies,
     /// Masters that keep an app running on workers: are missing instances replaced in time, and none doubled?
-    Apps,
+    Fleet,
 }
 
 impl Kind {
     /// All kinds, in the order of this enum.
     pub const ALL: [Kind; 7] =
-        [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies, Kind::Apps];
+        [Kind::Registry, Kind::Farm, Kind::Cuts, Kind::Group, Kind::Loans, Kind::Copies, Kind::Fleet];
 
     /// The name on the command line.
     pub const fn as_str(self) -> &'static str {
@@ -104,7 +104,7 @@ impl Kind {
             Kind::Group => "group",
             Kind::Loans => "loans",
             Kind::Copies => "copies",
-            Kind::Apps => "fleet",
+            Kind::Fleet => "fleet",
         }
     }
 }

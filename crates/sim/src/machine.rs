@@ -159,7 +159,7 @@ impl Machine {
             Program::JobClient { home } => {
                 Box::new(Caller::new(host, JobClient::new(host, home, context), context.now))
             }
-            Program::GroupClient if context.plan.kind == super::Kind::Apps => {
+            Program::GroupClient if context.plan.kind == super::Kind::Fleet => {
                 Box::new(Caller::new(host, crate::apps::Operator::default(), context.now))
             }
             Program::GroupClient => Box::new(Caller::new(host, GroupClient::new(host), context.now)),
@@ -236,7 +236,7 @@ impl Machine {
             startup.group(agreement.config(host), self.disk.stored_group().clone(), entropy, dice.next());
             startup.snapshot_every(agreement.snapshot_every);
         }
-        if plan.kind == super::Kind::Apps {
+        if plan.kind == super::Kind::Fleet {
             // Simulated machines trust each other, like nodes with a secret.
             startup.protected(true);
             let number = |life: u64| (host as u64) << 32 | life;
@@ -263,7 +263,7 @@ fn offers(host: Host, plan: &Plan) -> Input {
         |service, method| ServiceOffer { name: name(service), methods: vec![name(method)], idempotent: Vec::new() };
     let services = match plan.slots.services.get(&host) {
         Some(services) => services.clone(),
-        None if plan.kind == super::Kind::Apps => vec!["shell"],
+        None if plan.kind == super::Kind::Fleet => vec!["shell"],
         None => vec!["query", if plan.is_course { SUM_RANGE } else { "work" }],
     };
     let mark = plan.slots.lendable.contains(&host).then(|| offer("system", FEATURES));

@@ -101,7 +101,7 @@ impl Oracles {
         if plan.kind == Kind::Copies {
             others.push(Box::new(super::copies::Copies::default()));
         }
-        if plan.kind == Kind::Apps {
+        if plan.kind == Kind::Fleet {
             others.push(Box::new(crate::apps::Apps::default()));
         }
         if let Some(loans) = plan.loans.as_ref().filter(|_| plan.kind == Kind::Loans) {

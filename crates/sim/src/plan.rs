@@ -176,7 +176,7 @@ impl Plan {
             Kind::Cuts => jobs::cuts(seed, planted),
             Kind::Group => agreement::plan(seed),
             Kind::Copies => super::copies::plan(seed),
-            Kind::Apps => crate::apps::plan(seed),
+            Kind::Fleet => crate::apps::plan(seed),
             Kind::Loans => loans::plan(seed, planted),
         };
         // A world with a deliberate fault has only its own subject, so that the law of that one is broken first.
@@ -187,7 +187,7 @@ impl Plan {
         if plan.has_gossip && matches!(plan.faults, FaultPlan::Everything) {
             plan.programs.push(Program::ValueClient);
             // The laws of apps do not know the handover of an instance that a drain causes.
-            if !matches!(kind, Kind::Registry | Kind::Apps) && Dice::new(seed ^ 0xd7a1).chance(50) {
+            if !matches!(kind, Kind::Registry | Kind::Fleet) && Dice::new(seed ^ 0xd7a1).chance(50) {
                 plan.programs.push(Program::Drainer);
             }
         }

@@ -57,7 +57,7 @@ fn a_copy_that_is_confirmed_too_early_is_noticed() {
 
 #[test]
 fn missing_instances_are_replaced_in_time_and_none_is_doubled() {
-    let Some(tally) = simulate(Kind::Apps) else { return };
+    let Some(tally) = simulate(Kind::Fleet) else { return };
     assert!(tally.crashes > tally.runs && tally.cuts > 0 && tally.jobs > 5 * tally.runs, "{tally:?}");
 }
 

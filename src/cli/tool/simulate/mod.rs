@@ -121,7 +121,7 @@ pub(crate) fn run(args: &SimulateArgs) -> u8 {
         Worlds::Group => &[sim::Kind::Group],
         Worlds::Loans => &[sim::Kind::Loans],
         Worlds::Copies => &[sim::Kind::Copies],
-        Worlds::Fleet => &[sim::Kind::Apps],
+        Worlds::Fleet => &[sim::Kind::Fleet],
         Worlds::All => &sim::Kind::ALL,
     };
     let mut total = sim::Tally::default();
