@@ -1,20 +1,26 @@
 """Records the library of a release, from the JSON of rustdoc. In a checkout of the release:
 
-    RUSTC_BOOTSTRAP=1 cargo rustdoc --lib -- -Z unstable-options --output-format json --document-hidden-items
-    python3 .ci/library/record.py RELEASE target/doc/mutirao.json
+    RUSTC_BOOTSTRAP=1 RUSTDOCFLAGS="--cfg internals -Z unstable-options --output-format json" cargo doc --no-deps --lib
+    python3 .ci/library/record.py RELEASE target/doc
+
+It follows the re-exports of the facade into the other crates. Rustdoc leaves out what is `#[doc(hidden)]`.
 
 It writes two files beside itself. RELEASE.rs compiles only while every path, signature, field, variant and trait
-implementation exists, and nothing exhaustive has grown. RELEASE.txt lists the public names, for surface.py.
+implementation exists, and nothing exhaustive has grown; add it to published.rs. RELEASE.txt lists the public names, for
+surface.py; additions.txt then starts empty again.
 """
 
 import json
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 Json = Any
+
+# The crate that programs use. The names of our other crates begin with it.
+FACADE = "mutirao"
 
 # Traits that stable Rust cannot name, or that no caller depends on.
 IGNORED = {"Freeze", "StructuralPartialEq", "TrivialClone", "UnsafeUnpin", "Drop"}
@@ -55,16 +61,61 @@ def angled(parts: list[str]) -> str:
     return f"<{', '.join(parts)}>" if parts else ""
 
 
-class Library:
-    """The items of the crate, and their public paths."""
+def renumbered(value: Json, number: Callable[[int], int]) -> Json:
+    """The content of an item with other ids. It has no numbers but ids."""
+    if isinstance(value, dict):
+        return {key: renumbered(inner, number) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [renumbered(inner, number) for inner in value]
+    return number(value) if type(value) is int else value
 
-    def __init__(self, document: Json) -> None:
-        self.items: dict[int, Json] = {int(number): item for number, item in document["index"].items()}
-        self.origins: dict[int, Json] = {int(number): origin for number, origin in document["paths"].items()}
+
+def mentioned(value: Json) -> Iterator[int]:
+    """The ids in a type or a path, from the outside in."""
+    if isinstance(value, dict) and "id" in value:
+        yield value["id"]
+    if isinstance(value, dict | list):
+        for inner in value.values() if isinstance(value, dict) else value:
+            yield from mentioned(inner)
+
+
+class Library:
+    """The items of all our crates, and their public paths in the facade."""
+
+    def __init__(self, documents: dict[str, Json]) -> None:
+        self.crates = set(documents)
+        self.numbers: dict[tuple[str, ...], int] = {}
+        self.items: dict[int, Json] = {}
+        self.origins: dict[int, Json] = {}
+        for crate, document in documents.items():
+            self.add(crate, document)
+
         self.paths: dict[int, list[str]] = {}
-        self.walk(document["root"], "m")
+        self.walk(self.numbers["module", FACADE], "m")
         for paths in self.paths.values():
             paths.sort(key=lambda path: (path.count("::"), path))
+
+        # A crate may implement a trait for the type of another one, so a type does not know all of its implementations.
+        self.implementations: dict[int, list[Json]] = {}
+        for impl in (item["inner"]["impl"] for item in self.items.values() if "impl" in item["inner"]):
+            named = mentioned([impl["for"], impl["trait"]])
+            owner = next((number for number in named if number in self.paths and self.is_own(number)), None)
+            if owner is not None and not impl["blanket_impl"] and not impl["is_negative"]:
+                self.implementations.setdefault(owner, []).append(impl)
+
+    def add(self, crate: str, document: Json) -> None:
+        """Each document has ids of its own. An item is the same in all of them if it is defined at the same path."""
+
+        def number(local: int) -> int:
+            origin = document["paths"].get(str(local))
+            key = (origin["kind"], *origin["path"]) if origin else (crate, str(local))
+            return self.numbers.setdefault(key, len(self.numbers))
+
+        for local, origin in document["paths"].items():
+            self.origins[number(int(local))] = origin
+        for local, item in document["index"].items():
+            if item["crate_id"] == 0:
+                self.items[number(int(local))] = item | {"inner": renumbered(item["inner"], number)}
 
     def walk(self, module: int, path: str) -> None:
         for number in self.items[module]["inner"]["module"]["items"]:
@@ -76,12 +127,14 @@ class Library:
                 self.walk(inner["id"], path)
                 continue
             target, name = (inner["id"], inner["name"]) if kind == "use" else (number, item["name"])
+            if self.is_own(target) and target not in self.items:
+                raise ValueError(f"{path}::{name} is re-exported, but the JSON of its crate does not have it")
             self.paths.setdefault(target, []).append(f"{path}::{name}")
             if self.kind(target) == "module" and self.is_own(target):
                 self.walk(target, f"{path}::{name}")
 
     def is_own(self, number: int) -> bool:
-        return bool((self.items.get(number) or self.origins.get(number, {"crate_id": 0}))["crate_id"] == 0)
+        return number not in self.origins or self.origins[number]["path"][0] in self.crates
 
     def kind(self, number: int) -> str:
         return tagged(self.items[number]["inner"])[0] if number in self.items else str(self.origins[number]["kind"])
@@ -99,11 +152,9 @@ class Library:
         found = [self.items[number] for number in numbers if number in self.items and number is not None]
         return [item for item in found if item["visibility"] in ("public", "default")]
 
-    def impls(self, item: Json) -> list[Json]:
-        inner = tagged(item["inner"])[1]
-        numbers = inner.get("impls") or inner.get("implementations") or []
-        found = [self.items[number]["inner"]["impl"] for number in numbers if number in self.items]
-        return [impl for impl in found if not impl["blanket_impl"] and not impl["is_negative"]]
+    def impls(self, number: int) -> list[Json]:
+        """The implementations in which this is the first public item."""
+        return self.implementations.get(number, [])
 
     def fields(self, shape: Json) -> tuple[list[Json], bool]:
         """The public fields of a struct or variant, and whether it has others."""
@@ -114,9 +165,9 @@ class Library:
         fields = self.public(numbers)
         return fields, len(fields) < len(numbers) or (kind != "tuple" and inner["has_stripped_fields"])
 
-    def members(self, item: Json) -> Iterator[str]:
+    def members(self, number: int) -> Iterator[str]:
         """The names of the fields, variants, methods and constants of an item."""
-        kind, inner = tagged(item["inner"])
+        kind, inner = tagged(self.items[number]["inner"])
         if kind == "struct":
             yield from (field["name"] for field in self.fields(inner["kind"])[0])
         elif kind == "enum":
@@ -127,7 +178,7 @@ class Library:
         elif kind == "trait":
             yield from (member["name"] for member in self.public(inner["items"]))
         if kind in ("struct", "enum"):
-            for impl in self.impls(item):
+            for impl in self.impls(number):
                 if impl["trait"] is None:
                     yield from (member["name"] for member in self.public(impl["items"]))
 
@@ -281,9 +332,9 @@ def block(syntax: Syntax, generics: Json, statements: list[str]) -> Iterator[str
         yield "} };"
 
 
-def implementations(library: Library, item: Json) -> Iterator[str]:
+def implementations(library: Library, number: int) -> Iterator[str]:
     plain: dict[str, set[str]] = {}
-    for impl in library.impls(item):
+    for impl in library.impls(number):
         own = Syntax(library).type(impl["for"])
         syntax = Syntax(library, own)
         members = library.public(impl["items"])
@@ -370,21 +421,21 @@ def checks(library: Library, number: int) -> Iterator[str]:
                 statements.append(f" {pattern(syntax, paths[0] + '::' + variant['name'], variant, shape)}")
             # The page on compatibility says that a match on messages needs an arm for others.
             may_grow = "non_exhaustive" in item["attrs"] or paths[0].endswith("::wire::Body")
-            statements.append(" _ => {} }" if may_grow else "}")
+            statements.append(" _ => {} }" if may_grow or inner["has_stripped_variants"] else "}")
         yield from block(syntax, inner["generics"], statements)
-        if kind != "type_alias":
-            yield from implementations(library, item)
     else:
         raise ValueError(f"{paths[0]}: unknown kind of item: {kind}")
+    yield from implementations(library, number)
 
 
-def main(release: str, document: str) -> None:
-    library = Library(json.loads(Path(document).read_text()))
+def main(release: str, directory: str) -> None:
+    files = sorted(Path(directory).glob(f"{FACADE}*.json"))
+    library = Library({file.stem: json.loads(file.read_text()) for file in files})
     code: list[str] = []
     names: list[str] = []
     for number, paths in sorted(library.paths.items(), key=lambda entry: entry[1]):
         code += checks(library, number)
-        members = sorted(set(library.members(library.items[number]))) if library.is_own(number) else []
+        members = sorted(set(library.members(number))) if library.is_own(number) else []
         names += [" ".join([f"mutirao{path[1:]}", *members]) for path in paths]
     here = Path(__file__).parent
     (here / f"{release}.rs").write_text(HEADER.format(release=release) + "\n".join(code) + "\n")

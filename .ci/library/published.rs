@@ -1,0 +1,8 @@
+//! Compiles only while the library has everything that these commits published. record.py writes the modules.
+//!
+//! If one of them does not compile, a program of that release does not either: correct the library, never the record.
+
+#[path = "1508f714.rs"]
+mod commit_1508f714;
+#[path = "d550743.rs"]
+mod commit_d550743;
