@@ -9,7 +9,7 @@
 //!   launch       all that a node starts with: Launch, Storage, Protocols
 //!   event_loop   waits, reads, fires timers, drives the core, writes; messages from other threads
 //!   sockets      accepts, dials, reads, writes and closes TCP connections, plain or through TLS
-//!   guard        authenticates connections and checks permissions
+//!   access       authenticates connections and checks permissions
 //!   expiry       metrics of tokens and certificates that expire soon
 //!   browsers     HTTP connections, the dashboard and its viewers
 //!   datagrams    discovery of masters, and gossip
@@ -36,13 +36,13 @@ use mutirao_store::Writer;
 use mutirao_wire::{DialectMemory, Event, LoadAnswer, NodeEntry};
 use ring::rand::{SecureRandom, SystemRandom};
 
+mod access;
 mod browsers;
 mod datagrams;
 mod disk;
 mod event_loop;
 pub mod expiry;
 pub mod files;
-mod guard;
 mod host;
 mod launch;
 mod limits;
@@ -56,11 +56,11 @@ mod work;
 #[cfg(test)]
 mod tests;
 
+pub use access::NeighbourLogin;
 pub use browsers::class;
 pub use datagrams::udp::Discovery;
 pub use disk::stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
 pub use event_loop::inside;
-pub use guard::NeighbourLogin;
 pub use launch::{Launch, Protocols, Storage};
 use mutirao_os::wall_clock;
 pub use mutirao_service::{Services, ServicesAtRest};

@@ -15,8 +15,8 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, JobOptions, Message, RequestId, ServerId, Submit, literal};
 
 use super::roll_calls::RollCalls;
+use crate::access::hide_results;
 use crate::event_loop::reactor::Reactor;
-use crate::guard::hide_results;
 
 /// The link on which this node asks its own core. No connection has this id.
 pub(crate) const OWN_LINK: LinkId = LinkOwner::EventLoop.link(0);

@@ -53,7 +53,8 @@ impl Reactor {
     }
 
     pub(super) fn roll_call_answered(&mut self, number: u64, master: &str, answer: Result<Body, String>) {
-        let view = View { node: self.node.view(), authority: &self.guard.authority, now: self.now, wall: wall_clock() };
+        let view =
+            View { node: self.node.view(), authority: &self.access.authority, now: self.now, wall: wall_clock() };
         let Some((_, _, call)) = self.questions.roll_calls.open.get_mut(&number) else { return };
         call.answered(master, answer, view);
         if call.is_complete() {

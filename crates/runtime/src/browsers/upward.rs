@@ -84,12 +84,12 @@ impl Reactor {
         let trusts_master = self.rights(slot) == Rights::All;
         let stream = &mut self.connections.get(slot)?.stream;
         let socket = stream.socket().peer_addr().ok()?;
-        let own = self.guard.certificates.as_ref();
+        let own = self.access.certificates.as_ref();
         let tls = own.filter(|_| stream.is_encrypted()).cloned();
         let situation = Situation {
             trusts_master,
             loses_encryption: request.is_encrypted && tls.is_none() && !socket.ip().to_canonical().is_loopback(),
-            is_protected: self.guard.authority.is_protected(),
+            is_protected: self.access.authority.is_protected(),
             has_token: request.has_token,
             is_certified: request.is_encrypted && own.is_some_and(Certificates::authenticates_clients),
             is_local: request.caller.to_canonical().is_loopback(),

@@ -153,7 +153,7 @@ impl Reactor {
             board.to_skip -= 1;
             return;
         }
-        let mut state = board.collector.state(&masters, self.guard.authority.is_protected(), wall_clock());
+        let mut state = board.collector.state(&masters, self.access.authority.is_protected(), wall_clock());
         state.proxies = self.web.api.followers.list(&self.web.api.servers, self.node.view(), self.now);
         board.patch = board.feed.advance(&state);
         // The first patch is the whole state, and is sent to nobody.

@@ -80,7 +80,7 @@ impl Reactor {
             return self.close(slot, "the connection broke");
         };
         let (link, encrypted) = (connection.link, connection.stream.is_encrypted());
-        let caller = Caller::new(remote.ip(), local, encrypted, self.guard.basic_rights(remote.ip(), encrypted));
+        let caller = Caller::new(remote.ip(), local, encrypted, self.access.basic_rights(remote.ip(), encrypted));
         connection.http = Some(Box::new(Session::new(caller, self.now)));
         self.web.connections += 1;
         // The rest is kept for workers and peers.
@@ -97,7 +97,7 @@ impl Reactor {
     #[inline]
     pub(crate) fn waits_for_slice(&mut self, slot: usize) -> bool {
         let Some(connection) = self.connections.get(slot) else { return false };
-        let is_sliced = connection.http.is_some() || (self.guard.certificates.is_some() && connection.is_opening());
+        let is_sliced = connection.http.is_some() || (self.access.certificates.is_some() && connection.is_opening());
         let waits = is_sliced
             && (connection.queued
                 || !self.web.queues[Queue::Ready as usize].is_empty()
@@ -173,9 +173,9 @@ impl Reactor {
     /// `at`: the master to pass the request on to.
     fn ask_core(&mut self, slot: usize, link: LinkId, at: Option<&ServerId>, request: Body) {
         let (turn, mut message) = (Turn::ANY, Message::plain(request));
-        // Without a guard nothing is admitted, but a proxy may still report its certificate.
+        // A node that checks no messages skips `admit`, but a proxy may still report its certificate.
         self.note_caller(slot, &message.body);
-        if self.introduce(slot) && (!self.guard.is_active || self.admit(slot, Some(turn), &mut message)) {
+        if self.introduce(slot) && (!self.access.is_active || self.admit(slot, Some(turn), &mut message)) {
             match at {
                 Some(master) => self.relay(slot, link, master, message.body),
                 None => self.tell_one_of_many(Input::Request { link, turn, message }),
@@ -222,7 +222,7 @@ impl Reactor {
         let session = connection.http.as_mut()?;
         let view = View {
             node: self.node.view(),
-            authority: &self.guard.authority,
+            authority: &self.access.authority,
             now: self.clock.last(),
             wall: wall_clock(),
         };

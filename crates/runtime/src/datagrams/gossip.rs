@@ -109,7 +109,7 @@ impl Reactor {
         self.worked = true;
         let counts = &mut self.metrics.packets;
         counts.received_bytes += bytes.len() as u64;
-        let packet = match &self.guard.authority.secret {
+        let packet = match &self.access.authority.secret {
             Some(secret) => secret.unseal(bytes).and_then(|plain| Packet::decode(&plain)),
             None => Packet::decode(bytes),
         };
@@ -132,7 +132,7 @@ impl Reactor {
         let Ok(gossip) = &self.gossip else { return };
         let mut plain = Vec::with_capacity(MAX_PACKET_BYTES);
         packet.encode(&mut plain);
-        let bytes = match &self.guard.authority.secret {
+        let bytes = match &self.access.authority.secret {
             _ if plain.len() > MAX_PACKET_BYTES => None,
             Some(secret) => secret.seal(plain),
             None => Some(plain),
@@ -143,7 +143,7 @@ impl Reactor {
     /// Adds what the core does not know to its answer to `DOCTOR`.
     pub(crate) fn complete_diagnosis(&self, answer: &mut DoctorAnswer) {
         answer.clock = wall_clock();
-        answer.secrets = self.guard.authority.secret.iter().flat_map(|secret| secret.fingerprints()).collect();
+        answer.secrets = self.access.authority.secret.iter().flat_map(|secret| secret.fingerprints()).collect();
         if let Err(state) = self.gossip {
             answer.udp = state;
         }

@@ -155,7 +155,7 @@ impl Reactor {
             Output::Send { link: SERVICES_LINK, message } => self.open_calls.answer(message),
             Output::Send { link, mut message } => {
                 self.add_files(&mut message.body);
-                if self.guard.is_active {
+                if self.access.is_active {
                     self.expel_if_invalid(link);
                     self.trust_if_member(link, &message.body);
                     if self.is_withheld(link, &message.body) {

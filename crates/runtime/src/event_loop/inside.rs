@@ -1,4 +1,4 @@
-//! A link to the core for another thread of this process. It passes no socket and no guard, so it works whatever the node
+//! A link to the core for another thread of this process. It passes no socket and no check, so it works whatever the node
 //! demands of its callers, and its holder must check the rights of those for whom it asks.
 
 use std::io;

@@ -20,6 +20,7 @@ use super::spin_guard::SpinGuard;
 use super::stopping::Stopping;
 use super::timers::{TimerOwner, Timers};
 use super::tokens::{self, Source};
+use crate::access::AccessControl;
 use crate::browsers::polls::Polls;
 use crate::browsers::questions::Questions;
 use crate::browsers::viewers::Board;
@@ -30,7 +31,6 @@ use crate::disk::history::HistorySaver;
 use crate::disk::stores::{GroupLog, Jobs, group_input, job_input};
 use crate::disk::values::ValueSaver;
 use crate::files::Files;
-use crate::guard::Guard;
 use crate::host::sampler::Sampler;
 use crate::limits::{
     CATCH_UP_ROUNDS, CONNECTIONS, DESCRIPTORS_FOR_SERVICES, DESCRIPTORS_PER_RUN, EVENTS_PER_TURN, FIRST_REGISTRY,
@@ -98,7 +98,7 @@ pub(crate) struct Reactor {
     /// Slots to continue reading in the next turn.
     pub(crate) again: Vec<usize>,
 
-    pub(crate) guard: Guard,
+    pub(crate) access: AccessControl,
     pub(crate) web: Web,
     pub(crate) files: Files,
     pub(crate) polls: Polls,
@@ -190,7 +190,7 @@ impl Reactor {
         let prepared = Prepared::new(&identity.server_id);
         let web = Web::new(&security, &config);
         let Protocols { no_udp, course, reporting, slots, neighbour_logins, mut stock, fallback } = protocols;
-        let guard = Guard::new(security.clone(), neighbour_logins, storage.dir.clone())?;
+        let access = AccessControl::new(security.clone(), neighbour_logins, storage.dir.clone())?;
         let files = Files::new(&storage, &config);
         let poll = Poll::new()?;
         let role = config.role;
@@ -200,7 +200,7 @@ impl Reactor {
         startup.lineage(storage.lineage);
         startup.stop_grace(settings.stop_grace);
         startup.default_copies(storage.copies);
-        startup.protected(guard.authority.is_protected());
+        startup.protected(access.authority.is_protected());
         if launcher.is_some() && role == Role::Worker {
             startup.instances(crate::work::session::begin(storage.dir.as_ref(), random()));
         }
@@ -283,7 +283,7 @@ impl Reactor {
             held_back: Vec::new(),
             held_until: now,
             again: Vec::new(),
-            guard,
+            access,
             web,
             files,
             polls: Polls::default(),

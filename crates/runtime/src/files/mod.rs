@@ -148,7 +148,7 @@ impl Reactor {
 
     fn ticket(&self, set: &SetName, folder: &str, time: Duration) -> Option<String> {
         let expires = (wall_clock() + time + HOUR).as_secs();
-        self.guard.authority.secret.as_ref().map(|secret| secret.ticket(set.as_str(), folder, expires))
+        self.access.authority.secret.as_ref().map(|secret| secret.ticket(set.as_str(), folder, expires))
     }
 
     /// Starts the pushes and deletions that the core has asked for. Called at the end of each turn.
@@ -172,8 +172,8 @@ impl Reactor {
 
     /// A set on another master, with a ticket for this folder.
     fn on_master(&self, to: &Address, set: &SetName, folder: &str) -> Remote {
-        let is_open = to.socket().is_some_and(|socket| self.guard.basic_rights(socket.ip(), false) == Rights::Open);
-        let tls = self.guard.certificates.clone().filter(|own| own.has_authority() && !is_open);
+        let is_open = to.socket().is_some_and(|socket| self.access.basic_rights(socket.ip(), false) == Rights::Open);
+        let tls = self.access.certificates.clone().filter(|own| own.has_authority() && !is_open);
         Remote::of_node(to.clone(), tls, set.as_str(), self.ticket(set, folder, HOUR))
     }
 

@@ -112,7 +112,7 @@ impl Reactor {
     pub(super) fn tls_like(&mut self, link: Option<LinkId>) -> Option<Certificates> {
         let slot = link.and_then(|link| self.connections.find(link));
         let is_plain = slot.and_then(|slot| self.connections.get(slot)).is_some_and(|it| !it.stream.is_encrypted());
-        self.guard.certificates.clone().filter(|_| !is_plain)
+        self.access.certificates.clone().filter(|_| !is_plain)
     }
 
     fn run_with_files(&mut self, run: Run, fetched: Fetched) {

@@ -8,7 +8,7 @@ use socket2::SockRef;
 
 use super::outbox::{Outbox, Pool};
 use super::transport::Stream;
-use crate::guard::Access;
+use crate::access::Access;
 use crate::limits::{
     ASKED_LIMIT, HELD_BACK, HIGH_WATER, IDLE_DEADLINE, LINGER, OUTPUT_LIMIT, PROBE_INTERVAL, READER_DEADLINE,
     WRITE_DEADLINE,

@@ -28,7 +28,7 @@ impl Reactor {
 
     /// Returns `false` if this node has no certificate.
     fn begin_tls(&mut self, slot: usize, first: &[u8]) -> bool {
-        let Some(certificates) = self.guard.certificates.as_ref().filter(|it| it.serves()) else { return false };
+        let Some(certificates) = self.access.certificates.as_ref().filter(|it| it.serves()) else { return false };
         let layered = self.connections.change_stream(slot, |stream| match stream {
             Stream::Plain(socket) => certificates.accept(socket, first).map(Stream::Layered),
             layered => Ok(layered),

@@ -227,13 +227,13 @@ impl Reactor {
 
     /// Passes on what an edge has decoded.
     pub(crate) fn decoded(&mut self, slot: usize, decoded: Decoded) {
-        if self.guard.is_active && self.continue_handshake(slot, &decoded) {
+        if self.access.is_active && self.continue_handshake(slot, &decoded) {
             return;
         }
         self.metrics.lines_received(u64::from(matches!(decoded, Decoded::Stray { .. } | Decoded::Ignored { .. })));
         match decoded {
             // Strangers must not write to the log.
-            Decoded::Ignored { .. } if self.guard.is_active && !self.rights(slot).has(Permission::Work) => {}
+            Decoded::Ignored { .. } if self.access.is_active && !self.rights(slot).has(Permission::Work) => {}
             Decoded::Message(mut message) => {
                 if !self.introduce(slot) {
                     return;
@@ -279,7 +279,7 @@ impl Reactor {
         self.messages_read += 1;
         self.metrics.lines_received(1);
         let turn = connection.session.take_turn(&message);
-        if self.guard.is_active && !self.admit(slot, turn, &mut message) {
+        if self.access.is_active && !self.admit(slot, turn, &mut message) {
             return;
         }
         if turn.is_none() && self.questions.take_answer(link, &message, self.now) {

@@ -34,7 +34,7 @@ use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 
 /// The security state of the event loop.
-pub(super) struct Guard {
+pub(super) struct AccessControl {
     /// Whether any connection can lack a permission. If not, messages are not checked.
     pub(super) is_active: bool,
     pub(super) authority: Authority,
@@ -69,9 +69,13 @@ struct Asker {
     task: &'static str,
 }
 
-impl Guard {
+impl AccessControl {
     /// Fails if the stored revocations cannot be read.
-    pub(super) fn new(security: Security, logins: Vec<NeighbourLogin>, state_dir: Option<Dir>) -> io::Result<Guard> {
+    pub(super) fn new(
+        security: Security,
+        logins: Vec<NeighbourLogin>,
+        state_dir: Option<Dir>,
+    ) -> io::Result<AccessControl> {
         let Security { secret, token, token_file, allow_open, certificates, .. } = security;
         let dir = state_dir.filter(|_| secret.is_some());
         let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
@@ -79,7 +83,7 @@ impl Guard {
         let authority = Authority { secret, has_token: token.is_some(), revoked };
         let demands_tls = certificates.as_ref().is_some_and(Certificates::has_authority);
         let is_active = authority.is_protected() || demands_tls || !logins.is_empty();
-        Ok(Guard {
+        Ok(AccessControl {
             is_active,
             authority,
             certificates,
@@ -106,12 +110,12 @@ impl Guard {
 
 impl Reactor {
     /// The security state of a line connection, which is made when it is first needed.
-    fn access(&mut self, slot: usize) -> Option<&mut Access> {
+    fn access_of(&mut self, slot: usize) -> Option<&mut Access> {
         let connection = self.connections.get(slot)?;
         let is_unsure = connection.link.is_outbound() && self.node.view().config().role == Role::Master;
         Some(connection.access.get_or_insert_with(|| {
             let (encrypted, remote) = (connection.stream.is_encrypted(), connection.stream.socket().peer_addr());
-            let rights = remote.map_or(Rights::Unencrypted, |remote| self.guard.basic_rights(remote.ip(), encrypted));
+            let rights = remote.map_or(Rights::Unencrypted, |remote| self.access.basic_rights(remote.ip(), encrypted));
             Box::new(Access {
                 rights,
                 proved: None,
@@ -126,7 +130,7 @@ impl Reactor {
     pub(super) fn rights(&mut self, slot: usize) -> Rights {
         match self.connections.get(slot).and_then(|connection| connection.http.as_ref()) {
             Some(session) => session.caller.rights.clone(),
-            None => self.access(slot).map_or(Rights::Anonymous, |access| access.rights.clone()),
+            None => self.access_of(slot).map_or(Rights::Anonymous, |access| access.rights.clone()),
         }
     }
 
@@ -136,12 +140,12 @@ impl Reactor {
         let Some(link) = self.connections.get(slot).map(|connection| connection.link) else { return false };
         let (rights, now) = (self.rights(slot), wall_clock().as_secs());
         let asker = Asker { link, turn, id: message.id.clone(), task: message.body.task() };
-        if let Err(error) = self.guard.authority.recheck(&rights, now) {
+        if let Err(error) = self.access.authority.recheck(&rights, now) {
             self.reply(&asker, Err(error));
             self.hang_up_later(slot, "its token is no longer valid");
             return false;
         }
-        let is_protected = self.guard.authority.is_protected();
+        let is_protected = self.access.authority.is_protected();
         self.note_caller(slot, &message.body);
         users::sign(&rights, &mut message.body);
         let confine = |user| users::confine(&rights, user, &mut message.body, self.node.view(), self.now);
@@ -167,7 +171,7 @@ impl Reactor {
                 return false;
             }
             (Err(error), _) => Err(error),
-            (Ok(()), Body::Login(token)) if is_protected => match self.guard.authority.check(token, now) {
+            (Ok(()), Body::Login(token)) if is_protected => match self.access.authority.check(token, now) {
                 Ok(rights) => return self.grant(slot, rights, None),
                 Err(error) => Err(error),
             },
@@ -211,7 +215,7 @@ impl Reactor {
 
     /// Gives rights to a line connection. Returns whether it still exists.
     fn grant(&mut self, slot: usize, rights: Rights, proved: Option<Bits>) -> bool {
-        let (Some(access), is_node) = (self.access(slot), rights == Rights::All) else { return false };
+        let (Some(access), is_node) = (self.access_of(slot), rights == Rights::All) else { return false };
         (access.rights, access.proved) = (rights, proved);
         if is_node && access.withheld.is_none() {
             self.share_revocations(slot);
@@ -231,7 +235,7 @@ impl Reactor {
 
     /// Removes from a list of jobs or batches what the client on this link could not ask for.
     pub(super) fn hide_results_from(&mut self, link: LinkId, page: &mut Body) {
-        if let Some(slot) = self.connections.find(link).filter(|_| self.guard.is_active) {
+        if let Some(slot) = self.connections.find(link).filter(|_| self.access.is_active) {
             let rights = self.rights(slot);
             hide_results(page, &rights);
             users::show(page, rights.user());
@@ -240,7 +244,8 @@ impl Reactor {
 
     /// Whether the client on this link may look at the cluster.
     pub(super) fn may_read(&mut self, link: LinkId) -> bool {
-        !self.guard.is_active || self.connections.find(link).is_some_and(|slot| self.rights(slot).has(Permission::Read))
+        !self.access.is_active
+            || self.connections.find(link).is_some_and(|slot| self.rights(slot).has(Permission::Read))
     }
 
     /// Whether the client on this link must not get this message, which answers no request.
@@ -259,7 +264,7 @@ impl Reactor {
     pub(super) fn expel_if_invalid(&mut self, link: LinkId) {
         let Some(slot) = self.connections.find(link) else { return };
         let Some(access) = self.connections.get(slot).and_then(|connection| connection.access.as_ref()) else { return };
-        if let Err(error) = self.guard.authority.recheck(&access.rights, wall_clock().as_secs()) {
+        if let Err(error) = self.access.authority.recheck(&access.rights, wall_clock().as_secs()) {
             self.send(link, &Message::plain(Body::Error(Box::new(error))));
             self.hang_up_later(slot, "its token is no longer valid");
         }

@@ -42,7 +42,7 @@ fn revoked(id: &str, expires: Option<u64>) -> Message {
 impl Reactor {
     /// Takes a revocation that another node has passed on.
     pub(super) fn take_revocation(&mut self, from: LinkId, id: &str, expires: Option<u64>) -> Result<(), ErrorAnswer> {
-        let access = self.connections.find(from).and_then(|slot| self.access(slot));
+        let access = self.connections.find(from).and_then(|slot| self.access_of(slot));
         match access.and_then(|access| access.withheld.as_mut()) {
             Some(withheld) => withheld.add(id, expires, wall_clock().as_secs()).map(drop),
             None => self.revoke(from, id, expires),
@@ -58,7 +58,7 @@ impl Reactor {
             _ => false,
         };
         let Some(slot) = is_for_member.then(|| self.connections.find(link)).flatten() else { return };
-        let Some(access) = self.access(slot) else { return };
+        let Some(access) = self.access_of(slot) else { return };
         let Some(withheld) = access.withheld.take() else { return };
         if access.rights == Rights::All {
             self.share_revocations(slot);
@@ -72,7 +72,7 @@ impl Reactor {
 
     /// Revokes a token, ends its connections, and tells the other nodes. `from`: where the revocation came from.
     pub(super) fn revoke(&mut self, from: LinkId, id: &str, expires: Option<u64>) -> Result<(), ErrorAnswer> {
-        if !self.guard.authority.revoked.add(id, expires, wall_clock().as_secs())? {
+        if !self.access.authority.revoked.add(id, expires, wall_clock().as_secs())? {
             return Ok(());
         }
         log::info!(target: LOG, "the token with the id {} is revoked", mutirao_wire::quote(id, 36));
@@ -90,19 +90,19 @@ impl Reactor {
     pub(super) fn share_revocations(&mut self, slot: usize) {
         let Some(link) = self.connections.get(slot).map(|connection| connection.link) else { return };
         let all: Vec<Message> =
-            self.guard.authority.revoked.iter().map(|(id, expires)| revoked(id, *expires)).collect();
+            self.access.authority.revoked.iter().map(|(id, expires)| revoked(id, *expires)).collect();
         all.iter().for_each(|message| self.send(link, message));
     }
 
     /// Writes the list, and sends `answer` after that.
     pub(super) fn save_revocations(&mut self, answer: Option<(Asker, Body)>) {
-        let saves = &mut self.guard.saves;
+        let saves = &mut self.access.saves;
         saves.waiting.extend(answer);
         saves.is_due = replace(&mut saves.is_running, true);
         if saves.is_due {
             return;
         }
-        let (dir, waiting, list) = (saves.dir.clone(), take(&mut saves.waiting), self.guard.authority.revoked.clone());
+        let (dir, waiting, list) = (saves.dir.clone(), take(&mut saves.waiting), self.access.authority.revoked.clone());
         self.in_background(
             move || dir.map_or(Ok(()), |dir| revocations::save(&dir, list)),
             move |reactor, saved| {
@@ -114,8 +114,8 @@ impl Reactor {
                 for (asker, answer) in waiting {
                     reactor.reply(&asker, saved.clone().map(|()| Some(answer)));
                 }
-                reactor.guard.saves.is_running = false;
-                if reactor.guard.saves.is_due {
+                reactor.access.saves.is_running = false;
+                if reactor.access.saves.is_due {
                     reactor.save_revocations(None);
                 }
             },

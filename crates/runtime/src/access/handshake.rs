@@ -70,13 +70,13 @@ impl Reactor {
     /// Adds TLS to a connection that this node has opened, if it is needed. Also returns whether only a native node can be at
     /// the other end.
     pub(crate) fn secure(&self, socket: TcpStream, link: LinkId, address: &Address) -> io::Result<(Stream, bool)> {
-        if let Some(neighbour) = self.guard.neighbour_at(link, address) {
-            return Ok(match &self.guard.neighbours[neighbour].certificates {
+        if let Some(neighbour) = self.access.neighbour_at(link, address) {
+            return Ok(match &self.access.neighbours[neighbour].certificates {
                 Some(tls) => (Stream::Layered(tls.connect_to_neighbour(socket, &address.host)?), true),
                 None => (Stream::Plain(socket), true),
             });
         }
-        Ok(match (self.guard.basic_rights(socket.peer_addr()?.ip(), false), &self.guard.certificates) {
+        Ok(match (self.access.basic_rights(socket.peer_addr()?.ip(), false), &self.access.certificates) {
             (Rights::Unencrypted, Some(tls)) => (Stream::Layered(tls.connect(socket, &address.host)?), true),
             (rights, _) => (Stream::Plain(socket), rights == Rights::Anonymous),
         })
@@ -88,8 +88,8 @@ impl Reactor {
             self.grant(slot, Rights::Neighbour(None), None);
             return self.challenge(slot, Some(self.now + PROOF_WITHIN));
         }
-        if self.guard.authority.is_protected() {
-            match self.access(slot) {
+        if self.access.authority.is_protected() {
+            match self.access_of(slot) {
                 Some(Access { rights: Rights::Open, handshake, .. }) => *handshake = Handshake::Optional,
                 _ => return self.challenge(slot, Some(self.now + PROOF_WITHIN)),
             }
@@ -100,8 +100,8 @@ impl Reactor {
     /// After a change of the secrets: ends the connections of those that are no longer accepted, and moves the ones that
     /// this node has opened to the current secret.
     pub(crate) fn follow_rotation(&mut self) {
-        let keys = self.guard.authority.secret.as_ref().map(|secret| secret.accepted());
-        let Some(keys) = keys.filter(|keys| !Arc::ptr_eq(keys, &self.guard.keys)) else { return };
+        let keys = self.access.authority.secret.as_ref().map(|secret| secret.accepted());
+        let Some(keys) = keys.filter(|keys| !Arc::ptr_eq(keys, &self.access.keys)) else { return };
         let open = self.connections.iter().filter(|(_, connection)| connection.phase == Phase::Open);
         let open: Vec<_> = open.filter_map(|(slot, it)| Some((slot, it.link, it.access.as_ref()?.secrets()))).collect();
         let is_retired = |used: &Bits| keys.iter().all(|key| key.fingerprint != *used);
@@ -112,16 +112,16 @@ impl Reactor {
                 _ => self.expel_if_invalid(link),
             }
         }
-        self.guard.keys = keys;
+        self.access.keys = keys;
     }
 
     pub(super) fn challenge(&mut self, slot: usize, until: Option<Time>) {
         let neighbour = self.called_neighbour(slot);
         let is_open = self.rights(slot) == Rights::Open;
         let secret =
-            self.guard.authority.secret.as_ref().filter(|_| neighbour.is_none()).map(|secret| secret.current());
+            self.access.authority.secret.as_ref().filter(|_| neighbour.is_none()).map(|secret| secret.current());
         // A connection that works without the proof loses nothing by trying a token that was refused before.
-        let token = self.guard.shown_to(neighbour).0.map(|it| if until.is_none() { it.newest() } else { it.token() });
+        let token = self.access.shown_to(neighbour).0.map(|it| if until.is_none() { it.newest() } else { it.token() });
         let (key, claims) = match (&secret, &token) {
             (Some(secret), _) => (secret.node_key(), None),
             (None, Some(token)) => (token.clone(), Some(auth::unsigned(token).to_owned())),
@@ -139,7 +139,7 @@ impl Reactor {
         let to: Vec<Address> = called.into_iter().chain(reached).filter(|_| !is_chosen).collect();
         let (link, nonce) = (connection.link, auth::marked_nonce(&key));
         let challenge = Challenge::new(&key, &nonce, &text(&to));
-        if let Some(access) = self.access(slot) {
+        if let Some(access) = self.access_of(slot) {
             access.handshake = Handshake::Challenged(Box::new(challenge), until, secret.map(|it| it.fingerprint));
             access.shown.token = token;
             access.shown.retry_at = None;
@@ -234,7 +234,7 @@ impl Reactor {
                 "{to} is not its address; if that port is forwarded, it needs --advertise"
             )));
         }
-        let authority = &self.guard.authority;
+        let authority = &self.access.authority;
         let accepted = authority.secret()?.accepted();
         let key_of = |secret: &Key| claims.map_or_else(|| secret.node_key(), |claims| secret.complete(claims));
         let secret = accepted[1..].iter().find(|it| auth::is_marked(&key_of(it), their_nonce)).unwrap_or(&accepted[0]);
@@ -245,7 +245,7 @@ impl Reactor {
         };
         let (challenge, nonce) = (Box::new(Challenge::new(&key, their_nonce, &text(to))), auth::nonce());
         let proof = challenge.proof(Side::Callee, &nonce);
-        if let Some(access) = self.access(slot) {
+        if let Some(access) = self.access_of(slot) {
             access.handshake = Handshake::Answered(challenge, nonce.clone(), rights, secret);
         }
         Ok(Some(Body::AuthProof(Box::new(AuthProof { nonce, proof }))))
@@ -253,7 +253,7 @@ impl Reactor {
 
     /// Checks the proof of a caller. A challenge allows one try.
     pub(super) fn proved(&mut self, slot: usize, proof: &str) -> Result<Option<Body>, ErrorAnswer> {
-        match self.access(slot).map(|access| std::mem::take(&mut access.handshake)) {
+        match self.access_of(slot).map(|access| std::mem::take(&mut access.handshake)) {
             Some(Handshake::Answered(challenge, nonce, rights, secret))
                 if challenge.is_proved(Side::Caller, &nonce, proof) =>
             {

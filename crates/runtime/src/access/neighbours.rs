@@ -10,7 +10,7 @@ use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Permission, Token, quote};
 
-use super::Guard;
+use super::AccessControl;
 use crate::event_loop::reactor::Reactor;
 use crate::{Certificates, TokenFile};
 
@@ -35,7 +35,7 @@ impl fmt::Debug for NeighbourLogin {
     }
 }
 
-impl Guard {
+impl AccessControl {
     /// The index of the neighbour to which a link leads that this node opens.
     pub(super) fn neighbour_at(&self, link: LinkId, address: &Address) -> Option<usize> {
         self.neighbours.iter().position(|it| it.address == *address).filter(|_| LinkOwner::Slots.owns(link))
@@ -46,7 +46,7 @@ impl Reactor {
     /// The index of the neighbour that this node has called on a connection.
     pub(super) fn called_neighbour(&mut self, slot: usize) -> Option<usize> {
         let connection = self.connections.get(slot)?;
-        self.guard.neighbour_at(connection.link, &connection.outbound.as_ref()?.address)
+        self.access.neighbour_at(connection.link, &connection.outbound.as_ref()?.address)
     }
 
     /// Closes the connection to a neighbour that has refused the token with this error, or has given no proof.
@@ -63,7 +63,7 @@ impl Reactor {
     }
 }
 
-/// Checks that a neighbour may send this message to the core. The guard answers its heartbeats itself.
+/// Checks that a neighbour may send this message to the core. Its heartbeats are answered without the core.
 pub(super) fn permits(caller: Option<&NeighbourClaims>, body: &Body) -> Result<(), ErrorAnswer> {
     // The signature of the claims is proved later in the handshake.
     let is_renewal = |claims: &str| match AnyClaims::inspect(&Token::new(format!("{claims}."))) {

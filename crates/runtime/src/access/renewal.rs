@@ -12,7 +12,7 @@ use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Message, Permission, RequestId, Token};
 
-use super::{Guard, Handshake};
+use super::{AccessControl, Handshake};
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 use crate::expiry::most_urgent_of_each;
@@ -67,7 +67,7 @@ struct Known {
     is_listed: bool,
 }
 
-impl Guard {
+impl AccessControl {
     /// What this node shows to this neighbour, or else within its cluster.
     pub(super) fn shown_to(&self, neighbour: Option<usize>) -> (Option<&TokenFile>, Option<&Certificates>) {
         match neighbour.map(|index| &self.neighbours[index]) {
@@ -80,8 +80,8 @@ impl Guard {
 impl Reactor {
     /// Renews open connections and warns of callers, if that is due.
     pub(crate) fn follow_expiry(&mut self) {
-        let callers = &mut self.guard.callers;
-        if !(self.guard.is_active || callers.are_named) || Some(self.now) < callers.look_at {
+        let callers = &mut self.access.callers;
+        if !(self.access.is_active || callers.are_named) || Some(self.now) < callers.look_at {
             return;
         }
         callers.look_at = Some(self.now + LOOK_INTERVAL);
@@ -95,7 +95,7 @@ impl Reactor {
 
     fn renew(&mut self, slot: usize, link: LinkId) {
         let neighbour = self.called_neighbour(slot);
-        let (token, certificates) = self.guard.shown_to(neighbour);
+        let (token, certificates) = self.access.shown_to(neighbour);
         let Some(connection) = self.connections.get(slot) else { return };
         let Some(access) = connection.access.as_mut().filter(|it| matches!(it.handshake, Handshake::None)) else {
             return;
@@ -118,7 +118,7 @@ impl Reactor {
     pub(super) fn token_answered(&mut self, slot: usize, answer: Result<(), &str>) {
         let neighbour = self.called_neighbour(slot);
         let Some(access) = self.connections.get(slot).and_then(|it| it.access.as_mut()) else { return };
-        let (Some(file), Some(token)) = (self.guard.shown_to(neighbour).0, &access.shown.token) else { return };
+        let (Some(file), Some(token)) = (self.access.shown_to(neighbour).0, &access.shown.token) else { return };
         match answer {
             Ok(()) => file.accepted(token),
             Err(why) => {
@@ -137,7 +137,7 @@ impl Reactor {
         let rights = self.rights(slot);
         let is_trusted =
             matches!(rights, Rights::Neighbour(_)) || rights.has(Permission::Work) || rights.has(Permission::Read);
-        if !is_trusted || self.access(slot).is_none() {
+        if !is_trusted || self.access_of(slot).is_none() {
             return;
         }
         let Some(connection) = self.connections.get(slot).filter(|it| !it.link.is_outbound()) else { return };
@@ -166,14 +166,14 @@ impl Reactor {
                 }
                 _ => None,
             };
-            self.guard.callers.are_named |= holder.is_some();
+            self.access.callers.are_named |= holder.is_some();
             shown.holder = holder.unwrap_or_default();
         }
     }
 
     fn look_at_callers(&mut self) {
         let now = wall_clock().as_secs();
-        let own = self.guard.certificates.as_ref().map(Certificates::lifetimes).unwrap_or_default();
+        let own = self.access.certificates.as_ref().map(Certificates::lifetimes).unwrap_or_default();
         let is_own_authority = |it: &Lifetime| it.kind == CredentialKind::Authority && own.contains(it);
         let mut current = Vec::new();
         for (_, connection) in self.connections.iter() {
@@ -182,7 +182,7 @@ impl Reactor {
             let certificates = access.shown.certificates.iter().filter(|it| !is_own_authority(it)).cloned();
             current.extend(certificates.chain(rights.lifetime()).map(|it| it.of(&access.shown.holder)));
         }
-        let known = &mut self.guard.callers.known;
+        let known = &mut self.access.callers.known;
         // Callers that have gone are remembered, so that one that keeps connecting causes no further warnings.
         known.retain(|_, it| {
             it.is_listed = it.lifetime.expires <= it.seen + LAPSE_SECONDS;
@@ -203,18 +203,18 @@ impl Reactor {
     pub(crate) fn lifetimes(&mut self, with_callers: bool, limit: usize) -> Vec<Lifetime> {
         let view = self.node.view();
         let name = format!("{} {}", view.config().role.as_str(), view.identity().name);
-        let calls = self.guard.neighbours.iter().enumerate();
+        let calls = self.access.neighbours.iter().enumerate();
         let calls = calls.map(|(index, login)| (Some(index), format!("{name} for the neighbour {}", login.address)));
         let mut all = Vec::new();
         for (neighbour, holder) in calls.chain([(None, name.clone())]) {
-            let (token, certificates) = self.guard.shown_to(neighbour);
+            let (token, certificates) = self.access.shown_to(neighbour);
             let own =
                 certificates.into_iter().flat_map(Certificates::lifetimes).chain(token.and_then(TokenFile::lifetime));
             all.extend(own.map(|it| it.of(&holder)));
         }
         if with_callers {
             self.look_at_callers();
-            all.extend(self.guard.callers.known.values().filter(|it| it.is_listed).map(|it| it.lifetime.clone()));
+            all.extend(self.access.callers.known.values().filter(|it| it.is_listed).map(|it| it.lifetime.clone()));
         }
         let mut all = most_urgent_of_each(all);
         all.truncate(limit);
