@@ -11,7 +11,8 @@
 //!   sockets      accepts, dials, reads, writes and closes TCP connections, plain or through TLS
 //!   access       authenticates connections and checks permissions
 //!   expiry       metrics of tokens and certificates that expire soon
-//!   browsers     HTTP connections, the dashboard and its viewers
+//!   web          HTTP connections, and the requests to other nodes that they cause
+//!   dashboard    collects the state of the cluster for its viewers; the port of a supervisor
 //!   datagrams    discovery of masters, and gossip
 //!   disk         interfaces to the threads that store jobs, the group, history and values
 //!   work         services, instances, and what they print
@@ -37,7 +38,7 @@ use mutirao_wire::{DialectMemory, Event, LoadAnswer, NodeEntry};
 use ring::rand::{SecureRandom, SystemRandom};
 
 mod access;
-mod browsers;
+mod dashboard;
 mod datagrams;
 mod disk;
 mod event_loop;
@@ -51,13 +52,14 @@ pub mod os;
 mod security;
 mod sockets;
 mod supervisor;
+mod web;
 mod work;
 
 #[cfg(test)]
 mod tests;
 
 pub use access::NeighbourLogin;
-pub use browsers::class;
+pub use dashboard::class;
 pub use datagrams::udp::Discovery;
 pub use disk::stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
 pub use event_loop::inside;

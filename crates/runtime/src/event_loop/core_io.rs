@@ -13,10 +13,10 @@ use mutirao_wire::{Address, Body, Message, Session};
 use super::inside::INSIDE_LINK;
 use super::reactor::Reactor;
 use super::timers::TimerOwner;
-use crate::browsers::questions::OWN_LINK;
 use crate::limits::OUTPUTS_PER_INPUT;
 use crate::sockets::connection::Phase;
 use crate::sockets::dialer::{Context, Dialled};
+use crate::web::questions::OWN_LINK;
 
 /// While jobs wait for a slot, the ends of commands are gathered for this long and stored together. The next job does not
 /// wait for that, and a sync for each end would be a large part of what a short command costs the master.

@@ -21,10 +21,7 @@ use super::stopping::Stopping;
 use super::timers::{TimerOwner, Timers};
 use super::tokens::{self, Source};
 use crate::access::AccessControl;
-use crate::browsers::polls::Polls;
-use crate::browsers::questions::Questions;
-use crate::browsers::viewers::Board;
-use crate::browsers::web::Web;
+use crate::dashboard::Dashboard;
 use crate::datagrams::gossip::GossipSocket;
 use crate::datagrams::udp::Udp;
 use crate::disk::history::HistorySaver;
@@ -43,6 +40,9 @@ use crate::sockets::listener::Acceptor;
 use crate::sockets::outbox::Pool;
 use crate::sockets::resolver::Resolver;
 use crate::supervisor::Reporter;
+use crate::web::Web;
+use crate::web::polls::Polls;
+use crate::web::questions::Questions;
 use crate::work::run_output::RunOutput;
 use crate::{Launch, Protocols, RunError, Settings, Stop, Watcher, os};
 
@@ -103,7 +103,7 @@ pub(crate) struct Reactor {
     pub(crate) files: Files,
     pub(crate) polls: Polls,
     pub(crate) questions: Questions,
-    pub(crate) board: Option<Box<Board>>,
+    pub(crate) dashboard: Option<Box<Dashboard>>,
     pub(crate) metrics: Metrics,
 
     pub(crate) prepared: Prepared,
@@ -288,7 +288,7 @@ impl Reactor {
             files,
             polls: Polls::default(),
             questions: Questions::default(),
-            board: None,
+            dashboard: None,
             metrics: Metrics::default(),
             prepared,
             busy_answer: busy,
@@ -398,7 +398,7 @@ impl Reactor {
             }
         }
         self.deliver_answers();
-        self.serve_board();
+        self.serve_dashboard();
         if self.held_until <= self.now {
             self.flush_held_back();
         }
@@ -432,7 +432,8 @@ impl Reactor {
         if talks || self.accept_more || self.udp_more || self.packets_more || !self.mailbox.may_sleep() {
             return Some(rest);
         }
-        let asking = self.questions.deadline().min(self.board.as_ref().map_or(Time::FAR, |board| board.deadline()));
+        let asking =
+            self.questions.deadline().min(self.dashboard.as_ref().map_or(Time::FAR, |dashboard| dashboard.deadline()));
         if asking <= self.now {
             return Some(rest);
         }

@@ -4,6 +4,11 @@
 //! a queue. A connection that pipelines more work than its share goes to a second queue, so that it does not delay clients
 //! with single requests. Each queue has its own slice. So a turn ends soon, however many clients there are.
 
+pub(crate) mod polls;
+pub(crate) mod questions;
+mod roll_calls;
+mod upward;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -46,7 +51,7 @@ pub(crate) struct Web {
     /// The number of HTTP connections.
     pub(crate) connections: usize,
     /// The number of requests that this worker has passed on to its master, and that wait.
-    pub(super) upward: usize,
+    upward: usize,
     /// Slots that wait for a time slice, by [`Queue`].
     queues: [VecDeque<usize>; 2],
     slice_ends: Time,

@@ -32,7 +32,7 @@ const MAX_RELAYED: usize = 64;
 /// Who gets the answer.
 pub(crate) enum Purpose {
     /// The dashboard, which asks this master.
-    Board(ServerId),
+    Dashboard(ServerId),
     /// The same, for its survey of this master.
     Survey(ServerId),
     /// The HTTP client on this link. Without `shows_commands`, it gets no commands or their output, whatever its rights.
@@ -118,8 +118,8 @@ impl Reactor {
         for effect in std::iter::from_fn(|| self.questions.requests.poll_effect()).collect::<Vec<_>>() {
             let Effect::Notice(Outcome { request, answer }) = effect else { continue };
             match request.purpose {
-                Purpose::Board(master) => self.board_answered(master, answer.ok()),
-                Purpose::Survey(master) => self.board_surveyed(master, answer.ok()),
+                Purpose::Dashboard(master) => self.dashboard_answered(master, answer.ok()),
+                Purpose::Survey(master) => self.dashboard_surveyed(master, answer.ok()),
                 Purpose::RollCall(number, master) => {
                     self.roll_call_answered(number, &master, answer.map_err(|(_, reason)| reason));
                 }

@@ -3,6 +3,8 @@
 //! The work does not grow with the viewers, apart from one write for each, which happens in the time slices of HTTP. A viewer
 //! that has not taken its last event skips patches and gets a new snapshot.
 
+pub mod class;
+
 use std::time::Duration;
 
 use mutirao_dashboard::{Collector, Feed, Known};
@@ -12,9 +14,9 @@ use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorCode, NodeEntry, Role, ServerId};
 
-use super::questions::Purpose;
 use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
+use crate::web::questions::Purpose;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,7 +41,7 @@ struct Viewer {
 
 /// The dashboard of this node. It exists only while somebody looks.
 #[derive(Default)]
-pub(crate) struct Board {
+pub(crate) struct Dashboard {
     collector: Collector,
     feed: Feed,
     /// The number of publications, and the event that leads to the last one.
@@ -52,8 +54,8 @@ pub(crate) struct Board {
     publish_at: Option<Time>,
 }
 
-impl Board {
-    /// When [`Reactor::serve_board`] is due.
+impl Dashboard {
+    /// When [`Reactor::serve_dashboard`] is due.
     pub(crate) fn deadline(&self) -> Time {
         self.publish_at.unwrap_or(self.poll_at)
     }
@@ -62,13 +64,13 @@ impl Board {
 impl Reactor {
     /// Takes a request for the state, or for its stream.
     pub(crate) fn add_viewer(&mut self, slot: usize, link: LinkId, streams: bool) {
-        let board = self.board.get_or_insert_default();
-        if board.viewers.len() >= MAX_VIEWERS {
+        let dashboard = self.dashboard.get_or_insert_default();
+        if dashboard.viewers.len() >= MAX_VIEWERS {
             return self
                 .respond(link, Response::error(ErrorCode::Busy, format!("{MAX_VIEWERS} viewers are here already")));
         }
-        board.last_viewed = self.now;
-        board.viewers.insert(link, Viewer { streams, has: None });
+        dashboard.last_viewed = self.now;
+        dashboard.viewers.insert(link, Viewer { streams, has: None });
         if streams {
             self.respond(link, Response::event_stream());
         }
@@ -77,90 +79,92 @@ impl Reactor {
 
     /// Sends what a connection lacks, if it is a viewer.
     pub(crate) fn update_viewer(&mut self, slot: usize) {
-        let (Some(board), Some(connection)) = (&mut self.board, self.connections.get(slot)) else { return };
-        let (link, version) = (connection.link, board.version);
-        let Some(viewer) = board.viewers.get_mut(&link).filter(|it| version > 0 && it.has != Some(version)) else {
+        let (Some(dashboard), Some(connection)) = (&mut self.dashboard, self.connections.get(slot)) else { return };
+        let (link, version) = (connection.link, dashboard.version);
+        let Some(viewer) = dashboard.viewers.get_mut(&link).filter(|it| version > 0 && it.has != Some(version)) else {
             return;
         };
         if !viewer.streams {
-            board.viewers.remove(&link);
-            let state = Response::new("application/json", format!("{}\n", board.feed.json()).into_bytes());
+            dashboard.viewers.remove(&link);
+            let state = Response::new("application/json", format!("{}\n", dashboard.feed.json()).into_bytes());
             self.respond(link, state);
         } else if !connection.waits {
             let follows = viewer.has.replace(version) == Some(version - 1);
-            let event = if follows { board.patch.clone() } else { board.feed.snapshot() };
+            let event = if follows { dashboard.patch.clone() } else { dashboard.feed.snapshot() };
             self.with_http(slot, |session, _, view, out| session.stream(view, event.as_bytes(), out));
         }
     }
 
     /// Asks the masters or publishes the state, if that is due.
-    pub(crate) fn serve_board(&mut self) {
+    pub(crate) fn serve_dashboard(&mut self) {
         let now = self.now;
-        let Some(board) = self.board.as_mut().filter(|board| board.deadline() <= now) else { return };
+        let Some(dashboard) = self.dashboard.as_mut().filter(|dashboard| dashboard.deadline() <= now) else { return };
         self.worked = true;
-        if board.publish_at.take().is_some() {
+        if dashboard.publish_at.take().is_some() {
             return self.publish();
         }
-        board.viewers.retain(|link, _| self.connections.find(*link).is_some());
-        if !board.viewers.is_empty() {
-            board.last_viewed = now;
-        } else if board.last_viewed + LINGER <= now {
-            self.board = None;
+        dashboard.viewers.retain(|link, _| self.connections.find(*link).is_some());
+        if !dashboard.viewers.is_empty() {
+            dashboard.last_viewed = now;
+        } else if dashboard.last_viewed + LINGER <= now {
+            self.dashboard = None;
             return;
         }
         // Polling in the middle of a second keeps small delays from moving jobs between the steps of the throughput.
         let past = Duration::from_nanos((wall_clock() + POLL_INTERVAL / 2).subsec_nanos().into());
-        board.poll_at = now + if past > POLL_INTERVAL / 2 { 2 * POLL_INTERVAL } else { POLL_INTERVAL } - past;
-        board.publish_at = Some(now + ANSWERS_WITHIN);
+        dashboard.poll_at = now + if past > POLL_INTERVAL / 2 { 2 * POLL_INTERVAL } else { POLL_INTERVAL } - past;
+        dashboard.publish_at = Some(now + ANSWERS_WITHIN);
         for master in self.known_masters().into_iter().filter_map(|known| known.entry.server_id) {
-            if let Some(request) = self.board.as_mut().and_then(|board| board.collector.begin(&master)) {
-                self.ask(self.link_to(&master), request, Purpose::Board(master.clone()));
+            if let Some(request) = self.dashboard.as_mut().and_then(|dashboard| dashboard.collector.begin(&master)) {
+                self.ask(self.link_to(&master), request, Purpose::Dashboard(master.clone()));
             }
             let is_own = master == self.node.view().identity().server_id;
-            let survey = self.board.as_mut().and_then(|it| it.collector.begin_survey(&master, is_own, wall_clock()));
+            let survey =
+                self.dashboard.as_mut().and_then(|it| it.collector.begin_survey(&master, is_own, wall_clock()));
             if let Some(request) = survey {
                 self.ask(self.link_to(&master), request, Purpose::Survey(master));
             }
         }
     }
 
-    pub(crate) fn board_answered(&mut self, master: ServerId, answer: Option<Body>) {
-        let Some(board) = &mut self.board else { return };
-        let request = board.collector.answered(&master, answer, wall_clock());
-        self.ask_on(master, request, Purpose::Board);
+    pub(crate) fn dashboard_answered(&mut self, master: ServerId, answer: Option<Body>) {
+        let Some(dashboard) = &mut self.dashboard else { return };
+        let request = dashboard.collector.answered(&master, answer, wall_clock());
+        self.ask_on(master, request, Purpose::Dashboard);
     }
 
-    pub(crate) fn board_surveyed(&mut self, master: ServerId, answer: Option<Body>) {
-        let Some(board) = &mut self.board else { return };
-        let request = board.collector.surveyed(&master, answer);
+    pub(crate) fn dashboard_surveyed(&mut self, master: ServerId, answer: Option<Body>) {
+        let Some(dashboard) = &mut self.dashboard else { return };
+        let request = dashboard.collector.surveyed(&master, answer);
         self.ask_on(master, request, Purpose::Survey);
     }
 
     /// Sends the next request to a master. When nothing is left to ask of any, the state is published at once.
     fn ask_on(&mut self, master: ServerId, request: Option<Body>, purpose: fn(ServerId) -> Purpose) {
-        let Some(board) = &mut self.board else { return };
+        let Some(dashboard) = &mut self.dashboard else { return };
         match request {
             Some(request) => self.ask(self.link_to(&master), request, purpose(master)),
-            None if board.collector.is_idle() => board.publish_at = board.publish_at.map(|_| self.now),
+            None if dashboard.collector.is_idle() => dashboard.publish_at = dashboard.publish_at.map(|_| self.now),
             None => {}
         }
     }
 
     fn publish(&mut self) {
         let masters = self.known_masters();
-        let Some(board) = &mut self.board else { return };
-        if board.to_skip > 0 {
-            board.to_skip -= 1;
+        let Some(dashboard) = &mut self.dashboard else { return };
+        if dashboard.to_skip > 0 {
+            dashboard.to_skip -= 1;
             return;
         }
-        let mut state = board.collector.state(&masters, self.access.authority.is_protected(), wall_clock());
+        let mut state = dashboard.collector.state(&masters, self.access.authority.is_protected(), wall_clock());
         state.proxies = self.web.api.followers.list(&self.web.api.servers, self.node.view(), self.now);
-        board.patch = board.feed.advance(&state);
+        dashboard.patch = dashboard.feed.advance(&state);
         // The first patch is the whole state, and is sent to nobody.
-        board.to_skip = if board.version == 0 { 0 } else { (board.patch.len() / BYTES_PER_SECOND).min(MAX_SKIPPED) };
-        board.version += 1;
-        let slots: Vec<usize> = board.viewers.keys().filter_map(|link| self.connections.find(*link)).collect();
-        slots.into_iter().for_each(|slot| self.enqueue(slot, super::web::Queue::Bulk));
+        dashboard.to_skip =
+            if dashboard.version == 0 { 0 } else { (dashboard.patch.len() / BYTES_PER_SECOND).min(MAX_SKIPPED) };
+        dashboard.version += 1;
+        let slots: Vec<usize> = dashboard.viewers.keys().filter_map(|link| self.connections.find(*link)).collect();
+        slots.into_iter().for_each(|slot| self.enqueue(slot, crate::web::Queue::Bulk));
     }
 
     /// This node, then the masters of its registry.
