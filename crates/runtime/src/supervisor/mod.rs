@@ -1,15 +1,15 @@
 //! Sends the reports of a master to its supervisor, on a separate thread, so that no request waits for them.
 //!
 //! ```text
-//!   loop ── offer ──> [newest report] ──> thread: measure the machine, look up, connect, send, close ──> Input::Reported
+//!   loop ── offer ──> [newest report] ──> thread: measure the computer, look up, connect, send, close ──> Input::Reported
 //! ```
 //!
 //! - `delivery`: sends one report, within five seconds.
 //! - `tls`: which certificates are trusted, and error messages.
-//! - `machine`: measures the machine.
+//! - `computer`: measures the computer.
 
+mod computer;
 mod delivery;
-mod machine;
 mod tls;
 
 use std::io;
@@ -17,9 +17,9 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
+use computer::Computer;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use delivery::Courier;
-use machine::Machine;
 use mutirao_state_machine::Input;
 use mutirao_wire::{Address, MasterReport, Report, ReportNames, ServerId, encode_named_report};
 pub use tls::{Tls, TlsError};
@@ -65,14 +65,14 @@ impl Reporter {
         let stale = inbox.clone();
         let stack = 512 * 1024;
         thread::Builder::new().name("supervisor".into()).stack_size(stack).spawn(move || {
-            let mut machine = Machine::new(supervisor.directory);
+            let mut computer = Computer::new(supervisor.directory);
             let mut courier = Courier::new(supervisor.address, supervisor.tls);
             let mut line = Vec::new();
             while let Ok((mut master, mut names, taken)) = inbox.recv() {
                 // A name that was given for the supervisor goes first.
                 names.master.take_if(|_| reporting.name.is_some());
                 master.server_id = reporting.name.clone().unwrap_or(master.server_id);
-                let report = Report { master: *master, machine: machine.measure(), taken, message_id: Uuid::new_v4() };
+                let report = Report { master: *master, machine: computer.measure(), taken, message_id: Uuid::new_v4() };
                 line.clear();
                 encode_named_report(&report, &names, &mut line);
                 let outcome = match &reporting.path {

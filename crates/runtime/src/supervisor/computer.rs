@@ -1,4 +1,4 @@
-//! Measures the machine for a report. Some measurements may block, for example on a network disk, but no other thread
+//! Measures the computer for a report. Some measurements may block, for example on a network disk, but no other thread
 //! waits for this one.
 
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::time::Duration;
 use mutirao_wire::MachineReport;
 use sysinfo::{CpuRefreshKind, DiskRefreshKind, Disks, MemoryRefreshKind, RefreshKind, System};
 
-/// The machine to be measured, with its constant values.
-pub(super) struct Machine {
+/// The computer to be measured, with its constant values.
+pub(super) struct Computer {
     system: System,
     hostname: String,
     logical_cores: u64,
@@ -16,13 +16,13 @@ pub(super) struct Machine {
     directory: PathBuf,
 }
 
-impl Machine {
+impl Computer {
     /// `directory` selects the disk to measure.
-    pub(super) fn new(directory: PathBuf) -> Machine {
+    pub(super) fn new(directory: PathBuf) -> Computer {
         let system = System::new_with_specifics(RefreshKind::nothing().with_cpu(CpuRefreshKind::nothing()));
         let count = |cores: usize| u64::try_from(cores).unwrap_or(u64::MAX);
         let logical_cores = count(system.cpus().len()).max(1);
-        Machine {
+        Computer {
             hostname: System::host_name().unwrap_or_default(),
             logical_cores,
             physical_cores: System::physical_core_count().map_or(logical_cores, count),
@@ -71,10 +71,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_is_measured() {
+    fn the_computer_is_measured() {
         let directory = tempfile::tempdir().unwrap();
-        let mut machine = Machine::new(directory.path().to_owned());
-        let measured = machine.measure();
+        let mut computer = Computer::new(directory.path().to_owned());
+        let measured = computer.measure();
         assert!(measured.uptime > Duration::ZERO && !measured.hostname.is_empty(), "{measured:?}");
         assert!(measured.logical_cores >= measured.physical_cores.min(1), "{measured:?}");
         assert!(measured.memory_total > measured.memory_available && measured.memory_available > 0, "{measured:?}");
