@@ -8,7 +8,7 @@ use mutirao_wire::{MAX_LINE_BYTES, MAX_SLOTS, MAX_WAITING};
 /// most lines arrive whole. Larger buffers did not make fixed answers faster.
 pub(super) const READ_BUFFER: usize = 64 * 1024;
 
-/// Bytes of input passed to an edge at once. The answer to an invalid one-byte line is up to eighty times as long.
+/// Bytes of input passed to a session at once. The answer to an invalid one-byte line is up to eighty times as long.
 /// The output limit is checked between pieces, so the worst piece fills about [`HIGH_WATER`].
 pub(super) const PIECE: usize = 4 * 1024;
 

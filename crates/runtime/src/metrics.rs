@@ -6,13 +6,13 @@
 //! ```text
 //!   turn                loop_delay(now - deadline) for the earliest deadline that is due, before the timers fire
 //!   received, decoded   lines_received(1) for each message, stray line and ignored line of a line connection
-//!   tell_heartbeats     lines_received(count) and lines_sent(count)
-//!   collect_from_edge   edge_errors(session); also before a connection is dropped
+//!   pass_heartbeats     lines_received(count) and lines_sent(count)
+//!   collect_from_session   session_errors(session); also before a connection is dropped
 //!   write_to            lines_sent(1) for each message on a line connection
 //!   any error answer    error(code), for lines and HTTP, unless the session wrote it by itself
 //!   perform             event(event) for Output::Event
 //!   any HTTP response   http(..)
-//!   GET /metrics        tell_heartbeats and settle_node, then cache(counts) and render
+//!   GET /metrics        pass_heartbeats and end_burst, then cache(counts) and render
 //! ```
 
 mod apps;
@@ -104,7 +104,7 @@ impl Metrics {
 
     /// Counts the errors that a session has answered by itself, each with one line received and one sent.
     #[inline]
-    pub(super) fn edge_errors(&mut self, session: &mut Session) {
+    pub(super) fn session_errors(&mut self, session: &mut Session) {
         let Some(errors) = session.take_errors() else { return };
         for (code, count) in errors.iter() {
             self.errors.add(code, count);

@@ -23,9 +23,9 @@ use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCo
 use super::renewal::REPORT_ID;
 use super::{Access, describe};
 use crate::event_loop::clock::wall_clock;
+use crate::event_loop::links::canonical;
 use crate::event_loop::reactor::Reactor;
 use crate::sockets::connection::Phase;
-use crate::sockets::lifecycle::canonical;
 use crate::sockets::transport::Stream;
 
 /// Time for the proof of a node that was called.

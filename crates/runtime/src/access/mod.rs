@@ -167,7 +167,7 @@ impl Reactor {
             (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
             (Err(error), Body::Course(request)) => {
                 let forbidden = Forbidden { link, turn, id: asker.id, request: (**request).clone(), error };
-                self.tell_core(CoreInput::Forbidden(Box::new(forbidden)));
+                self.pass_core_input(CoreInput::Forbidden(Box::new(forbidden)));
                 return false;
             }
             (Err(error), _) => Err(error),
@@ -196,7 +196,7 @@ impl Reactor {
                 match (&mut **message, &rights) {
                     (SlotMessage::Hello(hello), Rights::Open) => hello.open = true,
                     (SlotMessage::Hello(_), Rights::Neighbour(Some(claims))) => {
-                        self.tell_core(CoreInput::Neighbour(link, Box::new(neighbours::grant_of(claims))));
+                        self.pass_core_input(CoreInput::Neighbour(link, Box::new(neighbours::grant_of(claims))));
                     }
                     _ => {}
                 }

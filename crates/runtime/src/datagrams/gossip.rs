@@ -114,7 +114,7 @@ impl Reactor {
             None => Packet::decode(bytes),
         };
         if let Some(packet) = packet {
-            self.tell_core(CoreInput::Packet(Box::new(packet)));
+            self.pass_core_input(CoreInput::Packet(Box::new(packet)));
         } else if let Some(answer) = Echo::answer(bytes, &self.node.view().identity().server_id) {
             counts.echoes += 1;
             if let Ok(gossip) = &mut self.gossip

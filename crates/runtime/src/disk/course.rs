@@ -11,7 +11,7 @@ impl Reactor {
         let Some(dir) = self.state_dir.clone() else { return };
         self.in_background(
             move || course::save(&dir, &book),
-            |reactor, result| reactor.tell_core(CoreInput::BookStored(result.map_err(|error| error.to_string()))),
+            |reactor, result| reactor.pass_core_input(CoreInput::BookStored(result.map_err(|error| error.to_string()))),
         );
     }
 }

@@ -75,7 +75,7 @@ impl Reactor {
             _ => {}
         }
         (self.values.wants_table, self.worked) = (wants_table, true);
-        self.answer_core(CoreInput::ValuesStored(result));
+        self.pass_result(CoreInput::ValuesStored(result));
     }
 
     fn send_changes(&mut self, link: LinkId) {

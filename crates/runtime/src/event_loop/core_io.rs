@@ -29,8 +29,8 @@ fn is_end_of_command(write: &JobWrite) -> bool {
 
 impl Reactor {
     /// Passes one input to the node and carries out the resulting outputs.
-    pub(crate) fn tell(&mut self, input: Input) {
-        self.tell_heartbeats();
+    pub(crate) fn pass_input(&mut self, input: Input) {
+        self.pass_heartbeats();
         #[cfg(test)]
         self.heard.push(input.clone());
         self.worked |= !matches!(input, Input::Tick);
@@ -42,24 +42,24 @@ impl Reactor {
         self.carry_out();
     }
 
-    /// Like `tell`, for an input that is not one of [`Input`].
-    pub(crate) fn tell_core(&mut self, input: CoreInput) {
+    /// Like `pass_input`, for an input that is not one of [`Input`].
+    pub(crate) fn pass_core_input(&mut self, input: CoreInput) {
         self.worked = true;
         self.node.handle(input, self.now);
         self.carry_out();
     }
 
     /// Passes an input that an output has caused at once. The running [`Reactor::carry_out`] takes what follows from it.
-    pub(crate) fn answer_core(&mut self, input: CoreInput) {
+    pub(crate) fn pass_result(&mut self, input: CoreInput) {
         self.node.handle(input, self.now);
         self.node_changed();
     }
 
-    /// Like `tell`, for an input that others may follow in this turn. Call [`Reactor::settle_node`] after the last
+    /// Like `pass_input`, for an input that others may follow in this turn. Call [`Reactor::end_burst`] after the last
     /// one.
     #[inline(always)]
-    pub(crate) fn tell_one_of_many(&mut self, input: Input) {
-        self.tell_heartbeats();
+    pub(crate) fn pass_in_burst(&mut self, input: Input) {
+        self.pass_heartbeats();
         #[cfg(test)]
         self.heard.push(input.clone());
         self.node.handle(input.into(), self.now);
@@ -68,7 +68,7 @@ impl Reactor {
     }
 
     /// Makes the node do the work that it postponed while many inputs arrived.
-    pub(crate) fn settle_node(&mut self) {
+    pub(crate) fn end_burst(&mut self) {
         while std::mem::take(&mut self.unsettled) {
             self.node.handle(CoreInput::Settle, self.now);
             self.carry_out();
@@ -76,8 +76,8 @@ impl Reactor {
     }
 
     /// Takes the writes and transfers that the node has collected in this turn. That alone leaves its deadline as it is.
-    pub(crate) fn end_inputs(&mut self) {
-        self.settle_node();
+    pub(crate) fn collect_writes(&mut self) {
+        self.end_burst();
         self.node.handle(CoreInput::Settle, self.now);
         self.perform_all();
     }
@@ -85,7 +85,7 @@ impl Reactor {
     /// Passes the number of answered plain heartbeats to the node. This happens before every other input, so that
     /// each view of the node includes them, without any cost per heartbeat.
     #[inline]
-    pub(crate) fn tell_heartbeats(&mut self) {
+    pub(crate) fn pass_heartbeats(&mut self) {
         let count = std::mem::take(&mut self.heartbeats);
         if count > 0 {
             self.metrics.lines_received(count);
@@ -95,8 +95,8 @@ impl Reactor {
         }
     }
 
-    /// Carries out the node's pending outputs after an input. Inputs that result from this are queued in `later`, or
-    /// passed by [`Reactor::answer_core`].
+    /// Carries out the node's pending outputs after an input. Inputs that result from this are queued in `deferred`, or
+    /// passed by [`Reactor::pass_result`].
     pub(crate) fn carry_out(&mut self) {
         self.perform_all();
         self.node_changed();
@@ -220,9 +220,9 @@ impl Reactor {
 
     /// Passes on the inputs that resulted from carrying out outputs. Inputs that result from these in turn wait for
     /// the next call.
-    pub(crate) fn tell_later(&mut self) {
-        for input in std::mem::take(&mut self.later) {
-            self.tell(input);
+    pub(crate) fn pass_deferred(&mut self) {
+        for input in std::mem::take(&mut self.deferred) {
+            self.pass_input(input);
         }
     }
 
@@ -273,9 +273,9 @@ impl Reactor {
             connection.added(before, may_wait);
         }
         if was_full && !connection.session.is_full() {
-            self.mark_again(slot);
+            self.read_again(slot);
         }
-        self.mark(slot);
+        self.mark_dirty(slot);
     }
 
     fn write(&mut self, ticket: Ticket, write: Box<JobWrite>) {
@@ -292,7 +292,7 @@ impl Reactor {
             }
             None => {
                 let reason = "this node was started without a job store".to_owned();
-                self.later.push(Input::WriteFailed { from: ticket, through: ticket, reason });
+                self.deferred.push(Input::WriteFailed { from: ticket, through: ticket, reason });
             }
         }
     }
@@ -305,7 +305,7 @@ impl Reactor {
             }
             None => {
                 let reason = "this node was started without a group store".to_owned();
-                self.later.push(Input::GroupTrouble { reason: Some(reason) });
+                self.deferred.push(Input::GroupTrouble { reason: Some(reason) });
             }
         }
     }
@@ -323,7 +323,7 @@ impl Reactor {
             Some(services) if run.attempt.is_none() => {
                 let id = run.run;
                 if let Some(outcome) = services.run_at_once(run) {
-                    self.answer_core(Input::Finished { run: id, outcome }.into());
+                    self.pass_result(Input::Finished { run: id, outcome }.into());
                     self.unsettled = true;
                 }
             }
@@ -331,7 +331,7 @@ impl Reactor {
             None => {
                 let detail = "this node was started without services".to_owned();
                 let outcome = Outcome::Failed { detail, result: None, retry: true };
-                self.later.push(Input::Finished { run: run.run, outcome });
+                self.deferred.push(Input::Finished { run: run.run, outcome });
             }
         }
     }
@@ -355,11 +355,11 @@ impl Reactor {
         let mut context = Context { registry: self.poll.registry(), timers: &mut self.timers, now: self.now };
         match self.dialer.open(link, address, within, &mut context) {
             None => {}
-            Some(Dialled::Refused { link, reason, .. }) => self.later.push(Input::LinkRefused { link, reason }),
+            Some(Dialled::Refused { link, reason, .. }) => self.deferred.push(Input::LinkRefused { link, reason }),
             // A non-blocking connect reports success by an event, even on this machine.
             Some(Dialled::Connected { link, .. }) => {
                 let reason = "connected unexpectedly early".to_owned();
-                self.later.push(Input::LinkRefused { link, reason });
+                self.deferred.push(Input::LinkRefused { link, reason });
             }
         }
     }
@@ -369,14 +369,14 @@ impl Reactor {
             if let Some(connection) = self.connections.get(slot) {
                 connection.finish(self.now);
             }
-            self.mark(slot);
+            self.mark_dirty(slot);
         } else if link.is_outbound() {
             self.dialer.cancel(link, &mut self.timers);
         }
     }
 
     /// Marks a connection to be settled at the end of the turn.
-    pub(crate) fn mark(&mut self, slot: usize) {
+    pub(crate) fn mark_dirty(&mut self, slot: usize) {
         if let Some(connection) = self.connections.get(slot)
             && !connection.dirty
         {
@@ -386,7 +386,7 @@ impl Reactor {
     }
 
     /// Marks a connection to be read again in the next turn.
-    pub(crate) fn mark_again(&mut self, slot: usize) {
+    pub(crate) fn read_again(&mut self, slot: usize) {
         if let Some(connection) = self.connections.get(slot)
             && !connection.again
         {

@@ -19,7 +19,7 @@ impl Running {
     #[doc(hidden)]
     pub fn add_peer(&self, address: Address) {
         let input = CoreInput::AddPeer(Box::new(address));
-        self.post.send(Note::Continue(Continuation(Box::new(|reactor| reactor.tell_core(input)))));
+        self.post.send(Note::Continue(Continuation(Box::new(|reactor| reactor.pass_core_input(input)))));
     }
 }
 
@@ -28,7 +28,7 @@ impl super::mailbox::Post {
     pub(crate) fn look<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
         let (sender, result) = crossbeam_channel::bounded(1);
         self.send(Note::Continue(Continuation(Box::new(move |reactor| {
-            reactor.settle_node();
+            reactor.end_burst();
             // The caller waits, so this cannot fail.
             let _ = sender.send(read(reactor.node.view(), reactor.now));
         }))));

@@ -14,18 +14,18 @@ impl Reactor {
         }
         self.run_output.begin(self.congested);
         while let Some(input) = self.run_output.next() {
-            self.tell(input);
+            self.pass_input(input);
         }
         for _ in 0..NOTES_PER_TURN {
             let Some(note) = self.mailbox.take() else { break };
             match note {
                 Note::Input(input) => match self.keep_outputs(input).and_then(|input| self.run_output.admit(input)) {
-                    Some(input @ Input::Finished { .. }) => self.tell_one_of_many(input),
-                    Some(input) => self.tell(input),
+                    Some(input @ Input::Finished { .. }) => self.pass_in_burst(input),
+                    Some(input) => self.pass_input(input),
                     None => {}
                 },
                 Note::Continue(continuation) => {
-                    self.settle_node();
+                    self.end_burst();
                     self.worked = true;
                     (continuation.0)(self);
                 }
@@ -34,7 +34,7 @@ impl Reactor {
                 }
             }
         }
-        self.settle_node();
+        self.end_burst();
     }
 
     /// Checks whether the connections that carry printed output keep up. A worker holds output back if the link to
@@ -55,7 +55,7 @@ impl Reactor {
             connection.prints
         });
         self.congested = congested;
-        news.into_iter().for_each(|input| self.tell(input));
+        news.into_iter().for_each(|input| self.pass_input(input));
     }
 
     /// Passes received datagrams to the core, up to a limit.
@@ -64,7 +64,7 @@ impl Reactor {
         let mut datagrams = Vec::new();
         self.udp_more = udp.receive(self.now, &mut datagrams);
         for (from, datagram) in datagrams {
-            self.tell(Input::Datagram { from, datagram });
+            self.pass_input(Input::Datagram { from, datagram });
         }
     }
 }

@@ -38,7 +38,7 @@ pub struct Inside {
 impl Inside {
     /// Sends a request without waiting for its answer.
     pub fn send(&self, message: Message) {
-        let tell = |reactor: &mut Reactor| reactor.tell(Input::Message { link: INSIDE_LINK, message });
+        let tell = |reactor: &mut Reactor| reactor.pass_input(Input::Message { link: INSIDE_LINK, message });
         self.post.send(Note::Continue(Continuation(Box::new(tell))));
     }
 
@@ -50,9 +50,9 @@ impl Inside {
 
 /// The end of the event loop. It never blocks.
 #[derive(Default)]
-pub(crate) struct Teller(Option<Sender<Heard>>);
+pub(crate) struct InsideSender(Option<Sender<Heard>>);
 
-impl Teller {
+impl InsideSender {
     pub(crate) fn answer(&self, message: Message) {
         if let Some(sender) = &self.0 {
             let _ = sender.send(Heard::Answer(message));
@@ -76,7 +76,7 @@ pub fn run_beside<T>(
     let mut reactor = Reactor::new(launch)?;
     reactor.watch_signals()?;
     let (sender, heard) = unbounded();
-    reactor.inside = Teller(Some(sender));
+    reactor.inside = InsideSender(Some(sender));
     let post = reactor.mailbox.post.clone();
     post.send(Note::Input(Input::LinkOpened { link: INSIDE_LINK, local: here, remote: here }));
     let _beside = start(Inside { post, heard })?;

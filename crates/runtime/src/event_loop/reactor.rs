@@ -74,10 +74,10 @@ pub(crate) struct Reactor {
     /// Answered plain heartbeats that are not reported to the node yet.
     pub(crate) heartbeats: u64,
     /// Inputs for the node at the end of the turn, caused by carrying out its outputs.
-    pub(crate) later: Vec<Input>,
+    pub(crate) deferred: Vec<Input>,
     /// Events for the watcher at the end of the turn.
     pub(crate) new_events: Vec<Event>,
-    pub(crate) inside: super::inside::Teller,
+    pub(crate) inside: super::inside::InsideSender,
     pub(crate) open_calls: crate::work::services::OpenCalls,
 
     pub(crate) connections: Connections,
@@ -269,7 +269,7 @@ impl Reactor {
             unsettled: false,
             node_deadline: None,
             heartbeats: 0,
-            later: Vec::new(),
+            deferred: Vec::new(),
             new_events: Vec::new(),
             inside: Default::default(),
             open_calls: Default::default(),
@@ -382,7 +382,7 @@ impl Reactor {
     ) -> Result<Option<Stop>, RunError> {
         let (timeout, slept_at) = (self.timeout(), self.now);
         self.take_events(events, timeout, true, buffer)?;
-        self.read_on(buffer);
+        self.continue_reading(buffer);
         self.serve_queues(buffer);
         self.read_mailbox();
         let due = self.next_deadline();
@@ -394,7 +394,7 @@ impl Reactor {
             if self.node_deadline() <= self.now {
                 // With a group, this happens several times a second.
                 self.node.handle(CoreInput::WallClock(wall_clock()), self.now);
-                self.tell(Input::Tick);
+                self.pass_input(Input::Tick);
             }
         }
         self.deliver_answers();
@@ -403,7 +403,7 @@ impl Reactor {
             self.flush_held_back();
         }
         self.settle_all();
-        self.end_inputs();
+        self.collect_writes();
         self.flush_stores();
         self.serve_watchers();
         self.serve_files();
@@ -425,7 +425,7 @@ impl Reactor {
     /// How long this turn may wait. `None` means until an event; the alarm is one.
     fn timeout(&mut self) -> Option<Duration> {
         let rest = self.spin_guard.rest(self.now);
-        if !self.again.is_empty() || !self.dirty.is_empty() || !self.later.is_empty() || self.web.has_queued() {
+        if !self.again.is_empty() || !self.dirty.is_empty() || !self.deferred.is_empty() || self.web.has_queued() {
             return Some(rest);
         }
         let talks = self.run_output.is_waiting() && !self.congested;
@@ -455,7 +455,7 @@ impl Reactor {
 
     /// The node's next deadline. Queried once after its inputs, not before each wait.
     fn node_deadline(&mut self) -> Time {
-        self.settle_node();
+        self.end_burst();
         let node = &self.node;
         *self.node_deadline.get_or_insert_with(|| node.deadline().unwrap_or(Time::FAR))
     }
@@ -473,7 +473,7 @@ impl Reactor {
         is_new_turn: bool,
         buffer: &mut [u8],
     ) -> Result<usize, RunError> {
-        // Poll briefly only after messages for the node. Requests that the edges answer themselves are handled more
+        // Poll briefly only after messages for the node. Requests that the sessions answer themselves are handled more
         // cheaply in larger batches.
         let works = std::mem::take(&mut self.has_new_work) && timeout != Some(Duration::ZERO);
         let begun = if works { self.clock.now() } else { self.now };
@@ -600,7 +600,7 @@ impl Reactor {
                 self.registry_skips -= 1;
                 return;
             }
-            self.tell_heartbeats();
+            self.pass_heartbeats();
             if let Some(farm) = self.node.view().farm_view(self.now) {
                 watcher.farm(farm);
             }

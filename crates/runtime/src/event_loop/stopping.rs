@@ -27,10 +27,10 @@ impl Reactor {
     pub(crate) fn stop(&mut self, may_force: bool) {
         if self.stopping == Stopping::No {
             self.begin_to_stop();
-            self.tell(Input::Command(Command::Stop));
+            self.pass_input(Input::Command(Command::Stop));
         } else if may_force {
             // A worker says goodbye even now, as far as that can be written at once.
-            self.tell(Input::Command(Command::Stop));
+            self.pass_input(Input::Command(Command::Stop));
             self.stopping = Stopping::Forced;
         }
     }
@@ -72,7 +72,7 @@ impl Reactor {
             if let Some(connection) = self.connections.get(slot) {
                 connection.finish(self.now);
             }
-            self.mark(slot);
+            self.mark_dirty(slot);
         }
     }
 

@@ -201,7 +201,7 @@ impl Reactor {
         self.in_background(push, move |reactor, result| {
             reactor.files.pushing -= 1;
             let push = Box::new(FilePush { set, to });
-            reactor.tell_core(CoreInput::FilesPushed(push, result.map_err(|error| error.to_string())));
+            reactor.pass_core_input(CoreInput::FilesPushed(push, result.map_err(|error| error.to_string())));
         });
     }
 

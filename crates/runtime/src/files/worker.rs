@@ -60,7 +60,7 @@ impl Reactor {
         let (id, is_optional) = (run.run, is_optional(&order.set));
         let Some(params) = params else {
             let detail = format!("PARAMS is too long for a job with files; upload it as {PARAMS_FILE}");
-            self.later.push(Input::Finished { run: id, outcome: Failure::refused(detail).into() });
+            self.deferred.push(Input::Finished { run: id, outcome: Failure::refused(detail).into() });
             return None;
         };
         let borrower = order.master.as_deref().and_then(|address| borrower_at(address, master));
@@ -177,7 +177,7 @@ impl Reactor {
             reactor.files.runs.remove(&run);
             let outcome = outcome.unwrap_or_else(|error| failure(&error));
             if let Some(input) = reactor.run_output.admit(Input::Finished { run, outcome }) {
-                reactor.tell(input);
+                reactor.pass_input(input);
             }
         });
     }

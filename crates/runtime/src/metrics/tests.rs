@@ -32,7 +32,7 @@ impl Master {
             self.node.handle(Input::Message { link: LinkId(2), message }.into(), Time::ZERO);
             self.node.handle(CoreInput::Settle, Time::ZERO);
         }
-        self.metrics.edge_errors(&mut self.session);
+        self.metrics.session_errors(&mut self.session);
     }
 
     #[track_caller]

@@ -1,4 +1,4 @@
-//! The state of one connection: its socket, its protocol edge, and its pending output.
+//! The state of one connection: its socket, its session, and its pending output.
 
 use mutirao_http as http;
 use mutirao_state_machine::LinkId;
@@ -147,7 +147,7 @@ impl Connection {
     pub(crate) fn deadline(&self) -> Time {
         match self.phase {
             Phase::Open => {
-                let input = self.edge_deadline().min(self.idle_deadline()).min(self.proof_deadline());
+                let input = self.session_deadline().min(self.idle_deadline()).min(self.proof_deadline());
                 input.min(self.write_deadline()).min(self.probe_deadline())
             }
             Phase::Finishing => self.moved + WRITE_DEADLINE,
@@ -155,9 +155,9 @@ impl Connection {
         }
     }
 
-    /// The edge's deadline. None while the connection is not being read, because then its silence is this node's
+    /// The session's deadline. None while the connection is not being read, because then its silence is this node's
     /// doing.
-    pub(crate) fn edge_deadline(&self) -> Time {
+    pub(crate) fn session_deadline(&self) -> Time {
         let deadline = match &self.http {
             Some(session) if session.is_busy() => session.deadline(),
             _ if self.blocked() || self.held.is_some() || self.queued => None,

@@ -3,11 +3,9 @@
 pub(crate) mod connection;
 pub(crate) mod connections;
 pub(crate) mod dialer;
-pub(crate) mod lifecycle;
 pub mod listener;
 pub(crate) mod opening;
 pub(crate) mod outbox;
 pub(crate) mod resolver;
-pub(crate) mod traffic;
 
 pub(crate) use mutirao_transport::stream as transport;

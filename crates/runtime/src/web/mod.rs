@@ -20,10 +20,10 @@ use socket2::SockRef;
 
 use crate::Security;
 use crate::event_loop::clock::wall_clock;
+use crate::event_loop::links::canonical;
 use crate::event_loop::reactor::Reactor;
 use crate::metrics::Metrics;
 use crate::sockets::connection::Phase;
-use crate::sockets::lifecycle::canonical;
 
 /// The most tokens and certificates in the metrics. The most urgent ones are shown.
 const MAX_CREDENTIALS: usize = 1000;
@@ -183,14 +183,14 @@ impl Reactor {
         if self.introduce(slot) && (!self.access.is_active || self.admit(slot, Some(turn), &mut message)) {
             match at {
                 Some(master) => self.relay(slot, link, master, message.body),
-                None => self.tell_one_of_many(Input::Request { link, turn, message }),
+                None => self.pass_in_burst(Input::Request { link, turn, message }),
             }
         }
     }
 
     fn render_metrics(&mut self) -> String {
-        self.tell_heartbeats();
-        self.settle_node();
+        self.pass_heartbeats();
+        self.end_burst();
         if let Some(services) = &self.services {
             self.metrics.cache(services.cache_counts());
         }
@@ -241,9 +241,9 @@ impl Reactor {
         if session.is_closing() {
             self.hang_up_later(slot, "the HTTP exchange has ended");
         } else if connection.held.is_some() && !session.is_busy() {
-            self.mark_again(slot);
+            self.read_again(slot);
         }
-        self.mark(slot);
+        self.mark_dirty(slot);
         Some(result)
     }
 }

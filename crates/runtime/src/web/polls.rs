@@ -63,7 +63,7 @@ impl Reactor {
         let servers = self.web.api.servers.to_announce(self.now);
         if servers != self.polls.announced {
             self.polls.announced.clone_from(&servers);
-            self.tell_core(CoreInput::WebServers(servers));
+            self.pass_core_input(CoreInput::WebServers(servers));
         }
         self.timers.cancel(self.polls.armed, TimerOwner::Polls);
         while self.polls.polls < AT_ONCE {

@@ -85,20 +85,20 @@ impl Reactor {
             return self.questions.requests.fail(request, Unanswered::Failed, "there is no link");
         };
         let message = self.expect_answer(link, body, purpose);
-        if link == OWN_LINK { self.tell(Input::Message { link, message }) } else { self.send(link, &message) }
+        if link == OWN_LINK { self.pass_input(Input::Message { link, message }) } else { self.send(link, &message) }
     }
 
     /// Has the core ask a master to which there is no link. The request must be safe to repeat.
     pub(super) fn ask_distant(&mut self, master: Address, body: Body, purpose: Purpose) {
         let message = self.expect_answer(OWN_LINK, body, purpose);
-        self.tell_core(CoreInput::AskDistant(Box::new((master, message))));
+        self.pass_core_input(CoreInput::AskDistant(Box::new((master, message))));
     }
 
     /// Numbers a request whose answer comes on this link.
     fn expect_answer(&mut self, link: LinkId, body: Body, purpose: Purpose) -> Message {
         if self.questions.count == 0 {
             let here = self.node.view().config().bind;
-            self.tell(Input::LinkOpened { link: OWN_LINK, local: here, remote: here });
+            self.pass_input(Input::LinkOpened { link: OWN_LINK, local: here, remote: here });
         }
         self.questions.count += 1;
         let message = Message { id: RequestId::new(format!("{MARK}{}", self.questions.count)), body };

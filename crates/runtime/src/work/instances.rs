@@ -90,7 +90,7 @@ impl Reactor {
                     None => ask(),
                 };
                 return self.in_background(check, move |reactor, result| {
-                    reactor.tell_of_process(process, ProcessNews::Checked(result.map_err(|error| error.to_string())));
+                    reactor.pass_process_news(process, ProcessNews::Checked(result.map_err(|error| error.to_string())));
                 });
             }
             (ProcessOrder::Extend(limits), None) => {
@@ -103,7 +103,7 @@ impl Reactor {
             }
             (_, None) => None,
         };
-        news.into_iter().for_each(|news| self.answer_core(CoreInput::Process(process, news)));
+        news.into_iter().for_each(|news| self.pass_result(CoreInput::Process(process, news)));
     }
 
     /// Returns `None` if the process has to wait for its inputs, which are asked for `until` then.
@@ -125,7 +125,7 @@ impl Reactor {
                 }
                 _ => reactor.start_process(process, launch, until),
             };
-            news.into_iter().for_each(|news| reactor.tell_of_process(process, news));
+            news.into_iter().for_each(|news| reactor.pass_process_news(process, news));
         });
         self.processes.waiting.insert(process, Waiting { launch, until, _wanted: wanted });
         None
@@ -153,7 +153,7 @@ impl Reactor {
             // Waiting keeps a process that prints without end from filling the mailbox.
             let (taken, wait) = bounded::<()>(0);
             post.send(Note::Continue(Continuation(Box::new(move |reactor| {
-                reactor.tell_of_process(process, news);
+                reactor.pass_process_news(process, news);
                 drop(taken);
             }))));
             let _ = wait.recv();
@@ -164,11 +164,11 @@ impl Reactor {
         Ok(port)
     }
 
-    fn tell_of_process(&mut self, process: u64, news: ProcessNews) {
+    fn pass_process_news(&mut self, process: u64, news: ProcessNews) {
         if matches!(news, ProcessNews::Ended(_)) {
             self.processes.running.remove(&process);
         }
-        self.tell_core(CoreInput::Process(process, news));
+        self.pass_core_input(CoreInput::Process(process, news));
     }
 }
 

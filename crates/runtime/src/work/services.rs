@@ -22,7 +22,7 @@ impl Report for Post {
     }
 
     fn progress(&self, progress: Progress) {
-        let tell = |reactor: &mut Reactor| reactor.tell_core(CoreInput::Progress(Box::new(progress)));
+        let tell = |reactor: &mut Reactor| reactor.pass_core_input(CoreInput::Progress(Box::new(progress)));
         self.send(Note::Continue(Continuation(Box::new(tell))));
     }
 
@@ -66,14 +66,14 @@ impl Reactor {
         self.open_calls.last_id += 1;
         let id = RequestId::new(self.open_calls.last_id.to_string()).expect("a number is short");
         self.open_calls.open.insert(id.clone(), (run, answer));
-        self.tell_core(CoreInput::ServiceCall(Box::new(ServiceCall { run, id, call })));
+        self.pass_core_input(CoreInput::ServiceCall(Box::new(ServiceCall { run, id, call })));
     }
 
     fn withdraw_calls(&mut self, run: RunId) {
         let open = self.open_calls.open.iter().filter(|(_, (asker, _))| *asker == run);
         for id in open.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             let body = Body::Withdrawal(Box::new(Withdrawal { withdraw: true }));
-            self.tell(Input::Message { link: SERVICES_LINK, message: Message { id: Some(id), body } });
+            self.pass_input(Input::Message { link: SERVICES_LINK, message: Message { id: Some(id), body } });
         }
     }
 }

@@ -11,14 +11,14 @@ use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, Session};
 
-use super::connection::{Connection, Outbound, Phase};
-use super::dialer::{Context, Dialer, Dialled};
-use super::listener::Accepted;
 use crate::event_loop::reactor::Reactor;
 use crate::event_loop::stopping::Stopping;
 use crate::event_loop::timers::TimerOwner;
 use crate::event_loop::tokens;
 use crate::limits::{ACCEPT_PAUSE, HOLD, LINGERING_REFUSALS, LOW_WATER, SETTLE_ROUNDS};
+use crate::sockets::connection::{Connection, Outbound, Phase};
+use crate::sockets::dialer::{Context, Dialer, Dialled};
+use crate::sockets::listener::Accepted;
 
 const BOTH: Interest = Interest::READABLE.add(Interest::WRITABLE);
 
@@ -67,12 +67,12 @@ impl Reactor {
             match dialled {
                 Dialled::Refused { link, address, reason } => {
                     self.dialects.unreachable(&address);
-                    self.tell(Input::LinkRefused { link, reason });
+                    self.pass_input(Input::LinkRefused { link, reason });
                 }
                 Dialled::Connected { .. } if self.is_flushing() => {}
                 Dialled::Connected { link, address, stream } => {
                     if let Err(error) = self.connected(link, address, stream) {
-                        self.tell(Input::LinkRefused { link, reason: error.to_string() });
+                        self.pass_input(Input::LinkRefused { link, reason: error.to_string() });
                     }
                 }
             }
@@ -111,7 +111,7 @@ impl Reactor {
         match link_opened(connection.link, connection.stream.socket()) {
             Ok(opened) => {
                 connection.in_core = true;
-                self.tell(opened);
+                self.pass_input(opened);
                 self.connections.get(slot).is_some_and(|connection| connection.in_core)
             }
             Err(error) => {
@@ -124,9 +124,9 @@ impl Reactor {
     /// Settles all marked connections and passes on the resulting inputs, repeatedly if these lead to more output.
     pub(crate) fn settle_all(&mut self) {
         for _ in 0..SETTLE_ROUNDS {
-            self.settle_node();
+            self.end_burst();
             self.write_dirty();
-            self.tell_later();
+            self.pass_deferred();
             if self.dirty.is_empty() {
                 break;
             }
@@ -153,7 +153,7 @@ impl Reactor {
                 && std::mem::take(&mut connection.held_back)
             {
                 connection.unhurried = 0;
-                self.mark(slot);
+                self.mark_dirty(slot);
             }
         }
     }
@@ -195,7 +195,7 @@ impl Reactor {
                 }
                 if connection.paused && pending <= LOW_WATER.min(connection.read_limit()) {
                     connection.paused = false;
-                    self.mark_again(slot);
+                    self.read_again(slot);
                 } else if pending > connection.read_limit() {
                     connection.paused = true;
                 }
@@ -208,7 +208,7 @@ impl Reactor {
                 }
                 connection.phase = Phase::Lingering;
                 connection.moved = self.now;
-                self.mark_again(slot);
+                self.read_again(slot);
             }
             Phase::Finishing | Phase::Lingering => {}
         }
@@ -246,13 +246,13 @@ impl Reactor {
             self.hang_up(slot, "idle for too long");
         } else if connection.probe_deadline() <= now {
             connection.probe(now);
-        } else if connection.edge_deadline() <= now {
-            self.expire_edge(slot);
+        } else if connection.session_deadline() <= now {
+            self.expire_session(slot);
         }
         self.settle(slot);
     }
 
-    fn expire_edge(&mut self, slot: usize) {
+    fn expire_session(&mut self, slot: usize) {
         if self.with_http(slot, |session, api, view, out| session.expire(api, view, out)).is_some() {
             return;
         }
@@ -261,27 +261,27 @@ impl Reactor {
             let Some(decoded) = connection.session.expire(&self.prepared, self.now, out) else { break };
             self.decoded(slot, decoded);
         }
-        self.collect_from_edge(slot);
+        self.collect_from_session(slot);
     }
 
     /// Tells the core that a connection has ended, and closes it once its output is written.
     pub(crate) fn hang_up(&mut self, slot: usize, reason: &str) {
         if let Some(ended) = self.finish(slot, reason) {
-            self.tell(ended);
+            self.pass_input(ended);
         }
     }
 
     /// Like [`Reactor::hang_up`], while outputs of the core are being carried out.
     pub(crate) fn hang_up_later(&mut self, slot: usize, reason: &str) {
         let ended = self.finish(slot, reason);
-        self.later.extend(ended);
+        self.deferred.extend(ended);
     }
 
     fn finish(&mut self, slot: usize, reason: &str) -> Option<Input> {
         let connection = self.connections.get(slot)?;
         let ended = link_ended(connection, reason);
         connection.finish(self.now);
-        self.mark(slot);
+        self.mark_dirty(slot);
         ended
     }
 
@@ -300,7 +300,7 @@ impl Reactor {
     pub(crate) fn detach(&mut self, slot: usize, reason: &str) -> Option<Connection> {
         let mut connection = self.connections.remove(slot)?;
         self.cancel_timer(slot, connection.armed);
-        self.metrics.edge_errors(&mut connection.session);
+        self.metrics.session_errors(&mut connection.session);
         if connection.link.is_outbound() {
             self.questions.requests.ended(connection.link, "the link has ended", self.now);
         }
@@ -322,7 +322,7 @@ impl Reactor {
         }
         if let Some(ended) = link_ended(&connection, reason) {
             log::debug!(target: crate::LOG, "link {} ended: {reason}", connection.link.0);
-            self.tell(ended);
+            self.pass_input(ended);
         }
         Some(connection)
     }

@@ -8,10 +8,10 @@ use std::io::ErrorKind;
 use mutirao_state_machine::Input;
 use mutirao_wire::{Body, CloseReason, Decoded, Message, Permission};
 
-use super::connection::Phase;
 use crate::event_loop::reactor::Reactor;
 use crate::host::open_ports;
 use crate::limits::{ANSWERS_PER_TURN, BATCH, HIGH_WATER, LINGER_BYTES, PIECE, READS_PER_TURN, SMALL_BUFFER};
+use crate::sockets::connection::Phase;
 
 impl Reactor {
     /// Handles an event of a connection's socket.
@@ -31,14 +31,14 @@ impl Reactor {
         if (to_end || event.is_readable()) && !self.waits_for_slice(slot) {
             self.read(slot, to_end, buffer);
         }
-        self.has_read(slot);
+        self.write_after_reading(slot);
     }
 
     /// Writes the results of a connection's input, now or at the end of the turn.
-    fn has_read(&mut self, slot: usize) {
+    fn write_after_reading(&mut self, slot: usize) {
         if self.messages_read >= BATCH {
             // Write at once, so that the receivers can start while this node continues.
-            self.settle_node();
+            self.end_burst();
             self.dirty.push(slot);
             self.write_dirty();
         } else if self.unsettled || self.has_short_response(slot) {
@@ -56,7 +56,7 @@ impl Reactor {
     }
 
     /// Continues with connections that used up their share in the last turn.
-    pub(crate) fn read_on(&mut self, buffer: &mut [u8]) {
+    pub(crate) fn continue_reading(&mut self, buffer: &mut [u8]) {
         for slot in std::mem::take(&mut self.again) {
             let Some(connection) = self.connections.get(slot) else { continue };
             if std::mem::take(&mut connection.again) && !self.waits_for_slice(slot) {
@@ -76,7 +76,7 @@ impl Reactor {
         }
         // The event that reported the end of input is gone, so read until the socket itself reports it.
         self.read(slot, true, buffer);
-        self.has_read(slot);
+        self.write_after_reading(slot);
     }
 
     /// Reads a connection until it is empty or has used up its share of the turn. `to_end`: the end of input may
@@ -123,7 +123,7 @@ impl Reactor {
                 Err(error) => return self.close(slot, &error.to_string()),
             }
         }
-        self.mark_again(slot);
+        self.read_again(slot);
     }
 
     /// Decodes input and passes it on, as long as there is room for the answers.
@@ -177,7 +177,7 @@ impl Reactor {
                 return self.hold(slot, input);
             }
         }
-        self.collect_from_edge(slot);
+        self.collect_from_session(slot);
     }
 
     /// Keeps input until there is room for its answers.
@@ -187,7 +187,7 @@ impl Reactor {
         {
             connection.held = Some(input.into());
         }
-        self.collect_from_edge(slot);
+        self.collect_from_session(slot);
     }
 
     /// Whether the rest of a connection's input must wait: because too many of its requests are unanswered, too much
@@ -219,13 +219,13 @@ impl Reactor {
             return true;
         }
         if *spent > ANSWERS_PER_TURN {
-            self.mark_again(slot);
+            self.read_again(slot);
             return true;
         }
         false
     }
 
-    /// Passes on what an edge has decoded.
+    /// Passes on what a session has decoded.
     pub(crate) fn decoded(&mut self, slot: usize, decoded: Decoded) {
         if self.access.is_active && self.continue_handshake(slot, &decoded) {
             return;
@@ -254,7 +254,7 @@ impl Reactor {
             Decoded::Refused(_) => debug_assert!(false, "the session writes refusals"),
             Decoded::Stray { line, wrong } => {
                 let Some(link) = self.connections.get(slot).map(|connection| connection.link) else { return };
-                self.tell(Input::Stray { link, line, wrong });
+                self.pass_input(Input::Stray { link, line, wrong });
             }
             Decoded::Ignored { why, line, refusal } => {
                 if !self.introduce(slot) {
@@ -263,7 +263,7 @@ impl Reactor {
                 let Some(connection) = self.connections.get(slot) else { return };
                 let turn = refusal.as_deref().and_then(|refusal| connection.session.take_turn(refusal));
                 let link = connection.link;
-                self.tell(Input::Ignored { link, turn, why, line, refusal });
+                self.pass_input(Input::Ignored { link, turn, why, line, refusal });
             }
             Decoded::Close(reason) => self.hang_up(slot, explain(reason)),
         }
@@ -289,7 +289,7 @@ impl Reactor {
             Some(turn) => Input::Request { link, turn, message },
             None => Input::Message { link, message },
         };
-        self.tell_one_of_many(input);
+        self.pass_in_burst(input);
     }
 
     /// Handles the end of input. Requests received before that are still answered.
@@ -309,15 +309,15 @@ impl Reactor {
                 None => break,
             }
         }
-        self.collect_from_edge(slot);
+        self.collect_from_session(slot);
     }
 
-    /// Collects from the edge how many heartbeats it answered and, for a link that this node opened, the detected
+    /// Collects from the session how many heartbeats it answered and, for a link that this node opened, the detected
     /// dialect.
-    pub(crate) fn collect_from_edge(&mut self, slot: usize) {
+    pub(crate) fn collect_from_session(&mut self, slot: usize) {
         let Some(connection) = self.connections.get(slot) else { return };
         self.heartbeats += connection.session.take_heartbeats();
-        self.metrics.edge_errors(&mut connection.session);
+        self.metrics.session_errors(&mut connection.session);
         if let Some(outbound) = &mut connection.outbound {
             let spoken = connection.session.spoken();
             if let Some(dialect) = spoken
@@ -332,7 +332,7 @@ impl Reactor {
     }
 }
 
-/// The length of the next piece of input for an edge: whole lines, about [`PIECE`] bytes. The edge's own answers are
+/// The length of the next piece of input for a session: whole lines, about [`PIECE`] bytes. The session's own answers are
 /// bounded only by the length of its input. A longer line has one answer and is passed whole, unless it may contain
 /// many objects without newlines.
 fn piece(input: &[u8]) -> usize {
