@@ -1,4 +1,5 @@
-//! All that a node starts with. [`Settings`] is published and cannot grow, so other settings stand beside it, by subject.
+//! All that a node starts with. [`Settings`] is published and cannot grow, so other settings stand beside it, by
+//! subject.
 
 use std::thread;
 
@@ -163,7 +164,7 @@ impl Launch {
     /// As [`crate::run`].
     pub fn run(self, watcher: &mut dyn Watcher) -> Result<Stop, RunError> {
         let mut reactor = Reactor::new(self)?;
-        reactor.watch_signals()?;
+        reactor.poller.watch_signals()?;
         reactor.run(watcher)
     }
 
@@ -172,7 +173,7 @@ impl Launch {
         let address = self.listener.local_addr();
         let reactor = Reactor::new(self)?;
         let stopper = reactor.stopper();
-        let post = reactor.mailbox.post.clone();
+        let post = reactor.scheduler.post.clone();
         let thread = thread::Builder::new().name("node".into()).spawn(move || reactor.run(&mut watcher))?;
         Ok(Running { address, stopper, post, thread: Some(thread) })
     }

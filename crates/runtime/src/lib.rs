@@ -172,6 +172,11 @@ pub fn entropy() -> Option<[u8; 32]> {
     Some(bytes)
 }
 
+/// A number from the operating system. Its two highest bits are fixed.
+fn random() -> u64 {
+    uuid::Uuid::new_v4().as_u64_pair().1
+}
+
 /// Displays what the node does. Called on the event loop, so it must never block.
 pub trait Watcher {
     /// Shows the registry, as `NODES` returns it, and the load of this node. Called every interval, for the first

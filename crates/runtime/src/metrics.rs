@@ -4,15 +4,15 @@
 //! state of the core is read when a scrape arrives. The event loop calls:
 //!
 //! ```text
-//!   turn                loop_delay(now - deadline) for the earliest deadline that is due, before the timers fire
-//!   received, decoded   lines_received(1) for each message, stray line and ignored line of a line connection
-//!   pass_heartbeats     lines_received(count) and lines_sent(count)
+//!   turn                   loop_delay(now - deadline) for the earliest deadline that is due, before the timers fire
+//!   received, decoded      lines_received(1) for each message, stray line and ignored line of a line connection
+//!   pass_heartbeats        lines_received(count) and lines_sent(count)
 //!   collect_from_session   session_errors(session); also before a connection is dropped
-//!   write_to            lines_sent(1) for each message on a line connection
-//!   any error answer    error(code), for lines and HTTP, unless the session wrote it by itself
-//!   perform             event(event) for Output::Event
-//!   any HTTP response   http(..)
-//!   GET /metrics        pass_heartbeats and end_burst, then cache(counts) and render
+//!   write_to               lines_sent(1) for each message on a line connection
+//!   any error answer       error(code), for lines and HTTP, unless the session wrote it by itself
+//!   perform                event(event) for Output::Event
+//!   any HTTP response      http(..)
+//!   GET /metrics           pass_heartbeats and end_burst, then cache(counts) and render
 //! ```
 
 mod apps;
@@ -117,8 +117,8 @@ impl Metrics {
         self.events.0[event.kind as usize] += 1;
     }
 
-    /// Counts an HTTP response. `route` is a small index that always comes with the same `path`. Routes with equal paths
-    /// are reported together.
+    /// Counts an HTTP response. `route` is a small index that always comes with the same `path`. Routes with equal
+    /// paths are reported together.
     #[inline]
     pub(super) fn http(&mut self, route: usize, path: &'static str, status: u16, took: Duration) {
         if route >= self.routes.len() {

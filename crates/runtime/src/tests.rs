@@ -216,7 +216,7 @@ fn without_room_a_connection_is_told_so_and_room_that_is_freed_is_given() {
     let listener = listener();
     let address = listener.local_addr();
     let mut reactor = Reactor::new(Launch::new(listener, settings("self", &[], PATIENCE))).unwrap();
-    reactor.max_accepted = 2;
+    reactor.sockets.entrance.max_accepted = 2;
     let stopper = reactor.stopper();
     let thread = thread::spawn(move || reactor.run(&mut Notes(channel().0)));
     let ask = |stream: &mut TcpStream| {
@@ -316,26 +316,26 @@ fn at_rest() -> (Reactor, usize, TcpStream) {
     let mut reactor = Reactor::new(Launch::new(listener, settings("self", &[], PATIENCE))).unwrap();
     let stream = connect(address);
     let give_up = Instant::now() + PATIENCE;
-    while reactor.connections.inbound() == 0 {
+    while reactor.sockets.connections.inbound() == 0 {
         assert!(Instant::now() < give_up, "nobody was accepted");
         reactor.accept();
     }
-    let slot = reactor.connections.iter().next().unwrap().0;
+    let slot = reactor.sockets.connections.iter().next().unwrap().0;
     (reactor, slot, stream)
 }
 
 impl Reactor {
     /// Advances the time, and returns the state of the connection.
     fn after(&mut self, time: Duration, slot: usize) -> Option<Phase> {
-        self.now = self.now + time;
+        self.scheduler.now = self.scheduler.now + time;
         self.fire_timers();
-        self.connections.get(slot).map(|connection| connection.phase)
+        self.sockets.connections.get(slot).map(|connection| connection.phase)
     }
 
     /// Sends until the socket accepts no more.
     fn stuff(&mut self, slot: usize) {
-        while let Some(connection) = self.connections.get(slot).filter(|connection| !connection.waits) {
-            connection.out.buffer(&mut self.pool).extend_from_slice(&[b' '; 100_000]);
+        while let Some(connection) = self.sockets.connections.get(slot).filter(|connection| !connection.waits) {
+            connection.out.buffer(&mut self.sockets.pool).extend_from_slice(&[b' '; 100_000]);
             self.settle(slot);
         }
     }
@@ -347,7 +347,7 @@ const SECOND: Duration = Duration::from_secs(1);
 fn an_idle_client_is_let_go_gently_after_ten_minutes_and_what_it_says_counts() {
     let (mut reactor, slot, stream) = at_rest();
     assert_eq!(reactor.after(IDLE_DEADLINE - SECOND, slot), Some(Phase::Open));
-    reactor.connections.get(slot).unwrap().active = reactor.now;
+    reactor.sockets.connections.get(slot).unwrap().active = reactor.scheduler.now;
     assert_eq!(reactor.after(IDLE_DEADLINE - SECOND, slot), Some(Phase::Open));
     assert_eq!(reactor.after(SECOND, slot), Some(Phase::Lingering));
     assert_eq!(rest(&stream), "");
@@ -357,7 +357,7 @@ fn an_idle_client_is_let_go_gently_after_ten_minutes_and_what_it_says_counts() {
 #[test]
 fn who_listens_to_a_stream_may_be_silent() {
     let (mut reactor, slot, _stream) = at_rest();
-    reactor.connections.get(slot).unwrap().streams = true;
+    reactor.sockets.connections.get(slot).unwrap().streams = true;
     assert_eq!(reactor.after(IDLE_DEADLINE * 100, slot), Some(Phase::Open));
 }
 
@@ -367,9 +367,9 @@ fn output_that_nobody_takes_ends_the_connection_in_time_and_progress_counts() {
     reactor.stuff(slot);
     assert_eq!(reactor.after(WRITE_DEADLINE - SECOND, slot), Some(Phase::Open));
     let give_up = Instant::now() + PATIENCE;
-    let moved = reactor.connections.get(slot).unwrap().moved;
+    let moved = reactor.sockets.connections.get(slot).unwrap().moved;
     let stuck = |reactor: &mut Reactor| {
-        let connection = reactor.connections.get(slot).unwrap();
+        let connection = reactor.sockets.connections.get(slot).unwrap();
         connection.waits && connection.moved == moved
     };
     while stuck(&mut reactor) {
@@ -386,31 +386,31 @@ fn output_that_nobody_takes_ends_the_connection_in_time_and_progress_counts() {
 fn a_stream_that_is_taken_too_slowly_is_cut_and_not_buffered_for_ever() {
     let (mut reactor, slot, _stream) = at_rest();
     reactor.stuff(slot);
-    let connection = reactor.connections.get(slot).unwrap();
-    connection.out.buffer(&mut reactor.pool).extend_from_slice(&vec![b' '; 1024 * 1024]);
+    let connection = reactor.sockets.connections.get(slot).unwrap();
+    connection.out.buffer(&mut reactor.sockets.pool).extend_from_slice(&vec![b' '; 1024 * 1024]);
     reactor.settle(slot);
-    assert!(reactor.connections.get(slot).is_some(), "what was asked for is not cut");
-    reactor.connections.get(slot).unwrap().streams = true;
+    assert!(reactor.sockets.connections.get(slot).is_some(), "what was asked for is not cut");
+    reactor.sockets.connections.get(slot).unwrap().streams = true;
     reactor.settle(slot);
-    assert!(reactor.connections.get(slot).is_none());
+    assert!(reactor.sockets.connections.get(slot).is_none());
 }
 
 #[test]
 fn an_event_of_a_connection_that_is_gone_meets_nobody() {
     let (mut reactor, slot, stream) = at_rest();
     let address = stream.peer_addr().unwrap();
-    let link = reactor.connections.get(slot).unwrap().link;
+    let link = reactor.sockets.connections.get(slot).unwrap().link;
     reactor.close(slot, "over");
-    assert_eq!(reactor.connections.find(link), None);
+    assert_eq!(reactor.sockets.connections.find(link), None);
     drop(stream);
     let _second = connect(address);
     let give_up = Instant::now() + PATIENCE;
-    while reactor.connections.inbound() == 0 {
+    while reactor.sockets.connections.inbound() == 0 {
         assert!(Instant::now() < give_up, "nobody was accepted");
         reactor.accept();
     }
-    assert!(reactor.connections.get(slot).is_some(), "the slot is used again");
-    assert_eq!(reactor.connections.find(link), None, "but not under the old name");
+    assert!(reactor.sockets.connections.get(slot).is_some(), "the slot is used again");
+    assert_eq!(reactor.sockets.connections.find(link), None, "but not under the old name");
 }
 
 #[test]

@@ -6,7 +6,8 @@
 //!          ──── PROVE ────>          the callee grants rights
 //! ```
 //!
-//! A caller that switches to another secret or token repeats this on its open connections, which go on working meanwhile.
+//! A caller that switches to another secret or token repeats this on its open connections, which go on working
+//! meanwhile.
 
 use std::io;
 use std::sync::Arc;
@@ -21,10 +22,10 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
 
 use super::renewal::REPORT_ID;
-use super::{Access, describe};
+use super::{Access, AccessControl, describe};
 use crate::event_loop::clock::wall_clock;
-use crate::event_loop::links::canonical;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Gate;
+use crate::sockets::canonical;
 use crate::sockets::connection::Phase;
 use crate::sockets::transport::Stream;
 
@@ -66,48 +67,69 @@ impl Access {
     }
 }
 
-impl Reactor {
-    /// Adds TLS to a connection that this node has opened, if it is needed. Also returns whether only a native node can be at
-    /// the other end.
+/// What an input has meant for the handshake of a connection that this node has opened.
+pub(crate) enum HandshakeStep {
+    /// Nothing: the input goes its usual way.
+    Unrelated,
+    /// The handshake has used it up.
+    Taken,
+    /// It was the proof, so the core may learn of the connection.
+    Proved,
+    /// The connection must be closed, for this reason.
+    Failed(String),
+}
+
+impl AccessControl {
+    /// Adds TLS to a connection that this node has opened, if it is needed. Also returns whether only a native node can
+    /// be at the other end.
     pub(crate) fn secure(&self, socket: TcpStream, link: LinkId, address: &Address) -> io::Result<(Stream, bool)> {
-        if let Some(neighbour) = self.access.neighbour_at(link, address) {
-            return Ok(match &self.access.neighbours[neighbour].certificates {
+        if let Some(neighbour) = self.neighbour_at(link, address) {
+            return Ok(match &self.neighbours[neighbour].certificates {
                 Some(tls) => (Stream::Layered(tls.connect_to_neighbour(socket, &address.host)?), true),
                 None => (Stream::Plain(socket), true),
             });
         }
-        Ok(match (self.access.basic_rights(socket.peer_addr()?.ip(), false), &self.access.certificates) {
+        Ok(match (self.basic_rights(socket.peer_addr()?.ip(), false), &self.certificates) {
             (Rights::Unencrypted, Some(tls)) => (Stream::Layered(tls.connect(socket, &address.host)?), true),
             (rights, _) => (Stream::Plain(socket), rights == Rights::Anonymous),
         })
     }
+}
 
-    /// Announces a connection that this node has opened to the core, now or after the other side's proof.
-    pub(crate) fn greet(&mut self, slot: usize) {
+impl Gate<'_> {
+    /// Begins the handshake of a connection that this node has opened. Returns whether the core may learn of it now,
+    /// and not only after the other side's proof.
+    pub(crate) fn greet(&mut self, slot: usize) -> bool {
         if self.called_neighbour(slot).is_some() {
             self.grant(slot, Rights::Neighbour(None), None);
-            return self.challenge(slot, Some(self.now + PROOF_WITHIN));
+            self.challenge(slot, Some(self.scheduler.now + PROOF_WITHIN));
+            return false;
         }
         if self.access.authority.is_protected() {
             match self.access_of(slot) {
                 Some(Access { rights: Rights::Open, handshake, .. }) => *handshake = Handshake::Optional,
-                _ => return self.challenge(slot, Some(self.now + PROOF_WITHIN)),
+                _ => {
+                    self.challenge(slot, Some(self.scheduler.now + PROOF_WITHIN));
+                    return false;
+                }
             }
         }
-        self.introduce(slot);
+        true
     }
 
-    /// After a change of the secrets: ends the connections of those that are no longer accepted, and moves the ones that
-    /// this node has opened to the current secret.
+    /// After a change of the secrets: ends the connections of those that are no longer accepted, and moves the ones
+    /// that this node has opened to the current secret.
     pub(crate) fn follow_rotation(&mut self) {
         let keys = self.access.authority.secret.as_ref().map(|secret| secret.accepted());
         let Some(keys) = keys.filter(|keys| !Arc::ptr_eq(keys, &self.access.keys)) else { return };
-        let open = self.connections.iter().filter(|(_, connection)| connection.phase == Phase::Open);
+        let open = self.sockets.connections.iter().filter(|(_, connection)| connection.phase == Phase::Open);
         let open: Vec<_> = open.filter_map(|(slot, it)| Some((slot, it.link, it.access.as_ref()?.secrets()))).collect();
         let is_retired = |used: &Bits| keys.iter().all(|key| key.fingerprint != *used);
         for (slot, link, secrets) in open {
             match secrets {
-                _ if secrets.iter().flatten().any(is_retired) => self.hang_up_later(slot, "its secret was replaced"),
+                _ if secrets.iter().flatten().any(is_retired) => {
+                    self.writer().hang_up_later(slot, "its secret was replaced")
+                }
                 [Some(proved), _] if link.is_outbound() && proved != keys[0].fingerprint => self.challenge(slot, None),
                 _ => self.expel_if_invalid(link),
             }
@@ -127,10 +149,10 @@ impl Reactor {
             (None, Some(token)) => (token.clone(), Some(auth::unsigned(token).to_owned())),
             (None, None) => return,
         };
-        let Some(connection) = self.connections.get(slot) else { return };
-        // Strangers can be at an address that the operator did not choose, and could pass the challenge on to a real node.
-        // Chosen addresses are not named, so that they may be forwarded ports.
-        let config = self.node.view().config();
+        let Some(connection) = self.sockets.connections.get(slot) else { return };
+        // Strangers can be at an address that the operator did not choose, and could pass the challenge on to a real
+        // node. Chosen addresses are not named, so that they may be forwarded ports.
+        let config = self.core.view().config();
         let chosen = config.worker.as_ref().map_or(&config.peers, |worker| &worker.masters);
         let is_listed = connection.outbound.as_ref().is_some_and(|it| chosen.contains(&it.address));
         let is_chosen = neighbour.is_some() || (is_listed && !is_open);
@@ -144,23 +166,25 @@ impl Reactor {
             access.shown.token = token;
             access.shown.retry_at = None;
         }
-        self.send(link, &Message::plain(Body::Auth(Box::new(Auth::Challenge { nonce, claims, to }))));
+        self.writer().send(link, &Message::plain(Body::Auth(Box::new(Auth::Challenge { nonce, claims, to }))));
     }
 
-    /// Takes what belongs to the handshake of a connection that this node has opened. Returns `false` for anything else.
-    pub(crate) fn continue_handshake(&mut self, slot: usize, decoded: &Decoded) -> bool {
+    /// Takes what belongs to the handshake of a connection that this node has opened.
+    pub(crate) fn continue_handshake(&mut self, slot: usize, decoded: &Decoded) -> HandshakeStep {
         let neighbour = self.called_neighbour(slot);
-        let open = self.connections.get(slot).filter(|it| it.link.is_outbound() && it.phase == Phase::Open);
-        let Some((link, Some(access))) = open.map(|it| (it.link, it.access.as_mut())) else { return false };
+        let open = self.sockets.connections.get(slot).filter(|it| it.link.is_outbound() && it.phase == Phase::Open);
+        let Some((link, Some(access))) = open.map(|it| (it.link, it.access.as_mut())) else {
+            return HandshakeStep::Unrelated;
+        };
         let message = if let Decoded::Message(message) = decoded { Some(message) } else { None };
         if message.and_then(|it| it.id.as_ref()).is_some_and(|id| id.as_str() == REPORT_ID) {
-            return true;
+            return HandshakeStep::Taken;
         }
         let body = message.map(|message| &message.body);
         match (&access.handshake, body) {
             (Handshake::Optional, Some(Body::HeartbeatAnswer(answer))) if answer.presence.is_some() => {
                 self.challenge(slot, None);
-                return false;
+                return HandshakeStep::Unrelated;
             }
             (Handshake::Challenged(challenge, _, secret), Some(Body::AuthProof(answer)))
                 if challenge.is_proved(Side::Callee, &answer.nonce, &answer.proof) =>
@@ -168,12 +192,12 @@ impl Reactor {
                 let (proof, secret) = (challenge.proof(Side::Caller, &answer.nonce), *secret);
                 access.handshake = Handshake::None;
                 self.token_answered(slot, Ok(()));
-                self.send(link, &Message::plain(Body::Auth(Box::new(Auth::Prove { proof }))));
+                self.writer().send(link, &Message::plain(Body::Auth(Box::new(Auth::Prove { proof }))));
                 // A neighbour knows only its token, not our secret, so its proof gives it no more rights.
                 if neighbour.is_none() {
                     self.grant(slot, Rights::All, secret);
                 }
-                self.introduce(slot);
+                return HandshakeStep::Proved;
             }
             (Handshake::Challenged(_, None, _), Some(Body::AuthProof(_))) => {
                 access.handshake = Handshake::None;
@@ -194,28 +218,28 @@ impl Reactor {
                 if handshake.deadline().is_some() && error.code == ErrorCode::Unauthorized {
                     self.token_answered(slot, Err(&detail));
                 }
-                match neighbour {
-                    Some(_) => self.turned_away(slot, Some(error)),
-                    None => self.close(slot, &format!("it refuses this node: {detail}")),
-                }
+                return HandshakeStep::Failed(match neighbour {
+                    Some(_) => self.why_turned_away(slot, Some(error)),
+                    None => format!("it refuses this node: {detail}"),
+                });
             }
             (Handshake::Challenged(_, Some(_), _), Some(Body::AuthProof(_))) => {
                 self.token_answered(slot, Err(OTHER_SECRET));
-                self.unproved(slot);
+                return HandshakeStep::Failed(self.why_unproved(slot));
             }
-            (Handshake::Challenged(_, Some(_), _), _) => self.unproved(slot),
+            (Handshake::Challenged(_, Some(_), _), _) => return HandshakeStep::Failed(self.why_unproved(slot)),
             (_, Some(Body::AuthProof(_) | Body::AuthAnswer(_))) => {}
             (_, Some(Body::Error(error))) if error.task == "AUTH" => {}
-            _ => return false,
+            _ => return HandshakeStep::Unrelated,
         }
-        true
+        HandshakeStep::Taken
     }
 
-    /// Closes a connection whose other side has not given its proof.
-    pub(crate) fn unproved(&mut self, slot: usize) {
+    /// Why a connection ends whose other side has not given its proof.
+    pub(crate) fn why_unproved(&mut self, slot: usize) -> String {
         match self.called_neighbour(slot) {
-            Some(_) => self.turned_away(slot, None),
-            None => self.close(slot, UNPROVED),
+            Some(_) => self.why_turned_away(slot, None),
+            None => UNPROVED.to_owned(),
         }
     }
 
@@ -227,8 +251,9 @@ impl Reactor {
         claims: Option<&str>,
         to: &[Address],
     ) -> Result<Option<Body>, ErrorAnswer> {
-        let local = self.connections.get(slot).and_then(|connection| connection.stream.socket().local_addr().ok());
-        let own = [local.map(canonical).map(Address::of), self.node.view().config().advertise.clone()];
+        let local =
+            self.sockets.connections.get(slot).and_then(|connection| connection.stream.socket().local_addr().ok());
+        let own = [local.map(canonical).map(Address::of), self.core.view().config().advertise.clone()];
         if let Some(to) = to.first().filter(|_| !own.iter().flatten().any(|own| to.contains(own))) {
             return Err(unauthorized(format!(
                 "{to} is not its address; if that port is forwarded, it needs --advertise"

@@ -14,11 +14,11 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub(super) use handshake::Handshake;
+pub(super) use handshake::{Handshake, HandshakeStep};
 use ipnet::IpNet;
 use mutirao_auth::{Authority, Key, Revocations, Rights, unauthorized};
 use mutirao_core::{CoreInput, CoreView, Forbidden};
-use mutirao_state_machine::{LinkId, Output};
+use mutirao_state_machine::LinkId;
 use mutirao_store::{Dir, revocations};
 use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;
@@ -31,12 +31,15 @@ use mutirao_wire::{
 pub use self::neighbours::NeighbourLogin;
 use super::{Certificates, Security, TokenFile};
 use crate::event_loop::clock::wall_clock;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Gate;
+use crate::sockets::connection::Connection;
+use crate::sockets::connections::Connections;
 
 /// The security state of the event loop.
 pub(super) struct AccessControl {
     /// Whether any connection can lack a permission. If not, messages are not checked.
     pub(super) is_active: bool,
+    role: Role,
     pub(super) authority: Authority,
     pub(super) certificates: Option<Certificates>,
     allow_open: Vec<IpNet>,
@@ -60,6 +63,18 @@ pub(super) struct Access {
     shown: renewal::Shown,
 }
 
+/// What becomes of a message that has been checked.
+pub(crate) enum Verdict {
+    /// It goes on to the core.
+    Pass,
+    /// It goes on after this input, which tells the core about its sender.
+    PassAfter(CoreInput),
+    /// The core gets this input in its place.
+    Replace(CoreInput),
+    /// It was dealt with here.
+    Handled,
+}
+
 /// Where the answer to a request goes.
 #[derive(Clone)]
 struct Asker {
@@ -75,6 +90,7 @@ impl AccessControl {
         security: Security,
         logins: Vec<NeighbourLogin>,
         state_dir: Option<Dir>,
+        role: Role,
     ) -> io::Result<AccessControl> {
         let Security { secret, token, token_file, allow_open, certificates, .. } = security;
         let dir = state_dir.filter(|_| secret.is_some());
@@ -85,6 +101,7 @@ impl AccessControl {
         let is_active = authority.is_protected() || demands_tls || !logins.is_empty();
         Ok(AccessControl {
             is_active,
+            role,
             authority,
             certificates,
             allow_open,
@@ -106,73 +123,94 @@ impl AccessControl {
             (false, true) => Rights::Anonymous,
         }
     }
-}
 
-impl Reactor {
     /// The security state of a line connection, which is made when it is first needed.
-    fn access_of(&mut self, slot: usize) -> Option<&mut Access> {
-        let connection = self.connections.get(slot)?;
-        let is_unsure = connection.link.is_outbound() && self.node.view().config().role == Role::Master;
-        Some(connection.access.get_or_insert_with(|| {
-            let (encrypted, remote) = (connection.stream.is_encrypted(), connection.stream.socket().peer_addr());
-            let rights = remote.map_or(Rights::Unencrypted, |remote| self.access.basic_rights(remote.ip(), encrypted));
+    fn state_of<'a>(&self, connection: &'a mut Connection) -> &'a mut Access {
+        let is_unsure = connection.link.is_outbound() && self.role == Role::Master;
+        connection.access.get_or_insert_with(|| {
+            let encrypted = connection.stream.is_encrypted();
+            let remote = connection.stream.socket().peer_addr();
             Box::new(Access {
-                rights,
+                rights: remote.map_or(Rights::Unencrypted, |remote| self.basic_rights(remote.ip(), encrypted)),
                 proved: None,
                 handshake: Handshake::None,
                 withheld: is_unsure.then(Default::default),
                 shown: renewal::Shown::default(),
             })
-        }))
+        })
     }
 
-    /// What a connection may do now.
-    pub(super) fn rights(&mut self, slot: usize) -> Rights {
-        match self.connections.get(slot).and_then(|connection| connection.http.as_ref()) {
+    /// What the connection in a slot may do now.
+    pub(super) fn rights(&self, connections: &mut Connections, slot: usize) -> Rights {
+        let Some(connection) = connections.get(slot) else { return Rights::Anonymous };
+        match &connection.http {
             Some(session) => session.caller.rights.clone(),
-            None => self.access_of(slot).map_or(Rights::Anonymous, |access| access.rights.clone()),
+            None => self.state_of(connection).rights.clone(),
         }
     }
 
-    /// Returns whether a message goes on to the core. If not, it is answered here.
+    /// Removes from a list of jobs or batches what the client on this link could not ask for.
+    pub(super) fn hide_results_from(&self, connections: &mut Connections, link: LinkId, page: &mut Body) {
+        if let Some(slot) = connections.find(link).filter(|_| self.is_active) {
+            let rights = self.rights(connections, slot);
+            hide_results(page, &rights);
+            users::show(page, rights.user());
+        }
+    }
+}
+
+impl Gate<'_> {
+    fn access_of(&mut self, slot: usize) -> Option<&mut Access> {
+        Some(self.access.state_of(self.sockets.connections.get(slot)?))
+    }
+
+    pub(super) fn rights(&mut self, slot: usize) -> Rights {
+        self.access.rights(&mut self.sockets.connections, slot)
+    }
+
+    /// Checks a message that has arrived, and answers it if the core is not to see it.
     #[inline(never)]
-    pub(super) fn admit(&mut self, slot: usize, turn: Option<Turn>, message: &mut Message) -> bool {
-        let Some(link) = self.connections.get(slot).map(|connection| connection.link) else { return false };
+    pub(super) fn admit(&mut self, slot: usize, turn: Option<Turn>, message: &mut Message) -> Verdict {
+        let Some(link) = self.sockets.connections.get(slot).map(|connection| connection.link) else {
+            return Verdict::Handled;
+        };
         let (rights, now) = (self.rights(slot), wall_clock().as_secs());
         let asker = Asker { link, turn, id: message.id.clone(), task: message.body.task() };
         if let Err(error) = self.access.authority.recheck(&rights, now) {
             self.reply(&asker, Err(error));
-            self.hang_up_later(slot, "its token is no longer valid");
-            return false;
+            self.writer().hang_up_later(slot, "its token is no longer valid");
+            return Verdict::Handled;
         }
         let is_protected = self.access.authority.is_protected();
         self.note_caller(slot, &message.body);
         users::sign(&rights, &mut message.body);
-        let confine = |user| users::confine(&rights, user, &mut message.body, self.node.view(), self.now);
+        let confine = |user| users::confine(&rights, user, &mut message.body, self.core.view(), self.scheduler.now);
         let checked = match rights.user().map_or(Ok(None), confine) {
             Ok(Some(mut listing)) => {
                 hide_results(&mut listing, &rights);
                 self.reply(&asker, Ok(Some(listing)));
-                return false;
+                return Verdict::Handled;
             }
-            Ok(None) => permits(&rights, &message.body, self.node.view()),
+            Ok(None) => permits(&rights, &message.body, self.core.view()),
             Err(error) => Err(error),
         };
         let answer = match (checked, &mut message.body) {
             // Everybody gets an answer, but the core must not take a stranger for a peer.
-            (Err(_), Body::Heartbeat(heartbeat)) => Ok(Some(self.node.view().heartbeat_answer(link, heartbeat))),
+            (Err(_), Body::Heartbeat(heartbeat)) => Ok(Some(self.core.view().heartbeat_answer(link, heartbeat))),
             (Err(_), Body::Piggyback(line)) if matches!(**line, mutirao_wire::Piggyback::Heartbeat(_)) => {
                 Ok(Some(Body::NoTask))
             }
             (Err(_), Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_)) => Ok(None),
             (Err(error), Body::Course(request)) => {
                 let forbidden = Forbidden { link, turn, id: asker.id, request: (**request).clone(), error };
-                self.pass_core_input(CoreInput::Forbidden(Box::new(forbidden)));
-                return false;
+                return Verdict::Replace(CoreInput::Forbidden(Box::new(forbidden)));
             }
             (Err(error), _) => Err(error),
             (Ok(()), Body::Login(token)) if is_protected => match self.access.authority.check(token, now) {
-                Ok(rights) => return self.grant(slot, rights, None),
+                Ok(rights) => {
+                    self.grant(slot, rights, None);
+                    return Verdict::Pass;
+                }
                 Err(error) => Err(error),
             },
             (Ok(()), Body::AuthQuestion) => Ok(Some(describe(&rights))),
@@ -183,90 +221,109 @@ impl Reactor {
                 Auth::Revoke { token_id, expires } => match self.revoke(link, token_id, *expires) {
                     Ok(()) => {
                         self.save_revocations(Some((asker, describe(&rights))));
-                        return false;
+                        return Verdict::Handled;
                     }
                     Err(error) => Err(error),
                 },
             },
             (Ok(()), Body::WorkerWelcome(welcome)) if rights != Rights::All => {
                 welcome.open = Some(true);
-                return true;
+                return Verdict::Pass;
             }
             (Ok(()), Body::Slots(message)) => {
                 match (&mut **message, &rights) {
                     (SlotMessage::Hello(hello), Rights::Open) => hello.open = true,
                     (SlotMessage::Hello(_), Rights::Neighbour(Some(claims))) => {
-                        self.pass_core_input(CoreInput::Neighbour(link, Box::new(neighbours::grant_of(claims))));
+                        return Verdict::PassAfter(CoreInput::Neighbour(link, Box::new(neighbours::grant_of(claims))));
                     }
                     _ => {}
                 }
-                return true;
+                return Verdict::Pass;
             }
             (Ok(()), Body::Error(_)) if matches!(rights, Rights::Neighbour(_)) => {
                 // It must not pass for the answer to a request that went to somebody else.
                 message.id = None;
-                return true;
+                return Verdict::Pass;
             }
-            (Ok(()), _) => return true,
+            (Ok(()), _) => return Verdict::Pass,
         };
         self.reply(&asker, answer);
-        false
+        Verdict::Handled
     }
 
-    /// Gives rights to a line connection. Returns whether it still exists.
-    fn grant(&mut self, slot: usize, rights: Rights, proved: Option<Bits>) -> bool {
-        let (Some(access), is_node) = (self.access_of(slot), rights == Rights::All) else { return false };
-        (access.rights, access.proved) = (rights, proved);
-        if is_node && access.withheld.is_none() {
+    /// Gives rights to a line connection.
+    fn grant(&mut self, slot: usize, rights: Rights, proved: Option<Bits>) {
+        let Some(access) = self.access_of(slot) else { return };
+        access.rights = rights;
+        access.proved = proved;
+        if access.rights == Rights::All && access.withheld.is_none() {
             self.share_revocations(slot);
         }
-        true
+    }
+
+    /// Writes a message that answers no request, unless its receiver must not get it.
+    #[inline]
+    pub(super) fn send(&mut self, link: LinkId, message: &Message) {
+        if self.access.is_active {
+            self.expel_if_invalid(link);
+            self.trust_if_member(link, &message.body);
+            if self.is_withheld(link, &message.body) {
+                return;
+            }
+        }
+        self.writer().send(link, message);
+    }
+
+    /// Writes an answer, without what its receiver must not see.
+    #[inline]
+    pub(super) fn answer(&mut self, link: LinkId, turn: Turn, mut message: Option<&mut Message>) {
+        if let Some(Message {
+            body: page @ (Body::JobsAnswer(_) | Body::RecordsAnswer(_) | Body::BatchesAnswer(_)),
+            ..
+        }) = &mut message
+        {
+            self.access.hide_results_from(&mut self.sockets.connections, link, page);
+        }
+        self.writer().answer(link, turn, message.as_deref());
     }
 
     fn reply(&mut self, asker: &Asker, answer: Result<Option<Body>, ErrorAnswer>) {
         let named = |error| Some(Body::Error(Box::new(ErrorAnswer { task: asker.task.to_owned(), ..error })));
         let message = answer.unwrap_or_else(named).map(|body| Message { id: asker.id.clone(), body });
         match (asker.link, asker.turn, message) {
-            (link, Some(turn), message) => self.perform(Output::Answer { link, turn, message }),
-            (link, None, Some(message)) => self.perform(Output::Send { link, message }),
+            (link, Some(turn), mut message) => self.answer(link, turn, message.as_mut()),
+            (link, None, Some(message)) => self.send(link, &message),
             (_, None, None) => {}
-        }
-    }
-
-    /// Removes from a list of jobs or batches what the client on this link could not ask for.
-    pub(super) fn hide_results_from(&mut self, link: LinkId, page: &mut Body) {
-        if let Some(slot) = self.connections.find(link).filter(|_| self.access.is_active) {
-            let rights = self.rights(slot);
-            hide_results(page, &rights);
-            users::show(page, rights.user());
         }
     }
 
     /// Whether the client on this link may look at the cluster.
     pub(super) fn may_read(&mut self, link: LinkId) -> bool {
         !self.access.is_active
-            || self.connections.find(link).is_some_and(|slot| self.rights(slot).has(Permission::Read))
+            || self.sockets.connections.find(link).is_some_and(|slot| self.rights(slot).has(Permission::Read))
     }
 
     /// Whether the client on this link must not get this message, which answers no request.
-    pub(super) fn is_withheld(&mut self, link: LinkId, body: &Body) -> bool {
+    fn is_withheld(&mut self, link: LinkId, body: &Body) -> bool {
         let event = match body {
             Body::Event(event) => Some(event),
             Body::Incident(_) => None,
             _ => return false,
         };
-        let rights = self.connections.find(link).map(|slot| self.rights(slot));
-        let may_hear = |user| event.is_some_and(|event| users::may_hear(user, event, self.node.view()));
+        let rights = self.sockets.connections.find(link).map(|slot| self.rights(slot));
+        let may_hear = |user| event.is_some_and(|event| users::may_hear(user, event, self.core.view()));
         rights.as_ref().and_then(Rights::user).is_some_and(|user| !may_hear(user))
     }
 
     /// Ends a line connection whose token has expired or was revoked, so that it gets no more events or jobs.
-    pub(super) fn expel_if_invalid(&mut self, link: LinkId) {
-        let Some(slot) = self.connections.find(link) else { return };
-        let Some(access) = self.connections.get(slot).and_then(|connection| connection.access.as_ref()) else { return };
+    fn expel_if_invalid(&mut self, link: LinkId) {
+        let Some(slot) = self.sockets.connections.find(link) else { return };
+        let Some(access) = self.sockets.connections.get(slot).and_then(|connection| connection.access.as_ref()) else {
+            return;
+        };
         if let Err(error) = self.access.authority.recheck(&access.rights, wall_clock().as_secs()) {
-            self.send(link, &Message::plain(Body::Error(Box::new(error))));
-            self.hang_up_later(slot, "its token is no longer valid");
+            self.writer().send(link, &Message::plain(Body::Error(Box::new(error))));
+            self.writer().hang_up_later(slot, "its token is no longer valid");
         }
     }
 }

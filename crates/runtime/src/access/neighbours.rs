@@ -1,6 +1,7 @@
 //! Connections with masters of other clusters. Both ends allow only heartbeats and `SLOTS` on them.
 //!
-//! The master that has the token calls, and proves it as a worker would. Its own secret plays no part, so it needs none.
+//! The master that has the token calls, and proves it as a worker would. Its own secret plays no part, so it needs
+//! none.
 
 use std::fmt;
 
@@ -11,7 +12,7 @@ use mutirao_state_machine::links::LinkOwner;
 use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Permission, Token, quote};
 
 use super::AccessControl;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Gate;
 use crate::{Certificates, TokenFile};
 
 /// Why the connection ends if the proof of a neighbour is wrong or missing.
@@ -42,24 +43,23 @@ impl AccessControl {
     }
 }
 
-impl Reactor {
+impl Gate<'_> {
     /// The index of the neighbour that this node has called on a connection.
     pub(super) fn called_neighbour(&mut self, slot: usize) -> Option<usize> {
-        let connection = self.connections.get(slot)?;
+        let connection = self.sockets.connections.get(slot)?;
         self.access.neighbour_at(connection.link, &connection.outbound.as_ref()?.address)
     }
 
-    /// Closes the connection to a neighbour that has refused the token with this error, or has given no proof.
-    pub(super) fn turned_away(&mut self, slot: usize, error: Option<&ErrorAnswer>) {
-        let is_plain = self.connections.get(slot).is_some_and(|it| !it.stream.is_encrypted());
-        let reason = match error.map(|error| quote(&error.detail, 200)) {
+    /// Why the connection to a neighbour ends that has refused the token with this error, or has given no proof.
+    pub(super) fn why_turned_away(&mut self, slot: usize, error: Option<&ErrorAnswer>) -> String {
+        let is_plain = self.sockets.connections.get(slot).is_some_and(|it| !it.stream.is_encrypted());
+        match error.map(|error| quote(&error.detail, 200)) {
             Some(detail) if is_plain && detail.contains("TLS") => {
                 "it demands TLS; add ca=FILE to --neighbour".to_owned()
             }
             Some(detail) => format!("it refuses this master: {detail}"),
             None => UNPROVED.to_owned(),
-        };
-        self.close(slot, &reason);
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use mutirao_wire::{Body, Message, Permission, RequestId, Token};
 
 use super::{AccessControl, Handshake};
 use crate::event_loop::clock::wall_clock;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Gate;
 use crate::expiry::most_urgent_of_each;
 use crate::sockets::connection::Phase;
 use crate::{Certificates, TokenFile};
@@ -77,16 +77,19 @@ impl AccessControl {
     }
 }
 
-impl Reactor {
+impl Gate<'_> {
     /// Renews open connections and warns of callers, if that is due.
     pub(crate) fn follow_expiry(&mut self) {
         let callers = &mut self.access.callers;
-        if !(self.access.is_active || callers.are_named) || Some(self.now) < callers.look_at {
+        if !(self.access.is_active || callers.are_named) || Some(self.scheduler.now) < callers.look_at {
             return;
         }
-        callers.look_at = Some(self.now + LOOK_INTERVAL);
-        let opened =
-            self.connections.iter().filter(|(_, it)| it.link.is_outbound() && it.in_core && it.phase == Phase::Open);
+        callers.look_at = Some(self.scheduler.now + LOOK_INTERVAL);
+        let opened = self
+            .sockets
+            .connections
+            .iter()
+            .filter(|(_, it)| it.link.is_outbound() && it.in_core && it.phase == Phase::Open);
         for (slot, link) in opened.map(|(slot, it)| (slot, it.link)).collect::<Vec<_>>() {
             self.renew(slot, link);
         }
@@ -96,12 +99,12 @@ impl Reactor {
     fn renew(&mut self, slot: usize, link: LinkId) {
         let neighbour = self.called_neighbour(slot);
         let (token, certificates) = self.access.shown_to(neighbour);
-        let Some(connection) = self.connections.get(slot) else { return };
+        let Some(connection) = self.sockets.connections.get(slot) else { return };
         let Some(access) = connection.access.as_mut().filter(|it| matches!(it.handshake, Handshake::None)) else {
             return;
         };
         let shown = &mut access.shown;
-        let is_due = shown.retry_at.is_some_and(|at| at <= self.now);
+        let is_due = shown.retry_at.is_some_and(|at| at <= self.scheduler.now);
         let newest = token.map(TokenFile::newest);
         let own =
             certificates.filter(|_| connection.stream.is_encrypted()).map(Certificates::lifetimes).unwrap_or_default();
@@ -110,20 +113,20 @@ impl Reactor {
         } else if shown.certificates != own {
             shown.certificates.clone_from(&own);
             let body = Body::Expiry(Box::new(ExpiryQuery { expiry: false, own }));
-            self.send(link, &Message { id: RequestId::new(REPORT_ID), body });
+            self.writer().send(link, &Message { id: RequestId::new(REPORT_ID), body });
         }
     }
 
     /// Tells the token's file how the other side has answered the last challenge on a connection.
     pub(super) fn token_answered(&mut self, slot: usize, answer: Result<(), &str>) {
         let neighbour = self.called_neighbour(slot);
-        let Some(access) = self.connections.get(slot).and_then(|it| it.access.as_mut()) else { return };
+        let Some(access) = self.sockets.connections.get(slot).and_then(|it| it.access.as_mut()) else { return };
         let (Some(file), Some(token)) = (self.access.shown_to(neighbour).0, &access.shown.token) else { return };
         match answer {
             Ok(()) => file.accepted(token),
             Err(why) => {
                 file.refused(token, why);
-                access.shown.retry_at = Some(self.now + RETRY_AFTER);
+                access.shown.retry_at = Some(self.scheduler.now + RETRY_AFTER);
             }
         }
     }
@@ -140,7 +143,7 @@ impl Reactor {
         if !is_trusted || self.access_of(slot).is_none() {
             return;
         }
-        let Some(connection) = self.connections.get(slot).filter(|it| !it.link.is_outbound()) else { return };
+        let Some(connection) = self.sockets.connections.get(slot).filter(|it| !it.link.is_outbound()) else { return };
         let Some(shown) = connection.access.as_mut().map(|access| &mut access.shown) else { return };
         if let Body::Expiry(report) = body
             && !report.expiry
@@ -176,7 +179,7 @@ impl Reactor {
         let own = self.access.certificates.as_ref().map(Certificates::lifetimes).unwrap_or_default();
         let is_own_authority = |it: &Lifetime| it.kind == CredentialKind::Authority && own.contains(it);
         let mut current = Vec::new();
-        for (_, connection) in self.connections.iter() {
+        for (_, connection) in self.sockets.connections.iter() {
             let Some(access) = connection.access.as_ref().filter(|it| !it.shown.holder.is_empty()) else { continue };
             let rights = connection.http.as_ref().map_or(&access.rights, |session| &session.caller.rights);
             let certificates = access.shown.certificates.iter().filter(|it| !is_own_authority(it)).cloned();
@@ -199,9 +202,10 @@ impl Reactor {
         known.values_mut().filter(|it| it.is_listed).for_each(|it| it.warned.follow(&it.lifetime, now));
     }
 
-    /// The lifetimes of this node's credentials, and of those of its callers if that is asked for. The most urgent are first.
+    /// The lifetimes of this node's credentials, and of those of its callers if that is asked for. The most urgent are
+    /// first.
     pub(crate) fn lifetimes(&mut self, with_callers: bool, limit: usize) -> Vec<Lifetime> {
-        let view = self.node.view();
+        let view = self.core.view();
         let name = format!("{} {}", view.config().role.as_str(), view.identity().name);
         let calls = self.access.neighbours.iter().enumerate();
         let calls = calls.map(|(index, login)| (Some(index), format!("{name} for the neighbour {}", login.address)));

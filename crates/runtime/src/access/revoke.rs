@@ -1,10 +1,10 @@
 //! Stores revocations, and passes them on over all connections that have proved the secret.
 //!
-//! Nodes exchange their whole lists when they connect, so one that was away catches up. The asker gets its answer when the
-//! list is on the disk of this node.
+//! Nodes exchange their whole lists when they connect, so one that was away catches up. The asker gets its answer when
+//! the list is on the disk of this node.
 //!
-//! Two clusters may have the same secret. So a master that has opened a connection neither sends nor applies revocations on
-//! it until its core treats the other side as one of the cluster.
+//! Two clusters may have the same secret. So a master that has opened a connection neither sends nor applies
+//! revocations on it until its core treats the other side as one of the cluster.
 
 use std::mem::{replace, take};
 
@@ -17,7 +17,7 @@ use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Message, Role};
 use super::Asker;
 use crate::LOG;
 use crate::event_loop::clock::wall_clock;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Gate;
 
 /// The writes of the list. One runs at a time, and changes in the meantime share the next.
 #[derive(Default)]
@@ -39,10 +39,10 @@ fn revoked(id: &str, expires: Option<u64>) -> Message {
     Message::plain(Body::Auth(Box::new(Auth::Revoked { token_id: id.to_owned(), expires })))
 }
 
-impl Reactor {
+impl Gate<'_> {
     /// Takes a revocation that another node has passed on.
     pub(super) fn take_revocation(&mut self, from: LinkId, id: &str, expires: Option<u64>) -> Result<(), ErrorAnswer> {
-        let access = self.connections.find(from).and_then(|slot| self.access_of(slot));
+        let access = self.sockets.connections.find(from).and_then(|slot| self.access_of(slot));
         match access.and_then(|access| access.withheld.as_mut()) {
             Some(withheld) => withheld.add(id, expires, wall_clock().as_secs()).map(drop),
             None => self.revoke(from, id, expires),
@@ -50,14 +50,14 @@ impl Reactor {
     }
 
     /// Begins to exchange revocations on a link if the core sends such a message only within its cluster.
-    pub(crate) fn trust_if_member(&mut self, link: LinkId, sent: &Body) {
+    pub(super) fn trust_if_member(&mut self, link: LinkId, sent: &Body) {
         let is_for_member = match sent {
             Body::Heartbeat(heartbeat) => heartbeat.presence.as_ref().is_some_and(|it| it.role == Role::Master),
             Body::Gossip(request) => matches!(**request, Request::Pull(_)),
             Body::Replicate(_) => true,
             _ => false,
         };
-        let Some(slot) = is_for_member.then(|| self.connections.find(link)).flatten() else { return };
+        let Some(slot) = is_for_member.then(|| self.sockets.connections.find(link)).flatten() else { return };
         let Some(access) = self.access_of(slot) else { return };
         let Some(withheld) = access.withheld.take() else { return };
         if access.rights == Rights::All {
@@ -76,11 +76,11 @@ impl Reactor {
             return Ok(());
         }
         log::info!(target: LOG, "the token with the id {} is revoked", mutirao_wire::quote(id, 36));
-        let others = self.connections.iter().filter(|(_, connection)| connection.link != from);
+        let others = self.sockets.connections.iter().filter(|(_, connection)| connection.link != from);
         let others = others.filter_map(|(_, it)| Some((it.link, it.access.as_ref()?)));
         let others = others.map(|(link, access)| (link, access.rights == Rights::All && access.withheld.is_none()));
         for (link, is_node) in others.collect::<Vec<_>>() {
-            if is_node { self.send(link, &revoked(id, expires)) } else { self.expel_if_invalid(link) }
+            if is_node { self.writer().send(link, &revoked(id, expires)) } else { self.expel_if_invalid(link) }
         }
         self.save_revocations(None);
         Ok(())
@@ -88,10 +88,10 @@ impl Reactor {
 
     /// Sends the whole list to a node that has just proved the secret.
     pub(super) fn share_revocations(&mut self, slot: usize) {
-        let Some(link) = self.connections.get(slot).map(|connection| connection.link) else { return };
+        let Some(link) = self.sockets.connections.get(slot).map(|connection| connection.link) else { return };
         let all: Vec<Message> =
             self.access.authority.revoked.iter().map(|(id, expires)| revoked(id, *expires)).collect();
-        all.iter().for_each(|message| self.send(link, message));
+        all.iter().for_each(|message| self.writer().send(link, message));
     }
 
     /// Writes the list, and sends `answer` after that.
@@ -103,7 +103,7 @@ impl Reactor {
             return;
         }
         let (dir, waiting, list) = (saves.dir.clone(), take(&mut saves.waiting), self.access.authority.revoked.clone());
-        self.in_background(
+        self.scheduler.in_background(
             move || dir.map_or(Ok(()), |dir| revocations::save(&dir, list)),
             move |reactor, saved| {
                 let saved = saved.map_err(|error| {
@@ -111,12 +111,13 @@ impl Reactor {
                     log::warn!(target: LOG, "{detail}");
                     ErrorAnswer::new("AUTH", ErrorCode::StoreFailed, detail)
                 });
+                let mut gate = reactor.gate();
                 for (asker, answer) in waiting {
-                    reactor.reply(&asker, saved.clone().map(|()| Some(answer)));
+                    gate.reply(&asker, saved.clone().map(|()| Some(answer)));
                 }
-                reactor.access.saves.is_running = false;
-                if reactor.access.saves.is_due {
-                    reactor.save_revocations(None);
+                gate.access.saves.is_running = false;
+                if gate.access.saves.is_due {
+                    gate.save_revocations(None);
                 }
             },
         );

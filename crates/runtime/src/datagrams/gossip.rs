@@ -8,20 +8,18 @@ use std::net::SocketAddr;
 
 use mio::net::UdpSocket;
 use mio::{Interest, Registry};
-use mutirao_auth::SEAL_BYTES;
-use mutirao_core::CoreInput;
-use mutirao_wire::Role;
-use mutirao_wire::doctor::{DoctorAnswer, Echo, MAX_DATAGRAM_BYTES, UdpState};
+use mutirao_auth::{SEAL_BYTES, Secret};
+use mutirao_wire::doctor::{Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
+use mutirao_wire::{DISCOVERY_PORT, Role, ServerId};
 use socket2::{Domain, Socket, Type};
 
+use super::Datagrams;
 use super::udp::Window;
-use crate::event_loop::clock::wall_clock;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::scheduler::Scheduler;
 use crate::event_loop::tokens;
-use crate::limits::DATAGRAMS_PER_TURN;
+use crate::metrics::Metrics;
 use crate::{Certificates, Discovery, LOG, Security};
-use mutirao_wire::DISCOVERY_PORT;
 
 const _: () = assert!(MAX_PACKET_BYTES + SEAL_BYTES <= MAX_DATAGRAM_BYTES);
 
@@ -86,66 +84,57 @@ impl GossipSocket {
     }
 }
 
-impl Reactor {
-    /// Reads a limited number of datagrams, so that a flood does not starve connections.
-    pub(crate) fn receive_packets(&mut self) {
+impl Datagrams {
+    /// Reads one datagram, and returns it if it is a packet for the core. `own`: the id with which echoes are answered.
+    pub(crate) fn receive_packet(
+        &mut self,
+        secret: Option<&Secret>,
+        own: &ServerId,
+        metrics: &mut Metrics,
+        scheduler: &mut Scheduler,
+    ) -> Option<Packet> {
+        let gossip = self.gossip.as_mut().ok()?;
         // A longer datagram is cut, and still too long to be valid.
         let mut buffer = [0; MAX_DATAGRAM_BYTES + 1];
-        for _ in 0..DATAGRAMS_PER_TURN {
-            let Ok(gossip) = &self.gossip else { return };
-            match gossip.socket.recv_from(&mut buffer) {
-                Ok((count, from)) => self.receive_packet(&buffer[..count], from),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.packets_more = false;
-                    return;
-                }
-                // Some systems report here that an earlier datagram found no receiver, or that one is too long.
-                Err(_) => {}
+        let (bytes, from) = match gossip.socket.recv_from(&mut buffer) {
+            Ok((count, from)) => (&buffer[..count], from),
+            // Some systems also report here that an earlier datagram found no receiver, or that one is too long.
+            Err(error) => {
+                self.gossip_is_ready = error.kind() != ErrorKind::WouldBlock;
+                return None;
             }
-        }
-    }
-
-    fn receive_packet(&mut self, bytes: &[u8], from: SocketAddr) {
-        self.worked = true;
-        let counts = &mut self.metrics.packets;
+        };
+        scheduler.worked = true;
+        let counts = &mut metrics.packets;
         counts.received_bytes += bytes.len() as u64;
-        let packet = match &self.access.authority.secret {
+        let packet = match secret {
             Some(secret) => secret.unseal(bytes).and_then(|plain| Packet::decode(&plain)),
             None => Packet::decode(bytes),
         };
-        if let Some(packet) = packet {
-            self.pass_core_input(CoreInput::Packet(Box::new(packet)));
-        } else if let Some(answer) = Echo::answer(bytes, &self.node.view().identity().server_id) {
+        if packet.is_some() {
+            return packet;
+        }
+        if let Some(answer) = Echo::answer(bytes, own) {
             counts.echoes += 1;
-            if let Ok(gossip) = &mut self.gossip
-                && gossip.echoes.allows(from.ip(), ECHOES_PER_SECOND, self.now)
-            {
+            if gossip.echoes.allows(from.ip(), ECHOES_PER_SECOND, scheduler.now) {
                 gossip.send(&answer, from);
             }
         } else {
             counts.unreadable += 1;
         }
+        None
     }
 
     /// Sends a packet of the core. One that the system does not take is lost, as it could be on its way.
-    pub(crate) fn send_packet(&mut self, to: SocketAddr, packet: &Packet) {
+    pub(crate) fn send_packet(&self, to: SocketAddr, packet: &Packet, secret: Option<&Secret>, metrics: &mut Metrics) {
         let Ok(gossip) = &self.gossip else { return };
         let mut plain = Vec::with_capacity(MAX_PACKET_BYTES);
         packet.encode(&mut plain);
-        let bytes = match &self.access.authority.secret {
+        let bytes = match secret {
             _ if plain.len() > MAX_PACKET_BYTES => None,
             Some(secret) => secret.seal(plain),
             None => Some(plain),
         };
-        self.metrics.packets.count_sent(bytes.filter(|bytes| gossip.send(bytes, to)).map(|bytes| bytes.len()));
-    }
-
-    /// Adds what the core does not know to its answer to `DOCTOR`.
-    pub(crate) fn complete_diagnosis(&self, answer: &mut DoctorAnswer) {
-        answer.clock = wall_clock();
-        answer.secrets = self.access.authority.secret.iter().flat_map(|secret| secret.fingerprints()).collect();
-        if let Err(state) = self.gossip {
-            answer.udp = state;
-        }
+        metrics.packets.count_sent(bytes.filter(|bytes| gossip.send(bytes, to)).map(|bytes| bytes.len()));
     }
 }

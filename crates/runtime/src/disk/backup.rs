@@ -4,12 +4,13 @@ use std::io::{self, BufWriter, Write};
 use std::net::SocketAddr;
 
 use mutirao_http::Response;
+use mutirao_state_machine::Config;
 use mutirao_store::Dir;
 use mutirao_store::backup::Snapshot;
 use mutirao_wire::{Durability, ErrorCode};
 
+use super::Disk;
 use crate::event_loop::clock::wall_clock;
-use crate::event_loop::reactor::Reactor;
 
 /// The size of a backup is not known in advance, so it ends with the connection. Its checksum shows that it is whole.
 const HEAD: &[u8] =
@@ -41,15 +42,14 @@ impl Source {
     }
 }
 
-impl Reactor {
-    pub(crate) fn backup_source(&self) -> Source {
-        let config = self.node.view().config();
+impl Disk {
+    pub(crate) fn backup_source(&self, config: &Config) -> Source {
         let has_jobs = config.queue.durability != Durability::Memory;
-        Source { dir: self.state_dir.clone(), address: config.bind, has_jobs }
+        Source { dir: self.dir.clone(), address: config.bind, has_jobs }
     }
 
     pub(crate) fn note_caught_up(&self) {
-        if let Some(Err(error)) = self.state_dir.as_ref().map(mutirao_store::jobs::caught_up) {
+        if let Some(Err(error)) = self.dir.as_ref().map(mutirao_store::jobs::caught_up) {
             log::warn!(target: crate::LOG, "the next start will wait for the group as after a restore: {error}");
         }
     }

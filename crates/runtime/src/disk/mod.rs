@@ -1,8 +1,220 @@
-//! Passes what must survive a restart to the threads that store it.
+//! Passes what must survive a restart to the threads that store it. Nothing here blocks after the start. The result of
+//! a write reaches the core through the mailbox.
 
 pub(crate) mod backup;
-pub(crate) mod course;
-pub(crate) mod favours;
-pub(crate) mod history;
+mod history;
 pub(crate) mod stores;
-pub(crate) mod values;
+mod values;
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mutirao_core::{CoreInput, CoreView, Startup};
+use mutirao_loans::course::{self, Book};
+use mutirao_state_machine::{GroupWrite, Input, JobWrite, LogTicket, StoredState, Ticket};
+use mutirao_store::favours::FavoursStore;
+use mutirao_store::peers::PeersStore;
+use mutirao_store::{Dir, Writer};
+use mutirao_wire::favours::Favours;
+use mutirao_wire::time::Time;
+use mutirao_wire::usage::Usage;
+use mutirao_wire::{DialectMemory, Role};
+
+use self::history::HistorySaver;
+use self::stores::{GroupLog, Jobs, group_input, job_input};
+use self::values::ValueSaver;
+use crate::event_loop::driver::CoreDriver;
+use crate::event_loop::mailbox::{Note, Post};
+use crate::event_loop::scheduler::Scheduler;
+use crate::event_loop::timers::TimerOwner;
+use crate::{Settings, random};
+
+/// While jobs wait for a slot, the ends of commands are gathered for this long and stored together. The next job does
+/// not wait for that, and a sync for each end would be a large part of what a short command costs the master.
+const GATHER_ENDS: Duration = Duration::from_millis(10);
+
+fn is_end_of_command(write: &JobWrite) -> bool {
+    let JobWrite::State { state: StoredState::Ended(end), .. } = write else { return false };
+    end.result.as_ref().and_then(Usage::of).is_some()
+}
+
+/// The stores of a node. With `--ephemeral` it has none, and a worker has few.
+pub(crate) struct Disk {
+    dir: Option<Dir>,
+    jobs: Option<Box<dyn Jobs>>,
+    group: Option<Box<dyn GroupLog>>,
+    /// Whether the queued writes of these two are made durable at the end of this turn.
+    must_flush: bool,
+    /// When the queued writes that may wait are made durable. [`Time::FAR`] if there are none.
+    flush_at: Time,
+    history: Option<HistorySaver>,
+    pub(crate) values: ValueSaver,
+    favours: Option<FavoursStore>,
+    pub(crate) peers: Option<PeersStore>,
+    /// Stores the dialects of peers, and keeps the state directory locked.
+    writer: Option<Writer>,
+}
+
+impl Disk {
+    /// Opens the stores in the state directory, and gives a new core what they hold.
+    pub(crate) fn open(
+        dir: Option<Dir>,
+        settings: &Settings,
+        course: course::Settings,
+        startup: &mut Startup,
+        now: Time,
+    ) -> io::Result<Disk> {
+        let master_dir = dir.as_ref().filter(|_| settings.config.role == Role::Master);
+        let own = &settings.identity.server_id;
+        let history = master_dir.map(|dir| HistorySaver::open(dir, own, startup, settings.boot, now)).transpose()?;
+        startup.course(course, dir.as_ref().map(mutirao_store::course::load).transpose()?, random());
+        let values = ValueSaver::open(master_dir, startup)?;
+        let (favours, account) = master_dir.and_then(FavoursStore::open).unzip();
+        if let Some(account) = account {
+            startup.favours(account);
+        }
+        let (peers, occupants) = master_dir.map(PeersStore::open).unzip();
+        startup.occupants(occupants.unwrap_or_default());
+        Ok(Disk {
+            dir,
+            jobs: None,
+            group: None,
+            must_flush: false,
+            flush_at: Time::FAR,
+            history,
+            values,
+            favours,
+            peers,
+            writer: None,
+        })
+    }
+
+    /// Takes over the stores that the program has opened, and starts their threads.
+    pub(crate) fn start(&mut self, settings: &mut Settings, post: &Post) -> io::Result<()> {
+        if let Some(jobs) = settings.jobs.take() {
+            let post = post.clone();
+            self.jobs = Some(jobs.start(Box::new(move |note| post.send(Note::Input(job_input(note)))))?);
+        }
+        if let Some(group) = settings.group.take() {
+            let post = post.clone();
+            self.group = Some(group.start(Box::new(move |note| post.send(Note::Input(group_input(note)))))?);
+        }
+        self.writer = settings.writer.take();
+        Ok(())
+    }
+
+    /// The state directory, if there is one.
+    pub(crate) fn path(&self) -> Option<PathBuf> {
+        self.dir.as_ref().map(|dir| dir.join("."))
+    }
+
+    /// The free space on the disk of the state, if there is one and the system tells it.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        crate::os::free_bytes(&self.path()?)
+    }
+
+    /// Queues a write of the job store.
+    pub(crate) fn write_job(
+        &mut self,
+        ticket: Ticket,
+        write: Box<JobWrite>,
+        core: &mut CoreDriver,
+        scheduler: &mut Scheduler,
+    ) {
+        let may_wait = is_end_of_command(&write) && core.view().waiting_lanes().next().is_some();
+        match &mut self.jobs {
+            Some(jobs) => {
+                jobs.push(ticket, write);
+                if !may_wait {
+                    self.must_flush = true;
+                } else if self.flush_at == Time::FAR {
+                    self.flush_at = scheduler.now + GATHER_ENDS;
+                    scheduler.timers.arm(self.flush_at, TimerOwner::Flush);
+                }
+            }
+            None => {
+                let reason = "this node was started without a job store".to_owned();
+                core.defer(Input::WriteFailed { from: ticket, through: ticket, reason });
+            }
+        }
+    }
+
+    /// Queues a write of the group store.
+    pub(crate) fn write_group(&mut self, ticket: LogTicket, write: GroupWrite, core: &mut CoreDriver) {
+        match &mut self.group {
+            Some(group) => {
+                group.push(ticket, write);
+                self.must_flush = true;
+            }
+            None => {
+                let reason = "this node was started without a group store".to_owned();
+                core.defer(Input::GroupTrouble { reason: Some(reason) });
+            }
+        }
+    }
+
+    /// Handles the timer of the writes that have waited.
+    pub(crate) fn flush_is_due(&mut self) {
+        self.must_flush = true;
+    }
+
+    /// Makes the core's writes of this turn durable, all together.
+    pub(crate) fn flush(&mut self, scheduler: &mut Scheduler) {
+        if !std::mem::take(&mut self.must_flush) {
+            return;
+        }
+        scheduler.timers.cancel(std::mem::replace(&mut self.flush_at, Time::FAR), TimerOwner::Flush);
+        // The group first, because other masters wait for its votes and entries.
+        if let Some(group) = &mut self.group {
+            group.flush();
+        }
+        if let Some(jobs) = &mut self.jobs {
+            jobs.flush();
+        }
+    }
+
+    /// Stores the new records of the history, if that is due. Called at the end of each turn.
+    pub(crate) fn store_history(&mut self, node: CoreView<'_>, scheduler: &mut Scheduler) {
+        if let Some(saver) = &mut self.history {
+            saver.turn(node.history(), &mut scheduler.timers, scheduler.now);
+        }
+    }
+
+    /// Stores the book of generation 2026/2. The core asks for one write at a time.
+    pub(crate) fn store_book(&self, book: Box<Book>, scheduler: &Scheduler) {
+        let Some(dir) = self.dir.clone() else { return };
+        scheduler.in_background(
+            move || mutirao_store::course::save(&dir, &book),
+            |reactor, result| reactor.pass_core_input(CoreInput::BookStored(result.map_err(|error| error.to_string()))),
+        );
+    }
+
+    pub(crate) fn store_favours(&mut self, totals: Vec<Favours>) {
+        if let Some(store) = &mut self.favours {
+            store.save(totals);
+        }
+    }
+
+    pub(crate) fn store_dialects(&self, dialects: &DialectMemory) {
+        if let Some(writer) = &self.writer {
+            writer.save_dialects(dialects);
+        }
+    }
+
+    /// Queues what is otherwise stored only from time to time. Called when the loop has ended.
+    pub(crate) fn store_rest(&mut self, node: CoreView<'_>) {
+        if let Some(saver) = &mut self.history {
+            saver.save(node.history());
+        }
+        if node.has_unsaved_favours() {
+            self.store_favours(node.favours());
+        }
+    }
+
+    /// Closes the stores, which write what is queued. Returns what still keeps the state directory locked.
+    pub(crate) fn close(self) -> Option<Writer> {
+        drop((self.group, self.jobs, self.history, self.values, self.favours, self.peers));
+        self.writer
+    }
+}

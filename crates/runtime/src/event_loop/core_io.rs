@@ -1,123 +1,167 @@
-//! Passes inputs to the core and carries out its outputs.
-
-use std::time::Duration;
+//! Passes inputs to the core, and routes its outputs to the parts that carry them out.
+//!
+//! The core does some work only once for a *burst* of inputs, such as assigning jobs. `CoreInput::Settle` ends a burst.
+//!
+//! ```text
+//!   pass_input        an input that comes alone
+//!   pass_core_input   the same for the rarer inputs, which the published `Input` lacks
+//!   pass_in_burst      an input that others may follow in this turn;  end_burst: none follows
+//!   pass_result       the result of the output that is being carried out, if it is known at once
+//!   pass_deferred     the inputs that parts have left with `CoreDriver::defer`
+//! ```
 
 use mutirao_core::{CoreInput, CoreOutput, SERVICES_LINK};
-use mutirao_state_machine::{
-    GroupWrite, Input, JobWrite, LinkId, LogLevel, LogTicket, Outcome, Output, Run, StoredState, Ticket,
-};
+use mutirao_group::apps::{Launch, ProcessNews, ProcessOrder};
+use mutirao_state_machine::{Input, LinkId, LogLevel, Output, Run};
+use mutirao_wire::Body;
 use mutirao_wire::time::Time;
-use mutirao_wire::usage::Usage;
-use mutirao_wire::{Address, Body, Message, Session};
 
+use super::clock::wall_clock;
 use super::inside::INSIDE_LINK;
 use super::reactor::Reactor;
-use super::timers::TimerOwner;
 use crate::limits::OUTPUTS_PER_INPUT;
-use crate::sockets::connection::Phase;
-use crate::sockets::dialer::{Context, Dialled};
 use crate::web::questions::OWN_LINK;
+use crate::work::instances::{FETCH_WITHIN, Fetched};
 
-/// While jobs wait for a slot, the ends of commands are gathered for this long and stored together. The next job does not
-/// wait for that, and a sync for each end would be a large part of what a short command costs the master.
-const GATHER_ENDS: Duration = Duration::from_millis(10);
-
-fn is_end_of_command(write: &JobWrite) -> bool {
-    let JobWrite::State { state: StoredState::Ended(end), .. } = write else { return false };
-    end.result.as_ref().and_then(Usage::of).is_some()
-}
-
+/// Inputs.
 impl Reactor {
-    /// Passes one input to the node and carries out the resulting outputs.
+    /// Passes one input to the core, and carries out the resulting outputs.
     pub(crate) fn pass_input(&mut self, input: Input) {
         self.pass_heartbeats();
         #[cfg(test)]
-        self.heard.push(input.clone());
-        self.worked |= !matches!(input, Input::Tick);
-        let may_be_postponed = matches!(input, Input::Message { .. } | Input::Request { .. } | Input::Finished { .. });
-        self.node.handle(input.into(), self.now);
-        if may_be_postponed {
-            self.node.handle(CoreInput::Settle, self.now);
+        self.core.heard.push(input.clone());
+        self.scheduler.worked |= !matches!(input, Input::Tick);
+        let begins_burst = matches!(input, Input::Message { .. } | Input::Request { .. } | Input::Finished { .. });
+        self.core.node.handle(input.into(), self.scheduler.now);
+        if begins_burst {
+            self.core.node.handle(CoreInput::Settle, self.scheduler.now);
         }
         self.carry_out();
     }
 
-    /// Like `pass_input`, for an input that is not one of [`Input`].
+    /// Like [`Reactor::pass_input`], for an input that [`Input`] lacks.
     pub(crate) fn pass_core_input(&mut self, input: CoreInput) {
-        self.worked = true;
-        self.node.handle(input, self.now);
+        self.scheduler.worked = true;
+        self.core.node.handle(input, self.scheduler.now);
         self.carry_out();
     }
 
-    /// Passes an input that an output has caused at once. The running [`Reactor::carry_out`] takes what follows from it.
-    pub(crate) fn pass_result(&mut self, input: CoreInput) {
-        self.node.handle(input, self.now);
-        self.node_changed();
-    }
-
-    /// Like `pass_input`, for an input that others may follow in this turn. Call [`Reactor::end_burst`] after the last
-    /// one.
+    /// Like [`Reactor::pass_input`], but the core postpones what it does once for a burst until [`Reactor::end_burst`].
     #[inline(always)]
-    pub(crate) fn pass_in_burst(&mut self, input: Input) {
+    pub(super) fn pass_in_burst(&mut self, input: Input) {
         self.pass_heartbeats();
         #[cfg(test)]
-        self.heard.push(input.clone());
-        self.node.handle(input.into(), self.now);
-        (self.unsettled, self.has_new_work, self.worked) = (true, true, true);
+        self.core.heard.push(input.clone());
+        self.core.node.handle(input.into(), self.scheduler.now);
+        self.core.is_in_burst = true;
+        self.poller.expects_more = true;
+        self.scheduler.worked = true;
         self.carry_out();
     }
 
-    /// Makes the node do the work that it postponed while many inputs arrived.
-    pub(crate) fn end_burst(&mut self) {
-        while std::mem::take(&mut self.unsettled) {
-            self.node.handle(CoreInput::Settle, self.now);
+    /// Has the core do the work that it has postponed during a burst.
+    pub(super) fn end_burst(&mut self) {
+        while std::mem::take(&mut self.core.is_in_burst) {
+            self.core.node.handle(CoreInput::Settle, self.scheduler.now);
             self.carry_out();
         }
     }
 
-    /// Takes the writes and transfers that the node has collected in this turn. That alone leaves its deadline as it is.
-    pub(crate) fn collect_writes(&mut self) {
-        self.end_burst();
-        self.node.handle(CoreInput::Settle, self.now);
-        self.perform_all();
+    /// Passes the result of the output that is being carried out. The outputs that follow from it are left to the
+    /// running [`Reactor::perform_all`], so that they stay behind the earlier ones.
+    fn pass_result(&mut self, input: CoreInput) {
+        self.core.node.handle(input, self.scheduler.now);
+        self.core.deadline = None;
     }
 
-    /// Passes the number of answered plain heartbeats to the node. This happens before every other input, so that
-    /// each view of the node includes them, without any cost per heartbeat.
+    /// Passes the deferred inputs. Those that are deferred meanwhile wait for the next call.
+    pub(super) fn pass_deferred(&mut self) {
+        for input in std::mem::take(&mut self.core.deferred) {
+            self.pass_input(input);
+        }
+    }
+
+    /// Passes the number of plain heartbeats that sessions have answered. This happens before every other input, so
+    /// that each view of the core includes them, without any cost per heartbeat.
     #[inline]
-    pub(crate) fn pass_heartbeats(&mut self) {
-        let count = std::mem::take(&mut self.heartbeats);
+    pub(super) fn pass_heartbeats(&mut self) {
+        let count = std::mem::take(&mut self.core.heartbeats);
         if count > 0 {
             self.metrics.lines_received(count);
             self.metrics.lines_sent(count);
-            self.node.handle(Input::HeartbeatsAnswered { count }.into(), self.now);
+            self.core.node.handle(Input::HeartbeatsAnswered { count }.into(), self.scheduler.now);
             self.carry_out();
         }
     }
 
-    /// Carries out the node's pending outputs after an input. Inputs that result from this are queued in `deferred`, or
-    /// passed by [`Reactor::pass_result`].
-    pub(crate) fn carry_out(&mut self) {
-        self.perform_all();
-        self.node_changed();
+    pub(crate) fn pass_process_news(&mut self, process: u64, news: ProcessNews) {
+        let input = self.work.processes.note(process, news);
+        self.pass_core_input(input);
     }
 
-    /// Carries out the node's pending outputs. Returns whether there were any.
-    pub(crate) fn perform_all(&mut self) -> bool {
+    /// Has the core hand over the writes and transfers that it has collected in this turn. That changes none of its
+    /// timers, so the known deadline stays valid, and an idle turn does not compute it again.
+    pub(super) fn collect_writes(&mut self) {
+        self.end_burst();
+        self.core.node.handle(CoreInput::Settle, self.scheduler.now);
+        self.perform_all();
+    }
+
+    /// Has the core send changes of shared values to the watchers that have room for them. Called at the end of each
+    /// turn, after output was written. What it sends causes another turn.
+    pub(super) fn serve_watchers(&mut self) {
+        for link in self.core.view().watchers_behind() {
+            let Some(slot) = self.sockets.connections.find(link) else { continue };
+            while self.sockets.has_room_for_changes(slot) {
+                self.core.node.handle(CoreInput::WatcherHasRoom(link), self.scheduler.now);
+                if !self.perform_all() {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// The core's next deadline. It is computed once after inputs, not before each wait.
+    pub(super) fn core_deadline(&mut self) -> Time {
+        self.end_burst();
+        *self.core.deadline.get_or_insert_with(|| self.core.node.deadline().unwrap_or(Time::FAR))
+    }
+}
+
+/// Outputs.
+impl Reactor {
+    /// Carries out the outputs of an input, and forgets the core's deadline, which the input may have changed.
+    fn carry_out(&mut self) {
+        self.perform_all();
+        self.core.deadline = None;
+    }
+
+    /// Carries out the core's pending outputs. Returns whether there were any.
+    fn perform_all(&mut self) -> bool {
         let mut count = 0;
-        while let Some(output) = self.node.poll_output() {
+        while let Some(output) = self.core.node.poll_output() {
             count += 1;
             debug_assert!(count < OUTPUTS_PER_INPUT, "endless outputs of the core: {output:?}");
             match output {
                 CoreOutput::Basic(output) => self.perform(output),
-                CoreOutput::Packet(to, packet) => self.send_packet(to, &packet),
-                CoreOutput::StoreValues(batch) => self.store_values(batch),
-                CoreOutput::DropWatcher(link) => self.drop_watcher(link),
-                CoreOutput::StoreBook(book) => self.store_book(book),
-                CoreOutput::StoreFavours(totals) => self.store_favours(totals),
-                CoreOutput::CaughtUp => self.note_caught_up(),
+                CoreOutput::Packet(to, packet) => {
+                    self.datagrams.send_packet(to, &packet, self.access.authority.secret.as_ref(), &mut self.metrics);
+                }
+                CoreOutput::StoreValues(batch) => {
+                    if let Some(stored) = self.disk.values.save(batch, self.core.view(), &self.scheduler) {
+                        self.pass_result(stored);
+                    }
+                }
+                CoreOutput::DropWatcher(link) => {
+                    if let Some(slot) = self.sockets.connections.find(link) {
+                        self.writer().hang_up_later(slot, "read the changes of shared values too slowly");
+                    }
+                }
+                CoreOutput::StoreBook(book) => self.disk.store_book(book, &self.scheduler),
+                CoreOutput::StoreFavours(totals) => self.disk.store_favours(totals),
+                CoreOutput::CaughtUp => self.disk.note_caught_up(),
                 CoreOutput::StoreOccupants(occupants) => {
-                    if let Some(store) = &mut self.peers {
+                    if let Some(store) = &mut self.disk.peers {
                         store.save(occupants);
                     }
                 }
@@ -126,61 +170,35 @@ impl Reactor {
                 CoreOutput::ReleaseFiles(set) => self.files.released.push(set),
             }
         }
-        self.worked |= count > 0;
+        self.scheduler.worked |= count > 0;
         count > 0
-    }
-
-    /// The free space on the disk of the state, if there is one and the system tells it.
-    pub(crate) fn free_bytes(&self) -> Option<u64> {
-        crate::os::free_bytes(&self.state_dir.as_ref()?.join("."))
     }
 
     /// Carries out one output.
     pub(crate) fn perform(&mut self, mut output: Output) {
         if let Output::Send { link, message } | Output::Answer { link, message: Some(message), .. } = &mut output {
-            match &mut message.body {
-                Body::DoctorAnswer(answer) => self.complete_diagnosis(answer),
-                Body::FleetOrders(answer) => self.add_tickets(answer),
-                Body::DiskAnswer(answer) => answer.free = self.free_bytes(),
-                Body::ExpiryAnswer(answer) => {
-                    let with_callers = *link == OWN_LINK || self.may_read(*link);
-                    answer.credentials = self.lifetimes(with_callers, mutirao_wire::expiry::MAX_LISTED);
-                }
-                _ => {}
-            }
+            self.complete_answer(*link, &mut message.body);
         }
         match output {
-            Output::Send { link: OWN_LINK, message } => _ = self.questions.take_answer(OWN_LINK, &message, self.now),
-            Output::Send { link: INSIDE_LINK, message } => self.inside.answer(message),
-            Output::Send { link: SERVICES_LINK, message } => self.open_calls.answer(message),
+            Output::Send { link: OWN_LINK, message } => {
+                _ = self.questions.take_answer(OWN_LINK, &message, self.scheduler.now)
+            }
+            Output::Send { link: INSIDE_LINK, message } => self.observers.inside.answer(message),
+            Output::Send { link: SERVICES_LINK, message } => self.work.open_calls.answer(message),
             Output::Send { link, mut message } => {
                 self.add_files(&mut message.body);
-                if self.access.is_active {
-                    self.expel_if_invalid(link);
-                    self.trust_if_member(link, &message.body);
-                    if self.is_withheld(link, &message.body) {
-                        return;
-                    }
-                }
-                self.send(link, &message);
+                self.gate().send(link, &message);
             }
-            Output::Answer { link, turn, mut message } => {
-                if let Some(Message {
-                    body: page @ (Body::JobsAnswer(_) | Body::RecordsAnswer(_) | Body::BatchesAnswer(_)),
-                    ..
-                }) = &mut message
-                {
-                    self.hide_results_from(link, page);
-                }
-                self.write_to(link, message.as_ref(), |session, out| session.answer(turn, message.as_ref(), out));
+            Output::Answer { link, turn, mut message } => self.gate().answer(link, turn, message.as_mut()),
+            Output::Postpone { link, turn } => self.writer().postpone(link, turn),
+            Output::Open { link, address, within } => {
+                let refused = self.sockets.dial(link, address, within, self.poller.registry(), &mut self.scheduler);
+                self.core.deferred.extend(refused);
             }
-            Output::Postpone { link, turn } => self.write_to(link, None, |session, out| session.postpone(turn, out)),
-            Output::Open { link, address, within } => self.open(link, address, within),
-            Output::Close { link } => self.close_for_core(link),
+            Output::Close { link } => self.sockets.close_for_core(link, &mut self.scheduler),
             Output::Event(event) => {
                 self.metrics.event(&event);
-                self.inside.event(&event);
-                self.new_events.push(event);
+                self.observers.event(event);
             }
             Output::Log { level, text } => {
                 let level = match level {
@@ -190,208 +208,83 @@ impl Reactor {
                 };
                 log::log!(target: crate::LOG, level, "{text}");
             }
-            Output::Write { ticket, write } => self.write(ticket, write),
-            Output::WriteGroup { ticket, write } => self.write_group(ticket, write),
-            Output::Start(run) => self.start(*run),
+            Output::Write { ticket, write } => self.disk.write_job(ticket, write, &mut self.core, &mut self.scheduler),
+            Output::WriteGroup { ticket, write } => self.disk.write_group(ticket, write, &mut self.core),
+            Output::Start(run) => self.start_run(*run),
             Output::StopRun { run } => {
                 self.stop_transfers(run);
-                if let Some(services) = &self.services {
-                    services.stop(run);
-                }
+                self.work.stop(run);
             }
-            Output::Taken { run, through } => {
-                if let Some(services) = &self.services {
-                    services.taken(run, through);
-                }
-            }
-            Output::Datagram { to, datagram } => {
-                if let Some(udp) = &mut self.udp {
-                    udp.send(to, &datagram);
-                }
-            }
-            Output::Report(report) => {
-                if let Some(reporter) = &self.reporter {
-                    reporter.offer(report, self.node.view().report_names());
-                }
-            }
-            Output::Stopped => self.node_stopped(),
+            Output::Taken { run, through } => self.work.taken(run, through),
+            Output::Datagram { to, datagram } => self.datagrams.send_discovery(to, &datagram),
+            Output::Report(report) => self.observers.report(report, self.core.view()),
+            Output::Stopped => self.shutdown.node_stopped(&mut self.sockets, &mut self.scheduler),
         }
     }
 
-    /// Passes on the inputs that resulted from carrying out outputs. Inputs that result from these in turn wait for
-    /// the next call.
-    pub(crate) fn pass_deferred(&mut self) {
-        for input in std::mem::take(&mut self.deferred) {
-            self.pass_input(input);
-        }
-    }
-
-    /// Writes a message that answers no request.
+    /// Adds to an answer what the core does not know.
     #[inline]
-    pub(crate) fn send(&mut self, link: LinkId, message: &Message) {
-        self.write_to(link, Some(message), |session, out| session.send(message, out));
-    }
-
-    /// Lets the session of a link write: `message`, if there is one, or what waited for its turn.
-    fn write_to(&mut self, link: LinkId, message: Option<&Message>, write: impl FnOnce(&mut Session, &mut Vec<u8>)) {
-        let Some(slot) = self.connections.find(link) else { return };
-        let Some(connection) = self.connections.get(slot) else { return };
-        if connection.phase != Phase::Open {
-            return;
-        }
-        if connection.http.is_some() {
-            return self.write_http(slot, message);
-        }
-        self.metrics.lines_sent(u64::from(message.is_some()));
-        match message.map(|message| &message.body) {
-            Some(Body::Error(error)) => self.metrics.error(&error.code),
-            Some(Body::EventsAnswer { .. }) => connection.streams = true,
-            Some(Body::WatchAnswer) => (connection.streams, connection.watches) = (true, true),
-            Some(Body::JobOutput(_)) if !connection.prints => {
-                connection.prints = true;
-                self.printing.push(slot);
+    fn complete_answer(&mut self, link: LinkId, body: &mut Body) {
+        match body {
+            Body::DoctorAnswer(answer) => {
+                answer.clock = wall_clock();
+                answer.secrets = self.access.authority.secret.iter().flat_map(|secret| secret.fingerprints()).collect();
+                answer.udp = self.datagrams.why_no_gossip().unwrap_or(answer.udp);
             }
-            // Keepalive probes between all pairs of masters would grow with the cluster. The idle limit still applies.
-            Some(Body::HeartbeatAnswer(answer))
-                if answer.presence.is_some() && self.node.view().is_in_large_cluster() =>
-            {
-                let _: std::io::Result<()> = socket2::SockRef::from(&*connection.stream.socket()).set_keepalive(false);
-            }
-            Some(Body::Heartbeat(_)) => {
-                if let Some(outbound) = &mut connection.outbound {
-                    outbound.asked = true;
-                }
+            Body::FleetOrders(answer) => self.add_tickets(answer),
+            Body::DiskAnswer(answer) => answer.free = self.disk.free_bytes(),
+            Body::ExpiryAnswer(answer) => {
+                let with_callers = link == OWN_LINK || self.gate().may_read(link);
+                answer.credentials = self.gate().lifetimes(with_callers, mutirao_wire::expiry::MAX_LISTED);
             }
             _ => {}
         }
-        let (before, was_full) = (connection.out.pending(), connection.session.is_full());
-        write(&mut connection.session, connection.out.buffer(&mut self.pool));
-        if connection.out.pending() > before {
-            connection.active = self.now;
-            // A native worker continues without this acknowledgement, and its next order will probably follow at once.
-            let may_wait = matches!(message, Some(Message { body: Body::StatusAck(ack), .. }) if ack.attempt.is_some());
-            connection.added(before, may_wait);
-        }
-        if was_full && !connection.session.is_full() {
-            self.read_again(slot);
-        }
-        self.mark_dirty(slot);
     }
 
-    fn write(&mut self, ticket: Ticket, write: Box<JobWrite>) {
-        let may_wait = is_end_of_command(&write) && self.node.view().waiting_lanes().next().is_some();
-        match &mut self.jobs {
-            Some(jobs) => {
-                jobs.push(ticket, write);
-                if !may_wait {
-                    self.pushed = true;
-                } else if self.flush_at == Time::FAR {
-                    self.flush_at = self.now + GATHER_ENDS;
-                    self.timers.arm(self.flush_at, TimerOwner::Flush);
-                }
-            }
-            None => {
-                let reason = "this node was started without a job store".to_owned();
-                self.deferred.push(Input::WriteFailed { from: ticket, through: ticket, reason });
-            }
-        }
-    }
-
-    fn write_group(&mut self, ticket: LogTicket, write: GroupWrite) {
-        match &mut self.group {
-            Some(group) => {
-                group.push(ticket, write);
-                self.pushed = true;
-            }
-            None => {
-                let reason = "this node was started without a group store".to_owned();
-                self.deferred.push(Input::GroupTrouble { reason: Some(reason) });
-            }
-        }
-    }
-
-    fn start(&mut self, run: Run) {
-        if let Some((services, allotment)) = self.services.as_ref().zip(self.node.view().allotment(run.run)) {
-            services.allot(run.run, allotment);
-        }
+    fn start_run(&mut self, run: Run) {
+        let id = run.run;
+        self.work.allot(id, self.core.view());
         let Some(run) = self.start_with_files(run) else { return };
-        match &self.services {
-            Some(services) if run.attempt.is_none() && self.node.view().is_inner_call(run.run) => {
-                services.run_inner(run)
-            }
-            // The end of a job may have to wait for its output and its files. That of a call has neither.
-            Some(services) if run.attempt.is_none() => {
-                let id = run.run;
-                if let Some(outcome) = services.run_at_once(run) {
-                    self.pass_result(Input::Finished { run: id, outcome }.into());
-                    self.unsettled = true;
-                }
-            }
-            Some(services) => services.run(run),
-            None => {
-                let detail = "this node was started without services".to_owned();
-                let outcome = Outcome::Failed { detail, result: None, retry: true };
-                self.deferred.push(Input::Finished { run: run.run, outcome });
-            }
+        if let Some(outcome) = self.work.run(run, &mut self.core) {
+            self.pass_result(Input::Finished { run: id, outcome }.into());
+            self.core.is_in_burst = true;
         }
     }
 
-    /// Makes the core's writes of this turn durable, all together.
-    pub(crate) fn flush_stores(&mut self) {
-        if !std::mem::take(&mut self.pushed) {
-            return;
-        }
-        self.timers.cancel(std::mem::replace(&mut self.flush_at, Time::FAR), TimerOwner::Flush);
-        // The group first, because other masters wait for its votes and entries.
-        if let Some(group) = &mut self.group {
-            group.flush();
-        }
-        if let Some(jobs) = &mut self.jobs {
-            jobs.flush();
+    fn order_process(&mut self, process: u64, order: ProcessOrder) {
+        let news = match order {
+            ProcessOrder::Start(launch) => self.start_process(process, launch, self.scheduler.now + FETCH_WITHIN),
+            order => self.work.processes.order(process, order, &self.scheduler),
+        };
+        if let Some(news) = news {
+            self.pass_result(CoreInput::Process(process, news));
         }
     }
 
-    fn open(&mut self, link: LinkId, address: Address, within: Duration) {
-        let mut context = Context { registry: self.poll.registry(), timers: &mut self.timers, now: self.now };
-        match self.dialer.open(link, address, within, &mut context) {
-            None => {}
-            Some(Dialled::Refused { link, reason, .. }) => self.deferred.push(Input::LinkRefused { link, reason }),
-            // A non-blocking connect reports success by an event, even on this machine.
-            Some(Dialled::Connected { link, .. }) => {
-                let reason = "connected unexpectedly early".to_owned();
-                self.deferred.push(Input::LinkRefused { link, reason });
+    /// Returns `None` if the process has to wait for its inputs, which are asked for `until` then.
+    fn start_process(&mut self, process: u64, launch: Box<Launch>, until: Time) -> Option<ProcessNews> {
+        let files = launch.spec.input.as_ref().and_then(|_| self.directory_of(launch.fence));
+        if launch.spec.input.is_none() || files.is_some() {
+            return Some(self.work.processes.start(
+                process,
+                &launch,
+                files.as_deref(),
+                self.core.view(),
+                &self.scheduler.post,
+            ));
+        }
+        let stop = self.work.processes.await_inputs(process, launch.clone(), until);
+        self.fetch_for_instance(&launch, stop, move |reactor, result| {
+            let news = match reactor.work.processes.fetched(process, result, reactor.core.view(), reactor.scheduler.now)
+            {
+                Fetched::Retry(launch, until) => reactor.start_process(process, launch, until),
+                Fetched::Failed(news) => Some(news),
+                Fetched::Unwanted => None,
+            };
+            if let Some(news) = news {
+                reactor.pass_process_news(process, news);
             }
-        }
-    }
-
-    fn close_for_core(&mut self, link: LinkId) {
-        if let Some(slot) = self.connections.find(link) {
-            if let Some(connection) = self.connections.get(slot) {
-                connection.finish(self.now);
-            }
-            self.mark_dirty(slot);
-        } else if link.is_outbound() {
-            self.dialer.cancel(link, &mut self.timers);
-        }
-    }
-
-    /// Marks a connection to be settled at the end of the turn.
-    pub(crate) fn mark_dirty(&mut self, slot: usize) {
-        if let Some(connection) = self.connections.get(slot)
-            && !connection.dirty
-        {
-            connection.dirty = true;
-            self.dirty.push(slot);
-        }
-    }
-
-    /// Marks a connection to be read again in the next turn.
-    pub(crate) fn read_again(&mut self, slot: usize) {
-        if let Some(connection) = self.connections.get(slot)
-            && !connection.again
-        {
-            connection.again = true;
-            self.again.push(slot);
-        }
+        });
+        None
     }
 }

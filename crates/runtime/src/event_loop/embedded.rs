@@ -4,8 +4,6 @@ use mutirao_core::{CoreInput, CoreView};
 use mutirao_wire::Address;
 use mutirao_wire::time::Time;
 
-use super::background::Continuation;
-use super::mailbox::Note;
 use crate::Running;
 
 impl Running {
@@ -19,7 +17,7 @@ impl Running {
     #[doc(hidden)]
     pub fn add_peer(&self, address: Address) {
         let input = CoreInput::AddPeer(Box::new(address));
-        self.post.send(Note::Continue(Continuation(Box::new(|reactor| reactor.pass_core_input(input)))));
+        self.post.run_on_loop(|reactor| reactor.pass_core_input(input));
     }
 }
 
@@ -27,11 +25,11 @@ impl super::mailbox::Post {
     /// Runs `read` on the node's thread and waits for its result. `None` if the node has ended.
     pub(crate) fn look<T: Send + 'static>(&self, read: fn(CoreView<'_>, Time) -> T) -> Option<T> {
         let (sender, result) = crossbeam_channel::bounded(1);
-        self.send(Note::Continue(Continuation(Box::new(move |reactor| {
+        self.run_on_loop(move |reactor| {
             reactor.end_burst();
             // The caller waits, so this cannot fail.
-            let _ = sender.send(read(reactor.node.view(), reactor.now));
-        }))));
+            let _ = sender.send(read(reactor.core.view(), reactor.scheduler.now));
+        });
         result.recv().ok()
     }
 }

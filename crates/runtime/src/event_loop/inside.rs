@@ -1,5 +1,5 @@
-//! A link to the core for another thread of this process. It passes no socket and no check, so it works whatever the node
-//! demands of its callers, and its holder must check the rights of those for whom it asks.
+//! A link to the core for another thread of this process. It passes no socket and no check, so it works whatever the
+//! node demands of its callers, and its holder must check the rights of those for whom it asks.
 
 use std::io;
 
@@ -10,7 +10,6 @@ use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Event, EventKind, Message};
 
-use super::background::Continuation;
 use super::mailbox::{Note, Post};
 use super::reactor::Reactor;
 use crate::{Launch, RunError, Stop, Watcher};
@@ -38,8 +37,7 @@ pub struct Inside {
 impl Inside {
     /// Sends a request without waiting for its answer.
     pub fn send(&self, message: Message) {
-        let tell = |reactor: &mut Reactor| reactor.pass_input(Input::Message { link: INSIDE_LINK, message });
-        self.post.send(Note::Continue(Continuation(Box::new(tell))));
+        self.post.run_on_loop(|reactor| reactor.pass_input(Input::Message { link: INSIDE_LINK, message }));
     }
 
     /// Runs `read` on the node's thread and waits for its result. `None` if the node has ended.
@@ -74,10 +72,10 @@ pub fn run_beside<T>(
 ) -> Result<Stop, RunError> {
     let here = launch.listener.local_addr();
     let mut reactor = Reactor::new(launch)?;
-    reactor.watch_signals()?;
+    reactor.poller.watch_signals()?;
     let (sender, heard) = unbounded();
-    reactor.inside = InsideSender(Some(sender));
-    let post = reactor.mailbox.post.clone();
+    reactor.observers.inside = InsideSender(Some(sender));
+    let post = reactor.scheduler.post.clone();
     post.send(Note::Input(Input::LinkOpened { link: INSIDE_LINK, local: here, remote: here }));
     let _beside = start(Inside { post, heard })?;
     reactor.run(watcher)

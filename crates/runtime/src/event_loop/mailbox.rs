@@ -9,16 +9,16 @@
 //! the flag `awake` and then checks the queue again. A sender first queues its message and then sets the flag. So
 //! either the loop sees the message, or the sender sees that it must wake the loop.
 
-use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::{fmt, io};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::{Registry, Token, Waker};
 use mutirao_state_machine::Input;
 
-use super::background::Continuation;
+use super::reactor::Reactor;
 use crate::limits::NOTES;
 
 /// A message to the event loop.
@@ -35,6 +35,15 @@ pub(crate) enum Note {
         /// Its addresses, best first, or why there are none.
         found: Result<Vec<IpAddr>, String>,
     },
+}
+
+/// What the event loop does when a step has ended.
+pub(crate) struct Continuation(pub(super) Box<dyn FnOnce(&mut Reactor) + Send>);
+
+impl fmt::Debug for Continuation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Continuation")
+    }
 }
 
 /// The receiving end, in the event loop.
@@ -108,6 +117,11 @@ impl Post {
         if self.notes.send(note).is_ok() && !self.bell.awake.swap(true, Ordering::AcqRel) {
             self.bell.wake();
         }
+    }
+
+    /// Has the event loop run `step` between two inputs of the core.
+    pub(crate) fn run_on_loop(&self, step: impl FnOnce(&mut Reactor) + Send + 'static) {
+        self.send(Note::Continue(Continuation(Box::new(step))));
     }
 
     /// Sends a message that a later one replaces. Drops it if many messages are waiting.

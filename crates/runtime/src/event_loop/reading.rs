@@ -1,4 +1,4 @@
-//! Reads and decodes the input of connections, and passes it to the core.
+//! Reads and decodes the input of connections, and routes it through the access control to the core.
 //!
 //! This is the hot path. A plain heartbeat costs one read and one write. It causes no allocation, clock reading,
 //! timer, look-up or input to the core.
@@ -6,17 +6,18 @@
 use std::io::ErrorKind;
 
 use mutirao_state_machine::Input;
-use mutirao_wire::{Body, CloseReason, Decoded, Message, Permission};
+use mutirao_wire::{Body, CloseReason, Decoded, Message, Opening, Permission, Turn};
 
-use crate::event_loop::reactor::Reactor;
+use super::reactor::Reactor;
+use crate::access::{HandshakeStep, Verdict};
 use crate::host::open_ports;
-use crate::limits::{ANSWERS_PER_TURN, BATCH, HIGH_WATER, LINGER_BYTES, PIECE, READS_PER_TURN, SMALL_BUFFER};
+use crate::limits::{BATCH, HIGH_WATER, LINGER_BYTES, PIECE, READS_PER_TURN, SMALL_BUFFER};
 use crate::sockets::connection::Phase;
 
 impl Reactor {
     /// Handles an event of a connection's socket.
-    pub(crate) fn ready(&mut self, slot: usize, event: &mio::event::Event, buffer: &mut [u8]) {
-        let Some(connection) = self.connections.get(slot) else { return };
+    pub(super) fn ready(&mut self, slot: usize, event: &mio::event::Event, buffer: &mut [u8]) {
+        let Some(connection) = self.sockets.connections.get(slot) else { return };
         if connection.ended && (event.is_error() || event.is_write_closed()) {
             return self.close(slot, "the connection broke");
         }
@@ -27,8 +28,8 @@ impl Reactor {
         // It is settled below, so outputs of the core need not mark it.
         connection.dirty = true;
         let to_end = event.is_read_closed() || event.is_error();
-        self.messages_read = 0;
-        if (to_end || event.is_readable()) && !self.waits_for_slice(slot) {
+        self.sockets.messages_read = 0;
+        if (to_end || event.is_readable()) && !self.http().waits_for_slice(slot) {
             self.read(slot, to_end, buffer);
         }
         self.write_after_reading(slot);
@@ -36,14 +37,14 @@ impl Reactor {
 
     /// Writes the results of a connection's input, now or at the end of the turn.
     fn write_after_reading(&mut self, slot: usize) {
-        if self.messages_read >= BATCH {
+        if self.sockets.messages_read >= BATCH {
             // Write at once, so that the receivers can start while this node continues.
             self.end_burst();
-            self.dirty.push(slot);
+            self.sockets.dirty.push(slot);
             self.write_dirty();
-        } else if self.unsettled || self.has_short_response(slot) {
+        } else if self.core.is_in_burst || self.has_short_response(slot) {
             // More output for the same connections may follow; then it is written together.
-            self.dirty.push(slot);
+            self.sockets.dirty.push(slot);
         } else {
             self.settle(slot);
         }
@@ -52,24 +53,26 @@ impl Reactor {
     /// Whether a short HTTP response is pending. Writing all of them in a row is cheaper than alternating with reads.
     #[inline]
     fn has_short_response(&mut self, slot: usize) -> bool {
-        self.connections.get(slot).is_some_and(|it| it.http.is_some() && it.out.pending() <= SMALL_BUFFER)
+        self.sockets.connections.get(slot).is_some_and(|it| it.http.is_some() && it.out.pending() <= SMALL_BUFFER)
     }
 
     /// Continues with connections that used up their share in the last turn.
-    pub(crate) fn continue_reading(&mut self, buffer: &mut [u8]) {
-        for slot in std::mem::take(&mut self.again) {
-            let Some(connection) = self.connections.get(slot) else { continue };
-            if std::mem::take(&mut connection.again) && !self.waits_for_slice(slot) {
+    pub(super) fn continue_reading(&mut self, buffer: &mut [u8]) {
+        for slot in std::mem::take(&mut self.sockets.again) {
+            let Some(connection) = self.sockets.connections.get(slot) else { continue };
+            if std::mem::take(&mut connection.again) && !self.http().waits_for_slice(slot) {
                 self.resume(slot, buffer);
             }
         }
     }
 
     /// Continues with the input of a connection that had to wait.
-    pub(crate) fn resume(&mut self, slot: usize, buffer: &mut [u8]) {
-        let Some(connection) = self.connections.get(slot).filter(|connection| !connection.blocked()) else { return };
+    pub(super) fn resume(&mut self, slot: usize, buffer: &mut [u8]) {
+        let Some(connection) = self.sockets.connections.get(slot).filter(|connection| !connection.blocked()) else {
+            return;
+        };
         connection.dirty = true;
-        self.messages_read = 0;
+        self.sockets.messages_read = 0;
         let mut spent = 0;
         if let Some(held) = connection.held.take() {
             self.decode(slot, &held, &mut spent);
@@ -84,20 +87,12 @@ impl Reactor {
     fn read(&mut self, slot: usize, to_end: bool, buffer: &mut [u8]) {
         let mut spent = 0;
         for _ in 0..READS_PER_TURN {
-            let Some(connection) = self.connections.get(slot) else { return };
-            let readable = match connection.phase {
-                Phase::Open => !connection.blocked() && !connection.ended && connection.held.is_none(),
-                Phase::Finishing => false,
-                Phase::Lingering => true,
-            };
-            if !readable {
-                return;
-            }
+            let Some(connection) = self.sockets.connections.get(slot).filter(|it| it.is_readable()) else { return };
             let drains = connection.stream.short_read_drains();
             match connection.stream.read(buffer) {
                 Ok(0) => return self.end_of_input(slot),
                 Ok(count) => {
-                    self.worked = true;
+                    self.scheduler.worked = true;
                     if connection.phase == Phase::Lingering {
                         connection.discarded =
                             connection.discarded.saturating_add(u32::try_from(count).unwrap_or(u32::MAX));
@@ -105,7 +100,7 @@ impl Reactor {
                             return self.close(slot, "continued to send after the connection had ended");
                         }
                     } else {
-                        connection.active = self.now;
+                        connection.active = self.scheduler.now;
                         if let Some(outbound) = &mut connection.outbound {
                             outbound.heard = true;
                         }
@@ -123,12 +118,12 @@ impl Reactor {
                 Err(error) => return self.close(slot, &error.to_string()),
             }
         }
-        self.read_again(slot);
+        self.sockets.read_again(slot);
     }
 
     /// Decodes input and passes it on, as long as there is room for the answers.
     fn decode(&mut self, slot: usize, mut input: &[u8], spent: &mut usize) {
-        if self.connections.get(slot).is_some_and(|connection| connection.http.is_some()) {
+        if self.sockets.connections.get(slot).is_some_and(|connection| connection.http.is_some()) {
             return self.serve_http(slot, input);
         }
         if self.switch_protocol(slot, input) {
@@ -137,11 +132,11 @@ impl Reactor {
         while !input.is_empty() {
             let length = piece(input);
             let mut rest = &input[..length];
-            // The rest of the piece as text, once a job or call has come. More are likely to follow, and checking the encoding
-            // of all at once is cheaper.
+            // The rest of the piece as text, once a job or call has come. More are likely to follow, and checking the
+            // encoding of all at once is cheaper.
             let mut jobs = None;
             loop {
-                let Some(connection) = self.connections.get(slot) else { return };
+                let Some(connection) = self.sockets.connections.get(slot) else { return };
                 if connection.phase != Phase::Open {
                     return;
                 }
@@ -151,8 +146,10 @@ impl Reactor {
                     rest = text.as_bytes();
                     self.received(slot, message);
                 } else {
-                    let out = connection.out.buffer(&mut self.pool);
-                    let Some(decoded) = connection.session.poll(&self.prepared, &mut rest, self.now, out) else {
+                    let out = connection.out.buffer(&mut self.sockets.pool);
+                    let Some(decoded) =
+                        connection.session.poll(&self.sockets.prepared, &mut rest, self.scheduler.now, out)
+                    else {
                         break;
                     };
                     jobs = match (jobs, &decoded) {
@@ -180,9 +177,37 @@ impl Reactor {
         self.collect_from_session(slot);
     }
 
+    /// Gives an accepted connection the protocol that its first bytes show: TLS, HTTP or lines. Inside TLS they decide
+    /// again. Returns `false` if the input is for the line session.
+    #[inline]
+    fn switch_protocol(&mut self, slot: usize, input: &[u8]) -> bool {
+        let Some(connection) = self.sockets.connections.get(slot) else { return true };
+        match connection.session.opening(input) {
+            Some((Opening::Http, before)) => {
+                let input = [before, input].concat();
+                if self.http().begin(slot).is_err() {
+                    self.close(slot, "the connection broke");
+                } else if self.http().waits_for_slice(slot) {
+                    self.hold(slot, &input);
+                } else {
+                    self.serve_http(slot, &input);
+                }
+                true
+            }
+            Some((Opening::Tls, _)) if !connection.stream.is_encrypted() => {
+                let Some(certificates) = self.access.certificates.as_ref().filter(|it| it.serves()) else {
+                    return false;
+                };
+                self.sockets.begin_tls(slot, input, certificates, &mut self.scheduler.timers);
+                true
+            }
+            _ => false,
+        }
+    }
+
     /// Keeps input until there is room for its answers.
-    pub(crate) fn hold(&mut self, slot: usize, input: &[u8]) {
-        if let Some(connection) = self.connections.get(slot)
+    pub(super) fn hold(&mut self, slot: usize, input: &[u8]) {
+        if let Some(connection) = self.sockets.connections.get(slot)
             && connection.phase == Phase::Open
         {
             connection.held = Some(input.into());
@@ -194,54 +219,44 @@ impl Reactor {
     /// output is pending, or it has used up its share of the turn. Each of these also makes reading resume later.
     #[inline]
     fn must_wait(&mut self, slot: usize, spent: &mut usize) -> bool {
-        let Some(connection) = self.connections.get(slot) else { return true };
+        let Some(connection) = self.sockets.connections.get(slot) else { return true };
         connection.session.is_full()
             || (connection.out.pending() > HIGH_WATER && self.must_wait_for_output(slot, spent))
     }
 
     #[cold]
     fn must_wait_for_output(&mut self, slot: usize, spent: &mut usize) -> bool {
-        let Some(connection) = self.connections.get(slot) else { return true };
-        match connection.out.flush(&mut *connection.stream, &mut self.pool) {
-            Err(error) => {
-                self.close(slot, &error.to_string());
-                return true;
-            }
-            Ok(flushed) => {
-                *spent += flushed.bytes;
-                if flushed.bytes > 0 {
-                    connection.moved = self.now;
-                }
-            }
-        }
-        if connection.out.pending() > connection.read_limit() {
-            connection.paused = true;
-            return true;
-        }
-        if *spent > ANSWERS_PER_TURN {
-            self.read_again(slot);
-            return true;
-        }
-        false
+        self.sockets.relieve(slot, spent, self.scheduler.now).unwrap_or_else(|error| {
+            self.close(slot, &error.to_string());
+            true
+        })
     }
 
     /// Passes on what a session has decoded.
-    pub(crate) fn decoded(&mut self, slot: usize, decoded: Decoded) {
-        if self.access.is_active && self.continue_handshake(slot, &decoded) {
-            return;
+    pub(super) fn decoded(&mut self, slot: usize, decoded: Decoded) {
+        if self.access.is_active {
+            match self.gate().continue_handshake(slot, &decoded) {
+                HandshakeStep::Unrelated => {}
+                HandshakeStep::Taken => return,
+                HandshakeStep::Proved => {
+                    self.introduce(slot);
+                    return;
+                }
+                HandshakeStep::Failed(reason) => return self.close(slot, &reason),
+            }
         }
         self.metrics.lines_received(u64::from(matches!(decoded, Decoded::Stray { .. } | Decoded::Ignored { .. })));
         match decoded {
             // Strangers must not write to the log.
-            Decoded::Ignored { .. } if self.access.is_active && !self.rights(slot).has(Permission::Work) => {}
+            Decoded::Ignored { .. } if self.access.is_active && !self.gate().rights(slot).has(Permission::Work) => {}
             Decoded::Message(mut message) => {
                 if !self.introduce(slot) {
                     return;
                 }
-                let Some(connection) = self.connections.get(slot) else { return };
+                let Some(connection) = self.sockets.connections.get(slot) else { return };
                 if let Body::WorkerWelcome(welcome) = &mut message.body
                     && welcome.open.is_none()
-                    && !self.node.view().config().commands_for_anybody
+                    && !self.core.view().config().commands_for_anybody
                 {
                     // Masters of version 0.1 do not say whether other machines can reach them. For one on this
                     // machine it can be looked up.
@@ -253,14 +268,14 @@ impl Reactor {
             }
             Decoded::Refused(_) => debug_assert!(false, "the session writes refusals"),
             Decoded::Stray { line, wrong } => {
-                let Some(link) = self.connections.get(slot).map(|connection| connection.link) else { return };
+                let Some(link) = self.sockets.connections.get(slot).map(|connection| connection.link) else { return };
                 self.pass_input(Input::Stray { link, line, wrong });
             }
             Decoded::Ignored { why, line, refusal } => {
                 if !self.introduce(slot) {
                     return;
                 }
-                let Some(connection) = self.connections.get(slot) else { return };
+                let Some(connection) = self.sockets.connections.get(slot) else { return };
                 let turn = refusal.as_deref().and_then(|refusal| connection.session.take_turn(refusal));
                 let link = connection.link;
                 self.pass_input(Input::Ignored { link, turn, why, line, refusal });
@@ -272,17 +287,17 @@ impl Reactor {
     /// Passes on a message of a connection that the core knows.
     #[inline(always)]
     fn received(&mut self, slot: usize, mut message: Message) {
-        let Some(connection) = self.connections.get(slot) else { return };
+        let Some(connection) = self.sockets.connections.get(slot) else { return };
         let link = connection.link;
         // Heartbeats that came before the message on the same connection count first.
-        self.heartbeats += connection.session.take_heartbeats();
-        self.messages_read += 1;
+        self.core.heartbeats += connection.session.take_heartbeats();
+        self.sockets.messages_read += 1;
         self.metrics.lines_received(1);
         let turn = connection.session.take_turn(&message);
         if self.access.is_active && !self.admit(slot, turn, &mut message) {
             return;
         }
-        if turn.is_none() && self.questions.take_answer(link, &message, self.now) {
+        if turn.is_none() && self.questions.take_answer(link, &message, self.scheduler.now) {
             return;
         }
         let input = match turn {
@@ -292,9 +307,20 @@ impl Reactor {
         self.pass_in_burst(input);
     }
 
+    /// Has the access control check a message. Returns whether it goes on to the core.
+    #[inline(never)]
+    pub(super) fn admit(&mut self, slot: usize, turn: Option<Turn>, message: &mut Message) -> bool {
+        let verdict = self.gate().admit(slot, turn, message);
+        let passes = matches!(verdict, Verdict::Pass | Verdict::PassAfter(_));
+        if let Verdict::PassAfter(input) | Verdict::Replace(input) = verdict {
+            self.pass_core_input(input);
+        }
+        passes
+    }
+
     /// Handles the end of input. Requests received before that are still answered.
     fn end_of_input(&mut self, slot: usize) {
-        let Some(connection) = self.connections.get(slot) else { return };
+        let Some(connection) = self.sockets.connections.get(slot) else { return };
         connection.ended = true;
         if connection.phase == Phase::Lingering {
             return self.close(slot, "finished");
@@ -302,9 +328,11 @@ impl Reactor {
         if connection.http.is_some() {
             return;
         }
-        while let Some(connection) = self.connections.get(slot).filter(|connection| connection.phase == Phase::Open) {
-            let out = connection.out.buffer(&mut self.pool);
-            match connection.session.finish(&self.prepared, self.now, out) {
+        while let Some(connection) =
+            self.sockets.connections.get(slot).filter(|connection| connection.phase == Phase::Open)
+        {
+            let out = connection.out.buffer(&mut self.sockets.pool);
+            match connection.session.finish(&self.sockets.prepared, self.scheduler.now, out) {
                 Some(decoded) => self.decoded(slot, decoded),
                 None => break,
             }
@@ -314,26 +342,18 @@ impl Reactor {
 
     /// Collects from the session how many heartbeats it answered and, for a link that this node opened, the detected
     /// dialect.
-    pub(crate) fn collect_from_session(&mut self, slot: usize) {
-        let Some(connection) = self.connections.get(slot) else { return };
-        self.heartbeats += connection.session.take_heartbeats();
+    pub(super) fn collect_from_session(&mut self, slot: usize) {
+        let Some(connection) = self.sockets.connections.get(slot) else { return };
+        self.core.heartbeats += connection.session.take_heartbeats();
         self.metrics.session_errors(&mut connection.session);
-        if let Some(outbound) = &mut connection.outbound {
-            let spoken = connection.session.spoken();
-            if let Some(dialect) = spoken
-                && outbound.spoken != spoken
-            {
-                outbound.spoken = spoken;
-                if self.dialects.learn(&outbound.address, dialect) {
-                    self.store_dialects();
-                }
-            }
+        if connection.learn_dialect(&mut self.sockets.dialects) {
+            self.disk.store_dialects(&self.sockets.dialects);
         }
     }
 }
 
-/// The length of the next piece of input for a session: whole lines, about [`PIECE`] bytes. The session's own answers are
-/// bounded only by the length of its input. A longer line has one answer and is passed whole, unless it may contain
+/// The length of the next piece of input for a session: whole lines, about [`PIECE`] bytes. The session's own answers
+/// are bounded only by the length of its input. A longer line has one answer and is passed whole, unless it may contain
 /// many objects without newlines.
 fn piece(input: &[u8]) -> usize {
     let Some(head) = input.get(..PIECE) else { return input.len() };

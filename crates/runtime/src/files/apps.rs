@@ -70,26 +70,26 @@ impl Reactor {
     }
 
     fn knows_leader(&self) -> bool {
-        self.node.view().group_view().is_some_and(|group| group.leader.is_some())
+        self.core.view().group_view().is_some_and(|group| group.leader.is_some())
     }
 
     /// Whether an app uses this set, or the ledger may be too far behind to tell.
     pub(super) fn may_serve_an_app(&self, set: &str) -> bool {
-        let view = self.node.view();
-        let is_behind = || view.uptime(self.now) < KEPT_FOR || !self.knows_leader();
+        let view = self.core.view();
+        let is_behind = || view.uptime(self.scheduler.now) < KEPT_FOR || !self.knows_leader();
         set.starts_with(OF_APP) && (is_behind() || view.app_inputs().any(|used| used == set))
     }
 
     /// Releases the sets that no app uses any more, and fetches those that this master lacks.
     pub(super) fn tend_app_inputs(&mut self) {
-        let used = Vec::from_iter(self.node.view().app_inputs().filter_map(ServiceName::new));
+        let used = Vec::from_iter(self.core.view().app_inputs().filter_map(ServiceName::new));
         let released = self.files.released.extract_if(.., |set| set.as_str().starts_with(OF_APP));
         for set in released.chain(used.iter().cloned()) {
-            self.files.apps.sets.entry(set).or_default().used = self.now;
+            self.files.apps.sets.entry(set).or_default().used = self.scheduler.now;
         }
         let mut sets = mem::take(&mut self.files.apps.sets);
         sets.retain(|set, it| {
-            let is_kept = self.now < it.used + KEPT_FOR || self.may_serve_an_app(set.as_str());
+            let is_kept = self.scheduler.now < it.used + KEPT_FOR || self.may_serve_an_app(set.as_str());
             self.files.released.extend((!is_kept).then(|| set.clone()));
             is_kept
         });
@@ -101,13 +101,13 @@ impl Reactor {
     }
 
     fn fetch_sets(&mut self, sets: Vec<SetName>) {
-        let fellows = self.node.view().fellow_addresses();
+        let fellows = self.core.view().fellow_addresses();
         let sources = |set| Vec::from_iter(fellows.iter().map(|at| self.on_master(at, set, NO_FOLDER)));
         let work = Vec::from_iter(sets.iter().map(|set| (set.clone(), sources(set))));
         let store = Arc::clone(&self.files.store);
         let fetch = move |(set, sources): (ServiceName, _)| (fetch_set(&store, set.as_str(), sources), set);
         let fetch_all = move || Ok(Vec::from_iter(work.into_iter().map(fetch)));
-        self.in_background(fetch_all, |reactor, results| {
+        self.scheduler.in_background(fetch_all, |reactor, results| {
             reactor.files.apps.is_fetching = false;
             for (result, set) in results.unwrap_or_default() {
                 let Some(stored) = reactor.files.apps.sets.get_mut(&set) else { continue };
@@ -150,7 +150,7 @@ impl Reactor {
         then: impl FnOnce(&mut Reactor, io::Result<()>) + Clone + Send + 'static,
     ) {
         let set = launch.spec.input.clone().unwrap_or_default();
-        let master = self.node.view().current_master().map(|(at, link)| (at.clone(), link));
+        let master = self.core.view().current_master().map(|(at, link)| (at.clone(), link));
         let remote = master.map(|(at, link)| Remote::of_node(at, self.tls_like(link), &set, launch.ticket.clone()));
         let cache = Arc::clone(&self.files.cache);
         let path = self.files.scratch.join(nonce());
@@ -173,7 +173,7 @@ impl Reactor {
             Ok(Directory { path, inputs: inputs? })
         };
         let fence = launch.fence;
-        self.in_background(fetch, move |reactor, copy| {
+        self.scheduler.in_background(fetch, move |reactor, copy| {
             let result = copy.map(|copy| drop(reactor.files.apps.copies.insert(fence, copy)));
             then(reactor, result);
         });
@@ -181,7 +181,7 @@ impl Reactor {
 
     /// Deletes the directories of the instances that have left this worker.
     pub(super) fn remove_unused_copies(&mut self) {
-        let is_unused = |fence: &u64| !self.node.view().keeper().is_some_and(|keeper| keeper.keeps(*fence));
+        let is_unused = |fence: &u64| !self.core.view().keeper().is_some_and(|keeper| keeper.keeps(*fence));
         for fence in Vec::from_iter(self.files.apps.copies.keys().copied().filter(is_unused)) {
             let Some(Directory { path, inputs }) = self.files.apps.copies.remove(&fence) else { continue };
             let cache = Arc::clone(&self.files.cache);
@@ -190,7 +190,7 @@ impl Reactor {
                 fs::remove_dir_all(&path)
             };
             // What remains is deleted when the node ends.
-            self.in_background(remove, |_, _| {});
+            self.scheduler.in_background(remove, |_, _| {});
         }
     }
 }

@@ -134,7 +134,7 @@ impl Reactor {
     }
 
     fn file_order(&self, order: &JobOrder) -> Option<FileOrder> {
-        let (set, job) = self.node.view().files_of(&order.attempt.job_id, self.now)?;
+        let (set, job) = self.core.view().files_of(&order.attempt.job_id, self.scheduler.now)?;
         // This master may store the copy of a guest job, whose files come from its borrower all the same.
         if job.status != JobStatus::Running {
             return None;
@@ -142,7 +142,7 @@ impl Reactor {
         let folder = folder_of(&job);
         let ticket = self.ticket(set, &folder, order.timeout);
         let (service, max_bytes) = (order.service.to_string(), self.files.store.max_bytes);
-        let after = self.node.view().after_of(&job.job_id).is_some();
+        let after = self.core.view().after_of(&job.job_id).is_some();
         Some(FileOrder { set: set.to_string(), folder, service, max_bytes, ticket, master: None, after })
     }
 
@@ -158,14 +158,14 @@ impl Reactor {
         {
             self.push_set(set, to);
         }
-        if self.files.sweep_at <= self.now {
-            self.files.sweep_at = self.now + SWEEP_PAUSE;
+        if self.files.sweep_at <= self.scheduler.now {
+            self.files.sweep_at = self.scheduler.now + SWEEP_PAUSE;
             self.tend_app_inputs();
             self.sweep();
         }
         self.remove_unused_copies();
-        if self.files.tidy_at <= self.now {
-            self.files.tidy_at = self.now + TIDY_PAUSE;
+        if self.files.tidy_at <= self.scheduler.now {
+            self.files.tidy_at = self.scheduler.now + TIDY_PAUSE;
             self.tidy_cache();
         }
     }
@@ -181,7 +181,7 @@ impl Reactor {
         let remote = self.on_master(&to, &set, "*");
         let (store, id) = (Arc::clone(&self.files.store), set.to_string());
         // The set of a batch may have the outputs of thousands of other jobs.
-        let jobs = self.node.view().jobs_to_push(&set, &to, self.now);
+        let jobs = self.core.view().jobs_to_push(&set, &to, self.scheduler.now);
         let folders = Vec::from_iter([INPUTS, OWNER].map(String::from).into_iter().chain(jobs.iter().map(folder_of)));
         let push = move || {
             for folder in folders {
@@ -198,7 +198,7 @@ impl Reactor {
             Ok(())
         };
         self.files.pushing += 1;
-        self.in_background(push, move |reactor, result| {
+        self.scheduler.in_background(push, move |reactor, result| {
             reactor.files.pushing -= 1;
             let push = Box::new(FilePush { set, to });
             reactor.pass_core_input(CoreInput::FilesPushed(push, result.map_err(|error| error.to_string())));
@@ -208,11 +208,11 @@ impl Reactor {
     /// Deletes the sets that were released or abandoned, except those that are in use or claimed. A hold protects a set until
     /// it counts as abandoned. One sweep runs at a time.
     fn sweep(&mut self) {
-        self.files.claims.expire(self.now);
+        self.files.claims.expire(self.scheduler.now);
         let released = mem::take(&mut self.files.released);
-        let searches = self.files.search_at <= self.now;
+        let searches = self.files.search_at <= self.scheduler.now;
         if searches {
-            self.files.search_at = self.now + HOUR;
+            self.files.search_at = self.scheduler.now + HOUR;
         } else if released.is_empty() {
             return;
         }
@@ -222,10 +222,10 @@ impl Reactor {
             let released = released.iter().map(ToString::to_string).filter(|set| store.has(set));
             Ok(released.map(|set| (set, false)).chain(idle.into_iter().map(|set| (set, true))).collect())
         };
-        self.in_background(find, move |reactor, found: io::Result<SortedMap<String, bool>>| {
+        self.scheduler.in_background(find, move |reactor, found: io::Result<SortedMap<String, bool>>| {
             let (mut unused, store) = (found.unwrap_or_default(), Arc::clone(&reactor.files.store));
             if !unused.is_empty() {
-                reactor.node.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
+                reactor.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
                 unused.retain(|set, _| !reactor.may_serve_an_app(set));
             }
             let (deleting, deleted) = crossbeam_channel::bounded(0);
@@ -246,7 +246,7 @@ impl Reactor {
                 drop(deleting);
                 Ok(())
             };
-            reactor.in_background(remove, move |reactor, _| {
+            reactor.scheduler.in_background(remove, move |reactor, _| {
                 reactor.files.claims.end_deleting();
                 reactor.files.sweep_at = next;
             });

@@ -30,16 +30,16 @@ impl Reactor {
     pub(crate) fn hand_over(&mut self, slot: usize, link: LinkId, transfer: Box<Transfer>, input: &[u8]) {
         if self.files.serving >= MAX_SERVING {
             let detail = format!("this master transfers {MAX_SERVING} files already");
-            return self.respond(link, Response::error(ErrorCode::Busy, detail));
+            return self.http().respond(link, Response::error(ErrorCode::Busy, detail));
         }
         let claimed = transfer.claims.then(|| transfer.set.clone());
         let Some(mut connection) = self.detach(slot, "it transfers a file") else { return };
         let deleted = claimed.as_ref().and_then(|set| self.files.claims.begin(set));
         let (store, input, mut earlier) = (Arc::clone(&self.files.store), input.to_vec(), Vec::new());
-        let taken = connection.out.flush(&mut earlier, &mut self.pool);
+        let taken = connection.out.flush(&mut earlier, &mut self.sockets.pool);
         let mut stream = connection.stream;
-        let taken = taken.and(self.poll.registry().deregister(stream.socket()));
-        let backup = self.backup_source();
+        let taken = taken.and(self.poller.registry().deregister(stream.socket()));
+        let backup = self.disk.backup_source(self.core.view().config());
         let released = ServiceName::new(&transfer.set).filter(|_| matches!(transfer.operation, Operation::Hold(false)));
         let serve = move || {
             taken?;
@@ -54,10 +54,10 @@ impl Reactor {
             serve(&store, &backup, &transfer, &mut *stream, &input)
         };
         self.files.serving += 1;
-        self.in_background(serve, |reactor, result| {
+        self.scheduler.in_background(serve, |reactor, result| {
             reactor.files.serving -= 1;
             if let Some(set) = claimed {
-                reactor.files.claims.end(&set, reactor.now);
+                reactor.files.claims.end(&set, reactor.scheduler.now);
             }
             reactor.files.released.extend(released);
             if let Err(error) = result {

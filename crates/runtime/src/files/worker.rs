@@ -53,14 +53,14 @@ impl Reactor {
             return Some(run);
         };
         let (Some(service), Some((master, link))) =
-            (ServiceName::new(&order.service), self.node.view().current_master())
+            (ServiceName::new(&order.service), self.core.view().current_master())
         else {
             return Some(run);
         };
         let (id, is_optional) = (run.run, is_optional(&order.set));
         let Some(params) = params else {
             let detail = format!("PARAMS is too long for a job with files; upload it as {PARAMS_FILE}");
-            self.deferred.push(Input::Finished { run: id, outcome: Failure::refused(detail).into() });
+            self.core.defer(Input::Finished { run: id, outcome: Failure::refused(detail).into() });
             return None;
         };
         let borrower = order.master.as_deref().and_then(|address| borrower_at(address, master));
@@ -84,13 +84,13 @@ impl Reactor {
             wanted: Some(wanted),
         };
         self.files.runs.insert(id, entry);
-        let (run, begun) = (Run { service, params, ..run }, self.now);
+        let (run, begun) = (Run { service, params, ..run }, self.scheduler.now);
         if is_optional && after.is_none() {
             self.run_with_files(run, Fetched::default());
             return None;
         }
         let cache = Arc::clone(&self.files.cache);
-        self.in_background(
+        self.scheduler.in_background(
             move || {
                 let none =
                     Listing { max_bytes: Some(order.max_bytes), version: Some(String::new()), ..Listing::default() };
@@ -99,7 +99,7 @@ impl Reactor {
             },
             move |reactor, fetched| match fetched {
                 Ok((fetched, params)) => {
-                    let timeout = run.timeout.saturating_sub(reactor.now.since(begun));
+                    let timeout = run.timeout.saturating_sub(reactor.scheduler.now.since(begun));
                     reactor.run_with_files(Run { params: params.unwrap_or(run.params), timeout, ..run }, fetched);
                 }
                 Err(error) => reactor.end_with_files(id, failure_of(&error, is_guest)),
@@ -110,15 +110,16 @@ impl Reactor {
 
     /// The certificates for a transfer, unless this link to the master does without them.
     pub(super) fn tls_like(&mut self, link: Option<LinkId>) -> Option<Certificates> {
-        let slot = link.and_then(|link| self.connections.find(link));
-        let is_plain = slot.and_then(|slot| self.connections.get(slot)).is_some_and(|it| !it.stream.is_encrypted());
+        let slot = link.and_then(|link| self.sockets.connections.find(link));
+        let is_plain =
+            slot.and_then(|slot| self.sockets.connections.get(slot)).is_some_and(|it| !it.stream.is_encrypted());
         self.access.certificates.clone().filter(|_| !is_plain)
     }
 
     fn run_with_files(&mut self, run: Run, fetched: Fetched) {
         let Some(entry) = self.files.runs.get_mut(&run.run) else { return };
         entry.fetched = fetched;
-        let (id, services) = (run.run, self.services.as_ref().filter(|_| entry.wanted.is_some()));
+        let (id, services) = (run.run, self.work.services.as_ref().filter(|_| entry.wanted.is_some()));
         if !services.is_some_and(|services| services.run_in(run, Arc::clone(&entry.workspace))) {
             self.end_with_files(id, Failure::broken("this worker cannot give files to its services").into());
         }
@@ -131,7 +132,7 @@ impl Reactor {
                 cache.tidy();
                 Ok(())
             };
-            self.in_background(tidy, |_, _| {});
+            self.scheduler.in_background(tidy, |_, _| {});
         }
     }
 
@@ -173,10 +174,10 @@ impl Reactor {
             let _ = fs::remove_dir_all(&workspace.root);
             Ok(outcome)
         };
-        self.in_background(step, move |reactor, outcome| {
+        self.scheduler.in_background(step, move |reactor, outcome| {
             reactor.files.runs.remove(&run);
             let outcome = outcome.unwrap_or_else(|error| failure(&error));
-            if let Some(input) = reactor.run_output.admit(Input::Finished { run, outcome }) {
+            if let Some(input) = reactor.work.run_output.admit(Input::Finished { run, outcome }) {
                 reactor.pass_input(input);
             }
         });

@@ -1,11 +1,14 @@
 //! The state of one connection: its socket, its session, and its pending output.
 
+use std::io;
+
 use mutirao_http as http;
-use mutirao_state_machine::LinkId;
+use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Dialect, HEAD_DEADLINE, Session};
+use mutirao_wire::{Address, Dialect, DialectMemory, HEAD_DEADLINE, Session};
 use socket2::SockRef;
 
+use super::canonical;
 use super::outbox::{Outbox, Pool};
 use super::transport::Stream;
 use crate::access::Access;
@@ -95,6 +98,18 @@ pub(crate) enum Phase {
     Lingering,
 }
 
+/// Which deadline of a connection has passed.
+pub(crate) enum Overdue {
+    Nothing,
+    /// It must be closed at once, for this reason.
+    Stuck(&'static str),
+    /// The node that was called has not proved the secret.
+    Proof,
+    Idle,
+    /// That of its session, for example for the rest of a line.
+    Session,
+}
+
 impl Connection {
     /// A connection that begins at `now`.
     pub(crate) fn new(stream: Stream, link: LinkId, session: Session, now: Time) -> Connection {
@@ -141,6 +156,57 @@ impl Connection {
             self.paused = false;
             self.in_core = false;
         }
+    }
+
+    /// The input that announces it to the core.
+    pub(crate) fn link_opened(&mut self) -> io::Result<Input> {
+        let socket = self.stream.socket();
+        Ok(Input::LinkOpened {
+            link: self.link,
+            local: canonical(socket.local_addr()?),
+            remote: canonical(socket.peer_addr()?),
+        })
+    }
+
+    /// The input that reports its end, if the core knows it or waits for it.
+    pub(crate) fn link_ended(&self, reason: &str) -> Option<Input> {
+        let link = self.link;
+        if self.in_core {
+            return Some(Input::LinkClosed { link, reason: reason.to_owned() });
+        }
+        (link.is_outbound() && self.phase == Phase::Open)
+            .then(|| Input::LinkRefused { link, reason: reason.to_owned() })
+    }
+
+    /// Remembers the dialect of the node that was called, if the session has detected another one. Returns whether
+    /// `dialects` must be stored.
+    #[inline]
+    pub(crate) fn learn_dialect(&mut self, dialects: &mut DialectMemory) -> bool {
+        let Some(outbound) = &mut self.outbound else { return false };
+        let Some(dialect) = self.session.spoken().filter(|it| outbound.spoken != Some(*it)) else { return false };
+        outbound.spoken = Some(dialect);
+        dialects.learn(&outbound.address, dialect)
+    }
+
+    /// Handles its timer. It sends a probe by itself, and returns what else is due.
+    pub(crate) fn timer_fired(&mut self, now: Time) -> Overdue {
+        self.armed = Time::FAR;
+        if self.phase != Phase::Open {
+            if self.deadline() <= now {
+                return Overdue::Stuck("the other side did not close it in time");
+            }
+        } else if self.write_deadline() <= now {
+            return Overdue::Stuck("accepted no output for too long");
+        } else if self.proof_deadline() <= now {
+            return Overdue::Proof;
+        } else if self.idle_deadline() <= now {
+            return Overdue::Idle;
+        } else if self.probe_deadline() <= now {
+            self.probe(now);
+        } else if self.session_deadline() <= now {
+            return Overdue::Session;
+        }
+        Overdue::Nothing
     }
 
     /// The earliest time at which something must be done for this connection.
@@ -250,6 +316,16 @@ impl Connection {
         let pending = self.out.pending();
         let calm = self.phase == Phase::Open && !self.ended && !self.waits && !self.blocked();
         calm && pending > 0 && pending == self.unhurried as usize && pending <= HELD_BACK
+    }
+
+    /// Whether its socket may be read now.
+    #[inline]
+    pub(crate) fn is_readable(&self) -> bool {
+        match self.phase {
+            Phase::Open => !self.blocked() && !self.ended && self.held.is_none(),
+            Phase::Finishing => false,
+            Phase::Lingering => true,
+        }
     }
 
     /// Whether reading is suspended, because answers do not keep up with requests.

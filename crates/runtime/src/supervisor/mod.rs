@@ -1,7 +1,7 @@
 //! Sends the reports of a master to its supervisor, on a separate thread, so that no request waits for them.
 //!
 //! ```text
-//!   loop ── offer ──> [newest report] ──> thread: measure the computer, look up, connect, send, close ──> Input::Reported
+//!   loop ── offer ──> [newest report] ──> thread: measure, look up, connect, send, close ──> Input::Reported
 //! ```
 //!
 //! - `delivery`: sends one report, within five seconds.

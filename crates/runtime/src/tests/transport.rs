@@ -74,16 +74,16 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
     let stream = TcpStream::connect(bench.address).unwrap();
     let mut slot = None;
     bench.until("the connection is accepted", |bench| {
-        slot = bench.reactor.connections.iter().next().map(|(slot, _)| slot);
+        slot = bench.reactor.sockets.connections.iter().next().map(|(slot, _)| slot);
         slot.is_some()
     });
-    let connection = bench.reactor.connections.get(slot.unwrap()).unwrap();
+    let connection = bench.reactor.sockets.connections.get(slot.unwrap()).unwrap();
     let same = SockRef::from(&*connection.stream.socket()).try_clone().unwrap();
     let mut socket = Socket::from_std(same.into());
     let both = mio::Interest::READABLE.add(mio::Interest::WRITABLE);
     bench
         .reactor
-        .poll
+        .poller
         .registry()
         .register(&mut socket, crate::event_loop::tokens::connection(slot.unwrap()), both)
         .unwrap();
@@ -105,5 +105,5 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
     });
     bench.until("everything is answered", |_| asker.is_finished());
     asker.join().unwrap();
-    bench.until("the connection has ended", |bench| bench.reactor.connections.get(slot.unwrap()).is_none());
+    bench.until("the connection has ended", |bench| bench.reactor.sockets.connections.get(slot.unwrap()).is_none());
 }

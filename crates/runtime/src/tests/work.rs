@@ -53,9 +53,9 @@ impl Bench {
         let mut give_up = Instant::now() + PATIENCE;
         while !right(self) {
             assert!(Instant::now() < give_up, "waited in vain until {what}");
-            let heard = self.reactor.heard.len();
+            let heard = self.reactor.core.heard.len();
             assert_eq!(self.turn(), None, "it ended before {what}");
-            if self.reactor.heard[heard..].iter().any(|input| matches!(input, Input::Request { .. })) {
+            if self.reactor.core.heard[heard..].iter().any(|input| matches!(input, Input::Request { .. })) {
                 give_up = Instant::now() + PATIENCE;
             }
         }
@@ -76,12 +76,12 @@ impl Bench {
             stream.read_exact(&mut byte).unwrap();
             answer.push(byte[0]);
         }
-        (stream, link, self.reactor.connections.find(link).unwrap())
+        (stream, link, self.reactor.sockets.connections.find(link).unwrap())
     }
 
     /// The links that the core was told about.
     fn told(&self) -> impl Iterator<Item = LinkId> + '_ {
-        self.reactor.heard.iter().filter_map(|input| match input {
+        self.reactor.core.heard.iter().filter_map(|input| match input {
             Input::LinkOpened { link, .. } => Some(*link),
             _ => None,
         })
@@ -89,7 +89,7 @@ impl Bench {
 
     /// The inputs of the core, without links, measurements and ticks.
     fn heard(&mut self) -> Vec<Input> {
-        let heard = std::mem::take(&mut self.reactor.heard);
+        let heard = std::mem::take(&mut self.reactor.core.heard);
         let dull = |input: &Input| {
             matches!(input, Input::LinkOpened { .. } | Input::LinkClosed { .. } | Input::LoadSample(_) | Input::Tick)
         };
@@ -98,7 +98,7 @@ impl Bench {
 
     /// The number of messages that the core received.
     fn messages(&self) -> usize {
-        self.reactor.heard.iter().filter(|input| matches!(input, Input::Request { .. })).count()
+        self.reactor.core.heard.iter().filter(|input| matches!(input, Input::Request { .. })).count()
     }
 
     fn send(&mut self, link: LinkId, body: Body) {
@@ -107,7 +107,7 @@ impl Bench {
 
     /// Makes `count` requests of this connection wait for answers.
     fn ask(&mut self, slot: usize, count: u32) -> Vec<Turn> {
-        let session = &mut self.reactor.connections.get(slot).unwrap().session;
+        let session = &mut self.reactor.sockets.connections.get(slot).unwrap().session;
         (0..count).map(|_| session.take_turn(&Message::plain(Body::Load)).unwrap()).collect()
     }
 
@@ -152,7 +152,7 @@ fn acknowledgements_go_with_the_next_order_and_wait_for_it_for_a_moment_only() {
     let attempt = || Attempt { job_id: JobId::new("self-1-0").unwrap(), attempt: 1 };
     let ack = |attempt| Body::StatusAck(Box::new(StatusAck { worker: None, attempt }));
     let stop = || Body::JobStop(Box::new(JobStop { attempt: attempt(), reason: "x".to_owned() }));
-    let pending = |bench: &mut Bench| bench.reactor.connections.get(slot).unwrap().out.pending();
+    let pending = |bench: &mut Bench| bench.reactor.sockets.connections.get(slot).unwrap().out.pending();
     let mut answers = BufReader::new(stream);
     let acknowledged = "{\"STATUS\":\"ACK\",\"JOB_ID\":\"self-1-0\",\"ATTEMPT\":1}\n";
 
@@ -176,14 +176,14 @@ fn acknowledgements_go_with_the_next_order_and_wait_for_it_for_a_moment_only() {
     bench.send(link, ack(None));
     bench.reactor.settle_all();
     assert_eq!(pending(&mut bench), 0);
-    bench.until("what was held back before is forgotten", |bench| bench.reactor.held_back.is_empty());
+    bench.until("what was held back before is forgotten", |bench| bench.reactor.sockets.held_until().is_none());
 
     bench.send(link, ack(Some(attempt())));
     bench.reactor.settle_all();
-    let until = bench.reactor.held_until;
-    assert_eq!(until, bench.reactor.now + HOLD);
+    let until = bench.reactor.sockets.held_until().unwrap();
+    assert_eq!(until, bench.reactor.scheduler.now + HOLD);
     bench.until("the moment is over", |bench| pending(bench) == 0);
-    assert!(bench.reactor.now >= until && bench.reactor.held_back.is_empty());
+    assert!(bench.reactor.scheduler.now >= until && bench.reactor.sockets.held_until().is_none());
 
     bench.reactor.begin_to_stop();
     bench.send(link, ack(Some(attempt())));
@@ -200,9 +200,9 @@ fn a_half_closed_client_waits_for_its_answer_and_for_a_stream_before_it() {
     stream.write_all(b"{\"TASK\":\"LOAD\"}").unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
     bench.until("the end is read", |bench| {
-        bench.reactor.connections.get(slot).is_some_and(|connection| connection.ended)
+        bench.reactor.sockets.connections.get(slot).is_some_and(|connection| connection.ended)
     });
-    let phase = |bench: &mut Bench| bench.reactor.connections.get(slot).map(|connection| connection.phase);
+    let phase = |bench: &mut Bench| bench.reactor.sockets.connections.get(slot).map(|connection| connection.phase);
     assert_eq!(phase(&mut bench), Some(Phase::Open));
     assert_eq!(bench.reactor.after(IDLE_DEADLINE * 100, slot), Some(Phase::Open), "who waits is not idle");
     for seq in 1..=3 {
@@ -215,7 +215,7 @@ fn a_half_closed_client_waits_for_its_answer_and_for_a_stream_before_it() {
     assert_eq!(phase(&mut bench), Some(Phase::Open), "one is still waited for");
     bench.send(link, printed(4));
     bench.answer(link, [turns[1]]);
-    bench.until("the connection has ended", |bench| bench.reactor.connections.get(slot).is_none());
+    bench.until("the connection has ended", |bench| bench.reactor.sockets.connections.get(slot).is_none());
     let text = rest(&stream);
     assert_eq!(text.matches("\"LOAD\"").count(), 1, "{text}");
     let places: Vec<_> = (1..=4).map(|seq| text.find(&format!("\"SEQ\":{seq}")).unwrap()).collect();
@@ -229,10 +229,10 @@ fn a_half_closed_client_that_waits_for_nothing_more_is_let_go_without_another_wo
     let turns = bench.ask(slot, 1);
     stream.shutdown(Shutdown::Write).unwrap();
     bench.until("the end is read", |bench| {
-        bench.reactor.connections.get(slot).is_some_and(|connection| connection.ended)
+        bench.reactor.sockets.connections.get(slot).is_some_and(|connection| connection.ended)
     });
     bench.answer(link, turns);
-    bench.until("the connection has ended", |bench| bench.reactor.connections.get(slot).is_none());
+    bench.until("the connection has ended", |bench| bench.reactor.sockets.connections.get(slot).is_none());
     assert_eq!(rest(&stream), "");
 }
 
@@ -243,7 +243,7 @@ fn a_client_that_waits_for_an_answer_and_is_gone_is_found_out_although_it_had_on
     bench.ask(slot, 1);
     stream.shutdown(Shutdown::Write).unwrap();
     bench.until("the end is read", |bench| {
-        bench.reactor.connections.get(slot).is_some_and(|connection| connection.ended)
+        bench.reactor.sockets.connections.get(slot).is_some_and(|connection| connection.ended)
     });
     for _ in 0..3 {
         assert_eq!(bench.reactor.after(PROBE_INTERVAL, slot), Some(Phase::Open), "it is there");
@@ -251,7 +251,7 @@ fn a_client_that_waits_for_an_answer_and_is_gone_is_found_out_although_it_had_on
     }
     drop(stream);
     bench.reactor.after(PROBE_INTERVAL, slot);
-    bench.until("it is found to be gone", |bench| bench.reactor.connections.get(slot).is_none());
+    bench.until("it is found to be gone", |bench| bench.reactor.sockets.connections.get(slot).is_none());
 }
 
 #[test]
@@ -275,10 +275,10 @@ fn who_has_too_many_unanswered_requests_is_not_read_until_they_are_answered() {
         bench.turn();
     }
     let mine = |input: &Input| matches!(input, Input::Request { link: from, .. } if *from == link);
-    assert_eq!(bench.reactor.heard.iter().filter(|input| mine(input)).count(), 2, "it was read while it was full");
-    assert!(bench.reactor.connections.get(slot).unwrap().session.is_full());
+    assert_eq!(bench.reactor.core.heard.iter().filter(|input| mine(input)).count(), 2, "it was read while it was full");
+    assert!(bench.reactor.sockets.connections.get(slot).unwrap().session.is_full());
     bench.answer(link, turns);
-    bench.until("the connection has ended", |bench| bench.reactor.connections.get(slot).is_none());
+    bench.until("the connection has ended", |bench| bench.reactor.sockets.connections.get(slot).is_none());
     assert_eq!(asker.join().unwrap(), 100_001);
 }
 
@@ -289,9 +289,14 @@ fn a_client_that_breaks_off_while_it_is_not_read_is_noticed() {
     bench.ask(slot, MAX_WAITING + 1);
     socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
     drop(stream);
-    bench.until("the reset is noticed", |bench| bench.reactor.connections.get(slot).is_none());
+    bench.until("the reset is noticed", |bench| bench.reactor.sockets.connections.get(slot).is_none());
     assert!(
-        bench.reactor.heard.iter().any(|input| matches!(input, Input::LinkClosed { link: gone, .. } if *gone == link))
+        bench
+            .reactor
+            .core
+            .heard
+            .iter()
+            .any(|input| matches!(input, Input::LinkClosed { link: gone, .. } if *gone == link))
     );
 }
 
@@ -559,8 +564,8 @@ fn the_core_is_told_who_is_too_slow_for_what_jobs_print_and_nobody_is_cut_for_it
     bench.heard();
     (0..3).for_each(|_| assert_eq!(bench.turn(), None));
     assert_eq!(bench.heard(), [Input::Reader { link, slow: true }]);
-    let now = bench.reactor.now;
-    let patience = bench.reactor.connections.get(slot).unwrap().write_deadline().since(now);
+    let now = bench.reactor.scheduler.now;
+    let patience = bench.reactor.sockets.connections.get(slot).unwrap().write_deadline().since(now);
     assert!(patience > WRITE_DEADLINE, "a person may read it page by page");
     let taker = thread::spawn(move || while !matches!(stream.read(&mut [0; 65_536]), Ok(0) | Err(_)) {});
     bench.until("it is taken", |bench| bench.heard().contains(&Input::Reader { link, slow: false }));
@@ -573,20 +578,20 @@ fn what_is_printed_waits_while_the_link_on_which_it_goes_is_congested() {
     let (mut bench, end) = with_services(100 * PRINTED_PIECES);
     let (mut stream, link, slot) = bench.client();
     bench.reactor.stuff(slot);
-    assert!(bench.reactor.connections.get(slot).unwrap().waits);
+    assert!(bench.reactor.sockets.connections.get(slot).unwrap().waits);
     // Treat it like the link to the master.
     let address = "127.0.0.1:1".parse().unwrap();
     let outbound = crate::sockets::connection::Outbound { address, spoken: None, asked: false, heard: false };
-    bench.reactor.connections.get(slot).unwrap().outbound = Some(Box::new(outbound));
+    bench.reactor.sockets.connections.get(slot).unwrap().outbound = Some(Box::new(outbound));
     bench.send(link, output());
     // Below the limit for streams, above the limit for congestion.
-    let connection = bench.reactor.connections.get(slot).unwrap();
+    let connection = bench.reactor.sockets.connections.get(slot).unwrap();
     let room = HIGH_WATER + 1 - connection.out.pending().min(HIGH_WATER);
-    connection.out.buffer(&mut bench.reactor.pool).extend_from_slice(&vec![b' '; room]);
+    connection.out.buffer(&mut bench.reactor.sockets.pool).extend_from_slice(&vec![b' '; room]);
     bench.turn();
     bench.heard();
     bench.reactor.perform(start(1, "later"));
-    bench.until("it has printed", |bench| bench.reactor.run_output.is_waiting());
+    bench.until("it has printed", |bench| bench.reactor.work.run_output.is_waiting());
     bench.reactor.perform(start(2, "now"));
     (0..5).for_each(|_| assert_eq!(bench.turn(), None));
     assert_eq!(bench.heard(), [], "nothing flows");
@@ -651,17 +656,21 @@ fn a_worker_has_its_grace_and_is_seen_meanwhile_and_told_twice_it_ends() {
         settings.config.role = Role::Worker;
         settings.config.worker = Some(WorkerConfig { masters: Vec::new(), slots: 1, grace });
     });
-    let begun = bench.reactor.now;
+    let begun = bench.reactor.scheduler.now;
     // Stop only the loop: the core of this test would stop at once.
     bench.reactor.begin_to_stop();
-    assert_eq!(bench.reactor.stops_by(), Some(begun + grace + STOP_AFTER_GRACE));
+    assert_eq!(bench.reactor.shutdown.stops_by(), Some(begun + grace + STOP_AFTER_GRACE));
     let (mut stream, ..) = bench.client();
     stream.write_all(LOAD).unwrap();
     let before = bench.messages();
     bench.until("a question is heard", |bench| bench.messages() > before);
     bench.reactor.perform(Output::Stopped);
-    let now = bench.reactor.now;
-    assert_eq!(bench.reactor.stops_by(), Some(now + STOP_DEADLINE), "what is left of the grace is not waited for");
+    let now = bench.reactor.scheduler.now;
+    assert_eq!(
+        bench.reactor.shutdown.stops_by(),
+        Some(now + STOP_DEADLINE),
+        "what is left of the grace is not waited for"
+    );
     assert_eq!(TcpStream::connect(bench.address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
 
     let mut bench = Bench::new(|settings| {

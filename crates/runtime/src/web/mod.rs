@@ -1,32 +1,29 @@
 //! Serves HTTP connections on the event loop.
 //!
-//! HTTP requests and TLS handshakes share a time slice in each turn. Connections that are ready after it has ended wait in
-//! a queue. A connection that pipelines more work than its share goes to a second queue, so that it does not delay clients
-//! with single requests. Each queue has its own slice. So a turn ends soon, however many clients there are.
+//! HTTP requests and TLS handshakes share a time slice in each turn. Connections that are ready after it has ended wait
+//! in a queue. A connection that pipelines more work than its share goes to a second queue, so that it does not delay
+//! clients with single requests. Each queue has its own slice. So a turn ends soon, however many clients there are.
 
-pub(crate) mod polls;
+mod polls;
 pub(crate) mod questions;
 mod roll_calls;
 mod upward;
 
 use std::collections::VecDeque;
+use std::io;
 use std::time::Duration;
 
-use mutirao_http::{Api, Caller, Need, Response, Session, Sites, View};
-use mutirao_state_machine::{Config, Input, LinkId};
+use mutirao_http::{Api, Caller, Response, Session, Sites, View};
+use mutirao_state_machine::{Config, LinkId};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorCode, Message, ServerId, Turn};
+use mutirao_wire::{ErrorCode, Message};
 use socket2::SockRef;
 
 use crate::Security;
 use crate::event_loop::clock::wall_clock;
-use crate::event_loop::links::canonical;
-use crate::event_loop::reactor::Reactor;
-use crate::metrics::Metrics;
+use crate::event_loop::subjects::HttpServer;
+use crate::sockets::canonical;
 use crate::sockets::connection::Phase;
-
-/// The most tokens and certificates in the metrics. The most urgent ones are shown.
-const MAX_CREDENTIALS: usize = 1000;
 
 /// Enough for hundreds of small requests, and far below the timeouts of elections.
 const SLICE: Duration = Duration::from_millis(2);
@@ -55,6 +52,7 @@ pub(crate) struct Web {
     /// Slots that wait for a time slice, by [`Queue`].
     queues: [VecDeque<usize>; 2],
     slice_ends: Time,
+    polls: polls::Polls,
 }
 
 impl Web {
@@ -77,137 +75,91 @@ impl Web {
     }
 }
 
-impl Reactor {
-    pub(crate) fn begin_http(&mut self, slot: usize) {
-        let Some(connection) = self.connections.get(slot) else { return };
-        let socket = connection.stream.socket();
-        let (Ok(local), Ok(remote)) = (socket.local_addr().map(canonical), socket.peer_addr().map(canonical)) else {
-            return self.close(slot, "the connection broke");
-        };
+impl HttpServer<'_> {
+    /// Gives a connection an HTTP session. Fails if the connection has broken.
+    pub(crate) fn begin(&mut self, slot: usize) -> io::Result<()> {
+        let Some(connection) = self.sockets.connections.get(slot) else { return Ok(()) };
+        let local = canonical(connection.stream.socket().local_addr()?);
+        let remote = canonical(connection.stream.socket().peer_addr()?);
         let (link, encrypted) = (connection.link, connection.stream.is_encrypted());
         let caller = Caller::new(remote.ip(), local, encrypted, self.access.basic_rights(remote.ip(), encrypted));
-        connection.http = Some(Box::new(Session::new(caller, self.now)));
+        connection.http = Some(Box::new(Session::new(caller, self.scheduler.now)));
         self.web.connections += 1;
         // The rest is kept for workers and peers.
-        let most = self.max_accepted - self.max_accepted / 4;
+        let most = self.sockets.entrance.max_accepted - self.sockets.entrance.max_accepted / 4;
         if self.web.connections > most {
             self.respond(
                 link,
                 Response::error(ErrorCode::Busy, format!("this node has {most} HTTP connections already")),
             );
         }
+        Ok(())
     }
 
     /// Queues a connection instead of reading it, if it needs a time slice and cannot have one now.
     #[inline]
     pub(crate) fn waits_for_slice(&mut self, slot: usize) -> bool {
-        let Some(connection) = self.connections.get(slot) else { return false };
+        let Some(connection) = self.sockets.connections.get(slot) else { return false };
         let is_sliced = connection.http.is_some() || (self.access.certificates.is_some() && connection.is_opening());
         let waits = is_sliced
             && (connection.queued
                 || !self.web.queues[Queue::Ready as usize].is_empty()
-                || self.clock.last() > self.web.slice_ends);
+                || self.scheduler.clock.last() > self.web.slice_ends);
         if waits {
             self.enqueue(slot, Queue::Ready);
         } else if is_sliced && connection.http.is_none() {
             // Requests read the clock anyway; handshakes do not.
-            self.clock.now();
+            self.scheduler.clock.now();
         }
         waits
     }
 
     pub(crate) fn enqueue(&mut self, slot: usize, queue: Queue) {
-        if self.connections.get(slot).is_some_and(|connection| !std::mem::replace(&mut connection.queued, true)) {
+        if self.sockets.connections.get(slot).is_some_and(|connection| !std::mem::replace(&mut connection.queued, true))
+        {
             self.web.queues[queue as usize].push_back(slot);
         }
     }
 
-    /// Gives a time slice to the connections that wait for one.
-    pub(crate) fn serve_queues(&mut self, buffer: &mut [u8]) {
-        if self.web.has_queued() {
-            self.serve_queue(Queue::Ready, buffer);
-            self.serve_queue(Queue::Bulk, buffer);
+    /// Takes the next connection out of a queue, unless the time slice has ended.
+    pub(crate) fn dequeue(&mut self, queue: Queue) -> Option<usize> {
+        while self.scheduler.clock.now() <= self.web.slice_ends {
+            let slot = self.web.queues[queue as usize].pop_front()?;
+            if self.sockets.connections.get(slot).is_some_and(|connection| std::mem::take(&mut connection.queued)) {
+                return Some(slot);
+            }
         }
+        None
     }
 
-    fn serve_queue(&mut self, queue: Queue, buffer: &mut [u8]) {
-        self.worked = true;
-        self.web.begin_slice(self.clock.now());
-        while self.clock.now() <= self.web.slice_ends
-            && let Some(slot) = self.web.queues[queue as usize].pop_front()
+    /// The link of a connection, if its next request may be read now. `begun`: when its earlier requests of this turn
+    /// began, if there were any. One that has used up its share is queued.
+    #[inline]
+    pub(crate) fn may_continue(&mut self, slot: usize, begun: Option<Time>) -> Option<LinkId> {
+        let connection = self.sockets.connections.get(slot)?;
+        if connection.http.as_ref().is_none_or(|session| session.is_busy()) {
+            return None;
+        }
+        if begun
+            .is_some_and(|begun| self.scheduler.clock.last() > begun + SHARE.0 || connection.out.pending() > SHARE.1)
         {
-            if self.connections.get(slot).is_some_and(|connection| std::mem::take(&mut connection.queued)) {
-                self.update_viewer(slot);
-                self.resume(slot, buffer);
-            }
+            // If this fails, the connection only takes more memory.
+            let _ = SockRef::from(&*connection.stream.socket()).set_send_buffer_size(SEND_BUFFER);
+            self.enqueue(slot, Queue::Bulk);
+            return None;
         }
-    }
-
-    /// Handles the requests in `input`, and keeps those that must wait.
-    pub(crate) fn serve_http(&mut self, slot: usize, mut input: &[u8]) {
-        let (begun, all) = (self.clock.now(), input.len());
-        while !input.is_empty() {
-            let Some(connection) = self.connections.get(slot) else { return };
-            let link = connection.link;
-            if connection.http.as_ref().is_none_or(|session| session.is_busy()) {
-                return self.hold(slot, input);
-            }
-            if input.len() < all && (self.clock.last() > begun + SHARE.0 || connection.out.pending() > SHARE.1) {
-                // If this fails, the connection only takes more memory.
-                let _ = SockRef::from(&*connection.stream.socket()).set_send_buffer_size(SEND_BUFFER);
-                self.enqueue(slot, Queue::Bulk);
-                return self.hold(slot, input);
-            }
-            match self.with_http(slot, |session, api, view, out| session.poll(api, view, &mut input, out)).flatten() {
-                None => {}
-                Some(Need::Core(request)) => self.ask_core(slot, link, None, request),
-                Some(Need::Peer(master, request)) => self.ask_core(slot, link, Some(&master), request),
-                Some(Need::Board { streams }) => self.add_viewer(slot, link, streams),
-                Some(Need::RollCall(call)) => self.begin_roll_call(link, call),
-                Some(Need::Master(request)) => self.pass_to_master(link, *request),
-                Some(Need::Resolve(registration)) => self.register(link, *registration),
-                Some(Need::Transfer(transfer)) => return self.hand_over(slot, link, transfer, input),
-                Some(Need::Metrics) => {
-                    let text = self.render_metrics();
-                    self.respond(link, Response::new(Metrics::CONTENT_TYPE, text.into_bytes()));
-                }
-            }
-        }
-    }
-
-    /// `at`: the master to pass the request on to.
-    fn ask_core(&mut self, slot: usize, link: LinkId, at: Option<&ServerId>, request: Body) {
-        let (turn, mut message) = (Turn::ANY, Message::plain(request));
-        // A node that checks no messages skips `admit`, but a proxy may still report its certificate.
-        self.note_caller(slot, &message.body);
-        if self.introduce(slot) && (!self.access.is_active || self.admit(slot, Some(turn), &mut message)) {
-            match at {
-                Some(master) => self.relay(slot, link, master, message.body),
-                None => self.pass_in_burst(Input::Request { link, turn, message }),
-            }
-        }
-    }
-
-    fn render_metrics(&mut self) -> String {
-        self.pass_heartbeats();
-        self.end_burst();
-        if let Some(services) = &self.services {
-            self.metrics.cache(services.cache_counts());
-        }
-        self.metrics.free_bytes = self.free_bytes();
-        let credentials = crate::expiry::metrics(&self.lifetimes(true, MAX_CREDENTIALS));
-        self.metrics.render(self.node.view(), self.connections.inbound(), self.now) + &credentials
+        Some(connection.link)
     }
 
     /// Responds to the request that waits on this link, if the link still exists.
     pub(crate) fn respond(&mut self, link: LinkId, response: Response) {
-        let Some(slot) = self.connections.find(link) else { return };
-        self.with_http(slot, |session, api, view, out| session.respond(api, view, response, out));
+        let Some(slot) = self.sockets.connections.find(link) else { return };
+        self.with_session(slot, |session, api, view, out| session.respond(api, view, response, out));
     }
 
     /// Writes what the core sends to an HTTP connection. `None`: the core has dropped the request.
-    pub(crate) fn write_http(&mut self, slot: usize, message: Option<&Message>) {
-        self.with_http(slot, |session, api, view, out| match message {
+    pub(crate) fn write(&mut self, slot: usize, message: Option<&Message>) {
+        self.with_session(slot, |session, api, view, out| match message {
             Some(message) => session.answer(api, view, message, out),
             None => {
                 let detail = "the request ended without an answer; it may have been carried out";
@@ -218,32 +170,32 @@ impl Reactor {
 
     /// Runs a step of an HTTP session, then counts its response and closes or resumes the connection.
     #[inline]
-    pub(crate) fn with_http<T>(
+    pub(crate) fn with_session<T>(
         &mut self,
         slot: usize,
         step: impl FnOnce(&mut Session, &mut Api, View<'_>, &mut Vec<u8>) -> T,
     ) -> Option<T> {
-        let connection = self.connections.get(slot).filter(|connection| connection.phase == Phase::Open)?;
+        let connection = self.sockets.connections.get(slot).filter(|connection| connection.phase == Phase::Open)?;
         let session = connection.http.as_mut()?;
         let view = View {
-            node: self.node.view(),
+            node: self.core.view(),
             authority: &self.access.authority,
-            now: self.clock.last(),
+            now: self.scheduler.clock.last(),
             wall: wall_clock(),
         };
-        let result = step(session, &mut self.web.api, view, connection.out.buffer(&mut self.pool));
+        let result = step(session, &mut self.web.api, view, connection.out.buffer(&mut self.sockets.pool));
         if let Some(served) = session.served.take() {
-            let took = self.clock.now().since(served.begun);
+            let took = self.scheduler.clock.now().since(served.begun);
             self.web.api.count(served.status, took);
             self.metrics.http(served.route, served.path, served.status, took);
             served.code.iter().for_each(|code| self.metrics.error(code));
         }
         if session.is_closing() {
-            self.hang_up_later(slot, "the HTTP exchange has ended");
+            self.writer().hang_up_later(slot, "the HTTP exchange has ended");
         } else if connection.held.is_some() && !session.is_busy() {
-            self.read_again(slot);
+            self.sockets.read_again(slot);
         }
-        self.mark_dirty(slot);
+        self.sockets.mark_dirty(slot);
         Some(result)
     }
 }

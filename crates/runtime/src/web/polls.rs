@@ -13,7 +13,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, Permille};
 
 use crate::blocking::{Stream, http};
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::HttpServer;
 use crate::event_loop::timers::TimerOwner;
 
 /// Polls at a time, and also look-ups at a time. Each has a thread and a descriptor.
@@ -24,63 +24,72 @@ const POLL_WITHIN: Duration = Duration::from_secs(3);
 
 /// What is running.
 #[derive(Default)]
-pub(crate) struct Polls {
-    polls: usize,
+pub(super) struct Polls {
+    running: usize,
     lookups: usize,
     armed: Time,
     announced: Vec<WebServer>,
 }
 
-impl Reactor {
-    /// Finds the socket of a server that registers, and responds to it.
-    pub(crate) fn register(&mut self, link: LinkId, registration: Registration) {
+impl HttpServer<'_> {
+    /// Finds the socket of a server that registers, and responds to it. Returns whether the servers may have changed
+    /// already.
+    pub(crate) fn register(&mut self, link: LinkId, registration: Registration) -> bool {
         if let Some(socket) = registration.address.socket() {
-            return self.resolved(link, registration, Ok(vec![socket]));
+            self.resolved(link, registration, Ok(vec![socket]));
+            return true;
         }
-        if self.polls.lookups >= AT_ONCE {
-            return self.respond(link, Response::error(ErrorCode::Busy, "too many names are being looked up"));
+        if self.web.polls.lookups >= AT_ONCE {
+            self.respond(link, Response::error(ErrorCode::Busy, "too many names are being looked up"));
+            return false;
         }
-        self.polls.lookups += 1;
+        self.web.polls.lookups += 1;
         let address = registration.address.to_string();
-        self.in_background(
+        self.scheduler.in_background(
             move || address.to_socket_addrs().map(Iterator::collect),
             move |reactor, found| {
-                reactor.polls.lookups -= 1;
-                reactor.resolved(link, registration, found);
+                reactor.web.polls.lookups -= 1;
+                reactor.http().resolved(link, registration, found);
+                reactor.tend_servers();
             },
         );
+        false
     }
 
     fn resolved(&mut self, link: LinkId, registration: Registration, found: io::Result<Vec<SocketAddr>>) {
         let socket = choose(&registration.address, registration.from, found.unwrap_or_default());
-        let response = self.web.api.servers.resolved(registration, socket, self.now);
+        let response = self.web.api.servers.resolved(registration, socket, self.scheduler.now);
         self.respond(link, response);
-        self.start_polls();
+    }
+
+    /// The input that tells the core which servers to announce, if they have changed.
+    pub(crate) fn changed_servers(&mut self) -> Option<CoreInput> {
+        let servers = self.web.api.servers.to_announce(self.scheduler.now);
+        if servers == self.web.polls.announced {
+            return None;
+        }
+        self.web.polls.announced.clone_from(&servers);
+        Some(CoreInput::WebServers(servers))
     }
 
     /// Starts the polls that are due, as far as there is room. The end of a poll or a timer leads here again.
     pub(crate) fn start_polls(&mut self) {
-        let servers = self.web.api.servers.to_announce(self.now);
-        if servers != self.polls.announced {
-            self.polls.announced.clone_from(&servers);
-            self.pass_core_input(CoreInput::WebServers(servers));
-        }
-        self.timers.cancel(self.polls.armed, TimerOwner::Polls);
-        while self.polls.polls < AT_ONCE {
-            let Some((address, socket)) = self.web.api.servers.due(self.now) else {
-                self.polls.armed = self.web.api.servers.deadline().unwrap_or(Time::FAR);
-                return self.timers.arm(self.polls.armed, TimerOwner::Polls);
+        self.scheduler.timers.cancel(self.web.polls.armed, TimerOwner::Polls);
+        while self.web.polls.running < AT_ONCE {
+            let Some((address, socket)) = self.web.api.servers.due(self.scheduler.now) else {
+                self.web.polls.armed = self.web.api.servers.deadline().unwrap_or(Time::FAR);
+                return self.scheduler.timers.arm(self.web.polls.armed, TimerOwner::Polls);
             };
-            self.polls.polls += 1;
+            self.web.polls.running += 1;
             let host = address.clone();
-            self.in_background(
+            self.scheduler.in_background(
                 move || poll(&host, socket),
                 move |reactor, polled| {
                     let polled =
                         polled.inspect_err(|it| log::debug!(target: crate::LOG, "cannot poll {address}: {it}"));
-                    reactor.polls.polls -= 1;
-                    reactor.web.api.servers.polled(&address, polled.ok(), reactor.now);
-                    reactor.start_polls();
+                    reactor.web.polls.running -= 1;
+                    reactor.web.api.servers.polled(&address, polled.ok(), reactor.scheduler.now);
+                    reactor.tend_servers();
                 },
             );
         }

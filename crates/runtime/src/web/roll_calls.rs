@@ -1,4 +1,5 @@
-//! Asks all masters for their workers, for `GET /cluster/nodes`. Each client gets its response within [`ANSWERS_WITHIN`].
+//! Asks all masters for their workers, for `GET /cluster/nodes`. Each client gets its response within
+//! [`ANSWERS_WITHIN`].
 
 use std::time::Duration;
 
@@ -8,9 +9,8 @@ use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorCode};
 
-use super::questions::Purpose;
 use crate::event_loop::clock::wall_clock;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Relay;
 
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
@@ -31,30 +31,27 @@ impl RollCalls {
     }
 }
 
-impl Reactor {
-    pub(super) fn begin_roll_call(&mut self, client: LinkId, call: Box<RollCall>) {
+impl Relay<'_> {
+    /// Returns the number of the new roll call, or refuses it.
+    pub(crate) fn open_roll_call(&mut self, client: LinkId, call: Box<RollCall>) -> Option<u64> {
         let calls = &mut self.questions.roll_calls;
         if calls.open.len() >= MAX_ROLL_CALLS {
             let detail = "too many lists of all nodes are being made; try again later";
-            return self.respond(client, Response::error(ErrorCode::Busy, detail));
+            self.http().respond(client, Response::error(ErrorCode::Busy, detail));
+            return None;
         }
         calls.count += 1;
-        let number = calls.count;
-        let masters = call.awaited().to_vec();
-        let question = call.question();
-        calls.open.insert(number, (client, self.now + ANSWERS_WITHIN, call));
-        for master in masters {
-            let purpose = Purpose::RollCall(number, master.key);
-            match master.server_id.and_then(|id| self.link_to(&id)) {
-                None => self.ask_distant(master.address, question.clone(), purpose),
-                link => self.ask(link, question.clone(), purpose),
-            }
-        }
+        calls.open.insert(calls.count, (client, self.scheduler.now + ANSWERS_WITHIN, call));
+        Some(calls.count)
     }
 
-    pub(super) fn roll_call_answered(&mut self, number: u64, master: &str, answer: Result<Body, String>) {
-        let view =
-            View { node: self.node.view(), authority: &self.access.authority, now: self.now, wall: wall_clock() };
+    pub(crate) fn roll_call_answered(&mut self, number: u64, master: &str, answer: Result<Body, String>) {
+        let view = View {
+            node: self.core.view(),
+            authority: &self.access.authority,
+            now: self.scheduler.now,
+            wall: wall_clock(),
+        };
         let Some((_, _, call)) = self.questions.roll_calls.open.get_mut(&number) else { return };
         call.answered(master, answer, view);
         if call.is_complete() {
@@ -62,8 +59,8 @@ impl Reactor {
         }
     }
 
-    pub(super) fn end_late_roll_calls(&mut self) {
-        while self.questions.roll_calls.deadline() <= self.now
+    pub(crate) fn end_late_roll_calls(&mut self) {
+        while self.questions.roll_calls.deadline() <= self.scheduler.now
             && let Some(number) = self.questions.roll_calls.open.keys().next().copied()
         {
             self.end_roll_call(number);
@@ -72,8 +69,9 @@ impl Reactor {
 
     fn end_roll_call(&mut self, number: u64) {
         let Some((client, _, call)) = self.questions.roll_calls.open.remove(&number) else { return };
-        if let Some(slot) = self.connections.find(client) {
-            self.with_http(slot, |session, api, view, out| session.respond(api, view, call.response(view), out));
+        if let Some(slot) = self.sockets.connections.find(client) {
+            self.http()
+                .with_session(slot, |session, api, view, out| session.respond(api, view, call.response(view), out));
         }
     }
 }

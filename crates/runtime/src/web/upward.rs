@@ -1,7 +1,7 @@
 //! Passes an HTTP request from a worker to its master, on a thread and a connection of its own.
 //!
-//! The master sees the address of the worker, and perhaps its certificate. Neither may open anything to the caller, and the
-//! caller's token must reach no stranger. Where that is not certain, the caller is redirected to the master.
+//! The master sees the address of the worker, and perhaps its certificate. Neither may open anything to the caller, and
+//! the caller's token must reach no stranger. Where that is not certain, the caller is redirected to the master.
 
 use std::io::{self, BufReader, Write};
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use mutirao_wire::ErrorCode;
 
 use crate::Certificates;
 use crate::blocking::{Stream, http, is_timeout};
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::HttpServer;
 
 /// Requests at a time. Each has a thread and a descriptor.
 const AT_ONCE: usize = 128;
@@ -51,8 +51,8 @@ impl Situation {
     }
 }
 
-impl Reactor {
-    pub(super) fn pass_to_master(&mut self, client: LinkId, request: Upward) {
+impl HttpServer<'_> {
+    pub(crate) fn pass_to_master(&mut self, client: LinkId, request: Upward) {
         let Some((socket, situation, tls)) = self.way_to_master(&request).filter(|(_, it, _)| it.is_safe()) else {
             return self.respond(client, request.redirect);
         };
@@ -66,7 +66,7 @@ impl Reactor {
             Some(own) if !situation.is_certified => exchange(&request, socket, Some(own.without_identity()?)),
             tls => exchange(&request, socket, tls),
         };
-        self.in_background(step, move |reactor, response| {
+        self.scheduler.in_background(step, move |reactor, response| {
             let lost = |error: io::Error| {
                 let cause = if is_timeout(&error) { "it took too long".to_owned() } else { error.to_string() };
                 let detail =
@@ -74,15 +74,15 @@ impl Reactor {
                 Response::error(ErrorCode::Lost, detail)
             };
             reactor.web.upward -= 1;
-            reactor.respond(client, response.unwrap_or_else(lost));
+            reactor.http().respond(client, response.unwrap_or_else(lost));
         });
     }
 
     /// The socket at which this worker has reached its master, and its certificates if it uses TLS there.
     fn way_to_master(&mut self, request: &Upward) -> Option<(SocketAddr, Situation, Option<Certificates>)> {
-        let slot = self.connections.find(self.node.view().native_master_link()?)?;
-        let trusts_master = self.rights(slot) == Rights::All;
-        let stream = &mut self.connections.get(slot)?.stream;
+        let slot = self.sockets.connections.find(self.core.view().native_master_link()?)?;
+        let trusts_master = self.access.rights(&mut self.sockets.connections, slot) == Rights::All;
+        let stream = &mut self.sockets.connections.get(slot)?.stream;
         let socket = stream.socket().peer_addr().ok()?;
         let own = self.access.certificates.as_ref();
         let tls = own.filter(|_| stream.is_encrypted()).cloned();
@@ -93,7 +93,7 @@ impl Reactor {
             has_token: request.has_token,
             is_certified: request.is_encrypted && own.is_some_and(Certificates::authenticates_clients),
             is_local: request.caller.to_canonical().is_loopback(),
-            master_serves_anybody: self.node.view().master_serves_anybody(),
+            master_serves_anybody: self.core.view().master_serves_anybody(),
         };
         Some((socket, situation, tls))
     }

@@ -6,23 +6,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Sender, bounded};
-use mutirao_core::CoreInput;
+use crossbeam_channel::{Receiver, Sender, bounded};
+use mutirao_core::{CoreInput, CoreView};
 use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
 
 use super::listeners::ask_owner;
 use crate::blocking::{Stream, http, is_timeout};
-use crate::event_loop::background::Continuation;
-use crate::event_loop::mailbox::Note;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::mailbox::Post;
+use crate::event_loop::scheduler::Scheduler;
 
 /// The time for the connection of a health check, and again for its answer.
 const CHECK_WITHIN: Duration = Duration::from_secs(2);
 
 /// How long the download of inputs is tried again before the instance counts as failed.
-const FETCH_WITHIN: Duration = Duration::from_secs(20);
+pub(crate) const FETCH_WITHIN: Duration = Duration::from_secs(20);
 
 /// How much longer a master is waited for that has a part of them.
 const MASTER_FETCHES: Duration = Duration::from_secs(600);
@@ -47,6 +46,7 @@ pub type Launcher = fn(&Launch, u16, Option<&Path>, Tell) -> io::Result<Box<dyn 
 /// The processes of a worker, by their numbers.
 #[derive(Default)]
 pub(crate) struct Processes {
+    launcher: Option<Launcher>,
     running: SortedMap<u64, Running>,
     waiting: SortedMap<u64, Waiting>,
 }
@@ -67,21 +67,25 @@ struct Waiting {
     _wanted: Sender<()>,
 }
 
-/// Stops the instances that no other worker has taken over, and waits for their end. Unless `is_graceful`, they get
-/// as little time as after the death of their worker.
-pub(crate) fn stop_all(Processes { mut running, .. }: Processes, is_graceful: bool) {
-    let began = mutirao_os::now();
-    let kill_at = |grace| began + if is_graceful { grace } else { Duration::from_secs(1) };
-    running.values_mut().for_each(|it| it.guarded.stop(kill_at(it.grace)));
-    running.values().for_each(|it| it.guarded.wait(kill_at(it.grace).since(mutirao_os::now())));
+/// What becomes of a waiting process when a download of its inputs has ended.
+pub(crate) enum Fetched {
+    /// Its start is tried again, with the same time limit.
+    Retry(Box<Launch>, Time),
+    Failed(ProcessNews),
+    /// It was stopped meanwhile.
+    Unwanted,
 }
 
-impl Reactor {
-    pub(crate) fn order_process(&mut self, process: u64, order: ProcessOrder) {
-        let news = match (order, self.processes.running.get_mut(&process)) {
-            (ProcessOrder::Start(launch), _) => self.start_process(process, launch, self.now + FETCH_WITHIN),
-            (ProcessOrder::Extend(limits), Some(it)) => return it.guarded.extend(limits),
-            (ProcessOrder::Stop(kill_at), Some(it)) => return it.guarded.stop(kill_at),
+impl Processes {
+    pub(super) fn new(launcher: Option<Launcher>) -> Processes {
+        Processes { launcher, ..Processes::default() }
+    }
+
+    /// Carries out an order for a process that has been started. Returns what the core must learn at once.
+    pub(crate) fn order(&mut self, process: u64, order: ProcessOrder, scheduler: &Scheduler) -> Option<ProcessNews> {
+        match (order, self.running.get_mut(&process)) {
+            (ProcessOrder::Extend(limits), Some(it)) => it.guarded.extend(limits),
+            (ProcessOrder::Stop(kill_at), Some(it)) => it.guarded.stop(kill_at),
             (ProcessOrder::Check(address, path), Some(it)) => {
                 let members = it.has_fixed_port.then(|| it.guarded.members());
                 let ask = move || if path.is_empty() { Ok(()) } else { check(address, &path) };
@@ -89,53 +93,57 @@ impl Reactor {
                     Some(members) => ask_owner(address, &members, ask),
                     None => ask(),
                 };
-                return self.in_background(check, move |reactor, result| {
+                scheduler.in_background(check, move |reactor, result| {
                     reactor.pass_process_news(process, ProcessNews::Checked(result.map_err(|error| error.to_string())));
                 });
             }
             (ProcessOrder::Extend(limits), None) => {
-                self.processes.waiting.entry(process).and_modify(|it| it.launch.limits = limits);
-                None
+                self.waiting.entry(process).and_modify(|it| it.launch.limits = limits);
             }
             (ProcessOrder::Stop(_), None) => {
-                let waiting = self.processes.waiting.remove(&process);
-                waiting.map(|_| ProcessNews::Ended("it was still waiting for its input files".to_owned()))
+                let waiting = self.waiting.remove(&process);
+                return waiting.map(|_| ProcessNews::Ended("it was still waiting for its input files".to_owned()));
             }
-            (_, None) => None,
-        };
-        news.into_iter().for_each(|news| self.pass_result(CoreInput::Process(process, news)));
-    }
-
-    /// Returns `None` if the process has to wait for its inputs, which are asked for `until` then.
-    fn start_process(&mut self, process: u64, launch: Box<Launch>, until: Time) -> Option<ProcessNews> {
-        let files = launch.spec.input.as_ref().and_then(|_| self.directory_of(launch.fence));
-        if launch.spec.input.is_none() || files.is_some() {
-            let started = self.launch(process, &launch, files.as_deref());
-            return Some(started.map_or_else(|error| self.not_started(&error.to_string()), ProcessNews::Started));
+            (ProcessOrder::Check(..), None) | (ProcessOrder::Start(_), _) => {}
         }
-        let (wanted, stop) = bounded(0);
-        self.fetch_for_instance(&launch, stop, move |reactor, result| {
-            let Some(Waiting { launch, until, .. }) = reactor.processes.waiting.remove(&process) else { return };
-            let news = match result {
-                Err(error) if error.kind() == ErrorKind::ResourceBusy && reactor.now < until + MASTER_FETCHES => {
-                    reactor.start_process(process, launch, until)
-                }
-                Err(error) if until <= reactor.now => {
-                    Some(reactor.not_started(&format!("the input files have not arrived: {error}")))
-                }
-                _ => reactor.start_process(process, launch, until),
-            };
-            news.into_iter().for_each(|news| reactor.pass_process_news(process, news));
-        });
-        self.processes.waiting.insert(process, Waiting { launch, until, _wanted: wanted });
         None
     }
 
-    fn not_started(&self, why: &str) -> ProcessNews {
-        ProcessNews::Ended(format!("it cannot be started on {}: {why}", self.node.view().identity().name))
+    /// Starts a process, in the directory of its inputs if it has any.
+    pub(crate) fn start(
+        &mut self,
+        process: u64,
+        launch: &Launch,
+        files: Option<&Path>,
+        node: CoreView<'_>,
+        post: &Post,
+    ) -> ProcessNews {
+        let started = self.launch(process, launch, files, post.clone());
+        started.map_or_else(|error| not_started(node, &error.to_string()), ProcessNews::Started)
     }
 
-    fn launch(&mut self, process: u64, launch: &Launch, files: Option<&Path>) -> io::Result<u16> {
+    /// Lets a process wait for its inputs, at most `until` then. The channel is closed when they are no longer wanted.
+    pub(crate) fn await_inputs(&mut self, process: u64, launch: Box<Launch>, until: Time) -> Receiver<()> {
+        let (wanted, stop) = bounded(0);
+        self.waiting.insert(process, Waiting { launch, until, _wanted: wanted });
+        stop
+    }
+
+    /// Ends the wait of a process with the result of a download.
+    pub(crate) fn fetched(&mut self, process: u64, result: io::Result<()>, node: CoreView<'_>, now: Time) -> Fetched {
+        let Some(Waiting { launch, until, .. }) = self.waiting.remove(&process) else { return Fetched::Unwanted };
+        match result {
+            Err(error) if error.kind() == ErrorKind::ResourceBusy && now < until + MASTER_FETCHES => {
+                Fetched::Retry(launch, until)
+            }
+            Err(error) if until <= now => {
+                Fetched::Failed(not_started(node, &format!("the input files have not arrived: {error}")))
+            }
+            _ => Fetched::Retry(launch, until),
+        }
+    }
+
+    fn launch(&mut self, process: u64, launch: &Launch, files: Option<&Path>, post: Post) -> io::Result<u16> {
         let launcher = self.launcher.ok_or(ErrorKind::Unsupported)?;
         let fixed = launch.spec.port.and_then(|port| u16::try_from(port).ok());
         // Other errors are left to the program, which may have the right to a low port.
@@ -148,28 +156,41 @@ impl Reactor {
         }
         let free = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0))?.local_addr().map(|address| address.port());
         let port = fixed.or(launch.former_port.filter(|port| !is_taken(port))).map_or_else(free, Ok)?;
-        let post = self.mailbox.post.clone();
         let tell = move |news| {
             // Waiting keeps a process that prints without end from filling the mailbox.
             let (taken, wait) = bounded::<()>(0);
-            post.send(Note::Continue(Continuation(Box::new(move |reactor| {
+            post.run_on_loop(move |reactor| {
                 reactor.pass_process_news(process, news);
                 drop(taken);
-            }))));
+            });
             let _ = wait.recv();
         };
         let guarded = launcher(launch, port, files, Arc::new(tell))?;
         let grace = launch.spec.stop_within.unwrap_or(GRACE);
-        self.processes.running.insert(process, Running { guarded, grace, has_fixed_port: fixed.is_some() });
+        self.running.insert(process, Running { guarded, grace, has_fixed_port: fixed.is_some() });
         Ok(port)
     }
 
-    fn pass_process_news(&mut self, process: u64, news: ProcessNews) {
+    /// Notes the news of a process, and returns the input that reports it.
+    pub(crate) fn note(&mut self, process: u64, news: ProcessNews) -> CoreInput {
         if matches!(news, ProcessNews::Ended(_)) {
-            self.processes.running.remove(&process);
+            self.running.remove(&process);
         }
-        self.pass_core_input(CoreInput::Process(process, news));
+        CoreInput::Process(process, news)
     }
+
+    /// Stops the instances that no other worker has taken over, and waits for their end. Unless `is_graceful`, they get
+    /// as little time as after the death of their worker.
+    pub(super) fn stop_all(mut self, is_graceful: bool) {
+        let began = mutirao_os::now();
+        let kill_at = |grace| began + if is_graceful { grace } else { Duration::from_secs(1) };
+        self.running.values_mut().for_each(|it| it.guarded.stop(kill_at(it.grace)));
+        self.running.values().for_each(|it| it.guarded.wait(kill_at(it.grace).since(mutirao_os::now())));
+    }
+}
+
+fn not_started(node: CoreView<'_>, why: &str) -> ProcessNews {
+    ProcessNews::Ended(format!("it cannot be started on {}: {why}", node.identity().name))
 }
 
 /// Requests a path. A status from 200 to 399 is a success.

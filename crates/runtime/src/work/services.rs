@@ -7,9 +7,7 @@ use mutirao_state_machine::{Input, Outcome, RunId};
 use mutirao_wire::inner_call::Withdrawal;
 use mutirao_wire::{Body, Call, Message, Progress, RequestId, ServiceOffer, Stream};
 
-use crate::event_loop::background::Continuation;
 use crate::event_loop::mailbox::{Note, Post};
-use crate::event_loop::reactor::Reactor;
 
 /// Sends the executor's reports to the event loop.
 impl Report for Post {
@@ -22,8 +20,7 @@ impl Report for Post {
     }
 
     fn progress(&self, progress: Progress) {
-        let tell = |reactor: &mut Reactor| reactor.pass_core_input(CoreInput::Progress(Box::new(progress)));
-        self.send(Note::Continue(Continuation(Box::new(tell))));
+        self.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::Progress(Box::new(progress))));
     }
 
     fn offers(&self, offers: Vec<ServiceOffer>) {
@@ -31,13 +28,18 @@ impl Report for Post {
     }
 
     fn call(&self, run: RunId, call: Call, answer: Answer) {
-        let ask = move |reactor: &mut Reactor| reactor.ask_for_service(run, call, answer);
-        self.send(Note::Continue(Continuation(Box::new(ask))));
+        self.run_on_loop(move |reactor| {
+            let call = reactor.work.open_calls.begin(run, call, answer);
+            reactor.pass_core_input(call);
+        });
     }
 
     fn withdraw_calls(&self, run: RunId) {
-        let withdraw = move |reactor: &mut Reactor| reactor.withdraw_calls(run);
-        self.send(Note::Continue(Continuation(Box::new(withdraw))));
+        self.run_on_loop(move |reactor| {
+            for withdrawal in reactor.work.open_calls.withdrawals(run) {
+                reactor.pass_input(withdrawal);
+            }
+        });
     }
 }
 
@@ -59,21 +61,21 @@ impl OpenCalls {
             _ => Err(Failure::broken("the call got an unexpected answer")),
         });
     }
-}
 
-impl Reactor {
-    fn ask_for_service(&mut self, run: RunId, call: Call, answer: Answer) {
-        self.open_calls.last_id += 1;
-        let id = RequestId::new(self.open_calls.last_id.to_string()).expect("a number is short");
-        self.open_calls.open.insert(id.clone(), (run, answer));
-        self.pass_core_input(CoreInput::ServiceCall(Box::new(ServiceCall { run, id, call })));
+    /// Numbers a call, and returns the input that makes it.
+    fn begin(&mut self, run: RunId, call: Call, answer: Answer) -> CoreInput {
+        self.last_id += 1;
+        let id = RequestId::new(self.last_id.to_string()).expect("a number is short");
+        self.open.insert(id.clone(), (run, answer));
+        CoreInput::ServiceCall(Box::new(ServiceCall { run, id, call }))
     }
 
-    fn withdraw_calls(&mut self, run: RunId) {
-        let open = self.open_calls.open.iter().filter(|(_, (asker, _))| *asker == run);
-        for id in open.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
+    /// The inputs that withdraw the open calls of a run.
+    fn withdrawals(&self, run: RunId) -> Vec<Input> {
+        let withdraw = |id: &RequestId| {
             let body = Body::Withdrawal(Box::new(Withdrawal { withdraw: true }));
-            self.pass_input(Input::Message { link: SERVICES_LINK, message: Message { id: Some(id), body } });
-        }
+            Input::Message { link: SERVICES_LINK, message: Message { id: Some(id.clone()), body } }
+        };
+        self.open.iter().filter(|(_, (asker, _))| *asker == run).map(|(id, _)| withdraw(id)).collect()
     }
 }
