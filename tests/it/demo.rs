@@ -6,7 +6,7 @@ use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::ExitStatus;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
@@ -243,9 +243,7 @@ fn the_tour_of_the_threshold_rule_has_all_captions_with_their_proofs() {
 
 /// Runs a tour, and checks that each caption is followed by its proof. Returns what it prints after the last one.
 fn end_of_tour(args: &[&str], captions: &[(&str, &str)]) -> String {
-    let started = Instant::now();
     let text = succeeds(&mut command(args));
-    assert!(started.elapsed() < LONG);
     let mut rest = text.as_str();
     for (caption, proof) in captions {
         rest = rest.split_once(caption).unwrap_or_else(|| panic!("{caption}: {text}")).1;

@@ -1,7 +1,6 @@
 //! Masters of one group as real processes.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -9,10 +8,17 @@ use tempfile::TempDir;
 use super::files::entries;
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
+use super::wait::poll;
 use super::{DEADLINE, wait_for, wait_until};
 
-/// Fast enough that a test sees peers come and go within a second.
+/// For tests that wait for a timeout: peers come and go within a second. On a busy machine a living peer may go, too.
 pub(crate) const QUICK: [&str; 4] = ["--interval", "0.2", "--timeout", "1"];
+
+/// For tests that need no timeout: peers are seen soon, and none is given up while the test runs.
+pub(crate) const PATIENT: [&str; 4] = ["--interval", "0.2", "--timeout", "60"];
+
+/// For masters that start together and all stay: like [`PATIENT`], and a slow leader is not replaced.
+pub(crate) const STEADY: [&str; 6] = ["--interval", "0.2", "--timeout", "60", "--election", "10"];
 
 /// Masters that know each other by `--peer`, some of them running.
 pub(crate) struct Masters {
@@ -143,9 +149,8 @@ impl Masters {
         wait_for("a leader", || self.leader().filter(|nth| running.contains(nth)))
     }
 
-    /// Waits until so many vote, and all that run know it. Returns how long it took.
-    pub(crate) fn wait_voters(&self, count: usize) -> Duration {
-        let begun = Instant::now();
+    /// Waits until so many vote, and all that run know it.
+    pub(crate) fn wait_voters(&self, count: usize) {
         // In the middle of a change of voters fewer can be lost than its end promises.
         let spare = count.saturating_sub(1) as u64 / 2;
         let vote = |nth: usize| {
@@ -154,24 +159,27 @@ impl Masters {
             voters == count && answer["SPARE"].as_u64().is_some_and(|told| told >= spare)
         };
         wait_until(&format!("{count} voters"), || self.leader().is_some() && self.running().into_iter().all(vote));
-        begun.elapsed()
     }
 
-    /// Sets a setting at one, and asks again while that may help.
+    /// The answer of the group to a request at one master. A busy machine can cause an election at any time, so this
+    /// waits while the answer says that the group cannot decide now.
+    pub(crate) fn decide(&self, nth: usize, request: &Value) -> Value {
+        let decision = || {
+            let answer = self.ask(nth, request);
+            let is_undecided = answer["RETRY"] == true && answer["ERROR"] != "HELD";
+            if is_undecided { Err(answer) } else { Ok(answer) }
+        };
+        poll(DEADLINE, decision).unwrap_or_else(|answer| panic!("the group does not decide {request}: {answer}"))
+    }
+
+    /// Sets a setting at one.
     pub(crate) fn set(&self, nth: usize, name: &str, value: u64) -> Value {
-        let request = json!({"TASK": "SETTINGS", "NAME": name, "VALUE": value});
-        let begun = Instant::now();
-        loop {
-            let answer = self.ask(nth, &request);
-            if answer["RESPONSE"] == "OK" || answer["RETRY"] != true || begun.elapsed() > DEADLINE {
-                return answer;
-            }
-        }
+        self.decide(nth, &json!({"TASK": "SETTINGS", "NAME": name, "VALUE": value}))
     }
 
     /// The value of a setting, as the majority knows it.
     pub(crate) fn get(&self, nth: usize, name: &str) -> Value {
-        self.ask(nth, &json!({"TASK": "SETTINGS", "NAME": name}))["SETTINGS"][0]["VALUE"].clone()
+        self.decide(nth, &json!({"TASK": "SETTINGS", "NAME": name}))["SETTINGS"][0]["VALUE"].clone()
     }
 }
 

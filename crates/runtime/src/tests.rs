@@ -295,7 +295,7 @@ fn stopping_answers_what_is_asked_and_refuses_what_is_new() {
     let begun = Instant::now();
     node.stop();
     assert_eq!(node.join().unwrap(), Stop::Graceful);
-    assert!(begun.elapsed() < Duration::from_secs(10), "idle connections hold nobody up");
+    assert!(begun.elapsed() < PATIENCE, "idle connections hold nobody up");
     assert_eq!(line(&mut answers), "", "the connection has ended");
     assert_eq!(TcpStream::connect(address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
 }

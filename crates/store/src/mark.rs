@@ -243,39 +243,40 @@ mod tests {
         std::mem::forget(mark);
     }
 
+    /// Whether a node of this machine would watch the mark before it claims the directory.
+    fn is_watched(name: &str, dir: &Path, now: SystemTime) -> bool {
+        let line =
+            Line { file: dir.join(MARK), beat: 0, node: String::new(), machine: machine(name), is_written: false };
+        line.of_another_machine(now).is_some()
+    }
+
     #[test]
     fn a_mark_that_another_machine_renews_is_respected() {
         let dir = tempfile::tempdir().unwrap();
         let mut first = claim("lab-1", dir.path(), SystemTime::now()).unwrap();
         first.renew_every(SHORT / 10, |other| panic!("taken by {other}")).unwrap();
-        assert_eq!(claim("lab-2", dir.path(), SystemTime::now()).unwrap_err(), "lab-1");
-        drop(first);
-        let begun = std::time::Instant::now();
-        claim("lab-2", dir.path(), SystemTime::now()).unwrap();
-        assert!(begun.elapsed() < SHORT, "a node that has stopped is not watched");
+        assert_eq!(Mark::claim_as(machine("lab-2"), dir.path(), SystemTime::now(), WATCH).unwrap_err(), "lab-1");
     }
 
     #[test]
-    fn only_a_recent_mark_of_another_boot_is_watched() {
+    fn only_a_recent_mark_of_a_node_that_runs_in_another_boot_is_watched() {
         let dir = tempfile::tempdir().unwrap();
-        let waited = |name: &str, later: Duration| {
-            kill(claim("lab-1", dir.path(), SystemTime::now()).unwrap());
-            let begun = std::time::Instant::now();
-            kill(claim(name, dir.path(), SystemTime::now() + later).unwrap());
-            begun.elapsed() >= SHORT
-        };
-        assert!(waited("lab-2", Duration::ZERO), "it may still run there");
-        kill(claim("lab-1", dir.path(), SystemTime::now() + OLD * 2).unwrap());
-        assert!(!waited("lab-1", Duration::ZERO), "here the lock tells the truth");
-        assert!(!waited("lab-2", OLD * 2), "an old mark is that of a dead node");
+        let now = SystemTime::now();
+        let mark = claim("lab-1", dir.path(), now).unwrap();
+        assert!(is_watched("lab-2", dir.path(), now), "it may still run there");
+        assert!(is_watched("lab-2", dir.path(), now - OLD * 100), "a clock was set back");
+        assert!(!is_watched("lab-1", dir.path(), now), "here the lock tells the truth");
+        assert!(!is_watched("lab-2", dir.path(), now + OLD * 2), "an old mark is that of a dead node");
+        drop(mark);
+        assert!(!is_watched("lab-2", dir.path(), now), "the node has stopped");
     }
 
     #[test]
-    fn a_clock_that_was_set_back_makes_a_mark_recent() {
+    fn the_mark_of_a_killed_node_is_taken_after_it_was_watched() {
         let dir = tempfile::tempdir().unwrap();
         kill(claim("lab-1", dir.path(), SystemTime::now()).unwrap());
         let begun = std::time::Instant::now();
-        claim("lab-2", dir.path(), SystemTime::now() - OLD * 100).unwrap();
+        claim("lab-2", dir.path(), SystemTime::now()).unwrap();
         assert!(begun.elapsed() >= SHORT);
     }
 

@@ -713,6 +713,21 @@ fn who_drains_or_goes_while_an_ack_is_owed_waits_for_it_no_longer_than_for_any_a
 }
 
 #[test]
+fn an_ack_that_is_owed_does_not_prolong_the_grace() {
+    let mut harness = Harness::new(&[1]);
+    let link = harness.open();
+    harness.say(link, query());
+    let run = harness.started()[0];
+    harness.worker.drain(harness.now);
+    // The task ends a second before the grace does, and the ACK would have five.
+    harness.pass(Duration::from_secs(29));
+    harness.finish(run, true);
+    assert!(!harness.seen.contains(&Effect::Notice(Notice::Drained)));
+    harness.pass(Duration::from_secs(1));
+    assert!(harness.seen.contains(&Effect::Notice(Notice::Drained)));
+}
+
+#[test]
 fn draining_ends_at_once_when_idle_and_at_the_latest_after_the_grace() {
     let (mut harness, _) = Harness::native();
     harness.worker.drain(harness.now);

@@ -6,7 +6,7 @@ use mutirao::TokenRole;
 use serde_json::Value;
 
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::{Masters, PATIENT};
 use crate::support::keys::Keys;
 use crate::support::process::{NodeProcess, Process, command, exits, succeeds};
 use crate::support::site::Site;
@@ -74,7 +74,7 @@ fn the_last_words_of_the_last_app_survive_its_stop_and_a_restart_of_the_master()
 
 #[test]
 fn a_change_of_leader_repeats_no_line_and_no_crash() {
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = Masters::started(3, &PATIENT);
     let leader = masters.wait_leader();
     let home = (leader + 1) % 3;
     let _worker = Process::spawn(&mut worker_command(&masters.address(home), "w", &EXEC));

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use crate::support::farm::{Master, worker, worker_command};
 use crate::support::files::entries;
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::{Masters, PATIENT};
 use crate::support::ports::free_port;
 use crate::support::process::{PROGRAM, Process};
 use crate::support::site::Site;
@@ -133,7 +133,7 @@ fn inputs_are_versioned_by_their_content_and_freed_after_their_last_use() {
 #[test]
 fn inputs_outlive_the_master_that_got_them_and_a_restart_in_place_needs_none() {
     let site = Site::new();
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = Masters::started(3, &PATIENT);
     let note = site.path("starts");
     let again = site.path("again");
     let wait = format!("until rm {} 2>/dev/null; do sleep 0.1; done", again.display());

@@ -311,7 +311,7 @@ fn an_instance_waits_for_the_gpu_of_a_job_and_then_keeps_it_from_jobs() {
 fn an_instance_with_too_much_memory_is_killed_and_told_why() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w", &EXEC);
-    let hog = ["python3", "-c", "import time; kept = b'x' * (200 << 20); time.sleep(60)"];
+    let hog = ["sh", "-c", r"kept=$(head -c 100MB /dev/zero | tr '\0' x); sleep 60; true"];
     expect(&master.node, "run hog --memory 50M --detach", &hog, 0, "stored");
     wait_until("the reason", || node(&master.node, "ps", &[]).1.contains("more than its --memory"));
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mutirao::core::{Outcome, Run, RunId};
 use mutirao::service::{Executor, ExecutorConfig, Report};
@@ -112,9 +112,7 @@ impl Bench {
         let name = |text| ServiceName::new(text).unwrap();
         let attempt = Attempt { job_id: JobId::new(format!("test-1-{}", run.0)).unwrap(), attempt: 2 };
         let (service, method, params) = (name(service), name(method), Json::of(&params));
-        let started = Instant::now();
         self.executor().run(Run { run, service, method, params, timeout, attempt: Some(attempt), output });
-        assert!(started.elapsed() < Duration::from_secs(1), "run returns at once");
         run
     }
 

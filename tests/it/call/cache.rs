@@ -310,7 +310,7 @@ fn an_invalidation_while_redis_is_frozen_holds_even_if_the_node_restarts() {
             node.count("b", unique()).is_u64() && node.services.cache_counts().redis_errors > errors
         });
         (0..100).for_each(|n| assert_eq!(node.count("c", n), node.count("c", n)));
-        assert!(begun.elapsed() < Duration::from_secs(5), "one timeout, not one for each call or command");
+        assert!(begun.elapsed() < DEADLINE, "one timeout, not one for each call or command");
         assert_eq!(node.invalidate(&json!({"service": "count"}))["REDIS"], "pending");
         if restarts {
             node = Node::start(Some(&server));

@@ -185,11 +185,12 @@ fn a_run_ends_at_its_time_out_and_when_it_is_stopped() {
 #[test]
 fn work_that_hears_nothing_is_given_up_and_does_not_hold_others() {
     let (bench, is_done) = odd(1);
-    let deaf = bench.begin("odd.deaf", json!(1), ms(50));
+    let deaf = bench.begin("odd.deaf", json!(1), DEADLINE);
     let next = bench.begin("sleep.run", json!(1), DEADLINE);
     let late = bench.begin("sleep.run", json!(1), ms(60));
     assert_eq!(failed(bench.end_of(late)).0, "no result within 60 ms; stopped", "no thread was free for it");
-    assert_eq!(failed(bench.end_of(deaf)).0, "no result within 50 ms; stopped");
+    bench.executor().stop(deaf);
+    assert_eq!(failed(bench.end_of(deaf)).0, "stopped before it had a result");
     assert_eq!(bench.end_of(next), Outcome::Ok(Json::new("{\"ms\":1}").unwrap()));
     is_done.store(true, Ordering::SeqCst);
 }
@@ -206,10 +207,10 @@ fn more_runs_than_threads_get_their_turn() {
 #[test]
 fn the_end_of_an_executor_is_the_end_of_its_runs() {
     let mut bench = Bench::builtin();
-    let runs: Vec<RunId> = (0..100).map(|_| bench.begin("sleep.run", json!(600_000), DEADLINE)).collect();
+    let runs: Vec<RunId> = (0..100).map(|_| bench.begin("sleep.run", json!(600_000), 2 * DEADLINE)).collect();
     let started = Instant::now();
-    bench.finish(Duration::from_secs(10));
-    assert!(started.elapsed() < Duration::from_secs(10), "sleep ends when it is asked to");
+    bench.finish(2 * DEADLINE);
+    assert!(started.elapsed() < DEADLINE, "sleep ends when it is asked to");
     for run in runs {
         assert_eq!(failed(bench.ended(run).unwrap()).0, "stopped before it had a result");
     }

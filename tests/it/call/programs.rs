@@ -1,7 +1,7 @@
 //! Programs that are supervised: their lines, crashes, health, limits and manifests.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mutirao::core::{Outcome, RunId};
 use mutirao::wire::{Json, Stream};
@@ -119,10 +119,11 @@ fn answers_are_read_in_every_form_that_is_unambiguous_and_every_digit_is_kept() 
 
 #[test]
 fn who_waited_in_vain_is_told_what_was_printed() {
+    // The program must start and print within the time limit.
     let plain = program("echo 42");
-    let bench = Bench::programs(&[("p.toml", &manifest("p", "timeout = \"300ms\"")), ("run.sh", &plain)]);
+    let bench = Bench::programs(&[("p.toml", &manifest("p", "timeout = \"4s\"")), ("run.sh", &plain)]);
     let (detail, _, _) = failed(bench.call("p.run", json!(1)));
-    assert_eq!(detail, "no result within 300 ms; stopped; its last line of output was not an answer: 42");
+    assert_eq!(detail, "no result within 4 s; stopped; its last line of output was not an answer: 42");
 }
 
 #[test]
@@ -207,9 +208,9 @@ fn a_program_that_cannot_be_started_is_withdrawn_and_says_why() {
 #[test]
 fn a_request_that_hangs_costs_its_process_and_nothing_more() {
     let hang = program("case $line in *ping*) sleep 1000;; *) answer 1;; esac");
-    let bench = Bench::programs(&[("h.toml", &manifest("h", "timeout = \"300ms\"")), ("run.sh", &hang)]);
+    let bench = Bench::programs(&[("h.toml", &manifest("h", "")), ("run.sh", &hang)]);
     assert_eq!(bench.ok("h.run", json!(1)), json!(1));
-    let hanging = bench.begin("h.ping", json!(1), DEADLINE);
+    let hanging = bench.begin("h.ping", json!(1), ms(300));
     assert_eq!(failed(bench.end_of(hanging)), ("no result within 300 ms; stopped".to_owned(), None, true));
     for _ in 0..3 {
         let stopped = bench.begin("h.ping", json!(1), DEADLINE);
@@ -224,15 +225,25 @@ fn a_stop_does_not_harm_the_other_requests_of_a_process() {
     let shared = program("case $line in *ping*) kept=$id;; *) answer 1;; esac");
     let bench = Bench::programs(&[("s.toml", &manifest("s", "concurrency = 4")), ("run.sh", &shared)]);
     let hanging = bench.begin("s.ping", json!(1), DEADLINE);
-    let other = bench.begin("s.ping", json!(1), ms(700));
+    let other = bench.begin("s.ping", json!(1), DEADLINE);
     bench.executor().stop(hanging);
     assert_eq!(failed(bench.end_of(hanging)).0, "stopped before it had a result");
     assert_eq!(bench.ok("s.run", json!(1)), json!(1));
     assert_eq!(bench.lines("pids").len(), 1);
+    assert_eq!(bench.ended(other), None);
     // A time-out does: the process may hang.
-    assert_eq!(failed(bench.end_of(other)).0, "no result within 700 ms; stopped");
+    let late = bench.begin("s.ping", json!(1), ms(700));
+    assert_eq!(failed(bench.end_of(late)).0, "no result within 700 ms; stopped");
+    failed(bench.end_of(other));
     assert_eq!(bench.ok("s.run", json!(1)), json!(1));
     assert_eq!(bench.lines("pids").len(), 2);
+}
+
+/// Waits until `h` is offered and answers. A health check has only one interval for its answer, so on a busy machine a
+/// sound program can be down for a while, too.
+fn wait_well(bench: &Bench) {
+    wait_until("it to be offered", || bench.offers().contains(&"h".to_owned()));
+    wait_until("it to answer", || bench.call("h.run", json!(1)) == Outcome::Ok(Json::of(&json!(2))));
 }
 
 #[test]
@@ -242,27 +253,31 @@ fn a_program_that_is_ill_is_started_again_and_offered_when_it_is_well() {
     );
     let health = "health = \"ping\"\ninterval = \"100ms\"";
     let bench = Bench::programs(&[("h.toml", &manifest("h", health)), ("run.sh", &ill)]);
-    assert_eq!(bench.ok("h.run", json!(1)), json!(2));
+    wait_well(&bench);
+    let starts = bench.lines("pids").len();
     bench.put("ill", "");
     wait_until("it to be withdrawn", || !bench.offers().contains(&"h".to_owned()));
-    assert_eq!(failed(bench.call("h.run", json!(1))).0, "h is down: its health check failed: fever");
+    wait_until("the cause to be told", || match bench.call("h.run", json!(1)) {
+        Outcome::Failed { detail, .. } => detail == "h is down: its health check failed: fever",
+        Outcome::Ok(_) => false,
+    });
     fs::remove_file(bench.file("ill")).unwrap();
-    wait_until("it to be offered again", || bench.offers().contains(&"h".to_owned()));
-    assert_eq!(bench.ok("h.run", json!(1)), json!(2));
-    assert!(bench.lines("pids").len() >= 2, "it was started again");
+    wait_well(&bench);
+    assert!(bench.lines("pids").len() > starts, "it was started again");
 }
 
 #[test]
 fn a_program_that_does_not_answer_its_health_check_is_started_again() {
-    let ill =
-        program("case $line in *ping*) if [ -e ill ]; then rm ill; sleep 1000; else answer 1; fi;; *) answer 2;; esac");
+    let ill = program(
+        "case $line in *ping*) if [ -e ill ]; then echo $$ > hung; rm ill; sleep 1000; else answer 1; fi;; *) answer 2;; esac",
+    );
     let health = "health = \"ping\"\ninterval = \"200ms\"";
     let bench = Bench::programs(&[("h.toml", &manifest("h", health)), ("run.sh", &ill)]);
-    wait_until("it to have answered", || matches!(bench.call("h.run", json!(1)), Outcome::Ok(_)));
+    wait_well(&bench);
     bench.put("ill", "");
-    wait_until("a second process", || bench.lines("pids").len() == 2);
-    wait_until("it to be offered again", || bench.offers().contains(&"h".to_owned()));
-    assert_eq!(bench.ok("h.run", json!(1)), json!(2));
+    let hung = bench.line_of("hung");
+    wait_until("another process", || bench.lines("pids").last() != Some(&hung));
+    wait_well(&bench);
 }
 
 #[test]
@@ -347,9 +362,9 @@ fn a_program_is_let_go_gracefully_and_its_request_may_still_be_answered() {
     ]);
     let run = bench.begin("g.run", json!(1), DEADLINE);
     bench.line_of("begun");
-    let started = Instant::now();
     bench.finish(ms(1000));
-    assert!(started.elapsed() < ms(4000), "{:?}", started.elapsed());
+    #[cfg(target_os = "linux")]
+    assert!(!lives(&bench.line_of("pids")));
     assert_eq!(failed(bench.ended(run).unwrap()).0, "stopped before it had a result");
 }
 

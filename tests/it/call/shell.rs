@@ -62,11 +62,12 @@ fn what_is_printed_is_seen_while_it_runs_and_the_end_of_it_is_kept() {
 #[test]
 fn output_without_end_is_not_shown_without_end() {
     let bench = Bench::shell();
-    let run = bench.begin("shell.run", json!({"line": "yes"}), ms(1500));
-    assert_eq!(failed(bench.end_of(run)).0, "no result within 1.5 s; stopped");
+    let run = bench.begin("shell.run", json!({"line": "yes"}), DEADLINE);
+    wait_until("the notice", || bench.printed(run, Stream::Err).contains("more than 4 MiB were printed"));
+    bench.executor().stop(run);
+    assert_eq!(failed(bench.end_of(run)).0, "stopped before it had a result");
     let shown = bench.printed(run, Stream::Out).len();
     assert!((1 << 20..5 << 20).contains(&shown), "{shown} bytes");
-    assert!(bench.printed(run, Stream::Err).contains("more than 4 MiB were printed"));
 }
 
 #[test]
@@ -107,14 +108,21 @@ fn a_command_that_waits_for_its_readers_can_be_stopped() {
 fn who_ignores_the_request_to_stop_is_killed() {
     let bench = Bench::shell();
     let line = "trap '' TERM; echo ready; while :; do sleep 0.05; done";
-    let run = bench.begin("shell.run", json!({ "line": line }), DEADLINE);
+    let run = bench.begin("shell.run", json!({ "line": line }), 2 * DEADLINE);
     wait_until("the trap", || bench.printed(run, Stream::Out) == "ready\n");
     let started = Instant::now();
     bench.executor().stop(run);
     let printed = json!({"STDOUT": "ready\n", "STDERR": ""});
     assert_eq!(failed(bench.end_of(run)), ("stopped before it had a result".to_owned(), Some(printed), true));
     let took = started.elapsed();
-    assert!(took >= ms(1900) && took < ms(5000), "asked, and killed two seconds later: {took:?}");
+    assert!(took >= ms(1900), "asked, and killed two seconds later: {took:?}");
+}
+
+#[test]
+fn a_command_ends_at_its_time_out() {
+    let bench = Bench::shell();
+    let run = bench.begin("shell.run", json!({"line": "sleep 1000"}), ms(200));
+    assert_eq!(failed(bench.end_of(run)).0, "no result within 200 ms; stopped");
 }
 
 #[test]
@@ -140,28 +148,30 @@ fn the_whole_process_tree_ends_with_a_run_and_strangers_do_not() {
     let bench = Bench::shell();
     let mut stranger = Command::new("sleep").arg("1004").env("MUTIRAO_RUN", "somebody else's").spawn().unwrap();
     let dir = bench.place.path().to_str().unwrap().to_owned();
-    let begin = |rest: &str, timeout| {
+    let begin = |rest: &str| {
         let _ = ["child", "daemon", "orphan"].map(|file| fs::remove_file(bench.file(file)));
-        let run = bench.begin("shell.run", json!({"line": format!("{TREE}{rest}"), "dir": dir}), timeout);
+        let run = bench.begin("shell.run", json!({"line": format!("{TREE}{rest}"), "dir": dir}), DEADLINE);
         (run, ["child", "daemon", "orphan"].map(|file| bench.line_of(file)))
     };
     let gone = |pids: &[String]| wait_until("the tree to be gone", || pids.iter().all(|pid| !lives(pid)));
 
-    let (run, pids) = begin("sleep 1005", DEADLINE);
+    let (run, pids) = begin("sleep 1005");
     assert!(pids.iter().all(|pid| lives(pid)), "{pids:?}");
     bench.executor().stop(run);
     assert_eq!(failed(bench.end_of(run)).0, "stopped before it had a result");
     gone(&pids);
 
-    let (run, pids) = begin("trap '' TERM; while :; do sleep 0.05; done", ms(1000));
-    assert_eq!(failed(bench.end_of(run)).0, "no result within 1 s; stopped");
+    let (run, pids) = begin("trap '' TERM; echo > deaf; while :; do sleep 0.05; done");
+    bench.line_of("deaf");
+    bench.executor().stop(run);
+    assert_eq!(failed(bench.end_of(run)).0, "stopped before it had a result");
     gone(&pids);
 
-    let (run, pids) = begin("exit 0", DEADLINE);
+    let (run, pids) = begin("exit 0");
     assert!(matches!(bench.end_of(run), Outcome::Ok(_)), "what stays in the background holds nothing up");
     gone(&pids);
 
-    let (_, pids) = begin("sleep 1006", DEADLINE);
+    let (_, pids) = begin("sleep 1006");
     drop(bench);
     gone(&pids);
     assert!(lives(&stranger.id().to_string()));

@@ -8,7 +8,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::{Masters, PATIENT, QUICK};
 use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::web::{get, post};
@@ -106,7 +106,7 @@ fn jobs_are_counted_through_a_restart_until_they_end() {
 #[test]
 fn a_loan_an_election_and_a_lost_quorum_show() {
     let options = ["--capacity", "2", "--release", "1", "--hold", "0.1", "--cpu-threshold", "0"];
-    let mut masters = Masters::started(3, &[&QUICK[..], &options].concat());
+    let mut masters = Masters::started(3, &[&PATIENT[..], &options].concat());
     let _workers = ["a", "b"].map(|name| Process::spawn(&mut worker_command(&masters.address(1), name, &[])));
     wait_until("two workers", || value(masters.node(1), r#"workers{kind="local"}"#) == 2.0);
     for _ in 0..5 {

@@ -150,7 +150,7 @@ fn a_master_with_a_threshold_borrows_as_before_and_says_so() {
 
 #[test]
 fn a_threshold_that_the_group_sets_switches_the_rule_until_it_is_unset() {
-    let pair = Pair::start(1, &["--interval", "0.2", "--timeout", "2"]);
+    let pair = Pair::start(1, &["--interval", "0.2"]);
     let set = |value: Value| {
         let setting = json!({"TASK": "SETTINGS", "NAME": "capacity", "VALUE": value});
         wait_until("the group to agree", || pair.alpha.ask(&setting)["RESPONSE"] == "OK");

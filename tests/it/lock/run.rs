@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::{Masters, PATIENT, QUICK, STEADY};
 use crate::support::process::{NodeProcess, Process, command, fails, run, succeeds};
 use crate::support::terminal::Terminal;
 use crate::support::{wait_for, wait_until, with};
@@ -55,6 +55,11 @@ impl Journal {
     /// Waits until so many have started. Returns the last one.
     fn wait_starts(&self, count: usize) -> (u64, i32) {
         wait_for(&format!("start {count}"), || self.starts().get(count - 1).copied())
+    }
+
+    /// Whether a command that has started still runs.
+    fn has_running(&self) -> bool {
+        self.starts().into_iter().any(|(_, process)| exists(process))
     }
 
     /// Asserts that no two wrote at the same time, and that each fence is larger than the one before.
@@ -180,7 +185,7 @@ fn signals_reach_the_command_and_end_who_waits() {
     let script = r#"for s in INT TERM HUP QUIT USR1 USR2; do trap "echo $s; [ $s = TERM ] && exit 7" $s; done
         echo "$MUTIRAO_FENCE start $$" >> "$1"; while :; do sleep 0.02; done"#;
     let path = journal.path();
-    let mut holder = elect(&node.address(), &[], &["sh", "-c", script, "signals", path.to_str().unwrap()]);
+    let mut holder = elect(&node.address(), &["--ttl", "1h"], &["sh", "-c", script, "signals", path.to_str().unwrap()]);
     journal.wait_starts(1);
     let mut waiting = writer(&node.address(), "10s", &journal);
     wait_until("it to say who holds it", || waiting.stderr.text().contains("is held by"));
@@ -201,7 +206,7 @@ fn signals_reach_the_command_and_end_who_waits() {
 
 #[test]
 fn one_of_three_runs_and_when_it_is_killed_another_does_and_nothing_of_the_first_is_left() {
-    let masters = Masters::started(3, &QUICK);
+    let masters = Masters::started(3, &STEADY);
     let journal = Journal::new();
     let children = journal.directory.path().join("children");
     // A grandchild in a session of its own, one of them with nothing in its environment and without a parent; TERM is not heard.
@@ -214,8 +219,8 @@ fn one_of_three_runs_and_when_it_is_killed_another_does_and_nothing_of_the_first
     let path = journal.path();
     let words = ["sh", "-c", &script, "writer", path.to_str().unwrap(), ":"];
     let mut candidates: Vec<Process> =
-        (0..3).map(|nth| elect(&masters.address(nth), &["--ttl", "1s"], &words)).collect();
-    let (_, first) = journal.wait_starts(1);
+        (0..3).map(|nth| elect(&masters.address(nth), &["--ttl", "1h", "--grace", "0.1"], &words)).collect();
+    let (fence, first) = journal.wait_starts(1);
     let grandchildren = wait_for("two grandchildren", || {
         let text = fs::read_to_string(&children).ok()?;
         let found: Vec<i32> = text.lines().map(|line| line.parse().expect("a process")).collect();
@@ -228,8 +233,13 @@ fn one_of_three_runs_and_when_it_is_killed_another_does_and_nothing_of_the_first
     assert_eq!(candidates.iter().filter(|candidate| is_ancestor(candidate)).count(), 1, "one runs");
     let holder = candidates.iter().position(is_ancestor).unwrap();
     candidates[holder].kill();
+    wait_until("nothing to be left", || !exists(first) && !grandchildren.iter().any(|process| exists(*process)));
+    assert_eq!(journal.starts().len(), 1, "the others wait for the lease");
+    // This stands for the end of the hour.
+    let holder = &lease(masters.node(0))["HOLDER"];
+    let release = json!({"TASK": "LEASE", "ACTION": "RELEASE", "NAME": "job", "HOLDER": holder, "FENCE": fence});
+    assert_eq!(masters.ask(0, &release)["RESPONSE"], "OK");
     journal.wait_starts(2);
-    assert!(!exists(first) && !grandchildren.iter().any(|process| exists(*process)), "something is left");
     journal.assert_one_at_a_time();
 }
 
@@ -237,13 +247,13 @@ fn one_of_three_runs_and_when_it_is_killed_another_does_and_nothing_of_the_first
 fn without_its_guard_the_command_dies_and_is_started_again() {
     let node = master();
     let journal = Journal::new();
-    let candidate = writer(&node.address(), "2s", &journal);
+    let candidate = writer(&node.address(), "1h", &journal);
     let (_, first) = journal.wait_starts(1);
     kill(child_of(candidate.id()), Signal::KILL);
     wait_until("the command to die", || !exists(first));
     journal.wait_starts(2);
     journal.assert_one_at_a_time();
-    assert!(candidate.stderr.text().contains("guard"), "{}", candidate.stderr.text());
+    wait_until("it to name the cause", || candidate.stderr.text().contains("guard"));
     // Without both, the system kills what is left.
     let (_, second) = journal.wait_starts(2);
     let guard = child_of(candidate.id());
@@ -253,52 +263,61 @@ fn without_its_guard_the_command_dies_and_is_started_again() {
 }
 
 #[test]
-fn a_stopped_process_or_guard_does_not_let_the_command_outlive_its_lease() {
+fn a_stopped_process_does_not_let_the_command_outlive_its_lease() {
     let node = master();
     let journal = Journal::new();
-    let candidates = [writer(&node.address(), "1s", &journal), writer(&node.address(), "1s", &journal)];
-    let holder = |nth: usize| {
-        let (_, process) = journal.wait_starts(nth);
-        // command <- guard <- node elect
-        let elect = candidates.iter().position(|it| {
-            fs::read_to_string(format!("/proc/{process}/environ"))
-                .is_ok_and(|environ| environ.contains(&format!("-{}-", it.id())))
-        });
-        (process, elect.expect("one of the candidates"))
+    let stopped = writer(&node.address(), "1s", &journal);
+    journal.wait_starts(1);
+    stopped.signal(Signal::STOP);
+    let next = writer(&node.address(), "1h", &journal);
+    // On a busy machine the first one may have lost its short lease before, and started more than once.
+    let is_of_next = |process: i32| {
+        let environment = fs::read_to_string(format!("/proc/{process}/environ")).unwrap_or_default();
+        environment.contains(&format!("-{}-", next.id()))
     };
-    let (first, stopped) = holder(1);
-    candidates[stopped].signal(Signal::STOP);
-    journal.wait_starts(2);
-    assert!(!exists(first));
-    candidates[stopped].signal(Signal::CONT);
-    wait_until("it to say so", || candidates[stopped].stderr.text().contains("lost `job`"));
-    // Now the guard of the other is stopped, and it cannot be reached any more either.
-    let (second, other) = holder(2);
-    kill(child_of(candidates[other].id()), Signal::STOP);
-    candidates[other].signal(Signal::STOP);
-    candidates[other].signal(Signal::CONT);
-    wait_until("the lease to be renewed", || exists(second));
-    candidates[other].signal(Signal::INT);
+    let earlier = wait_for("the command of the next one", || {
+        let mut starts = journal.starts();
+        let (_, last) = starts.pop()?;
+        is_of_next(last).then_some(starts)
+    });
+    assert!(!earlier.iter().any(|(_, process)| exists(*process)), "{earlier:?}");
+    stopped.signal(Signal::CONT);
+    wait_until("it to say so", || stopped.stderr.text().contains("lost `job`"));
     journal.assert_one_at_a_time();
 }
 
 #[test]
+fn a_stopped_guard_does_not_keep_the_command_alive_when_the_lease_is_lost() {
+    let mut node = master();
+    let journal = Journal::new();
+    let candidate = writer(&node.address(), "1s", &journal);
+    wait_until("the guard of a running command to be stopped", || {
+        let guard = i32::try_from(child_of(candidate.id())).ok().and_then(rustix::process::Pid::from_raw);
+        // On a busy machine the short lease may be lost at any time, and then that guard is gone.
+        journal.has_running() && rustix::process::kill_process(guard.expect("a process"), Signal::STOP).is_ok()
+    });
+    node.process.kill();
+    wait_until("the command to be killed", || !journal.has_running());
+}
+
+#[test]
 fn a_master_that_is_killed_and_leaders_that_change_restart_nothing() {
-    transfers(5);
+    transfers(5, "1h");
 }
 
 #[test]
 #[ignore = "slow: holds 100 elections"]
 fn a_hundred_elections_restart_nothing() {
-    transfers(100);
+    // Renewals fall among the elections.
+    transfers(100, "10s");
 }
 
-fn transfers(count: usize) {
-    let mut masters = Masters::started(3, &QUICK);
+fn transfers(count: usize, ttl: &str) {
+    let mut masters = Masters::started(3, &PATIENT);
     let journal = Journal::new();
     let leader = masters.wait_leader();
     // It is told of one master only, and learns of the others.
-    let candidate = writer(&masters.address(leader), "6s", &journal);
+    let mut candidate = writer(&masters.address(leader), ttl, &journal);
     let (fence, process) = journal.wait_starts(1);
     let term = |masters: &Masters, nth: usize| masters.ask(nth, &json!({"TASK": "ELECT"}))["TERM"].as_u64().unwrap();
     let before = term(&masters, leader);
@@ -312,33 +331,37 @@ fn transfers(count: usize) {
         });
     }
     assert!(term(&masters, next) >= before + count as u64, "there were as many elections");
-    // The one that it was told of dies, as does whoever leads then.
-    masters.kill(leader);
+    // A leader dies and comes back. Then the one that it was told of dies.
     let second = masters.wait_leader();
-    masters.start(leader);
-    masters.wait_voters(3);
     masters.kill(second);
     masters.wait_leader();
-    let renewed = Instant::now() + Duration::from_secs(6);
-    wait_until("the time of the lease to have gone by", || Instant::now() > renewed);
+    masters.start(second);
+    masters.wait_voters(3);
+    masters.kill(leader);
+    let last = masters.wait_leader();
     assert_eq!((journal.starts(), exists(process)), (vec![(fence, process)], true), "{}", candidate.stderr.text());
+    let leases = || masters.decide(last, &json!({"TASK": "LEASE"}))["LEASES"].clone();
+    assert_eq!(leases()[0]["FENCE"], fence);
+    kill(process.cast_unsigned(), Signal::KILL);
+    assert_eq!(candidate.wait().0.code(), Some(137));
+    wait_until("the release at a master that it has learnt of", || leases() == json!([]));
 }
 
+/// The tests of the holder's state machine check on virtual time that this happens before the lease ends.
 #[test]
-fn without_a_majority_the_command_is_stopped_in_time_and_starts_again_when_it_is_back() {
-    let mut masters = Masters::started(3, &QUICK);
+fn without_a_majority_the_command_is_stopped_and_starts_again_when_it_is_back() {
+    let mut masters = Masters::started(3, &PATIENT);
     let journal = Journal::new();
     let addresses = (0..3).map(|nth| masters.address(nth)).collect::<Vec<_>>().join(",");
     let candidate = writer(&addresses, "1s", &journal);
-    let (_, first) = journal.wait_starts(1);
-    let lost = Instant::now();
+    journal.wait_starts(1);
     masters.kill(0);
     masters.kill(1);
-    wait_until("the command to be stopped", || !exists(first));
-    assert!(lost.elapsed() < Duration::from_millis(1000), "not in time: {:?}", lost.elapsed());
+    wait_until("the command to be stopped", || !journal.has_running());
     wait_until("it to say so", || candidate.stderr.text().contains("stopping the command"));
+    let before = journal.starts().len();
     masters.start(0);
-    journal.wait_starts(2);
+    journal.wait_starts(before + 1);
     journal.assert_one_at_a_time();
 }
 
@@ -351,7 +374,7 @@ fn ticks(path: &Path) -> Vec<(u64, u64)> {
 
 #[test]
 fn a_timetable_runs_each_tick_once_whoever_fails() {
-    let masters = Masters::started(3, &QUICK);
+    let masters = Masters::started(3, &STEADY);
     let journal = Journal::new();
     let path = journal.path();
     let script = r#"echo "$MUTIRAO_TICK $MUTIRAO_FENCE $MUTIRAO_HOLDER" >> "$1"; exit 4"#;
@@ -363,7 +386,8 @@ fn a_timetable_runs_each_tick_once_whoever_fails() {
     let holder = candidates.iter().position(|it| text.contains(&format!("-{}-", it.id()))).unwrap();
     wait_until("the failure to be told", || candidates[holder].stderr.text().contains("exit code 4"));
     candidates[holder].kill();
-    let (_, fence) = *ticks(&path).last().unwrap();
+    let its_last = text.lines().rfind(|line| line.contains(&format!("-{}-", candidates[holder].id()))).unwrap();
+    let fence: u64 = its_last.split(' ').nth(1).unwrap().parse().unwrap();
     wait_until("two ticks of another", || ticks(&path).iter().filter(|(_, it)| *it > fence).count() >= 2);
     // The one that holds it now ends by its own word.
     let text = fs::read_to_string(&path).unwrap();

@@ -6,7 +6,7 @@ use mutirao::TokenRole;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::{Masters, QUICK, STEADY};
 use crate::support::keys::Keys;
 use crate::support::process::{Process, command, run};
 use crate::support::{NodeProcess, wait_for, wait_until};
@@ -30,9 +30,10 @@ fn unix() -> u64 {
 
 #[test]
 fn a_waiter_gives_up_at_its_limit_and_never_gets_the_lock_afterwards() {
-    let masters = Masters::started(3, &QUICK);
+    let masters = Masters::started(3, &STEADY);
     let leader = masters.wait_leader();
-    let mut holder = Process::spawn(&mut elect(&masters.address(0), &["--wait", "1m"], "echo held; exec sleep 600"));
+    let mut holder =
+        Process::spawn(&mut elect(&masters.address(0), &["--ttl", "1h", "--wait", "1m"], "echo held; exec sleep 600"));
     wait_until("the lock to be held", || holder.stdout.text().contains("held"));
     for (nth, wait) in [(leader, 0), (leader, 200), ((leader + 1) % 3, 200)] {
         // A grant to this process would block the last waiter for an hour.

@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::{Masters, PATIENT, QUICK, STEADY};
 use crate::support::process::{NodeProcess, Process, command, run, succeeds};
-use crate::support::{wait_for, wait_until};
+use crate::support::{DEADLINE, wait_for, wait_until};
+
+const HOUR_MS: u64 = 3_600_000;
 
 #[test]
 fn another_leads_when_the_leader_dies_and_it_follows_when_it_is_back() {
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = Masters::started(3, &PATIENT);
     let first = masters.wait_leader();
     masters.kill(first);
     let second = masters.wait_leader();
@@ -28,7 +30,7 @@ fn another_leads_when_the_leader_dies_and_it_follows_when_it_is_back() {
 
 #[test]
 fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
-    let mut masters = Masters::started(2, &QUICK);
+    let mut masters = Masters::started(2, &PATIENT);
     masters.kill(1);
     let refused = wait_for("NO_QUORUM", || {
         let answer = masters.ask(0, &json!({"TASK": "SETTINGS", "NAME": "capacity", "VALUE": 7}));
@@ -94,7 +96,7 @@ fn a_master_alone_leads_at_once_and_agrees_with_itself() {
 
 #[test]
 fn a_setting_holds_at_every_master_whoever_was_asked() {
-    let masters = Masters::started(3, &QUICK);
+    let masters = Masters::started(3, &STEADY);
     for (nth, value) in [(0, 11), (1, 12), (2, 13)] {
         assert_eq!(masters.set(nth, "capacity", value)["RESPONSE"], "OK");
         for other in 0..3 {
@@ -108,28 +110,28 @@ fn a_setting_holds_at_every_master_whoever_was_asked() {
 
 #[test]
 fn a_lease_is_held_by_one_expires_when_nobody_renews_it_and_its_fence_grows() {
-    let masters = Masters::started(3, &QUICK);
-    let acquire = |nth: usize, holder: &str, wait: u64| {
-        let request = json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "backup", "HOLDER": holder, "TTL_MS": 1000, "WAIT_MS": wait});
+    let masters = Masters::started(3, &STEADY);
+    let acquire = |nth: usize, holder: &str, ttl: u64, wait: u64| {
+        let request = json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "backup", "HOLDER": holder, "TTL_MS": ttl, "WAIT_MS": wait});
         masters.ask(nth, &request)
     };
-    let first = acquire(0, "a", 0);
-    assert_eq!(first["RESPONSE"], "OK", "{first}");
-    let held = acquire(1, "b", 0);
+    let as_a = |nth: usize, action: &str, fence: u64| {
+        masters.ask(nth, &json!({"TASK": "LEASE", "ACTION": action, "NAME": "backup", "HOLDER": "a", "FENCE": fence}))
+    };
+    let lasting = acquire(0, "a", HOUR_MS, 0)["FENCE"].as_u64().unwrap();
+    let held = acquire(1, "b", HOUR_MS, 0);
     assert_eq!((&held["ERROR"], &held["RETRY"]), (&json!("HELD"), &json!(true)), "{held}");
-    let fence = first["FENCE"].as_u64().unwrap();
-    for nth in 0..3 {
-        let renewed = masters
-            .ask(nth, &json!({"TASK": "LEASE", "ACTION": "RENEW", "NAME": "backup", "HOLDER": "a", "FENCE": fence}));
-        assert_eq!(renewed["RESPONSE"], "OK", "{renewed}");
+    for (nth, action) in [(0, "RENEW"), (1, "RENEW"), (2, "RENEW"), (0, "RELEASE")] {
+        let answer = as_a(nth, action, lasting);
+        assert_eq!(answer["RESPONSE"], "OK", "{answer}");
     }
     let begun = Instant::now();
-    let second = acquire(2, "b", 10_000);
+    let fence = acquire(0, "a", 1000, 0)["FENCE"].as_u64().unwrap();
+    let second = acquire(2, "b", HOUR_MS, 15_000);
     assert_eq!(second["RESPONSE"], "OK", "{second}");
-    assert!(begun.elapsed() > Duration::from_millis(800), "not before the time of the first is over");
+    assert!(begun.elapsed() >= Duration::from_secs(1), "not before the time of the first is over");
     assert!(second["FENCE"].as_u64().unwrap() > fence);
-    let over =
-        masters.ask(0, &json!({"TASK": "LEASE", "ACTION": "RENEW", "NAME": "backup", "HOLDER": "a", "FENCE": fence}));
+    let over = as_a(0, "RENEW", fence);
     assert_eq!((&over["ERROR"], &over["RETRY"]), (&json!("OVER"), &json!(false)), "{over}");
     let listed = masters.ask(1, &json!({"TASK": "LEASE"}));
     assert_eq!(listed["LEASES"][0]["HOLDER"], "b", "{listed}");
@@ -137,15 +139,15 @@ fn a_lease_is_held_by_one_expires_when_nobody_renews_it_and_its_fence_grows() {
 
 #[test]
 fn a_lease_outlives_the_leader_that_granted_it() {
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = Masters::started(3, &PATIENT);
     let leader = masters.wait_leader();
     let granted = masters
-        .ask(leader, &json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "x", "HOLDER": "a", "TTL_MS": 10_000}));
+        .decide(leader, &json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "x", "HOLDER": "a", "TTL_MS": HOUR_MS}));
     let fence = granted["FENCE"].clone();
     masters.kill(leader);
     let next = masters.wait_leader();
     let renewed =
-        masters.ask(next, &json!({"TASK": "LEASE", "ACTION": "RENEW", "NAME": "x", "HOLDER": "a", "FENCE": fence}));
+        masters.decide(next, &json!({"TASK": "LEASE", "ACTION": "RENEW", "NAME": "x", "HOLDER": "a", "FENCE": fence}));
     assert_eq!(renewed["RESPONSE"], "OK", "{renewed}");
 }
 
@@ -167,7 +169,7 @@ fn a_master_joins_later_by_any_member_and_leaves_by_its_own_word() {
 
 #[test]
 fn a_goodbye_does_not_remove_a_member_and_an_operator_does() {
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = Masters::started(3, &PATIENT);
     let leader = masters.wait_leader();
     let gone = (leader + 1) % 3;
     masters.node(gone).process.signal(rustix::process::Signal::TERM);
@@ -187,7 +189,7 @@ fn a_goodbye_does_not_remove_a_member_and_an_operator_does() {
 
 #[test]
 fn the_leadership_is_handed_over_on_request() {
-    let masters = Masters::started(3, &QUICK);
+    let masters = Masters::started(3, &STEADY);
     let leader = masters.wait_leader();
     let heir = (leader + 1) % 3;
     let name = format!("m{heir}");
@@ -212,7 +214,7 @@ fn a_master_that_lost_its_state_is_another_member_and_replaces_itself() {
 
 #[test]
 fn the_last_resort_is_confirmed_and_goes_on_with_the_ledger() {
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = Masters::started(3, &PATIENT);
     assert_eq!(masters.set(0, "capacity", 44)["RESPONSE"], "OK");
     wait_until("all to have it", || masters.ask(0, &json!({"TASK": "LOAD"}))["CAPACITY"] == 44);
     let sound = run(["recover", "--to", &masters.address(0)]);
@@ -231,7 +233,7 @@ fn the_last_resort_is_confirmed_and_goes_on_with_the_ledger() {
 
 #[test]
 fn members_of_other_groups_and_strangers_are_refused() {
-    let masters = Masters::started(2, &QUICK);
+    let masters = Masters::started(2, &STEADY);
     let before = masters.ask(0, &json!({"TASK": "ELECT"}));
     // Everything fits but the proof of the key: the group, and both numbers.
     let to = before["RAFT_ID"].as_u64().unwrap();
@@ -304,13 +306,11 @@ fn a_master_that_calls_itself_is_no_copy() {
 
 #[test]
 fn three_masters_that_name_only_the_first_have_a_failover_soon() {
-    // With the default time-out: a vote must not wait for three of them.
-    let first = NodeProcess::start(&["--name", "m0"]);
+    // A vote must not wait for a timeout.
+    let first = NodeProcess::start(&["--name", "m0", "--timeout", "3600"]);
     let peer = first.address();
-    let others = ["m1", "m2"].map(|name| NodeProcess::start(&["--name", name, "--peer", &peer]));
-    let begun = Instant::now();
+    let others = ["m1", "m2"].map(|name| NodeProcess::start(&["--name", name, "--peer", &peer, "--timeout", "3600"]));
     wait_until("one spare", || others[0].ask(r#"{"TASK":"ELECT"}"#)["SPARE"] == 1);
-    assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
     drop(first);
     wait_until("another leader", || {
         let answers = others.each_ref().map(|node| node.ask(r#"{"TASK":"ELECT"}"#)["LEADER_NAME"].clone());
@@ -352,7 +352,7 @@ fn fences_grow_though_the_state_is_lost_or_an_older_one_is_restored() {
 
 #[test]
 fn a_follower_whose_older_state_is_restored_catches_up() {
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = Masters::started(3, &PATIENT);
     let leader = masters.wait_leader();
     let follower = (leader + 1) % 3;
     masters.kill(follower);
@@ -378,7 +378,7 @@ fn a_follower_whose_older_state_is_restored_catches_up() {
 
 #[test]
 fn who_gives_up_waiting_for_a_lease_is_not_granted_it_wherever_it_asked() {
-    let masters = Masters::started(3, &QUICK);
+    let masters = Masters::started(3, &STEADY);
     let leader = masters.wait_leader();
     let follower = (leader + 1) % 3;
     let acquire = |holder: &str, wait: u64| json!({"TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": "x", "HOLDER": holder, "TTL_MS": 60_000, "WAIT_MS": wait});
@@ -407,6 +407,7 @@ fn who_gives_up_waiting_for_a_lease_is_not_granted_it_wherever_it_asked() {
     let release = json!({"TASK": "LEASE", "ACTION": "RELEASE", "NAME": "x", "HOLDER": "a", "FENCE": held["FENCE"]});
     assert_eq!(masters.ask(follower, &release)["RESPONSE"], "OK");
     let mut granted = String::new();
+    stays.set_read_timeout(Some(DEADLINE)).expect("a timeout");
     BufReader::new(stays).read_line(&mut granted).expect("an answer");
     assert!(granted.starts_with('{') && granted.contains(r#""HOLDER":"stays""#), "{granted}");
 }

@@ -210,8 +210,7 @@ fn a_worker_finishes_its_job_on_term_and_then_ends() {
 
 #[test]
 fn a_master_with_a_grace_period_finishes_its_jobs_on_term_and_hands_over() {
-    let (mut masters, gate) =
-        (Masters::started(3, &["--interval", "0.2", "--timeout", "2", "--grace", "1h"]), Gate::new());
+    let (mut masters, gate) = (Masters::started(3, &["--interval", "0.2", "--grace", "1h"]), Gate::new());
     let old = masters.wait_leader();
     let _worker = join(masters.node(old));
     let jobs = [(); 2].map(|()| gate.submit(masters.node(old)));

@@ -10,7 +10,7 @@ use crate::support::terminal::Terminal;
 use crate::support::{wait_for, wait_until};
 
 const HEIGHT: u16 = 24;
-const FAST: [&str; 4] = ["--interval", "0.2", "--timeout", "2"];
+const FAST: [&str; 2] = ["--interval", "0.2"];
 
 /// A node that shows the live table, and its peer.
 struct Shown {
@@ -99,7 +99,9 @@ fn the_table_is_aligned_and_redrawn_in_place_with_the_log_above() {
 
 #[test]
 fn a_killed_peer_is_timeout_in_the_table_and_in_the_log_above() {
-    let mut shown = Shown::start(120, |_| {});
+    let mut shown = Shown::start(120, |command| {
+        command.args(["--timeout", "2"]);
+    });
     shown.peer.process.kill();
     shown.wait_status("TIMEOUT");
     let event = format!(" TIMEOUT {}", shown.peer.address());

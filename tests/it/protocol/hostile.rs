@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::{Masters, STEADY};
 use crate::support::ports::free_port;
 use crate::support::process::{PROGRAM, Process};
 use crate::support::wait::sleep;
@@ -73,7 +73,7 @@ fn a_client_that_never_reads_is_disconnected_and_nobody_else_notices() {
             }
         }
         node.assert_healthy();
-        assert!(started.elapsed() < Duration::from_secs(90), "a deaf client is still connected");
+        assert!(started.elapsed() < 5 * DEADLINE, "a deaf client is still connected");
     }
     node.assert_healthy();
 }
@@ -114,7 +114,7 @@ fn a_node_out_of_file_descriptors_serves_whom_it_has_and_does_not_spin() {
     wait_until("a new connection to be served", || {
         let Ok(mut client) = Client::connect(port) else { return false };
         let _ = client.send(format!("{HEARTBEAT}\n").as_bytes());
-        matches!(client.line_within(Duration::from_secs(1)), Line::Text(line) if line.contains(r#""ALIVE""#))
+        matches!(client.line_within(DEADLINE), Line::Text(line) if line.contains(r#""ALIVE""#))
     });
 }
 
@@ -307,7 +307,7 @@ fn letters_of_a_stranger(group: &str, to: u64, from: u64) -> Vec<Value> {
 
 #[test]
 fn strangers_change_neither_who_leads_nor_what_is_agreed_on() {
-    let masters = Masters::started(3, &QUICK);
+    let masters = Masters::started(3, &STEADY);
     let leader = masters.wait_leader();
     assert_eq!(masters.set(leader, "capacity", 44)["RESPONSE"], "OK");
     let stands = |nth: usize| {

@@ -1,7 +1,7 @@
 //! The proxy in front of a service of `node run`, while the masters of its registry come and go.
 
 use crate::support::farm::worker_command;
-use crate::support::group::{Masters, QUICK};
+use crate::support::group::{Masters, PATIENT};
 use crate::support::process::{PROGRAM, Process, succeeds};
 use crate::support::proxy::Proxy;
 use crate::support::site::says;
@@ -9,7 +9,7 @@ use crate::support::{wait_until, web};
 
 #[test]
 fn the_proxy_follows_an_update_without_its_registry_and_serves_without_any_master() {
-    let mut masters = Masters::started(3, &QUICK);
+    let mut masters = Masters::started(3, &PATIENT);
     let registry = masters.wait_leader();
     let other = (registry + 1) % 3;
     let _worker = Process::spawn(&mut worker_command(&masters.address(other), "a", &["--allow-exec"]));

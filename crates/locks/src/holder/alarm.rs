@@ -101,9 +101,12 @@ mod tests {
             alarm.set(Some(at));
             assert!(rang.recv_timeout(Duration::from_secs(20)).unwrap() >= at);
         }
-        alarm.set(Some(mutirao_os::now() + Duration::from_millis(20)));
+        let at = mutirao_os::now() + Duration::from_millis(20);
+        alarm.set(Some(at));
         alarm.set(None);
-        assert!(rang.recv_timeout(Duration::from_millis(60)).is_err());
+        // If this thread was held up in between, the alarm was right to ring.
+        let was_too_late = mutirao_os::now() >= at;
+        assert!(rang.recv_timeout(Duration::from_millis(60)).is_err() || was_too_late);
         alarm.set(Some(Time::from_micros(1)));
         assert!(rang.recv_timeout(Duration::from_secs(20)).is_ok(), "what is over rings at once");
     }

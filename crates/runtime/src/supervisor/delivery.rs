@@ -145,6 +145,7 @@ mod tests {
     use super::*;
 
     const SHORT: Duration = Duration::from_millis(300);
+    const PATIENCE: Duration = Duration::from_secs(20);
 
     fn courier(listener: &TcpListener) -> Courier {
         Courier::new(Address::of(listener.local_addr().unwrap()), None)
@@ -161,9 +162,9 @@ mod tests {
         // More than the buffers of both sides hold.
         let reason = courier(&listener).deliver_within(&vec![b'x'; 64 << 20], SHORT).unwrap_err();
         assert_eq!(reason, "it accepted the connection, but did not accept the whole report in time");
-        assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < PATIENCE, "{:?}", begun.elapsed());
         // A report that fits into the buffers is accepted.
-        assert_eq!(courier(&listener).deliver_within(b"{}\n", SHORT), Ok(()));
+        assert_eq!(courier(&listener).deliver_within(b"{}\n", PATIENCE), Ok(()));
     }
 
     #[test]

@@ -454,7 +454,7 @@ fn who_answers_a_registration_with_a_task_has_it_done_and_who_says_nothing_is_as
         if closes {
             harness.worker.closed(link, "closed by the other end", harness.now);
         } else {
-            harness.now = harness.now + Duration::from_secs(5);
+            harness.now = harness.now + Duration::from_secs(1);
             harness.worker.tick(harness.now);
         }
         harness.collect();

@@ -13,10 +13,11 @@ use super::masters::{Queue, is_alive, official};
 use super::{alive, wait_log};
 use crate::support::fake_peer::FakePeer;
 use crate::support::farm::Master;
+use crate::support::group::{PATIENT, QUICK};
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
 use crate::support::student::{Heard, Student, python};
-use crate::support::{wait_for, wait_until};
+use crate::support::{DEADLINE, wait_for, wait_until};
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
 
@@ -105,9 +106,13 @@ pub(super) fn reply(name: &str, port: u16) -> Value {
 }
 
 pub(super) fn start_worker(udp: u16) -> Process {
+    start_worker_with(udp, &PATIENT)
+}
+
+fn start_worker_with(udp: u16, times: &[&str]) -> Process {
     let udp = udp.to_string();
-    let quick = ["--interval", "0.2", "--timeout", "1", "--discovery", &udp];
-    Process::spawn(&mut command([&["worker", "--name", "w", "--port", "0", "--ephemeral"][..], &quick].concat()))
+    let options = ["worker", "--name", "w", "--port", "0", "--ephemeral", "--discovery", &udp];
+    Process::spawn(&mut command([&options, times].concat()))
 }
 
 /// Asserts that multicast reaches two sockets of this machine that share a port.
@@ -119,7 +124,7 @@ fn assert_multicast_works(port: u16) {
     let sender = UdpSocket::from(socket);
     let sent = sender.send_to(b"{}", SocketAddr::from((GROUP, port)));
     let reached = [one, two].iter().all(|socket| {
-        socket.set_read_timeout(Some(Duration::from_secs(1))).expect("a timeout above zero is accepted");
+        socket.set_read_timeout(Some(DEADLINE)).expect("a timeout above zero is accepted");
         socket.recv_from(&mut [0; 16]).is_ok()
     });
     assert!(reached, "multicast on loopback does not reach two programs of one port here ({sent:?})");
@@ -187,7 +192,7 @@ fn s21_ct03_nobody_answers_and_it_asks_again_after_pauses_that_grow() {
 fn s21_ct04_when_the_elected_master_dies_discovery_begins_anew() {
     let udp = free_port();
     let first = Announced::start(udp, "MASTER_1");
-    let worker = start_worker(udp);
+    let worker = start_worker_with(udp, &QUICK);
     first.wait_elected("MASTER_1");
     let address = first.tcp.address();
     // Its answer is not kept: the second one was not there before, and the first one is not called again.

@@ -24,9 +24,10 @@ fn request_help(id: &str, port: u16, needed: u64) -> Value {
     }})
 }
 
-/// A master of ours that lends all that it has, with so many foreign workers that asked once.
+/// A master of ours that lends all that it has, with so many foreign workers that asked once. They count as
+/// present for one `--timeout`.
 pub(super) fn lender(workers: &[&str], options: &[&str]) -> Master {
-    let master = Master::start(&[&["--keep", "0", "--interval", "0.2", "--timeout", "1"], options].concat());
+    let master = Master::start(&[&["--keep", "0", "--interval", "0.2"], options].concat());
     for worker in workers {
         assert_eq!(one_shot(master.node.port, &alive(worker))["TASK"], "NO_TASK");
     }
@@ -100,7 +101,6 @@ fn foreign_lender(name: &str, answers: bool) -> FakePeer {
 /// A master of ours that knows these foreign ones, with so many jobs that wait.
 fn borrower(peers: &[&FakePeer], jobs: usize) -> Master {
     let mut options: Vec<String> = BUSY.iter().map(|option| (*option).to_owned()).collect();
-    options.extend(["--timeout".to_owned(), "1".to_owned()]);
     for peer in peers {
         options.extend(["--peer".to_owned(), format!("{},dialect=2026-1", peer.address())]);
     }
@@ -239,7 +239,7 @@ fn lend_b1(master: &Master, port: u16) {
 fn s3_ct08_when_a_configured_borrower_dies_its_loan_is_over_and_its_workers_serve_at_home() {
     let borrower = foreign_lender("Master_A", false);
     let peer = format!("{},dialect=2026-1", borrower.address());
-    let master = lender(&["B1"], &["--peer", &peer]);
+    let master = lender(&["B1"], &["--peer", &peer, "--timeout", "4"]);
     master.node.wait_status(&borrower.address(), "ALIVE");
     lend_b1(&master, borrower.port);
     drop(borrower);
@@ -263,7 +263,7 @@ fn s3_ct08_when_a_configured_borrower_dies_its_loan_is_over_and_its_workers_serv
 fn when_a_configured_borrower_of_2025_2_dies_that_has_named_nobody_its_loan_is_over() {
     let borrower = foreign_lender("SERVER_1", false);
     let peer = format!("{},dialect=2025-2", borrower.address());
-    let master = lender(&["B1"], &["--peer", &peer]);
+    let master = lender(&["B1"], &["--peer", &peer, "--timeout", "4"]);
     master.node.wait_status(&borrower.address(), "ALIVE");
     let requestor = json!({"ip": "127.0.0.1", "port": borrower.port});
     let answer = one_shot(master.node.port, &json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": requestor}));
@@ -331,7 +331,7 @@ fn a_lender_of_2025_2_gets_its_workers_back_by_command_release() {
     });
     let mut options: Vec<&str> = BUSY.to_vec();
     let peer = format!("{},dialect=2025-2", owner.address());
-    options.extend(["--timeout", "1", "--peer", &peer]);
+    options.extend(["--peer", &peer]);
     let master = Master::start(&options);
     master.node.wait_status(&owner.address(), "ALIVE");
     (0..3).for_each(|nth| drop(submit(&master, Value::from(format!("user-{nth}")))));

@@ -10,12 +10,11 @@ use super::discovery::{Beacon, reply, start_worker as start_discovering};
 use super::wait_log;
 use crate::support::fake_peer::{FakePeer, Talk};
 use crate::support::farm::worker_command;
-use crate::support::group::QUICK;
 use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::student::Heard;
 use crate::support::wait::sleep;
-use crate::support::{wait_until, watch};
+use crate::support::{DEADLINE, wait_until, watch};
 
 /// Tasks that a fake master still has.
 #[derive(Clone, Default)]
@@ -99,7 +98,7 @@ pub(super) fn start_worker(masters: &[&FakePeer], options: &[&str]) -> Process {
     for address in &addresses[1..] {
         all.extend(["--master", address]);
     }
-    Process::spawn(&mut worker_command(&addresses[0], "w", &[&QUICK[..], &all].concat()))
+    Process::spawn(&mut worker_command(&addresses[0], "w", &[&["--interval", "0.2"], &all[..]].concat()))
 }
 
 /// The STATUS lines say each user's task done, none twice.
@@ -179,7 +178,7 @@ fn a_master_that_pushes_and_says_neither_ack_nor_no_task() {
                 // Idle, it says so now and then, as recorded.
                 None => talk.say(&json!({"TASK": "KEEPALIVE"})),
             }
-            match talk.hear_within(Duration::from_secs(3)) {
+            match talk.hear_within(DEADLINE) {
                 Heard::Line(line) if is_ok(&line) || line["STATUS"] == "PONG" => {}
                 Heard::Line(line) if is_alive(&line) => {}
                 Heard::Closed => return,
@@ -349,7 +348,7 @@ fn a_master_that_answers_no_heartbeats_is_served_all_the_same() {
     let queue = ten();
     let serves = queue.clone();
     let master = FakePeer::start(free_port(), "MASTER_1", false, move |talk| keep(&serves, talk));
-    let worker = start_worker(&[&master], &[]);
+    let worker = start_worker(&[&master], &["--timeout", "1"]);
     master.wait_count("HEARTBEAT", 1, is_beat);
     master.wait_count("STATUS OK", 10, is_ok);
     // Much longer than the timeout: silence of heartbeats alone says nothing of such a master.
@@ -383,7 +382,7 @@ fn the_second_master_is_served_when_the_first_one_dies() {
     let (first, second) = (ones.clone(), twos.clone());
     let one = FakePeer::start(free_port(), "MASTER_1", true, move |talk| keep(&first, talk));
     let two = FakePeer::start(free_port(), "MASTER_2", true, move |talk| keep(&second, talk));
-    let worker = start_worker(&[&one, &two], &[]);
+    let worker = start_worker(&[&one, &two], &["--timeout", "1"]);
     one.wait_count("STATUS OK", 1, is_ok);
     assert!(two.noted().is_empty(), "one master at a time");
     let address = one.address();

@@ -12,7 +12,7 @@ use crate::support::{wait_for, wait_until};
 
 /// A master of ours that knows this neighbour by its address alone, and has more to do than it can.
 fn saturated(neighbour: &FakePeer) -> Master {
-    let master = Master::start(&[&BUSY[..], &["--timeout", "3", "--peer", &neighbour.address()]].concat());
+    let master = Master::start(&[&BUSY[..], &["--peer", &neighbour.address()]].concat());
     (0..4).for_each(|nth| drop(submit(&master, Value::from(format!("user-{nth}")))));
     master
 }

@@ -24,17 +24,14 @@ fn owes_ack(talk: &mut Talk, line: Value) {
     }
 }
 
+/// The tests of the worker's state machine check on virtual time how long it waits.
 #[test]
-fn a_worker_that_is_stopped_while_an_ack_is_owed_ends_within_its_grace() {
-    for (grace, most) in [("1", 4), ("30", 10)] {
-        let master = FakePeer::master("MASTER_1", owes_ack);
-        let mut worker = start_worker(&[&master], &["--grace", grace]);
-        master.wait_count("STATUS", 1, is_status);
-        worker.signal(Signal::TERM);
-        let (status, took) = worker.wait();
-        assert!(status.success(), "{status}: {}", worker.stderr.text());
-        assert!(took < Duration::from_secs(most), "it took {took:?} with a grace of {grace} s");
-    }
+fn a_worker_that_is_stopped_while_an_ack_is_owed_does_not_wait_for_a_long_grace() {
+    let master = FakePeer::master("MASTER_1", owes_ack);
+    let mut worker = start_worker(&[&master], &["--grace", "1h"]);
+    master.wait_count("STATUS", 1, is_status);
+    worker.signal(Signal::TERM);
+    assert!(worker.wait().0.success(), "{}", worker.stderr.text());
 }
 
 #[test]
@@ -59,7 +56,7 @@ fn a_master_that_only_pushes_keeps_its_worker_on_one_connection() {
             }
         }
     });
-    let worker = start_worker(&[&master], &[]);
+    let worker = start_worker(&[&master], &["--timeout", "1"]);
     master.wait_count("STATUS", 1, is_status);
     // The ACK and the answer to the next ALIVE would each have had five seconds.
     master.wait_count("ALIVE", 2, is_alive);
@@ -90,10 +87,7 @@ fn a_lent_worker_starts_without_an_answer_to_its_registration() {
     });
     let _worker = start_worker(&[&home], &[]);
     guest.wait_count("STATUS", 1, is_status);
-    let noted = guest.noted();
-    let at = |is: &dyn Fn(&Value) -> bool| noted.iter().find(|noted| is(&noted.line)).expect("it was heard").at;
-    let waited = at(&is_alive) - at(&|line| line["type"] == "register_temporary_worker");
-    assert!(waited < Duration::from_secs(4), "it asked for work {waited:?} after its registration");
+    assert_eq!(guest.lines()[0]["type"], "register_temporary_worker");
 }
 
 /// Gives a task behind each answer to a heartbeat, and waits for its STATUS on the same connection.

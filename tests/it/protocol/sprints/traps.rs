@@ -171,7 +171,7 @@ fn a_worker_that_says_where_it_listens_is_called_and_where_it_does_not_answer_to
             noted.lock().expect("no holder of this lock panics").push(line);
         }
     });
-    let master = Master::start(&["--keep", "0", "--interval", "0.2", "--timeout", "1"]);
+    let master = Master::start(&["--keep", "0", "--interval", "0.2"]);
     let mut student = Student::connect(master.node.port);
     assert_eq!(student.ask(&listens("B1", "127.0.0.1", called.port))["TASK"], "NO_TASK");
     let answer = one_shot(master.node.port, &asks(json!({"master_id": "A", "master_address": "127.0.0.1:9999"})));
@@ -186,7 +186,7 @@ fn a_worker_that_says_where_it_listens_is_called_and_where_it_does_not_answer_to
     let nobody = other.local_addr().expect("it is bound").port();
     drop(other);
     for (host, port) in [("127.0.0.1", nobody), ("203.0.113.7", 9)] {
-        let master = Master::start(&["--keep", "0", "--interval", "0.2", "--timeout", "1"]);
+        let master = Master::start(&["--keep", "0", "--interval", "0.2"]);
         let alive = listens("B2", host, port);
         assert_eq!(one_shot(master.node.port, &alive)["TASK"], "NO_TASK");
         one_shot(master.node.port, &asks(json!({"master_id": "A", "master_address": "127.0.0.1:9999"})));
@@ -217,7 +217,7 @@ fn loan_with(offered: usize, answer: Option<Value>) -> (Master, FakePeer) {
         }
     });
     let told = format!("{},dialect=2026-1", owner.address());
-    let master = Master::start(&[&BUSY[..], &["--timeout", "1", "--peer", &told]].concat());
+    let master = Master::start(&[&BUSY[..], &["--peer", &told]].concat());
     master.node.wait_status(&owner.address(), "ALIVE");
     let jobs: Vec<String> = (0..3).map(|nth| submit(&master, Value::from(format!("user-{nth}")))).collect();
     owner.wait_count("request_help", 1, |line| line["type"] == "request_help");

@@ -83,7 +83,7 @@ fn our_worker_understands_recorded_masters() {
         }
         let name = recording.said("worker", "ALIVE").and_then(|alive| alive.line["WORKER_UUID"].as_str());
         let mut stage = Stage::new(cast(&recording, "worker", vec![(name.expect("it has a name"), String::new())]));
-        let options = ["--interval", "0.2", "--timeout", "3"];
+        let options = ["--interval", "0.2", "--timeout", "60"];
         let worker = Process::spawn(&mut worker_command(&stage.address("master"), "w", &options));
         stage.play(&mut |_| ());
         assert!(!worker.stderr.text().contains("FALLBACK"), "{}", worker.stderr.text());

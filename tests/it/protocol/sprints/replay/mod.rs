@@ -105,7 +105,7 @@ fn borrows(film: &Film, jobs: usize, borrowed: usize) {
     let mut stage = Stage::new(film.cast(&recording, "masterA", "ours"));
     let peer = format!("{},dialect={}", stage.address("masterB"), film.dialect);
     let options = ["--capacity", "1", "--release", "1", "--hold", "0", "--cooldown", "0", "--interval", "0.2"];
-    let node = Master::start(&[&options[..], &["--timeout", "3", "--attempts", "1", "--peer", &peer]].concat());
+    let node = Master::start(&[&options[..], &["--timeout", "60", "--attempts", "1", "--peer", &peer]].concat());
     let id = node.node.server_id();
     *stage.names() = film.cast(&recording, "masterA", &id).names;
     stage.ours_is_at(node.node.port);
@@ -138,7 +138,7 @@ fn lends(film: &Film, lent: usize, renamed: &[(&'static str, &str)]) {
     let recording = film.recording();
     let mut stage = Stage::new(film.cast(&recording, "masterB", "ours"));
     let peer = format!("{},dialect={}", stage.address("masterA"), film.dialect);
-    let options = ["--keep", "0", "--interval", "0.2", "--timeout", "3", "--attempts", "1", "--peer", &peer];
+    let options = ["--keep", "0", "--interval", "0.2", "--timeout", "60", "--attempts", "1", "--peer", &peer];
     let node = Master::start(&options);
     let id = node.node.server_id();
     let mut names = film.cast(&recording, "masterB", &id).names;
@@ -172,7 +172,7 @@ fn works(film: &Film, place: &str, home: &str, lent: bool) {
         .without(|record, _| record.kind.starts_with("ELECTION_ACK") && (record.from == place || record.to == place));
     let mut stage = Stage::new(film.cast(&recording, place, "ours"));
     let (own, other) = (stage.address(home), stage.address(if home == "masterA" { "masterB" } else { "masterA" }));
-    let options = ["--interval", "0.2", "--timeout", "3"];
+    let options = ["--interval", "0.2", "--timeout", "60"];
     let worker = Process::spawn(&mut worker_command(&own, "w", &options));
     stage.play(&mut |_| ());
     let text = || worker.stderr.text();

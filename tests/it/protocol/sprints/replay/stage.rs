@@ -18,7 +18,7 @@ use crate::support::student::{Heard, Student, python};
 use crate::support::wait::sleep;
 
 /// How long the play may stand still: the longest wait of a protocol is five seconds.
-const STANDS_STILL: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(30);
 
 /// How often a played worker asks for work where the recorded answer has not come.
 const POLL: Duration = Duration::from_millis(100);
@@ -146,7 +146,7 @@ impl<'r> Stage<'r> {
         self.moved = Instant::now();
         while self.done.contains(&false) {
             self.step(feeds);
-            if self.moved.elapsed() > STANDS_STILL {
+            if self.moved.elapsed() > PATIENCE {
                 let waits = self.done.iter().position(|done| !done).expect("something is not done");
                 let open: Vec<&Record> = (0..self.done.len())
                     .filter(|at| !self.done[*at])
@@ -163,7 +163,7 @@ impl<'r> Stage<'r> {
     pub(crate) fn play_until(&mut self, what: &str, mut ended: impl FnMut() -> bool) {
         let begun = Instant::now();
         while !ended() {
-            assert!(begun.elapsed() < STANDS_STILL, "waited in vain for: {what}\n{}", self.told());
+            assert!(begun.elapsed() < PATIENCE, "waited in vain for: {what}\n{}", self.told());
             self.step(&mut |_| ());
             sleep(Duration::from_millis(2));
         }
