@@ -416,16 +416,15 @@ mod tests {
         assert_eq!(test_loop.timers.next(), None);
     }
 
+    /// Not every system connects a socket to itself.
     #[test]
+    #[cfg(target_os = "linux")]
     fn a_connection_to_itself_is_none() {
         // Bound and connected to the same port: this causes on purpose what otherwise happens by chance.
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
         socket.bind(&"127.0.0.1:0".parse::<SocketAddr>().unwrap().into()).unwrap();
         let own = socket.local_addr().unwrap();
-        if socket.connect(&own).is_err() {
-            // Not every system connects a socket to itself. Then there is nothing to test.
-            return;
-        }
+        socket.connect(&own).unwrap();
         socket.set_nonblocking(true).unwrap();
         let stream = TcpStream::from_std(socket.into());
         assert_eq!(connected(&stream).unwrap_err().kind(), ErrorKind::ConnectionRefused);

@@ -174,8 +174,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs IPv6"]
     fn the_unspecified_ipv6_address_serves_ipv4_too() {
-        let Ok(listener) = Listener::bind(any_port("::")) else { return };
+        let listener = Listener::bind(any_port("::")).unwrap();
         let port = listener.local_addr().port();
         std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
     }

@@ -86,8 +86,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs a root directory on a disk, which some containers lack"]
     fn the_disk_is_that_of_the_directory() {
-        let Some((total, free)) = disk(Path::new("/")) else { return };
+        let (total, free) = disk(Path::new("/")).expect("the root directory is on a listed disk");
         assert!(total > 0 && free <= total, "{free} of {total}");
         assert_eq!(disk(Path::new("relative")), None);
     }

@@ -727,18 +727,14 @@ fn a_question_by_unicast_is_told_and_its_answer_comes_back() {
 }
 
 #[test]
+#[ignore = "needs multicast on loopback"]
 fn two_masters_on_one_port_both_hear_the_group() {
     let ((mut one, port), socket) = (master("MASTER_1", 0), asker());
     let (mut two, same) = master("MASTER_2", port);
     assert_eq!(same, port);
     let group = std::net::Ipv4Addr::new(239, 255, 255, 250);
-    let sent = socket2::SockRef::from(&socket)
-        .set_multicast_if_v4(&std::net::Ipv4Addr::LOCALHOST)
-        .and_then(|()| socket.send_to(QUESTION, (group, port)));
-    if let Err(error) = sent {
-        eprintln!("SKIPPED: this machine forbids multicast on its loopback interface: {error}");
-        return;
-    }
+    socket2::SockRef::from(&socket).set_multicast_if_v4(&std::net::Ipv4Addr::LOCALHOST).unwrap();
+    socket.send_to(QUESTION, (group, port)).unwrap();
     answer(&mut one);
     answer(&mut two);
     let mut replies = [reply(&socket), reply(&socket)];
