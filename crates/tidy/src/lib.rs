@@ -222,6 +222,28 @@ fn only_the_waiting_module_of_the_tests_sleeps() {
     law_holds(no_sleep, &["tests"], &[("tests/a.rs", sleeping)], &good);
 }
 
+/// Only the deadline of a wait may limit a measured time. `tests/slow` and `tests/root` measure on purpose.
+fn no_time_limits(source: &Source) -> Vec<String> {
+    let measured = [concat!("elapsed", "() <"), concat!("took", " <")];
+    let is_assertion = |code: &&str| code.contains("assert!(");
+    let is_limit = |code: &&str| measured.iter().any(|words| code.contains(words));
+    let is_deadline = |code: &&str| has_word(code, "DEADLINE") || has_word(code, "PATIENCE");
+    let limits = source.text.split(';').filter(is_assertion).filter(is_limit).filter(|code| !is_deadline(code));
+    limits.map(|code| format!("a busy machine breaks this limit: `{}`", code.trim())).collect()
+}
+
+#[test]
+fn no_test_fails_because_the_machine_is_slow() {
+    let limit = concat!("assert!(\n    begun.elapsed", "() < Duration::from_secs(1),\n);");
+    let range = concat!("assert!(took >= ms(1900) && took", " < ms(5000));");
+    let good = [
+        ("tests/it/a.rs", "assert!(begun.elapsed() < DEADLINE);"),
+        ("tests/it/a.rs", "assert!(begun.elapsed() >= Duration::from_secs(1));"),
+    ];
+    let bad = [("tests/it/a.rs", limit), ("crates/runtime/src/tests.rs", range)];
+    law_holds(no_time_limits, &["src", "crates", "tests/it"], &bad, &good);
+}
+
 fn nothing_left_open(source: &Source) -> Vec<String> {
     let marks = [
         concat!("TO", "DO"),

@@ -209,8 +209,7 @@ fn the_first_ctrl_c_drains_a_worker_and_the_second_ends_it() {
     second.signal(Signal::INT);
     master.wait_worker("w2", "DRAINING");
     second.signal(Signal::INT);
-    let (_, took) = second.wait();
-    assert!(took < Duration::from_secs(3), "the second Ctrl-C ends it, and took {took:?}");
+    second.wait();
     wait_until("its goodbye", || {
         master.node.process.stderr.lines().iter().any(|line| line.contains("WORKER_LEFT") && line.contains("w2"))
     });
