@@ -3,7 +3,6 @@
 //! Who belongs to a cluster is found by the name of its directory on the command lines of all processes, so on Linux alone.
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -12,6 +11,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::support::farm::{Master, worker};
 use crate::support::ports::free_port;
 use crate::support::process::{Output, Process, command, exits, fails, run, succeeds};
 use crate::support::wait::wait_within;
@@ -256,10 +256,7 @@ fn end_of_tour(args: &[&str], captions: &[(&str, &str)]) -> String {
 
 #[test]
 fn loans_are_listed_and_followed() {
-    let port = wait_within(LONG, "two free ports side by side", || {
-        let port = free_port();
-        TcpListener::bind((Ipv4Addr::LOCALHOST, port + 1)).is_ok().then_some(port)
-    });
+    let port = free_port();
     let address = format!("127.0.0.1:{port}");
     let seen = |output: &Output, parts: &[&str]| wait_within(LONG, &format!("{parts:?}"), || line_with(output, parts));
     // Before there is anybody to follow: it tries again until there is.
@@ -267,18 +264,31 @@ fn loans_are_listed_and_followed() {
     let json = Process::spawn(&mut command(["loans", &address, "--follow", "--output", "json"]));
     seen(&follow.stdout, &["nobody listens", "tries again"]);
     seen(&json.stderr, &["nobody listens", "tries again"]);
-    let cluster = Cluster::start(&["--lending", "threshold", "--jobs", "150", "--port", &port.to_string()]);
+    let owner = Master::start(&["--name", "owner", "--keep", "0", "--lending", "threshold"]);
+    let directory = tempfile::tempdir().expect("a directory");
+    let options = format!("--peer {} --interval 0.2 --capacity 2 --hold 0", owner.address());
+    let options: Vec<String> = options.split(' ').map(str::to_owned).collect();
+    let mut borrower = Master { node: Master::run(port, directory.path(), &options), options, directory };
+    let homes = [(&borrower, "a1"), (&borrower, "a2"), (&owner, "b1")];
+    let _workers = homes.map(|(master, name)| worker(master, name, &["--slots", "1"]));
     seen(&follow.stdout, &["following", &address]);
-    seen(&follow.stdout, &["LOAN_ASKED", "[local 3, lent 0, borrowed "]);
-    seen(&follow.stdout, &["WORKER_BORROWED", "borrowed 2]"]);
+    seen(&json.stderr, &["following", &address]);
+    borrower.result(&borrower.submit("sleep", 0.into()));
+    // The loan lasts until these jobs are cancelled.
+    let jobs: Vec<String> = (0..8).map(|_| borrower.submit("sleep", 600_000.into())).collect();
+    seen(&follow.stdout, &["LOAN_ASKED", "[local 2, lent 0, borrowed "]);
+    seen(&follow.stdout, &["WORKER_BORROWED", "borrowed 1]"]);
     let list = run(["loans", &address]);
     let text = String::from_utf8(list.stdout).expect("text");
-    assert!(text.starts_with("local 3, lent 0, borrowed 2\n") && text.contains("ACTIVE"), "{text}");
-    let line = seen(&json.stdout, &["\"worker_borrowed\"", "\"borrowed\":2"]);
+    assert!(text.starts_with("local 2, lent 0, borrowed 1\n") && text.contains("ACTIVE"), "{text}");
+    let line = seen(&json.stdout, &["\"worker_borrowed\"", "\"borrowed\":1"]);
     let event: Value = serde_json::from_str(&line).expect("JSON");
-    assert_eq!((&event["local"], &event["lent"]), (&3.into(), &0.into()), "{event}");
+    assert_eq!((&event["local"], &event["lent"]), (&2.into(), &0.into()), "{event}");
+    for job in &jobs {
+        borrower.ask(&serde_json::json!({"TASK": "CANCEL", "JOB_ID": job}));
+    }
     seen(&follow.stdout, &["WORKER_RETURNED"]);
-    cluster.wait_line(&["8 nodes were ended"]);
+    borrower.node.process.kill();
     wait_within(LONG, "the end to be told", || {
         (follow.stdout.text().matches("tries again").count() == 2).then_some(())
     });

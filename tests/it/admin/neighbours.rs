@@ -179,6 +179,7 @@ fn a_revocation_ends_the_loans_and_a_new_token_needs_no_restart() {
     wait_until("alpha has stopped the job", || alpha.ok("loans", "").contains("lent 0"));
     beta.wait_running(0);
     beta.wait_why(&job, "the token was revoked");
+    says(&beta.master.process, "the token was revoked");
     let log = beta.master.process.stderr.lines();
     assert_eq!(log.iter().filter(|line| line.contains("WARN") && line.contains("neighbour")).count(), 1);
     alpha.issue("");

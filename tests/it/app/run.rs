@@ -219,7 +219,9 @@ fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
     assert_eq!((settled(&master.node, "FENCE"), settled(&master.node, "RESTARTS")), (fences, vec!["null".to_owned()]));
     expect(&master.node, &apply, &[], 0, "job: unchanged");
     expect(&master.node, "scale job 2", &[], 0, "2 of 2 ready");
-    wait_until("both lines", || follow.stdout.text().contains("job.1 | has 8 1"));
+    wait_until("both lines", || {
+        ["job.0 | has 8 0", "job.1 | has 8 1"].iter().all(|line| follow.stdout.text().contains(line))
+    });
     assert_eq!(follow.stdout.text().matches("job.0 | has 8 0").count(), 1);
     write("env", "KEY=hunter23\n");
     shown += &expect(&master.node, &format!("{apply} --dry-run"), &[], 0, "~ copies: 2 -> 1\n  ~ env KEY");

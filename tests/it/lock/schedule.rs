@@ -75,6 +75,7 @@ fn a_missed_time_of_day_runs_once_and_its_result_outlives_holder_and_master() {
     assert!(["NEXT RUN", &format!("{at} IST"), "exit code 4"].iter().all(|part| table.contains(part)), "{table}");
     first.signal(Signal::TERM);
     first.wait();
+    wait_until("its output", || !first.stdout.lines().is_empty());
     assert_eq!(first.stdout.lines(), [due.to_string()]);
 
     masters.kill(0);

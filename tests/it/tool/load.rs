@@ -175,7 +175,7 @@ fn a_signal_ends_a_closed_loop_with_its_report() {
     process.signal(rustix::process::Signal::TERM);
     assert_eq!(process.wait().0.code(), Some(130));
     wait_until("the report", || process.stdout.text().contains("Interrupted"));
-    assert!(process.stdout.text().contains(" x answer \\u001b[2J"), "{}", process.stdout.text());
+    wait_until("the escaped answer", || process.stdout.text().contains(" x answer \\u001b[2J"));
 }
 
 #[test]

@@ -200,6 +200,7 @@ fn s21_ct04_when_the_elected_master_dies_discovery_begins_anew() {
     let second = Announced::start(udp, "MASTER_2");
     second.wait_elected("MASTER_2");
     wait_log(&worker, &["FALLBACK", &address]);
+    wait_log(&worker, &["ELECTION", "MASTER_2"]);
     let lines = worker.stderr.lines();
     let place =
         |word: &str| lines.iter().rposition(|line| line.contains(word)).unwrap_or_else(|| panic!("{word}: {lines:?}"));

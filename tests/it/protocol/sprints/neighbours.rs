@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::loans::{BUSY, lender, order_to};
-use super::{alive, submit};
+use super::{alive, submit, wait_log};
 use crate::support::fake_peer::{FakePeer, Talk};
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
@@ -96,6 +96,7 @@ fn a_neighbour_that_knows_another_form_is_asked_in_that_one_and_it_is_remembered
         let master = saturated(&neighbour);
         neighbour.wait_count("the request that it knows", 2, knows);
         assert!(neighbour.count(is_request) == 1, "{:?}", neighbour.lines());
+        wait_log(&master.node.process, &["trying another form"]);
         let log = master.node.process.stderr.text();
         let lines = log.lines().filter(|line| line.contains("trying another form")).count();
         assert!((1..=3).contains(&lines), "{log}");
