@@ -144,6 +144,12 @@ impl Bench {
         printed.iter().filter(|(of, on, _)| (*of, *on) == (run, stream)).flat_map(|(_, _, data)| data.clone()).collect()
     }
 
+    /// The length of [`Bench::printed_bytes`], cheap enough for a probe.
+    pub(crate) fn printed_len(&self, run: RunId, stream: Stream) -> usize {
+        let printed = self.reports.printed.lock().unwrap();
+        printed.iter().filter(|(of, on, _)| (*of, *on) == (run, stream)).map(|(_, _, data)| data.len()).sum()
+    }
+
     pub(crate) fn offers(&self) -> Vec<String> {
         self.reports.offers.lock().unwrap().last().unwrap().clone()
     }

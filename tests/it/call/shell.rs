@@ -77,7 +77,7 @@ fn a_command_waits_for_its_readers_and_every_byte_arrives() {
     fs::write(bench.file("bytes"), &bytes).unwrap();
     let command = json!({"command": ["cat", bench.file("bytes")]});
     let run = bench.begin_watched("shell.run", command, DEADLINE, Watch::Bytes);
-    let shown = || bench.printed_bytes(run, Stream::Out).len();
+    let shown = || bench.printed_len(run, Stream::Out);
     let mut taken = 0;
     while bench.ended(run).is_none() {
         wait_until("more of it", || shown() > taken || bench.ended(run).is_some());
@@ -98,7 +98,7 @@ fn a_command_waits_for_its_readers_and_every_byte_arrives() {
 fn a_command_that_waits_for_its_readers_can_be_stopped() {
     let bench = Bench::shell();
     let run = bench.begin_watched("shell.run", json!({"line": "yes"}), DEADLINE, Watch::Bytes);
-    wait_until("as much as may be ahead", || bench.printed_bytes(run, Stream::Out).len() >= 256 * 1024);
+    wait_until("as much as may be ahead", || bench.printed_len(run, Stream::Out) >= 256 * 1024);
     bench.executor().stop(run);
     assert_eq!(failed(bench.end_of(run)).0, "stopped before it had a result");
     assert!(bench.printed(run, Stream::Err).contains("the rest of its output is not shown"));
