@@ -1,6 +1,7 @@
 //! The simulator in CI: time-boxed, prints what it reached, replays one seed from the environment.
 //!
-//! `MUTIRAO_SIM_SEED=7 cargo test --profile sim -p mutirao-sim --test simulation` runs that seed alone; `MUTIRAO_SIM_SECONDS` sets the time box.
+//! `MUTIRAO_SIM_SEED=7 cargo test --profile sim -p mutirao-sim --test simulation` runs that seed alone.
+//! `MUTIRAO_SIM_SECONDS` sets the time box. The seeds begin at 0; `.ci/fresh_seeds.py` tries others.
 
 use std::time::{Duration, Instant};
 
@@ -29,6 +30,7 @@ fn simulate(kind: Kind) -> Option<Tally> {
     Some(tally)
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn clusters_keep_the_laws_of_the_registry_under_faults() {
     let Some(tally) = simulate(Kind::Registry) else { return };
@@ -36,6 +38,7 @@ fn clusters_keep_the_laws_of_the_registry_under_faults() {
     assert!(tally.timeouts > 0, "nobody was ever lost");
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn farms_keep_the_laws_of_jobs_under_faults() {
     let Some(tally) = simulate(Kind::Farm) else { return };
@@ -43,6 +46,7 @@ fn farms_keep_the_laws_of_jobs_under_faults() {
     assert!(tally.jobs > tally.runs && tally.attempts > tally.jobs / 2, "farms without work prove little: {tally:?}");
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn jobs_with_two_copies_survive_lost_disks() {
     let Some(tally) = simulate(Kind::Copies) else { return };
@@ -55,6 +59,7 @@ fn a_copy_that_is_confirmed_too_early_is_noticed() {
     assert!(what.contains("is accepted, but it is on"), "{what}");
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn missing_instances_are_replaced_in_time_and_none_is_doubled() {
     let Some(tally) = simulate(Kind::Fleet) else { return };
@@ -67,6 +72,7 @@ fn an_instance_that_outlives_its_lease_is_noticed() {
     assert!(what.contains("a surplus instance"), "{what}");
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn short_cuts_start_nothing_twice() {
     let Some(tally) = simulate(Kind::Cuts) else { return };
@@ -75,6 +81,7 @@ fn short_cuts_start_nothing_twice() {
     assert_eq!(tally.attempts, tally.jobs, "each job was started once");
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn groups_keep_the_laws_of_agreement_under_faults() {
     let Some(tally) = simulate(Kind::Group) else { return };
@@ -83,6 +90,7 @@ fn groups_keep_the_laws_of_agreement_under_faults() {
     assert!(tally.agreed > tally.runs * 10, "groups that agree on little prove little: {tally:?}");
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn loans_keep_the_laws_of_jobs_and_all_workers_come_home() {
     let Some(tally) = simulate(Kind::Loans) else { return };

@@ -461,6 +461,7 @@ fn serve(seeds: std::ops::Range<u64>) {
     assert!(failures.is_empty(), "the seeds {failures:?} fail; replay one: {replay}");
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn dozens_of_generated_partners_are_served() {
     serve(0..42);

@@ -4,6 +4,17 @@ use mutirao_wire::gossip::{Bits, Packet, State};
 
 use super::*;
 
+/// So many seeds from 0, or only that of `MUTIRAO_SIM_SEED`.
+fn seeds(count: u64) -> std::ops::RangeInclusive<u64> {
+    match std::env::var("MUTIRAO_SIM_SEED") {
+        Ok(text) => {
+            let seed = text.parse().expect("MUTIRAO_SIM_SEED is a number");
+            seed..=seed
+        }
+        Err(_) => 0..=count - 1,
+    }
+}
+
 fn holds<T>(seed: u64, result: Result<T, String>) -> T {
     result.unwrap_or_else(|broken| panic!("seed {seed}: {broken}"))
 }
@@ -36,14 +47,16 @@ fn heavy_loss_causes_suspicions_and_they_are_refuted() {
     assert!(suspicions > 0 && timeouts == 0, "{suspicions} suspicions, {timeouts} timeouts");
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn a_suspended_node_accuses_nobody() {
-    (0..50).for_each(|seed| holds(seed, suspension(seed)));
+    seeds(50).for_each(|seed| holds(seed, suspension(seed)));
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn all_nodes_end_with_the_winning_values() {
-    (0..3).for_each(|seed| holds(seed, values(seed)));
+    seeds(3).for_each(|seed| holds(seed, values(seed)));
 }
 
 #[test]
@@ -56,12 +69,13 @@ fn a_suspicion_does_not_expire_while_its_holder_is_suspended() {
     assert_eq!(cluster.nodes[0].gossip.members().live(), 2);
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 #[ignore = "slow without optimisation"]
 fn partitions_heal_before_and_after_the_other_side_is_forgotten() {
-    for seed in 0..8 {
+    for seed in seeds(8) {
         holds(seed, partition(40, 40 * SECOND, seed));
-        holds(seed, partition(2 + seed as usize, 700 * SECOND, seed));
+        holds(seed, partition(2 + (seed % 8) as usize, 700 * SECOND, seed));
     }
 }
 
@@ -73,9 +87,10 @@ fn a_hundred_nodes_that_start_together_find_each_other() {
     assert!(time < 4 * SECOND, "{time:?}");
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn the_nodes_agree_after_any_churn() {
-    for seed in 0..60 {
+    for seed in seeds(60) {
         let mut cluster = Cluster::formed(8, seed);
         for _ in 0..20 {
             let (at, choice) = (1 + cluster.rng.below(7) as usize, cluster.rng.below(6));

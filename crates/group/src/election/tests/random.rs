@@ -1,7 +1,7 @@
 //! Runs with random faults: lost, duplicated and late messages, crashes that lose unwritten data, pauses, network
 //! failures, changes of voters, and snapshots. After the faults end, all members must agree.
 //!
-//! `MUTIRAO_SIM_SEED=7 cargo test --lib core::election::tests::random` runs only that seed.
+//! `MUTIRAO_SIM_SEED=7 cargo test -p mutirao-group election::tests::random` runs only that seed.
 //! `MUTIRAO_SIM_SEEDS=10000` sets the number of seeds.
 
 use std::time::Duration;
@@ -10,10 +10,7 @@ use mutirao_sorted::SortedSet;
 
 use super::super::*;
 use super::bench::*;
-
-fn from_env(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
-}
+use crate::number_from_env;
 
 /// The result of one run.
 struct Run {
@@ -224,7 +221,7 @@ fn storm(seed: u64, voters: &[u64]) -> Run {
 }
 
 fn storms(voters: &[u64], seeds: u64) {
-    if let Some(seed) = from_env("MUTIRAO_SIM_SEED") {
+    if let Some(seed) = number_from_env("MUTIRAO_SIM_SEED") {
         storm(seed, voters);
         return;
     }
@@ -232,7 +229,7 @@ fn storms(voters: &[u64], seeds: u64) {
     let mut terms = 0;
     let mut installs = 0;
     let mut changes = 0;
-    for seed in 0..from_env("MUTIRAO_SIM_SEEDS").unwrap_or(seeds) {
+    for seed in 0..number_from_env("MUTIRAO_SIM_SEEDS").unwrap_or(seeds) {
         let told = PrintSeedOnPanic(seed);
         let run = storm(seed, voters);
         std::mem::forget(told);
@@ -255,16 +252,19 @@ impl Drop for PrintSeedOnPanic {
     }
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn three_engines_agree_in_any_weather() {
     storms(&[1, 2, 3], 60);
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn five_engines_agree_in_any_weather() {
     storms(&[1, 2, 3, 4, 5], 30);
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn one_engine_alone_grows_in_any_weather() {
     storms(&[1], 30);

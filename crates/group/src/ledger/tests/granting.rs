@@ -462,15 +462,18 @@ impl World {
     }
 }
 
+/// The length of a run.
+const STEPS: u64 = 2000;
+
 /// Returns the first broken invariant of these seeds, and the numbers of expired leases and renewals.
 fn search(fault: Fault, seeds: u64) -> (Option<String>, u64, u64) {
     let mut expired = 0;
     let mut renewed = 0;
     for seed in 0..seeds {
         let mut world = World::new(seed, fault);
-        let broken = world.run(2000);
-        expired = expired + world.expired;
-        renewed = renewed + world.renewed;
+        let broken = world.run(STEPS);
+        expired += world.expired;
+        renewed += world.renewed;
         if let Err(error) = broken {
             return (Some(format!("seed {seed}: {error}")), expired, renewed);
         }
@@ -478,9 +481,14 @@ fn search(fault: Fault, seeds: u64) -> (Option<String>, u64, u64) {
     (None, expired, renewed)
 }
 
+/// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 #[ignore = "slow without optimisation"]
 fn whoever_relies_on_a_lease_holds_it() {
+    if let Some(seed) = crate::number_from_env("MUTIRAO_SIM_SEED") {
+        World::new(seed, Fault::None).run(STEPS).unwrap();
+        return;
+    }
     let (broken, expired, renewed) = search(Fault::None, 600);
     assert_eq!(broken, None);
     assert!(expired > 150 && renewed > 1500, "{expired} terms ended, {renewed} renewals: too few to prove anything");
