@@ -84,10 +84,6 @@ impl Master {
     /// How many jobs have this status.
     pub(crate) fn count(&self, status: &str) -> u64 {
         let answer = self.ask(&json!({"TASK": "JOBS"}));
-        if status == "RUNNING" {
-            // The list has the reasons, so this waits until the workers have been sent the jobs that were counted.
-            self.ask(&json!({"TASK": "JOBS", "LIST": true, "STATUS": "RUNNING"}));
-        }
         answer[status].as_u64().unwrap_or_else(|| panic!("no {status} in {answer}"))
     }
 

@@ -248,15 +248,8 @@ impl NodeProcess {
     }
 
     /// The answer to one line on a connection of its own.
-    ///
-    /// A job is RUNNING while its start is being stored, before its worker gets it. Tests act on the worker as soon as they
-    /// see that status, so a question about jobs waits for that write.
     pub(crate) fn ask(&self, request: &str) -> Value {
-        let is_question = [r#""TASK":"RESULT""#, r#""TASK":"JOBS""#].iter().any(|task| request.contains(task));
-        wait_for("the start of a job to be stored", || {
-            let answer = self.client().ask(request);
-            (!is_question || !answer.to_string().contains("waits until its start is stored")).then_some(answer)
-        })
+        self.client().ask(request)
     }
 
     /// The list in its answer to a task that has the name of the task, such as `WORKERS`.

@@ -245,8 +245,7 @@ fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
     let _second = start();
     wait_for_half(master.directory());
     master.crash();
-    // JOBS counts an end before it is stored. RECORDS shows it only afterwards.
-    wait_until("the stored end of the job", || master.ask(&json!({"TASK": "RECORDS"}))["JOBS"][0]["STATUS"] == "OK");
+    wait_until("the end of the job", || master.count("OK") == 1);
     master.crash();
     site.ok(&format!("result --to {} --key k --save out", master.address()));
     assert!(read(&site, "out") == bytes && back.has_resumed(0));

@@ -160,7 +160,7 @@ impl Jobs<'_> {
             return self.comm.reply_error(&waiter.reply, error);
         }
         let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
-        let Some(mut answer) = self.queue.view(number, now, false).map(answer) else {
+        let Some(mut answer) = self.queue.shown(number, now, false).map(answer) else {
             let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job has been forgotten");
             error.retry = false;
             return self.comm.reply_error(&waiter.reply, error);
@@ -169,7 +169,7 @@ impl Jobs<'_> {
         let asked = waiter.task == JobTask::Result || matches!(waiter.until, Until::Ended(_));
         if job.status == JobStatus::Queued {
             // A client that has just submitted the job does not need the reason.
-            job.reason = asked.then(|| self.waits().why_queued(number)).flatten();
+            job.reason = asked.then(|| self.waits().why_queued(number).or(job.reason.take())).flatten();
         }
         if let Some(ignored) = &waiter.ignored {
             job.reason =
@@ -747,6 +747,78 @@ mod tests {
         node.farm.keep(&ServerId::new("w1").unwrap(), Time::ZERO);
         assert_eq!(why(&node), "waits: a worker is about to get it");
         node.farm.check_invariants();
+    }
+
+    /// The answer to a question, as a client reads it.
+    fn ask(node: &mut Node, line: &str) -> serde_json::Value {
+        let question = mutirao_wire::decode(line.as_bytes()).unwrap().body;
+        let answer = says(node, 4, question, Time::ZERO).pop().expect("it is answered at once");
+        let mut bytes = Vec::new();
+        mutirao_wire::encode(&Message::plain(answer), &mut bytes);
+        serde_json::from_slice(&bytes).unwrap()
+    }
+
+    /// A master with a worker on link 2, and a job for it whose start is on its way to the disk.
+    fn about_to_start() -> Node {
+        let mut node = node(Durability::Fsync);
+        let alive = br#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#;
+        says(&mut node, 2, mutirao_wire::decode(alive).unwrap().body, Time::ZERO);
+        says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), Time::ZERO);
+        assert_eq!(written(&mut node, 1), [], "the order waits");
+        node
+    }
+
+    /// Lets the disk answer, and returns what the worker gets then.
+    fn written(node: &mut Node, through: u64) -> Vec<Body> {
+        node.handle(Input::Written { through: mutirao_state_machine::Ticket(through) }, Time::ZERO);
+        said(node, 2)
+    }
+
+    /// Lets the worker report the first attempt with these fields, and returns what it gets then.
+    fn reports(node: &mut Node, fields: &str) -> Vec<Body> {
+        let line = format!(r#"{{{fields},"TASK":"JOB","WORKER_UUID":"w","JOB_ID":"master-1-0","ATTEMPT":1}}"#);
+        says(node, 2, mutirao_wire::decode(line.as_bytes()).unwrap().body, Time::ZERO)
+    }
+
+    const WHY: &str = r#"{"TASK":"WHY","JOB_ID":"master-1-0"}"#;
+
+    #[test]
+    fn no_answer_shows_a_job_as_running_before_its_order_is_sent() {
+        let mut node = about_to_start();
+        let running = |node: &mut Node| {
+            [
+                ask(node, r#"{"TASK":"JOBS"}"#)["RUNNING"].take(),
+                ask(node, r#"{"TASK":"LOAD"}"#)["RUNNING"].take(),
+                ask(node, r#"{"TASK":"STATS"}"#)["SERVICES"][0]["RUNNING"].take(),
+                ask(node, r#"{"TASK":"WORKERS"}"#)["WORKERS"][0]["RUNNING"].take(),
+            ]
+        };
+        let result = r#"{"TASK":"RESULT","JOB_ID":"master-1-0"}"#;
+        let waits = "waits until its start is stored, and then goes to worker w";
+        assert_eq!(running(&mut node), [0; 4]);
+        assert_eq!(ask(&mut node, result)["STATUS"], "QUEUED");
+        assert_eq!(ask(&mut node, result)["REASON"], waits);
+        assert_eq!(ask(&mut node, WHY)["WHY"], waits);
+        assert!(matches!(written(&mut node, 2)[..], [Body::Job(_)]));
+        assert_eq!(running(&mut node), [1; 4]);
+        assert_eq!(ask(&mut node, result)["STATUS"], "RUNNING");
+    }
+
+    #[test]
+    fn no_answer_shows_an_end_before_it_is_stored() {
+        let mut node = about_to_start();
+        written(&mut node, 2);
+        reports(&mut node, r#""STATUS":"NOK","DETAIL":"no ink","RETRY":false"#);
+        let failed = |node: &mut Node| {
+            let mut stats = ask(node, r#"{"TASK":"STATS"}"#);
+            let jobs = ask(node, r#"{"TASK":"JOBS"}"#)["NOK"].take();
+            [jobs, stats["SERVICES"][0]["FAILED"].take(), stats["ENDED"][0].take()]
+        };
+        assert_eq!(failed(&mut node), [0; 3]);
+        assert_eq!(ask(&mut node, WHY)["WHY"], "its end is being written to the disk");
+        written(&mut node, 3);
+        assert_eq!(failed(&mut node), [1; 3]);
+        assert_eq!(ask(&mut node, WHY)["WHY"], "NOK at attempt 1 on worker w: no ink");
     }
 
     #[test]

@@ -509,7 +509,7 @@ impl Node {
                 break;
             }
         }
-        let running = self.worker.as_ref().map_or_else(|| self.queue.running(), |worker| worker.running());
+        let running = self.worker.as_ref().map_or_else(|| self.queue.shown_running(), |worker| worker.running());
         self.load.queue(self.queue.pending(), running, self.farm.workers(), now);
         self.demand().tell_loans_load(now);
         self.demand().offer_neighbours(now);

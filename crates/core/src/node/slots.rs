@@ -63,6 +63,7 @@ impl Jobs<'_> {
             match started {
                 Some((number, lane, mut order)) => {
                     order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
+                    self.queue.goes_to_lender(number);
                     slots.run(lane, order, self.queue.gate(number), now);
                 }
                 None => slots.decline(),

@@ -315,11 +315,11 @@ impl<'a> CoreView<'a> {
         self.node().queue.all_spared()
     }
 
-    /// The set of files and the state of a job that has files.
+    /// The set of files and the shown state of a job that has files.
     pub fn files_of(self, job: &JobId, now: Time) -> Option<(&'a ServiceName, JobView)> {
         let queue = &self.node().queue;
         let number = queue.find(&JobRef::Id(job.clone()))?;
-        Some((queue.options_of(number)?.files.as_ref()?, queue.view(number, now, false)?))
+        Some((queue.options_of(number)?.files.as_ref()?, queue.shown(number, now, false)?))
     }
 
     /// The jobs whose outputs must be among the files of this set that are being copied to another master.

@@ -153,7 +153,7 @@ impl Explainer<'_> {
 
     fn why_job(&self, job: &JobRef, now: Time) -> Result<String, String> {
         let view =
-            self.queue.find(job).and_then(|number| self.queue.view(number, now, false).map(|view| (number, view)));
+            self.queue.find(job).and_then(|number| self.queue.shown(number, now, false).map(|view| (number, view)));
         let Some((number, view)) = view else {
             let job = match job {
                 JobRef::Id(id) => id.as_str(),
@@ -170,6 +170,7 @@ impl Explainer<'_> {
         let past = self.queue.past(number, now).map(|past| format!("; {past}")).unwrap_or_default();
         let copies = self.copies.as_ref().and_then(|it| it.describe(number)).map(|it| format!("; {it}"));
         let why = match view.status {
+            _ if self.queue.lags(number) => reason,
             JobStatus::Queued | JobStatus::Delayed => match self.queue.last_failure(number) {
                 Some(why) => format!("{reason}; attempt {attempt} has ended: {why}"),
                 None => reason,

@@ -359,7 +359,9 @@ impl Worker {
     }
 
     pub(super) fn view(&self, timeout: Duration, now: Time) -> WorkerView {
-        let running = u32::try_from(self.running.len()).unwrap_or(u32::MAX);
+        // An attempt whose order waits at its gate takes a slot, but does not run.
+        let sent = self.running.values().filter(|running| running.gate.is_none()).count();
+        let running = u32::try_from(sent).unwrap_or(u32::MAX);
         let (status, mut reason) = self.state(timeout, now);
         if let Some(stock) = self.stock() {
             reason = format!("{reason}{}{stock}", super::HAS);

@@ -161,8 +161,9 @@ impl Queue {
                 let counts = row.listed();
                 all.jobs += row.jobs.iter().sum::<u64>();
                 all.ok += row.jobs[JobStatus::Ok as usize];
+                let has_unstored_ok = counts.ok != row.jobs[JobStatus::Ok as usize];
                 all.is_cancelled |= counts.cancelled > 0;
-                all.is_incomplete |= counts.running > 0 || self.after.open.contains(name);
+                all.is_incomplete |= has_unstored_ok || self.after.open.contains(name);
             }
             all.is_incomplete |= all.jobs == before;
         }

@@ -346,7 +346,12 @@ impl Queue {
             job.spared = u8::try_from(spared).unwrap_or(u8::MAX);
             if new.is_ended() {
                 let (worker, reason) = (run.map(Box::from), reason.map(Box::from));
-                job.restore_end(JobEnd { status: new, attempt, worker, result, reason }, Moment::at(now));
+                let is_uncounted = matches!(&job.state, State::Ended(end) if end.is_from_copy);
+                let shown = job.shown().unwrap_or(JobStatus::Queued);
+                job.restore_end(JobEnd { status: new, attempt, worker, result, reason }, shown, Moment::at(now));
+                if let State::Ended(end) = &mut job.state {
+                    end.is_from_copy = is_uncounted || new != status;
+                }
             } else {
                 (job.state, job.since) = (State::Queued, job.since.min(Moment::at(now)));
                 (job.attempt, job.why, job.resumable) = (attempt, None, false);
@@ -356,11 +361,6 @@ impl Queue {
             // The master at which it has ended reports that to its history and events.
             job.untold = untold;
         });
-        if new.is_ended() && new != status {
-            self.table.by_service.of(pair).reached[new as usize] -= 1;
-            self.copied.ended_elsewhere.0 += u64::from(new == JobStatus::Ok);
-            self.copied.ended_elsewhere.1 += u64::from(matches!(new, JobStatus::Nok | JobStatus::Buried));
-        }
         self.admit(number);
         self.store(number, now);
         Merged::Taken

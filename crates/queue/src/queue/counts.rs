@@ -21,12 +21,12 @@ pub struct ServiceCounts {
 }
 
 impl ServiceCounts {
-    /// How many jobs have this status now.
+    /// How many jobs are shown with this status now.
     pub fn current(&self, status: JobStatus) -> u64 {
         self.current[status as usize]
     }
 
-    /// How often a job has changed to this status since the node started.
+    /// How often an end with this status was stored since the node started, without the ends at other masters.
     pub fn reached(&self, status: JobStatus) -> u64 {
         self.reached[status as usize]
     }

@@ -188,7 +188,9 @@ impl Queue {
         if self.disk.failure().is_some() {
             return;
         }
-        let old = |job: &Job, run: &Run| !job.noted && !job.withheld && Moment::at(now).since(run.begun) >= NOTE_AFTER;
+        let old = |job: &Job, run: &Run| {
+            !job.noted && !job.order.is_unstored() && Moment::at(now).since(run.begun) >= NOTE_AFTER
+        };
         let running = self.table.after(None, Some(JobStatus::Running));
         let due = running.filter(|(_, job)| matches!(&job.state, State::Running(run) if old(job, run)));
         let due: Vec<JobNumber> = due.map(|(number, _)| number).take(NOTE_BATCH).collect();

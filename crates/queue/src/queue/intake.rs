@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, QueueConfig, StoredJob, StoredState};
 use mutirao_wire::time::Time;
-use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobTask, Needs, StoredOptions, Submit, literal};
+use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, StoredOptions, Submit, literal};
 
 use super::Submitted;
 use super::disk::Kind;
@@ -58,7 +58,13 @@ impl Queue {
                 self.hold(number, &mut job, attempt, &worker, now);
             }
             StoredState::Ended(end) => {
-                job.restore_end(*end, now.before(state_age));
+                // The disk does not say whether the end has reached the master with the other copy.
+                let shown = match &end.worker {
+                    _ if !job.has_copies() => end.status,
+                    Some(_) => JobStatus::Running,
+                    None => JobStatus::Queued,
+                };
+                job.restore_end(*end, shown, now.before(state_age));
                 job.untold = false;
             }
         }

@@ -2,7 +2,7 @@
 
 use mutirao_state_machine::JobNumber;
 
-use super::job::{Job, State};
+use super::job::{Job, Order, State};
 use super::state_machine::Queue;
 
 impl Queue {
@@ -48,8 +48,10 @@ impl Queue {
             }
             State::Ended(end) => {
                 assert!(end.status.is_ended() && self.retention.contains(job.shelf(), job.since, number), "{number:?}");
+                assert!(end.shown == end.status || !job.is_settled(), "a stored end is shown: {number:?}");
             }
         }
+        assert!(job.order == Order::Sent || job.running().is_some(), "only an attempt has an order: {number:?}");
         assert_eq!(job.postponed, self.disk.is_state_postponed(number), "{number:?}");
         assert!(job.writes as usize <= self.disk.in_flight(), "{number:?}");
         assert!(job.key.as_ref().is_none_or(|key| self.keys.contains_key(key)), "{number:?}");

@@ -59,10 +59,35 @@ pub(super) struct Run {
     pub(super) due: Moment,
 }
 
+/// Where the order for the running attempt is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Order {
+    /// It goes to its worker when its start is stored.
+    AwaitsDisk,
+    /// It goes when its worker runs nothing else.
+    AwaitsWorker,
+    AwaitsDiskAndWorker,
+    /// It has gone although its start is not stored yet. Foreign workers get it at once.
+    SentEarly,
+    /// It has gone, or no attempt is running.
+    Sent,
+}
+
+impl Order {
+    /// Whether the start of its attempt is still being stored.
+    pub(super) fn is_unstored(self) -> bool {
+        matches!(self, Order::AwaitsDisk | Order::AwaitsDiskAndWorker | Order::SentEarly)
+    }
+}
+
 /// How a job ended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct End {
     pub(super) status: JobStatus,
+    /// The status that clients see: the one from before this end, until it is stored.
+    pub(super) shown: JobStatus,
+    /// Another master has ended the job, and that is not counted yet.
+    pub(super) is_from_copy: bool,
     /// The worker that finished it.
     pub(super) worker: Option<ServerId>,
     pub(super) result: Option<Json>,
@@ -72,7 +97,7 @@ pub(super) struct End {
 
 impl End {
     pub(super) fn new(status: JobStatus, worker: Option<ServerId>, result: Option<Json>) -> End {
-        End { status, worker, result, took_ms: UNTIMED }
+        End { status, shown: status, is_from_copy: false, worker, result, took_ms: UNTIMED }
     }
 
     fn set_took(&mut self, ms: u64) {
@@ -140,8 +165,7 @@ pub(super) struct Job {
     /// The worker of the running attempt was written to the disk.
     pub(super) noted: bool,
     pub(super) record: Record,
-    /// The order for the running attempt waits for its record.
-    pub(super) withheld: bool,
+    pub(super) order: Order,
     /// The last attempt is from before a restart. It is spared until a worker shows that it has begun.
     pub(super) doubtful: bool,
     /// The master with its other copy has begun the next attempt.
@@ -195,7 +219,7 @@ impl Job {
             resumable: false,
             noted: false,
             record: Record::Missing,
-            withheld: false,
+            order: Order::Sent,
             doubtful: false,
             begun_elsewhere: false,
             numbers: Numbers::All,
@@ -219,9 +243,19 @@ impl Job {
         self.writes == 0 && !self.postponed && !self.uncopied
     }
 
-    /// Whether it has ended, but a crash could still undo that.
-    pub(super) fn has_unstored_end(&self) -> bool {
-        matches!(self.state, State::Ended(_)) && !self.is_settled()
+    /// The status that clients see. `None`: it is not accepted yet.
+    #[inline]
+    pub(super) fn shown(&self) -> Option<JobStatus> {
+        match &self.state {
+            State::Running(_) if self.is_unsent() => Some(JobStatus::Queued),
+            State::Ended(end) => Some(end.shown),
+            _ => self.status(),
+        }
+    }
+
+    /// Whether it has a slot for an attempt whose order has not gone to the worker yet.
+    pub(super) fn is_unsent(&self) -> bool {
+        !matches!(self.order, Order::Sent | Order::SentEarly)
     }
 
     /// Its size in bytes: [`JOB_BYTES`] and the length of each of its texts.
@@ -279,7 +313,7 @@ impl Job {
     /// When the attempt began that runs or has ended the job, and how long it has taken.
     pub(super) fn last_run(&self, now: Moment) -> Option<(Moment, Duration)> {
         if let State::Running(run) = &self.state {
-            return Some((run.begun, now.since(run.begun)));
+            return (!self.is_unsent()).then(|| (run.begun, now.since(run.begun)));
         }
         let took = Duration::from_millis(self.took_ms()?);
         Some((self.since.before(took), took))
@@ -335,7 +369,7 @@ impl Job {
     /// Forgets what was known about the start of an attempt, because the job has gone past it.
     pub(super) fn forget_start(&mut self) {
         self.record = Record::Missing;
-        self.withheld = false;
+        self.order = Order::Sent;
         self.doubtful = false;
         self.begun_elsewhere = false;
     }
@@ -435,11 +469,12 @@ impl Job {
         self.state = State::Ended(end);
     }
 
-    /// Ends the job as it was stored.
-    pub(super) fn restore_end(&mut self, stored: JobEnd, at: Moment) {
+    /// Ends the job as it was stored, here or at another master. `shown`: what clients see until the job is settled.
+    pub(super) fn restore_end(&mut self, stored: JobEnd, shown: JobStatus, at: Moment) {
         let JobEnd { status, attempt, worker, result, reason } = stored;
         let mut lines = worker.as_deref().unwrap_or_default().lines();
         let mut end = End::new(status, lines.next().and_then(ServerId::new), result);
+        end.shown = shown;
         if let Some(ms) = lines.next().and_then(|ms| ms.parse().ok()) {
             end.set_took(ms);
         }
@@ -481,8 +516,8 @@ impl Job {
         }
     }
 
-    /// What is reported about the job. `None`: it is not accepted yet. `names`: its service and method, if these and
-    /// the age are to be included.
+    /// The state of the job, whether it may be shown or not. `None`: it is not accepted yet. `names`: its service and
+    /// method, if these and the age are to be included.
     #[inline]
     pub(super) fn view(
         &self,
@@ -516,7 +551,7 @@ impl Job {
     fn reason(&self, now: Time) -> String {
         let now = Moment::at(now);
         match &self.state {
-            State::Running(run) if self.withheld => {
+            State::Running(run) if self.is_unsent() && self.order.is_unstored() => {
                 format!("waits until its start is stored, and then goes to worker {}", run.worker)
             }
             State::Running(run) if self.runs_alone() => format!(
@@ -664,7 +699,7 @@ mod tests {
         assert_eq!(long.run(1, &ServerId::new("W1").unwrap(), begun), begun.after(year + MARGIN));
         long.end(End::new(JobStatus::Ok, None, None), 1, None, begun.after(year));
         let StoredState::Ended(stored) = long.stored() else { panic!("the job has ended") };
-        restored.restore_end(*stored, begun.after(year));
+        restored.restore_end(*stored, JobStatus::Ok, begun.after(year));
         assert_eq!(restored.last_run(begun.after(year)), Some((begun, year)));
     }
 }

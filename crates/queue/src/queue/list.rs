@@ -3,8 +3,8 @@
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    DEFAULT_QUEUE, JOBS_PAGE, JobOptions, JobRecord, JobStatus, JobView, JobsQuery, MAX_LINE_BYTES, RecordsAnswer,
-    RecordsQuery, ServerId, ServiceName, literal,
+    DEFAULT_QUEUE, JOBS_PAGE, JobOptions, JobRecord, JobView, JobsQuery, MAX_LINE_BYTES, RecordsAnswer, RecordsQuery,
+    ServerId, ServiceName, literal,
 };
 
 use super::Queue;
@@ -33,7 +33,7 @@ impl Queue {
     /// A page of jobs in the order of their acceptance, and whether there may be more. If the job in `AFTER` is gone,
     /// the list continues where it was. If it belongs to another master, the list is empty.
     ///
-    /// Jobs whose end is not durable yet are listed as RUNNING. A list of a single status leaves them out.
+    /// Jobs are listed and chosen by their shown status.
     pub fn list(&self, query: &JobsQuery, now: Time) -> (Vec<JobView>, bool) {
         self.list_of(None, query, now)
     }
@@ -41,7 +41,7 @@ impl Queue {
     /// Like [`Queue::list`], with only the jobs of the owner if one is given.
     pub fn list_of(&self, owner: Option<&str>, query: &JobsQuery, now: Time) -> (Vec<JobView>, bool) {
         let fits = |job: &Job| owner.is_none() || job.owner() == owner;
-        self.page(query, Walk::OldestFirst, fits, |number, job| Some((self.listed(number, job, now)?, 0)))
+        self.page(query, Walk::OldestFirst, fits, |number, _| Some((self.shown(number, now, true)?, 0)))
     }
 
     /// Like [`Queue::list`], with all that is known about each job. `name_of` gives the name of a worker.
@@ -60,8 +60,11 @@ impl Queue {
         };
         let fits = |job: &Job| {
             let age = Moment::at(now).since(job.accepted);
-            let ran =
-                if let State::Ended(end) = &job.state { end.worker.as_ref() } else { job.running().map(|run| run.1) };
+            let ran = match &job.state {
+                State::Ended(end) => end.worker.as_ref(),
+                State::Running(run) if !job.is_unsent() => Some(&run.worker),
+                _ => None,
+            };
             let is_by = |text| ran.is_some_and(|id| id.as_str().starts_with(text) || name_of(id) == Some(text));
             let its_queue = || self.names.queue(job.pair).map_or(DEFAULT_QUEUE, ServiceName::as_str);
             (batch.is_none() || job.options().is_some_and(|options| options.batch == batch))
@@ -72,7 +75,8 @@ impl Queue {
                 && max_age.is_none_or(|most| age <= most)
         };
         let (jobs, more) = self.page(&JobsQuery { list: true, status, service, after }, walk, fits, |number, job| {
-            let (view, run) = (self.listed(number, job, now)?, job.last_run(Moment::at(now)));
+            let view = self.shown(number, now, true)?;
+            let run = job.last_run(Moment::at(now));
             let usage = job.usage().filter(|_| view.status.is_ended());
             let mut record = literal!(JobRecord {
                 result_omitted: false,
@@ -119,8 +123,8 @@ impl Queue {
             return (Vec::new(), false);
         }
         let jobs: Box<dyn Iterator<Item = (JobNumber, &Job)>> = match walk {
-            Walk::OldestFirst => Box::new(self.table.after(after, query.status)),
-            Walk::NewestFirst(_) => Box::new(self.table.before(after, query.status)),
+            Walk::OldestFirst => Box::new(self.table.listed_after(after, query.status)),
+            Walk::NewestFirst(_) => Box::new(self.table.listed_before(after, query.status)),
             Walk::Only(number) => Box::new(self.table.get(number).map(|job| (number, job)).into_iter()),
         };
         let most = if let Walk::NewestFirst(most) = walk { most.min(JOBS_PAGE) } else { JOBS_PAGE };
@@ -131,7 +135,7 @@ impl Queue {
                 return (page, true);
             }
             let fits = service.is_none_or(|name| name == self.names.service(job.pair))
-                && query.status.is_none_or(|status| shown(job) == Some(status));
+                && query.status.is_none_or(|status| job.shown() == Some(status));
             if fits
                 && also(job)
                 && let Some((entry, size)) = show(number, job)
@@ -142,20 +146,4 @@ impl Queue {
         }
         (page, false)
     }
-
-    fn listed(&self, number: JobNumber, job: &Job, now: Time) -> Option<JobView> {
-        let view = self.view(number, now, true)?;
-        if shown(job) == Some(view.status) {
-            return Some(view);
-        }
-        let slow = self.disk_trouble(now).map(|trouble| format!("; {trouble}")).unwrap_or_default();
-        let reason = Some(format!("its end is being written to the disk{slow}"));
-        Some(JobView { status: JobStatus::Running, result: None, worker: None, reason, ..view })
-    }
-}
-
-/// The status with which a job is listed.
-fn shown(job: &Job) -> Option<JobStatus> {
-    let status = job.status()?;
-    Some(if job.has_unstored_end() { JobStatus::Running } else { status })
 }

@@ -18,6 +18,9 @@
 //! ```
 //!
 //! The start of an attempt is stored before its order is sent, and usually ahead of time: see `starts`.
+//!
+//! Clients see a job by its *shown* status, which may lag behind its state. It is shown as RUNNING only once its order
+//! may go to its worker, and as ended only once that end is stored. Until then it keeps the status that it had.
 
 mod after;
 mod copies;

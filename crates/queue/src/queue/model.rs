@@ -1,5 +1,6 @@
 //! Random tests of the queue's guarantees. No accepted job is lost, not even by a crash. No job has two results.
-//! Attempts are limited. If the disk and the workers behave, every job ends.
+//! Attempts are limited. Clients see no attempt before its order is sent, and no end before it is stored.
+//! If the disk and the workers behave, every job ends.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,9 +11,10 @@ use mutirao_state_machine::{
     Effect, JobNumber, JobSpec, JobWrite, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState, Ticket,
 };
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Durability, EventKind, JobRef, JobStatus, Json, ServerId, Submit};
+use mutirao_wire::{Attempt, Durability, EventKind, JobRef, JobStatus, JobView, JobsQuery, Json, ServerId, Submit};
 use proptest::prelude::*;
 
+use super::subtotals::counts_by;
 use super::tests::job;
 use super::{Finish, Notice, Queue, Submitted};
 
@@ -123,6 +125,8 @@ struct World {
     begun: Vec<(Attempt, ServerId)>,
     /// The attempts whose orders were allowed to go to a worker.
     sent: SortedSet<Attempt>,
+    /// The attempts that a worker has said it runs.
+    claimed: SortedSet<Attempt>,
     failing: bool,
     slow: bool,
     results: u32,
@@ -157,6 +161,7 @@ impl World {
             refused: SortedSet::new(),
             begun: Vec::new(),
             sent: SortedSet::new(),
+            claimed: SortedSet::new(),
             failing: false,
             slow: false,
             results: 0,
@@ -247,6 +252,7 @@ impl World {
 
     fn check(&self) {
         self.queue.check_invariants();
+        self.check_shown();
         for number in &self.refused {
             assert!(self.queue.view(*number, self.now, false).is_none(), "refused jobs are removed");
         }
@@ -269,6 +275,26 @@ impl World {
                     "a reported end does not change: {promise:?}"
                 );
             }
+        }
+    }
+
+    /// Checks what clients see against the disk and the orders, and that lists and counts agree.
+    fn check_shown(&self) {
+        let (jobs, more) = self.queue.list(&JobsQuery::default(), self.now);
+        jobs.iter().for_each(|view| self.check_shown_job(view));
+        let listed = counts_by(|status| jobs.iter().filter(|view| view.status == status).count() as u64);
+        assert!(more || listed == self.queue.listed_counts(), "{jobs:?}");
+    }
+
+    fn check_shown_job(&self, view: &JobView) {
+        let number = self.queue.number(&view.job_id).expect("a listed job is kept");
+        if view.status == JobStatus::Running && view.worker.is_some() {
+            let attempt = Attempt { job_id: view.job_id.clone(), attempt: view.attempt };
+            assert!(self.sent.contains(&attempt) || self.claimed.contains(&attempt), "no worker has {view:?}");
+        }
+        // While BURY or CANCEL is being stored, the disk may be ahead of the shown end.
+        if view.status.is_ended() && self.is_durable() && !self.queue.lags(number) {
+            assert_eq!(self.stored_end(number), Some((view.status, view.result.clone())), "a crash would undo it");
         }
     }
 
@@ -349,6 +375,9 @@ impl World {
                             && view.worker.as_ref().map(ServerId::as_str) == Some(by.as_str())
                     });
                     assert_eq!(runs, is, "a claimed attempt is running on that worker");
+                    if runs {
+                        self.claimed.insert(attempt);
+                    }
                 }
             }
             Op::Cancel { nth } => self.operate(nth, |queue, number, now| queue.cancel(number, now).is_ok()),

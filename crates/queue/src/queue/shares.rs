@@ -13,7 +13,7 @@ use mutirao_wire::{
 
 use super::lanes::key;
 use super::state_machine::Queue;
-use super::subtotals::{counts_by, is_asked, listed};
+use super::subtotals::{counts_by, is_asked};
 
 /// What one start adds to the pass of a queue of weight 1.
 const STRIDE: u64 = 720_720;
@@ -152,14 +152,15 @@ impl Queue {
         let default = ServiceName::new(DEFAULT_QUEUE);
         let names = self.table.subtotals.queues.keys().chain(self.shares.set.keys().flatten()).chain(&default);
         let names: SortedSet<_> = names.filter(|name| is_asked(query, name) && wanted(name, is_set_up(name))).collect();
+        let shown_in_default =
+            |status: JobStatus| self.table.shown[status as usize] - self.table.subtotals.named_shown[status as usize];
         let queues = names.iter().take(JOBS_PAGE).map(|name| {
             literal!(QueueView {
                 name: (*name).clone(),
                 share: self.share(named(name)),
                 counts: match self.table.subtotals.queues.get(*name) {
                     Some(row) => row.listed(),
-                    None if named(name).is_none() =>
-                        listed(|status| self.count_in(None, status), &self.table.subtotals.unstored_default),
+                    None if named(name).is_none() => counts_by(shown_in_default),
                     None => counts_by(|_| 0),
                 },
             })

@@ -205,7 +205,7 @@ impl Queue {
         dropped + place
     }
 
-    /// Adds the last attempts of the kept jobs, in the order of their ends.
+    /// Adds the last attempts of the kept jobs, in the order of their ends, as far as these are on the disk.
     fn list_ended(&self, page: &mut Page<'_>, mut from: (Moment, JobNumber)) -> (Moment, JobNumber) {
         let recent = self.retention.start_of_last(RECENT).filter(|_| page.query.batch.is_none());
         if let Some(recent) = recent.filter(|recent| from < *recent) {
@@ -213,13 +213,20 @@ impl Queue {
             from = recent;
         }
         let ended = self.retention.ended_from(from, LOOK_AT, page.query.batch.is_some());
+        let had_more = page.answer.more;
         page.answer.more |= ended.len() == LOOK_AT;
         for (end, number) in ended {
             // A job with a lower number may still end in the present moment, and the cursor would have passed it.
             if end >= page.now || !page.has_room() {
                 break;
             }
-            if let Some(job) = self.table.get(number).filter(|job| page.wants(job)) {
+            let job = self.table.get(number);
+            // The disk writes in order, so the later ends are not stored either. A missing copy holds up nothing here.
+            if job.is_some_and(|job| job.shown() != job.status() && (job.writes > 0 || job.postponed)) {
+                page.answer.more = had_more;
+                break;
+            }
+            if let Some(job) = job.filter(|job| page.wants(job)) {
                 let state = if job.status() == Some(JobStatus::Ok) { AttemptState::Done } else { AttemptState::Failed };
                 self.span(number, job, state, page.now).into_iter().for_each(|span| page.add(span));
             }

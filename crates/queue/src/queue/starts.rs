@@ -23,7 +23,7 @@ use mutirao_wire::{Attempt, JobOrder, ServerId, Watch};
 use super::Notice;
 use super::disk::Kind;
 use super::holds::NOTE_AFTER;
-use super::job::{Job, State};
+use super::job::{Job, Order, State};
 use super::moment::Moment;
 use super::names::Pair;
 use super::past::NO_WAIT;
@@ -98,8 +98,13 @@ impl Queue {
             }
             job.skip_foreign_numbers();
             let mut due = job.run(job.attempt.saturating_add(1), worker, Moment::at(now));
-            job.withheld = is_durable && !job.is_start_stored();
-            if job.withheld || job.runs_alone() {
+            job.order = match (is_durable && !job.is_start_stored(), job.runs_alone()) {
+                (false, false) => Order::Sent,
+                (true, false) => Order::AwaitsDisk,
+                (false, true) => Order::AwaitsWorker,
+                (true, true) => Order::AwaitsDiskAndWorker,
+            };
+            if job.is_unsent() {
                 due = job.set_clock(Moment::at(now), MAX_WAIT);
             }
             (due, job.pair, job.attempt, job.params(), job.timeout(), job.record)
@@ -159,7 +164,7 @@ impl Queue {
     /// What the order of a job that has just been started waits for. If it is unstored, [`Notice::Stored`] follows.
     #[inline]
     pub fn gate(&self, number: JobNumber) -> Gate {
-        let gate = |job: &Job| Gate { is_unstored: job.withheld, is_alone: job.runs_alone() };
+        let gate = |job: &Job| Gate { is_unstored: job.order.is_unstored(), is_alone: job.runs_alone() };
         self.table.get(number).map(gate).unwrap_or_default()
     }
 
@@ -168,9 +173,21 @@ impl Queue {
         let Some(number) = self.number(&attempt.job_id) else { return };
         if self.table.get(number).and_then(Job::running).is_some_and(|(nth, _)| nth == attempt.attempt) {
             self.withdraw(number);
-            let due = self.table.change_writes(number, |job| job.set_clock(Moment::at(now), Duration::ZERO));
+            let due = self.table.change_shown(number, |job| {
+                job.order = if job.order.is_unstored() { Order::SentEarly } else { Order::Sent };
+                job.set_clock(Moment::at(now), Duration::ZERO)
+            });
             due.map(|due| self.agenda.insert((due, number)));
         }
+    }
+
+    /// Reports that a job has just been started on a borrowed slot. A lender does not say when an attempt that must
+    /// run alone begins, so it counts as running as soon as its order may go to the lender.
+    #[inline]
+    pub fn goes_to_lender(&mut self, number: JobNumber) {
+        self.table.change_shown(number, |job| {
+            job.order = if job.order.is_unstored() { Order::AwaitsDisk } else { Order::Sent };
+        });
     }
 
     /// Writes the attempt that a job has just begun without a reservation.
@@ -241,7 +258,9 @@ impl Queue {
 
     /// Lets the order of a job go if it has waited for a write that is done now.
     pub(super) fn open_gate(&mut self, number: JobNumber, now: Time) {
-        let Some(job) = self.table.get(number).filter(|job| job.withheld && job.is_start_stored()) else { return };
+        let Some(job) = self.table.get(number).filter(|job| job.order.is_unstored() && job.is_start_stored()) else {
+            return;
+        };
         let Some((nth, worker)) = job.running() else { return };
         let attempt = Attempt { job_id: self.id(number), attempt: nth };
         let worker = worker.clone();
@@ -253,7 +272,9 @@ impl Queue {
         if !job.runs_alone() {
             self.ordered(&attempt, now);
         }
-        self.table.change_writes(number, |job| job.withheld = false);
+        self.table.change_shown(number, |job| {
+            job.order = if job.order == Order::AwaitsDiskAndWorker { Order::AwaitsWorker } else { Order::Sent };
+        });
         self.out.notice(Notice::Stored { attempt, worker });
     }
 

@@ -132,7 +132,8 @@ impl Queue {
         self.ids.id(number)
     }
 
-    /// What is reported about a job. `None`: it is not kept, or not accepted yet. `long`: with service, method and age.
+    /// The state of a job, which may be ahead of the disk and of the worker. Clients get [`Queue::shown`] instead.
+    /// `None`: it is not kept, or not accepted yet. `long`: with service, method and age.
     #[inline]
     pub fn view(&self, number: JobNumber, now: Time, long: bool) -> Option<JobView> {
         let job = self.table.get(number)?;
@@ -143,6 +144,30 @@ impl Queue {
             view.reason = self.why_parked(number).or_else(|| self.why_held(number)).or(view.reason);
         }
         Some(view)
+    }
+
+    /// Like [`Queue::view`], as clients may see the job: without an attempt that its worker cannot have yet, and
+    /// without an end that is not stored. The reason then says what the job waits for.
+    #[inline]
+    pub fn shown(&self, number: JobNumber, now: Time, long: bool) -> Option<JobView> {
+        let mut view = self.view(number, now, long)?;
+        let job = self.table.get(number)?;
+        let shown = job.shown()?;
+        if shown == view.status {
+            return Some(view);
+        }
+        if job.is_unsent() {
+            view.attempt = view.attempt.saturating_sub(1);
+        } else {
+            let slow = self.disk_trouble(now).map(|trouble| format!("; {trouble}")).unwrap_or_default();
+            view.reason = Some(format!("its end is being written to the disk{slow}"));
+        }
+        Some(JobView { status: shown, result: None, worker: None, ..view })
+    }
+
+    /// Whether the shown status of a job lags behind its state.
+    pub fn lags(&self, number: JobNumber) -> bool {
+        self.table.get(number).is_some_and(|job| job.shown() != job.status())
     }
 
     /// Whether all writes about this job are done, so that its state may be reported. True if the job is not kept.
@@ -389,7 +414,7 @@ impl Queue {
     pub(super) fn end(
         &mut self,
         number: JobNumber,
-        end: End,
+        mut end: End,
         attempt: u32,
         why: Option<Box<str>>,
         unwanted: Option<&str>,
@@ -404,7 +429,11 @@ impl Queue {
             self.note_span(number, AttemptState::Cancelled, now);
         }
 
+        let is_durable = self.is_durable();
         let change = |job: &mut Job| {
+            if is_durable {
+                end.shown = job.shown().unwrap_or(JobStatus::Queued);
+            }
             let was_open = !matches!(job.state, State::Ended(_));
             job.end(end, attempt, why, Moment::at(now));
             (was_open, job.pair, job.shelf())
@@ -496,7 +525,7 @@ impl Queue {
     pub(super) fn drop_job(&mut self, number: JobNumber) -> Option<Box<Job>> {
         self.tell_gates(number, true);
         let job = self.table.remove(number)?;
-        match job.status() {
+        match job.shown() {
             Some(JobStatus::Ok) => self.forgotten.0 += 1,
             Some(JobStatus::Nok | JobStatus::Buried) => self.forgotten.1 += 1,
             _ => {}

@@ -21,8 +21,8 @@ use super::table::{STATUSES, column};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Row {
     pub(super) jobs: [u64; STATUSES],
-    /// Those of them whose end is not stored yet.
-    unstored: [u64; STATUSES],
+    /// The same jobs by their shown status.
+    pub(super) shown: [u64; STATUSES],
     first: Moment,
     /// The number of ended jobs whose duration is known, and the sum of these in milliseconds.
     timed: (u64, u64),
@@ -32,7 +32,7 @@ pub(super) struct Row {
 
 impl Row {
     pub(super) fn listed(&self) -> JobCounts {
-        listed(|status| self.jobs[status as usize], &self.unstored)
+        counts_by(|status| self.shown[status as usize])
     }
 }
 
@@ -44,9 +44,8 @@ pub(super) struct Subtotals {
     owners: SortedMap<ServiceName, Row>,
     /// The jobs of all queues but the default one.
     pub(super) named: [u64; STATUSES],
-    /// The jobs whose end is not stored yet: all of them, and those of the default queue.
-    pub(super) unstored: [u64; STATUSES],
-    pub(super) unstored_default: [u64; STATUSES],
+    /// The same jobs by their shown status.
+    pub(super) named_shown: [u64; STATUSES],
 }
 
 impl Subtotals {
@@ -57,23 +56,22 @@ impl Subtotals {
     /// Adds a job (`step` 1) or subtracts it (-1).
     #[inline]
     pub(super) fn count(&mut self, job: &Job, step: i64) {
-        if job.has_unstored_end() {
-            self.count_unstored(job, step);
-        }
         let Some(options) = job.options() else { return };
         let add = |sum: &mut u64, amount: u32| *sum = sum.saturating_add_signed(step * i64::from(amount));
+        let shown = column(job.shown());
         let column = column(job.status());
         add(&mut self.named[column], options.named_queue().is_some().into());
+        add(&mut self.named_shown[shown], options.named_queue().is_some().into());
         let owner = job.owner().and_then(ServiceName::new);
         for (rows, name) in
             self.tables().into_iter().zip([options.batch.as_ref(), options.named_queue(), owner.as_ref()])
         {
             let Some(name) = name else { continue };
             let empty =
-                Row { jobs: [0; STATUSES], unstored: [0; STATUSES], first: job.accepted, timed: (0, 0), open_bytes: 0 };
+                Row { jobs: [0; STATUSES], shown: [0; STATUSES], first: job.accepted, timed: (0, 0), open_bytes: 0 };
             let row = rows.entry(name.clone()).or_insert(empty);
             add(&mut row.jobs[column], 1);
-            add(&mut row.unstored[column], job.has_unstored_end().into());
+            add(&mut row.shown[shown], 1);
             if !job.status().is_some_and(JobStatus::is_ended) {
                 row.open_bytes = row.open_bytes.saturating_add_signed(step * job.cost().cast_signed());
             }
@@ -87,35 +85,28 @@ impl Subtotals {
         }
     }
 
-    fn count_unstored(&mut self, job: &Job, step: i64) {
-        let column = column(job.status());
-        self.unstored[column] = self.unstored[column].saturating_add_signed(step);
-        if job.options().is_none_or(|options| options.named_queue().is_none()) {
-            self.unstored_default[column] = self.unstored_default[column].saturating_add_signed(step);
-        }
-    }
-
-    /// Notes that the end of a job has been stored, or must be stored again.
-    pub(super) fn count_stored(&mut self, job: &Job) {
-        let step = if job.has_unstored_end() { 1 } else { -1 };
-        self.count_unstored(job, step);
+    /// Notes that only the shown status of a job has changed, from one column to another.
+    #[inline]
+    pub(super) fn shift_shown(&mut self, job: &Job, from: usize, to: usize) {
         let Some(options) = job.options() else { return };
+        if options.named_queue().is_some() {
+            shift(&mut self.named_shown, from, to);
+        }
         let owner = job.owner().and_then(ServiceName::new);
-        for (rows, name) in
-            self.tables().into_iter().zip([options.batch.as_ref(), options.named_queue(), owner.as_ref()])
-        {
-            let Some(row) = name.and_then(|name| rows.get_mut(name)) else { continue };
-            let unstored = &mut row.unstored[column(job.status())];
-            *unstored = unstored.saturating_add_signed(step);
+        let names = [options.batch.as_ref(), options.named_queue(), owner.as_ref()];
+        for (rows, name) in self.tables().into_iter().zip(names) {
+            if let Some(row) = name.and_then(|name| rows.get_mut(name)) {
+                shift(&mut row.shown, from, to);
+            }
         }
     }
 }
 
-/// The jobs as they are listed: until its end is stored, a job is running.
-pub(super) fn listed(count: impl Fn(JobStatus) -> u64, unstored: &[u64; STATUSES]) -> JobCounts {
-    let mut counts = counts_by(|status| count(status) - unstored[status as usize]);
-    counts.running += unstored.iter().sum::<u64>();
-    counts
+/// Moves one job from one column of the counts to another.
+#[inline]
+pub(super) fn shift(counts: &mut [u64; STATUSES], from: usize, to: usize) {
+    counts[from] -= 1;
+    counts[to] += 1;
 }
 
 /// The counts of all statuses.

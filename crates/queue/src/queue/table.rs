@@ -4,6 +4,8 @@
 //! status, a page has a word with one bit for each job, so a search for running jobs can skip most of a million others.
 //! Pages are grouped into books of 64. This keeps the map above them small, which matters because every step of a job
 //! begins with a look-up.
+//!
+//! Each job is counted twice: by its state for the decisions of the queue, and by its shown status for clients.
 
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::ring_map::RingMap;
@@ -11,7 +13,7 @@ use mutirao_wire::JobStatus;
 
 use super::counts::ByService;
 use super::job::{Job, State};
-use super::subtotals::Subtotals;
+use super::subtotals::{Subtotals, shift};
 
 /// The number of jobs in a page.
 const PAGE: u64 = 64;
@@ -27,17 +29,24 @@ struct Page {
     jobs: [Option<Box<Job>>; PAGE as usize],
     /// For each status, one bit for each job that has it.
     with: [u64; STATUSES],
+    /// One bit for each job whose shown status is another one.
+    lagging: u64,
 }
 
 impl Page {
     fn new() -> Box<Page> {
-        Box::new(Page { jobs: [const { None }; PAGE as usize], with: [0; STATUSES] })
+        Box::new(Page { jobs: [const { None }; PAGE as usize], with: [0; STATUSES], lagging: 0 })
     }
 
     /// One bit for each accepted job, or for each with this status.
     fn accepted(&self, status: Option<JobStatus>) -> u64 {
         let all = self.with[..STATUSES - 1].iter().fold(0, |all, bits| all | bits);
         status.map_or(all, |status| self.with[column(Some(status))])
+    }
+
+    /// One bit for each job that may be shown with this status.
+    fn listed(&self, status: Option<JobStatus>) -> u64 {
+        self.accepted(status) | self.lagging
     }
 
     fn is_empty(&self) -> bool {
@@ -63,6 +72,8 @@ pub(super) struct Tally {
 pub(super) struct Table {
     books: RingMap<u64, Box<Book>>,
     tallies: [Tally; STATUSES],
+    /// The number of jobs for each shown status.
+    pub(super) shown: [u64; STATUSES],
     pub(super) by_service: ByService,
     pub(super) subtotals: Subtotals,
 }
@@ -77,6 +88,12 @@ pub(super) const fn column(status: Option<JobStatus>) -> usize {
         Some(status) => status as usize,
         None => STATUSES - 1,
     }
+}
+
+/// Sets the bit of a job in [`Page::lagging`].
+#[inline]
+fn note_lag(lagging: &mut u64, slot: usize, job: &Job) {
+    *lagging = *lagging & !(1 << slot) | u64::from(job.shown() != job.status()) << slot;
 }
 
 impl Table {
@@ -104,8 +121,10 @@ impl Table {
     #[inline]
     pub(super) fn insert(&mut self, number: JobNumber, job: Box<Job>) {
         let (at, slot) = place(number);
+        let shown = column(job.shown());
         let column = column(job.status());
-        self.by_service.of(job.pair).current[column] += 1;
+        self.shown[shown] += 1;
+        self.by_service.of(job.pair).current[shown] += 1;
         self.subtotals.count(&job, 1);
         self.tallies[column].jobs += 1;
         self.tallies[column].bytes += job.cost();
@@ -116,6 +135,7 @@ impl Table {
             Page::new()
         });
         page.with[column] |= 1 << slot;
+        note_lag(&mut page.lagging, slot, &job);
         let before = page.jobs[slot].replace(job);
         debug_assert!(before.is_none(), "numbers are never reused");
     }
@@ -128,17 +148,20 @@ impl Table {
         let page = books.get_mut(&(page / BOOK))?.pages[(page % BOOK) as usize].as_deref_mut()?;
         let job = page.jobs[slot].as_deref_mut()?;
         let (from, cost) = (column(job.status()), job.cost());
+        let was_shown = column(job.shown());
         self.subtotals.count(job, -1);
         let answer = change(job);
         self.subtotals.count(job, 1);
+        note_lag(&mut page.lagging, slot, job);
+        let shown = column(job.shown());
+        if shown != was_shown {
+            shift(&mut self.shown, was_shown, shown);
+            shift(&mut self.by_service.of(job.pair).current, was_shown, shown);
+        }
         let to = column(job.status());
         self.tallies[from].bytes -= cost;
         self.tallies[to].bytes += job.cost();
         if from != to {
-            let counts = self.by_service.of(job.pair);
-            counts.current[from] -= 1;
-            counts.current[to] += 1;
-            counts.reached[to] += 1;
             self.tallies[from].jobs -= 1;
             self.tallies[to].jobs += 1;
             page.with[from] &= !(1 << slot);
@@ -147,18 +170,30 @@ impl Table {
         Some(answer)
     }
 
-    /// Changes data of a job that affect neither its status nor its size.
+    /// Changes data of a job that may affect its shown status, but neither its status nor its size.
+    #[inline]
+    pub(super) fn change_shown<R>(&mut self, number: JobNumber, change: impl FnOnce(&mut Job) -> R) -> Option<R> {
+        let (page, slot) = place(number);
+        let page = self.books.get_mut(&(page / BOOK))?.pages[(page % BOOK) as usize].as_deref_mut()?;
+        let job = page.jobs[slot].as_deref_mut()?;
+        let from = column(job.shown());
+        let answer = change(job);
+        let to = column(job.shown());
+        if from != to {
+            note_lag(&mut page.lagging, slot, job);
+            shift(&mut self.shown, from, to);
+            shift(&mut self.by_service.of(job.pair).current, from, to);
+            self.subtotals.shift_shown(job, from, to);
+        }
+        Some(answer)
+    }
+
+    /// Changes data of a job that affect no count.
     #[inline]
     pub(super) fn change_writes<R>(&mut self, number: JobNumber, change: impl FnOnce(&mut Job) -> R) -> Option<R> {
         let (page, slot) = place(number);
         let page = self.books.get_mut(&(page / BOOK))?.pages[(page % BOOK) as usize].as_deref_mut()?;
-        let job = page.jobs[slot].as_deref_mut()?;
-        let was_unstored = job.has_unstored_end();
-        let answer = change(job);
-        if job.has_unstored_end() != was_unstored {
-            self.subtotals.count_stored(job);
-        }
-        Some(answer)
+        page.jobs[slot].as_deref_mut().map(change)
     }
 
     #[inline]
@@ -168,8 +203,10 @@ impl Table {
         let place = &mut book.pages[(at % BOOK) as usize];
         let page = place.as_deref_mut()?;
         let job = page.jobs[slot].take()?;
+        let shown = column(job.shown());
         let column = column(job.status());
         page.with[column] &= !(1 << slot);
+        page.lagging &= !(1 << slot);
         if page.is_empty() {
             *place = None;
             book.count -= 1;
@@ -177,7 +214,8 @@ impl Table {
                 self.books.remove(&(at / BOOK));
             }
         }
-        self.by_service.of(job.pair).current[column] -= 1;
+        self.shown[shown] -= 1;
+        self.by_service.of(job.pair).current[shown] -= 1;
         self.subtotals.count(&job, -1);
         self.tallies[column].jobs -= 1;
         self.tallies[column].bytes -= job.cost();
@@ -212,10 +250,27 @@ impl Table {
         after: Option<JobNumber>,
         status: Option<JobStatus>,
     ) -> impl Iterator<Item = (JobNumber, &Job)> {
+        self.chosen_after(after, move |page| page.accepted(status))
+    }
+
+    /// Like [`Table::after`], and also all jobs whose shown status lags. The caller must check that status.
+    pub(super) fn listed_after(
+        &self,
+        after: Option<JobNumber>,
+        status: Option<JobStatus>,
+    ) -> impl Iterator<Item = (JobNumber, &Job)> {
+        self.chosen_after(after, move |page| page.listed(status))
+    }
+
+    fn chosen_after(
+        &self,
+        after: Option<JobNumber>,
+        choose: impl Fn(&Page) -> u64,
+    ) -> impl Iterator<Item = (JobNumber, &Job)> {
         let first = after.map_or(0, |number| number.0.saturating_add(1));
         let (begin, skip) = place(JobNumber(first));
         self.pages(begin).flat_map(move |(at, page)| {
-            let mut bits = page.accepted(status);
+            let mut bits = choose(page);
             if at == begin {
                 bits &= u64::MAX << skip;
             }
@@ -227,15 +282,15 @@ impl Table {
         })
     }
 
-    /// Like [`Table::after`], but backwards from the job before `before`, or from the newest.
-    pub(super) fn before(
+    /// Like [`Table::listed_after`], but backwards from the job before `before`, or from the newest.
+    pub(super) fn listed_before(
         &self,
         before: Option<JobNumber>,
         status: Option<JobStatus>,
     ) -> impl Iterator<Item = (JobNumber, &Job)> {
         let (end, keep) = place(before.unwrap_or(JobNumber(u64::MAX)));
         self.pages(0).rev().skip_while(move |(at, _)| *at > end).flat_map(move |(at, page)| {
-            let mut bits = page.accepted(status);
+            let mut bits = page.listed(status);
             if at == end {
                 bits &= (1 << keep) - 1;
             }
@@ -261,6 +316,7 @@ impl Table {
     /// Panics if the tables contradict each other. Examines every job.
     pub(super) fn check_invariants(&self) {
         let mut tallies = [Tally::default(); STATUSES];
+        let mut shown = [0; STATUSES];
         for book in self.books.values() {
             let pages = book.pages.iter().flatten().count();
             assert!(pages > 0 && pages == book.count as usize, "empty books are dropped");
@@ -277,7 +333,10 @@ impl Table {
                         tally.bytes += job.as_ref().map_or(0, |job| job.cost());
                     }
                 }
+                let lags = job.as_ref().is_some_and(|job| job.shown() != job.status());
+                assert_eq!(page.lagging >> slot & 1 == 1, lags, "a page knows the jobs whose shown status lags");
                 if let Some(job) = job {
+                    shown[column(job.shown())] += 1;
                     assert_eq!(job.status().is_none(), job.state == State::Accepting);
                 }
             }
@@ -285,6 +344,7 @@ impl Table {
         assert_eq!(tallies, self.tallies, "the tallies are the sums");
         let by_service =
             std::array::from_fn(|column| self.by_service.rows.iter().map(|row| row.current[column]).sum::<u64>());
-        assert_eq!(tallies.map(|tally| tally.jobs), by_service, "each job counts for one service");
+        assert_eq!(shown, self.shown, "each job is shown once");
+        assert_eq!(shown, by_service, "each job counts for one service");
     }
 }

@@ -16,6 +16,7 @@ use mutirao_wire::{
 use super::{Finish, Notice, Queue, Submitted};
 
 mod after;
+mod shown;
 mod spans;
 mod starts;
 
@@ -315,7 +316,7 @@ fn a_slow_disk_is_told_once_and_with_how_long_it_was_when_that_is_over() {
     assert_eq!(events(&effects), [(EventKind::StoreWell, "the disk keeps up again; it was slow for 3.5 s")]);
     assert!(harness.queue.is_accepted(first) && harness.queue.disk_trouble(harness.now).is_none());
 
-    let order = harness.start(first, "W1");
+    let order = harness.begin(first, "W1");
     harness.finish(&order.attempt, "W1", done());
     harness.pass(SECOND * 2);
     let query = JobsQuery { list: true, status: None, service: None, after: None };
@@ -323,25 +324,6 @@ fn a_slow_disk_is_told_once_and_with_how_long_it_was_when_that_is_over() {
     let reason = listed[0].reason.as_deref().unwrap();
     assert_eq!(listed[0].status, JobStatus::Running);
     assert_eq!(reason, format!("its end is being written to the disk; {slow} 2.0 s"));
-}
-
-#[test]
-fn a_batch_counts_a_job_as_running_until_its_end_is_stored() {
-    let mut harness = Harness::durable();
-    let counts = |harness: &Harness| {
-        let counts = harness.queue.batches(&NamesQuery::default(), harness.now).batches[0].counts;
-        (counts.running, counts.ok)
-    };
-    let options = literal!(JobOptions { batch: Some(name("photos")), ..JobOptions::default() });
-    let submitted = harness.queue.submit_with(job("query"), Some(&options), harness.now);
-    let Ok(Submitted::New(number)) = submitted else { panic!("{submitted:?}") };
-    harness.collect();
-    harness.written();
-    let order = harness.start(number, "W1");
-    harness.finish(&order.attempt, "W1", done());
-    assert_eq!(counts(&harness), (1, 0));
-    harness.written();
-    assert_eq!(counts(&harness), (0, 1));
 }
 
 #[test]
@@ -1078,6 +1060,7 @@ fn a_listing_says_no_end_that_is_not_durable() {
         (harness.submit(job("query")), number)
     };
     let order = harness.start(number, "W1");
+    harness.queue.ordered(&order.attempt, harness.now);
     harness.finish(&order.attempt, "W1", done());
     let (page, more) = harness.queue.list(&JobsQuery::default(), harness.now);
     assert_eq!((page.len(), more), (1, false), "{accepting:?} is not accepted yet");

@@ -121,15 +121,15 @@ impl Queue {
         super::subtotals::counts_by(|status| self.table.tally(status).jobs)
     }
 
-    /// The number of jobs for each status, as clients are told: until its end is stored, a job is running.
+    /// The number of jobs for each shown status. These are the counts for clients.
     pub fn listed_counts(&self) -> JobCounts {
-        super::subtotals::listed(|status| self.table.tally(status).jobs, &self.table.subtotals.unstored)
+        super::subtotals::counts_by(|status| self.table.shown[status as usize])
     }
 
-    /// The number of jobs that are OK, and of those that are NOK or BURIED. Both include jobs that were removed since
-    /// the start.
+    /// The number of jobs that are shown as OK, and as NOK or BURIED. Both include jobs that were removed since the
+    /// start.
     pub fn ended(&self) -> (u64, u64) {
-        let JobCounts { ok, nok, buried, .. } = self.counts();
+        let JobCounts { ok, nok, buried, .. } = self.listed_counts();
         let (all, elsewhere) = ((ok + self.forgotten.0, nok + buried + self.forgotten.1), self.copied.ended_elsewhere);
         (all.0.saturating_sub(elsewhere.0), all.1.saturating_sub(elsewhere.1))
     }
@@ -140,8 +140,15 @@ impl Queue {
         self.table.tally(JobStatus::Queued).jobs - self.over_limits()
     }
 
+    /// The number of jobs that take a slot, including those whose order has not gone yet.
     pub fn running(&self) -> u64 {
         self.table.tally(JobStatus::Running).jobs
+    }
+
+    /// The number of jobs that are shown as RUNNING.
+    #[inline]
+    pub fn shown_running(&self) -> u64 {
+        self.table.shown[JobStatus::Running as usize]
     }
 
     /// How long the oldest QUEUED job has waited since it could have been started.

@@ -125,14 +125,24 @@ impl Queue {
 
     /// If all writes of a job are done, reports that, and how the job has ended.
     pub(super) fn settle(&mut self, number: JobNumber) {
-        let told = self.table.change_writes(number, |job| {
-            job.is_settled().then(|| {
-                self.ends.note(number, job, &self.names);
-                let unheard = self.mute && job.status() == Some(JobStatus::Ok);
-                std::mem::take(&mut job.untold) && !unheard
-            })
+        let settled = self.table.change_shown(number, |job| {
+            if !job.is_settled() {
+                return None;
+            }
+            self.ends.note(number, job, &self.names);
+            let State::Ended(end) = &mut job.state else { return Some(None) };
+            end.shown = end.status;
+            if std::mem::take(&mut end.is_from_copy) {
+                self.copied.ended_elsewhere.0 += u64::from(end.status == JobStatus::Ok);
+                self.copied.ended_elsewhere.1 += u64::from(matches!(end.status, JobStatus::Nok | JobStatus::Buried));
+            }
+            Some(std::mem::take(&mut job.untold).then_some((job.pair, end.status)))
         });
-        let Some(tells) = told.flatten() else { return };
+        let Some(new_end) = settled.flatten() else { return };
+        if let Some((pair, status)) = new_end {
+            self.table.by_service.of(pair).reached[status as usize] += 1;
+        }
+        let tells = new_end.is_some_and(|(_, status)| !self.mute || status != JobStatus::Ok);
         self.tell_gates(number, false);
         if let Some(job) = self.table.get(number).filter(|_| tells) {
             let (kind, detail) = self.describe_end(number, job);

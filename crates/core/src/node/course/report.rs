@@ -55,7 +55,7 @@ impl Classroom<'_> {
         json!({
             "uptime_seconds": now.since(self.own.started).as_secs(),
             "tasks_pending": self.queue.pending(),
-            "tasks_running": self.queue.running(),
+            "tasks_running": self.queue.shown_running(),
             "tasks_completed": completed,
             "tasks_failed": failed,
             "workers_owned": self.farm.own_and_borrowed().0 + lent + lost,

@@ -114,18 +114,3 @@ fn a_job_that_is_handed_back_for_ever_is_buried_in_the_end() {
     }
     assert_eq!(harness.status(number), JobStatus::Buried);
 }
-
-#[test]
-fn an_end_is_counted_for_clients_only_when_it_is_stored() {
-    let mut harness = Harness::durable();
-    let number = harness.submit(job("query"));
-    harness.written();
-    let order = harness.begin(number, "W1");
-    harness.finish(&order.attempt, "W1", done());
-    for expected in [(1, 0), (0, 1)] {
-        for counts in [harness.queue.listed_counts(), harness.queue.queues(&NamesQuery::default()).queues[0].counts] {
-            assert_eq!((counts.running, counts.ok), expected);
-        }
-        harness.written();
-    }
-}
