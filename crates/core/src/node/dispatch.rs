@@ -184,13 +184,19 @@ impl Jobs<'_> {
         if let Some(loans) = self.loans.as_mut().filter(|loans| loans.counts().1 > 0) {
             loans.done(&ack.worker, now);
         }
+        let mut changed = None;
         if let Outcome::Failed { detail, retry: true, .. } = &outcome
             && is_refusal(detail)
         {
             self.queue.lost(&attempt, Loss::HandedBack, detail, now);
+            // Until that is stored, a restart could count the attempt.
+            changed = self.queue.number(&attempt.job_id);
         }
-        match self.queue.finish(&attempt, &ack.worker, outcome, now) {
-            Finish::Recorded(number) if !self.queue.is_settled(number) => {
+        if let Finish::Recorded(number) = self.queue.finish(&attempt, &ack.worker, outcome, now) {
+            changed = Some(number);
+        }
+        match changed {
+            Some(number) if !self.queue.is_settled(number) => {
                 self.assignments.unacknowledged.entry(number).or_default().push(attempt.clone());
                 self.farm.await_record(attempt, ack);
             }

@@ -822,6 +822,14 @@ mod tests {
     }
 
     #[test]
+    fn an_attempt_that_is_handed_back_is_acknowledged_when_that_is_stored() {
+        let mut node = about_to_start();
+        written(&mut node, 2);
+        assert_eq!(reports(&mut node, r#""STATUS":"NOK","DETAIL":"the worker is draining","RETRY":true"#), []);
+        assert!(written(&mut node, 4).iter().any(|body| matches!(body, Body::StatusAck(_))));
+    }
+
+    #[test]
     fn a_worker_may_forget_a_result_only_when_it_is_durable() {
         let line = |text: &str| mutirao_wire::decode(text.as_bytes()).unwrap().body;
         let (mut node, now) = (node(Durability::Fsync), Time::ZERO);

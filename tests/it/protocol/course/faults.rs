@@ -310,8 +310,6 @@ fn a_native_job_with_one_attempt_survives_strangers_that_die_fail_or_miscount() 
         let result = with(&solved(&stranger.take_task(&home(0))), mistake);
         assert_eq!(stranger.ask("task_result", result, "task_ack")["reason"], "attempt_failed");
     }
-    // The answer to a failure does not wait for the disk. The answer to a new job does, and that is written later.
-    assert!(master.ask(&json!({"TASK": "SUBMIT", "SERVICE": "query"}))["JOB_ID"].is_string());
     master.crash();
     let _ours = a.native_worker(1, 0);
     assert_has(&master.result(job.as_str().unwrap()), json!({"STATUS": "OK", "RESULT": {"sum": 500_500}}));

@@ -92,7 +92,12 @@ impl Node {
             Payload::TaskRequest { assignment_epoch, loan_id } => {
                 return self.classroom().request_task(asker, assignment_epoch, loan_id, now);
             }
-            Payload::Result(result) => return self.classroom().task_result(asker, result, now),
+            Payload::Result(result) => {
+                let verdict = self.classroom().take_result(&asker.party.server_id(), &result, now);
+                // The queue must hear of a spared attempt first, or the answer would not wait for its write.
+                self.carry_out_farm(now);
+                return self.classroom().answer_result(asker, result, verdict, now);
+            }
             Payload::RequestHelp { requester_master, .. } => {
                 self.classroom().offer_worker(&asker, requester_master, now)
             }

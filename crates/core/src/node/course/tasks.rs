@@ -24,6 +24,9 @@ const ATTEMPTS: u32 = 3;
 
 const NO_TASK: Payload = Payload::NoTask { retry_after_ms: 1000 };
 
+/// The `reason` of the answer to `task_result`, and the job if the result is accepted.
+type Verdict = Result<(&'static str, JobId), &'static str>;
+
 fn key_prefix(task_id: &str) -> String {
     format!("task {} ", Json::string(task_id))
 }
@@ -112,9 +115,8 @@ impl Classroom<'_> {
         })
     }
 
-    /// Handles `task_result`, which may come on another connection than the task.
-    pub(super) fn task_result(&mut self, asker: Asker, result: TaskResult, now: Time) {
-        let verdict = self.take_result(&asker.party.server_id(), &result, now);
+    /// Answers `task_result`. If it is accepted, the answer waits until the state of the job is stored.
+    pub(super) fn answer_result(&mut self, asker: Asker, result: TaskResult, verdict: Verdict, now: Time) {
         let (Ok((reason, _)) | Err(reason)) = verdict;
         let TaskResult { task_id, attempt_id, .. } = result;
         let ack = Payload::TaskAck { task_id, attempt_id, accepted: verdict.is_ok(), reason: Some(reason.to_owned()) };
@@ -124,13 +126,8 @@ impl Classroom<'_> {
         self.comm.pass_on(reply, Body::Result(Box::new(query)));
     }
 
-    /// Returns the `reason` of the answer, and the job if the result is accepted.
-    fn take_result(
-        &mut self,
-        worker: &ServerId,
-        said: &TaskResult,
-        now: Time,
-    ) -> Result<(&'static str, JobId), &'static str> {
+    /// Handles `task_result`, which may come on another connection than the task.
+    pub(super) fn take_result(&mut self, worker: &ServerId, said: &TaskResult, now: Time) -> Verdict {
         let by_id = || self.queue.number(&JobId::new(&said.task_id)?);
         let number = self.queue.with_key_prefix(&key_prefix(&said.task_id)).or_else(by_id);
         let job = number.and_then(|number| self.queue.view(number, now, false)).ok_or("unknown task")?;

@@ -1,4 +1,4 @@
-//! A node in virtual time, which reads and writes bytes. Its disk is instant.
+//! A node in virtual time, which reads and writes bytes. Its disk is instant, unless a test stalls it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use mutirao_loans::course::{BEAT, Book, Settings};
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine as core;
-use mutirao_state_machine::{Config, Identity, Input, LinkId, LoadConfig, Outcome, Output, WorkerConfig};
+use mutirao_state_machine::{Config, Identity, Input, LinkId, LoadConfig, Outcome, Output, Ticket, WorkerConfig};
 use mutirao_wire::course::{Master, Party, Range};
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Address, Decoded, Json, Prepared, Role, ServerId, ServiceName, ServiceOffer, Session};
@@ -38,6 +38,10 @@ pub(super) struct Host<'a> {
     pub(super) refused: SortedSet<String>,
     /// The open connections, with the address of those that the node has opened.
     pub(super) links: SortedMap<LinkId, (Session, Option<Address>)>,
+    /// Whether the disk leaves its writes unanswered.
+    pub(super) is_stalled: bool,
+    /// The last write of a job that the disk has not answered.
+    unwritten: Option<Ticket>,
     accepted: u64,
     task: Option<Box<core::Run>>,
     /// Every line so far, by its `message_id`.
@@ -76,7 +80,19 @@ impl<'a> Host<'a> {
         let wall = Duration::from_millis(first.json["timestamp_ms"].as_u64().unwrap());
         node.start_course(settings, Some(Book::default()), 3, wall, now);
         let (sent, refused, links, lines) = Default::default();
-        let mut host = Host { run, node, now, sent, refused, links, accepted: 0, task: None, lines };
+        let mut host = Host {
+            run,
+            node,
+            now,
+            sent,
+            refused,
+            links,
+            is_stalled: false,
+            unwritten: None,
+            accepted: 0,
+            task: None,
+            lines,
+        };
         let offer = ServiceOffer { name: sum_range(), methods: vec![ServiceName::run()], idempotent: Vec::new() };
         host.give(Input::Offers(vec![offer]));
         host
@@ -131,11 +147,18 @@ impl<'a> Host<'a> {
         }
     }
 
+    /// Lets a stalled disk answer its writes, and go on.
+    pub(super) fn catch_up(&mut self) {
+        self.is_stalled = false;
+        let input = self.unwritten.take().map_or(Input::Tick, |through| Input::Written { through });
+        self.give(input);
+    }
+
     fn give(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
             self.node.handle(input, self.now);
-            while self.node.poll_book().is_some() {
+            while !self.is_stalled && self.node.poll_book().is_some() {
                 self.node.book_stored(Ok(()), self.now);
             }
             while let Some(output) = self.node.poll_output() {
@@ -156,6 +179,7 @@ impl<'a> Host<'a> {
                 self.links.insert(link, (Session::opened(None), Some(address)));
                 return Some(Input::LinkOpened { link, local, remote });
             }
+            Output::Write { ticket, .. } if self.is_stalled => self.unwritten = Some(ticket),
             Output::Write { ticket, .. } => return Some(Input::Written { through: ticket }),
             Output::Send { link, message } => self.write(link, |session, out| session.send(&message, out)),
             Output::Answer { link, turn, message } => {

@@ -3,6 +3,7 @@
 //! It must send what that program sent: on the same connection, at about the same time, with the same keys and values. Ids that
 //! it draws must correspond one to one. The tables below have the deliberate differences.
 
+mod disk;
 mod host;
 mod omitted;
 mod recording;
