@@ -21,9 +21,7 @@ use super::jobs::Held;
 use super::phases::Worker;
 use super::session::Stage;
 use super::{Effect, Notice};
-use mutirao_loans::course::{
-    ANSWER_WITHIN, BEAT, SENDS, SILENCE, Settings, Stamper, Standing, TASK_TIME, Trials, trace,
-};
+use mutirao_loans::course::{ANSWER_WITHIN, BEAT, SENDS, SILENCE, Settings, Stamper, Standing, TASK_TIME, Trials};
 
 /// The limits of the pause after `no_task`.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), BEAT);
@@ -185,8 +183,7 @@ impl Worker {
 
     fn send_envelope(&mut self, envelope: Envelope) {
         if let Some((link, _)) = self.session() {
-            self.out.push(trace("sent", &envelope));
-            self.out.send(link, envelope.into());
+            self.out.notice(Notice::Say(link, Box::new(envelope)));
         }
     }
 
@@ -206,8 +203,11 @@ impl Worker {
     }
 
     fn stand(&mut self, epoch: u64, loan_id: Option<uuid::Uuid>) {
-        self.course.standing = Standing { home: self.course_master().map(|it| it.party.node_id), epoch, loan_id };
-        self.out.notice(Notice::Stands(self.course.standing.clone()));
+        let standing = Standing { home: self.course_master().map(|it| it.party.node_id), epoch, loan_id };
+        if standing != self.course.standing {
+            self.course.standing = standing.clone();
+            self.out.notice(Notice::Stands(standing));
+        }
     }
 
     /// Answers renew the lease of a native owner, so they must come well within it.

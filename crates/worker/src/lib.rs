@@ -55,6 +55,8 @@ pub enum Notice {
     Drained,
     /// Store what the worker must tell an owner of generation 2026/2.
     Stands(mutirao_loans::course::Standing),
+    /// Send this message of generation 2026/2 when all that [`Notice::Stands`] has asked for is stored.
+    Say(LinkId, Box<mutirao_wire::course::Envelope>),
     /// Send this unanswered `task_result` on a connection of its own.
     Deliver(Address, Box<mutirao_wire::course::Envelope>),
 }

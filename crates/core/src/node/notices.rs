@@ -122,6 +122,7 @@ impl Node {
             Notice::Watch(address) => self.registry.watch(&address, now),
             Notice::Unwatch(address) => self.registry.unwatch(&address),
             Notice::Stands(standing) => self.course.edit().standing = standing,
+            Notice::Say(link, envelope) => self.course.send(link, *envelope),
             Notice::Deliver(to, result) => self.course.ask(to, *result, course::Purpose::Tell, now),
             Notice::Drained => self.stop_now(),
             Notice::TaskReported(link) => self.registry.go_on(link, now),

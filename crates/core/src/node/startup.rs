@@ -360,6 +360,7 @@ impl Node {
         self.farm.limit_failover(|peer| !settings.speaks(peer));
         self.course = Course::new(settings, book, seed);
         (self.course.is_durable, self.course.stamper.wall) = (is_durable, (wall, now));
+        self.course.goes_on_unstored = self.worker.is_some();
         self.course.probes = Some(Default::default());
         self.classroom().restore_lent(now);
         self.bookkeeping.must_count = true;

@@ -4,8 +4,9 @@
 //! Nodes are known by their `node_id`, and loans by their `loan_id`. The handlers are in `node/course`, because each of them
 //! also involves the farm, the queue or the loans. A worker's side is in `worker/course.rs`.
 //!
-//! After a change of the [`Book`], everything that this machine sends is held back until the book is stored. So no master
-//! tells of a state that a crash could undo. If storing fails, it is tried again every second.
+//! After a change of the [`Book`], everything that this machine sends is held back until the book is stored. So no node
+//! tells of a state that a crash could undo. If storing fails, it is tried again every second. A master stays silent
+//! meanwhile. A worker goes on, because it can find a lost epoch again by trying.
 
 mod book;
 mod exchanges;
@@ -182,6 +183,10 @@ pub struct Course {
     pub was_reported: Option<bool>,
     /// Whether the driver stores the book.
     pub is_durable: bool,
+    /// Whether messages go out while storing fails.
+    pub goes_on_unstored: bool,
+    /// Whether the last try to store the book has failed.
+    is_failing: bool,
     book: Book,
     /// How many changes of the book there were, how many are being stored, and how many are stored.
     changes: u64,
@@ -210,6 +215,8 @@ impl Course {
             next_report: Time::ZERO,
             was_reported: None,
             is_durable: false,
+            goes_on_unstored: false,
+            is_failing: false,
             replies: replies::Replies::restored(&book),
             book,
             changes: 0,
@@ -243,8 +250,15 @@ impl Course {
 
     pub fn stored(&mut self, result: Result<(), String>, now: Time) {
         let Some(changes) = self.storing.take() else { return };
+        self.is_failing = result.is_err();
         if let Err(why) = result {
-            let text = format!("the loans of 2026/2 cannot be stored: {why}; its messages wait until they can");
+            let outcome = if self.goes_on_unstored {
+                self.held.drain(..).for_each(|(_, effect)| self.out.push(effect));
+                "this worker goes on without that"
+            } else {
+                "its messages wait until they can"
+            };
+            let text = format!("the loans of 2026/2 cannot be stored: {why}; {outcome}");
             self.out.log_limited(LogLevel::Warn, "failures to store the loans of 2026/2", text);
             self.store_at = now + STORE_AGAIN;
             return self.check_later(now);
@@ -256,7 +270,8 @@ impl Course {
 
     /// Has an effect carried out when all changes so far are stored.
     pub fn when_stored(&mut self, effect: Effect<Notice>) {
-        if self.stored < self.changes { self.held.push_back((self.changes, effect)) } else { self.out.push(effect) }
+        let must_wait = self.stored < self.changes && !(self.is_failing && self.goes_on_unstored);
+        if must_wait { self.held.push_back((self.changes, effect)) } else { self.out.push(effect) }
     }
 
     /// Sends a message that is no answer.

@@ -114,7 +114,7 @@ fn talk_to_course_master(mut answer: impl FnMut(&Envelope) -> Option<Payload>) {
         for effect in harness.take() {
             match effect {
                 Effect::Output(Output::Open { link, .. }) => harness.worker.opened(link, harness.now),
-                Effect::Output(Output::Send { message: Message { body: Body::Course(request), .. }, .. }) => {
+                Effect::Notice(Notice::Say(_, request)) => {
                     let Some(payload) = answer(&request) else { continue };
                     let envelope = Envelope { payload, source: master.clone(), ..*request };
                     harness.worker.course_message(&envelope, harness.now);

@@ -166,25 +166,16 @@ pub(crate) fn our_worker(crash_after: u8) {
     link.answer("registration_ack", accepted(0));
     link.expect("task_request");
     link.answer("no_task", json!({"retry_after_ms": 10_000}));
-    let pending = json!({"accepted": false, "assignment_epoch": 1, "reason": "redirect_pending"});
     if after(4) {
+        let pending = json!({"accepted": false, "assignment_epoch": 1, "reason": "redirect_pending"});
         link = owner.take("register_worker", b.hello(&home(0)));
-        link.answer("registration_ack", pending.clone());
+        link.answer("registration_ack", pending);
     }
-    let redirect = |link: &mut Link| {
-        (0..2).for_each(|_| link.tell("command_redirect", json!({"loan": loan})));
-        borrower.take("register_temporary_worker", json!({"loan": loan}))
-    };
-    let mut guest = redirect(&mut link);
+    (0..2).for_each(|_| link.tell("command_redirect", json!({"loan": loan})));
+    let mut guest = borrower.take("register_temporary_worker", json!({"loan": loan}));
     host(&mut guest, &loan, &mut after);
     let come_home = || {
-        let mut link = wait_for("the worker", || owner.poll("register_worker"));
-        // Killed before the loan was on its disk, it has to set out again.
-        if crash_after != NEVER && link.last["payload"] == b.hello(&home(0)) {
-            link.answer("registration_ack", pending.clone());
-            host(&mut redirect(&mut link), &loan, |_| false);
-            link = wait_for("the worker", || owner.poll("register_worker"));
-        }
+        let link = wait_for("the worker", || owner.poll("register_worker"));
         assert_eq!(link.last["payload"], b.hello(&place(&loan)));
         link
     };
@@ -195,11 +186,8 @@ pub(crate) fn our_worker(crash_after: u8) {
     link.answer("registration_ack", accepted(2));
     link.assign(&home(2));
     if after(10) {
-        // A repeated proof is as good as the new epoch.
         let hello = wait_for("the worker", || owner.poll("register_worker")).last["payload"].take();
-        // On a slow disk the loan may still not be stored, as after the earlier steps.
-        let is_unstored = hello == b.hello(&home(0));
-        assert!(is_unstored || [home(2), place(&loan)].contains(&place(&hello)), "{hello}");
+        assert_eq!(hello, b.hello(&home(2)), "it has stored the epoch with which it asked for a task");
     }
 }
 

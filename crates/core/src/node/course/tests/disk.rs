@@ -50,3 +50,26 @@ fn a_spoilt_attempt_is_acknowledged_when_it_is_stored_that_it_does_not_count() {
     host.catch_up();
     assert_eq!(last(&host, "task_ack").unwrap()["payload"]["reason"], "attempt_failed");
 }
+
+#[test]
+fn a_worker_uses_a_new_epoch_when_its_disk_has_stored_or_refused_it() {
+    for outcome in [Ok(()), Err("no space".to_owned())] {
+        let run = loan_run();
+        let mut host = Host::start(&run, "workerB2");
+        let limit = host.now + super::host::HOLD;
+        while last(&host, "register_worker").is_none() && host.step(limit) {}
+        let hello = host.sent.iter().find(|sent| sent.json["type"] == "register_worker").unwrap();
+        let link = hello.link;
+        let mut welcome = recorded(&run, "masterB", "registration_ack");
+        welcome["request_id"] = hello.json["request_id"].clone();
+        welcome["destination"] = hello.json["source"].clone();
+        welcome["payload"]["assignment_epoch"] = json!(2);
+        host.is_stalled = true;
+        host.receive(link, &format!("{welcome}\n"));
+        assert_eq!(last(&host, "task_request"), None);
+        assert!(host.node.poll_book().is_some());
+        host.node.book_stored(outcome, host.now);
+        host.catch_up();
+        assert_eq!(last(&host, "task_request").unwrap()["payload"]["assignment_epoch"], 2);
+    }
+}
