@@ -147,12 +147,12 @@ fn long_outputs_are_complete_and_unmixed() {
 #[test]
 fn a_batch_of_many_pages_is_cancelled_and_others_stay() {
     let desk = Desk::new(&[]);
-    let file = "{\"SERVICE\":\"a\"}\n".repeat(400) + r#"{"SERVICE":"a","BATCH":"other","QUEUE":"q"}"#;
+    let file = "{\"SERVICE\":\"a\"}\n".repeat(1500) + r#"{"SERVICE":"a","BATCH":"other","QUEUE":"q"}"#;
     desk.exits(0, "submit --file - --batch big", &file);
-    has(&desk.exits(6, "batch big --wait=0", "").0, "0 of 400 ended");
-    assert_eq!(desk.node("batch cancel big"), "400 cancelled\n");
+    has(&desk.exits(6, "batch big --wait=0", "").0, "0 of 1500 ended");
+    assert_eq!(desk.node("batch cancel big"), "1500 cancelled\n");
     assert_eq!((desk.master.count("QUEUED"), desk.jobs("--queue q").len()), (1, 1));
-    has(&desk.node("batch ls"), "big 400");
+    has(&desk.node("batch ls"), "big 1500");
     has(&desk.exits(6, "batch results other", "").1, "1 have not ended");
     desk.exits(1, "batch big --wait", "");
 }
