@@ -12,12 +12,13 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Body, ControlAction};
+use mutirao_wire::{Attempt, Body, ControlAction, ControlAnswer};
 use serde_json::{Value, json};
 
 use super::client::{Asked, Client, Next, Request};
 use super::context::{Check, Context};
 use super::host::Observation;
+use super::machine::master_of;
 use super::network::Host;
 use super::oracle::{Oracle, View};
 use super::plan::{Plan, Program};
@@ -38,23 +39,36 @@ fn node_id(host: Host, plan: &Plan) -> Option<String> {
 /// Checks the laws.
 #[derive(Default)]
 pub(super) struct Drains {
-    /// When each master last received a drain on each link.
+    /// When each master received the last request on each link, if that is a drain. A link has one request at a time.
     asked: SortedMap<(Host, LinkId), Time>,
     /// When any master last received a resume of a node.
     resumed: SortedMap<String, Time>,
     /// The drains for which the laws hold now, each with its master.
     binding: SortedSet<(Host, String)>,
+    /// Whether the write has succeeded to which the master reacts. `None`: it reacts to something else.
+    is_written: Option<bool>,
     /// The attempts that were sent. A master may send one again when its worker reconnects.
     sent: SortedSet<Attempt>,
 }
 
 impl Drains {
+    /// Whether this answer, if it is to a drain, promises that the drain lasts. The drain of a stranger's guest is
+    /// answered without a write, and does not last. A master is nobody's guest.
+    fn is_promise(&self, answer: &ControlAnswer, plan: &Plan) -> bool {
+        let is_master = master_of(answer.worker.as_str()).is_some_and(|master| master < plan.masters);
+        self.is_written.unwrap_or(is_master)
+    }
+
     fn observe(&mut self, host: Host, observation: &Observation, see: &View<'_>) -> Check {
         // With its disk, a master loses its drains and perhaps its id.
         let remembers = !see.machines[host].disk.was_lost;
         let is_drained =
             |node: Host| remembers && node_id(node, see.plan).is_some_and(|id| self.binding.contains(&(host, id)));
+        if matches!(observation, Observation::Received { .. }) {
+            self.is_written = None;
+        }
         match observation {
+            Observation::ValuesStored { is_ok } => self.is_written = Some(*is_ok),
             Observation::Sent { to, body: Body::Job(order), .. } => {
                 if is_drained(*to) && !self.sent.contains(&order.attempt) {
                     return Err(format!("master {host} sends {:?} to the drained worker {to}", order.attempt));
@@ -64,6 +78,7 @@ impl Drains {
             Observation::NewJob if is_drained(host) => return Err(format!("the drained master {host} accepts a job")),
             Observation::Received { link, body: Body::Control(control), .. } => {
                 let node = control.worker.to_string();
+                self.asked.remove(&(host, *link));
                 if control.action == ControlAction::Drain {
                     self.asked.insert((host, *link), see.now);
                 } else if control.action == ControlAction::Resume {
@@ -71,7 +86,7 @@ impl Drains {
                     self.resumed.insert(node, see.now);
                 }
             }
-            Observation::Sent { link, body: Body::ControlAnswer(answer), .. } if is_stored_drain(&answer.detail) => {
+            Observation::Sent { link, body: Body::ControlAnswer(answer), .. } if self.is_promise(answer, see.plan) => {
                 let drain = (host, answer.worker.to_string());
                 let resumed = self.resumed.get(&drain.1).map_or(Time::ZERO, |at| *at + SAME_TIME);
                 if self.asked.get(&(host, *link)).is_some_and(|asked| *asked > resumed) {
@@ -84,13 +99,9 @@ impl Drains {
     }
 }
 
-/// Whether this answer to CONTROL promises a drain without any reservation.
-fn is_stored_drain(detail: &str) -> bool {
-    detail.contains(" is drained: ") && !detail.contains("only this master knows")
-}
-
 impl Oracle for Drains {
     fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
+        self.is_written = None;
         observations.iter().try_for_each(|observation| self.observe(host, observation, see))
     }
 }

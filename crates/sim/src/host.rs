@@ -56,6 +56,8 @@ pub(super) enum Observation {
     Gone { link: LinkId },
     /// The core has begun to store a new job that is no copy.
     NewJob,
+    /// The disk has answered a write of shared values. What the core sends in reaction follows.
+    ValuesStored { is_ok: bool },
     /// The core reported an event.
     Event(Event),
 }
@@ -165,7 +167,11 @@ impl NativeHost {
 
     /// Passes an input that others may follow. Call [`NativeHost::settle`] after the last one.
     pub(super) fn give(&mut self, input: impl Into<CoreInput>, context: &mut Context) {
-        self.node.handle(input.into(), self.clock.at(context.now));
+        let input = input.into();
+        if let CoreInput::ValuesStored(result) = &input {
+            self.observations.push(Observation::ValuesStored { is_ok: result.is_ok() });
+        }
+        self.node.handle(input, self.clock.at(context.now));
         self.carry_out(context);
     }
 

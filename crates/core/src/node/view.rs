@@ -245,6 +245,16 @@ impl<'a> CoreView<'a> {
         self.node().farm.view(after, now)
     }
 
+    /// How many attempts have a slot of this worker, including those whose orders wait.
+    pub fn attempts_at(self, worker: &ServerId) -> usize {
+        self.node().farm.attempts_at(worker)
+    }
+
+    /// Whether this worker is kept for a job that must run alone.
+    pub fn is_kept_for_one_job(self, worker: &ServerId) -> bool {
+        self.node().farm.is_kept_for_one_job(worker)
+    }
+
     /// The drained workers, including those that are off or belong to other masters.
     pub fn drained_workers(self) -> impl Iterator<Item = &'a ServerId> {
         self.node().farm.drained()

@@ -34,6 +34,16 @@ impl Farm {
         worker.native().is_some_and(|it| it.calls.contains(&order.job_id) || worker.running.get(order).is_some())
     }
 
+    /// How many attempts have a slot of this worker, including those whose orders wait.
+    pub fn attempts_at(&self, id: &ServerId) -> usize {
+        self.get(id).map_or(0, |worker| worker.running.len())
+    }
+
+    /// Whether this worker is kept for a job that must run alone.
+    pub fn is_kept_for_one_job(&self, id: &ServerId) -> bool {
+        self.get(id).and_then(Worker::native).is_some_and(|native| native.alone.is_some())
+    }
+
     /// Whether this worker is known and native.
     pub fn is_native(&self, id: &ServerId) -> bool {
         self.get(id).is_some_and(|worker| worker.native().is_some())

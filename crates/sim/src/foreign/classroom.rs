@@ -15,7 +15,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, LoadConfig};
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, EventKind};
+use mutirao_wire::{Address, EventKind, JobStatus};
 use serde_json::{Value, json};
 
 use super::partner::{Action, Event, Generation, Habit, Habits, Link, Partner};
@@ -351,7 +351,11 @@ impl Classroom {
             self.world.step()?;
             for (host, observation) in self.world.watched.replace(Vec::new()).unwrap_or_default() {
                 let Observation::Event(event) = observation else { continue };
-                self.done += u64::from(event.kind == EventKind::JobEnded && !event.detail.contains("NOK"));
+                let ours = &self.world.machines[OURS];
+                if let Some(node) = ours.node().filter(|_| event.kind == EventKind::JobEnded) {
+                    let jobs = node.statistics(ours.clock.at(self.world.context.now)).jobs;
+                    self.done = jobs.iter().map(|counts| counts.reached(JobStatus::Ok)).sum();
+                }
                 if self.is_traced {
                     println!(
                         "{:.3?} {host} {:?} {}",

@@ -135,11 +135,11 @@ impl Oracle for Offers {
             let Some(worker) = worker_of(view.worker.as_str()) else { continue };
             let Program::Worker { slots, .. } = see.plan.programs[worker] else { continue };
             let offered: u32 = lender.links.values().filter_map(|open| open.in_force.get(&view.worker)).sum();
-            if offered > 0 && offered + view.running > slots {
+            let attempts = node.attempts_at(&view.worker);
+            if offered > 0 && offered as usize + attempts > slots as usize {
                 return Err(format!(
                     "a slot has two masters: master {host} offers {offered} of the {slots} slots of worker {worker}, \
-                     which has {} jobs",
-                    view.running
+                     which has {attempts} jobs"
                 ));
             }
         }

@@ -52,6 +52,8 @@ struct Master {
     waiting: SortedMap<Lane, Time>,
     /// The native workers that take jobs.
     workers: Vec<(Host, WorkerView)>,
+    /// Those of them that are kept for a job that must run alone.
+    kept: Vec<Host>,
     is_in_service: bool,
 }
 
@@ -95,6 +97,8 @@ impl Waits {
         let views = node.workers_after(None, now).0.into_iter();
         let in_service = views.filter(|view| matches!(view.status, WorkerState::Idle | WorkerState::Busy));
         master.workers = in_service.filter_map(|view| Some((worker_of(view.worker.as_str())?, view))).collect();
+        let kept = master.workers.iter().filter(|(_, view)| node.is_kept_for_one_job(&view.worker));
+        master.kept = kept.map(|(worker, _)| *worker).collect();
         master.is_in_service = node.readiness(now).iter().all(|(_, holds)| *holds);
         self.masters.insert(host, master);
     }
@@ -128,8 +132,7 @@ impl Waits {
                     true => is_own || !is_local,
                     false => is_own && self.may_borrow(lane, *at, worker, see),
                 };
-                if may_run && !view.reason.ends_with("must run alone") && executor.unstopped().count() < slots as usize
-                {
+                if may_run && !master.kept.contains(&worker) && executor.unstopped().count() < slots as usize {
                     wrong.push(Wrong::FreeSlot { worker });
                 }
                 let is_guest = |attempt: &Attempt| master_of(attempt.job_id.as_str()) != Some(*home);
