@@ -49,8 +49,9 @@ impl ByHand {
     }
 }
 
+/// A master that gives nobody up unless the options say so, because workers typed by hand answer no heartbeats.
 fn master(options: &[&str]) -> Master {
-    let timeout = if options.contains(&"--timeout") { &[][..] } else { &["--timeout", "1"] };
+    let timeout = if options.contains(&"--timeout") { &[][..] } else { &["--timeout", "120"] };
     Master::start(&[&["--durability", "memory", "--interval", "0.2"], timeout, options].concat())
 }
 
@@ -139,7 +140,7 @@ fn a_job_waits_because_the_only_worker_is_draining() {
 
 #[test]
 fn a_job_waits_because_the_only_worker_is_not_alive() {
-    let master = master(&["--timeout", "30"]);
+    let master = master(&[]);
     drop(ByHand::join(&master, "w1"));
     let job = render(&master);
     wait_why(&master, "JOB_ID", &job, "waits: the only worker that offers `render` is not ALIVE");
@@ -202,7 +203,7 @@ fn a_worker_is_kept() {
 
 #[test]
 fn the_default_of_keep_is_not_given_as_the_reason_why_slots_are_not_lent() {
-    let master = master(&["--timeout", "30"]);
+    let master = master(&[]);
     let _worker = worker(&master, "wilma", &[]);
     let whole = "not lent: it is reserved for this master: keep=1, and 1 worker here";
     assert_eq!(
@@ -468,7 +469,7 @@ fn a_guest_is_borrowed_its_owner_has_lent_it_and_then_the_loan_is_over() {
     }
     let shown = printed("hungry", &hungry.address());
     assert!(shown.starts_with(&format!("peer: {itself}")), "{shown}");
-    let jobs: Vec<String> = (0..8).map(|_| hungry.submit("sleep", json!({"ms": 500}))).collect();
+    let jobs: Vec<String> = (0..8).map(|_| hungry.submit("sleep", json!({"ms": 500_000}))).collect();
     wait_why(&hungry, "PEER", "hungry", "it is this master itself, saturated for ");
     let guest = wait_for("the worker to go over", || hungry.worker("guest"));
     let uuid = guest["WORKER_UUID"].as_str().expect("an id").to_owned();
@@ -479,7 +480,7 @@ fn a_guest_is_borrowed_its_owner_has_lent_it_and_then_the_loan_is_over() {
         why(&lender, "WORKER_UUID", &uuid).starts_with("lent to hungry for ")
     });
     for job in &jobs {
-        assert_eq!(hungry.result(job)["STATUS"], "OK");
+        assert_eq!(hungry.ask(&json!({"TASK": "CANCEL", "JOB_ID": job}))["STATUS"], "CANCELLED");
     }
     lender.wait_worker("guest", "IDLE");
     let loans = lender.ask(&json!({"TASK": "LOANS"}));
@@ -502,10 +503,11 @@ fn a_job_that_nobody_can_run_keeps_no_guest() {
     lender.node.wait_status(&hungry.address(), "ALIVE");
     let slepp = hungry.submit("slepp", Value::Null);
     let jobs: Vec<String> = (0..8).map(|_| hungry.submit("sleep", json!({"ms": 100}))).collect();
-    wait_for("the worker to go over", || hungry.worker("guest"));
     for job in &jobs {
         assert_eq!(hungry.result(job)["STATUS"], "OK");
     }
+    let arrivals = || hungry.node.process.stderr.text().contains("WORKER_JOINED");
+    wait_until("the log to say that the worker has come over", arrivals);
     // It is home for good, though that job waits.
     lender.wait_worker("guest", "IDLE");
     assert_eq!(why(&hungry, "JOB_ID", &slepp), "waits: no worker offers the service `slepp`");
@@ -522,12 +524,12 @@ fn a_job_that_nobody_can_run_keeps_no_guest() {
 fn a_peer_has_never_answered_is_alive_and_is_lost() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
-    let master = master(&["--peer", &address]);
+    let master = master(&["--peer", &address, "--timeout", "1"]);
     wait_why(&master, "PEER", &address, "UNKNOWN: has never answered; ");
     let peer =
         crate::support::NodeProcess::start_on(port, &["--ephemeral", "--name", "neighbour", "--interval", "0.2"]);
     wait_why(&master, "PEER", &address, "ALIVE: answered ");
-    assert!(why(&master, "PEER", "neighbour").starts_with("ALIVE: "));
+    wait_why(&master, "PEER", "neighbour", "ALIVE: ");
     drop(peer);
     wait_why(&master, "PEER", &address, "TIMEOUT: no answer for ");
     let text = why(&master, "PEER", &address);

@@ -14,11 +14,7 @@ fn running(options: &[&str], attempts: u32) -> (Pair, String) {
     let pair = Pair::start(1, options);
     let job = pair.gated_with(&pair.alpha, "job", attempts);
     pair.wait_starts("job", 1);
-    // A master writes down an attempt within half a second, and a later job is stored after that.
-    wait_until("the attempt to be old enough", || {
-        pair.alpha.ask(&json!({"TASK": "RECORDS"}))["JOBS"][0]["DURATION_MS"].as_u64() > Some(1000)
-    });
-    pair.alpha.ask(&json!({"TASK": "SUBMIT", "SERVICE": "none", "DELAY_MS": 3_600_000}));
+    pair.alpha.wait_until_worker_of_attempt_is_stored();
     (pair, job)
 }
 

@@ -1,12 +1,16 @@
 //! A farm of real processes: a master that keeps its jobs on disk, and workers.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use mutirao_state_machine::{StoredJob, StoredState};
+use mutirao_store::jobs::JobStore;
+use mutirao_wire::{Durability, ServerId};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::files::entries;
+use super::files::{entries, files};
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
 use super::wait::{DEADLINE, wait_for, wait_until};
@@ -85,6 +89,25 @@ impl Master {
     pub(crate) fn count(&self, status: &str) -> u64 {
         let answer = self.ask(&json!({"TASK": "JOBS"}));
         answer[status].as_u64().unwrap_or_else(|| panic!("no {status} in {answer}"))
+    }
+
+    /// Waits until a restart would find an attempt together with its worker. It opens copies of the master's state.
+    pub(crate) fn wait_until_worker_of_attempt_is_stored(&self) {
+        let id = ServerId::new(self.node.server_id()).expect("a valid id");
+        let state = self.state("");
+        let has_worker =
+            |job: &StoredJob| matches!(&job.state, StoredState::Begun { worker, .. } if !worker.is_empty());
+        wait_until("the disk to know who runs the job", || {
+            let copy = tempfile::tempdir().expect("a temporary directory can be made");
+            for file in files(&state) {
+                let target = copy.path().join(file.strip_prefix(&state).expect("it is below the state"));
+                fs::create_dir_all(target.parent().expect("it is below the copy")).expect("the copy is writable");
+                // The master may have replaced the file meanwhile.
+                let _ = fs::copy(&file, target);
+            }
+            let opened = JobStore::open(copy.path(), Durability::Os, &id);
+            opened.is_ok_and(|(_, recovered)| recovered.jobs.iter().any(has_worker))
+        });
     }
 
     /// The worker of this name, if the master has it.

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::support::farm::{Master, worker, worker_command};
-use crate::support::files::files;
 use crate::support::group::QUICK;
 use crate::support::ports::free_port;
 use crate::support::process::{Process, command, example, fails, run};
@@ -18,6 +17,32 @@ use crate::support::{Client, FakePeer, NodeProcess, wait_for, wait_until, watch,
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Options with which nobody is given up on a busy machine.
+const PATIENT: [&str; 4] = ["--interval", "0.2", "--timeout", "120"];
+
+/// A command that notes each of its starts, and runs until the test opens the gate or has ended.
+struct Gate(tempfile::TempDir);
+
+impl Gate {
+    fn new() -> Gate {
+        Gate(tempfile::tempdir().unwrap())
+    }
+
+    fn submit(&self, master: &Master) -> String {
+        let place = self.0.path().display();
+        let line = format!("cd '{place}'; echo >> starts; while [ -e starts ] && [ ! -e open ]; do sleep 0.05; done");
+        master.submit("shell", json!({"line": line}))
+    }
+
+    fn starts(&self) -> usize {
+        std::fs::read_to_string(self.0.path().join("starts")).map_or(0, |text| text.lines().count())
+    }
+
+    fn open(&self) {
+        std::fs::write(self.0.path().join("open"), "").unwrap();
+    }
 }
 
 #[test]
@@ -104,25 +129,15 @@ fn the_same_key_twice_is_one_job_across_a_crash() {
 
 #[test]
 fn what_runs_while_its_master_is_killed_is_not_begun_again_by_another_worker() {
-    let mut master = Master::start(&[]);
-    let marks = tempfile::tempdir().unwrap();
-    let options = ["--slots", "1", "--allow-exec"];
+    let mut master = Master::start(&PATIENT);
+    let options = [&PATIENT[..], &["--slots", "1", "--allow-exec"]].concat();
     let workers = ["w1", "w2"].map(|name| worker(&master, name, &options));
-    let begins = marks.path().join("begins");
-    let script = format!("echo begin >> '{}'; sleep 3", begins.display());
-    let begun = || std::fs::read_to_string(&begins).map_or(0, |text| text.lines().count());
-    let job = master.submit("shell.run", json!({"command": ["sh", "-c", script]}));
-    wait_until("the job to run", || begun() == 1 && master.count("RUNNING") == 1);
+    let gate = Gate::new();
+    let job = gate.submit(&master);
+    wait_until("the job to run", || gate.starts() == 1);
     let ask = json!({"TASK": "RESULT", "JOB_ID": job});
     let runner = master.ask(&ask)["WORKER_UUID"].clone();
-    let noted = || {
-        files(master.directory()).iter().any(|path| {
-            let bytes = std::fs::read(path).unwrap_or_default();
-            let id = runner.as_str().unwrap().as_bytes();
-            bytes.windows(id.len()).any(|window| window == id)
-        })
-    };
-    wait_until("the disk to know who runs it", noted);
+    master.wait_until_worker_of_attempt_is_stored();
     // The one that runs it stands still, so that the other is back first.
     let second = master.worker("w2").is_some_and(|worker| worker["WORKER_UUID"] == runner);
     let first = &workers[usize::from(second)];
@@ -134,9 +149,10 @@ fn what_runs_while_its_master_is_killed_is_not_begun_again_by_another_worker() {
     assert_eq!(held["STATUS"], "DELAYED", "{held}");
     assert!(held["REASON"].as_str().is_some_and(|why| why.contains("may still run on worker")), "{held}");
     first.signal(rustix::process::Signal::CONT);
+    gate.open();
     let result = master.result(&job);
     assert_eq!((&result["STATUS"], &result["ATTEMPT"]), (&json!("OK"), &json!(1)), "{result}");
-    assert_eq!((&result["WORKER_UUID"], begun()), (&runner, 1), "{result}");
+    assert_eq!((&result["WORKER_UUID"], gate.starts()), (&runner, 1), "{result}");
 }
 
 #[test]
@@ -155,12 +171,15 @@ fn short_jobs_do_not_wait_for_a_long_one() {
 
 #[test]
 fn a_worker_that_is_killed_loses_nothing_and_its_job_is_done_by_another() {
-    let master = Master::start(&QUICK);
-    let mut first = worker(&master, "w1", &["--slots", "1", "--interval", "0.2", "--timeout", "1"]);
-    let job = master.submit("sleep", json!({"ms": 300}));
+    let master = Master::start(&["--interval", "0.2", "--timeout", "3"]);
+    let options = ["--slots", "1", "--allow-exec"];
+    let mut first = worker(&master, "w1", &options);
+    let gate = Gate::new();
+    let job = gate.submit(&master);
     wait_until("the job to run", || master.count("RUNNING") == 1);
     first.kill();
-    let _second = worker(&master, "w2", &["--slots", "1"]);
+    gate.open();
+    let _second = Process::spawn(&mut worker_command(&master.address(), "w2", &options));
     let result = master.result(&job);
     assert_eq!((&result["STATUS"], &result["ATTEMPT"]), (&json!("OK"), &json!(2)), "{result}");
 }
@@ -189,22 +208,25 @@ fn a_worker_that_stands_still_beyond_its_deadline_gives_its_job_up() {
 fn the_first_ctrl_c_drains_a_worker_and_the_second_ends_it() {
     use rustix::process::Signal;
     let master = Master::start(&[]);
-    let mut first = worker(&master, "w1", &["--slots", "1"]);
-    let job = master.submit("sleep", json!({"ms": 700}));
+    let mut first = worker(&master, "w1", &["--slots", "1", "--allow-exec"]);
+    let gate = Gate::new();
+    let job = gate.submit(&master);
     wait_until("the job to run", || master.count("RUNNING") == 1);
     first.signal(Signal::INT);
     master.wait_worker("w1", "DRAINING");
     let waits = master.submit("sleep", json!({"ms": 1}));
     let why = master.ask(&json!({"TASK": "RESULT", "JOB_ID": waits}))["REASON"].clone();
     assert_eq!(why, "waits: the only worker that offers `sleep` is draining");
+    gate.open();
     assert_eq!(master.result(&job)["STATUS"], "OK", "what ran is finished");
     let (status, _) = first.wait();
     assert!(status.success(), "{status}");
     assert_eq!(master.ask(&json!({"TASK": "RESULT", "JOB_ID": waits}))["STATUS"], "QUEUED");
 
-    let mut second = worker(&master, "w2", &["--slots", "1"]);
+    // Neither the job nor the grace period ends within the test, so only the second signal can end the worker.
+    let mut second = worker(&master, "w2", &["--slots", "1", "--grace", "600"]);
     master.result(&waits);
-    let long = master.submit("sleep", json!({"ms": 60_000}));
+    let long = master.submit("sleep", json!({"ms": 500_000}));
     wait_until("the long job to run", || master.count("RUNNING") == 1);
     second.signal(Signal::INT);
     master.wait_worker("w2", "DRAINING");
@@ -368,8 +390,8 @@ fn the_command_line_submits_asks_cancels_and_lists() {
 
 #[test]
 fn a_call_is_served_here_by_a_worker_and_by_a_peer() {
-    let master = Master::start(&QUICK);
-    let far = Master::start(&["--peer", &master.address(), "--interval", "0.2", "--timeout", "2"]);
+    let master = Master::start(&PATIENT);
+    let far = Master::start(&[&PATIENT[..], &["--peer", &master.address()]].concat());
     let _worker = worker(&master, "w1", &["--slots", "1"]);
     let call = |at: &Master, service: &str, method: &str, params: Value| {
         at.ask(&json!({"TASK": "CALL", "SERVICE": service, "METHOD": method, "PARAMS": params}))
@@ -492,7 +514,7 @@ fn a_hot_node_sends_calls_to_a_peer_that_is_idle_and_serves_at_three_hops() {
             .then(|| json!({"TASK": "CALL", "RESPONSE": "OK", "RESULT": result, "SERVED_BY": FakePeer::ID}))
     });
     // With a threshold of one percent it is hot as soon as anything runs, and cool only when nothing does.
-    let hot = NodeProcess::start(&[&QUICK[..], &["--cpu-threshold", "1", "--peer", &peer.address()]].concat());
+    let hot = NodeProcess::start(&[&PATIENT[..], &["--cpu-threshold", "1", "--peer", &peer.address()]].concat());
     hot.wait_status(&peer.address(), "ALIVE");
     let burn = Burn::start();
     wait_until("the node to be hot, with a score well above that of an idle peer", || {
@@ -535,14 +557,14 @@ fn a_node_that_is_saturated_without_help_sends_on_who_submits_and_follows() {
         )
     });
     let options = ["--cpu-threshold", "0", "--capacity", "1", "--hold", "0.1", "--peer", &peer.address()];
-    let full = NodeProcess::start(&[&QUICK[..], &options].concat());
+    let full = NodeProcess::start(&[&PATIENT[..], &options].concat());
     full.wait_status(&peer.address(), "ALIVE");
     let submit = |extras: Value| {
         let request = with(&json!({"TASK": "SUBMIT", "SERVICE": "nobody"}), extras);
         full.ask(&request.to_string())
     };
-    (0..2).for_each(|_| assert_eq!(submit(json!({}))["RESPONSE"], "OK"));
     let begun = Instant::now();
+    (0..2).for_each(|_| assert_eq!(submit(json!({}))["RESPONSE"], "OK"));
     wait_until("the node to be saturated", || full.ask(r#"{"TASK":"LOAD"}"#)["SATURATED"] == true);
     assert_eq!(submit(json!({"FOLLOW": true}))["RESPONSE"], "OK", "help may still come");
     let redirect = wait_for("a redirect", || {
