@@ -14,6 +14,8 @@ mod call;
 mod class;
 #[cfg(test)]
 mod commands_page;
+#[cfg(test)]
+mod compatibility;
 mod credentials;
 mod demo;
 mod doctor;
