@@ -24,6 +24,7 @@ mod learners;
 mod log;
 mod outbox;
 mod reads;
+mod ready;
 mod snapshots;
 #[cfg(test)]
 mod tests;
