@@ -208,7 +208,9 @@ impl Gearman {
         out.extend_from_slice(&kind.to_be_bytes());
         let length: usize = body.iter().map(|part| part.len()).sum();
         out.extend_from_slice(&u32::try_from(length).expect("short").to_be_bytes());
-        body.iter().for_each(|part| out.extend_from_slice(part));
+        for part in body.iter() {
+            out.extend_from_slice(part);
+        }
     }
 }
 

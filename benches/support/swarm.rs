@@ -171,6 +171,8 @@ impl Swarm<'_> {
 impl Drop for Swarm<'_> {
     fn drop(&mut self) {
         // All at once, or the rest would be busy with each loss.
-        self.members.iter().for_each(|member| drop(member.signal(Signal::KILL)));
+        for member in &self.members {
+            drop(member.signal(Signal::KILL));
+        }
     }
 }

@@ -127,7 +127,9 @@ fn page() -> String {
     page += "\nAn option that is typed comes first, then `NODE_TOKEN_FILE`, `NODE_TOKEN` and `NODE_SECRET_FILE`.\n\n";
     page += SOURCES;
     page += "| code | meaning |\n|---|---|\n";
-    exit::all().iter().for_each(|(code, meaning)| page += &format!("| {code} | {meaning} |\n"));
+    for (code, meaning) in exit::all().iter() {
+        page += &format!("| {code} | {meaning} |\n");
+    }
     page + END + &old_spellings()
 }
 

@@ -38,7 +38,9 @@ pub(super) struct Gathered<T> {
 impl<T> Gathered<T> {
     /// Tells the user which masters are left out.
     pub(super) fn noted(self) -> T {
-        self.away.iter().for_each(|error| eprintln!("note: what only this master has is left out: {error}"));
+        for error in &self.away {
+            eprintln!("note: what only this master has is left out: {error}");
+        }
         self.found
     }
 }

@@ -217,7 +217,9 @@ pub fn results<T>(
         if !outcomes.is_empty() {
             print(&outcomes, tally)?;
         }
-        settled.iter().for_each(|job| _ = asked.remove(job));
+        for job in settled.iter() {
+            _ = asked.remove(job);
+        }
         let others = exchange.masters().others(&master);
         let pause = exchange.jobs.pause();
         if pause.is_some() {

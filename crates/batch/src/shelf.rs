@@ -69,7 +69,9 @@ impl<T: Serialize + DeserializeOwned> Shelf<T> {
     }
 
     fn take_from_memory(&mut self, number: u64) -> Option<Box<[u8]>> {
-        self.memory.remove(&number).inspect(|bytes| self.bytes -= bytes.len() + OVERHEAD)
+        let bytes = self.memory.remove(&number)?;
+        self.bytes -= bytes.len() + OVERHEAD;
+        Some(bytes)
     }
 
     fn write(&mut self, number: u64, bytes: &[u8]) -> io::Result<()> {

@@ -175,7 +175,9 @@ impl<T> Submitter<T> {
         } else if !self.open.is_empty() {
             let longest = if self.is_full { PAUSE_WHEN_FULL } else { Duration::MAX };
             self.return_to_held();
-            self.exchange.jobs.pause().into_iter().for_each(|pause| sleep(pause.min(longest)));
+            if let Some(pause) = self.exchange.jobs.pause() {
+                sleep(pause.min(longest));
+            }
             let doubtful = std::mem::take(&mut self.doubtful);
             self.find_keys(&doubtful);
             self.record.note_master(self.exchange.address());
@@ -286,7 +288,9 @@ impl<T> Submitter<T> {
         let master = self.exchange.address().clone();
         let is_new = |index: &usize| !self.held.contains_key(index);
         let unsure: Vec<usize> = self.exchange.jobs.unsure().iter().copied().filter(is_new).collect();
-        unsure.iter().for_each(|index| self.exchange.jobs.hold(*index));
+        for index in unsure.iter() {
+            self.exchange.jobs.hold(*index);
+        }
         if !self.exchange.jobs.is_idle() && self.exchange.client.open_another() {
             self.held.extend(unsure.into_iter().map(|index| (index, master.clone())));
         } else {

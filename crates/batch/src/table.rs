@@ -199,10 +199,16 @@ fn titles(inputs: &[&str], fields: &[&str], has_text: bool) -> Vec<String> {
         }
         titles.push(title);
     };
-    inputs.iter().for_each(|name| add(&mut titles, name, "input."));
+    for name in inputs.iter() {
+        add(&mut titles, name, "input.");
+    }
     titles.extend(FACTS.map(str::to_owned));
-    fields.iter().for_each(|name| add(&mut titles, name, "output."));
-    titles.extend(has_text.then(|| OUTPUT.to_owned()));
+    for name in fields.iter() {
+        add(&mut titles, name, "output.");
+    }
+    if has_text {
+        titles.push(OUTPUT.to_owned());
+    }
     titles
 }
 

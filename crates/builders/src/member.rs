@@ -149,7 +149,9 @@ impl Member {
     fn setup(&self) -> Setup {
         let mut setup = Setup::new(self.config.clone(), ExecutorConfig::default());
         setup.state = StatePlace::Memory;
-        self.changes.iter().for_each(|change| change(&mut setup));
+        for change in &self.changes {
+            change(&mut setup);
+        }
         setup
     }
 

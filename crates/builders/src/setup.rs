@@ -325,10 +325,17 @@ impl Setup {
 
 /// The settings for storage that programs give in [`Security`].
 fn storage(security: &Security) -> Storage {
-    let storage = Storage::default().sealed(security.seal_key.is_some());
-    let storage = security.copies.into_iter().fold(storage, Storage::copies);
-    let storage = security.max_cache_bytes.into_iter().fold(storage, Storage::max_cache_bytes);
-    security.max_file_bytes.into_iter().fold(storage, Storage::max_file_bytes)
+    let mut storage = Storage::default().sealed(security.seal_key.is_some());
+    if let Some(copies) = security.copies {
+        storage = storage.copies(copies);
+    }
+    if let Some(bytes) = security.max_cache_bytes {
+        storage = storage.max_cache_bytes(bytes);
+    }
+    if let Some(bytes) = security.max_file_bytes {
+        storage = storage.max_file_bytes(bytes);
+    }
+    storage
 }
 
 /// Opens the port.

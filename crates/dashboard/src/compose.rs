@@ -53,12 +53,22 @@ impl Collector {
         // Several masters may list one worker. The first mention counts, so the most reliable ones come first.
         let (fresh, stale): (Vec<_>, _) = reports.iter().partition(|(key, _)| state.masters[key].stale.is_none());
         for reports in [fresh, stale] {
-            reports.iter().for_each(|(key, report)| add_workers(&mut state, key, report, false));
-            reports.iter().for_each(|(key, report)| self.add_lent(&mut state, key, report));
-            reports.iter().for_each(|(key, report)| add_workers(&mut state, key, report, true));
+            for (key, report) in reports.iter() {
+                add_workers(&mut state, key, report, false);
+            }
+            for (key, report) in reports.iter() {
+                self.add_lent(&mut state, key, report);
+            }
+            for (key, report) in reports.iter() {
+                add_workers(&mut state, key, report, true);
+            }
         }
-        reports.iter().for_each(|(key, report)| add_borrowers(&mut state, key, report));
-        reports.iter().for_each(|(_, report)| add_throughput(&mut state, report));
+        for (key, report) in reports.iter() {
+            add_borrowers(&mut state, key, report);
+        }
+        for (_, report) in reports.iter() {
+            add_throughput(&mut state, report);
+        }
         self.names = state.workers.iter().map(|(key, worker)| (key.clone(), worker.name.clone())).collect();
         self.events.name_masters(&state.masters);
         state.events = self.events.by_key();

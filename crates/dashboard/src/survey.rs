@@ -129,7 +129,9 @@ impl Survey {
             (_, Body::ElectAnswer(group)) => {
                 // Without a leader, a request can make a master found a group of its own. Looking must change nothing.
                 let may_ask = self.is_own && group.quorum && group.leader.is_some();
-                self.requests.extend(may_ask.then(|| apps(None)));
+                if may_ask {
+                    self.requests.push_back(apps(None));
+                }
                 found.group = Some(*group);
             }
             (_, Body::FleetAnswer(page)) => {

@@ -394,7 +394,9 @@ impl<'a> Runner<'a> {
         }
         let what = format!("{name} ended unexpectedly: {}", how(status));
         let mut text = format!("{what}; the end of its log:");
-        last.iter().for_each(|line| text += &format!("\n      {line}"));
+        for line in last.iter() {
+            text += &format!("\n      {line}");
+        }
         self.say(&text);
         self.troubles.push(what);
         Ok(())

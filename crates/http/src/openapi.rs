@@ -58,7 +58,9 @@ pub(super) fn document(protected: bool) -> Value {
     let mut builder = Builder { notes: &notes, protected, paths: json!({}), components: json!({}) };
     for route in ROUTES {
         if route.path == TASK_PATH {
-            http_tasks().iter().for_each(|task| builder.task(route, task, &Note::default()));
+            for task in http_tasks().iter() {
+                builder.task(route, task, &Note::default());
+            }
         } else if let Some(note) = notes.routes.get(&format!("{} {}", route.method, route.path)) {
             match http_tasks().iter().find(|task| Some(task.name) == note.task.as_deref()) {
                 Some(task) => builder.task(route, task, note),
@@ -167,7 +169,9 @@ impl Builder<'_> {
     fn body(&self, task: &str, requests: &[(Form, Permission)], mut example: Option<Value>) -> Value {
         let schemas = requests.iter().map(|(form, needs)| {
             let mut schema = form.request_json();
-            form.fields.iter().for_each(|field| self.describe(field.key, &mut schema["properties"][field.key]));
+            for field in &form.fields {
+                self.describe(field.key, &mut schema["properties"][field.key]);
+            }
             schema["examples"] = json!([example.take().unwrap_or_else(|| form.example())]);
             let is_bare = !form.fields.iter().any(|field| field.required);
             if requests.len() > 1 {

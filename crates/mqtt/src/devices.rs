@@ -178,7 +178,9 @@ impl Devices {
                 outbox.remove(format!("{topic}/state"));
                 return false;
             }
-            view.inspect(|view| worker.name.clone_from(&view.name));
+            if let Some(view) = view {
+                worker.name.clone_from(&view.name);
+            }
             let state = json!({
                 "WORKER_UUID": id.as_str(),
                 "NAME": worker.name,

@@ -116,7 +116,9 @@ impl Jobs {
         self.is_v5 = is_v5;
         self.settling = self.settled;
         self.submitting.values_mut().for_each(|message| message.ack = None);
-        self.waiting.iter_mut().for_each(|waiting| waiting.message.ack = None);
+        for waiting in &mut self.waiting {
+            waiting.message.ack = None;
+        }
         if !resumed {
             self.recent.clear();
         }

@@ -189,7 +189,9 @@ impl Outbox {
 
     /// Ends the connection on purpose.
     pub(super) fn close(&mut self, order: Order) {
-        self.client.take().inspect(|client| client.order(order));
+        if let Some(client) = self.client.take() {
+            client.order(order);
+        }
     }
 
     /// `code`: the broker's reason, if it gave one.

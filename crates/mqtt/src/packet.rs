@@ -116,7 +116,9 @@ fn frame(first: u8, parts: &[&[u8]]) -> Vec<u8> {
         length >>= 7;
     }
     bytes.push(length as u8);
-    parts.iter().for_each(|part| bytes.extend_from_slice(part));
+    for part in parts.iter() {
+        bytes.extend_from_slice(part);
+    }
     bytes
 }
 

@@ -144,7 +144,7 @@ mod tests {
         #[test]
         fn a_tail_is_the_end_of_all(parts in prop::collection::vec(prop::collection::vec(b'a'..=b'z', 0..12), 0..8)) {
             let mut tail = Tail::new(10);
-            parts.iter().for_each(|part| tail.push(part));
+            for part in parts.iter() { tail.push(part); }
             let all = parts.concat();
             for most in [10, 4] {
                 let from = all.len().saturating_sub(most);

@@ -145,7 +145,9 @@ impl Runs {
     /// Stops all runs, by force after `grace`, and gives up those that are left at `until`. Then ends all threads.
     pub(super) fn end(&self, grace: Duration, until: Instant) {
         let all: Vec<RunId> = self.state().runs.keys().copied().collect();
-        all.into_iter().for_each(|run| self.stop(run, Why::Stopped, grace));
+        for run in all {
+            self.stop(run, Why::Stopped, grace);
+        }
         let mut state = self.state();
         while !state.runs.is_empty()
             && let Some(left) = until.checked_duration_since(Instant::now())
@@ -158,7 +160,9 @@ impl Runs {
         let left: Vec<Arc<Running>> = state.runs.values().map(|entry| Arc::clone(&entry.running)).collect();
         drop(state);
         self.changed.notify_all();
-        left.iter().for_each(|running| self.give_up(running));
+        for running in left.iter() {
+            self.give_up(running);
+        }
         self.pool.end();
     }
 

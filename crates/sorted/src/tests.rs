@@ -60,8 +60,12 @@ fn apply(step: &Step, ours: &mut SortedMap<u16, u32>, model: &mut BTreeMap<u16, 
             model.retain(|key, _| key % every == 0);
         }
         Step::ChangeAll => {
-            ours.iter_mut().for_each(|(key, value)| *value += u32::from(*key));
-            model.iter_mut().for_each(|(key, value)| *value += u32::from(*key));
+            for (key, value) in ours.iter_mut() {
+                *value += u32::from(*key);
+            }
+            for (key, value) in model.iter_mut() {
+                *value += u32::from(*key);
+            }
         }
     }
 }

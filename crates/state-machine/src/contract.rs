@@ -52,11 +52,15 @@ impl<M: StateMachine> StateMachine for Option<Box<M>> {
     }
 
     fn tick(&mut self, now: Time) {
-        self.iter_mut().for_each(|machine| machine.tick(now));
+        for machine in self.iter_mut() {
+            machine.tick(now);
+        }
     }
 
     fn excuse(&mut self, lost: Duration, now: Time) {
-        self.iter_mut().for_each(|machine| machine.excuse(lost, now));
+        for machine in self.iter_mut() {
+            machine.excuse(lost, now);
+        }
     }
 
     fn outbox(&mut self) -> Option<&mut Outbox<M::Notice>> {
@@ -64,7 +68,9 @@ impl<M: StateMachine> StateMachine for Option<Box<M>> {
     }
 
     fn check_invariants(&self) {
-        self.iter().for_each(|machine| machine.check_invariants());
+        for machine in self.iter() {
+            machine.check_invariants();
+        }
     }
 }
 

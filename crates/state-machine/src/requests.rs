@@ -175,7 +175,9 @@ impl<P> Requests<P> {
     pub fn opened(&mut self, link: LinkId) {
         let Some(connection) = self.connections.get_mut(&link) else { return };
         connection.is_open = true;
-        connection.pending.iter().for_each(|request| self.out.send(link, request.message.clone()));
+        for request in &connection.pending {
+            self.out.send(link, request.message.clone());
+        }
         for request in connection.pending.extract_if(.., |request| !request.needs_answer).collect::<Vec<_>>() {
             let body = request.message.body.clone();
             self.finish(link, request, body);

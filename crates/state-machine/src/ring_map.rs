@@ -50,7 +50,13 @@ impl<K: Ord, V> RingMap<K, V> {
         if self.last.as_ref().is_none_or(|(last, _)| *last == key) {
             return &mut self.last.get_or_insert_with(|| (key, new())).1;
         }
-        let (Ok(at) | Err(at)) = Self::search(&self.ring, &key).inspect_err(|at| self.ring.insert(*at, (key, new())));
+        let at = match Self::search(&self.ring, &key) {
+            Ok(found) => found,
+            Err(place) => {
+                self.ring.insert(place, (key, new()));
+                place
+            }
+        };
         &mut self.ring[at].1
     }
 

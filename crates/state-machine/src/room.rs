@@ -107,7 +107,9 @@ mod tests {
 
     fn stock(memory: u64, named: &[&str]) -> Stock {
         let mut stock = Stock { memory, ..Stock::default() };
-        named.iter().for_each(|text| stock.named.add(text).unwrap());
+        for text in named.iter() {
+            stock.named.add(text).unwrap();
+        }
         stock
     }
 

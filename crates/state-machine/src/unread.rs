@@ -67,7 +67,9 @@ mod tests {
         let mut unread = Unread::default();
         unread.keep(&piece(None));
         assert_eq!(unread, Unread::default(), "the master does not confirm output");
-        [0, 10, 20].into_iter().for_each(|at| unread.keep(&piece(Some(at))));
+        for at in [0, 10, 20] {
+            unread.keep(&piece(Some(at)));
+        }
         unread.taken(&taken(19));
         assert_eq!(unread.all(), [piece(Some(10)), piece(Some(20))]);
         unread.taken(&taken(30));

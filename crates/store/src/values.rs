@@ -96,7 +96,9 @@ impl<D: Disk> Log<D> {
             newest =
                 read_newest::<Values>(&disk, file, &bytes, start, |frame| read_entries(frame.records, &mut stored))?;
         }
-        newest.torn.iter().for_each(|torn| log::warn!("{torn}"));
+        if let Some(torn) = &newest.torn {
+            log::warn!("{torn}");
+        }
         let end = Appender::open(disk, &newest, &files, true)?;
         Ok((Log { end, compact_at: 2 * start.end + COMPACT_AFTER }, stored))
     }

@@ -77,9 +77,13 @@ impl<T: Send + 'static> NewestWriter<T> {
 /// Writes each snapshot, retrying after failures, until the channel is closed and empty.
 fn write_all<T>(snapshots: &Receiver<T>, mut write: impl FnMut(&T) -> io::Result<()>, file: &Path) {
     let mut failed = None;
-    let write = |newer: Option<T>| match newer.or(failed.take()) {
-        Some(snapshot) => write(&snapshot).inspect_err(|_| failed = Some(snapshot)),
-        None => Ok(()),
+    let write = |newer: Option<T>| {
+        let Some(snapshot) = newer.or(failed.take()) else { return Ok(()) };
+        let written = write(&snapshot);
+        if written.is_err() {
+            failed = Some(snapshot);
+        }
+        written
     };
     write_until_closed(snapshots, write, |result| match result {
         Ok(()) => log::info!("state: writing {} works again", file.display()),

@@ -192,7 +192,9 @@ impl Worker {
     pub fn set_aside(&mut self, wanted: &SortedMap<u64, Needs>, now: Time) -> Vec<(u64, Arc<Allotment>)> {
         if self.jobs.bookings.set_instances(wanted) {
             // If a welcome is on its way, the new amounts are sent after it.
-            self.tie().into_iter().for_each(|tie| tie.abridged = true);
+            if let Some(tie) = self.tie() {
+                tie.abridged = true;
+            }
             self.refresh(now);
             self.start_booked();
         }

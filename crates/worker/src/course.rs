@@ -143,7 +143,9 @@ impl Worker {
         let link = tie.link();
         let was_watched = std::mem::take(&mut tie.watched);
         tie.beats = None;
-        link.into_iter().for_each(|link| self.out.push(Effect::Close { link }));
+        if let Some(link) = link {
+            self.out.push(Effect::Close { link });
+        }
         if was_watched {
             self.out.notice(Notice::Unwatch(address.clone()));
         }

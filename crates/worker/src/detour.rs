@@ -27,7 +27,9 @@ pub(super) struct Detour {
 impl Detour {
     /// A watched master answers since this time, or no longer does.
     pub(super) fn heard(&mut self, address: &Address, since: Option<Time>) {
-        self.others.get_mut(address).into_iter().for_each(|known| *known = since);
+        if let Some(known) = self.others.get_mut(address) {
+            *known = since;
+        }
     }
 }
 

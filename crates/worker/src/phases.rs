@@ -300,7 +300,9 @@ impl Worker {
             } else {
                 // A master that has served this worker before has shown that it reads its lines.
                 if self.owner != Some(Owner::Foreign(address.clone())) {
-                    self.course.trials.iter_mut().for_each(|trials| trials.hung_up(&address));
+                    if let Some(trials) = &mut self.course.trials {
+                        trials.hung_up(&address);
+                    }
                 }
                 self.give_up(&format!("closed the link before it answered: {reason}"), now);
             }

@@ -716,7 +716,9 @@ impl Worker {
         tie.away = None;
         let news = !std::mem::replace(&mut tie.joined, true);
         let address = tie.address.clone();
-        self.course.trials.iter_mut().for_each(|trials| trials.end(&address));
+        if let Some(trials) = &mut self.course.trials {
+            trials.end(&address);
+        }
         if let Source::List(masters) = &mut self.source
             && !self.assignment.is_lent_to_stranger(&address)
         {

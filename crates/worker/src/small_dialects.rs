@@ -55,7 +55,9 @@ impl Worker {
         tie.variant = Some(variant);
         tie.beats = None;
         let watched = std::mem::take(&mut tie.watched).then(|| tie.address.clone());
-        watched.into_iter().for_each(|address| self.out.notice(Notice::Unwatch(address)));
+        if let Some(address) = watched {
+            self.out.notice(Notice::Unwatch(address));
+        }
     }
 
     pub(super) fn version1_says(&mut self, link: LinkId, line: &Line, now: Time) {
@@ -120,7 +122,9 @@ impl Worker {
     pub fn meets_piggyback(&mut self, address: &Address, task: Option<Json>, now: Time) -> bool {
         let is_free = self.assignment.owner.is_none() && !self.piggybacks();
         let Some(tie) = self.tied().filter(|tie| tie.address == *address && is_free) else { return false };
-        tie.link().into_iter().for_each(|link| self.out.push(Effect::Close { link }));
+        if let Some(link) = tie.link() {
+            self.out.push(Effect::Close { link });
+        }
         self.adopt_variant(Variant::Piggyback);
         self.join_foreign();
         if let Some(task) = task.filter(|_| self.jobs.task().is_none() && !self.takes_nothing()) {

@@ -424,7 +424,9 @@ impl Flow<'_> {
         };
         if !std::mem::replace(&mut self.has_begun, true) {
             eprintln!("batch {}", self.batch);
-            nobody_offers(&mut self.args.request.to.open(), &id).inspect(|note| eprintln!("note: {note}"));
+            if let Some(note) = nobody_offers(&mut self.args.request.to.open(), &id) {
+                eprintln!("note: {note}");
+            }
             if self.args.detach {
                 self.code = self
                     .args

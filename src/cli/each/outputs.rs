@@ -101,7 +101,9 @@ impl Outputs<'_> {
             && job.result.is_none()
             && job.reason.is_some_and(|why| why.starts_with("somebody buried"));
         if course.halted.is_some() && (is_put_aside || job.status == "CANCELLED") {
-            course.put_aside.extend(is_put_aside.then(|| (job.master.clone(), job.id.clone())));
+            if is_put_aside {
+                course.put_aside.push((job.master.clone(), job.id.clone()));
+            }
             return Ok(());
         }
         let is_ok = job.status == "OK";

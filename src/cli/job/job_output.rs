@@ -187,7 +187,9 @@ impl OutputWriter {
     }
 
     fn give_up_gap(&mut self) {
-        std::mem::take(&mut self.held).iter().for_each(|piece| self.place(piece));
+        for piece in std::mem::take(&mut self.held).iter() {
+            self.place(piece);
+        }
     }
 
     /// Takes from the result what has not arrived, if it has all of that.
@@ -267,7 +269,9 @@ mod tests {
     }
 
     fn ended(mut printed: OutputWriter, pieces: &[JobOutput], attempt: u32, result: &str) -> (String, String) {
-        pieces.iter().for_each(|piece| printed.receive(piece));
+        for piece in pieces.iter() {
+            printed.receive(piece);
+        }
         let result = Json::new(result);
         let job = JobView { result, attempt, ..job(JobStatus::Ok) };
         let answer = JobAnswer { task: JobTask::Submit, duplicate: false, job };

@@ -158,7 +158,9 @@ fn show_all(talk: &Connection, query: &RecordsQuery, form: Form, out: &mut dyn W
     let mut all = jobs::records(talk, query, form.json)?;
     if all.away.is_empty() {
         // The master that runs such a job has answered, so the filter has left out the job itself.
-        all.found.iter_mut().for_each(|part| part.answer.retain(|job| !is_standby(&job.view)));
+        for part in &mut all.found {
+            part.answer.retain(|job| !is_standby(&job.view));
+        }
     }
     let parts = all.noted();
     let mut out = io::BufWriter::new(out);

@@ -76,14 +76,18 @@ pub(crate) fn list(args: &ListArgs, kind: Kind) -> u8 {
             Err(error) if error.is_code(&ErrorCode::UnknownTask) => {}
             Err(error) => eprintln!("warning: schedules and results are not shown: {error}"),
         }
-        lines.iter_mut().for_each(|line| *line = timetables::add_to(line, &timetables));
+        for line in lines.iter_mut() {
+            *line = timetables::add_to(line, &timetables);
+        }
         let count = leases.len();
         let is_schedule = |lease: &Lease| lease.tick > 0 || timetables.contains_key(&lease.name);
         // The leader keeps the leases of instances for itself; `node app ls` shows those.
         leases
             .retain(|lease| !is_reserved(&lease.name) && (args.all || is_schedule(lease) == (kind == Kind::Schedule)));
         if leases.len() < count {
-            lines.iter_mut().for_each(|line| *line = with_only(line, leases));
+            for line in lines.iter_mut() {
+                *line = with_only(line, leases);
+            }
         }
         timetables.retain(|name, _| leases.iter().any(|lease| lease.name == *name));
     }

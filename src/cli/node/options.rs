@@ -236,7 +236,9 @@ impl Options {
     /// Completes an advertised address without port by that on which the node listens.
     pub(crate) fn listens_on(&mut self, port: u16) {
         let advertised = self.setup.config.advertise.as_mut().filter(|address| address.port == 0);
-        advertised.into_iter().for_each(|address| address.port = port);
+        if let Some(address) = advertised {
+            address.port = port;
+        }
     }
 }
 

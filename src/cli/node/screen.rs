@@ -198,7 +198,9 @@ mod tests {
         let mut out = Vec::new();
         let mut err = Vec::new();
         let mut screen = Screen::new(form, "127.0.0.1:9101".to_owned(), &mut out, &mut err, || ROOM);
-        items.into_iter().for_each(|item| screen.show(item));
+        for item in items {
+            screen.show(item);
+        }
         drop(screen);
         (String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
     }

@@ -178,13 +178,17 @@ fn reload(command: &str) -> io::Result<()> {
 
 fn section(program: Program, service: &ServiceName, servers: &SortedSet<SocketAddr>) -> String {
     let mut lines = vec!["# Written by `node export`. Changes will be overwritten.".to_owned()];
-    lines.extend(servers.is_empty().then(|| format!("# The registry lists no healthy server of {service}.")));
+    if servers.is_empty() {
+        lines.push(format!("# The registry lists no healthy server of {service}."));
+    }
     match program {
         Program::Nginx => {
             lines.push(format!("upstream {service} {{"));
             lines.extend(servers.iter().map(|server| format!("    server {server};")));
             // nginx refuses an upstream without a server. It never connects to one that is down.
-            lines.extend(servers.is_empty().then(|| "    server 127.0.0.1:1 down;".to_owned()));
+            if servers.is_empty() {
+                lines.push("    server 127.0.0.1:1 down;".to_owned());
+            }
             lines.push("    keepalive 32;\n}".to_owned());
         }
         Program::Haproxy => {

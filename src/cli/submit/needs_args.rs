@@ -29,9 +29,14 @@ impl FromArgMatches for JobNeeds {
     fn from_arg_matches(matches: &ArgMatches) -> Result<JobNeeds, Error> {
         let NeedsArgs { slots, memory, needs } = NeedsArgs::from_arg_matches(matches)?;
         let needs = Needs::default().with_named(needs);
-        let needs = needs.map_err(|why| Error::raw(ErrorKind::ValueValidation, format!("--needs: {why}\n")))?;
-        let needs = slots.into_iter().fold(needs, Needs::with_slots);
-        Ok(JobNeeds(memory.into_iter().fold(needs, Needs::with_memory)))
+        let mut needs = needs.map_err(|why| Error::raw(ErrorKind::ValueValidation, format!("--needs: {why}\n")))?;
+        if let Some(slots) = slots {
+            needs = needs.with_slots(slots);
+        }
+        if let Some(memory) = memory {
+            needs = needs.with_memory(memory);
+        }
+        Ok(JobNeeds(needs))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {

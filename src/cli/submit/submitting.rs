@@ -163,7 +163,9 @@ impl Watch {
             loop {
                 thread::sleep(LOOK);
                 let text = seen.lock().report(Instant::now());
-                text.into_iter().for_each(|text| bar.suspend(|| eprintln!("{text}")));
+                if let Some(text) = text {
+                    bar.suspend(|| eprintln!("{text}"));
+                }
             }
         };
         thread::Builder::new().name("watch".to_owned()).spawn(report).map_err(unstarted)?;

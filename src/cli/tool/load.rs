@@ -213,7 +213,11 @@ fn compare(before: &Path, after: &Path) -> Result<String, String> {
     for class in before.errors.keys().chain(after.errors.keys()).collect::<SortedSet<_>>() {
         row(&format!("error: {class}"), 0, &|run| Some(run.errors.get(class).map_or(0.0, |count| *count as f64)));
     }
-    Report::TIMES.iter().for_each(|it| row(&format!("service {it}, ms"), 3, &|run| run.service_ms.get(*it).copied()));
-    Report::TIMES.iter().for_each(|it| row(&format!("latency {it}, ms"), 3, &|run| run.latency_ms.get(*it).copied()));
+    for it in Report::TIMES.iter() {
+        row(&format!("service {it}, ms"), 3, &|run| run.service_ms.get(*it).copied());
+    }
+    for it in Report::TIMES.iter() {
+        row(&format!("latency {it}, ms"), 3, &|run| run.latency_ms.get(*it).copied());
+    }
     Ok(out)
 }

@@ -90,8 +90,14 @@ fn watch(
 ) -> Result<(), Box<dyn Error>> {
     let mut node = open(to);
     let first = to.clone();
-    // After a failure, begin at the first node again: a worker may have another master by now.
-    let states = repeat(EVERY, move || node.get(STATE).inspect_err(|_| node = open(&first)));
+    let states = repeat(EVERY, move || {
+        let state = node.get(STATE);
+        if state.is_err() {
+            // Begin at the first node again: a worker may have another master by now.
+            node = open(&first);
+        }
+        state
+    });
     let events = repeat(Duration::ZERO, event::read);
     let mut reasons = never();
     loop {

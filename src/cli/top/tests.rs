@@ -53,7 +53,9 @@ fn shows(view: &mut View, keys: &[KeyCode], expected: &[&str]) -> String {
         view.press((*key).into());
         screen = draw(view, (80, 24), 0);
     }
-    expected.iter().for_each(|text| assert!(screen.contains(text), "no `{text}` in {screen}"));
+    for text in expected.iter() {
+        assert!(screen.contains(text), "no `{text}` in {screen}");
+    }
     screen
 }
 

@@ -51,7 +51,9 @@ impl Inputs {
         values: impl Iterator<Item = Result<Values, String>> + Send + 'static,
     ) -> Result<Inputs, String> {
         let template = Template::new(command, origin, &names)?;
-        template.warnings.iter().for_each(|warning| warn(warning));
+        for warning in &template.warnings {
+            warn(warning);
+        }
         Ok(Inputs { values: Box::new(values), names, template, count: 0, total: None })
     }
 
@@ -110,7 +112,9 @@ impl Inputs {
     pub fn lists(command: Command<'_>, words: &[Vec<u8>]) -> Result<Inputs, String> {
         let mut warnings = Vec::new();
         let combinations = Combinations::new(words, &mut warnings)?;
-        warnings.iter().for_each(|warning| warn(warning));
+        for warning in warnings.iter() {
+            warn(warning);
+        }
         let total = combinations.total();
         Ok(Inputs { total, ..Inputs::new(command, Origin::Lists, combinations.names(), combinations.map(Ok))? })
     }

@@ -43,7 +43,9 @@ pub(super) fn probe(
             listen(&mut links, timeout.min(start.elapsed() * 2 + MOMENT), false)?;
         } else {
             // A program that serves one connection at a time gets to the next line only now.
-            links.iter().for_each(|(_, link)| link.stop_sending());
+            for (_, link) in links.iter() {
+                link.stop_sending();
+            }
             listen(&mut links, timeout / 5, false)?;
         }
     }
@@ -89,7 +91,12 @@ fn knows_only_heartbeats(run: &Run) -> Outcome<bool> {
     let mut is_served = |limit| {
         let answer = worker.hear(&["ack", "idle", "task", "redirect", "release"], limit);
         // The confirmation has cases of its own.
-        answer.inspect(|task| drop((kind(task) == "task").then(|| worker.finish(task, "OK")))).is_ok()
+        if let Ok(task) = &answer
+            && kind(task) == "task"
+        {
+            let _ = worker.finish(task, "OK");
+        }
+        answer.is_ok()
     };
     // One wait covers both questions.
     Ok(!is_served(MOMENT) && loans(run).is_err() && !is_served(Duration::ZERO))

@@ -216,7 +216,9 @@ fn lost_task(run: &Run) -> Outcome {
         before.push(task.clone());
         false
     })?;
-    victims.iter().for_each(|victim| victim.link.close());
+    for victim in victims.iter() {
+        victim.link.close();
+    }
     drop(victims);
     let mut after = Vec::new();
     let collect = |heir: &mut Caller, after: &mut Vec<Value>, pause| {

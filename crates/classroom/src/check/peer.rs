@@ -294,7 +294,9 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
     let mut crew = (1..=CREW).map(|number| Caller::worker(run, number)).collect::<Outcome<Vec<_>>>()?;
     if master::living(run).is_ok() && style != Style::Older && !run.wants_no_name.get() {
         // Some masters learn a worker's port only from its heartbeat.
-        crew.iter_mut().for_each(|worker| drop(worker.ask(worker.signed("TASK", "HEARTBEAT"), &["heartbeat"])));
+        for worker in crew.iter_mut() {
+            drop(worker.ask(worker.signed("TASK", "HEARTBEAT"), &["heartbeat"]));
+        }
     }
     let (mut asker, answer) = borrow(run, &mut crew, count)?;
     let details = field(&answer, "worker_details workers_uuid workers").as_array().into_iter().flatten();
@@ -349,7 +351,9 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
         let older = json!({"SERVER_UUID": NAME, "TASK": "COMMAND_RELEASE", "WORKERS_UUID": [id]});
         let notice =
             style.loan("notify_worker_returned", run.uuid(), json!({"worker_id": id, "worker_uuid": id}), older);
-        run.connect().inspect(|link| link.send(&notice))?.receive(MOMENT);
+        let link = run.connect()?;
+        link.send(&notice);
+        link.receive(MOMENT);
     }
     for mut worker in away {
         worker.inbox.clear();

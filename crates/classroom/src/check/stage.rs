@@ -95,7 +95,9 @@ impl Stage {
             // A worker may avoid the name of a master that has died in an earlier case.
             let name = format!("{name}{}", run.drawn.get().0.replace("S21-", "_"));
             let mut reply = json!({"TYPE": "DISCOVERY_REPLY", "MASTER_NAME": name, "MASTER_IP": udp.ip_towards(from), "STATUS": "AVAILABLE"});
-            master.inspect(|master| reply["MASTER_PORT"] = self.address(run, *master).port().into());
+            if let Some(master) = master {
+                reply["MASTER_PORT"] = self.address(run, *master).port().into();
+            }
             if text(&search, "task") == "find_master" {
                 reply["TASK"] = "MASTER_FOUND".into();
                 reply["SERVER_UUID"] = field(&search, "server_uuid").clone();

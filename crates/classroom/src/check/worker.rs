@@ -141,7 +141,8 @@ fn moves(run: &Run, from: usize, dial: bool, order: &Value, limit: Duration) -> 
         None if dial => None,
         None => Some(stage.turn(run, from)?.0),
     };
-    let Some(_open) = link.inspect(|link| link.send(order)) else { return Ok(false) };
+    let Some(link) = link else { return Ok(false) };
+    link.send(order);
     let has_come = stage.comes(run, 1 - from, limit)?;
     if has_come || stage.passive.get() || limit >= run.options.wait {
         return Ok(has_come);
@@ -166,7 +167,9 @@ fn lend(run: &Run) -> Outcome<bool> {
         if moves(run, HOME, dial, &style.redirect(run.uuid(), stage.address(run, AWAY)), run.options.timeout * 2)? {
             ways.0.replace(vec![(style, dial)]);
             run.style.set(style);
-            dial.then(|| run.note(differs("dialled")));
+            if dial {
+                run.note(differs("dialled"));
+            }
             return welcome(run).map(|()| dial);
         }
     }
@@ -175,7 +178,9 @@ fn lend(run: &Run) -> Outcome<bool> {
 
 /// [`lend`] as a precondition. What is wrong with the registration has a case of its own.
 fn lent(run: &Run) -> Outcome<bool> {
-    lend(run).map_err(Finding::blocks).inspect(|_| run.notes.borrow_mut().clear())
+    let lent = lend(run).map_err(Finding::blocks)?;
+    run.notes.borrow_mut().clear();
+    Ok(lent)
 }
 
 /// Answers the registration of a worker that has come, in the way that the most workers understand.

@@ -330,7 +330,9 @@ impl<'a> Generator<'a> {
     fn reopen(&mut self, id: usize) {
         let old = take(&mut self.connections[id]);
         self.tally.resent += old.written as u64;
-        old.pending.into_iter().for_each(|request| self.enqueue(id, request));
+        for request in old.pending {
+            self.enqueue(id, request);
+        }
     }
 
     fn close(&mut self, id: usize, class: &str) {

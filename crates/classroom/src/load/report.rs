@@ -85,8 +85,12 @@ impl Tally {
         self.unsent += other.unsent;
         self.service.0 += other.service.0;
         self.latency.0 += other.latency.0;
-        other.errors.iter().for_each(|(name, more)| count(&mut self.errors, name, *more));
-        other.redirects.iter().for_each(|(name, more)| count(&mut self.redirects, name, *more));
+        for (name, more) in &other.errors {
+            count(&mut self.errors, name, *more);
+        }
+        for (name, more) in &other.redirects {
+            count(&mut self.redirects, name, *more);
+        }
         Tally { busy: self.busy.max(other.busy), lacked_slots: self.lacked_slots || other.lacked_slots, ..self }
     }
 }

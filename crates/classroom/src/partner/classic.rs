@@ -222,7 +222,9 @@ impl Farm {
         }
         let free = self.seats.iter().filter(|(_, seat)| seat.owner.is_none() && seat.promised.is_none());
         let ids: Vec<String> = free.skip(1).take(count).map(|(id, _)| id.clone()).collect();
-        ids.iter().for_each(|id| self.seat(id).promised = Some(to.clone()));
+        for id in ids.iter() {
+            self.seat(id).promised = Some(to.clone());
+        }
         if ids.is_empty() { Err("no_workers_available") } else { Ok(ids) }
     }
 }

@@ -25,7 +25,9 @@ pub(super) struct Children(Vec<Child>);
 
 impl Drop for Children {
     fn drop(&mut self) {
-        self.0.iter_mut().for_each(|child| drop((child.kill(), child.wait())));
+        for child in &mut self.0 {
+            drop((child.kill(), child.wait()));
+        }
     }
 }
 

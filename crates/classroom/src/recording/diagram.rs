@@ -107,7 +107,9 @@ impl Diagram {
         let columns = self.columns();
         let draw = |margin: &str, pieces: Vec<(usize, String)>| {
             let mut line = vec![' '; columns[self.lanes.len()]];
-            columns[..self.lanes.len()].iter().for_each(|column| line[*column] = '|');
+            for column in columns[..self.lanes.len()].iter() {
+                line[*column] = '|';
+            }
             for (column, text) in pieces {
                 line.splice(column..line.len().min(column + text.chars().count()), text.chars());
             }

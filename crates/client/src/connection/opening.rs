@@ -106,7 +106,9 @@ impl Connection {
         let is_known = match self.exchange(greeting)? {
             Some(Body::HelloAnswer(hello)) => {
                 let is_newer = hello.dialects.iter().any(|word| word == NEWER_JOBS);
-                self.link.iter_mut().for_each(|link| link.is_newer = is_newer);
+                if let Some(link) = &mut self.link {
+                    link.is_newer = is_newer;
+                }
                 self.masters.greeted(&self.address, &hello)
             }
             // A program that knows no tokens may serve the request all the same.
@@ -141,7 +143,9 @@ impl Connection {
         wire::encode(&Message::plain(body), &mut line);
         self.write(&line)?;
         let answer = self.answer(Some(Instant::now() + self.wait()))?;
-        self.link.iter_mut().for_each(|link| link.answers = 0);
+        if let Some(link) = &mut self.link {
+            link.answers = 0;
+        }
         let address = self.address.clone();
         match wire::decode(answer.as_bytes()).ok().map(|message| message.body) {
             Some(Body::Error(error)) if is_denial(&error.code) => Err(ConnectionError::Login(address, error)),

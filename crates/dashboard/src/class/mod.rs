@@ -192,8 +192,12 @@ impl Class {
         let events = self.events.clone();
         let throughput = self.throughput.clone();
         let mut state = State { now, masters, events, throughput, ..State::default() };
-        self.farms.iter().for_each(|farm| self.add_loans(farm, &mut state));
-        self.farms.iter().for_each(|farm| farm.count_unlisted(&mut state));
+        for farm in &self.farms {
+            self.add_loans(farm, &mut state);
+        }
+        for farm in &self.farms {
+            farm.count_unlisted(&mut state);
+        }
         state.totals = Totals::of(&state);
         state
     }

@@ -187,7 +187,14 @@ impl<'a> Member<'a> {
         let timeout = self.options.health_timeout.0;
         thread::Builder::new().spawn(move || {
             let mut pause = Duration::from_millis(100);
-            while report.send(check(port, &path, timeout).inspect(|()| pause = interval)).is_ok() {
+            loop {
+                let health = check(port, &path, timeout);
+                if health.is_ok() {
+                    pause = interval;
+                }
+                if report.send(health).is_err() {
+                    break;
+                }
                 sleep(pause);
             }
         })?;

@@ -186,7 +186,9 @@ impl Cluster<'_> {
     fn until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> Result<bool, Halt> {
         let began = Instant::now();
         loop {
-            self.members.iter_mut().for_each(|member| member.tick(Instant::now(), self.output));
+            for member in &mut self.members {
+                member.tick(Instant::now(), self.output);
+            }
             let holds = condition(self);
             if holds || began.elapsed() > limit {
                 return Ok(holds);

@@ -176,7 +176,9 @@ impl Farm {
                     self.out.push(Effect::Unanswered { reply });
                 } else {
                     foreign.repeats = foreign.repeats.saturating_add(1);
-                    worker.running.iter_mut().for_each(|(_, running)| running.begun = now);
+                    for (_, running) in worker.running.iter_mut() {
+                        running.begun = now;
+                    }
                     self.out.answer(reply, query);
                 }
             }

@@ -51,7 +51,9 @@ impl Farm {
         let has_stopped = worker.drained || worker.native().is_some_and(|native| native.slots == 0);
         if has_stopped || gate.is_alone && (worker.goes() || worker.reserved) {
             worker.running.remove(attempt);
-            worker.native_mut().into_iter().for_each(|native| _ = native.alone.take_if(|alone| alone == attempt));
+            if let Some(native) = worker.native_mut() {
+                _ = native.alone.take_if(|alone| alone == attempt);
+            }
             let reason = format!("worker {} takes no new jobs any more", worker.id);
             let worker = worker.id.clone();
             return self.out.notice(Notice::Lost { attempt: attempt.clone(), worker, reason, loss: Loss::TakenAway });

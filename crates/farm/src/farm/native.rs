@@ -203,7 +203,9 @@ impl Farm {
                 self.send_job(key, link, order);
             }
         }
-        waiting.iter().for_each(|attempt| self.pass_gate(key, attempt));
+        for attempt in waiting.iter() {
+            self.pass_gate(key, attempt);
+        }
         for (attempt, loss, why) in lost {
             let reason = format!("worker {id} {why}");
             self.out.notice(Notice::Lost { attempt, worker: id.clone(), reason, loss });

@@ -139,7 +139,9 @@ impl Farm {
     pub fn book(&mut self, key: WorkerKey, attempt: &Attempt, needs: &Needs) {
         let Some(worker) = self.workers.get_mut(&key) else { return };
         let mut booked: Vec<_> = worker.booked().filter(|(it, _)| it != attempt).cloned().collect();
-        booked.extend(needs.is_large().then(|| (attempt.clone(), needs.clone())));
+        if needs.is_large() {
+            booked.push((attempt.clone(), needs.clone()));
+        }
         if let Some(native) = worker.native_mut() {
             native.booked = booked;
         }

@@ -193,7 +193,9 @@ impl Keeper {
 
     /// The worker has set this aside for an instance.
     pub fn allotted(&mut self, fence: u64, allotment: Arc<Allotment>) {
-        self.instances.get_mut(&fence).into_iter().for_each(|it| it.allotment = Some(Arc::clone(&allotment)));
+        if let Some(it) = self.instances.get_mut(&fence) {
+            it.allotment = Some(Arc::clone(&allotment));
+        }
     }
 
     /// Why the process of an instance cannot be started yet.

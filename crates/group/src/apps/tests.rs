@@ -43,7 +43,9 @@ impl Lab {
     fn new(workers: &[&'static str], settings: &str) -> Lab {
         let mut lab = Lab { ledger: Log::founded().ledger, ..Lab::default() };
         lab.clock.lead(&lab.ledger, lab.now);
-        workers.iter().for_each(|name| lab.start(name));
+        for name in workers.iter() {
+            lab.start(name);
+        }
         lab.change(&format!(r#""ACTION":"RUN","COMMAND":["one"],{settings}"#));
         lab.pass(3);
         lab.watch();
@@ -99,7 +101,9 @@ impl Lab {
         let until = self.now + Duration::from_secs(seconds);
         while self.now < until {
             self.now = self.now + STEP;
-            self.workers.keys().copied().collect::<Vec<_>>().into_iter().for_each(|name| self.step(name));
+            for name in self.workers.keys().copied().collect::<Vec<_>>() {
+                self.step(name);
+            }
             for command in self.clock.due(self.now) {
                 match &command {
                     Command::Expire { name, .. } if self.scheduler.keeps(name, &self.ledger) => {
@@ -108,7 +112,9 @@ impl Lab {
                     _ => self.commit(command),
                 }
             }
-            self.scheduler.plan(&self.ledger, true, self.now).into_iter().for_each(|command| self.commit(command));
+            for command in self.scheduler.plan(&self.ledger, true, self.now) {
+                self.commit(command);
+            }
             let apps = self.ledger.apps();
             let listed = apps.records.keys().map(|name| apps.ready(name).len()).sum();
             self.extremes = (self.extremes.0.min(listed), self.extremes.1.max(self.running().len()));

@@ -90,7 +90,9 @@ mod tests {
 
     fn posted(peer_messages: &[(u64, PeerMessage)], most: u64) -> Vec<(RaftId, PeerMessage)> {
         let mut outbox = Outbox::default();
-        peer_messages.iter().for_each(|(to, peer_message)| outbox.put(RaftId(*to), peer_message.clone(), most));
+        for (to, peer_message) in peer_messages.iter() {
+            outbox.put(RaftId(*to), peer_message.clone(), most);
+        }
         let taken = outbox.take().collect();
         assert!(outbox.is_empty());
         taken

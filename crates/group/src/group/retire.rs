@@ -21,7 +21,9 @@ impl Group {
 
     /// Undoes [`Group::retire`].
     pub fn serve_again(&mut self) {
-        self.active.iter_mut().for_each(|active| active.engine.defer(false));
+        if let Some(active) = &mut self.active {
+            active.engine.defer(false);
+        }
     }
 
     /// The voter to take over. `None`: this member does not lead, or nobody can take over.

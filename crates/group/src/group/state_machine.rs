@@ -563,7 +563,9 @@ impl Group {
     /// Tells the node about everything in a ledger that was loaded as a whole.
     fn ledger_replaced(&mut self) {
         self.out.notice(Notice::LoansChanged);
-        SettingName::ALL.into_iter().for_each(|name| self.setting(name));
+        for name in SettingName::ALL {
+            self.setting(name);
+        }
     }
 
     /// The role of this member, the term or the leader has changed.

@@ -90,7 +90,9 @@ impl Apps {
     pub(super) fn apply(&mut self, write: Write) {
         if let Write::Record(name, record) = &write {
             self.removed.retain(|other| other != name);
-            self.removed.extend(record.is_none().then(|| name.clone()));
+            if record.is_none() {
+                self.removed.push_back(name.clone());
+            }
             self.removed.drain(..self.removed.len().saturating_sub(MAX_APPS));
         }
         match write {

@@ -36,7 +36,9 @@ impl Slots {
     /// `own`: what this master tells its partners, with any side.
     pub fn new(own: Hello, policy: Policy, neighbours: &[Neighbour]) -> Slots {
         let mut links = Links::new(own);
-        neighbours.iter().for_each(|neighbour| links.add_neighbour(&neighbour.address, &neighbour.grant));
+        for neighbour in neighbours.iter() {
+            links.add_neighbour(&neighbour.address, &neighbour.grant);
+        }
         Slots {
             policy,
             due: links.deadline(),

@@ -228,7 +228,9 @@ impl<'a> Runner<'a> {
                 }
             }
             Output::Extend(limits) => {
-                self.running.iter().for_each(|running| running.tree.extend(lease_of(limits)));
+                for running in &self.running {
+                    running.tree.extend(lease_of(limits));
+                }
                 self.report_unstoppable(false);
             }
             Output::Pass(signal) => self.running.iter().for_each(|running| running.tree.pass(signal)),

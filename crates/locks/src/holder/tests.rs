@@ -612,7 +612,7 @@ proptest! {
                 Fate::Time(ms) => model.run_until(model.now + ms),
             }
         }
-        model.actors.iter_mut().for_each(|actor| actor.cut = false);
+        for actor in &mut model.actors { actor.cut = false; }
         model.delay = model.delay.min(400);
         model.run_until(model.now + 90_000);
         let alive = model.actors.iter().filter(|it| !it.over).count();

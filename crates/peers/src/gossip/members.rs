@@ -145,7 +145,9 @@ impl Members {
     /// The digest, split into `count` buckets.
     pub(super) fn buckets(&self, count: usize) -> Vec<Bits> {
         let mut buckets = vec![Bits(0); count];
-        self.rows.iter().for_each(|row| buckets[row.bucket(count)].0 ^= row.digest());
+        for row in &self.rows {
+            buckets[row.bucket(count)].0 ^= row.digest();
+        }
         buckets
     }
 

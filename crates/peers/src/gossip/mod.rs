@@ -259,7 +259,11 @@ impl StateMachine for Gossip {
         self.members.check_invariants();
         assert!(self.members.get(&self.own.server_id).is_some_and(|own| Arc::ptr_eq(own, &self.own)));
         let watched = self.members.iter().filter(|it| it.state != State::Alive && it.server_id != self.own.server_id);
-        let steps = watched.inspect(|it| assert!(self.agenda.contains_key(&(it.due, it.server_id.clone()))));
-        assert_eq!(steps.count(), self.agenda.len(), "each member that is not ALIVE has one step");
+        let mut steps = 0;
+        for member in watched {
+            assert!(self.agenda.contains_key(&(member.due, member.server_id.clone())));
+            steps += 1;
+        }
+        assert_eq!(steps, self.agenda.len(), "each member that is not ALIVE has one step");
     }
 }

@@ -144,10 +144,13 @@ impl Values {
             && (self.table.live().contains_key(key) || prefixes.into_iter().map(count).sum::<usize>() < most)
     }
 
-    /// Whether a user would add to values that take as many keys or bytes as are still free. `size`: of the new value.
+    /// Whether a user's write of `size` bytes must be refused, so that room remains for other users.
+    ///
+    /// A user may add a key while owning fewer keys than are still free, and the same holds for bytes. `is_own` says
+    /// whether a key belongs to this user.
     pub fn is_share_used(&self, key: &str, size: usize, is_own: impl Fn(&str) -> bool) -> bool {
         let old = self.table.live().get(key);
-        // Whose the unstored writes are is not known, so they count as this user's.
+        // Writes that are not stored yet have no known owner, so they count as this user's.
         let unstored_keys = self.waiting.new_keys + self.storing.new_keys;
         let unstored_bytes = self.waiting.new_bytes + self.storing.new_bytes;
         let is_too_much = |keys: usize, bytes: usize| {
@@ -157,7 +160,7 @@ impl Values {
         };
         let own = || self.table.live().values().filter(|record| is_own(&record.key));
         let is_record = lease_of(key).is_some() && size <= MAX_RECORD_BYTES;
-        // The first test spares the search while less than half of the room is used.
+        // No user can be over the limit while half of the room is free, so the first test usually avoids the search.
         is_too_much(self.table.live().len(), self.table.bytes)
             && is_too_much(own().count(), own().map(|it| it.size()).sum())
             && !(is_record && own().count() < MAX_USER_RECORDS)
@@ -233,7 +236,9 @@ impl Values {
         let Unstored { mut replicas, writes, .. } = std::mem::take(&mut self.storing);
         self.store_again = (!is_durable).then_some(now + STORE_AGAIN);
         if is_durable {
-            writes.iter().for_each(|record| _ = self.merge(record, true));
+            for record in writes.iter() {
+                _ = self.merge(record, true);
+            }
         } else {
             // Dropped tombstones must not pile up here while the disk is full.
             replicas.retain(|key, _| self.table.find(&table::hash(key)).is_some());

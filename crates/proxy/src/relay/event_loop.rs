@@ -203,7 +203,9 @@ impl EventLoop {
             self.cx.table = self.cx.common.shared.table();
         }
         // No key is given out again before all events are noted, so none reaches the wrong socket.
-        events.iter().for_each(|event| self.note(event));
+        for event in events.iter() {
+            self.note(event);
+        }
         while let Ok(mail) = self.cx.common.mailboxes[self.cx.index].receiver.try_recv() {
             self.handle(mail);
         }
@@ -280,7 +282,9 @@ impl EventLoop {
                 self.next_sweep = Some(self.cx.now);
                 self.accept();
                 if self.acceptor.take().is_some() {
-                    self.cx.common.mailboxes[1..].iter().for_each(|mailbox| mailbox.send(Mail::Stop(end)));
+                    for mailbox in self.cx.common.mailboxes[1..].iter() {
+                        mailbox.send(Mail::Stop(end));
+                    }
                 }
             }
         }

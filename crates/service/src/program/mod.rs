@@ -170,8 +170,12 @@ impl Shared {
 
     /// Starts, changes and removes programs to match the directory.
     fn apply(self: &Arc<Shared>, changes: Changes) {
-        changes.warnings.iter().for_each(|warning| log::warn!("{warning}"));
-        changes.note.iter().for_each(|note| log::info!("{note}"));
+        for warning in &changes.warnings {
+            log::warn!("{warning}");
+        }
+        if let Some(note) = &changes.note {
+            log::info!("{note}");
+        }
         let mut wanted = SortedSet::new();
         for (manifest, is_new) in changes.manifests {
             let name = manifest.offer.name.clone();

@@ -593,13 +593,17 @@ impl Runner {
         }
         let said = self.answers.parse_line(line, self.manifest.output);
         self.rest_by = self.answers.has_begun().then(|| self.rest_by.unwrap_or_else(|| Instant::now() + REST));
-        said.into_iter().for_each(|said| self.take(said));
+        for said in said {
+            self.take(said);
+        }
     }
 
     /// Gives up waiting for the rest of an answer.
     fn give_up_answer(&mut self) {
         self.rest_by = None;
-        self.answers.give_up().into_iter().for_each(|said| self.take(said));
+        for said in self.answers.give_up() {
+            self.take(said);
+        }
     }
 
     fn take(&mut self, said: Parsed) {

@@ -37,7 +37,9 @@ pub(crate) fn convert<F: Format>(from: &Dir, to: &Dir) -> Result<(), StateError>
         copy.extend(stored::<F>(&to, file, frame.batch, frame.records));
         Ok(())
     })?;
-    newest.torn.iter().for_each(|torn| log::warn!("{torn}"));
+    if let Some(torn) = &newest.torn {
+        log::warn!("{torn}");
+    }
     Ok(to.put(file, &copy)?)
 }
 

@@ -132,7 +132,9 @@ pub(crate) fn convert(from: &Dir, to: &Dir, master: &ServerId) -> Result<(), Sta
     let from = FileDisk::new(from, Jobs::NAME)?;
     let mut to = FileDisk::new(to, Jobs::NAME)?;
     let Scan { older, newest, rolled_back, .. } = scan(&from, master, 0)?;
-    rolled_back.iter().for_each(|torn| log::warn!("jobs: {torn}"));
+    for torn in rolled_back.iter() {
+        log::warn!("jobs: {torn}");
+    }
     let mut previous_end = 0;
     let mut buffer = Vec::new();
     for (segment, end) in older.into_iter().chain((newest.file != 0).then_some((newest.file, newest.end.end))) {

@@ -123,7 +123,9 @@ fn archives(items: Vec<Item>, max_bytes: u64) -> io::Result<Vec<Part>> {
             archive.push(Piece::Zeroes(bytes.next_multiple_of(BLOCK) - bytes));
         }
     }
-    archives.iter_mut().for_each(|archive| archive.push(Piece::Zeroes(2 * BLOCK)));
+    for archive in archives.iter_mut() {
+        archive.push(Piece::Zeroes(2 * BLOCK));
+    }
     Ok(archives)
 }
 

@@ -61,7 +61,9 @@ fn is_crowded(offers: &[ServiceOffer]) -> bool {
         return false;
     }
     let mut json = Vec::new();
-    offers.iter().for_each(|offer| push_offer(offer, &mut json));
+    for offer in offers.iter() {
+        push_offer(offer, &mut json);
+    }
     // The list also has commas, brackets and a key.
     json.len() + offers.len() + 32 > SERVICES_BYTES
 }

@@ -145,8 +145,12 @@ fn check(args: CheckArgs, force: bool) -> Result<Vec<Manifest>, String> {
         }
         problems.extend(manifest.masters.iter().filter(|it| args.ask && !it.address().is_wildcard()).filter_map(ask));
         count += if force { faults.len() } else { problems.len() };
-        problems.extend(problems.is_empty().then(|| "ok".to_owned()));
-        problems.iter().for_each(|problem| say(format!("{}: {problem}", file.display())));
+        if problems.is_empty() {
+            problems.push("ok".to_owned());
+        }
+        for problem in problems.iter() {
+            say(format!("{}: {problem}", file.display()));
+        }
     }
     if count == 0 { Ok(given.into_iter().map(|it| it.0).collect()) } else { Err(format!("problems found: {count}")) }
 }

@@ -373,7 +373,9 @@ impl<'a> Lending<'a> {
     pub(super) fn reported(&mut self) -> Outcome {
         self.whole_with(|| {
             if self.lent().is_some() && self.run.has_company() {
-                self.workers.iter().for_each(|worker| worker.link.close());
+                for worker in &self.workers {
+                    worker.link.close();
+                }
                 make_way(self.run, &self.loan["worker"], || true)?;
             }
             // With a borrowed worker in the same report, nobody could tell whether the two counts are mixed up.
@@ -596,7 +598,9 @@ pub(super) fn report(run: &Run, workers: &[Talk], fits: impl Fn(&Value) -> bool)
     collector.catch_up();
     if let Some((channel, got)) = collector.reports.borrow().iter().rfind(|it| fits(&it.1["payload"])) {
         run.log.add(*channel, Event::Received, &format!("{got}\n"));
-        validate(got).into_iter().for_each(|finding| run.note(finding));
+        for finding in validate(got) {
+            run.note(finding);
+        }
         return Ok(got["payload"].clone());
     }
     let mut missing = not_reached("ct-no-report");

@@ -157,7 +157,11 @@ pub(super) fn drain(workers: &[Talk]) -> Outcome<SortedSet<String>> {
 }
 
 fn poll(worker: &Talk) -> Outcome<Option<Value>> {
-    take(worker).inspect(|task| sleep(MOMENT * u32::from(task.is_none())))
+    let task = take(worker)?;
+    if task.is_none() {
+        sleep(MOMENT);
+    }
+    Ok(task)
 }
 
 /// A worker that holds the master's only task.
@@ -177,7 +181,9 @@ pub(super) fn heartbeats(run: &Run) -> Outcome {
     match heard {
         Some(heartbeat) => {
             run.log.add(worker.link.channel, Event::Received, &format!("{heartbeat}\n"));
-            validate(&heartbeat).into_iter().for_each(|finding| run.note(finding));
+            for finding in validate(&heartbeat) {
+                run.note(finding);
+            }
             worker.beat()
         }
         None if listened >= limit => worker.beat().and(Err(differs("ct-not-sent").with("heartbeat"))),

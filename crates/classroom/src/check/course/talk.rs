@@ -58,7 +58,11 @@ fn is_about_tasks(got: &Value) -> bool {
 }
 
 fn inspect(run: &Run, heard: Heard) -> Outcome<Value> {
-    object(heard).inspect(|got| validate(got).into_iter().for_each(|finding| run.note(finding)))
+    let got = object(heard)?;
+    for finding in validate(&got) {
+        run.note(finding);
+    }
+    Ok(got)
 }
 
 pub(super) type Call = (Link, Value);

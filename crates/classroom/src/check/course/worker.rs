@@ -26,7 +26,9 @@ pub(super) fn visited(run: &Run, play: fn(&Talk, &Server) -> Outcome) -> Outcome
     let call = within(run.options.wait, || {
         let Some((link, Ok(got))) = home.next(TICK).map(|it| (it.0, object(it.1))) else { return Ok(None) };
         version(&got).map_err(|finding| run.give_up(finding))?;
-        validate(&got).into_iter().for_each(|finding| run.note(finding));
+        for finding in validate(&got) {
+            run.note(finding);
+        }
         Ok((got["type"] == "register_worker").then_some((link, got)))
     });
     let call = call?.ok_or_else(|| run.give_up(failed("ct-not-sent").with("register_worker")))?;

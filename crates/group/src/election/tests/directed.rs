@@ -271,7 +271,9 @@ fn what_is_proposed_in_one_turn_is_one_letter_to_each_and_waits_for_nothing_else
         };
         assert_eq!(entries.iter().map(|it| (it.index, it.term)).collect::<Vec<_>>(), proposed);
         assert_eq!(prev_log_index + 1, proposed[0].0);
-        peer_messages.into_iter().for_each(|peer_message| bench.pool.push((bench.now, peer_message)));
+        for peer_message in peer_messages {
+            bench.pool.push((bench.now, peer_message));
+        }
     }
     // Any other call also ends the turn.
     bench.with(leader, |engine, now| engine.propose(set("x", "last"), now)).unwrap();

@@ -11,7 +11,9 @@ fn large() -> (Bench, u64) {
     let mut bench = Bench::new(&[1, 2, 3], 1);
     let leader = bench.elect();
     let learners = Vec::from_iter(4..24);
-    learners.iter().for_each(|id| bench.add(*id, joiner(*id)));
+    for id in learners.iter() {
+        bench.add(*id, joiner(*id));
+    }
     bench.run(100);
     bench.change(leader, &[], &learners, &[]).unwrap();
     bench.run(100);

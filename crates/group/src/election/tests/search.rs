@@ -129,7 +129,9 @@ fn no_short_path_around_two_elections_breaks_a_law() {
     // 1 wins the pre-vote and the vote with the help of 2.
     let elected = [Silence(1), Deliver(2), Deliver(1), Flush(1), Deliver(2), Flush(2), Deliver(1)];
     let mut bench = begin();
-    elected.iter().for_each(|act| perform(&mut bench, *act));
+    for act in elected.iter() {
+        perform(&mut bench, *act);
+    }
     assert_eq!(bench.leader(), Some(1), "{:?}", bench.pool);
     let (states, leaders) = search(&elected, 1500);
     assert!(states >= 1500 && leaders >= 1);

@@ -223,7 +223,9 @@ impl World {
 
     /// Checks that every client that may rely on the lease is its holder in the ledger.
     fn check(&self) -> Result<(), String> {
-        self.masters.iter().for_each(|master| master.clock.check_invariants());
+        for master in &self.masters {
+            master.clock.check_invariants();
+        }
         for (nth, holder) in self.holders.iter().enumerate() {
             let Some((lease, fence)) = &holder.lease else { continue };
             let now = holder.pace.at(self.now);

@@ -162,7 +162,9 @@ impl Slots {
                     session.has_whole_workers = whole;
                     session.refusal = refusal.map(|text| quote(&text, 2 * MAX_QUOTE));
                 }
-                workers.into_iter().for_each(|slots| self.offered(id, slots));
+                for slots in workers {
+                    self.offered(id, slots);
+                }
             }
             SlotMessage::Ended(ended) => self.ended(id, ended, now),
             SlotMessage::Progress(progress) => {
@@ -250,7 +252,9 @@ impl Slots {
     fn ended(&mut self, id: &ServerId, ended: Ended, now: Time) {
         let Ended { worker, attempt, ending, detail, retry, methods, result } = ended;
         let Some(lender) = self.borrowing.lenders.get_mut(id) else { return };
-        lender.session.iter_mut().for_each(|session| session.unstored.push_back(attempt.clone()));
+        if let Some(session) = &mut lender.session {
+            session.unstored.push_back(attempt.clone());
+        }
         let owner = lender.partner.name.clone();
         let (name, has_succeeded) = self.book.borrowed(id, &worker).unwrap_or((worker.short(), false));
         let name = name.to_owned();

@@ -238,10 +238,14 @@ impl Slots {
                 // Needs that are new start level with the others, so that they have no turns to catch up on.
                 borrower.dealt.retain(|needs, _| wants.iter().any(|want| want.needs == *needs));
                 let least = borrower.dealt.values().copied().min().unwrap_or(0);
-                wants.iter().for_each(|want| _ = borrower.dealt.entry(want.needs.clone()).or_insert(least));
+                for want in wants.iter() {
+                    _ = borrower.dealt.entry(want.needs.clone()).or_insert(least);
+                }
                 borrower.wants = wants;
                 borrower.confirm(received);
-                unused.iter().for_each(|Unused { worker, count, needs }| self.unreserve(id, worker, *count, needs));
+                for Unused { worker, count, needs } in unused.iter() {
+                    self.unreserve(id, worker, *count, needs);
+                }
             }
             SlotMessage::Run { worker, received, is_alone, needs, order } => {
                 borrower.confirm(received);
@@ -394,7 +398,9 @@ impl Slots {
     pub fn dismiss(&mut self, worker: Option<&ServerId>, reason: &str, now: Time) {
         let guests = self.lending.guests.keys().filter(|(_, it)| worker.is_none_or(|worker| worker == it));
         let guests: Vec<GuestKey> = guests.cloned().collect();
-        guests.into_iter().for_each(|key| self.hand_back(key, reason.to_owned(), now));
+        for key in guests {
+            self.hand_back(key, reason.to_owned(), now);
+        }
         self.settle_lending(now);
     }
 

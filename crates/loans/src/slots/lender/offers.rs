@@ -430,7 +430,9 @@ impl Slots {
 
     pub(super) fn withdraw_offers(&mut self, id: &ServerId) {
         for (worker, share) in self.lending.borrowers[id].shares.clone() {
-            share.offered_for.iter().for_each(|needs| self.unreserve(id, &worker, 1, needs));
+            for needs in &share.offered_for {
+                self.unreserve(id, &worker, 1, needs);
+            }
             self.unreserve(id, &worker, u32::MAX, &Needs::default());
         }
     }

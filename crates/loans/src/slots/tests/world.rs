@@ -205,7 +205,9 @@ impl World {
     pub(super) fn crash(&mut self, master: usize) {
         let own: Vec<(usize, LinkId)> = self.ends.iter().filter(|it| it.master == master).map(|it| it.other).collect();
         self.ends.retain(|end| end.master != master);
-        own.into_iter().for_each(|other| self.post(other, Arrival::Closed));
+        for other in own {
+            self.post(other, Arrival::Closed);
+        }
         // The new process numbers its links anew, and must get nothing that is sent on the old ones.
         self.ends.iter_mut().filter(|end| end.other.0 == master).for_each(|end| end.other.1 = LinkId(u64::MAX));
         let it = &mut self.masters[master];
@@ -228,7 +230,9 @@ impl World {
 
     /// All links break, and what is on its way is lost.
     pub(super) fn break_links(&mut self) {
-        self.ends.iter_mut().for_each(|end| end.inbox = [Arrival::Closed].into());
+        for end in &mut self.ends {
+            end.inbox = [Arrival::Closed].into();
+        }
     }
 
     /// The ends that have something to read.

@@ -351,7 +351,9 @@ fn when_the_load_falls_guests_go_home_the_oldest_first_and_the_owner_is_told() {
     let mut harness = hosting(&["w1", "w2"]);
     // One job waits for a service that only the two guests run.
     let mut load = calm(59);
-    load.needs.iter_mut().for_each(|need| (need.waiting, need.own) = (1, need.service != service("sleep")));
+    for need in &mut load.needs {
+        (need.waiting, need.own) = (1, need.service != service("sleep"));
+    }
     harness.loans.load(load, at(4_000));
     let sent = releases(&harness.effects());
     assert_eq!(sent.iter().map(|(worker, _)| worker.as_str()).collect::<Vec<_>>(), ["w1"], "one is still needed");

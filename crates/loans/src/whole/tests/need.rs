@@ -396,7 +396,7 @@ proptest::proptest! {
     ) {
         let names = ["primes", "query", "render", "sleep", "slepp"];
         let mut counts = [0; 5];
-        waiting.iter().for_each(|(which, jobs)| counts[*which] += jobs);
+        for (which, jobs) in waiting.iter() { counts[*which] += jobs; }
         let some: Vec<(&str, u64)> = names.into_iter().zip(counts).collect();
         let mut harness = Harness::new("A", 9101);
         harness.loans.load(saturated(1000, 4), at(0));

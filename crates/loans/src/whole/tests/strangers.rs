@@ -23,7 +23,9 @@ fn lent(known: bool, workers: &[&str], native: bool) -> Harness {
     let config = LoanConfig { keep: 0, ..LoanConfig::default() };
     let mut harness = Harness::with("B", 9102, config);
     let mut asked = stranger(known, workers.len() as u32, workers);
-    asked.candidates.iter_mut().for_each(|one| one.native = native);
+    for one in &mut asked.candidates {
+        one.native = native;
+    }
     harness.loans.asked(asked, at(0));
     let effects = harness.effects();
     let effects = harness.agree(effects);
@@ -68,7 +70,9 @@ fn workers_register_at_strangers_of_2026_1_and_at_nobody_else() {
 fn a_stranger_gets_workers_that_run_query() {
     let mut harness = Harness::new("B", 9102);
     let mut asked = stranger(true, 1, &["w1", "w2"]);
-    asked.candidates.iter_mut().for_each(|one| one.services = vec![service("sleep")]);
+    for one in &mut asked.candidates {
+        one.services = vec![service("sleep")];
+    }
     harness.loans.asked(asked, at(0));
     assert_eq!(refusal_of(&harness.effects()), "no_workers_available");
 }
@@ -106,7 +110,9 @@ fn one_that_nobody_calls_lives_by_its_own_heartbeats_and_its_silence_ends_the_lo
     let mut stranger = stranger(false, 1, &["w1"]);
     stranger.request.master = Some(id("MASTER_7"));
     // A native worker would come back after ten minutes.
-    stranger.candidates.iter_mut().for_each(|one| one.native = false);
+    for one in &mut stranger.candidates {
+        one.native = false;
+    }
     let mut harness = Harness::with("B", 9102, LoanConfig { keep: 0, ..LoanConfig::default() });
     harness.loans.asked(stranger, at(0));
     let effects = harness.effects();
