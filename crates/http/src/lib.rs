@@ -8,7 +8,7 @@
 //!   browsers    checks Host and Origin
 //!   routes      the table of all routes;  context: what a handler gets
 //!   response    status codes, validators, compression;  answers: turns answers of the core into responses
-//!   tasks, rpc, status, redirect, tokens, values, files, board, documents  the handlers
+//!   tasks, rpc, status, redirect, tokens, values, files, dashboard, documents  the handlers
 //!   roll_call   lists the nodes of the whole cluster;  upward: what a worker passes on to its master
 //!   openapi     describes the routes;  probe: caches the response to /health
 //!   class       the few routes of `node supervisor`
@@ -17,10 +17,10 @@
 //! ```
 
 mod answers;
-mod board;
 mod browsers;
 pub mod class;
 mod context;
+mod dashboard;
 mod documents;
 mod files;
 mod followers;

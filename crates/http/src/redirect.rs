@@ -3,11 +3,12 @@
 use mutirao_wire::{MAX_HOPS, Score};
 use serde_json::json;
 
+use super::Response;
 use super::context::{Context, Handled, Target, respond};
 use super::response::accepts;
 use super::servers::others;
 use super::status::percent;
-use super::{Response, board};
+use crate::dashboard;
 
 /// The score and URL of the best peer that can take clients. Servers of a named service serve something else.
 fn best_peer(context: &Context<'_>) -> Option<(Score, String)> {
@@ -37,7 +38,7 @@ pub(super) fn home(context: &mut Context<'_>) -> Handled {
     let best = is_busy.then(|| best_peer(context)).flatten();
     let better = best.filter(|(score, _)| own.load.saturated || *score < own.score).map(|(_, peer)| peer);
     if accepts(context.head, "accept", "text/html") {
-        return board::page(context, better.as_deref());
+        return dashboard::page(context, better.as_deref());
     }
     match better.filter(|_| hops < MAX_HOPS) {
         Some(peer) => redirect(&peer, &Target::of(context.head).with("hops", &(hops + 1).to_string()), hops + 1),

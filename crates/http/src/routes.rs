@@ -4,7 +4,8 @@ use mutirao_wire::{MAX_QUOTE, Permission, quote};
 
 use super::context::{Context, Handled};
 use super::response::{Response, TEXT};
-use super::{board, documents, files, redirect, roll_call, rpc, servers, status, tasks, tokens, values};
+use super::{documents, files, redirect, roll_call, rpc, servers, status, tasks, tokens, values};
+use crate::dashboard;
 use mutirao_http_framing::Head;
 
 /// One method on one path.
@@ -71,8 +72,8 @@ routes! {
     POST "/register" Work servers::register, "Register an HTTP server for 15 seconds";
     GET "/cluster/status" Read status::cluster, "Count the nodes that this node knows";
     GET "/cluster/nodes" Read roll_call::nodes, "List the masters and workers of the cluster";
-    GET "/cluster/state" Read board::state, "All masters, workers, queues and events, as the dashboard shows them";
-    GET "/cluster/stream" Read board::stream, "Follow that state: a snapshot, then patches";
+    GET "/cluster/state" Read dashboard::state, "All masters, workers, queues and events, as the dashboard shows them";
+    GET "/cluster/stream" Read dashboard::stream, "Follow that state: a snapshot, then patches";
     GET "/local/services" Read rpc::services, "List the services of this node and its workers";
     GET "/local/services/{service}" Read rpc::service, "Show one of these services";
     POST "/local/call/{service}/{method}" Submit rpc::call_here, "Call a method on this node or its workers";
