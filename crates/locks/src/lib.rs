@@ -1,15 +1,16 @@
-//! `node lock run`: runs a command on one machine of a cluster at a time, under a named lease. It also starts the
-//! instances of apps, which run under leases too. The arguments belong to the command line.
+//! Commands that run only while a lease is held: those of `node lock run` and `node schedule run` (`holder`), and the
+//! instances of apps (`app_instance`). The arguments belong to the command line.
 //!
 //! It may use `cli-support`, `client` and what is below that. Start reading at `holder/mod.rs`.
 
+mod app_instance;
 mod holder;
 pub mod record;
 
 use std::ffi::OsString;
 use std::time::Duration;
 
-pub use holder::launch;
+pub use app_instance::launch;
 use mutirao_cli_support::exit;
 use mutirao_cli_support::option_types::Span;
 use mutirao_wire::Address;

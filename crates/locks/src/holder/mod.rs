@@ -24,11 +24,10 @@
 
 mod alarm;
 mod fellows;
-mod instance;
 mod limits;
-mod os;
-mod output;
-mod program;
+pub(crate) mod os;
+pub(crate) mod output;
+pub(crate) mod program;
 mod recorder;
 mod requests;
 mod runner;
@@ -41,7 +40,6 @@ mod timetable;
 use std::fmt;
 use std::time::Duration;
 
-pub use instance::launch;
 pub(super) use limits::{default_grace, longest_grace};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, Lease};
@@ -138,7 +136,7 @@ enum End {
 
 /// How a process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Exit {
+pub(crate) enum Exit {
     /// With this code.
     Code(u8),
     /// By this signal.

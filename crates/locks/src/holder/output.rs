@@ -15,7 +15,7 @@ const LINES_AT_ONCE: usize = 256;
 const UNENDED: Duration = Duration::from_secs(1);
 
 /// Passes on the lines of a pipe until it is closed. Those that arrive together are passed together.
-pub(super) fn pass_lines(mut output: Pipe, tell: impl Fn(Vec<String>)) {
+pub(crate) fn pass_lines(mut output: Pipe, tell: impl Fn(Vec<String>)) {
     let mut buffer = [0; Pipe::BYTES];
     let mut line = Line::default();
     loop {

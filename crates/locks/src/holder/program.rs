@@ -21,7 +21,7 @@ pub(super) fn check(program: &OsStr) -> Result<OsString, (u8, String)> {
 }
 
 /// Like [`check`], for a process with this absolute directory and this `PATH`. The `hint` follows if the file is missing.
-pub(super) fn check_in(
+pub(crate) fn check_in(
     program: &OsStr,
     dir: &Path,
     places: Option<OsString>,

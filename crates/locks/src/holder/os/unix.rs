@@ -19,7 +19,7 @@ use signal_hook::low_level::siginfo::Cause;
 
 use crate::holder::{Exit, Input};
 
-pub(in crate::holder) fn exit_of(status: ExitStatus) -> Exit {
+pub(crate) fn exit_of(status: ExitStatus) -> Exit {
     let code = status.code().and_then(|code| u8::try_from(code & 0xff).ok());
     status.signal().map_or(Exit::Code(code.unwrap_or(mutirao_cli_support::exit::FAILURE)), Exit::Signal)
 }
@@ -87,14 +87,14 @@ pub(in crate::holder) fn with_ending(path: PathBuf) -> PathBuf {
 }
 
 /// A pipe that can be waited for with a time limit.
-pub(in crate::holder) struct Pipe(PipeReader);
+pub(crate) struct Pipe(PipeReader);
 
 impl Pipe {
     /// One read returns at most this many bytes.
     pub(in crate::holder) const BYTES: usize = 8192;
 
     #[allow(clippy::unnecessary_wraps, reason = "it can fail on Windows")]
-    pub(in crate::holder) fn new(reader: PipeReader) -> io::Result<Pipe> {
+    pub(crate) fn new(reader: PipeReader) -> io::Result<Pipe> {
         Ok(Pipe(reader))
     }
 

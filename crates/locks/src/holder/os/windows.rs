@@ -23,7 +23,7 @@ const STATUS_CONTROL_C_EXIT: i32 = 0xC000_013A_u32.cast_signed();
 const ENDINGS: [&str; 4] = ["com", "exe", "bat", "cmd"];
 
 /// An exit code that does not fit into a byte becomes 255, so that a failure never becomes a success.
-pub(in crate::holder) fn exit_of(status: ExitStatus) -> Exit {
+pub(crate) fn exit_of(status: ExitStatus) -> Exit {
     match status.code() {
         Some(STATUS_CONTROL_C_EXIT) => Exit::Signal(INT),
         code => Exit::Code(code.and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX)),
@@ -77,12 +77,12 @@ pub(in crate::holder) fn with_ending(path: PathBuf) -> PathBuf {
 }
 
 /// Pipes cannot be polled here, so a thread reads this one.
-pub(in crate::holder) struct Pipe(Receiver<Vec<u8>>);
+pub(crate) struct Pipe(Receiver<Vec<u8>>);
 
 impl Pipe {
     pub(in crate::holder) const BYTES: usize = 8192;
 
-    pub(in crate::holder) fn new(mut reader: PipeReader) -> io::Result<Pipe> {
+    pub(crate) fn new(mut reader: PipeReader) -> io::Result<Pipe> {
         let (tell, pieces) = bounded(1);
         thread::Builder::new().name("instance-pipe".to_owned()).spawn(move || {
             let mut bytes = [0; Pipe::BYTES];

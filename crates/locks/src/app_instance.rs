@@ -12,8 +12,8 @@ use mutirao_runtime::instances::{Guarded, Tell};
 use mutirao_service::tree::{End, Lease, Rules, Tree};
 use mutirao_wire::time::Time;
 
-use super::output::pass_lines;
-use super::{os, program};
+use crate::holder::output::pass_lines;
+use crate::holder::{os, program};
 
 /// Follows the news that a file is missing.
 const HINT: &str = "; --input sends files to the workers";
