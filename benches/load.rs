@@ -1,4 +1,4 @@
-//! `node load` itself: whether its figures are true, and its speed next to wrk. Linux only.
+//! `node tool load` itself: whether its figures are true, and its speed next to wrk. Linux only.
 //!
 //! ```text
 //!   cargo bench --bench load                    all, under a minute

@@ -1,4 +1,4 @@
-//! `node value set`, `read`, `watch` and `keys`: the values that all masters share.
+//! `node value set`, `show`, `watch` and `ls`: the values that all masters share.
 
 use std::error::Error;
 use std::ffi::OsString;

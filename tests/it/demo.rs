@@ -1,4 +1,4 @@
-//! `node cluster`, `node demo` and `node loans`, as real processes: they show what happens, lose no job, and leave no process behind.
+//! `node tool cluster`, `node demo` and `node loan ls`, as real processes: they show what happens, lose no job, and leave no process behind.
 //!
 //! Who belongs to a cluster is found by the name of its directory on the command lines of all processes, so on Linux alone.
 

@@ -11,7 +11,7 @@
 //!   tasks, rpc, status, redirect, tokens, values, files, dashboard, documents  the handlers
 //!   roll_call   lists the nodes of the whole cluster;  upward: what a worker passes on to its master
 //!   openapi     describes the routes;  probe: caches the response to /health
-//!   class       the few routes of `node supervisor`
+//!   class       the few routes of `node class supervisor`
 //!   servers     other HTTP servers that have registered here;  followers: the proxies that ask for them
 //!   gate        who may use the routes of `node proxy`
 //! ```

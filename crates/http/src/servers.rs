@@ -145,7 +145,7 @@ pub(super) struct Listed {
     pub(super) service: Option<ServiceName>,
     pub(super) load: Option<(Permille, Score)>,
     pub(super) saturated: bool,
-    /// It is an instance of `node run`.
+    /// It is an instance of `node app run`.
     managed: bool,
 }
 

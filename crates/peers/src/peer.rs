@@ -33,7 +33,7 @@ pub struct Peer {
     /// The address at which this node calls it.
     pub address: Address,
     pub(crate) learnt: Learnt,
-    /// Whether the operator has named the address, with `--peer` or `node join`.
+    /// Whether the operator has named the address, with `--peer` or `node member join`.
     pub is_named: bool,
     /// The master that belongs at the address. `None`: whoever answers is accepted.
     pub occupant: Option<Occupant>,

@@ -113,7 +113,7 @@ pub(super) struct NativeHost {
     broken: Option<String>,
 }
 
-/// The log target for what `node simulate --log` shows.
+/// The log target for what `node tool simulate --log` shows.
 pub const TARGET: &str = "simulate";
 
 impl NativeHost {

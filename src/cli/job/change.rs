@@ -1,4 +1,4 @@
-//! `node job cancel`, `bury` and `kick`: cancel a job, put it aside, or queue buried and failed jobs again.
+//! `node job cancel`, `bury` and `retry`: cancel a job, put it aside, or queue buried and failed jobs again.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! `node member drain`, `resume` and `release`: decide about one worker or master.
+//! `node member drain`, `member resume` and `loan end`: decide about one worker or master.
 
 use std::error::Error;
 use std::thread::sleep;

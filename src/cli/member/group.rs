@@ -1,4 +1,4 @@
-//! `node members`, `leave`, `remove`, `lead`, `join` and `recover`: show and change the members and the leader of a
+//! `node member group`, `leave`, `rm`, `lead`, `join` and `recover`: show and change the members and the leader of a
 //! group.
 
 use clap::{Args, Subcommand};
@@ -13,7 +13,7 @@ use crate::cli::node_args::{NodeArgs, RequestArgs};
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{self, Columns, name_and_id};
 
-/// Options of `node members` and `node leave`.
+/// Options of `node member group` and `node member leave`.
 #[derive(Args, Debug)]
 pub(crate) struct NodeGroupArgs {
     #[command(flatten)]

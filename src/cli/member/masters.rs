@@ -1,4 +1,4 @@
-//! `node nodes` and `node resolve`: the registry of a master together with that master, for people and for scripts.
+//! `node member masters` and `node member resolve`: the registry of a master together with that master, for people and for scripts.
 
 use std::fmt::Display;
 use std::io::{self, Write};

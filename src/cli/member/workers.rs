@@ -1,4 +1,4 @@
-//! `node workers`: shows the workers of a master.
+//! `node member workers`: shows the workers of a master.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{self, Columns, name_and_id};
 
-/// Options of `node workers`.
+/// Options of `node member workers`.
 #[derive(Args, Debug)]
 pub(crate) struct WorkersArgs {
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `node backup`, `node restore`, and plain copies of a state directory that are put back.
+//! `node admin backup`, `node admin restore`, and plain copies of a state directory that are put back.
 
 use std::fs;
 

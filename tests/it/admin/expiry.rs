@@ -38,7 +38,7 @@ fn old_certificate(site: &Site, name: &str) {
     fs::write(site.path(&format!("certs/{name}.pem")), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
 }
 
-/// Parameters with the name of a certificate from `node cert`, which is only a common name.
+/// Parameters with the name of a certificate from `node admin cert`, which is only a common name.
 fn pem_subject_params(pem: &str) -> rcgen::CertificateParams {
     use rustls::pki_types::pem::PemObject;
     let der = rustls::pki_types::CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();

@@ -1,4 +1,4 @@
-//! `node setup`, and a cluster that runs from what it writes. `.ci/packaging` installs one under systemd.
+//! `node admin setup`, and a cluster that runs from what it writes. `.ci/packaging` installs one under systemd.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! What an operator sees of apps: `node logs`, events, the history, metrics and `node why`.
+//! What an operator sees of apps: `node app logs`, events, the history, metrics and `node why`.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! `node run` and its companions, with real masters, workers, web servers and a proxy.
+//! `node app run` and its companions, with real masters, workers, web servers and a proxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,4 +1,4 @@
-//! `node check` against our own node, and against the programs in tests/fixtures/mistakes.
+//! `node class check` against our own node, and against the programs in tests/fixtures/mistakes.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! `node check` against generated programs, whose mistakes are known.
+//! `node class check` against generated programs, whose mistakes are known.
 //!
 //! `MUTIRAO_PARTNERS=300 cargo test --test it generated_programs -- --nocapture` tries that many teams with all cases,
 //! and `MUTIRAO_FIRST_PARTNER` is the seed of the first.

@@ -1,4 +1,4 @@
-//! `node partner`, against itself, a real node and a plain client.
+//! `node class partner`, against itself, a real node and a plain client.
 
 use serde_json::json;
 use tempfile::TempDir;

@@ -1,4 +1,4 @@
-//! `node listen` and `node replay`, and the starter programs of examples/classroom.
+//! `node class record` and `node class replay`, and the starter programs of examples/classroom.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -1,4 +1,4 @@
-//! `node elect` as real processes: one command at a time, whoever is killed, stopped or cut off.
+//! `node lock run` as real processes: one command at a time, whoever is killed, stopped or cut off.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -85,7 +85,7 @@ fn exists(process: i32) -> bool {
     fs::read_to_string(format!("/proc/{process}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
-/// `node elect` with these options and this command.
+/// `node lock run` with these options and this command.
 fn elect(to: &str, options: &[&str], words: &[&str]) -> Process {
     Process::spawn(&mut elect_command(to, options, words))
 }

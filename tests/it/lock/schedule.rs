@@ -1,4 +1,4 @@
-//! `node elect` with a time limit and with a calendar, and what `node lease ls` shows of it.
+//! `node lock run` with a time limit, `node schedule run` with a calendar, and what `node schedule ls` shows of them.
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-//! The proxy's own routes, and `node backend`.
+//! The proxy's own routes, and `node proxy ls`.
 
 use std::io::{Seek, Write};
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! `node cluster --nodes`: web servers and the proxy as a unit.
+//! `node tool cluster --nodes`: web servers and the proxy as a unit.
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! `node export`, alone and with the real nginx and HAProxy.
+//! `node proxy export`, alone and with the real nginx and HAProxy.
 
 use std::fs;
 use std::os::unix::process::CommandExt;

@@ -1,4 +1,4 @@
-//! The proxy in front of a service of `node run`, while the masters of its registry come and go.
+//! The proxy in front of an app, while the masters of its registry come and go.
 
 use crate::support::farm::worker_command;
 use crate::support::group::{Masters, PATIENT};

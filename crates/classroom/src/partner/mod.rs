@@ -36,7 +36,7 @@ pub enum Rudeness {
     Drop,
 }
 
-/// The options of `node partner`, which describes them.
+/// The options of `node class partner`, which describes them.
 pub struct Plan {
     pub generation: Generation,
     /// Where a master listens, or the master of a worker.

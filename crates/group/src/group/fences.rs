@@ -131,7 +131,7 @@ impl Group {
         lease.map_or(0, |lease| lease.fence)
     }
 
-    /// Judges a claimed tick by the clock. Ticks of `node elect --every` are seconds since 1970.
+    /// Judges a claimed tick by the clock. Ticks of `node schedule run --every` are seconds since 1970.
     pub(super) fn claim(&self, name: &str, tick: u64, now: Time) -> Claim {
         let Some(unix) = self.wall.unix(now) else { return Claim::Next };
         if self.wall.is_behind(tick) {

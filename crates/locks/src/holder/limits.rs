@@ -9,7 +9,7 @@
 //!
 //! The percentages are shares of the TTL with the default grace, which is 10 % between TERM and KILL. All times count from
 //! when a renewal was *sent* ([`HeldLease`]), on a clock that includes suspended time. If the guard is hung and does not
-//! kill the command, `node elect` kills the guard and all processes below it.
+//! kill the command, `node lock run` kills the guard and all processes below it.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) struct Limits {
     pub(super) term_at: Time,
     /// KILL for the remaining processes.
     pub(super) kill_at: Time,
-    /// KILL by `node elect` for the guard and all processes below it.
+    /// KILL by `node lock run` for the guard and all processes below it.
     pub(super) backstop_at: Time,
 }
 

@@ -1,4 +1,4 @@
-//! Experiments with gossip in clusters of up to 10,000 nodes: `node simulate --gossip`.
+//! Experiments with gossip in clusters of up to 10,000 nodes: `node tool simulate --gossip`.
 //!
 //! Each takes a seed and returns what it has measured, or the promise that was broken. The same seed gives the same result.
 //!

@@ -1,4 +1,4 @@
-//! Measures how well many masters share their slots: `node simulate --lending`.
+//! Measures how well many masters share their slots: `node tool simulate --lending`.
 //!
 //! The masters and workers are whole nodes with the default settings, in a world without faults. They get a
 //! [`Workload`], and are compared with an *ideal pool*: one queue for all slots, in which nothing but the jobs takes time.

@@ -1,4 +1,4 @@
-//! The settings on which a group can agree: their names, units and ranges. SETTINGS, `node set` and the ledger all use
+//! The settings on which a group can agree: their names, units and ranges. SETTINGS, `node setting set` and the ledger all use
 //! this table.
 //!
 //! Only options that every node can change safely while it runs are settings. A value is a JSON number, or a word for
@@ -92,7 +92,7 @@ macro_rules! declare_names {
 for_each_setting!(declare_names);
 
 impl SettingName {
-    /// The name on the wire and in `node set`.
+    /// The name on the wire and in `node setting set`.
     pub const fn as_str(self) -> &'static str {
         self.form().name
     }

@@ -23,7 +23,7 @@ declare! {
 /// How an event is shown to people.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mark {
-    /// It is about loans, workers or saturation, which `node loans --follow` shows.
+    /// It is about loans, workers or saturation, which `node loan ls --follow` shows.
     Farm,
     /// It reports an attempt, which may repeat while a state lasts. The others report a new state.
     Repeats,

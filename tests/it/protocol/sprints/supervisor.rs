@@ -1,4 +1,4 @@
-//! `node supervisor` with the reports of teams and of real masters.
+//! `node class supervisor` with the reports of teams and of real masters.
 
 use std::io::BufRead;
 use std::net::Shutdown;
