@@ -7,6 +7,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_auth::{TokenRequest, TokenRole};
+use mutirao_client::Client;
+use mutirao_client::ask::AskError as Error;
+use mutirao_client::credentials::{Credentials, Login};
 use mutirao_core::CoreView;
 use mutirao_runtime::{Running, Settings};
 use mutirao_service::ExecutorConfig;
@@ -17,9 +20,6 @@ use mutirao_wire::shared::Version;
 use mutirao_wire::{Address, Event, NodeEntry, Role, Status};
 
 use super::setup::{Setup, StartError, StatePlace, listen};
-use mutirao_client::Client;
-use mutirao_client::ask::AskError as Error;
-use mutirao_client::credentials::{Credentials, Login};
 
 /// How long a stopping member waits for a peer to fetch its last writes.
 const HANDOVER: Duration = Duration::from_secs(3);

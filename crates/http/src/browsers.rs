@@ -5,10 +5,10 @@
 
 use std::net::Ipv4Addr;
 
+use mutirao_http_framing::Head;
 use mutirao_wire::{MAX_QUOTE, quote};
 
 use super::Response;
-use mutirao_http_framing::Head;
 
 /// The names of this node, and the other sites that may use it.
 #[derive(Default)]

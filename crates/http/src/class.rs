@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use mutirao_http_framing::{Head, Reader};
 use mutirao_wire::ErrorCode;
 use mutirao_wire::time::Time;
 use serde_json::json;
 
 use super::response::{DateField, Delivery, EVENT_STREAM, JSON};
 use super::{Response, Sites, asset, dashboard};
-use mutirao_http_framing::{Head, Reader};
 
 /// What a request needs from the supervisor.
 pub trait Backend {

@@ -2,13 +2,13 @@
 
 use std::borrow::Cow;
 
+use mutirao_http_framing::Head;
 use mutirao_sorted::Order;
 use mutirao_wire::{Address, Body, ErrorCode, MAX_QUOTE, json_mistake, quote};
 use serde::Deserialize;
 
 use super::answers::Form;
 use super::{Api, Caller, Need, Response, View};
-use mutirao_http_framing::Head;
 
 /// Most entries on one page of a list.
 const PAGE: usize = mutirao_wire::WORKERS_PAGE;

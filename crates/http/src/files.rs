@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mutirao_auth::{Rights, forbidden, patterns_allow};
 use mutirao_core::Predecessor;
+use mutirao_http_framing::{Head, Length};
 use mutirao_wire::files::{
     AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, OF_APP, folder_of, is_file_name, is_optional, job_of,
 };
@@ -14,7 +15,6 @@ use super::answers::Form;
 use super::context::{Action, Context, Handled, invalid, respond};
 use super::response::DateField;
 use super::{Caller, Delivery, Need, Response, View};
-use mutirao_http_framing::{Head, Length};
 
 const ID: &str = "1 to 64 letters, digits, _ and -";
 

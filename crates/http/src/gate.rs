@@ -6,12 +6,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use mutirao_auth::{Authority, Revocations, Secret, unauthorized};
+use mutirao_http_framing::Head;
 use mutirao_wire::Permission;
 
 use super::response::{DateField, Delivery};
 use super::tokens::{refuse, token_of};
 use super::{Response, Sites};
-use mutirao_http_framing::Head;
 
 /// The beginnings of field names that show that the caller only passes the request on.
 const FORWARDING: [&str; 4] = ["forwarded", "x-forwarded-", "x-real-ip", "via"];

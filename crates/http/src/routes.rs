@@ -1,12 +1,12 @@
 //! The table of all routes, and the choice of the route for a request.
 
+use mutirao_http_framing::Head;
 use mutirao_wire::{MAX_QUOTE, Permission, quote};
 
 use super::context::{Context, Handled};
 use super::response::{Response, TEXT};
 use super::{documents, files, redirect, roll_call, rpc, servers, status, tasks, tokens, values};
 use crate::dashboard;
-use mutirao_http_framing::Head;
 
 /// One method on one path.
 pub(super) struct Route {

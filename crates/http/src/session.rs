@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use mutirao_auth::Rights;
+use mutirao_http_framing::{Head, Reader, Receiver};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, Message, Permission, ServerId, Token};
 
@@ -16,7 +17,6 @@ use super::response::{Delivery, EVENT_STREAM};
 use super::routes::{self, HEALTH, ROUTES, Route};
 use super::values::Uploads;
 use super::{Api, Registration, Response, RollCall, Transfer, Upward, View, files, tokens, upward};
-use mutirao_http_framing::{Head, Reader, Receiver};
 
 /// A connection is closed after this time without a request. Common load balancers close theirs first, after 60 s.
 const IDLE: Duration = Duration::from_secs(75);

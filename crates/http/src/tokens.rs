@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use mutirao_auth::{AnyClaims, Claims, Rights, Secret, TokenError, TokenRequest, TokenRole, forbidden, unauthorized};
+use mutirao_http_framing::Head;
 use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Permission, ServerId, Token};
 use serde::Deserialize;
 use serde_json::json;
@@ -13,7 +14,6 @@ use super::answers::Form;
 use super::context::{Context, Handled, ask, respond};
 use super::response::accepts;
 use super::{Caller, Response, View};
-use mutirao_http_framing::Head;
 
 /// Sets the rights of the caller for this request. Those of earlier requests do not count, because a proxy may send the
 /// requests of many users on one connection.

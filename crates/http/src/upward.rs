@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use mutirao_auth::Rights;
+use mutirao_http_framing::Head;
 use mutirao_wire::time::parse_duration;
 use mutirao_wire::{Address, DEFAULT_CALL, MAX_CALL, ServiceName};
 use serde_json::json;
@@ -14,7 +15,6 @@ use serde_json::json;
 use super::context::Context;
 use super::routes::Route;
 use super::{Caller, Response, View};
-use mutirao_http_framing::Head;
 
 const CALL: &str = "/rpc/{service}/{method}";
 

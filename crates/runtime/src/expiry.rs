@@ -3,12 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
+use mutirao_os::wall_clock;
 use mutirao_sorted::Order;
 use mutirao_wire::expiry::{Lifetime, Urgency};
 
 use crate::metrics::page::Page;
 use crate::metrics::page::Value::Gauge;
-use crate::wall_clock;
 
 /// The metrics of these credentials, in the Prometheus text format. No two may have the same holder and kind.
 pub fn metrics(lifetimes: &[Lifetime]) -> String {

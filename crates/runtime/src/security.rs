@@ -18,11 +18,11 @@ pub struct Security {
     pub token: Option<Token>,
     /// Follows the file that `token` was read from.
     #[doc(hidden)]
-    pub token_file: Option<crate::TokenFile>,
+    pub token_file: Option<mutirao_transport::TokenFile>,
     /// Addresses that need neither a token nor TLS. They cannot run commands or manage tokens.
     pub allow_open: Vec<IpNet>,
     /// TLS on the port, and to other nodes.
-    pub certificates: Option<super::Certificates>,
+    pub certificates: Option<mutirao_transport::Certificates>,
     /// Names that HTTP clients may use for this node, besides IP addresses, `localhost` and its own names.
     pub hosts: Vec<String>,
     /// Origins, such as `https://app.example`, whose pages may use the HTTP API.

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use mutirao_os::{create_dir, create_scratch_dir, sync_dir};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::files::{HOLD, Listing, MAX_FILES};
 use uuid::Uuid;
@@ -20,7 +21,6 @@ use super::disk::if_found;
 use super::seal::content::Content;
 use super::state_dir::{io_error, unreadable};
 use super::{Dir, Seal, StateError};
-use mutirao_os::{create_dir, create_scratch_dir, sync_dir};
 
 /// The directory of the files in the state directory.
 pub const FILES: &str = "files";

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crossbeam_channel::{Receiver, unbounded};
+use mutirao_os::create_dir;
 use mutirao_queue::history::{RINGS, Record, Records, What};
 use mutirao_state_machine::JobNumber;
 use mutirao_wire::incident::IncidentKind;
@@ -20,7 +21,6 @@ use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
 use super::disk::if_found;
 use super::log::writer::{WritingThread, write_until_closed};
 use super::{Dir, Seal};
-use mutirao_os::create_dir;
 
 /// The name of the directory.
 pub(super) const HISTORY: &str = "history";

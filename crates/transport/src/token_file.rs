@@ -9,12 +9,12 @@ use std::time::Duration;
 use std::{fmt, io, thread};
 
 use mutirao_auth::{AnyClaims, TokenRole};
+use mutirao_os::wall_clock;
 use mutirao_wire::expiry::Lifetime;
 use mutirao_wire::{Iso8601, Token, text};
 
 use crate::expiry::{LOG, Warned};
 use crate::tls;
-use mutirao_os::wall_clock;
 
 /// Time between two looks at the file. A fault is logged once two looks agree, since the file may be half written.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(500);

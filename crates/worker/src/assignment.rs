@@ -31,6 +31,7 @@
 
 use std::time::Duration;
 
+use mutirao_loans::whole::longest_stay;
 use mutirao_state_machine::{LogLevel, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Address, Epoch, LoanId, MoveKind, NativeMove, ServerId, Terms, WorkerMove};
@@ -39,7 +40,6 @@ use super::Standing;
 use super::masters::{ROUND_FIRST, backoff};
 use super::phases::{Owner, Place, Worker};
 use super::session::ANSWER;
-use mutirao_loans::whole::longest_stay;
 
 /// How long a worker may finish its jobs after its lease has ended, so that jobs that are almost done are not repeated.
 const GRACE: Duration = Duration::from_secs(10);

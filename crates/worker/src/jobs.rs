@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
+use mutirao_state_machine::unread::Unread;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_wire::needs::Allotment;
 use mutirao_wire::{
@@ -24,7 +25,6 @@ use mutirao_wire::{
 };
 
 use super::bookings::Bookings;
-use mutirao_state_machine::unread::Unread;
 
 /// Maximum number of calls that run at a time. Calls use no slot; each is a thread or a process of the executor.
 pub(super) const MAX_CALLS: usize = 256;

@@ -19,6 +19,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_state_machine::refusals::{DRAINING, MOVING};
 use mutirao_state_machine::worker_timing::refresh_within;
 use mutirao_state_machine::{LinkId, LogLevel, Output, StateMachine};
 use mutirao_wire::needs::Stock;
@@ -33,7 +34,6 @@ use super::jobs::{Held, Taken};
 use super::phases::{Line, Owner, Place, Source, Worker};
 use super::{Effect, Notice};
 use crate::small_dialects::{Beat, Variant};
-use mutirao_state_machine::refusals::{DRAINING, MOVING};
 
 /// How long the worker waits for an answer. The course's protocol requires 5 s.
 pub(super) const ANSWER: Duration = Duration::from_secs(5);

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use mutirao_builders::StartError;
+use mutirao_client::files::remote;
 use mutirao_store::backup::{self, Label, Restored};
 use mutirao_store::{Owner, StateDir, default_base};
 use serde_json::json;
@@ -17,7 +18,6 @@ use crate::cli::node::options::RunArgs;
 use crate::cli::node::run::Failure;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::{exit, path};
-use mutirao_client::files::remote;
 
 #[derive(Args, Debug)]
 #[command(

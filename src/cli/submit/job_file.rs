@@ -18,6 +18,7 @@ use mutirao_batch::pipeline::Pipeline;
 use mutirao_batch::results::{Awaited, ResultsError, Tally, results, row, rows};
 use mutirao_batch::shelf::Backlog;
 use mutirao_batch::submitter::{Submitter, Verdict};
+use mutirao_client::files::inputs::{Inputs, Naming};
 use mutirao_client::waiting::nobody_offers;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::files::RESULT_IN_FILE;
@@ -31,7 +32,6 @@ use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_
 use super::work::WaitLimit;
 use crate::cli::exit;
 use crate::cli::output::command_output::left_out;
-use mutirao_client::files::inputs::{Inputs, Naming};
 
 /// How to continue after an interruption.
 const REST: &str = "submit the same file again within 20 h to send only the others";

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_loans::slots::Spare;
 use mutirao_state_machine::attempts::Gate;
 use mutirao_wire::slots::FEATURES;
 use mutirao_wire::time::Time;
@@ -12,7 +13,6 @@ use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, Needs, ServerId, ServiceName
 
 use super::state_machine::Farm;
 use super::worker::Worker;
-use mutirao_loans::slots::Spare;
 
 /// A job that waits behind one of this length will not start within a moment.
 const SLOW: Duration = Duration::from_millis(50);

@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use mutirao_loans::whole::Candidate;
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::links::Links;
 use mutirao_state_machine::{LinkId, LogLevel};
@@ -17,7 +18,6 @@ use mutirao_wire::{
 use super::state_machine::Farm;
 use super::worker::{Call, Stage, Worker};
 use super::{Notice, WorkerKey};
-use mutirao_loans::whole::Candidate;
 
 /// How long a foreign worker may take to accept a connection, to answer, and to finish what it is doing.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);

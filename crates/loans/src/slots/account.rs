@@ -6,12 +6,13 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use crate::whole::WholeLoan;
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::ServerId;
 use mutirao_wire::favours::{Favours, MAX_TOTAL};
 use mutirao_wire::slots::Side;
 use mutirao_wire::time::Time;
+
+use crate::whole::WholeLoan;
 
 /// Maximum number of partners. If there are more, the idle one with the smallest totals is forgotten.
 const MAX_PARTNERS: usize = 4096;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::whole::{Lend, LoanConfig};
 use mutirao_wire::Address;
 use mutirao_wire::slots::Method;
+
+use crate::whole::{Lend, LoanConfig};
 
 /// When a master borrows, and what it lends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

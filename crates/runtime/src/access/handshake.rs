@@ -16,18 +16,18 @@ use std::time::Duration;
 use mio::net::TcpStream;
 use mutirao_auth as auth;
 use mutirao_auth::{Challenge, Key, Rights, Side, unauthorized};
+use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
+use mutirao_transport::stream::Stream;
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Auth, AuthProof, Body, Decoded, ErrorAnswer, ErrorCode, Message, quote};
 
 use super::renewal::REPORT_ID;
 use super::{Access, AccessControl, describe};
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::subjects::Gate;
 use crate::sockets::canonical;
 use crate::sockets::connection::Phase;
-use crate::sockets::transport::Stream;
 
 /// Time for the proof of a node that was called.
 const PROOF_WITHIN: Duration = Duration::from_secs(5);

@@ -29,11 +29,12 @@ use mutirao_wire::{
 };
 
 pub use self::neighbours::NeighbourLogin;
-use super::{Certificates, Security, TokenFile};
-use crate::event_loop::clock::wall_clock;
+use super::Security;
 use crate::event_loop::subjects::Gate;
 use crate::sockets::connection::Connection;
 use crate::sockets::connections::Connections;
+use mutirao_os::wall_clock;
+use mutirao_transport::{Certificates, TokenFile};
 
 /// The security state of the event loop.
 pub(super) struct AccessControl {

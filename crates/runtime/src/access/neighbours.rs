@@ -9,11 +9,11 @@ use mutirao_auth::{AnyClaims, NeighbourClaims, Rights};
 use mutirao_loans::slots::Grant;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
+use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Permission, Token, quote};
 
 use super::AccessControl;
 use crate::event_loop::subjects::Gate;
-use crate::{Certificates, TokenFile};
 
 /// Why the connection ends if the proof of a neighbour is wrong or missing.
 const UNPROVED: &str = "it did not prove that it has issued the token; check the address, and ask that cluster \

@@ -4,20 +4,20 @@
 use std::time::Duration;
 
 use mutirao_auth::Rights;
+use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_transport::expiry::Warned;
+use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::expiry::{CredentialKind, ExpiryQuery, Lifetime, Urgency};
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Message, Permission, RequestId, Token};
 
 use super::{AccessControl, Handshake};
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::subjects::Gate;
 use crate::expiry::most_urgent_of_each;
 use crate::sockets::connection::Phase;
-use crate::{Certificates, TokenFile};
 
 /// Time between two looks at all connections. It needs no timer, because the sampler wakes the loop.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);

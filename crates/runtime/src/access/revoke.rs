@@ -9,6 +9,7 @@
 use std::mem::{replace, take};
 
 use mutirao_auth::Rights;
+use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_store::{Dir, revocations};
 use mutirao_wire::gossip::Request;
@@ -16,7 +17,6 @@ use mutirao_wire::{Auth, Body, ErrorAnswer, ErrorCode, Message, Role};
 
 use super::Asker;
 use crate::LOG;
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::subjects::Gate;
 
 /// The writes of the list. One runs at a time, and changes in the meantime share the next.

@@ -16,13 +16,15 @@ use mutirao_dashboard::Feed;
 use mutirao_dashboard::class::{Class, counters};
 use mutirao_http::Sites;
 use mutirao_http::class::{Backend, Exchange};
+use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
+use mutirao_transport::Certificates;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Documents, HEAD_DEADLINE, LINE_DEADLINE, Opening, judge};
 use serde_json::Value;
 
-use crate::event_loop::clock::{Clock, wall_clock};
-use crate::{Certificates, Listener};
+use crate::Listener;
+use crate::event_loop::clock::Clock;
 
 const MAX_CONNECTIONS: usize = 512;
 const MAX_VIEWERS: usize = 256;

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use mutirao_dashboard::{Collector, Feed, Known};
 use mutirao_http::Response;
+use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorCode, NodeEntry, Role, ServerId};
 
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::subjects::Publisher;
 use crate::web::questions::Purpose;
 

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use mio::net::UdpSocket;
 use mio::{Interest, Registry};
 use mutirao_auth::{SEAL_BYTES, Secret};
+use mutirao_transport::Certificates;
 use mutirao_wire::doctor::{Echo, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::gossip::{MAX_PACKET_BYTES, Packet};
 use mutirao_wire::{DISCOVERY_PORT, Role, ServerId};
@@ -19,7 +20,7 @@ use super::udp::Window;
 use crate::event_loop::scheduler::Scheduler;
 use crate::event_loop::tokens;
 use crate::metrics::Metrics;
-use crate::{Certificates, Discovery, LOG, Security};
+use crate::{Discovery, LOG, Security};
 
 const _: () = assert!(MAX_PACKET_BYTES + SEAL_BYTES <= MAX_DATAGRAM_BYTES);
 

@@ -4,13 +4,13 @@ use std::io::{self, BufWriter, Write};
 use std::net::SocketAddr;
 
 use mutirao_http::Response;
+use mutirao_os::wall_clock;
 use mutirao_state_machine::Config;
 use mutirao_store::Dir;
 use mutirao_store::backup::Snapshot;
 use mutirao_wire::{Durability, ErrorCode};
 
 use super::Disk;
-use crate::event_loop::clock::wall_clock;
 
 /// The size of a backup is not known in advance, so it ends with the connection. Its checksum shows that it is whole.
 const HEAD: &[u8] =

@@ -4,13 +4,13 @@ use std::io;
 use std::time::Duration;
 
 use mutirao_core::Startup;
+use mutirao_os::wall_clock;
 use mutirao_queue::history::{History, millis};
 use mutirao_store::Dir;
 use mutirao_store::history::HistoryStore;
 use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::timers::{TimerOwner, Timers};
 use crate::os;
 

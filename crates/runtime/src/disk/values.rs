@@ -3,11 +3,11 @@
 use std::io;
 
 use mutirao_core::{CoreInput, CoreView, Startup};
+use mutirao_os::wall_clock;
 use mutirao_peers::values::Batch;
 use mutirao_store::values::{ValueStore, Write};
 use mutirao_store::{Dir, LogWriter};
 
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::scheduler::Scheduler;
 
 /// Keeps the shared values on disk. With `--ephemeral` it has neither a store nor a writer.

@@ -1,6 +1,5 @@
 //! The clock of the event loop.
 
-pub(crate) use mutirao_os::wall_clock;
 use mutirao_wire::time::Time;
 
 use crate::os;

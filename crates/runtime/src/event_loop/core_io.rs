@@ -12,11 +12,11 @@
 
 use mutirao_core::{CoreInput, CoreOutput, SERVICES_LINK};
 use mutirao_group::apps::{Launch, ProcessNews, ProcessOrder};
+use mutirao_os::wall_clock;
 use mutirao_state_machine::{Input, LinkId, LogLevel, Output, Run};
 use mutirao_wire::Body;
 use mutirao_wire::time::Time;
 
-use super::clock::wall_clock;
 use super::inside::INSIDE_LINK;
 use super::reactor::Reactor;
 use crate::limits::OUTPUTS_PER_INPUT;

@@ -4,11 +4,11 @@
 use std::mem::take;
 
 use mutirao_core::{Core, CoreView, Startup};
+use mutirao_os::wall_clock;
 use mutirao_state_machine::Input;
 use mutirao_wire::Role;
 use mutirao_wire::time::Time;
 
-use super::clock::wall_clock;
 use crate::{Protocols, RunError, Settings, Storage, random};
 
 pub(crate) struct CoreDriver {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mio::Events;
 use mutirao_core::CoreInput;
+use mutirao_os::wall_clock;
 use mutirao_state_machine::{Command, Input};
 use mutirao_wire::time::Time;
 
-use super::clock::wall_clock;
 use super::driver::{self, CoreDriver};
 use super::mailbox::{Note, Stopper};
 use super::observers::Observers;

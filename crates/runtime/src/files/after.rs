@@ -22,6 +22,7 @@ use base64::prelude::BASE64_STANDARD;
 use mutirao_core::Predecessor;
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_store::files::{FileStore, check_room};
+use mutirao_transport::files::{BUFFER, pass_on};
 use mutirao_wire::files::{
     AFTER_FILE, AFTER_VERSION_FILE, EXECUTABLES, LEFT_BEHIND_FILE, MAX_FILES, MAX_TREE_ENTRIES, OUTPUT_FILE,
     PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, STDIN_FILE, folder_of, is_archive, is_file_name,
@@ -33,7 +34,6 @@ use serde_json::Value;
 use super::Remote;
 use super::cache::write_input;
 use super::tree::{Arrival, Content, make_place, read_download, refused, unpack};
-use mutirao_transport::files::{BUFFER, pass_on};
 
 /// The directory of a job that has the outputs of its predecessors.
 const DIRECTORY: &str = "after";

@@ -25,6 +25,7 @@ use std::{fs, io, mem};
 
 use mutirao_auth::{Rights, nonce};
 use mutirao_core::{CoreInput, FilePush};
+use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, RunId};
 use mutirao_store::Seal;
@@ -36,7 +37,6 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Durability, JobOrder, JobStatus, Role, ServiceName, SetName};
 
 use super::Storage;
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 
 pub(crate) const DEFAULT_MAX_BYTES: u64 = 1 << 30;

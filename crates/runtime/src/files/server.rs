@@ -7,8 +7,11 @@ use std::time::Duration;
 use crossbeam_channel::RecvError;
 use mutirao_http::{Operation, Response, Transfer};
 use mutirao_http_framing::{BodyDecoder, Length};
+use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_store::files::{FileStore, Upload};
+use mutirao_transport::files::{BUFFER, STALLED, pass_on};
+use mutirao_transport::stream::Transport;
 use mutirao_wire::files::OWNER;
 use mutirao_wire::{ErrorCode, MAX_NAME_BYTES, ServiceName};
 use serde_json::json;
@@ -16,11 +19,8 @@ use socket2::SockRef;
 
 use super::after::Bundle;
 use crate::disk::backup::Source;
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::reactor::Reactor;
 use crate::limits::LINGER_BYTES;
-use crate::sockets::transport::Transport;
-use mutirao_transport::files::{BUFFER, STALLED, pass_on};
 
 /// Requests that are served at a time. Each has a thread and one [`BUFFER`].
 const MAX_SERVING: usize = 64;

@@ -11,6 +11,7 @@ use crossbeam_channel::{Sender, bounded};
 use mutirao_auth::nonce;
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::{Input, LinkId, Outcome, Run, RunId};
+use mutirao_transport::Certificates;
 use mutirao_wire::files::{
     EXECUTABLES, FILE_NAME, FOR_ONE_JOB, FileOrder, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, Listing, MAX_FILES,
     MAX_TREE_ENTRIES, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE, is_optional,
@@ -22,7 +23,6 @@ use serde_json::Value;
 use super::Remote;
 use super::cache::{Cache, Inputs, Stamps};
 use super::tree::{Item, Parcel, fits_archive, plain_name, refused, walk};
-use crate::Certificates;
 use crate::event_loop::reactor::Reactor;
 
 /// A longer file of parameters is not read into memory. The service gets only its path.

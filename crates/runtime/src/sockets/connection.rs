@@ -4,13 +4,13 @@ use std::io;
 
 use mutirao_http as http;
 use mutirao_state_machine::{Input, LinkId};
+use mutirao_transport::stream::Stream;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, DialectMemory, HEAD_DEADLINE, Session};
 use socket2::SockRef;
 
 use super::canonical;
 use super::outbox::{Outbox, Pool};
-use super::transport::Stream;
 use crate::access::Access;
 use crate::limits::{
     ASKED_LIMIT, HELD_BACK, HIGH_WATER, IDLE_DEADLINE, LINGER, OUTPUT_LIMIT, PROBE_INTERVAL, READER_DEADLINE,

@@ -6,12 +6,12 @@ use mio::net::TcpStream;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::LinkOwner;
+use mutirao_transport::stream::Stream;
 use mutirao_wire::Session;
 use mutirao_wire::time::Time;
 use slab::Slab;
 
 use super::connection::Connection;
-use super::transport::Stream;
 
 /// Bits for the slot in the id of an accepted link. The other bits are a serial number. So ids never repeat, and the
 /// slot is found without a map.

@@ -7,14 +7,14 @@ use mio::net::TcpStream;
 use mio::{Interest, Registry};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::{Input, LinkId};
+use mutirao_transport::Certificates;
+use mutirao_transport::stream::Stream;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Dialect, Session};
 
 use super::Sockets;
 use super::connection::{Connection, Outbound, Phase};
 use super::dialer::{Context, Dialled};
-use super::transport::Stream;
-use crate::Certificates;
 use crate::event_loop::scheduler::Scheduler;
 use crate::event_loop::timers::{TimerOwner, Timers};
 use crate::event_loop::tokens;

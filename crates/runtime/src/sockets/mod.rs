@@ -14,8 +14,6 @@ pub(crate) mod outbox;
 pub(crate) mod resolver;
 mod writing;
 
-pub(crate) use mutirao_transport::stream as transport;
-
 use std::io;
 use std::net::SocketAddr;
 

@@ -6,10 +6,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
+use mutirao_transport::blocking::{SHORTEST, Stream, http};
 use mutirao_wire::{Address, Host};
 
 use super::tls::Tls;
-use crate::blocking::{SHORTEST, Stream, http};
 use crate::limits::{LINGER, LINGER_BYTES, REPORT_WITHIN};
 use crate::sockets::resolver::look_up;
 

@@ -12,10 +12,9 @@ mod computer;
 mod delivery;
 mod tls;
 
-use std::io;
 use std::path::PathBuf;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use computer::Computer;
 use crossbeam_channel::{Receiver, Sender, bounded};
@@ -25,8 +24,8 @@ use mutirao_wire::{Address, MasterReport, Report, ReportNames, ServerId, encode_
 pub use tls::{Tls, TlsError};
 use uuid::Uuid;
 
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::mailbox::{Note, Post};
+use mutirao_os::wall_clock;
 
 /// The receiver of a master's reports.
 #[derive(Clone, Debug)]

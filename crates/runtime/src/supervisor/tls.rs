@@ -5,12 +5,12 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mutirao_transport::blocking::Stream;
+use mutirao_transport::tls::{Trust, client_config, explain, read, server_name};
 use mutirao_wire::Host;
 use rustls::{ClientConfig, ClientConnection, Error};
 
 use super::delivery::unsent;
-use crate::blocking::Stream;
-use crate::tls::{Trust, client_config, explain, read, server_name};
 
 /// The certificates that are accepted from a supervisor.
 #[derive(Clone)]

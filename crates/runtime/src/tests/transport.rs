@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use mio::net::TcpStream as Socket;
+use mutirao_transport::stream::Transport;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use socket2::SockRef;
 
 use super::work::Bench;
 use super::*;
-use crate::sockets::transport::Transport;
 
 struct Encrypted {
     socket: Socket,
@@ -88,7 +88,7 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
         .register(&mut socket, crate::event_loop::tokens::connection(slot.unwrap()), both)
         .unwrap();
     let layer = Encrypted { socket, tls: ServerConnection::new(Arc::new(server)).unwrap() };
-    connection.stream = crate::sockets::transport::Stream::Layered(Box::new(layer));
+    connection.stream = mutirao_transport::stream::Stream::Layered(Box::new(layer));
 
     let asker = thread::spawn(move || {
         let tls = ClientConnection::new(Arc::new(client), "localhost".try_into().unwrap()).unwrap();

@@ -14,13 +14,13 @@ use std::io;
 use std::time::Duration;
 
 use mutirao_http::{Api, Caller, Response, Session, Sites, View};
+use mutirao_os::wall_clock;
 use mutirao_state_machine::{Config, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorCode, Message};
 use socket2::SockRef;
 
 use crate::Security;
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::subjects::HttpServer;
 use crate::sockets::canonical;
 use crate::sockets::connection::Phase;

@@ -8,11 +8,11 @@ use mutirao_core::CoreInput;
 use mutirao_http::{Polled, Registration, Response};
 use mutirao_sorted::Order;
 use mutirao_state_machine::LinkId;
+use mutirao_transport::blocking::{Stream, http};
 use mutirao_wire::gossip::WebServer;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, ErrorCode, Permille};
 
-use crate::blocking::{Stream, http};
 use crate::event_loop::subjects::HttpServer;
 use crate::event_loop::timers::TimerOwner;
 

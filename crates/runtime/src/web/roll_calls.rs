@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use mutirao_http::{Response, RollCall, View};
+use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorCode};
 
-use crate::event_loop::clock::wall_clock;
 use crate::event_loop::subjects::Relay;
 
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);

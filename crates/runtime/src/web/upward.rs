@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use mutirao_auth::Rights;
 use mutirao_http::{JSON, Response, Upward};
 use mutirao_state_machine::LinkId;
+use mutirao_transport::Certificates;
+use mutirao_transport::blocking::{Stream, http, is_timeout};
 use mutirao_wire::ErrorCode;
 
-use crate::Certificates;
-use crate::blocking::{Stream, http, is_timeout};
 use crate::event_loop::subjects::HttpServer;
 
 /// Requests at a time. Each has a thread and a descriptor.

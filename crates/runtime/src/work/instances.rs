@@ -10,10 +10,10 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use mutirao_core::{CoreInput, CoreView};
 use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_sorted::SortedMap;
+use mutirao_transport::blocking::{Stream, http, is_timeout};
 use mutirao_wire::time::Time;
 
 use super::listeners::ask_owner;
-use crate::blocking::{Stream, http, is_timeout};
 use crate::event_loop::mailbox::Post;
 use crate::event_loop::scheduler::Scheduler;
 

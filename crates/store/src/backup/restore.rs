@@ -10,12 +10,13 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use mutirao_os::{create_dir, sync_dir};
+
 use super::{Label, read};
 use crate::disk::{if_found, remove};
 use crate::identity::IDENTITY;
 use crate::seal::convert::{DIRECTORIES, SMALL_FILES};
 use crate::{Dir, Keyring, SealKey, StateDir, StateError, revocations};
-use mutirao_os::{create_dir, sync_dir};
 
 const UNPACKING: &str = "unpacking";
 const RESTORING: &str = "restoring";

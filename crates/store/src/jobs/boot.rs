@@ -14,6 +14,7 @@ use std::io;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
+use mutirao_os::sync_dir;
 use mutirao_state_machine::JobSpec;
 use mutirao_wire::{StoredOptions, Submit};
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,6 @@ use serde::{Deserialize, Serialize};
 use crate::disk::if_found;
 use crate::state_dir::{io_error, unreadable};
 use crate::{Dir, StateError};
-use mutirao_os::sync_dir;
 
 /// Name of the file. It is outside the jobs directory, so that deleting the jobs does not reset the count.
 pub(crate) const BOOT: &str = "boot.json";

@@ -1,5 +1,7 @@
 //! The state machine of one link.
 
+use mutirao_primitives::line::{Framed, Lines, is_blank};
+
 use super::cycle::{self, Form, Meaning};
 use super::loans::{self, Held, Known};
 use super::opening::{self, Opening};
@@ -13,7 +15,6 @@ use crate::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
     MAX_QUOTE, Message, Piggyback, RequestId, ServerId, quote,
 };
-use mutirao_primitives::line::{Framed, Lines, is_blank};
 
 /// The edge of one link: turns received bytes into messages, and messages into bytes to send.
 ///

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::net::SocketAddr;
 
+use mutirao_primitives::{json_mistake, line};
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::encode::Object;
 use crate::{Address, Datagram, Host, MAX_DATAGRAM_BYTES, MAX_QUOTE, MasterOffer, ServerId, quote};
-use mutirao_primitives::{json_mistake, line};
 
 /// The default port for discovery, as in the classroom.
 pub const DISCOVERY_PORT: u16 = 5000;

@@ -1,11 +1,11 @@
 //! What the result of a guest means for its borrower: a failure of the job, or only of this worker.
 
 use mutirao_state_machine::Outcome;
+use mutirao_state_machine::refusals::is_refusal;
 use mutirao_wire::Json;
 use mutirao_wire::slots::{Ended, Ending, FILES_OUT_OF_REACH};
 
 use super::GuestKey;
-use mutirao_state_machine::refusals::is_refusal;
 
 /// The exit codes with which a shell says that it cannot run a program, or cannot find it.
 const CANNOT_RUN: [u64; 2] = [126, 127];

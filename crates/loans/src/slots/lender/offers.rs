@@ -5,7 +5,6 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use crate::whole::Lend;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::room::Room;
@@ -16,6 +15,7 @@ use mutirao_wire::{Needs, ServerId, ServiceOffer};
 use super::{Borrower, MAX_UNCONFIRMED};
 use crate::slots::links::Links;
 use crate::slots::{Notice, Rule, Slots};
+use crate::whole::Lend;
 
 /// Offers are withdrawn if their borrower says nothing for this long, so that it cannot block the owner's workers.
 pub(super) const OFFERED_FOR: Duration = Duration::from_millis(750);

@@ -5,13 +5,13 @@ mod world;
 
 use std::time::Duration;
 
-use crate::whole::{Lend, LoanConfig};
 use mutirao_state_machine::{Outcome, StateMachine};
 use mutirao_wire::Json;
 use mutirao_wire::slots::{Hello, Method};
 use world::{State, TIMEOUT, World, hello, id, lane, policy};
 
 use super::{Grant, Lane, Policy, Rule, SlotConfig, Slots};
+use crate::whole::{Lend, LoanConfig};
 
 const MOMENT: Duration = Duration::from_millis(100);
 const SECOND: Duration = Duration::from_secs(1);

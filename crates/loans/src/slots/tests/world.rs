@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::whole::LoanConfig;
 use mutirao_state_machine::attempts::{Gate, Loss};
 use mutirao_state_machine::room::Room;
 use mutirao_state_machine::{Effect, LinkId, Outcome, Output, StateMachine};
@@ -14,6 +13,7 @@ use mutirao_wire::{
 };
 
 use crate::slots::{Acquaintance, Candidate, Lane, Neighbour, Notice, Policy, SlotConfig, Slots, Spare, Waiting};
+use crate::whole::LoanConfig;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(6);
 

@@ -2,11 +2,11 @@
 
 use mutirao_state_machine::{Effect, Output, StateMachine, WorkerConfig};
 use mutirao_wire::{MoveKind, NativeMove, Terms, WorkerWelcome};
+use mutirao_worker::Worker;
 use proptest::prelude::*;
 
 use super::*;
 use crate::whole::model::{A, B, Order, Worker as Checked};
-use mutirao_worker::Worker;
 
 /// A message to the worker from the master that it is connected to.
 #[derive(Clone, Debug)]
