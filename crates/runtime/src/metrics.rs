@@ -140,7 +140,8 @@ impl Metrics {
 
     /// The body of the response to a scrape.
     pub(super) fn render(&self, node: CoreView<'_>, connections: usize, now: Time) -> String {
-        let (mut page, statistics) = (Page::default(), node.statistics(now));
+        let mut page = Page::default();
+        let statistics = node.statistics(now);
         add_node(&mut page, node, &statistics, now);
         page.one("connections", "Open inbound connections.", Gauge(connections as u64));
         if let Some(free) = self.free_bytes {
@@ -247,9 +248,12 @@ impl Metrics {
 }
 
 fn add_node(page: &mut Page, node: CoreView<'_>, statistics: &Statistics, now: Time) {
-    let (config, identity, load) = (node.config(), node.identity(), node.load().load);
+    let config = node.config();
+    let identity = node.identity();
+    let load = node.load().load;
     page.metric("build_info", "The version of the program.").add(&[("version", env!("CARGO_PKG_VERSION"))], Gauge(1));
-    let (id, role) = (identity.server_id.as_str(), config.role.as_str());
+    let id = identity.server_id.as_str();
+    let role = config.role.as_str();
     let labels = [("server_id", id), ("name", &identity.name), ("role", role), ("group", &config.group)];
     page.metric("node_info", "The identity of this node.").add(&labels, Gauge(1));
     page.one("uptime_seconds", "Time since the start.", Seconds(statistics.uptime));
@@ -259,7 +263,8 @@ fn add_node(page: &mut Page, node: CoreView<'_>, statistics: &Statistics, now: T
     page.one("load_running_jobs", "Jobs that run.", Gauge(load.running));
     page.one("load_saturated", "1 if this node is saturated.", Gauge(load.saturated.into()));
     page.one("heartbeats", "Heartbeats answered.", Counter(statistics.heartbeats));
-    let (registry, peers) = (node.registry(now), page.metric("peers", "Nodes in the registry."));
+    let registry = node.registry(now);
+    let peers = page.metric("peers", "Nodes in the registry.");
     for status in Status::ALL {
         let count = registry.iter().filter(|peer| peer.status == status).count();
         peers.add(&[("status", status.as_str())], Gauge(count as u64));

@@ -228,7 +228,7 @@ impl<'a> Runner<'a> {
                 }
             }
             Output::Extend(limits) => {
-                for running in &self.running {
+                if let Some(running) = &self.running {
                     running.tree.extend(lease_of(limits));
                 }
                 self.report_unstoppable(false);

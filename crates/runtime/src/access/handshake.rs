@@ -159,7 +159,8 @@ impl Gate<'_> {
         let called = connection.outbound.as_ref().map(|outbound| outbound.address.clone());
         let reached = connection.stream.socket().peer_addr().ok().map(canonical).map(Address::of);
         let to: Vec<Address> = called.into_iter().chain(reached).filter(|_| !is_chosen).collect();
-        let (link, nonce) = (connection.link, auth::marked_nonce(&key));
+        let link = connection.link;
+        let nonce = auth::marked_nonce(&key);
         let challenge = Challenge::new(&key, &nonce, &text(&to));
         if let Some(access) = self.access_of(slot) {
             access.handshake = Handshake::Challenged(Box::new(challenge), until, secret.map(|it| it.fingerprint));
@@ -189,7 +190,8 @@ impl Gate<'_> {
             (Handshake::Challenged(challenge, _, secret), Some(Body::AuthProof(answer)))
                 if challenge.is_proved(Side::Callee, &answer.nonce, &answer.proof) =>
             {
-                let (proof, secret) = (challenge.proof(Side::Caller, &answer.nonce), *secret);
+                let proof = challenge.proof(Side::Caller, &answer.nonce);
+                let secret = *secret;
                 access.handshake = Handshake::None;
                 self.token_answered(slot, Ok(()));
                 self.writer().send(link, &Message::plain(Body::Auth(Box::new(Auth::Prove { proof }))));
@@ -268,7 +270,8 @@ impl Gate<'_> {
             Some(_) => (authority.check(&key, wall_clock().as_secs())?, None),
             None => (Rights::All, Some(secret.fingerprint)),
         };
-        let (challenge, nonce) = (Box::new(Challenge::new(&key, their_nonce, &text(to))), auth::nonce());
+        let challenge = Box::new(Challenge::new(&key, their_nonce, &text(to)));
+        let nonce = auth::nonce();
         let proof = challenge.proof(Side::Callee, &nonce);
         if let Some(access) = self.access_of(slot) {
             access.handshake = Handshake::Answered(challenge, nonce.clone(), rights, secret);

@@ -175,7 +175,8 @@ impl Gate<'_> {
         let Some(link) = self.sockets.connections.get(slot).map(|connection| connection.link) else {
             return Verdict::Handled;
         };
-        let (rights, now) = (self.rights(slot), wall_clock().as_secs());
+        let rights = self.rights(slot);
+        let now = wall_clock().as_secs();
         let asker = Asker { link, turn, id: message.id.clone(), task: message.body.task() };
         if let Err(error) = self.access.authority.recheck(&rights, now) {
             self.reply(&asker, Err(error));
@@ -384,7 +385,10 @@ pub(super) fn hide_results(page: &mut Body, rights: &Rights) {
         }
         Body::RecordsAnswer(page) => {
             for job in page.jobs.iter_mut().filter(|job| is_hidden(&job.view)) {
-                (job.view.result, job.params, job.key, job.exit) = (None, None, None, None);
+                job.view.result = None;
+                job.params = None;
+                job.key = None;
+                job.exit = None;
             }
         }
         _ => {}

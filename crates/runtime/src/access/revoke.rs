@@ -91,7 +91,9 @@ impl Gate<'_> {
         let Some(link) = self.sockets.connections.get(slot).map(|connection| connection.link) else { return };
         let all: Vec<Message> =
             self.access.authority.revoked.iter().map(|(id, expires)| revoked(id, *expires)).collect();
-        all.iter().for_each(|message| self.writer().send(link, message));
+        for message in all.iter() {
+            self.writer().send(link, message);
+        }
     }
 
     /// Writes the list, and sends `answer` after that.
@@ -102,7 +104,9 @@ impl Gate<'_> {
         if saves.is_due {
             return;
         }
-        let (dir, waiting, list) = (saves.dir.clone(), take(&mut saves.waiting), self.access.authority.revoked.clone());
+        let dir = saves.dir.clone();
+        let waiting = take(&mut saves.waiting);
+        let list = self.access.authority.revoked.clone();
         self.scheduler.in_background(
             move || dir.map_or(Ok(()), |dir| revocations::save(&dir, list)),
             move |reactor, saved| {

@@ -107,7 +107,9 @@ fn accept(listener: &TcpListener, server: &Arc<Server>) {
     let mut open: SortedMap<IpAddr, Vec<Weak<TcpStream>>> = SortedMap::new();
     loop {
         let accepted = listener.accept().and_then(|(socket, from)| {
-            let (socket, ip, server) = (Arc::new(socket), from.ip().to_canonical(), Arc::clone(server));
+            let socket = Arc::new(socket);
+            let ip = from.ip().to_canonical();
+            let server = Arc::clone(server);
             open.entry(ip).or_default().push(Arc::downgrade(&socket));
             let deadline = server.board().now() + LINE_DEADLINE;
             thread::Builder::new().spawn(move || Visit { server: &server, ip, deadline, events: None }.run(&socket))
@@ -207,7 +209,8 @@ impl Visit<'_> {
     fn take_reports(&mut self, stream: &mut (impl Read + Write), mut input: Vec<u8>) -> io::Result<()> {
         let mut documents = Documents::new();
         loop {
-            let (mut rest, now) = (&input[..], self.now());
+            let mut rest = &input[..];
+            let now = self.now();
             while let Some(json) = documents.next(&mut rest, now) {
                 let _ = self.receive(json);
             }
@@ -239,7 +242,8 @@ impl Backend for Visit<'_> {
     }
 
     fn subscribe(&mut self) -> bool {
-        let (mut board, (viewer, events)) = (self.server.board(), bounded(MAX_PATCHES));
+        let mut board = self.server.board();
+        let (viewer, events) = bounded(MAX_PATCHES);
         if board.viewers.len() < MAX_VIEWERS {
             viewer.send(format!("retry: 1000\n\n{}", board.feed.snapshot()).into()).expect("the receiver is here");
             board.viewers.push(viewer);

@@ -91,7 +91,8 @@ impl Publisher<'_> {
         let (Some(dashboard), Some(connection)) = (&mut self.dashboard, self.sockets.connections.get(slot)) else {
             return;
         };
-        let (link, version) = (connection.link, dashboard.version);
+        let link = connection.link;
+        let version = dashboard.version;
         let Some(viewer) = dashboard.viewers.get_mut(&link).filter(|it| version > 0 && it.has != Some(version)) else {
             return;
         };
@@ -189,7 +190,9 @@ impl Publisher<'_> {
         dashboard.version += 1;
         let slots: Vec<usize> =
             dashboard.viewers.keys().filter_map(|link| self.sockets.connections.find(*link)).collect();
-        slots.into_iter().for_each(|slot| self.http().enqueue(slot, crate::web::Queue::Bulk));
+        for slot in slots {
+            self.http().enqueue(slot, crate::web::Queue::Bulk);
+        }
     }
 
     /// This node, then the masters of its registry.

@@ -338,7 +338,8 @@ mod tests {
     #[test]
     fn one_sender_has_its_share_a_second_and_others_have_theirs() {
         let mut window = Window::default();
-        let (one, two): (IpAddr, IpAddr) = ("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap());
+        let one: IpAddr = "10.0.0.1".parse().unwrap();
+        let two: IpAddr = "10.0.0.2".parse().unwrap();
         let begun = Time::from_micros(5_000_000);
         let allowed = (0..100).filter(|_| window.allows(one, 7, begun)).count();
         assert_eq!((allowed, window.allows(two, 7, begun)), (7, true));

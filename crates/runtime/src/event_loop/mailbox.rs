@@ -222,7 +222,8 @@ mod tests {
             })
             .collect();
         let mut events = Events::with_capacity(4);
-        let (mut count, give_up) = (0, Instant::now() + PATIENCE);
+        let mut count = 0;
+        let give_up = Instant::now() + PATIENCE;
         while count < 2 * NOTES {
             if mailbox.may_sleep() {
                 // A missed message would make the loop sleep for a long time.
@@ -236,7 +237,9 @@ mod tests {
             }
             assert!(Instant::now() < give_up, "only {count} came");
         }
-        tellers.into_iter().for_each(|teller| teller.join().unwrap());
+        for teller in tellers {
+            teller.join().unwrap();
+        }
     }
 
     #[test]

@@ -133,7 +133,8 @@ impl Reactor {
         events: &mut Events,
         buffer: &mut [u8],
     ) -> Result<Option<Stop>, RunError> {
-        let (timeout, slept_at) = (self.timeout(), self.scheduler.now);
+        let timeout = self.timeout();
+        let slept_at = self.scheduler.now;
         self.take_events(events, timeout, true, buffer)?;
         self.continue_reading(buffer);
         self.serve_queues(buffer);

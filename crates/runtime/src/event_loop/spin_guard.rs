@@ -42,7 +42,8 @@ impl SpinGuard {
             return false;
         }
         if now.since(self.since) >= Duration::from_secs(1) {
-            (self.since, self.turns) = (now, 0);
+            self.since = now;
+            self.turns = 0;
         }
         self.turns += 1;
         if self.turns <= MOST_IDLE_TURNS || now < self.rests_until {
@@ -64,7 +65,9 @@ mod tests {
 
     #[test]
     fn a_loop_without_a_pause_is_logged_once_and_slowed_down_unless_it_works() {
-        let (mut now, mut logged, mut turns) = (Time::ZERO, 0, 0);
+        let mut now = Time::ZERO;
+        let mut logged = 0;
+        let mut turns = 0;
         let mut spin = SpinGuard::new(now);
         while now < Time::ZERO + Duration::from_secs(120) {
             logged += u32::from(spin.turned(false, now));

@@ -156,7 +156,8 @@ impl Reactor {
         let path = self.files.scratch.join(nonce());
         let fetch = move || {
             let provide = |mut remote: Remote| {
-                (remote.stop, remote.patience) = (stop.clone(), CONNECT_WITHIN);
+                remote.stop = stop.clone();
+                remote.patience = CONNECT_WITHIN;
                 let listing = remote.list()?;
                 if listing.files.is_empty() {
                     let kind = if listing.partial.is_empty() { ErrorKind::NotFound } else { ErrorKind::ResourceBusy };

@@ -126,7 +126,9 @@ impl Reactor {
             Body::Job(order) => self.file_order(order).into_iter().for_each(|it| it.wrap(Arc::make_mut(order))),
             Body::Slots(message) => {
                 if let SlotMessage::Run { order, .. } = &mut **message {
-                    self.file_order(order).into_iter().for_each(|it| it.wrap(order));
+                    if let Some(it) = self.file_order(order) {
+                        it.wrap(order);
+                    }
                 }
             }
             _ => {}
@@ -141,7 +143,8 @@ impl Reactor {
         }
         let folder = folder_of(&job);
         let ticket = self.ticket(set, &folder, order.timeout);
-        let (service, max_bytes) = (order.service.to_string(), self.files.store.max_bytes);
+        let service = order.service.to_string();
+        let max_bytes = self.files.store.max_bytes;
         let after = self.core.view().after_of(&job.job_id).is_some();
         Some(FileOrder { set: set.to_string(), folder, service, max_bytes, ticket, master: None, after })
     }
@@ -179,7 +182,8 @@ impl Reactor {
 
     fn push_set(&mut self, set: SetName, to: Address) {
         let remote = self.on_master(&to, &set, "*");
-        let (store, id) = (Arc::clone(&self.files.store), set.to_string());
+        let store = Arc::clone(&self.files.store);
+        let id = set.to_string();
         // The set of a batch may have the outputs of thousands of other jobs.
         let jobs = self.core.view().jobs_to_push(&set, &to, self.scheduler.now);
         let folders = Vec::from_iter([INPUTS, OWNER].map(String::from).into_iter().chain(jobs.iter().map(folder_of)));
@@ -216,14 +220,16 @@ impl Reactor {
         } else if released.is_empty() {
             return;
         }
-        let (store, next) = (Arc::clone(&self.files.store), mem::replace(&mut self.files.sweep_at, Time::FAR));
+        let store = Arc::clone(&self.files.store);
+        let next = mem::replace(&mut self.files.sweep_at, Time::FAR);
         let find = move || {
             let idle = if searches { store.idle_sets(ABANDONED_AFTER) } else { Vec::new() };
             let released = released.iter().map(ToString::to_string).filter(|set| store.has(set));
             Ok(released.map(|set| (set, false)).chain(idle.into_iter().map(|set| (set, true))).collect())
         };
         self.scheduler.in_background(find, move |reactor, found: io::Result<SortedMap<String, bool>>| {
-            let (mut unused, store) = (found.unwrap_or_default(), Arc::clone(&reactor.files.store));
+            let mut unused = found.unwrap_or_default();
+            let store = Arc::clone(&reactor.files.store);
             if !unused.is_empty() {
                 reactor.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
                 unused.retain(|set, _| !reactor.may_serve_an_app(set));

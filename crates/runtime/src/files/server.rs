@@ -35,7 +35,9 @@ impl Reactor {
         let claimed = transfer.claims.then(|| transfer.set.clone());
         let Some(mut connection) = self.detach(slot, "it transfers a file") else { return };
         let deleted = claimed.as_ref().and_then(|set| self.files.claims.begin(set));
-        let (store, input, mut earlier) = (Arc::clone(&self.files.store), input.to_vec(), Vec::new());
+        let store = Arc::clone(&self.files.store);
+        let input = input.to_vec();
+        let mut earlier = Vec::new();
         let taken = connection.out.flush(&mut earlier, &mut self.sockets.pool);
         let mut stream = connection.stream;
         let taken = taken.and(self.poller.registry().deregister(stream.socket()));
@@ -163,7 +165,8 @@ fn select(range: (Option<u64>, Option<u64>), size: u64) -> (Response, u64, u64) 
 }
 
 fn receive(mut upload: Upload<'_>, body: Length, from: impl Read) -> io::Result<Response> {
-    let (mut decoder, mut from) = (BodyDecoder::new(body), BufReader::with_capacity(BUFFER, from));
+    let mut decoder = BodyDecoder::new(body);
+    let mut from = BufReader::with_capacity(BUFFER, from);
     while !decoder.is_done() {
         let mut input = match from.fill_buf() {
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,

@@ -57,7 +57,8 @@ impl Reactor {
         else {
             return Some(run);
         };
-        let (id, is_optional) = (run.run, is_optional(&order.set));
+        let id = run.run;
+        let is_optional = is_optional(&order.set);
         let Some(params) = params else {
             let detail = format!("PARAMS is too long for a job with files; upload it as {PARAMS_FILE}");
             self.core.defer(Input::Finished { run: id, outcome: Failure::refused(detail).into() });
@@ -72,7 +73,8 @@ impl Reactor {
         let mut remote = Remote::of_node(source, self.tls_like(link), &order.set, order.ticket);
         let (wanted, stop) = bounded(0);
         // A borrower that this worker has never reached may be out of its reach, and is not waited for.
-        (remote.stop, remote.is_known) = (stop, (!is_guest).into());
+        remote.stop = stop;
+        remote.is_known = (!is_guest).into();
         let workspace = Arc::new(Workspace::new(self.files.scratch.join(nonce()), order.max_bytes));
         let outputs = remote.in_folder(&order.folder);
         let after = order.after.then(|| outputs.clone());
@@ -84,7 +86,8 @@ impl Reactor {
             wanted: Some(wanted),
         };
         self.files.runs.insert(id, entry);
-        let (run, begun) = (Run { service, params, ..run }, self.scheduler.now);
+        let run = Run { service, params, ..run };
+        let begun = self.scheduler.now;
         if is_optional && after.is_none() {
             self.run_with_files(run, Fetched::default());
             return None;
@@ -119,7 +122,8 @@ impl Reactor {
     fn run_with_files(&mut self, run: Run, fetched: Fetched) {
         let Some(entry) = self.files.runs.get_mut(&run.run) else { return };
         entry.fetched = fetched;
-        let (id, services) = (run.run, self.work.services.as_ref().filter(|_| entry.wanted.is_some()));
+        let id = run.run;
+        let services = self.work.services.as_ref().filter(|_| entry.wanted.is_some());
         if !services.is_some_and(|services| services.run_in(run, Arc::clone(&entry.workspace))) {
             self.end_with_files(id, Failure::broken("this worker cannot give files to its services").into());
         }

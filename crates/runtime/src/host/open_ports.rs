@@ -66,7 +66,8 @@ mod tests {
             + &line("192.0.2.7", 5, "0A")
             + &line("::ffff:127.0.0.1", 6, "0A");
         let found: Vec<_> = (1..8).map(|port| among(&table, port)).collect();
-        let (open, near) = (Some(true), Some(false));
+        let open = Some(true);
+        let near = Some(false);
         assert_eq!(found, [near, open, near, open, open, near, None]);
     }
 

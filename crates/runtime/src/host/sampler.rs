@@ -36,7 +36,8 @@ impl Sampler {
             // CPU usage is the difference between two measurements. This is the first.
             measure(&mut system);
             // Take the first sample early, because LOAD may be requested right after the start.
-            let (mut wait, mut intervals) = (MINIMUM_CPU_UPDATE_INTERVAL, 1);
+            let mut wait = MINIMUM_CPU_UPDATE_INTERVAL;
+            let mut intervals = 1;
             let mut warns_below = LOW_BELOW;
             while ended.recv_timeout(wait) == Err(RecvTimeoutError::Timeout) {
                 // One sample for each interval, so that the average follows as fast as ever.

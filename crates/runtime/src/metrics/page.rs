@@ -56,7 +56,8 @@ impl Page {
     }
 
     pub fn into_text(self) -> String {
-        let (mut registry, mut text) = (Registry::with_prefix("mutirao"), String::new());
+        let mut registry = Registry::with_prefix("mutirao");
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry).expect("writing to a string does not fail");
         text

@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn what_is_not_taken_now_is_written_later_in_order() {
-        let (mut pool, mut out) = (Pool::default(), Outbox::default());
+        let mut pool = Pool::default();
+        let mut out = Outbox::default();
         let sent: Vec<u8> = (0..300_000u32).map(|n| (n % 251) as u8).collect();
         out.buffer(&mut pool).extend_from_slice(&sent[..200_000]);
         let mut to = Narrow { room: 150_000, got: Vec::new() };
@@ -136,7 +137,8 @@ mod tests {
 
     #[test]
     fn an_empty_outbox_holds_no_memory_and_small_buffers_are_used_again() {
-        let (mut pool, mut out) = (Pool::default(), Outbox::default());
+        let mut pool = Pool::default();
+        let mut out = Outbox::default();
         let mut to = Narrow { room: usize::MAX, got: Vec::new() };
         out.buffer(&mut pool).extend_from_slice(&[1; 100]);
         let place = out.buffer(&mut pool).as_ptr();
@@ -159,7 +161,8 @@ mod tests {
                 Ok(())
             }
         }
-        let (mut pool, mut out) = (Pool::default(), Outbox::default());
+        let mut pool = Pool::default();
+        let mut out = Outbox::default();
         out.buffer(&mut pool).push(1);
         assert_eq!(out.flush(&mut Broken, &mut pool).unwrap_err().kind(), ErrorKind::BrokenPipe);
     }

@@ -29,7 +29,8 @@ impl Resolver {
     /// are already running.
     pub(crate) fn resolve(&mut self, name: &str, others: usize) -> io::Result<()> {
         if self.threads < RESOLVER_THREADS && others >= self.threads {
-            let (queue, post) = (self.queue.clone(), self.post.clone());
+            let queue = self.queue.clone();
+            let post = self.post.clone();
             let spawned = thread::Builder::new().name("resolver".into()).stack_size(512 * 1024).spawn(move || {
                 for name in queue {
                     let found = look_up(&name);

@@ -73,7 +73,8 @@ impl Writer<'_> {
             }
             _ => {}
         }
-        let (before, was_full) = (connection.out.pending(), connection.session.is_full());
+        let before = connection.out.pending();
+        let was_full = connection.session.is_full();
         write(&mut connection.session, connection.out.buffer(&mut self.sockets.pool));
         if connection.out.pending() > before {
             connection.active = self.scheduler.now;

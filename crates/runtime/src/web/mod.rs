@@ -81,7 +81,8 @@ impl HttpServer<'_> {
         let Some(connection) = self.sockets.connections.get(slot) else { return Ok(()) };
         let local = canonical(connection.stream.socket().local_addr()?);
         let remote = canonical(connection.stream.socket().peer_addr()?);
-        let (link, encrypted) = (connection.link, connection.stream.is_encrypted());
+        let link = connection.link;
+        let encrypted = connection.stream.is_encrypted();
         let caller = Caller::new(remote.ip(), local, encrypted, self.access.basic_rights(remote.ip(), encrypted));
         connection.http = Some(Box::new(Session::new(caller, self.scheduler.now)));
         self.web.connections += 1;
@@ -188,7 +189,9 @@ impl HttpServer<'_> {
             let took = self.scheduler.clock.now().since(served.begun);
             self.web.api.count(served.status, took);
             self.metrics.http(served.route, served.path, served.status, took);
-            served.code.iter().for_each(|code| self.metrics.error(code));
+            if let Some(code) = &served.code {
+                self.metrics.error(code);
+            }
         }
         if session.is_closing() {
             self.writer().hang_up_later(slot, "the HTTP exchange has ended");
