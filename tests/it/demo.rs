@@ -5,6 +5,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::ExitStatus;
+use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -19,10 +20,36 @@ use crate::support::wait::wait_within;
 /// How long anything may take: eight processes and their parent on two cores that others use as well.
 const LONG: Duration = Duration::from_secs(60);
 
+/// A cluster needs a third of a core. Too many at once starve each other, until their nodes give each other up.
+const MOST_CLUSTERS: usize = 3;
+
+static CLUSTERS: Mutex<usize> = Mutex::new(0);
+static CLUSTER_ENDED: Condvar = Condvar::new();
+
+/// The right to run one of [`MOST_CLUSTERS`].
+struct Turn;
+
+impl Turn {
+    fn wait() -> Turn {
+        let running = CLUSTERS.lock().expect("no holder of this lock panics");
+        let running = CLUSTER_ENDED.wait_while(running, |running| *running == MOST_CLUSTERS);
+        *running.expect("no holder of this lock panics") += 1;
+        Turn
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        *CLUSTERS.lock().expect("no holder of this lock panics") -= 1;
+        CLUSTER_ENDED.notify_one();
+    }
+}
+
 /// A cluster in a directory of its own.
 struct Cluster {
     process: Process,
     dir: TempDir,
+    _turn: Turn,
 }
 
 impl Cluster {
@@ -30,7 +57,8 @@ impl Cluster {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().to_str().expect("plain letters").to_owned();
         let all = ["cluster", "--keep-dir", &path].into_iter().chain(args.iter().copied());
-        Cluster { process: Process::spawn(&mut command(all)), dir }
+        let turn = Turn::wait();
+        Cluster { process: Process::spawn(&mut command(all)), dir, _turn: turn }
     }
 
     /// Waits until it has printed a line with all of these in it.
@@ -243,6 +271,7 @@ fn the_tour_of_the_threshold_rule_has_all_captions_with_their_proofs() {
 
 /// Runs a tour, and checks that each caption is followed by its proof. Returns what it prints after the last one.
 fn end_of_tour(args: &[&str], captions: &[(&str, &str)]) -> String {
+    let _turn = Turn::wait();
     let text = succeeds(&mut command(args));
     let mut rest = text.as_str();
     for (caption, proof) in captions {

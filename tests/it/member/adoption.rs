@@ -11,7 +11,7 @@ use crate::support::wait::wait_within;
 use crate::support::{wait_for, wait_until};
 
 /// An owner counts as gone for good after three seconds.
-const OPTIONS: [&str; 6] = ["--interval", "0.2", "--timeout", "1", "--forget-owner", "3"];
+const OPTIONS: [&str; 6] = ["--interval", "0.2", "--timeout", "2.9", "--forget-owner", "3"];
 
 fn join(masters: &Masters, nth: usize, name: &str, options: &[&str]) -> Process {
     let quick = ["--interval", "0.2", "--timeout", "1"];

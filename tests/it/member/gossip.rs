@@ -69,7 +69,7 @@ fn masters_that_are_known_only_by_gossip_are_shown_everywhere() {
     let (near, mut far) = (master("near", "b", Some(&seed)), master("far", "c", Some(&seed)));
     let (address, line) = (far.address(), far.address() + "\n");
     let watch = Process::spawn(&mut command(["nodes", "--watch", "--service", "sleep", "--to", &near.address()]));
-    let _worker = Process::spawn(&mut worker_command(&address, "w", &[]));
+    let mut worker = Process::spawn(&mut worker_command(&address, "w", &[]));
     wait_until("the service", || watch.stdout.text().contains(&format!("ALIVE   {address} far")));
     wait_event(&near, &address, "ALIVE");
     for (node, words) in [(&near, "resolve sleep"), (&far, "resolve sleep"), (&near, "resolve far")] {
@@ -97,6 +97,8 @@ fn masters_that_are_known_only_by_gossip_are_shown_everywhere() {
     far.process.signal(Signal::CONT);
     wait_until("its refutation", || why().contains("far has refuted the suspicion of "));
     far.process.kill();
+    // Otherwise it would go to another master in time, and offer its service there.
+    worker.kill();
     wait_event(&near, &address, "TIMEOUT");
     assert!(["seed", "near"].iter().any(|by| why().contains(&format!("TIMEOUT: suspected by {by} at"))), "{}", why());
     wait_until("the watch", || watch.stdout.text().ends_with(&format!("TIMEOUT {address} far")));
