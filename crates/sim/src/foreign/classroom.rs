@@ -90,8 +90,9 @@ impl Laws {
         // Between two masters of theirs, nobody corrects a wrong address.
         let misleads = they_lend && they_borrow && any(&[AnnouncesLoopback, AnnouncesAnyAddress, ReadsHostAndPort]);
         // The plan of 2026/2 demands that these messages are refused.
+        let has_invalid_ids = any(&[IdsWithPrefix]) && habits.generation == Generation::Of2026_2;
         let is_invalid = (any(&[KeepsEpoch]) && (they_lend || (they_work && is_loan)))
-            || (any(&[IdsWithPrefix]) && habits.generation == Generation::Of2026_2 && (is_loan || they_work));
+            || (has_invalid_ids && (is_loan || they_work));
         // Our master keeps its only worker. In 2026/2 the plan lets two with one id push each other out.
         let is_one_worker = any(&[SharedIdentity]) && (they_borrow || habits.generation == Generation::Of2026_2);
         let is_impossible = (they_lend && never_lends)
@@ -113,7 +114,10 @@ impl Laws {
         let is_stranded = they_work && any(&[StaysWithDeadBorrower]) && (stop.is_some() || is_impossible);
         // Their lender sends out the second worker with that id before the first has given up its refused registration.
         let take_turns = they_work && they_lend && is_invalid && any(&[SharedIdentity]);
-        Laws { is_work_possible: !is_impossible, stop, is_return_possible: !is_stranded && !take_turns }
+        // Their worker registers again after each error. Our master never admits it, and so has no guest to release.
+        let is_never_admitted = they_work && they_lend && has_invalid_ids;
+        let is_return_possible = !is_stranded && !take_turns && !is_never_admitted;
+        Laws { is_work_possible: !is_impossible, stop, is_return_possible }
     }
 }
 
@@ -480,6 +484,16 @@ fn a_borrower_stops_asking_for_workers_that_are_committed_and_never_come() {
     room.laws = Laws::of(&room.habits, room.cast, false);
     room.run().unwrap();
     room.pass(SECOND * 700).unwrap();
+}
+
+#[test]
+fn a_borrower_closes_the_loans_of_workers_whose_registrations_are_invalid() {
+    // With this seed, a master of 2026/2 lends its own two workers to ours.
+    let mut room = Classroom::new(17, false);
+    room.habits.list = vec![Habit::IdsWithPrefix];
+    room.laws = Laws::of(&room.habits, room.cast, false);
+    room.run().unwrap();
+    assert_eq!(room.world.machines[OURS].node().unwrap().loan_counts(), (0, 0));
 }
 
 #[test]
