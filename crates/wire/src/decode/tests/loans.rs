@@ -358,6 +358,12 @@ fn table() -> Vec<(&'static str, Option<&'static str>, Body, Shape)> {
             UpperEnvelope,
         ),
         (
+            r#"{"TYPE":"RESPONSE_REJECTED","REQUEST_ID":"r","PAYLOAD":{"REASON":""}}"#,
+            Some("r"),
+            rejected(None, "refused"),
+            UpperEnvelope,
+        ),
+        (
             r#"{"TYPE":"COMMAND_REDIRECT","REQUEST_ID":"r","PAYLOAD":{"NEW_MASTER_ADDRESS":"10.0.0.1:8000"}}"#,
             Some("r"),
             moved(Lend, Some("10.0.0.1:8000"), None, false),

@@ -93,8 +93,8 @@ fn loan_answer() -> impl Strategy<Value = LoanAnswer> {
         workers: workers.into_iter().map(|worker| OfferedWorker { worker, address: None, terms: None }).collect(),
         dialect: Some(LoanForm::Older),
     });
-    let rejected =
-        (of(server_id()), any::<String>()).prop_map(|(master, reason)| LoanAnswer::Rejected { master, reason });
+    // An empty reason is read as a missing one.
+    let rejected = (of(server_id()), r"\PC+").prop_map(|(master, reason)| LoanAnswer::Rejected { master, reason });
     prop_oneof![accepted, older, rejected]
 }
 
