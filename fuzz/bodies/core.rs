@@ -61,7 +61,8 @@ fn presence(n: u8, m: u8) -> Option<Box<Presence>> {
 }
 
 fn body(program: &mut Program<'_>) -> Body {
-    let (n, m) = (program.byte(), program.byte());
+    let n = program.byte();
+    let m = program.byte();
     match program.byte() % 12 {
         0 | 1 => Body::Heartbeat(Heartbeat { sender: Some(server_id(n)), presence: presence(n, m), listens: None }),
         2..=4 => Body::HeartbeatAnswer(HeartbeatAnswer { server_id: server_id(n), presence: presence(n, m) }),
@@ -89,9 +90,12 @@ fn play(bytes: &[u8]) -> Vec<Output> {
     let mut node = Node::new(config, identity, seed, now).expect("lawful settings");
     group::Begin::of(first).apply(&mut node, seed, now);
     // Group writes that are not durable yet, oldest first.
-    let (mut unwritten, mut proofs) = (VecDeque::new(), group::Proofs::default());
+    let mut unwritten = VecDeque::new();
+    let mut proofs = group::Proofs::default();
     let mut accepted = BTreeSet::new();
-    let (mut asked, mut opened, mut trace) = (VecDeque::new(), VecDeque::new(), Vec::new());
+    let mut asked = VecDeque::new();
+    let mut opened = VecDeque::new();
+    let mut trace = Vec::new();
     while !program.0.is_empty() {
         let input = match program.byte() % 16 {
             0 => {
@@ -168,7 +172,8 @@ fn play(bytes: &[u8]) -> Vec<Output> {
             11 => Input::Written { through: mutirao::core::Ticket(program.number()) },
             12 if program.byte() == 255 => Input::Command(Command::Stop),
             13 | 14 => {
-                let (id, link) = (program.byte(), program.link(&opened));
+                let id = program.byte();
+                let link = program.link(&opened);
                 let handed_on = || RequestId::new(format!("group-{}", id % 8));
                 let id = if id < 200 {
                     None

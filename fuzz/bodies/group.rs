@@ -59,7 +59,8 @@ fn id(text: &str) -> GroupId {
 /// The text of the ledger at an index, with so many members.
 fn ledger(index: u64, members: u64) -> String {
     let member = |n: u64| {
-        let (server, address) = (server_id(if n == 1 { 0 } else { n as u8 }), socket(n as u8));
+        let server = server_id(if n == 1 { 0 } else { n as u8 });
+        let address = socket(n as u8);
         format!(
             r#"{{"RAFT_ID":{n},"SERVER_ID":"{}","STATE_ID":"000000000{n}","NAME":"m{n}","ADDRESS":"{address}"}}"#,
             server.as_str()
@@ -247,7 +248,9 @@ fn command(program: &mut Program<'_>) -> Command {
         4 => Command::Release { name: name(program), fence: number(program) },
         5 => Command::Expire { name: name(program), fence: number(program) },
         6 => {
-            let (name, fence, tick) = (name(program), number(program), number(program));
+            let name = name(program);
+            let fence = number(program);
+            let tick = number(program);
             Command::Tick { name, fence, tick, back: fence % 2 == 1 }
         }
         7 => Command::Admit(new_member(program)),
@@ -301,7 +304,8 @@ fn sets(program: &mut Program<'_>) -> VoterSets {
 
 /// A piece of a snapshot: of a sound text as a rule, whole or in two.
 fn piece(program: &mut Program<'_>) -> AgreeKind {
-    let (last_index, last_term) = (number(program), number(program));
+    let last_index = number(program);
+    let last_term = number(program);
     let text = match program.byte() % 8 {
         0 => "not a ledger".to_owned(),
         1 => ledger(number(program), 3),
@@ -396,14 +400,16 @@ fn request(program: &mut Program<'_>) -> Body {
             after: (program.byte().is_multiple_of(4)).then(|| name(program)),
         },
         7..=9 => {
-            let (name, holder, fence) = (name(program), name(program), number(program));
+            let lease = name(program);
+            let holder = name(program);
+            let fence = number(program);
             let action = match program.byte() % 4 {
                 0 => LeaseAction::Acquire { holder, ttl: term(program), wait: term(program) },
                 1 => LeaseAction::Renew { holder, fence },
                 2 => LeaseAction::Release { holder, fence },
                 _ => LeaseAction::Tick { holder, fence, tick: number(program), back: program.byte() & 1 == 1 },
             };
-            Body::Lease(Box::new(LeaseRequest { name, action }))
+            Body::Lease(Box::new(LeaseRequest { name: lease, action }))
         }
         10 => Body::Members(Box::new(match program.byte() % 8 {
             0..=2 => {
@@ -426,7 +432,8 @@ fn request(program: &mut Program<'_>) -> Body {
             _ => MembersAction::Recover { confirm: group_id(program) },
         })),
         _ => {
-            let (group_id, raft_id) = (group_id(program), raft_id(program));
+            let group_id = group_id(program);
+            let raft_id = raft_id(program);
             let key = if program.byte().is_multiple_of(4) { "k".to_owned() } else { KEY.to_owned() };
             Body::Admission(Box::new(Admission { group_id, raft_id, key, members: Vec::new() }))
         }

@@ -17,7 +17,9 @@ pub(crate) fn run(bytes: &[u8]) {
 }
 
 fn copy(body: &[u8], length: Length) {
-    let (mut copier, mut copied, mut used) = (BodyCopier::new(Some(length), true), Vec::new(), 0);
+    let mut copier = BodyCopier::new(Some(length), true);
+    let mut copied = Vec::new();
+    let mut used = 0;
     for piece in body.chunks(1 + body.len() % 17).chain([&[][..]]) {
         let mut rest = piece;
         if copier.copy(&mut rest, &mut copied, |_| true).is_err() {
@@ -25,14 +27,17 @@ fn copy(body: &[u8], length: Length) {
         }
         used += piece.len() - rest.len();
     }
-    let (original, copy) = (decode(body, length), decode(&copied, Length::Chunked));
+    let original = decode(body, length);
+    let copy = decode(&copied, Length::Chunked);
     assert_eq!(original.0, copy.0, "the content");
     assert_eq!((original.1, copy.1), copier.is_done().then_some((used, copied.len())).unzip(), "the ends");
 }
 
 /// The content before the first violation, and where the body ends if it does.
 fn decode(body: &[u8], length: Length) -> (Vec<u8>, Option<usize>) {
-    let (mut decoder, mut rest, mut content) = (BodyDecoder::new(length), body, Vec::new());
+    let mut decoder = BodyDecoder::new(length);
+    let mut rest = body;
+    let mut content = Vec::new();
     while let Ok(piece) = decoder.next(&mut rest) {
         let Some(piece) = piece else { return (content, decoder.is_done().then_some(body.len() - rest.len())) };
         content.extend(piece);
@@ -42,7 +47,8 @@ fn decode(body: &[u8], length: Length) -> (Vec<u8>, Option<usize>) {
 
 /// The requests before the first violation.
 fn requests(bytes: &[u8], piece: usize) -> Vec<(String, Vec<u8>)> {
-    let (mut reader, mut found) = (Reader::default(), Vec::new());
+    let mut reader = Reader::default();
+    let mut found = Vec::new();
     for mut input in bytes.chunks(piece) {
         while !input.is_empty() {
             let read = reader.read(&mut input, Time::ZERO, &mut Vec::new(), |head, body| {

@@ -54,7 +54,8 @@ impl Link {
             b'o' | b'w' => Session::opened(None),
             _ => Session::accepted(),
         };
-        let (works, outbound) = (who == b'w', b"ns2ow".contains(&who));
+        let works = who == b'w';
+        let outbound = b"ns2ow".contains(&who);
         let server_id = ServerId::new("2f1e0000-0000-4000-8000-000000000001").expect("it is short and printable");
         let me = Presence {
             server_id: server_id.clone(),
@@ -171,7 +172,8 @@ impl Link {
                     Body::Register(comer) if !comer.wants_ack => Some(Body::NoTask),
                     Body::Register(_) | Body::Returned(_) | Body::Move(_) => Some(Body::StatusAck(Box::default())),
                     Body::Release(release) => {
-                        let (master, workers) = (Some(me.clone()), release.workers.clone());
+                        let master = Some(me.clone());
+                        let workers = release.workers.clone();
                         Some(Body::ReleaseAnswer(Box::new(ReleaseAnswer { master, workers, completed: false })))
                     }
                     _ => None,

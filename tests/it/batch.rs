@@ -207,7 +207,8 @@ fn records_are_filtered_and_survive_a_crash() {
 fn why_remembers_what_a_finished_job_waited_for() {
     let desk = Desk::new(&[]);
     desk.exits(6, "submit --wait=1.1 shell.run -- true", "");
-    let (id, _worker) = (desk.id(""), desk.worker("1"));
+    let id = desk.id("");
+    let _worker = desk.worker("1");
     desk.master.result(&id);
     has(&desk.node(&format!("why {id}")), "no worker");
 }

@@ -50,7 +50,8 @@ fn a_healthy_cluster_has_no_findings_until_a_peer_dies_or_is_replaced() {
 #[test]
 fn wrong_addresses_are_named() {
     let site = Site::new();
-    let (other, stranger) = (site.node(""), answering(&json!({})));
+    let other = site.node("");
+    let stranger = answering(&json!({}));
     for (told, text) in [(other.address(), "another node"), (stranger.address(), "does not answer like a node")] {
         let node = site.node(&format!("--secret-file secret --advertise {told}"));
         finds(&site, &format!("{} --secret-file secret", node.address()), "address PROBLEM", text);
@@ -79,7 +80,8 @@ fn a_node_without_udp_says_why() {
     let held = wait_for("a free port", || UdpSocket::bind(("127.0.0.1", free_port())).ok());
     let taken = NodeProcess::start_on(held.local_addr().unwrap().port(), &["--ephemeral"]);
     let tls = "--tls-ca certs/ca.pem --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
-    let (off, encrypted) = (site.node("--no-udp"), site.node(tls));
+    let off = site.node("--no-udp");
+    let encrypted = site.node(tls);
     finds(&site, &taken.address(), "udp PROBLEM", "free that UDP port");
     finds(&site, &off.address(), "udp OK", "--no-udp");
     finds(&site, &format!("{} {tls}", encrypted.address()), "udp WARNING", "--secret-file");
@@ -103,8 +105,10 @@ fn different_secrets_are_named() {
 
 #[test]
 fn a_wrong_clock_an_old_version_and_a_peer_that_only_the_doctor_reaches_are_named() {
-    let (site, port) = (Site::new(), free_port());
-    let (address, clock) = (format!("127.0.0.1:{port}"), (UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600) * 1000);
+    let site = Site::new();
+    let port = free_port();
+    let address = format!("127.0.0.1:{port}");
+    let clock = (UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600) * 1000;
     let answer = json!({"TASK": "DOCTOR", "RESPONSE": "OK", "SERVER_ID": "a", "ADDRESS": address, "CLOCK_MS": clock, "UDP": "OFF"});
     let _ahead = FakePeer::repeating(port, &answer.to_string(), Closing::Never);
     let node = site.node(&format!("--peer {address}"));
@@ -117,7 +121,8 @@ fn a_wrong_clock_an_old_version_and_a_peer_that_only_the_doctor_reaches_are_name
 
 #[test]
 fn silent_peers_are_checked_concurrently() {
-    let (site, silent) = (Site::new(), [(); 8].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()));
+    let site = Site::new();
+    let silent = [(); 8].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let node = site.node(&silent.each_ref().map(|it| format!("--peer {}", it.local_addr().unwrap())).join(" "));
     // One after the other, only three would fit into the time.
     wait_until("all are named", || {

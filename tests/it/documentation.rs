@@ -146,7 +146,8 @@ fn every_command_and_option_in_a_sentence_exists() {
         let mut in_console = false;
         for (line, text) in text.lines().enumerate() {
             if let Some(language) = text.strip_prefix("```") {
-                (in_block, in_console) = (!in_block, language == "console");
+                in_block = !in_block;
+                in_console = language == "console";
             }
             // The first column there has the words of other programs.
             let foreign = text.split_once(" | ").filter(|_| page.ends_with("coming-from.md"));

@@ -74,7 +74,8 @@ fn the_history_survives_a_stop_a_kill_and_damage_but_not_fresh() {
 fn the_last_10000_jobs_are_kept_although_the_queue_keeps_none() {
     let mut master = Master::start(&["--durability", "memory", "--keep-results", "0", "--timeout", "60"]);
     let _worker = worker(&master, "w1", &["--slots", "16"]);
-    let (mut client, mut jobs) = (master.node.client(), Vec::new());
+    let mut client = master.node.client();
+    let mut jobs = Vec::new();
     for _ in 0..102 {
         let submit = json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": 0, "WAIT_MS": 60_000});
         client.send(format!("{submit}\n").repeat(100).as_bytes()).unwrap();

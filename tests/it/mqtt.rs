@@ -120,7 +120,8 @@ fn devices_are_announced_switched_and_removed() {
     let other = broker.site.node(&format!("--mqtt {}", broker.url()));
     let mut w1 = worker(&master, "w1", &["--slots", "3"]);
 
-    let (devices, mut ids) = (["alpha", "w1", &other.server_id()[..8]].map(|name| heard.device(name)), Vec::new());
+    let devices = ["alpha", "w1", &other.server_id()[..8]].map(|name| heard.device(name));
+    let mut ids = Vec::new();
     for (topic, config) in &devices {
         let levels: Vec<&str> = topic.split('/').collect();
         assert!(matches!(levels[..], ["homeassistant", "device", _, _, "config"]), "{topic}");
@@ -327,7 +328,8 @@ fn messages_that_the_broker_refuses_are_named_and_hold_up_no_others() {
 #[test]
 #[ignore = "needs mosquitto"]
 fn tls_and_passwords_work_on_a_protected_master_and_mistakes_are_explained() {
-    let (site, port) = (Site::new(), free_port());
+    let site = Site::new();
+    let port = free_port();
     site.ok("cert --dir other");
     succeeds(Command::new("mosquitto_passwd").args(["-c", "-b"]).arg(site.path("users")).args(["farm", "s3same"]));
     fs::write(site.path("right"), "s3same\n").unwrap();
@@ -335,7 +337,9 @@ fn tls_and_passwords_work_on_a_protected_master_and_mistakes_are_explained() {
     let files = "cafile certs/ca.pem\ncertfile certs/localhost.pem\nkeyfile certs/localhost.key\n";
     let more = format!("listener {port} 127.0.0.1\npassword_file users\nrequire_certificate true\n{files}");
     let broker = Broker::with(site, &more);
-    let (site, heard, url) = (&broker.site, broker.listen(), format!("mqtts://farm@127.0.0.1:{port}"));
+    let site = &broker.site;
+    let heard = broker.listen();
+    let url = format!("mqtts://farm@127.0.0.1:{port}");
     let identity = "--mqtt-cert certs/client.pem --mqtt-key certs/client.key";
     for (options, expected) in [
         (format!("{url} --mqtt-ca certs/ca.pem {identity} --mqtt-password-file wrong"), "refuses the user `farm`"),

@@ -429,7 +429,8 @@ fn a_worker_says_itself_why_it_is_where_it_is_and_what_it_did_not_obey() {
             }}));
         }
     });
-    let (port, at) = (free_port(), master.address());
+    let port = free_port();
+    let at = master.address();
     let options = ["worker", "--master", &at, "--name", "wilma", "--ephemeral", "--interval", "0.2", "--port"];
     let process = Process::spawn(command(options).arg(port.to_string()));
     let worker = NodeProcess::listening(process, port).expect("the port is free");

@@ -34,8 +34,10 @@ struct Seat<'a> {
 
 impl<'a> Seat<'a> {
     fn start(machine: &'a Machine, peer: &Machine, timeout: Duration, state: &[&str]) -> Seat<'a> {
-        let (own, peer) = (machine.address(), peer.address());
-        let (interval, limit) = (INTERVAL.as_secs_f64().to_string(), timeout.as_secs_f64().to_string());
+        let own = machine.address();
+        let peer = peer.address();
+        let interval = INTERVAL.as_secs_f64().to_string();
+        let limit = timeout.as_secs_f64().to_string();
         let place = ["--host", "0.0.0.0", "--insecure", "--advertise", &own, "--peer", &peer];
         let args = [&place[..], &["--interval", &interval, "--timeout", &limit], state].concat();
         let node = machine.within(|| NodeProcess::start_on(PORT, &args));
@@ -89,7 +91,8 @@ impl<'a> Seat<'a> {
 
     /// The connection of a node that is ALIVE and at rest. Gossip has a second one for some seconds after each change.
     fn call(&self) -> Tcp {
-        let (mut calls, begun) = (self.calls(), Instant::now());
+        let mut calls = self.calls();
+        let begun = Instant::now();
         while calls.len() != 1 && begun.elapsed() < Duration::from_secs(60) {
             watch(INTERVAL / 5, || calls = self.calls());
         }
@@ -208,7 +211,8 @@ fn a_peer_that_died_while_unplugged_and_came_back_is_alive_on_a_new_connection()
     let mut left = Seat::start(&one, &two, TIMEOUT, &EPHEMERAL);
     let mut right = Seat::start(&two, &one, TIMEOUT, &durable);
     wait_alive(&mut left, &mut right);
-    let (old, id) = (left.call(), right.id.clone());
+    let old = left.call();
+    let id = right.id.clone();
     right.call();
     two.set_link(false);
     right.node.process.kill();
@@ -278,7 +282,8 @@ fn random_loss_makes_no_timeout_before_its_time() {
     wait_alive(&mut left, &mut right);
     one.on_input("numgen random mod 100 < 30 counter drop");
     two.on_input("numgen random mod 100 < 30 counter drop");
-    let (mut answers, mut timeouts) = ([0, 0], 0);
+    let mut answers = [0, 0];
+    let mut timeouts = 0;
     let mut latest = [left.answered, right.answered];
     watch(Duration::from_secs(12), || {
         timeouts += u32::from(left.look() == "TIMEOUT") + u32::from(right.look() == "TIMEOUT");

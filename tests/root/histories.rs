@@ -27,7 +27,8 @@ impl Lab {
         let (switch, machines) = machines(count);
         let state = tempfile::tempdir().expect("a directory");
         let start = |(nth, machine): (usize, &Machine)| {
-            let (name, own) = (format!("m{nth}"), machine.address());
+            let name = format!("m{nth}");
+            let own = machine.address();
             let directory = state.path().join(&name).display().to_string();
             let place =
                 ["--name", &name, "--data-dir", &directory, "--host", "0.0.0.0", "--insecure", "--advertise", &own];

@@ -57,7 +57,8 @@ struct Shown {
 /// The commands of a page that are to be run.
 fn commands(text: &str) -> Vec<Shown> {
     let mut found: Vec<Shown> = Vec::new();
-    let (mut block, mut left_out) = (None, false);
+    let mut block = None;
+    let mut left_out = false;
     for (line, text) in text.lines().enumerate().map(|(index, text)| (index + 1, text)) {
         match (block, text.trim().strip_prefix("```")) {
             (None, Some(language)) => {
@@ -200,7 +201,8 @@ impl Session {
             expected.is_empty() || lines_match(&expected, &printed) || sorted(&expected) == sorted(&printed)
         };
         let what = format!("{what} to succeed and to print {expected:#?}");
-        let (mut process, mut ended_at) = (Process::spawn(&mut self.shell(&shown.command)), None);
+        let mut process = Process::spawn(&mut self.shell(&shown.command));
+        let mut ended_at = None;
         let ends = expected.is_empty() || !lingers(&shown.command);
         wait_until(&what, || {
             let ended = process.ended();
@@ -209,7 +211,8 @@ impl Session {
             }
             // Readers are slower than this test: a group, say, takes a moment to form. So the command is run again.
             if ended.is_some() && ended_at.get_or_insert_with(Instant::now).elapsed() > AGAIN {
-                (process, ended_at) = (Process::spawn(&mut self.shell(&shown.command)), None);
+                process = Process::spawn(&mut self.shell(&shown.command));
+                ended_at = None;
             }
             false
         });
@@ -287,7 +290,8 @@ fn run_page(page: &Path) -> usize {
     // The added first line shows what has become of the usual port.
     let text = with_free_ports(&format!("127.0.0.1:9101\n{}", read(page)));
     let (usual, text) = text.split_once('\n').expect("it was put there");
-    let (mut session, commands) = (Session::new(usual), commands(text));
+    let mut session = Session::new(usual);
+    let commands = commands(text);
     for shown in &commands {
         session.run(page, shown);
     }

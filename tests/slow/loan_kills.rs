@@ -90,7 +90,8 @@ fn a_borrower_that_is_suspended_beyond_the_lease_uses_nobody_after_it() {
     let before = lab.runs("w").len();
     lab.borrower.resume();
     lab.settle();
-    let (runs, job) = (lab.runs("w"), lab.guests_job());
+    let runs = lab.runs("w");
+    let job = lab.guests_job();
     let late: Vec<&String> = runs[before..].iter().filter(|run| run.ends_with(job)).collect();
     // Its queue is as long as before, so it may ask anew, and be lent the same worker on a loan of its own.
     let loans = lab.borrower.logged(&["WORKER_BORROWED"]);

@@ -79,7 +79,8 @@ impl Masters {
     /// Starts a second process with a copy of the state of one that does not run, at another port.
     pub(crate) fn twin(&self, nth: usize) -> NodeProcess {
         let port = free_port();
-        let (from, to) = (self.state.path().join(format!("m{nth}")), self.state.path().join(format!("twin{nth}")));
+        let from = self.state.path().join(format!("m{nth}"));
+        let to = self.state.path().join(format!("twin{nth}"));
         // The directory of a node is named after its address: a cloned machine has the same one, this machine another port.
         let own = std::fs::read_dir(&from).expect("its state").next().expect("a directory").expect("readable");
         let name = own.file_name().into_string().expect("plain letters");

@@ -268,7 +268,8 @@ impl Lab {
         fs::create_dir(dir.path().join("gates")).expect("a directory");
         let [at_borrower, at_owner, at_worker] = places;
         let port = |machine: &Option<Arc<Machine>>| if machine.is_some() { PORT } else { free_port() };
-        let (borrower, owner) = (port(&at_borrower), port(&at_owner));
+        let borrower = port(&at_borrower);
+        let owner = port(&at_owner);
         let address = |machine: &Option<Arc<Machine>>, port: u16| {
             machine.as_ref().map_or_else(|| format!("127.0.0.1:{port}"), |machine| machine.address())
         };

@@ -40,7 +40,8 @@ pub(crate) struct Tcp {
 pub(crate) fn two_machines() -> (Machine, Machine) {
     let lab = next_lab();
     let machine = |side: u8| Machine::new(format!("mutirao-{}-{lab}-{side}", std::process::id()), lab, side);
-    let (left, right) = (machine(1), machine(2));
+    let left = machine(1);
+    let right = machine(2);
     let ends = ["type", "veth", "peer", "name", CABLE, "netns", &right.name];
     run("ip", &[&["-n", &left.name, "link", "add", CABLE][..], &ends].concat());
     left.plug_in();

@@ -75,7 +75,8 @@ impl Screen {
             (place, "H") => {
                 let mut numbers =
                     place.split(';').map(|number| number.parse().map_or(0, |from_one: usize| from_one - 1));
-                (self.row, self.column) = (self.top() + numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+                self.row = self.top() + numbers.next().unwrap_or(0);
+                self.column = numbers.next().unwrap_or(0);
                 self.rows.resize(self.rows.len().max(self.row + 1), Vec::new());
             }
             (count, "A") => {

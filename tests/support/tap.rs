@@ -32,7 +32,8 @@ impl Tap {
         let address = udp.local_addr().unwrap();
         let node = site.node(&format!("{options} --advertise {address}"));
         let state = Arc::new(Mutex::new(State { max_bytes: usize::MAX, captured: Vec::new() }));
-        let (port, shared) = (node.port, Arc::downgrade(&state));
+        let port = node.port;
+        let shared = Arc::downgrade(&state);
         let tcp = Server::forwarding(address.port(), port, |_, mut source, mut sink| {
             let _ = sink.set_nodelay(true).and_then(|()| io::copy(&mut source, &mut sink));
             let _ = sink.shutdown(Shutdown::Both);
@@ -49,10 +50,12 @@ impl Tap {
 /// The node answers only echoes here, so its datagrams go to whoever asked for the last one.
 fn forward_datagrams(socket: &UdpSocket, port: u16, state: &Weak<Mutex<State>>) {
     socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-    let (mut buffer, mut asker) = ([0; 4096], None);
+    let mut buffer = [0; 4096];
+    let mut asker = None;
     while let Some(state) = state.upgrade() {
         let Ok((count, from)) = socket.recv_from(&mut buffer) else { continue };
-        let (bytes, mut state) = (&buffer[..count], state.lock().unwrap());
+        let bytes = &buffer[..count];
+        let mut state = state.lock().unwrap();
         if from.port() == port {
             let _ = asker.map(|asker| socket.send_to(bytes, asker));
         } else if count <= state.max_bytes && socket.send_to(bytes, ("127.0.0.1", port)).is_ok() {

@@ -50,7 +50,8 @@ impl Terminal {
 
         let written = Arc::<Mutex<Vec<u8>>>::default();
         let reader = {
-            let (written, display) = (Arc::clone(&written), master.try_clone().expect("a descriptor can be copied"));
+            let written = Arc::clone(&written);
+            let display = master.try_clone().expect("a descriptor can be copied");
             thread::spawn(move || read(display, &written))
         };
         Terminal { child, keyboard: File::from(master), written, reader: Some(reader), size: (width, height) }
@@ -68,7 +69,8 @@ impl Terminal {
 
     /// Whether it is as a shell needs it: the main screen with a cursor, lines and echo.
     pub(crate) fn is_restored(&self) -> bool {
-        let (screen, modes) = (self.screen(), tcgetattr(&self.keyboard).expect("a terminal").local_modes);
+        let screen = self.screen();
+        let modes = tcgetattr(&self.keyboard).expect("a terminal").local_modes;
         !screen.alternate && !screen.hides_cursor && modes.contains(LocalModes::ECHO | LocalModes::ICANON)
     }
 

@@ -48,7 +48,8 @@ impl Load {
     pub(crate) fn sample(&mut self, sample: LoadSample) {
         self.cpu = Some(average(self.cpu, sample.cpu));
         self.memory = Some(average(self.memory, sample.memory));
-        let (cpu, threshold) = (permille(self.cpu).get(), self.config.cpu_threshold.get());
+        let cpu = permille(self.cpu).get();
+        let threshold = self.config.cpu_threshold.get();
         if !self.hot && threshold > 0 && cpu > threshold {
             self.hot = true;
             self.out.event(EventKind::Hot, None, format!("CPU above {} %", threshold / 10));
@@ -60,7 +61,9 @@ impl Load {
 
     /// Records the length of the queue and the number of workers.
     pub(crate) fn queue(&mut self, pending: u64, running: u64, workers: u64, now: Time) {
-        (self.pending, self.running, self.workers) = (pending, running, workers);
+        self.pending = pending;
+        self.running = running;
+        self.workers = workers;
         let crosses =
             if self.saturated.is_some() { pending < self.config.release } else { pending > self.config.capacity };
         self.crossed = if crosses { self.crossed.or(Some(now)) } else { None };
@@ -113,7 +116,8 @@ impl StateMachine for Load {
         if self.deadline().is_none_or(|due| now < due) {
             return;
         }
-        (self.crossed, self.saturated) = (None, self.saturated.xor(Some(now)));
+        self.crossed = None;
+        self.saturated = self.saturated.xor(Some(now));
         let (kind, side, threshold) = match self.saturated {
             Some(_) => (EventKind::Saturated, "above the capacity", self.config.capacity),
             None => (EventKind::Released, "below the release", self.config.release),

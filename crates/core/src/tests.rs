@@ -378,7 +378,8 @@ fn a_learnt_peer_that_was_lost_is_called_where_it_calls_from_next() {
 fn one_node_at_two_configured_places_is_shown_once() {
     let mut driver = Driver::new(config(&["127.0.0.1:9102", "127.0.0.2:9102"]));
     driver.until(0);
-    let (first, second) = (driver.open(), driver.open());
+    let first = driver.open();
+    let second = driver.open();
     driver.answers(first, "b").answers(second, "b");
     assert_eq!(driver.statuses(), [("b".to_owned(), Status::Alive)]);
     // One of the two addresses stops answering, but the node is still alive at the other.
@@ -446,7 +447,9 @@ fn nodes_are_paged_in_the_order_of_keys() {
     let peers: Vec<&str> = peers.iter().map(String::as_str).collect();
     let mut driver = Driver::new(config(&peers));
     let link = driver.accept(0, "127.0.0.1:50000");
-    let (mut after, mut keys, mut pages) = (None, Vec::new(), 0);
+    let mut after = None;
+    let mut keys = Vec::new();
+    let mut pages = 0;
     loop {
         driver.says(link, Body::Nodes(Box::new(NodesQuery { after: after.clone(), ..NodesQuery::default() })));
         let Body::NodesAnswer(page) = driver.sent(link) else { panic!("no page") };
@@ -477,7 +480,8 @@ fn one_node_that_is_not_there_is_an_error() {
 fn stopping_says_goodbye_to_native_peers_only() {
     let mut driver = Driver::new(config(&["127.0.0.1:9102", "127.0.0.1:9103"]));
     driver.until(0);
-    let (native, foreign) = (driver.open(), driver.open());
+    let native = driver.open();
+    let foreign = driver.open();
     let known = Some(Box::new(presence("b", "127.0.0.1:9102")));
     driver.says(native, Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id("b"), presence: known }));
     driver.answers(foreign, "c");

@@ -62,8 +62,8 @@ mod tests {
     fn a_patch_has_only_what_changed_and_deletes_with_null() {
         let worker = |status: &str| Worker { name: "a\nb".into(), status: status.into(), ..Worker::default() };
         let mut feed = Feed::default();
-        let mut state = State::default();
-        state.workers = [("1".into(), worker("AWAY")), ("2".into(), worker("")), ("3".into(), worker(""))].into();
+        let workers = [("1".into(), worker("AWAY")), ("2".into(), worker("")), ("3".into(), worker(""))].into();
+        let mut state = State { workers, ..State::default() };
         feed.advance(&state);
         assert_eq!(feed.snapshot().lines().count(), 3, "no text can end the event");
         state.workers = [("1".into(), worker("")), ("2".into(), worker(""))].into();

@@ -76,7 +76,7 @@ pub fn bytes_text(bytes: u64) -> String {
         if amount < 1024.0 {
             break;
         }
-        amount = amount / 1024.0;
+        amount /= 1024.0;
         unit = next;
     }
     if unit == "B" { format!("{bytes} B") } else { format!("{amount:.1} {unit}") }

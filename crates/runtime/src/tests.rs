@@ -223,7 +223,8 @@ fn without_room_a_connection_is_told_so_and_room_that_is_freed_is_given() {
         stream.write_all(b"{\"TASK\":\"HEARTBEAT\"}\n").unwrap();
         line(&mut BufReader::new(stream.try_clone().unwrap()))
     };
-    let (mut first, mut second) = (connect(address), connect(address));
+    let mut first = connect(address);
+    let mut second = connect(address);
     assert_eq!((ask(&mut first).as_str(), ask(&mut second).as_str()), (ALIVE, ALIVE));
     let mut third = connect(address);
     third.write_all(b"{\"TASK\":\"HEARTBEAT\"}\n").unwrap();

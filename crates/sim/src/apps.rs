@@ -46,8 +46,9 @@ const START_UP: Duration = Duration::from_millis(2500);
 
 /// Draws a world.
 pub(super) fn plan(seed: u64) -> Plan {
-    let (plan, mut dice, ms) =
-        (super::agreement::plan(seed), Dice::new(seed ^ 0xf1ee_7f1e_e7f1), Duration::from_millis);
+    let plan = super::agreement::plan(seed);
+    let mut dice = Dice::new(seed ^ 0xf1ee_7f1e_e7f1);
+    let ms = Duration::from_millis;
     let count = dice.one_of(&[1, 3, 3]);
     let mut programs = masters(count, 0);
     for home in (0..2 + dice.pick(3)).map(|nth| nth % count) {
@@ -58,7 +59,9 @@ pub(super) fn plan(seed: u64) -> Plan {
     let faults =
         if seed.is_multiple_of(4) { FaultPlan::OneAtATime { repair: ms(10_000) } } else { FaultPlan::Everything };
     let agreement = Some(AgreementPlan::draw(vec![0; count], ms(500), &mut dice));
-    let (first_fault, fault_every, safety) = (ms(8000), dice.duration(ms(1000), ms(12_000)), ms(45_000));
+    let first_fault = ms(8000);
+    let fault_every = dice.duration(ms(1000), ms(12_000));
+    let safety = ms(45_000);
     let jobs = super::jobs::JobPlan { grace: ms(20_000), ..plan.jobs.clone() };
     Plan {
         programs,
@@ -128,9 +131,12 @@ impl World {
         let master = dice.pick(plan.masters);
         let longest = if keeps_running(plan) { lease(plan) * 2 } else { Duration::from_secs(3) };
         let down = dice.duration(Duration::from_millis(1), longest);
-        let (next, breaks) = (*now + down + repair, dice.chance(30));
+        let next = *now + down + repair;
+        let breaks = dice.chance(30);
         if breaks {
-            network.conns_of(master).into_iter().for_each(|conn| network.break_up(conn, *now));
+            for conn in network.conns_of(master) {
+                network.break_up(conn, *now);
+            }
         }
         self.context.at(next, Step::Fault);
         if breaks { Ok(()) } else { self.crash(master, down) }
@@ -138,8 +144,11 @@ impl World {
 
     /// Does what a worker orders of a process.
     pub(super) fn order_process(&mut self, host: Host, process: u64, order: ProcessOrder) -> Check {
-        let (context, machine) = (&mut self.context, &mut self.machines[host]);
-        let (now, life, clock) = (context.now, machine.life, machine.clock);
+        let context = &mut self.context;
+        let machine = &mut self.machines[host];
+        let now = context.now;
+        let life = machine.life;
+        let clock = machine.clock;
         let news = |news| Step::Process { host, life, process, news: Some(news) };
         match (order, machine.instances.get_mut(&(life, process))) {
             (ProcessOrder::Start(launch), _) => {
@@ -174,7 +183,8 @@ impl World {
 
     /// Passes on news of a process. Without any, the process may have ended.
     pub(super) fn process_step(&mut self, host: Host, key: (u64, u64), news: Option<ProcessNews>) -> Check {
-        let (now, machine) = (self.context.now, &mut self.machines[host]);
+        let now = self.context.now;
+        let machine = &mut self.machines[host];
         let has_ended = news.is_none() && machine.instances.get(&key).is_some_and(|it| it.ends_at() <= now);
         let ended = has_ended.then(|| machine.instances.remove(&key)).map(|_| ProcessNews::Ended("ended".to_owned()));
         match news.or(ended).filter(|_| machine.life == key.0) {
@@ -188,7 +198,8 @@ impl Machine {
     /// The guards notice that their worker is gone.
     pub(super) fn orphan_instances(&mut self, now: Time) {
         for it in self.instances.values_mut() {
-            (it.term_at, it.kill_at) = (it.term_at.min(now), it.kill_at.min(now + Duration::from_secs(1)));
+            it.term_at = it.term_at.min(now);
+            it.kill_at = it.kill_at.min(now + Duration::from_secs(1));
         }
     }
 
@@ -315,7 +326,8 @@ impl Oracle for Apps {
     }
 
     fn count(&self, tally: &mut Tally) {
-        (tally.jobs, tally.attempts) = (self.fences.len() as u64, self.seen.len() as u64);
+        tally.jobs = self.fences.len() as u64;
+        tally.attempts = self.seen.len() as u64;
     }
 }
 
@@ -338,7 +350,8 @@ impl Client for Operator {
     }
 
     fn ask(&mut self, context: &mut Context) -> Option<Request<()>> {
-        let (lease, changes) = (lease(&context.plan).as_millis() as u64, !self.is_calm && !is_gentle(&context.plan));
+        let lease = lease(&context.plan).as_millis() as u64;
+        let changes = !self.is_calm && !is_gentle(&context.plan);
         let mut line = match context.dice.pick(30) {
             _ if !self.is_declared => json!({
                 "ACTION": "RUN", "COPIES": COPIES, "COMMAND": ["good"], "HEALTH": "/", "LEASE_MS": lease,
@@ -352,7 +365,9 @@ impl Client for Operator {
             _ => json!({}),
         };
         self.asked += 1;
-        (line["TASK"], line["NAME"], line["ID"]) = (json!("FLEET"), json!("web"), json!(self.asked.to_string()));
+        line["TASK"] = json!("FLEET");
+        line["NAME"] = json!("web");
+        line["ID"] = json!(self.asked.to_string());
         Some(Request { line, patience: Duration::from_secs(15), about: () })
     }
 

@@ -114,7 +114,8 @@ impl<C: Client> Caller<C> {
             self.due = context.soon(10, 2000);
             return Ok(());
         };
-        let (server, sent) = (self.server, context.now);
+        let server = self.server;
+        let sent = context.now;
         self.asked = Some(Asked { id: line["ID"].clone(), until: sent + patience, about, server, sent });
         context.send(self.host, conn, format!("{line}\n").into_bytes())
     }
@@ -125,7 +126,8 @@ impl<C: Client> Caller<C> {
             Next::Wait => {}
             Next::Ask(due) => (self.asked, self.due) = (None, due),
             Next::AskAnew(due) => {
-                (self.asked, self.due) = (None, due);
+                self.asked = None;
+                self.due = due;
                 self.hang_up(context);
             }
         }
@@ -161,7 +163,8 @@ impl<C: Client> Actor for Caller<C> {
     fn arrival(&mut self, arrival: Arrival, context: &mut Context) -> Check {
         match (arrival, &mut self.line) {
             (Arrival::Connected { conn }, Line::Dialling(mine)) if conn == *mine => {
-                (self.line, self.due) = (Line::Up(conn, Vec::new()), context.now);
+                self.line = Line::Up(conn, Vec::new());
+                self.due = context.now;
             }
             (Arrival::Refused { conn, .. }, Line::Dialling(mine)) if conn == *mine => self.fail(context),
             (Arrival::Closed { conn }, Line::Up(mine, _)) if conn == *mine => self.fail(context),

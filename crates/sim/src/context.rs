@@ -80,7 +80,8 @@ impl Context {
     /// Sends bytes, apart from what a deliberate fault changes. Checks that nodes do not flood other programs.
     pub(super) fn send(&mut self, from: Host, conn: Conn, bytes: Vec<u8>) -> Check {
         let to = self.network.peer_of(conn, from).unwrap_or(from);
-        let (says, hears) = (self.plan.is_foreign(from), self.plan.is_foreign(to));
+        let says = self.plan.is_foreign(from);
+        let hears = self.plan.is_foreign(to);
         let bytes = self.plan.planted.change(bytes, from + 1 == self.plan.masters, hears && !says);
         let bytes = self.plan.tampered(bytes);
         self.note(&bytes);

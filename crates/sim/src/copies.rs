@@ -74,7 +74,8 @@ pub(super) fn partitions(seed: u64) -> Plan {
 }
 
 fn lost_disks(seed: u64) -> Plan {
-    let (plan, mut dice) = (Plan::draw(seed), Dice::new(seed ^ 0xc091_e5c0_91e5_c091));
+    let plan = Plan::draw(seed);
+    let mut dice = Dice::new(seed ^ 0xc091_e5c0_91e5_c091);
     let count = 2 + dice.pick(2);
     let mut programs = masters(count, 0);
     for home in 0..count {
@@ -88,7 +89,8 @@ fn lost_disks(seed: u64) -> Plan {
         0 => (FaultPlan::OneAtATime { repair }, repair * 5),
         _ => (FaultPlan::Everything, plan.safety.clamp(Duration::from_secs(30), Duration::from_secs(120))),
     };
-    let (jobs, fault_every) = (draw_jobs(plan.timeout, &mut dice), plan.fault_every.max(Duration::from_millis(700)));
+    let jobs = draw_jobs(plan.timeout, &mut dice);
+    let fault_every = plan.fault_every.max(Duration::from_millis(700));
     let jobs = JobPlan { count: 10 + dice.pick(20), ..jobs };
     Plan { programs, masters: count, faults, safety, fault_every, anew: true, jobs, recovery: repair * 40, ..plan }
 }
@@ -101,10 +103,14 @@ impl World {
             return Ok(());
         }
         let Context { plan, dice, now, network, .. } = &mut self.context;
-        let (master, down) = (dice.pick(plan.masters), dice.duration(Duration::from_millis(1), plan.timeout * 3));
-        let (kind, next) = (dice.pick(5), *now + down + repair);
+        let master = dice.pick(plan.masters);
+        let down = dice.duration(Duration::from_millis(1), plan.timeout * 3);
+        let kind = dice.pick(5);
+        let next = *now + down + repair;
         if kind == 0 {
-            network.conns_of(master).into_iter().for_each(|conn| network.break_up(conn, *now));
+            for conn in network.conns_of(master) {
+                network.break_up(conn, *now);
+            }
         }
         self.context.at(next, Step::Fault);
         match kind {
@@ -234,7 +240,8 @@ impl Oracle for Copies {
     }
 
     fn count(&self, tally: &mut Tally) {
-        (tally.jobs, tally.attempts) = (self.jobs.len() as u64, self.attempts);
+        tally.jobs = self.jobs.len() as u64;
+        tally.attempts = self.attempts;
     }
 }
 
@@ -266,7 +273,8 @@ impl Client for CopyClient {
     type About = Option<usize>;
 
     fn server(&mut self, _: Option<Host>, context: &mut Context) -> Host {
-        let (plan, dice) = (&context.plan, &mut context.dice);
+        let plan = &context.plan;
+        let dice = &mut context.dice;
         let elapsed = context.now.since(mutirao_wire::time::Time::ZERO);
         let submits = !self.is_calm && plan.safety * self.jobs.len() as u32 <= elapsed * plan.jobs.count as u32;
         let job = if self.is_calm { self.unconfirmed().next() } else { self.jobs.len().checked_sub(1 + dice.pick(3)) };
@@ -275,7 +283,8 @@ impl Client for CopyClient {
     }
 
     fn ask(&mut self, context: &mut Context) -> Option<Request<Option<usize>>> {
-        let (plan, dice) = (&context.plan, &mut context.dice);
+        let plan = &context.plan;
+        let dice = &mut context.dice;
         let about = self.next.take()?.0;
         let mut line = match about {
             None if self.is_calm => return None,

@@ -205,7 +205,8 @@ impl Disk {
 
     /// Ends all errors and delays.
     pub(super) fn heal(&mut self) {
-        (self.failing_until, self.slow) = (Time::ZERO, (Time::ZERO, Duration::ZERO));
+        self.failing_until = Time::ZERO;
+        self.slow = (Time::ZERO, Duration::ZERO);
     }
 
     /// Handles the loss of the data directory.
@@ -315,7 +316,8 @@ impl Disk {
                     StoredState::Ended(end) => Some(end.status),
                     _ => None,
                 };
-                let (was, is) = (status(&kept.state), status(&state));
+                let was = status(&kept.state);
+                let is = status(&state);
                 // After disk errors, several states of a job may be in one batch. If a NOK job was buried and then
                 // cancelled or kicked, only the last state is seen here.
                 let unseen = was == Some(JobStatus::Nok) && self.failing_until > Time::ZERO;
@@ -327,7 +329,8 @@ impl Disk {
                     return Err(format!("{number:?} ended twice: as {:?}, then as {state:?}", kept.state));
                 }
                 if !(self.loses_ends && is.is_some()) {
-                    (kept.state, kept.changed) = (state, now);
+                    kept.state = state;
+                    kept.changed = now;
                 }
             }
             JobWrite::Remove { number } => {

@@ -23,7 +23,8 @@ impl World {
         }
         if context.plan.kind == Kind::Copies && matches!(context.plan.faults, FaultPlan::Everything) {
             let Plan { masters, safety, timeout, .. } = context.plan;
-            let (host, down) = (context.dice.pick(masters), context.dice.duration(timeout / 10, timeout * 3));
+            let host = context.dice.pick(masters);
+            let down = context.dice.duration(timeout / 10, timeout * 3);
             let at = Time::ZERO + context.dice.duration(safety / 4, safety * 9 / 10);
             context.at(at, Step::Lose { host, down });
         }
@@ -54,9 +55,13 @@ impl World {
                 self.single_fault(repair)
             };
         }
-        let (timeout, now, hosts) = (context.plan.timeout, context.now, self.machines.len());
+        let timeout = context.plan.timeout;
+        let now = context.now;
+        let hosts = self.machines.len();
         let dice = &mut context.dice;
-        let (host, other, master) = (dice.pick(hosts), dice.pick(hosts), dice.pick(context.plan.masters));
+        let host = dice.pick(hosts);
+        let other = dice.pick(hosts);
+        let master = dice.pick(context.plan.masters);
         let most = if dice.chance(80) { timeout * 2 } else { timeout * 6 };
         let long = dice.duration(Duration::from_millis(1), most);
         let short = dice.duration(Duration::from_millis(1), timeout);
@@ -213,7 +218,8 @@ impl World {
     }
 
     fn take_down(&mut self, host: Host, down: Duration) -> Check {
-        let (context, machine) = (&mut self.context, &mut self.machines[host]);
+        let context = &mut self.context;
+        let machine = &mut self.machines[host];
         machine.process = Process::Down;
         machine.executor.crash();
         machine.orphan_instances(context.now);

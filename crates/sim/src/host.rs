@@ -207,7 +207,8 @@ impl NativeHost {
             return;
         }
         let held = std::mem::take(&mut wire.held);
-        let (mut input, now) = (held.as_slice(), self.clock.at(context.now));
+        let mut input = held.as_slice();
+        let now = self.clock.at(context.now);
         self.with_session(link, context, |session, prepared, out| session.poll(prepared, &mut input, now, out));
     }
 
@@ -222,7 +223,8 @@ impl NativeHost {
                 let peer = context.network.peer_of(conn, self.host).expect("the network knows its connections");
                 let session = Session::opened(self.dialects.get(&Address::of(address(peer))));
                 self.wires.insert(link, Wire { conn, session, peer, told: true, held: Vec::new() });
-                let (local, remote) = (address(self.host), address(peer));
+                let local = address(self.host);
+                let remote = address(peer);
                 self.give(Input::LinkOpened { link, local, remote }, context);
             }
             Arrival::Refused { conn, reason } => {
@@ -272,7 +274,8 @@ impl NativeHost {
             let Some(wire) = self.wires.get_mut(&link) else { return };
             let mut out = Vec::new();
             let decoded = act(&mut wire.session, &self.prepared, &mut out);
-            let (conn, count) = (wire.conn, wire.session.take_heartbeats());
+            let conn = wire.conn;
+            let count = wire.session.take_heartbeats();
             self.send(conn, out, context);
             if count > 0 {
                 self.give(Input::HeartbeatsAnswered { count }, context);
@@ -312,7 +315,8 @@ impl NativeHost {
         let Some(wire) = self.wires.get_mut(&link) else { return };
         let from = wire.peer;
         if !std::mem::replace(&mut wire.told, true) {
-            let (local, remote) = (address(self.host), SocketAddr::new(address(from).ip(), 40_000));
+            let local = address(self.host);
+            let remote = SocketAddr::new(address(from).ip(), 40_000);
             self.give(Input::LinkOpened { link, local, remote }, context);
             if let Some(grant) = context.plan.slots.token_of(from) {
                 self.give(CoreInput::Neighbour(link, Box::new(grant)), context);
@@ -369,7 +373,9 @@ impl NativeHost {
             }
             Output::Close { link } => {
                 let open = self.drop_wire(link).map(|wire| wire.conn);
-                open.or(self.calls.remove(&link)).into_iter().for_each(|conn| context.close(host, conn));
+                if let Some(conn) = open.or(self.calls.remove(&link)) {
+                    context.close(host, conn);
+                }
             }
             Output::Event(event) => {
                 log::debug!(target: TARGET, "{now:?} host {host}: {}: {}", event.kind.as_str(), event.detail);

@@ -200,10 +200,11 @@ impl Machine {
             other => return Err(format!("{other:?} is no node")),
         };
         let is_master = config.role == Role::Master;
-        let (loans, agreement) =
-            (plan.loans.as_ref().filter(|_| is_master), plan.agreement.as_ref().filter(|_| is_master));
+        let loans = plan.loans.as_ref().filter(|_| is_master);
+        let agreement = plan.agreement.as_ref().filter(|_| is_master);
         if let Some(loans) = loans {
-            (config.load, config.forget_owner) = (loans.load.clone(), loans.forget_owner);
+            config.load = loans.load.clone();
+            config.forget_owner = loans.forget_owner;
         }
         if let Some(agreement) = agreement {
             config.group = format!("group-{}", agreement.of[host]);

@@ -59,7 +59,9 @@ impl Amount {
     /// What a worker with this amount tells its master.
     pub(super) fn stock(self) -> Stock {
         let mut stock = Stock { memory: self.memory, ..Stock::default() };
-        self.named().iter().for_each(|text| stock.named.add(text).expect("the name and its count are valid"));
+        for text in self.named().iter() {
+            stock.named.add(text).expect("the name and its count are valid");
+        }
         stock
     }
 }

@@ -139,7 +139,8 @@ impl Network {
 
     /// Ends unusual delays, and the loss and duplication of datagrams.
     pub(super) fn calm(&mut self) {
-        (self.loss, self.doubled) = (0, 0);
+        self.loss = 0;
+        self.doubled = 0;
         self.delay.1 = self.delay.1.min(self.delay.0 + Duration::from_millis(20));
     }
 
@@ -150,7 +151,9 @@ impl Network {
     /// Handles the crash of a machine: its sockets are reset.
     pub(super) fn host_down(&mut self, host: Host, now: Time) {
         self.up.remove(&host);
-        self.conns_of(host).into_iter().for_each(|conn| self.abandon(conn, host, now));
+        for conn in self.conns_of(host) {
+            self.abandon(conn, host, now);
+        }
     }
 
     /// The connections for which a machine has a socket.
@@ -183,7 +186,9 @@ impl Network {
         let conn = Conn(self.next);
         self.next += 1;
         let ways = [Direction::default(), Direction::default()];
-        let (has, broken, dead) = ([true, false], false, false);
+        let has = [true, false];
+        let broken = false;
+        let dead = false;
         let c = Connection { client, server, settled: false, accepted: false, broken, dead, has, ways };
         self.conns.insert(conn, c);
         let first = now + self.way();
@@ -258,7 +263,8 @@ impl Network {
         match transit {
             Transit::Syn { conn } => {
                 let c = self.conns.get_mut(&conn).filter(|c| !c.settled && !c.accepted && c.has[0])?;
-                let (client, server) = (c.client, c.server);
+                let client = c.client;
+                let server = c.server;
                 if self.blocked.contains(&(client, server)) || self.blocked.contains(&(server, client)) {
                     return None;
                 }
@@ -266,7 +272,8 @@ impl Network {
                     c.settled = true;
                     return Some((client, Arrival::Refused { conn, reason: "connection refused" }));
                 }
-                (c.accepted, c.has[1]) = (true, true);
+                c.accepted = true;
+                c.has[1] = true;
                 let back = now + self.way();
                 let c = self.conns.get_mut(&conn)?;
                 c.ways[0].last = back;
@@ -390,7 +397,8 @@ mod tests {
     /// Performs all steps and returns what arrived, in order.
     fn drain(network: &mut Network) -> Vec<(Host, Arrival)> {
         let mut agenda: SortedMap<(Time, u64), Transit> = SortedMap::new();
-        let (mut seq, mut arrivals) = (0, Vec::new());
+        let mut seq = 0;
+        let mut arrivals = Vec::new();
         loop {
             for (at, transit) in network.scheduled.drain(..) {
                 agenda.insert((at, seq), transit);

@@ -87,7 +87,9 @@ pub(super) struct Registry {
 impl Oracle for Registry {
     fn started(&mut self, host: Host, see: &View<'_>) {
         let Program::Master { peers } = &see.plan.programs[host] else { return };
-        let (timeout, interval, tick) = (see.plan.timeout, see.plan.interval, see.machines[host].clock.tick());
+        let timeout = see.plan.timeout;
+        let interval = see.plan.interval;
+        let tick = see.machines[host].clock.tick();
         let configured = peers.iter().copied().collect();
         self.nodes.insert(host, Knowledge { timeout, interval, tick, configured, ..Knowledge::default() });
     }
@@ -142,7 +144,9 @@ impl Oracle for Registry {
             for (host, machine) in see.machines.iter().enumerate() {
                 let registry = machine.node().map(|node| node.registry(machine.clock.at(see.now)));
                 if let Some(entry) = registry.iter().flatten().find(|entry| entry.status != Status::Alive) {
-                    let (address, status, reason) = (&entry.address, entry.status.as_str(), &entry.reason);
+                    let address = &entry.address;
+                    let status = entry.status.as_str();
+                    let reason = &entry.reason;
                     return Err(format!(
                         "node {host}: {address} is still {status} long after all faults have ended: {reason}"
                     ));

@@ -95,7 +95,11 @@ pub fn lost_release(seed: u64) -> Result<Vec<String>, String> {
 /// shift the times that the lessons quote whenever it changes.
 fn calm(seed: u64) -> Plan {
     let ms = Duration::from_millis;
-    let (interval, timeout, delay_min, delay_max, sync) = (ms(500), ms(3000), ms(30), ms(40), ms(1));
+    let interval = ms(500);
+    let timeout = ms(3000);
+    let delay_min = ms(30);
+    let delay_max = ms(40);
+    let sync = ms(1);
     Plan {
         interval,
         timeout,
@@ -112,7 +116,8 @@ fn calm(seed: u64) -> Plan {
 
 impl Story {
     fn new(plan: Plan) -> Story {
-        let (standings, mut world) = (vec![None; plan.masters], World::new(plan));
+        let standings = vec![None; plan.masters];
+        let mut world = World::new(plan);
         world.watched = Some(Vec::new());
         world.begin();
         Story { world, standings, lines: Vec::new(), refusals: Vec::new(), released: None }
@@ -125,7 +130,9 @@ impl Story {
             Story::new(Plan { kind: Kind::Group, programs: masters(3, 0), masters: 3, agreement, ..calm(seed) });
         story.until(|story| story.world.can_lose(0) && story.leaders().count() == 1)?;
         let leader = story.leaders().next().expect("this was waited for");
-        (story.lines, story.refusals, story.standings) = (Vec::new(), Vec::new(), vec![None; 3]);
+        story.lines = Vec::new();
+        story.refusals = Vec::new();
+        story.standings = vec![None; 3];
         story.tell_roles();
         Ok((story, leader))
     }
@@ -135,10 +142,8 @@ impl Story {
     }
 
     fn tell(&mut self, host: Host, text: &str) {
-        let (seconds, role) = (
-            self.world.context.now.since(Time::ZERO).as_secs_f64(),
-            if host < self.standings.len() { "master" } else { "worker" },
-        );
+        let seconds = self.world.context.now.since(Time::ZERO).as_secs_f64();
+        let role = if host < self.standings.len() { "master" } else { "worker" };
         self.lines.push(format!("{seconds:7.3} s  {role}-{host}  {text}"));
     }
 
@@ -155,7 +160,8 @@ impl Story {
         use EventKind::{LoanAsked, LoanEnded, WorkerBorrowed, WorkerLent, WorkerLost, WorkerReturned};
         match observation {
             Observation::Sent { to, body: Body::ElectVote(vote), .. } if !vote.pre => {
-                let (verb, term) = (if vote.granted { "gives" } else { "refuses" }, vote.envelope.term);
+                let verb = if vote.granted { "gives" } else { "refuses" };
+                let term = vote.envelope.term;
                 self.refusals.extend((!vote.granted).then_some(term));
                 self.tell(host, &format!("{verb} master-{to} its vote for term {term}"));
             }

@@ -85,9 +85,11 @@ impl World {
 
     /// Runs the world to its end.
     pub(super) fn run(mut self) -> Result<Report, Failure> {
-        let (kind, seed) = (self.context.plan.kind, self.context.plan.seed);
+        let kind = self.context.plan.kind;
+        let seed = self.context.plan.seed;
         self.begin();
-        let (mut before, mut at_once) = (Time::ZERO, 0);
+        let mut before = Time::ZERO;
+        let mut at_once = 0;
         while !self.done
             && let Some(step) = self.context.next_step()
         {
@@ -258,7 +260,8 @@ impl World {
             Output::WriteGroup { ticket, write } => self.write(host, Write::Group(ticket, write)),
             Output::Start(run) => self.start_run(host, &run),
             Output::StopRun { run } => {
-                let (context, machine) = (&mut self.context, &mut self.machines[host]);
+                let context = &mut self.context;
+                let machine = &mut self.machines[host];
                 if let Some(attempt) = machine.executor.attempt(run) {
                     context.oracles.jobs.dropped(attempt, host);
                 }
@@ -298,7 +301,8 @@ impl World {
     }
 
     fn write(&mut self, host: Host, write: Write) -> Check {
-        let (log, disk) = (write.log(), &mut self.machines[host].disk);
+        let log = write.log();
+        let disk = &mut self.machines[host].disk;
         disk.take(write);
         let lie = if self.context.plan.planted.lies(log) { disk.lie(log) } else { None };
         lie.map_or(Ok(()), |lie| self.tell(host, Event::Told(lie)))?;

@@ -208,8 +208,8 @@ impl Log {
             let text = self.unwritten[..count].concat();
             file.write_all(&text)?;
             self.unwritten.drain(..count);
-            self.lines = self.lines + count;
-            self.bytes = self.bytes + text.len() as u64;
+            self.lines += count;
+            self.bytes += text.len() as u64;
         }
         Ok(())
     }

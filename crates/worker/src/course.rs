@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use mutirao_loans::course::{ANSWER_WITHIN, BEAT, SENDS, SILENCE, Settings, Stamper, Standing, TASK_TIME, Trials};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LogLevel, Run, StateMachine};
 use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, Range, SUM_RANGE, TaskResult};
@@ -21,7 +22,6 @@ use super::jobs::Held;
 use super::phases::Worker;
 use super::session::Stage;
 use super::{Effect, Notice};
-use mutirao_loans::course::{ANSWER_WITHIN, BEAT, SENDS, SILENCE, Settings, Stamper, Standing, TASK_TIME, Trials};
 
 /// The limits of the pause after `no_task`.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), BEAT);

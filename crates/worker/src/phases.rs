@@ -299,10 +299,10 @@ impl Worker {
                 self.set_due(now);
             } else {
                 // A master that has served this worker before has shown that it reads its lines.
-                if self.owner != Some(Owner::Foreign(address.clone())) {
-                    if let Some(trials) = &mut self.course.trials {
-                        trials.hung_up(&address);
-                    }
+                if self.owner != Some(Owner::Foreign(address.clone()))
+                    && let Some(trials) = &mut self.course.trials
+                {
+                    trials.hung_up(&address);
                 }
                 self.give_up(&format!("closed the link before it answered: {reason}"), now);
             }

@@ -481,7 +481,7 @@ fn who_holds_jobs_calls_its_master_at_a_fixed_pace_until_it_is_lost_there() {
         let (next, address) = harness.dialled();
         assert_eq!(address, at(1));
         link = next;
-        swallowed = swallowed + 1;
+        swallowed += 1;
     }
     assert_eq!(swallowed, 7, "10 s divided by 1.25 s");
     assert!(!harness.logged("FALLBACK"));

@@ -169,14 +169,17 @@ impl Asker<'_> {
 fn each_credential_allows_the_same_over_every_transport() {
     let keys = Keys::new();
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let (certificate, key) = (keys.file("cert", &made.cert.pem()), keys.file("key", &made.signing_key.serialize_pem()));
+    let certificate = keys.file("cert", &made.cert.pem());
+    let key = keys.file("key", &made.signing_key.serialize_pem());
     let mut roots = rustls::RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
     let tls = Arc::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
     let start = |open| keys.master(&["--tls-cert", &certificate, "--tls-key", &key, "--allow-open", open]);
-    let (node, open) = (start("127.0.0.2"), start("127.0.0.0/8"));
+    let node = start("127.0.0.2");
+    let open = start("127.0.0.0/8");
 
-    let (admin, revoked) = (keys.token(Admin, &[]), keys.token(Admin, &[]));
+    let admin = keys.token(Admin, &[]);
+    let revoked = keys.token(Admin, &[]);
     let body = json!({"token": revoked}).to_string();
     assert_eq!(request(node.port, "POST /auth/revoke", &[&bearer(&admin)], &body).status, 200);
     let neighbour = succeeds(&mut command(["token", "--secret-file", &keys.path, "--role", "neighbour"]));

@@ -67,7 +67,8 @@ impl Vault {
 
     /// Puts something into every store. `tag` is part of all names. A worker runs with `options`.
     fn fill(&self, tag: &str, options: &str) {
-        let (name, text) = (format!("{MARK}-{tag}"), long_text());
+        let name = format!("{MARK}-{tag}");
+        let text = long_text();
         let master = format!("--master 127.0.0.1:{} --secret-file secret", self.port);
         let mut worker = self.site.spawn(&format!("worker {master} --allow-exec --data-dir worker {options}"));
         fs::write(self.site.path(&name), &text).unwrap();
@@ -89,7 +90,8 @@ impl Vault {
 
     /// Checks that all of [`Vault::fill`] is there, and continues its upload by `more` bytes.
     fn check(&self, tag: &str, more: usize) {
-        let (name, text) = (format!("{MARK}-{tag}"), long_text());
+        let name = format!("{MARK}-{tag}");
+        let text = long_text();
         self.run(&format!("result {{}} --key {name} --save-dir saved"));
         assert!(fs::read_to_string(self.site.path(&format!("saved/{name}.out"))).unwrap() == text);
         fs::remove_dir_all(self.site.path("saved")).unwrap();
@@ -99,7 +101,8 @@ impl Vault {
         assert_eq!(self.run(&format!("read {{}} {name}")).trim(), format!("{name}-value"));
         self.site.fails(&format!("jobs --to 127.0.0.1:{} --token-file {tag}.token", self.port), 1, "revoked");
         let has = self.http(&format!("GET /files/{name}"), &[], "").json()["partial"][&name].as_u64().unwrap() as usize;
-        let (end, file) = (text.len().min(has + more), format!("/files/{name}/{name}"));
+        let end = text.len().min(has + more);
+        let file = format!("/files/{name}/{name}");
         let range = format!("Content-Range: bytes {has}-{}/{}", end - 1, text.len());
         assert_eq!(self.http(&format!("PUT {file}"), &[&range], &text[has..end]).json()["bytes"], end);
         if end == text.len() {
@@ -114,7 +117,8 @@ impl Vault {
     /// The stores in which a name or the content of a file is readable.
     fn readable(&self) -> Vec<String> {
         let words = [MARK, "shell", "\"format\":1", "FORMAT", "tokens", "\"KEY\"", "grupo_08", "127.0.0.1:"];
-        let (dir, mut found) = (self.dir(), Vec::new());
+        let dir = self.dir();
+        let mut found = Vec::new();
         for (path, content) in stored(&dir) {
             let name = path.strip_prefix(&dir).unwrap().to_str().unwrap();
             if name.contains(MARK) || words.iter().any(|word| memchr::memmem::find(&content, word.as_bytes()).is_some())
@@ -179,11 +183,13 @@ fn a_conversion_survives_kills() {
     vault.fill("a", "");
     stop(node);
     let rounds = std::env::var("SEAL_KILLS").map_or(12, |rounds| rounds.parse().unwrap());
-    let (stage, identity) = (vault.dir().join("converting"), vault.dir().join("identity.json"));
+    let stage = vault.dir().join("converting");
+    let identity = vault.dir().join("identity.json");
     for round in 0..rounds {
         // Each round ends at another point: when a part of the copy appears, or at the commit.
         let was_sealed = fs::read_to_string(&identity).unwrap().contains("sealed");
-        let (before, part) = (fs::read(&identity).unwrap(), ["jobs", "files", "none"][round % 3]);
+        let before = fs::read(&identity).unwrap();
+        let part = ["jobs", "files", "none"][round % 3];
         let was_there = stage.join(part).exists();
         let mut node = vault.site.spawn(&vault.line(&format!("{KEY} --unseal={was_sealed}")));
         let end = std::time::Instant::now() + crate::support::wait::DEADLINE;
@@ -202,10 +208,12 @@ fn a_conversion_survives_kills() {
 #[test]
 fn a_wrong_key_differs_from_damage_and_neither_changes_anything() {
     let vault = Vault::new();
-    let (site, node) = (&vault.site, vault.start(""));
+    let site = &vault.site;
+    let node = vault.start("");
     vault.fill("a", "");
     stop(node);
-    let (dir, plain) = (vault.dir(), stored(&vault.dir()));
+    let dir = vault.dir();
+    let plain = stored(&vault.dir());
     // It takes no room, but its copy would.
     let huge = dir.join(format!("files/{MARK}-a/in.huge.file"));
     fs::File::create(&huge).unwrap().set_len(15 << 40).unwrap();
@@ -222,7 +230,8 @@ fn a_wrong_key_differs_from_damage_and_neither_changes_anything() {
 
     for name in ["identity.json", "boot.json", "jobs/", "group/", "values/", "revoked.json"] {
         let (path, good) = sealed.iter().find(|(path, _)| path.starts_with(dir.join(name))).unwrap();
-        let (mut flipped, at) = (good.clone(), if name == "identity.json" { 99 } else { 30 });
+        let mut flipped = good.clone();
+        let at = if name == "identity.json" { 99 } else { 30 };
         flipped[at] ^= 1;
         // Plain data is refused too. A plain identity.json would begin a conversion, which finds sealed data.
         for bad in [&flipped, &plain[path]] {
@@ -256,7 +265,8 @@ fn a_wrong_key_differs_from_damage_and_neither_changes_anything() {
 #[test]
 fn the_key_is_rotated_while_the_node_runs_or_is_stopped() {
     let vault = Vault::new();
-    let (site, mut node) = (&vault.site, vault.start(KEY));
+    let site = &vault.site;
+    let mut node = vault.start(KEY);
     vault.run("publish {} a before");
     let backup = fs::read(vault.dir().join("identity.json")).unwrap();
     fs::rename(site.path("key"), site.path("old")).unwrap();
@@ -290,7 +300,8 @@ fn the_key_is_rotated_while_the_node_runs_or_is_stopped() {
 
 #[test]
 fn a_library_node_is_sealed_too() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_port();
     let start = |key: &str| {
         let key = mutirao::Secret::new(key.repeat(32)).unwrap();
         mutirao::Master::new().port(port).data_dir(dir.path()).seal_key(key).start()
@@ -305,7 +316,8 @@ fn a_library_node_is_sealed_too() {
 
 #[test]
 fn a_proxy_seals_its_key_and_keeps_its_cookies() {
-    let (site, backend) = (Site::new(), NodeProcess::start(&[]));
+    let site = Site::new();
+    let backend = NodeProcess::start(&[]);
     site.ok("secret key");
     let line = |dir: &str, options: &str, port: u16| {
         format!(
@@ -314,7 +326,8 @@ fn a_proxy_seals_its_key_and_keeps_its_cookies() {
         )
     };
     let cookie = |dir: &str, options: &str| {
-        let (port, mut cookie) = (free_port(), None);
+        let port = free_port();
+        let mut cookie = None;
         let _proxy = NodeProcess::listening(site.spawn(&line(dir, options, port)), port).unwrap();
         wait_until("a cookie", || {
             cookie = get(port, "/health").field("set-cookie").map(str::to_owned);
@@ -323,7 +336,8 @@ fn a_proxy_seals_its_key_and_keeps_its_cookies() {
         cookie
     };
     let stored = || fs::read_to_string(site.path("a/proxy-cookie.key")).unwrap();
-    let (first, plain) = (cookie("a", ""), stored());
+    let first = cookie("a", "");
+    let plain = stored();
     assert_eq!([cookie("a", KEY), cookie("a", KEY)], [first.clone(), first]);
     assert!(!stored().contains(plain.trim()));
     site.fails(&line("a", "", 0), 2, "key missing");

@@ -31,7 +31,8 @@ fn a_cluster_with_mutual_tls_elects_and_runs_jobs() {
     let site = Site::new();
     site.ok("cert later");
     let first = site.node(&format!("--expect 2 {}", mutual("localhost")));
-    let (to, client) = (first.address(), mutual("client"));
+    let to = first.address();
+    let client = mutual("client");
     let second = site.node(&format!("--expect 2 --peer {to} {}", mutual("later")));
     let _worker = site.node(&format!("worker --master {to} --allow-exec {}", mutual("worker")));
     let mut asker = Client::new(second.address()).unwrap().tls(certificates(&site, "client"));
@@ -48,7 +49,8 @@ fn a_cluster_with_mutual_tls_elects_and_runs_jobs() {
 fn each_mismatch_is_explained() {
     let site = Site::new();
     site.ok("cert --dir other");
-    let (node, plain) = (site.node(&mutual("localhost")), site.node(""));
+    let node = site.node(&mutual("localhost"));
+    let plain = site.node("");
     let jobs = format!("jobs {} --tls-ca", node.address());
     site.fails(&format!("{jobs} other/ca.pem"), 1, "not trusted here");
     site.fails(&format!("{jobs} certs/ca.pem"), 1, "give a certificate with --tls-cert");

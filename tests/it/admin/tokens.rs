@@ -20,10 +20,13 @@ fn status(node: &NodeProcess, token: &str) -> u16 {
 
 #[test]
 fn only_nodes_with_the_secret_join_and_the_others_are_told_why() {
-    let (keys, other) = (Keys::new(), Keys::new());
+    let keys = Keys::new();
+    let other = Keys::new();
     let first = keys.master(&[]);
     let peer = ["--peer", &first.address()];
-    let (second, wrong, plain) = (keys.master(&peer), other.master(&peer), NodeProcess::start(&peer));
+    let second = keys.master(&peer);
+    let wrong = other.master(&peer);
+    let plain = NodeProcess::start(&peer);
     wait_until("both are members", || keys.ask(&second, "GET /tasks/members", "")["MEMBERS"][1].is_object());
     wait_until("it is told why", || other.ask(&wrong, "GET /tasks/nodes", "").to_string().contains("--secret-file"));
     plain.wait_status(&first.address(), "ALIVE");
@@ -59,8 +62,8 @@ fn a_worker_with_a_token_is_lent_runs_commands_and_is_thrown_out_when_it_is_revo
 fn a_false_master_gets_no_token_and_a_classroom_peer_no_challenge() {
     let keys = Keys::new();
     let proof = json!({"TASK": "AUTH", "RESPONSE": "OK", "NONCE": "0".repeat(32), "PROOF": "0".repeat(64)});
-    let (false_master, token) =
-        (FakePeer::repeating(free_port(), &proof.to_string(), Closing::Never), keys.token(Worker, &[]));
+    let false_master = FakePeer::repeating(free_port(), &proof.to_string(), Closing::Never);
+    let token = keys.token(Worker, &[]);
     let options = ["--token-file", &keys.file("token", &token)];
     let worker = Process::spawn(&mut worker_command(&false_master.address(), "w", &options));
     wait_until("the worker has given up once", || worker.stderr.text().contains("did not prove"));
@@ -78,7 +81,8 @@ fn a_false_master_gets_no_token_and_a_classroom_peer_no_challenge() {
 #[test]
 fn the_documented_proof_works_once_and_cannot_be_reflected_or_relayed() {
     let keys = Keys::new();
-    let (node, nonce) = (keys.master(&[]), "a".repeat(32));
+    let node = keys.master(&[]);
+    let nonce = "a".repeat(32);
     let challenge = |to: &str| json!({"TASK": "AUTH", "ACTION": "CHALLENGE", "NONCE": nonce, "TO": [to]}).to_string();
     let prove = |proof: &Value| json!({"TASK": "AUTH", "ACTION": "PROVE", "PROOF": proof}).to_string();
     let mut honest = node.client();
@@ -98,9 +102,11 @@ fn the_documented_proof_works_once_and_cannot_be_reflected_or_relayed() {
 
 #[test]
 fn a_revocation_ends_derived_tokens_survives_a_crash_and_reaches_late_nodes() {
-    let (keys, port) = (Keys::new(), free_port());
+    let keys = Keys::new();
+    let port = free_port();
     let options = ["--secret-file", &keys.path, "--data-dir", keys.dir.path().to_str().unwrap()];
-    let (mut node, parent) = (NodeProcess::start_on(port, &options), keys.token(Client, &[]));
+    let mut node = NodeProcess::start_on(port, &options);
+    let parent = keys.token(Client, &[]);
     let exchange = |body| request(port, "POST /auth/token", &[&bearer(&parent)], body);
     assert_eq!((exchange(r#"{"role":"admin"}"#).status, exchange(r#"{"method":"a.*"}"#).status), (403, 400));
     let child = exchange(r#"{"node_id":"c"}"#).json()["access_token"].as_str().unwrap().to_owned();
@@ -108,7 +114,8 @@ fn a_revocation_ends_derived_tokens_survives_a_crash_and_reaches_late_nodes() {
     line.ask(&json!({"TASK": "HELLO", "TOKEN": child}).to_string());
     assert_eq!(line.ask(r#"{"TASK":"AUTH"}"#)["SUBJECT"], "c");
     // A proxy sends the requests of different users on one connection.
-    let (with, without) = (text_of("GET /ping", &[&bearer(&child)], ""), text_of("GET /ping", &[], ""));
+    let with = text_of("GET /ping", &[&bearer(&child)], "");
+    let without = text_of("GET /ping", &[], "");
     let mut kept = send(port, format!("{with}{without}{with}"));
     assert_eq!([(); 3].map(|()| kept.response().status), [200, 401, 200]);
 
@@ -129,7 +136,8 @@ fn streams_end_when_their_token_expires() {
     let node = keys.master(&[]);
     let (token, mut events, mut line) = wait_for("both streams are open", || {
         let token = keys.expiring_at(UNIX_EPOCH.elapsed().unwrap().as_secs() + 2);
-        let (mut events, mut line) = (send(node.port, text_of("GET /events", &[&bearer(&token)], "")), node.client());
+        let mut events = send(node.port, text_of("GET /events", &[&bearer(&token)], ""));
+        let mut line = node.client();
         line.ask(&json!({"TASK": "HELLO", "TOKEN": token}).to_string());
         let open = line.ask(r#"{"TASK":"EVENTS"}"#)["RESPONSE"] == "OK" && events.head().status == 200;
         open.then_some((token, events, line))

@@ -68,7 +68,8 @@ fn sleeper(nth: u32) -> (String, String) {
 fn updates_lose_no_request_through_the_proxy() {
     let master = Master::start(&[]);
     let _workers = ["a", "b"].map(|name| worker(&master, name, &EXEC));
-    let (master, server) = (&master.node, |id| [PROGRAM, "webserver", "--server-id", id]);
+    let master = &master.node;
+    let server = |id| [PROGRAM, "webserver", "--server-id", id];
     expect(master, "run web --copies 2 --health http://:PORT/health", &server("old"), 0, "2 of 2 ready, revision 1");
     assert_eq!(BTreeSet::from_iter(settled(master, "ON")).len(), 2, "they spread");
     let resolved = node(master, "resolve web", &[]).1;
@@ -80,7 +81,8 @@ fn updates_lose_no_request_through_the_proxy() {
     let proxy = Proxy::start(&format!("--service web --registry {} --retries 0", master.address()));
     let is_done = AtomicBool::new(false);
     let load = || {
-        let (mut answers, began) = (BTreeMap::<String, u64>::new(), Instant::now());
+        let mut answers = BTreeMap::<String, u64>::new();
+        let began = Instant::now();
         while !is_done.load(Ordering::Relaxed) && began.elapsed() < Duration::from_secs(90) {
             let reply = web::get(proxy.port, "/?delay=0.01");
             assert_eq!(reply.status, 200, "{}", reply.text());
@@ -124,21 +126,25 @@ fn updates_lose_no_request_through_the_proxy() {
 #[ignore = "slow: takes 10 s or more"]
 fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled() {
     let kills = std::env::var("MUTIRAO_APP_KILLS").map_or(4, |count| count.parse().unwrap());
-    let (master, (name, script)) = (Master::start(&[]), sleeper(1));
+    let master = Master::start(&[]);
+    let (name, script) = sleeper(1);
     let join = |nth: usize| Process::spawn(&mut worker_command(&master.address(), &format!("w{nth}"), &EXEC));
     let mut workers: Vec<Process> = (0..3).map(join).collect();
     (0..3).for_each(|nth| drop(wait_for("a worker", || master.worker(&format!("w{nth}")))));
     expect(&master.node, &format!("run {name} --copies 3 --lease 2"), &["sh", "-c", &script], 0, "3 of 3 ready");
     let mut times = BTreeMap::<&str, Vec<Duration>>::new();
     for round in 0..kills {
-        let (index, places) = (round / 4 % 3, settled(&master.node, "ON"));
-        let (old, host) = (sleepers(&name)[&(index as u32)][0], places[index][1..].parse::<usize>().unwrap());
+        let index = round / 4 % 3;
+        let places = settled(&master.node, "ON");
+        let old = sleepers(&name)[&(index as u32)][0];
+        let host = places[index][1..].parse::<usize>().unwrap();
         let parent = |pid: i32| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
             status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse::<i32>().ok()).unwrap()
         };
         let kill = |pid| kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
-        let (kind, began) = (["process", "guard", "worker", "frozen worker"][round % 4], Instant::now());
+        let kind = ["process", "guard", "worker", "frozen worker"][round % 4];
+        let began = Instant::now();
         match kind {
             "process" => kill(parent(old)),
             "guard" => kill(parent(parent(old))),
@@ -147,7 +153,8 @@ fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled()
         }
         wait_until("the replacement", || {
             // Reading all processes takes a while, so two are doubled only if both are still there afterwards.
-            let (first, now) = (sleepers(&name), sleepers(&name));
+            let first = sleepers(&name);
+            let now = sleepers(&name);
             assert!(
                 now.iter().all(|(index, pids)| pids.len() == 1 || first.get(index) != Some(pids)),
                 "{kind}: {now:?}"
@@ -171,11 +178,14 @@ fn killed_instances_and_those_of_killed_workers_are_replaced_and_never_doubled()
 #[test]
 #[ignore = "slow: takes 10 s or more"]
 fn masters_restart_nothing_and_workers_hand_over() {
-    let (mut masters, (name, script)) = (Masters::started(3, &QUICK), sleeper(2));
+    let mut masters = Masters::started(3, &QUICK);
+    let (name, script) = sleeper(2);
     let leader = masters.wait_leader();
-    let (home, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let home = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let join = |at, name| Process::spawn(&mut worker_command(&masters.address(at), name, &EXEC));
-    let (_first, mut second) = (join(home, "a"), join(other, "b"));
+    let _first = join(home, "a");
+    let mut second = join(other, "b");
     for at in [home, other] {
         wait_until("its worker", || masters.ask(at, &json!({"TASK": "WORKERS"}))["WORKERS"][0].is_object());
     }
@@ -200,7 +210,8 @@ fn masters_restart_nothing_and_workers_hand_over() {
 
 #[test]
 fn a_file_is_applied_and_its_secrets_reach_only_the_instances() {
-    let (mut master, site) = (Master::start(&[]), Site::new());
+    let mut master = Master::start(&[]);
+    let site = Site::new();
     let write = |name, text: &str| fs::write(site.path(name), text).unwrap();
     let fleet =
         "[services.job]\ncommand = ['sh', '-c', 'echo has ${#KEY} $MUTIRAO_INDEX; exec sleep 60']\nenv-file = 'env'\n";

@@ -111,7 +111,9 @@ impl Bench {
         let run = RunId(self.next.fetch_add(1, Ordering::SeqCst));
         let name = |text| ServiceName::new(text).unwrap();
         let attempt = Attempt { job_id: JobId::new(format!("test-1-{}", run.0)).unwrap(), attempt: 2 };
-        let (service, method, params) = (name(service), name(method), Json::of(&params));
+        let service = name(service);
+        let method = name(method);
+        let params = Json::of(&params);
         self.executor().run(Run { run, service, method, params, timeout, attempt: Some(attempt), output });
         run
     }

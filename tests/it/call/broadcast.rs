@@ -10,7 +10,8 @@ use crate::support::{FakePeer, wait_until};
 
 /// The entries of a broadcast: those with a result, and those with an error.
 pub(crate) fn broadcast(master: &Master, service: &str, mut fields: Value) -> (Vec<Value>, Vec<Value>) {
-    (fields["TASK"], fields["SERVICE"]) = (json!("BROADCAST"), json!(service));
+    fields["TASK"] = json!("BROADCAST");
+    fields["SERVICE"] = json!(service);
     let answer = master.ask(&fields);
     let entries = answer["RESULTS"].as_array().unwrap_or_else(|| panic!("{answer}"));
     entries.iter().cloned().partition(|entry| entry.get("RESULT").is_some())

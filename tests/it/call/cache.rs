@@ -80,7 +80,9 @@ impl Node {
     }
 
     fn with(redis: Option<Redis>) -> Node {
-        let (mut config, held, (sender, outcomes)) = (ExecutorConfig::default(), Arc::default(), unbounded());
+        let mut config = ExecutorConfig::default();
+        let held = Arc::default();
+        let (sender, outcomes) = unbounded();
         config.services.push(Box::new(Count(Arc::clone(&held))));
         let config: Box<dyn ServicesAtRest> = match redis {
             Some(redis) => Box::new(config.with_redis(redis)),
@@ -91,7 +93,8 @@ impl Node {
 
     fn begin(&self, service: &str, method: &str, params: &Value) -> RunId {
         let [service, method] = [service, method].map(|name| ServiceName::new(name).unwrap());
-        let (run, params) = (RunId(unique()), Json::of(params));
+        let run = RunId(unique());
+        let params = Json::of(params);
         self.services.run(Run { run, service, method, params, timeout: DEADLINE, attempt: None, output: Watch::No });
         run
     }
@@ -289,7 +292,8 @@ fn a_result_from_redis_keeps_its_expiry() {
     let [one, other] = [(); 2].map(|()| Node::start(Some(&server)));
     let (params, old, computed) = wait_for("a hit after half of the cache time", || {
         let params = unique();
-        let (old, computed) = (one.count("brief", params), Instant::now());
+        let old = one.count("brief", params);
+        let computed = Instant::now();
         sleep(BRIEF / 2);
         (other.count("brief", params) == old).then_some((params, old, computed))
     });
@@ -305,7 +309,8 @@ fn an_invalidation_while_redis_is_frozen_holds_even_if_the_node_restarts() {
     for restarts in [false, true] {
         let (params, old) = node.share(&other);
         server.process.signal(Signal::STOP);
-        let (errors, begun) = (node.services.cache_counts().redis_errors, Instant::now());
+        let errors = node.services.cache_counts().redis_errors;
+        let begun = Instant::now();
         wait_until("a timeout", || {
             node.count("b", unique()).is_u64() && node.services.cache_counts().redis_errors > errors
         });

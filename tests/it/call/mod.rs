@@ -47,7 +47,9 @@ fn the_built_in_services_answer() {
     assert_eq!(bench.ok("sleep.run", json!(0)), json!({"ms": 0}));
     assert_eq!(bench.ok("primes.count", json!({"n": 100_000})), json!({"n": 100_000, "primes": 9592}));
     let metrics = bench.ok("system.metrics", Value::Null);
-    let (runs, ok, running) = (metrics["RUNS"].as_u64().unwrap(), &metrics["RUNS_OK"], &metrics["RUNNING"]);
+    let runs = metrics["RUNS"].as_u64().unwrap();
+    let ok = &metrics["RUNS_OK"];
+    let running = &metrics["RUNNING"];
     assert_eq!((ok, running), (&json!(runs - 1), &json!(1)), "this one is running: {metrics}");
 }
 
@@ -70,7 +72,9 @@ fn what_cannot_be_done_is_refused_by_name() {
     let name = |text| ServiceName::new(text).unwrap();
     let run = |service, method, params: &Json| {
         let run = RunId(bench.next.fetch_add(1, Ordering::SeqCst));
-        let (service, method, params) = (name(service), name(method), params.clone());
+        let service = name(service);
+        let method = name(method);
+        let params = params.clone();
         bench.executor().run(Run { run, service, method, params, timeout: DEADLINE, attempt: None, output: Watch::No });
         bench.end_of(run)
     };

@@ -77,7 +77,8 @@ fn planted((file, line): &(String, String)) -> Result<(), String> {
         &names
             .fold(format!("PORT {args} {role} {LIMITS} --format json"), |args, (name, port)| args.replace(name, port)),
     );
-    let (found, errors) = (findings(&output), String::from_utf8_lossy(&output.stderr));
+    let found = findings(&output);
+    let errors = String::from_utf8_lossy(&output.stderr);
     let reached =
         found.iter().all(|one| !one.contains("not_reached") || one.contains("needs-") || one.ends_with("no-failure"));
     let (right, code) = match expected.trim().split_once(' ') {
@@ -365,7 +366,8 @@ fn a_netcat_line_plays_the_master_of_a_worker() {
 
 #[test]
 fn cases_and_findings_have_texts_in_both_languages() {
-    let (english, portuguese) = (printed("--list"), printed("--list --lang pt"));
+    let english = printed("--list");
+    let portuguese = printed("--list --lang pt");
     assert!(english.lines().count() > 50);
     english.lines().zip(portuguese.lines()).for_each(|(a, b)| assert_ne!(a, b));
     let read = |name: &str| fs::read_to_string(format!("{ROOT}/crates/classroom/src/check/{name}")).unwrap();

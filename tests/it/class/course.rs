@@ -32,7 +32,8 @@ fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
     // Dozens of interpreters that start together would starve each other, and other tests.
     static STARTING: Mutex<()> = Mutex::new(());
     let turn = (program != "node").then(|| STARTING.lock());
-    let (dir, [port, first, second, collector]) = (TempDir::new().unwrap(), [(); 4].map(|()| free_port()));
+    let dir = TempDir::new().unwrap();
+    let [port, first, second, collector] = [(); 4].map(|()| free_port());
     let node = |line: String| {
         let mut node = command(line.split_whitespace());
         node.current_dir(&dir).env("XDG_STATE_HOME", dir.path());
@@ -61,7 +62,8 @@ fn check(program: &str, arguments: &str, peers: &str) -> (Vec<String>, String) {
     let report =
         output(format!("check {port} {arguments} {places} --generation 2026-2 --timeout 20 --wait 60 --format json"));
     let report: Value = serde_json::from_slice(&report).unwrap();
-    let (mut findings, mut shown) = (Vec::new(), String::new());
+    let mut findings = Vec::new();
+    let mut shown = String::new();
     assert!(report["cases"][0].is_object(), "{report}");
     for case in report["cases"].as_array().unwrap() {
         for finding in case["findings"].as_array().unwrap() {

@@ -19,7 +19,8 @@ fn hears(partner: &(Process, TempDir), word: &str) {
 }
 
 fn lends_and_borrows(generation: &str, result: &str, returned: &str) {
-    let (a, b) = (free_port(), free_port());
+    let a = free_port();
+    let b = free_port();
     let start = |options| partner(&format!("{generation} --rude split,fields {options}"));
     let lender = start(format!("--port {b} --tasks 0"));
     let workers = [1, 2].map(|_| start(format!("--master 127.0.0.1:{b} --work 0")));
@@ -57,7 +58,8 @@ fn a_node_and_a_partner_of_the_seed_form_see_each_other() {
 fn an_unfinished_task_is_given_out_again_and_nonsense_is_ignored() {
     let port = free_port();
     let master = partner(&format!("2026-1 --port {port} --tasks 1"));
-    let (mut client, alive) = (Client::connect(port).unwrap(), r#"{"WORKER":"ALIVE","WORKER_UUID":"w"}"#);
+    let mut client = Client::connect(port).unwrap();
+    let alive = r#"{"WORKER":"ALIVE","WORKER_UUID":"w"}"#;
     client.send(b"\x1b[2J\xff\n[]\n{\"WORKER\":\"ALIVE\"}\n").unwrap();
     (0..2).for_each(|_| assert_eq!(client.ask(alive)["TASK"], "QUERY"));
     assert_eq!(client.ask(r#"{"STATUS":"OK","TASK":"QUERY","WORKER_UUID":"w"}"#), json!({"STATUS": "ACK"}));

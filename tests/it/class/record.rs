@@ -42,15 +42,19 @@ fn recording(exchanges: &[(u8, Value, Value)]) -> TempPath {
 
 #[test]
 fn every_byte_is_passed_on_and_recorded_also_after_a_half_close() {
-    let (server, directory) = (TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::tempdir().unwrap());
-    let (to, file) = (server.local_addr().unwrap().to_string(), directory.path().join("talk"));
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let to = server.local_addr().unwrap().to_string();
+    let file = directory.path().join("talk");
     let mut relay = listening(command(["listen", "--to", &to, "--out"]).arg(&file));
     let sent = [b"{\"TOKEN\":\"hush\"}\r\n\xff\x1b[2J\n\n", "é".repeat(600_000).as_bytes()].concat();
     std::thread::spawn(move || {
-        let (mut link, mut bytes) = (server.accept().unwrap().0, Vec::new());
+        let mut link = server.accept().unwrap().0;
+        let mut bytes = Vec::new();
         link.read_to_end(&mut bytes).and_then(|_| link.write_all(&bytes)).unwrap();
     });
-    let (mut client, mut echo) = (TcpStream::connect(relay.address()).unwrap(), Vec::new());
+    let mut client = TcpStream::connect(relay.address()).unwrap();
+    let mut echo = Vec::new();
     client.set_read_timeout(Some(DEADLINE)).unwrap();
     client.write_all(&sent).and(client.shutdown(Shutdown::Write)).and(client.read_to_end(&mut echo)).unwrap();
     assert!(echo == sent);
@@ -126,8 +130,10 @@ fn a_replayed_client_reports_differences() {
 
 #[test]
 fn mistakes_are_named_and_no_file_is_overwritten() {
-    let (file, port) = (recording(&[]), free_port().to_string());
-    let (file, to) = (file.to_str().unwrap(), format!("127.0.0.1:{port}"));
+    let file = recording(&[]);
+    let port = free_port().to_string();
+    let file = file.to_str().unwrap();
+    let to = format!("127.0.0.1:{port}");
     assert!(printed(1, &["listen", "--read", file]).contains("no message"));
     fs::write(file, "\nhello\n").unwrap();
     assert!(printed(2, &["listen", "--to", &to, "--out", file]).contains("cannot create"));
@@ -144,7 +150,8 @@ fn starter(name: &str, args: &[&str]) -> Command {
 #[test]
 #[ignore = "needs python3 and Node.js"]
 fn the_starters_work_with_each_other_and_with_a_node() {
-    let (python, node) = (listening(&mut starter("master.py", &["0", "0"])), NodeProcess::start(&[]));
+    let python = listening(&mut starter("master.py", &["0", "0"]));
+    let node = NodeProcess::start(&[]);
     let submit = |to: &NodeProcess, client, user| {
         let output = starter(client, &[&to.address(), user]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
@@ -172,7 +179,8 @@ fn the_starters_work_with_each_other_and_with_a_node() {
 #[test]
 #[ignore = "needs python3"]
 fn the_starters_pass_sprints_1_and_2() {
-    let (master, checker) = (listening(&mut starter("master.py", &["0"])), format!("127.0.0.1:{}", free_port()));
+    let master = listening(&mut starter("master.py", &["0"]));
+    let checker = format!("127.0.0.1:{}", free_port());
     let _worker = Process::spawn(&mut starter("worker.py", &[&checker]));
     // A worker reaches S2-CT02 only through a redirect, which belongs to sprint 3.
     let cases = ["S1", "S2-CT01", "S2-CT03", "S2-CT04", "S2-CT05", "S2-CT02"];

@@ -22,7 +22,8 @@ fn farm() -> (NodeProcess, Process) {
 #[test]
 fn the_paths_of_dinc_and_p2p_core_have_their_fields() {
     let (master, _worker) = farm();
-    let (port, url) = (master.port, format!("http://{}", master.address()));
+    let port = master.port;
+    let url = format!("http://{}", master.address());
     wait_until("the worker counts", || get(port, "/health").json()["active_nodes"] == 2);
     for (path, field, expected) in [
         ("/", "/status", json!("running")),
@@ -118,7 +119,8 @@ fn following_the_links_gives_each_entry_once() {
         ("/cluster/nodes", "nodes", "node_id", 131),
         ("/cluster/nodes?limit=50", "nodes", "node_id", 131),
     ] {
-        let (mut next, mut seen) = (Some(first.to_owned()), std::collections::BTreeSet::new());
+        let mut next = Some(first.to_owned());
+        let mut seen = std::collections::BTreeSet::new();
         while let Some(target) = next {
             let page = get(node.port, &target);
             assert!(page.json()[list].as_array().unwrap().iter().all(|entry| seen.insert(entry[key].to_string())));
@@ -170,7 +172,9 @@ fn foreign(cpu: u32, requests: usize) -> String {
 #[test]
 fn registered_servers_get_the_redirects_by_score_while_they_answer() {
     let busy = saturated(&[]);
-    let (best, second, web) = (foreign(1, 2), foreign(99, 100), foreign(0, 100));
+    let best = foreign(1, 2);
+    let second = foreign(99, 100);
+    let web = foreign(0, 100);
     for expected in [&best, &second] {
         wait_until("the redirect goes to the best server that answers", || {
             for body in
@@ -187,7 +191,8 @@ fn registered_servers_get_the_redirects_by_score_while_they_answer() {
 
 #[test]
 fn a_worker_is_live_at_once_and_ready_only_with_a_master() {
-    let (port, master_port) = (free_port(), free_port());
+    let port = free_port();
+    let master_port = free_port();
     let options = format!("worker --ephemeral --port {port} --master 127.0.0.1:{master_port}");
     let _worker = Process::spawn(&mut command(options.split(' ')));
     wait_for("it listens", || std::net::TcpStream::connect(("127.0.0.1", port)).ok());

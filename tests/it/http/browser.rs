@@ -275,7 +275,8 @@ fn eight_tabs_share_a_stream_and_notice_silence() {
 #[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
 fn a_node_links_to_its_proxy_whose_page_drains_and_resumes() {
     let browser = Browser::start();
-    let (node, server) = (NodeProcess::start(&[]), Backend::named(&json!({"server_id": HOSTILE}).to_string()));
+    let node = NodeProcess::start(&[]);
+    let server = Backend::named(&json!({"server_id": HOSTILE}).to_string());
     let (dead, _port) = refusing();
     let mut proxy = Proxy::start(&format!("-b {},{dead} --service web --registry {}", server.url, node.address()));
     open(&browser, &node.address());

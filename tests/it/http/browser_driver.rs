@@ -39,7 +39,8 @@ impl Browser {
         static TURN: Mutex<()> = Mutex::new(());
         let chromium = find_program("chromium");
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        let (port, files) = (free_port(), tempfile::tempdir().unwrap());
+        let port = free_port();
+        let files = tempfile::tempdir().unwrap();
         let mut driver = Command::new(find_program("chromedriver"));
         let driver = Process::spawn(driver.arg(format!("--port={port}")).env("TMPDIR", files.path()).process_group(0));
         wait_until("chromedriver to listen", || Client::connect(port).is_ok());

@@ -40,13 +40,15 @@ fn the_stream_shows_a_loan_its_jobs_and_the_death_of_a_master_before_its_timeout
             holds(&state)
         });
     };
-    let (home, away) = (&owner.server_id()[..8], &busy.server_id()[..8]);
+    let home = &owner.server_id()[..8];
+    let away = &busy.server_id()[..8];
     until("the worker is at home", &|state| named(state, "workers", "w")["at"] == home);
     for params in [json!(1), json!("wrong")].into_iter().chain(vec![json!(600_000); 6]) {
         post(busy.port, "/jobs", &json!({"service": "sleep", "params": params}));
     }
     until("it works for the other master", &|state| {
-        let (worker, master) = (named(state, "workers", "w"), &state["masters"][away]);
+        let worker = named(state, "workers", "w");
+        let master = &state["masters"][away];
         let ended: u64 = state["throughput"].as_object().unwrap().values().filter_map(Value::as_u64).sum();
         json!([worker["home"], worker["at"], worker["running"], master["saturated"], ended])
             == json!([home, away, 1, true, 2])
@@ -126,7 +128,8 @@ fn records_list_the_newest_jobs_without_long_results_or_one_job_in_full() {
 
 #[test]
 fn a_worker_sends_browsers_to_its_master() {
-    let (master, port) = (NodeProcess::start(&[]), free_port());
+    let master = NodeProcess::start(&[]);
+    let port = free_port();
     let options = format!("worker --ephemeral --name w --port {port} --master {}", master.address());
     let _worker = Process::spawn(&mut command(options.split(' ')));
     wait_until("it has joined", || named(&get(master.port, "/cluster/state").json(), "workers", "w").is_object());

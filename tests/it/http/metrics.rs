@@ -20,7 +20,8 @@ const RULES: &str = include_str!("../../../packaging/prometheus-alerts.yml");
 
 /// The value of a sample, named without the prefix. 0 if it is missing.
 fn value(node: &NodeProcess, sample: &str) -> f64 {
-    let (page, name) = (get(node.port, "/metrics"), format!("mutirao_{sample} "));
+    let page = get(node.port, "/metrics");
+    let name = format!("mutirao_{sample} ");
     assert_eq!(page.status, 200);
     page.text().lines().find_map(|line| line.strip_prefix(&name)).map_or(0.0, |value| value.parse().unwrap())
 }

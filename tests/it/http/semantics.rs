@@ -11,8 +11,10 @@ use crate::support::web::{get, post, request, send, text_of};
 fn responses_are_written_as_the_rfcs_require() {
     let node = NodeProcess::start(&[]);
     let ping = get(node.port, "/ping");
-    let (tag, length) = (ping.field("etag").unwrap(), format!("Content-Length: {}\r\n", ping.body.len()));
-    let (same, strong) = (format!("If-None-Match: \"x\", {}", &tag[2..]), format!("If-Match: {tag}"));
+    let tag = ping.field("etag").unwrap();
+    let length = format!("Content-Length: {}\r\n", ping.body.len());
+    let same = format!("If-None-Match: \"x\", {}", &tag[2..]);
+    let strong = format!("If-Match: {tag}");
     // Each row: the rule, the request, the status, what the response has, and what it lacks.
     for (rule, what, field, status, has, lacks) in [
         ("9110 6.6.1: date", "GET /none", "A: b", 404, " GMT\r\n", "ETag"),

@@ -52,7 +52,8 @@ fn destroy(mut master: Master) {
 
 #[test]
 fn jobs_survive_the_loss_of_one_disk_after_the_other() {
-    let (site, first) = (Site::new(), master("a", None, &[]));
+    let site = Site::new();
+    let first = master("a", None, &[]);
     let second = master("b", Some(&first), &[]);
     let mut jobs = submit_many(&site, &first, "done");
     let mut first_worker = worker_for(&first, "w1");
@@ -79,8 +80,10 @@ fn worker_for(master: &Master, name: &str) -> crate::support::process::Process {
 
 #[test]
 fn without_a_second_master_old_jobs_go_on_and_new_ones_are_refused() {
-    let (site, first) = (Site::new(), master("a", None, &["--copies", "2"]));
-    let (to, second) = (first.address(), master("b", Some(&first), &[]));
+    let site = Site::new();
+    let first = master("a", None, &["--copies", "2"]);
+    let to = first.address();
+    let second = master("b", Some(&first), &[]);
     let jobs = submit_many(&site, &first, "job");
     destroy(second);
     let _worker = worker_for(&first, "w");
@@ -93,10 +96,12 @@ fn without_a_second_master_old_jobs_go_on_and_new_ones_are_refused() {
 
 #[test]
 fn a_master_that_comes_back_learns_what_the_other_one_has_done() {
-    let (site, mut first) = (Site::new(), master("a", None, &[]));
+    let site = Site::new();
+    let mut first = master("a", None, &[]);
     let second = master("b", Some(&first), &[]);
     let mut jobs = submit_many(&site, &first, "job");
-    let (runs, go) = (site.path("runs"), site.path("go"));
+    let runs = site.path("runs");
+    let go = site.path("go");
     let script = format!("echo long >> {}; until test -e {}; do sleep 0.02; done", runs.display(), go.display());
     jobs.push(submit(&first, "long", &script));
     first.node.process.kill();
@@ -115,8 +120,10 @@ fn a_master_that_comes_back_learns_what_the_other_one_has_done() {
 
 #[test]
 fn files_and_the_longest_parameters_and_results_are_copied() {
-    let (site, first) = (Site::new(), master("a", None, &["--copies", "2"]));
-    let (to, second) = (first.address(), master("b", Some(&first), &[]));
+    let site = Site::new();
+    let first = master("a", None, &["--copies", "2"]);
+    let to = first.address();
+    let second = master("b", Some(&first), &[]);
     let mut first_worker = worker(&first, "w1", &["--allow-exec"]);
     submit(&first, "ready", "true");
     let long = Value::from("x".repeat(60 * 1024 - 2));
@@ -131,7 +138,8 @@ fn files_and_the_longest_parameters_and_results_are_copied() {
     site.ok(&format!("submit --to {to} --key waiting shell.run --input in -- cp in out"));
     destroy(first);
 
-    let (_worker, to) = (worker_for(&second, "w2"), second.address());
+    let _worker = worker_for(&second, "w2");
+    let to = second.address();
     for key in ["done", "waiting"] {
         succeeds(&mut site.command(&format!("result --to {to} --key {key} --wait --save {key}")));
         assert!(fs::read(site.path(key)).unwrap() == fs::read(site.path("in")).unwrap(), "{key}");

@@ -352,8 +352,8 @@ fn a_worker_runs_no_commands_for_a_master_that_others_can_reach() {
 fn an_open_master_passes_no_commands_on_to_a_peer_that_serves_its_own_machine() {
     let near = Master::start(&[]);
     let _worker = worker(&near, "w", &["--allow-exec"]);
-    let (near_address, call) =
-        (near.address(), json!({"TASK": "CALL", "SERVICE": "shell", "PARAMS": {"line": "echo reached"}}));
+    let near_address = near.address();
+    let call = json!({"TASK": "CALL", "SERVICE": "shell", "PARAMS": {"line": "echo reached"}});
     let other = Master::start(&["--peer", &near_address]);
     wait_until("a peer on this machine to pass it on", || other.ask(&call)["RESULT"]["STDOUT"] == "reached\n");
     let open = Master::start(&[&OPEN[..], &["--peer", &near_address]].concat());

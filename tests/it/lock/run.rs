@@ -67,7 +67,8 @@ impl Journal {
         let mut spans: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         // One that was killed while it asked for the time wrote none.
         for line in self.lines().iter().filter(|line| line.len() == 2 && !line[1].is_empty()) {
-            let (fence, at): (u64, u64) = (line[0].parse().expect("a fence"), line[1].parse().expect("a time"));
+            let fence: u64 = line[0].parse().expect("a fence");
+            let at: u64 = line[1].parse().expect("a time");
             let span = spans.entry(fence).or_insert((at, at));
             *span = (span.0.min(at), span.1.max(at));
         }

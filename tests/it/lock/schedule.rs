@@ -37,7 +37,8 @@ fn a_waiter_gives_up_at_its_limit_and_never_gets_the_lock_afterwards() {
     wait_until("the lock to be held", || holder.stdout.text().contains("held"));
     for (nth, wait) in [(leader, 0), (leader, 200), ((leader + 1) % 3, 200)] {
         // A grant to this process would block the last waiter for an hour.
-        let (begun, options) = (Instant::now(), ["--ttl", "1h", "--wait", &format!("{wait}ms")]);
+        let begun = Instant::now();
+        let options = ["--ttl", "1h", "--wait", &format!("{wait}ms")];
         let output = elect(&masters.address(nth), &options, "echo ran").output().unwrap();
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!((output.status.code(), output.stdout.len()), (Some(75), 0), "{said}");
@@ -91,7 +92,8 @@ fn a_missed_time_of_day_runs_once_and_its_result_outlives_holder_and_master() {
 fn a_client_token_runs_a_cron_expression_and_a_killed_holder_leaves_the_result_unknown() {
     let keys = Keys::new();
     let node = NodeProcess::start(&[&QUICK[..], &["--secret-file", &keys.path]].concat());
-    let (to, token) = (node.address(), keys.file("token", &keys.token(TokenRole::Client, &[])));
+    let to = node.address();
+    let token = keys.file("token", &keys.token(TokenRole::Client, &[]));
     let options = ["--token-file", &token, "--ttl", "2s", "--cron", "*/2 * * * * *"];
     let mut holder = Process::spawn(&mut elect(&to, &options, "exec sleep 600"));
     let to = [to.as_str(), "--token-file", &token];

@@ -130,7 +130,8 @@ fn lent(leader: Side) -> (Masters, [usize; 3], [Process; 2], Vec<String>) {
     let options: Vec<&str> = LENDING.iter().chain(&["--keep", "0"]).copied().collect();
     let masters = Masters::started(3, &options);
     let first = masters.wait_leader();
-    let (second, third) = ((first + 1) % 3, (first + 2) % 3);
+    let second = (first + 1) % 3;
+    let third = (first + 2) % 3;
     let (owner, borrower) = match leader {
         Side::Owner => (first, second),
         Side::Borrower => (second, first),

@@ -321,7 +321,8 @@ fn three_masters_that_name_only_the_first_have_a_failover_soon() {
 #[test]
 fn fences_grow_though_the_state_is_lost_or_an_older_one_is_restored() {
     let state = tempfile::tempdir().unwrap();
-    let (data, backup) = (state.path().join("data"), state.path().join("backup"));
+    let data = state.path().join("data");
+    let backup = state.path().join("backup");
     let port = crate::support::ports::free_port();
     let grant = |count: usize| {
         let text = port.to_string();

@@ -79,7 +79,8 @@ fn is_ready(master: &NodeProcess) -> bool {
 
 #[test]
 fn a_drain_waits_for_the_job_of_a_worker_and_outlasts_a_crash_of_the_master() {
-    let (mut master, gate) = (Master::start(&[]), Gate::new());
+    let mut master = Master::start(&[]);
+    let gate = Gate::new();
     let _worker = worker(&master, "w", &EXEC);
     let running = gate.submit(&master.node);
     wait_job(&master.node, &running, "RUNNING");
@@ -102,7 +103,8 @@ fn a_drain_waits_for_the_job_of_a_worker_and_outlasts_a_crash_of_the_master() {
 
 #[test]
 fn a_lone_master_works_off_its_queue_and_stays_drained_after_a_restart() {
-    let (mut master, gate) = (Master::start(&["--retry-pause", "0.3"]), Gate::new());
+    let mut master = Master::start(&["--retry-pause", "0.3"]);
+    let gate = Gate::new();
     let _worker = worker(&master, "w", &EXEC);
     let first = gate.submit(&master.node);
     let flaky = gate.submit_then(&master.node, "test -e tried || { touch tried; false; }");
@@ -136,7 +138,8 @@ fn jobs_that_are_only_in_memory_keep_a_master_from_being_safe() {
 
 #[test]
 fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
-    let (mut masters, gate) = (Masters::started(3, &[&QUICK[..], &["--forget-owner", "1.1"]].concat()), Gate::new());
+    let mut masters = Masters::started(3, &[&QUICK[..], &["--forget-owner", "1.1"]].concat());
+    let gate = Gate::new();
     let old = masters.wait_leader();
     let others = [(old + 1) % 3, (old + 2) % 3];
     let _worker = join(masters.node(old));
@@ -175,9 +178,11 @@ fn a_drained_leader_hands_everything_over_and_gets_its_worker_back() {
 fn a_lent_worker_finishes_its_job_at_the_borrower_whoever_is_drained() {
     for drained in ["w", "m0", "m1"] {
         let options = ["--keep", "0", "--capacity", "1", "--hold", "0", "--grace", "0", "--interval", "0.2"];
-        let (mut masters, gate) = (Masters::new(2, &options), Gate::new());
+        let mut masters = Masters::new(2, &options);
+        let gate = Gate::new();
         (0..2).for_each(|nth| masters.start(nth));
-        let (owner, borrower) = (masters.node(0), masters.node(1));
+        let owner = masters.node(0);
+        let borrower = masters.node(1);
         owner.wait_status(&borrower.address(), "ALIVE");
         masters.wait_leader();
         let _worker = join(owner);
@@ -197,7 +202,8 @@ fn a_lent_worker_finishes_its_job_at_the_borrower_whoever_is_drained() {
 
 #[test]
 fn a_worker_finishes_its_job_on_term_and_then_ends() {
-    let (master, gate) = (Master::start(&[]), Gate::new());
+    let master = Master::start(&[]);
+    let gate = Gate::new();
     let mut process = worker(&master, "w", &EXEC);
     let running = gate.submit(&master.node);
     wait_job(&master.node, &running, "RUNNING");
@@ -210,7 +216,8 @@ fn a_worker_finishes_its_job_on_term_and_then_ends() {
 
 #[test]
 fn a_master_with_a_grace_period_finishes_its_jobs_on_term_and_hands_over() {
-    let (mut masters, gate) = (Masters::started(3, &["--interval", "0.2", "--grace", "1h"]), Gate::new());
+    let mut masters = Masters::started(3, &["--interval", "0.2", "--grace", "1h"]);
+    let gate = Gate::new();
     let old = masters.wait_leader();
     let _worker = join(masters.node(old));
     let jobs = [(); 2].map(|()| gate.submit(masters.node(old)));
@@ -231,7 +238,8 @@ fn a_master_with_a_grace_period_finishes_its_jobs_on_term_and_hands_over() {
 #[test]
 fn a_master_ends_without_a_grace_period_after_it_or_at_the_second_signal() {
     for (options, twice) in [(&[][..], false), (&["--grace", "0.4"], false), (&["--grace", "1h"], true)] {
-        let (mut master, gate) = (Master::start(options), Gate::new());
+        let mut master = Master::start(options);
+        let gate = Gate::new();
         let _worker = worker(&master, "w", &EXEC);
         let running = gate.submit(&master.node);
         wait_job(&master.node, &running, "RUNNING");

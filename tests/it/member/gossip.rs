@@ -66,8 +66,10 @@ fn wait_leader(nodes: &[NodeProcess]) -> usize {
 #[test]
 fn masters_that_are_known_only_by_gossip_are_shown_everywhere() {
     let seed = master("seed", "a", None);
-    let (near, mut far) = (master("near", "b", Some(&seed)), master("far", "c", Some(&seed)));
-    let (address, line) = (far.address(), far.address() + "\n");
+    let near = master("near", "b", Some(&seed));
+    let mut far = master("far", "c", Some(&seed));
+    let address = far.address();
+    let line = far.address() + "\n";
     let watch = Process::spawn(&mut command(["nodes", "--watch", "--service", "sleep", "--to", &near.address()]));
     let mut worker = Process::spawn(&mut worker_command(&address, "w", &[]));
     wait_until("the service", || watch.stdout.text().contains(&format!("ALIVE   {address} far")));
@@ -116,12 +118,14 @@ fn a_large_group_lends_and_elects_without_heartbeats_between_all_pairs() {
     let heartbeats =
         || nodes.iter().map(|it| ask(it, json!({"TASK": "HELLO"}))["HEARTBEATS"].as_f64().unwrap()).sum::<f64>();
     wait_until("heartbeats to fall from 275 a second to one for each node and interval", || {
-        let (begun, before) = (Instant::now(), heartbeats());
+        let begun = Instant::now();
+        let before = heartbeats();
         wait_until("some intervals to pass", || begun.elapsed().as_secs() >= 1);
         (heartbeats() - before) / begun.elapsed().as_secs_f64() < 50.0
     });
 
-    let (owner, borrower) = (&nodes[9], &nodes[10]);
+    let owner = &nodes[9];
+    let borrower = &nodes[10];
     let _worker = Process::spawn(&mut worker_command(&owner.address(), "w", &[]));
     let sleep = |task| ask(borrower, json!({"TASK": task, "SERVICE": "sleep", "PARAMS": {"ms": 1}}));
     wait_until("a call to be passed on", || sleep("CALL")["RESPONSE"] == "OK");

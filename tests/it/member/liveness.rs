@@ -127,7 +127,8 @@ fn a_second_signal_ends_the_node_at_once() {
 #[test]
 fn a_stopped_process_is_timeout_and_both_sides_recover_when_it_goes_on() {
     let (first, second) = pair();
-    let (one, two) = (first.address(), second.address());
+    let one = first.address();
+    let two = second.address();
     first.wait_status(&two, "ALIVE");
     second.wait_status(&one, "ALIVE");
     second.process.signal(Signal::STOP);
@@ -227,7 +228,8 @@ fn a_peer_that_closes_after_each_answer_has_not_failed() {
 fn a_peer_may_be_named_and_a_node_that_names_itself_leaves_itself_out() {
     let second = node(&[]);
     let port = free_port();
-    let (own, named) = (format!("127.0.0.1:{port}"), format!("localhost:{}", second.port));
+    let own = format!("127.0.0.1:{port}");
+    let named = format!("localhost:{}", second.port);
     let args = [&FAST[..], &["--ephemeral", "--peer", &own, "--peer", &named]].concat();
     let first = NodeProcess::start_on(port, &args);
     wait_until("the named peer to be the only one, and ALIVE", || {

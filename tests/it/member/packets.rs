@@ -89,11 +89,13 @@ fn a_capture_shows_members_and_their_goodbye_as_json_unless_there_is_a_secret() 
 
 fn flood(options: &str) {
     let site = Site::new();
-    let (text, token) = (fs::read_to_string(site.path("secret")).unwrap(), site.token("token", "--role admin"));
+    let text = fs::read_to_string(site.path("secret")).unwrap();
+    let token = site.token("token", "--role admin");
     let secret = (options == PROTECTED).then_some(text.as_str());
     let tap = Tap::start(&site, &format!("{options} --timeout 600"));
     let peer = site.node(&format!("{options} --timeout 600 --peer {}", tap.address));
-    let (node, socket) = (&tap.node, socket_to(&tap.node));
+    let node = &tap.node;
+    let socket = socket_to(&tap.node);
     wait_until("real packets", || received(node, &token, "accepted") >= 10);
     // From here on the peer gets through only over TCP, so all datagrams come from this test.
     tap.state().max_bytes = 0;
@@ -109,10 +111,12 @@ fn flood(options: &str) {
     let before = wait_for("a live peer", || Some(state()).filter(|it| it.2[0][1] == "ALIVE"));
 
     // This lie would add a member.
-    let (mut lie, guess) = (decode(secret, &captured[0]).unwrap(), "0123456789abcdef");
+    let mut lie = decode(secret, &captured[0]).unwrap();
+    let guess = "0123456789abcdef";
     let profile = json!({"VERSION": 1, "RUN": guess, "NAME": "x", "GROUP": "x", "ADDRESS": peer.address()});
     lie["MEMBERS"] = json!([{"SERVER_ID": guess, "INCARNATION": 1, "STATE": "ALIVE", "PROFILE": profile}]);
-    (lie["GOSSIP"], lie["SEQ"]) = (json!("PING"), json!(1_000_000_000));
+    lie["GOSSIP"] = json!("PING");
+    lie["SEQ"] = json!(1_000_000_000);
     let mut forged = vec![encode(Some("another secret"), &lie), vec![b'['; 1300], vec![1; 1500]];
     forged.extend(secret.map(|_| encode(None, &lie)));
     forged.extend(["TO", "RUN", "FROM"].map(|key| {
@@ -122,7 +126,10 @@ fn flood(options: &str) {
     }));
     let lie = encode(secret, &lie);
 
-    let (begun, mut client, mut answers, mut buffer) = (Instant::now(), node.client(), 0, [0; 2048]);
+    let begun = Instant::now();
+    let mut client = node.client();
+    let mut answers = 0;
+    let mut buffer = [0; 2048];
     socket.set_nonblocking(true).unwrap();
     for batch in 0..2500 {
         for nth in batch * 10..(batch + 1) * 10 {
@@ -168,7 +175,8 @@ fn a_master_on_the_port_of_discovery_leaves_it_to_discovery() {
     let port = free_port();
     let node = NodeProcess::start_on(port, &["--ephemeral", "--discovery", &port.to_string()]);
     says(&node.process, "gossip: TCP only, because this UDP port is reserved for discovery");
-    let (socket, mut buffer) = (socket_to(&node), [0; 2048]);
+    let socket = socket_to(&node);
+    let mut buffer = [0; 2048];
     socket.send(br#"{"TYPE":"DISCOVERY","WORKER_UUID":"w"}"#).unwrap();
     let count = socket.recv(&mut buffer).unwrap();
     assert_eq!(decode(None, &buffer[..count]).unwrap()["TYPE"], "DISCOVERY_REPLY");
@@ -180,7 +188,8 @@ fn challenged(node: &NodeProcess, secret: &str) -> (Client, String) {
     let sign = |key: &str, text: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), text.as_bytes());
     let key = format!("node.{}", BASE64_URL_SAFE_NO_PAD.encode(sign(secret.trim(), "node")));
     let hex = |text: &str| sign(&key, text).as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    let (mut client, nonce) = (node.client(), "a".repeat(24) + &hex(&"a".repeat(24))[..8]);
+    let mut client = node.client();
+    let nonce = "a".repeat(24) + &hex(&"a".repeat(24))[..8];
     let answer = client.ask(&json!({"TASK": "AUTH", "ACTION": "CHALLENGE", "NONCE": nonce}).to_string());
     let proof = hex(&format!("caller {} {nonce} ", answer["NONCE"].as_str().unwrap()));
     (client, json!({"TASK": "AUTH", "ACTION": "PROVE", "PROOF": proof}).to_string())
@@ -188,15 +197,18 @@ fn challenged(node: &NodeProcess, secret: &str) -> (Client, String) {
 
 #[test]
 fn a_running_cluster_replaces_its_secret_and_then_refuses_the_old_one() {
-    let (site, new) = (Site::new(), "a secret may have\nmore than one line of text\n");
-    let (old, old_token) = (fs::read_to_string(site.path("secret")).unwrap(), site.token("token", "--role admin"));
+    let site = Site::new();
+    let new = "a secret may have\nmore than one line of text\n";
+    let old = fs::read_to_string(site.path("secret")).unwrap();
+    let old_token = site.token("token", "--role admin");
     let write = |name: &str, text: &str| fs::write(site.path(name), text).unwrap();
     let files = ["a", "b"];
     files.iter().for_each(|file| write(file, &old));
     let tap = Tap::start(&site, "--secret-file a");
     let others = files.map(|file| site.node(&format!("--secret-file {file} --peer {}", tap.address)));
     let worker = site.node(&format!("worker --secret-file b --master {}", tap.address));
-    let (first, all) = (&tap.node, [&tap.node, &others[0], &others[1], &worker]);
+    let first = &tap.node;
+    let all = [&tap.node, &others[0], &others[1], &worker];
     let secrets = |node: &NodeProcess| node.ask(r#"{"TASK":"DOCTOR"}"#)["SECRETS"].as_array().unwrap().clone();
     let old_fingerprint = secrets(first).remove(0);
     let works = |token: &str| {
@@ -231,8 +243,8 @@ fn a_running_cluster_replaces_its_secret_and_then_refuses_the_old_one() {
     wait_until("all have switched", || all.iter().all(|node| secrets(node)[0] != old_fingerprint));
     let new_token = site.ok("token --secret-file a --role admin").trim().to_owned();
     works(&new_token);
-    let ([(mut as_node, proof), (half_way, _)], mut as_client) =
-        ([(); 2].map(|()| challenged(first, &old)), first.client());
+    let [(mut as_node, proof), (half_way, _)] = [(); 2].map(|()| challenged(first, &old));
+    let mut as_client = first.client();
     assert_eq!(as_node.ask(&proof)["PERMISSIONS"][5], "node");
     assert_eq!(as_client.ask(&json!({"TASK": "HELLO", "TOKEN": old_token}).to_string())["RESPONSE"], "OK");
 

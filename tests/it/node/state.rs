@@ -47,7 +47,8 @@ fn paste(line: &str, port: u16) -> NodeProcess {
 
 #[test]
 fn a_master_finds_its_jobs_in_a_new_container() {
-    let (data, port) = (tempfile::tempdir().unwrap(), free_port());
+    let data = tempfile::tempdir().unwrap();
+    let port = free_port();
     let id = leave_a_job(port, data.path(), &[]);
     forget_machine(&entries(data.path())[0], "11111111", port);
     let node = start(port, data.path(), &[]);
@@ -57,7 +58,8 @@ fn a_master_finds_its_jobs_in_a_new_container() {
 
 #[test]
 fn of_several_states_the_operator_chooses_by_a_command_that_is_printed() {
-    let (data, port) = (tempfile::tempdir().unwrap(), free_port());
+    let data = tempfile::tempdir().unwrap();
+    let port = free_port();
     let mut ids = Vec::new();
     for machine in ["11111111", "22222222"] {
         let aside = tempfile::tempdir_in(data.path()).unwrap();
@@ -94,7 +96,9 @@ fn of_several_states_the_operator_chooses_by_a_command_that_is_printed() {
 
 #[test]
 fn state_can_be_taken_to_another_port_by_a_command_that_is_printed() {
-    let (data, port, other) = (tempfile::tempdir().unwrap(), free_port(), free_port());
+    let data = tempfile::tempdir().unwrap();
+    let port = free_port();
+    let other = free_port();
     let id = leave_a_job(port, data.path(), &[]);
     let node = start(other, data.path(), &[]);
     assert_ne!(node.server_id(), id);
@@ -108,7 +112,8 @@ fn state_can_be_taken_to_another_port_by_a_command_that_is_printed() {
 
 #[test]
 fn a_node_whose_state_another_machine_has_taken_over_ends_at_once() {
-    let (data, port) = (tempfile::tempdir().unwrap(), free_port());
+    let data = tempfile::tempdir().unwrap();
+    let port = free_port();
     let mut node = start(port, data.path(), &[]);
     // It listens before it opens its state, and answers after that.
     node.assert_healthy();
@@ -123,7 +128,8 @@ fn a_node_whose_state_another_machine_has_taken_over_ends_at_once() {
 
 #[test]
 fn a_second_machine_is_refused_and_told_how_to_have_state_of_its_own() {
-    let (data, port) = (tempfile::tempdir().unwrap(), free_port());
+    let data = tempfile::tempdir().unwrap();
+    let port = free_port();
     leave_a_job(port, data.path(), &[]);
     let dir = forget_machine(&entries(data.path())[0], "11111111", port);
     let lock = fs::File::options().write(true).open(dir.join("lock")).unwrap();
@@ -138,7 +144,8 @@ fn a_second_machine_is_refused_and_told_how_to_have_state_of_its_own() {
 
 #[test]
 fn a_tilde_is_the_home_directory_wherever_it_is_written() {
-    let (home, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let home = tempfile::tempdir().unwrap();
+    let elsewhere = tempfile::tempdir().unwrap();
     fs::write(elsewhere.path().join("node.toml"), "data-dir = \"~/toml\"\n").unwrap();
     let start = |args: &[&str], variable: Option<&str>| {
         let port = free_port();

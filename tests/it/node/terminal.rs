@@ -22,7 +22,8 @@ impl Shown {
     /// Starts both, and waits until the table shows the peer ALIVE.
     fn start(width: u16, more: impl FnOnce(&mut Command)) -> Shown {
         let peer = NodeProcess::start(&FAST);
-        let (port, address) = (free_port().to_string(), peer.address());
+        let port = free_port().to_string();
+        let address = peer.address();
         let args = [&FAST[..], &["--port", &port, "--peer", &address, "--ephemeral"]].concat();
         let mut command = command(args);
         command.env("TERM", "xterm").env_remove("NO_COLOR").env_remove("NODE_LOG_LEVEL");

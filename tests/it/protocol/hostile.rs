@@ -90,7 +90,8 @@ fn a_node_out_of_file_descriptors_serves_whom_it_has_and_does_not_spin() {
     assert_eq!(early.ask(HEARTBEAT)["RESPONSE"], "ALIVE");
 
     let mut many: Vec<Client> = (0..300).map(|_| node.client()).collect();
-    let (mut served, mut turned_away) = (0, 0);
+    let mut served = 0;
+    let mut turned_away = 0;
     for client in &mut many {
         // A connection that was turned away may be closed before this is written.
         let _ = client.send(format!("{HEARTBEAT}\n").as_bytes());
@@ -316,7 +317,8 @@ fn strangers_change_neither_who_leads_nor_what_is_agreed_on() {
     };
     for nth in [leader, (leader + 1) % 3] {
         let elect = masters.ask(nth, &json!({"TASK": "ELECT"}));
-        let (before, to) = (stands(nth), elect["RAFT_ID"].as_u64().unwrap());
+        let before = stands(nth);
+        let to = elect["RAFT_ID"].as_u64().unwrap();
         let group = elect["GROUP_ID"].as_str().unwrap();
         let other =
             if nth == leader { elect["VOTERS"][0]["RAFT_ID"].as_u64() } else { elect["LEADER_RAFT_ID"].as_u64() };

@@ -29,7 +29,8 @@ pub(crate) fn ends_with(code: i32, mut command: Command) -> String {
 
 #[test]
 fn status_and_metrics_count_requests_retries_and_ejections() {
-    let (good, (bad, _port)) = (Backend::named("good"), refusing());
+    let good = Backend::named("good");
+    let (bad, _port) = refusing();
     let proxy = Proxy::to(&[&good.url, &bad], "");
     let others = ["/proxy", "/proxyx", "/proxy/other", "/proxy/status/", "/proxy/assets/app.js"];
     others.repeat(2).iter().for_each(|path| assert_eq!(get(proxy.port, path).text(), "good", "{path}"));
@@ -39,7 +40,8 @@ fn status_and_metrics_count_requests_retries_and_ejections() {
     assert!(status["algorithm"] == "round_robin" && status["sticky_sessions"] == false && status["uptime"].is_f64());
     assert!(status["active_nodes"].as_array().unwrap().contains(&json!(good.url)));
     assert_eq!(status["routes"][0]["backends"], json!([good.url, bad]));
-    let (served, failed) = (&status["node_stats"][&good.url], &status["node_stats"][&bad]);
+    let served = &status["node_stats"][&good.url];
+    let failed = &status["node_stats"][&bad];
     assert_eq!(["requests", "errors", "connections"].map(|key| served[key].clone()), [10, 0, 0]);
     assert!(served["latency_ms"]["p99"].as_f64() > Some(0.0), "{served}");
     assert!(failed["retries"].as_u64() >= Some(3) && failed["ejections"].as_u64() >= Some(1), "{failed}");
@@ -64,7 +66,8 @@ fn promtool_accepts_the_metrics() {
     let server = Backend::named("a");
     let proxy = Proxy::to(&[&server.url], "");
     assert_eq!(get(proxy.port, "/").status, 200);
-    let (mut page, mut lint) = (tempfile::tempfile().unwrap(), Command::new("promtool"));
+    let mut page = tempfile::tempfile().unwrap();
+    let mut lint = Command::new("promtool");
     page.write_all(&get(proxy.port, "/proxy/metrics").body).and_then(|()| page.rewind()).unwrap();
     lint.args(["check", "metrics"]).stdin(page);
     ends_with(0, lint);
@@ -93,7 +96,8 @@ fn without_a_secret_forwarded_requests_and_other_sites_are_refused() {
 
 #[test]
 fn with_a_secret_clients_read_and_admins_change() {
-    let (keys, server) = (Keys::new(), Backend::named("a"));
+    let keys = Keys::new();
+    let server = Backend::named("a");
     let proxy = Proxy::to(&[&server.url], &format!("--secret-file {}", keys.path));
     let change = json!({"action": "add", "url": server.url}).to_string();
     for (field, reads, changes) in [

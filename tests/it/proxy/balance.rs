@@ -50,7 +50,8 @@ fn weights_and_the_address_of_the_client_decide() {
 fn checks_follow_one_backend_while_another_is_frozen() {
     let status = Arc::new(AtomicUsize::new(200));
     let frozen = ManualServer::start();
-    let (current, body) = (status.clone(), r#"{"server_id":"server-1","threads":4}"#);
+    let current = status.clone();
+    let body = r#"{"server_id":"server-1","threads":4}"#;
     let backend = Backend::answering(move |_| match current.load(SeqCst) {
         200 => format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n", body.len()),
         other => empty(other),
@@ -164,7 +165,8 @@ fn a_session_survives_a_restart_and_moves_when_its_backend_dies() {
     };
     let site = Site::new();
     for (option, name) in [("--data-dir", "new/state"), ("--secret-file", "secret")] {
-        let ([a, b], options) = (["a", "b"].map(Backend::named), format!("-s {option} {}", site.path(name).display()));
+        let [a, b] = ["a", "b"].map(Backend::named);
+        let options = format!("-s {option} {}", site.path(name).display());
         let cookie = visit(&Proxy::to(&[&a.url, &b.url], &options), "SERVERID=made_up_1").1.unwrap();
         assert!(!cookie.contains(&a.port.to_string()));
         let proxy = Proxy::to(&[&b.url, &a.url], &options);
@@ -293,7 +295,8 @@ fn the_certificate_for_the_registry_is_separate_from_that_of_the_site() {
 
 #[test]
 fn reloads_under_load_lose_no_request_and_close_no_connection() {
-    let (site, [a, b, other]) = (Site::new(), ["a", "b", "other"].map(Backend::named));
+    let site = Site::new();
+    let [a, b, other] = ["a", "b", "other"].map(Backend::named);
     let file = site.path("routes.toml");
     let write = |name: &str, url: &str| {
         let fixed = format!("[[route]]\nhost = 'localhost'\npath = '/other'\nbackends = ['{}']", other.url);
@@ -303,7 +306,8 @@ fn reloads_under_load_lose_no_request_and_close_no_connection() {
     let proxy = Proxy::start(&format!("--config {} --threads 2 -i 1h -t 1m --queue-timeout 1m", file.display()));
     let mut idle = proxy.send(text_of("GET /other/x", &[], ""));
     assert_eq!(idle.message().text(), "other");
-    let (is_over, began) = (&AtomicBool::new(false), Instant::now());
+    let is_over = &AtomicBool::new(false);
+    let began = Instant::now();
     std::thread::scope(|scope| {
         for mut wire in [""; 3].map(|it| proxy.send(it)) {
             scope.spawn(move || {
@@ -339,7 +343,8 @@ fn signals_reload_stop_gracefully_and_stop_at_once() {
     for code in [0, 130] {
         let mut proxy =
             Proxy::to(&[&backend.url], &format!("--grace 1h --config {}", site.path("empty.toml").display()));
-        let (mut client, mut server) = (proxy.send(text_of("GET /", &[], "")), backend.accept());
+        let mut client = proxy.send(text_of("GET /", &[], ""));
+        let mut server = backend.accept();
         server.message();
         for (signal, line) in [(Signal::HUP, "reloaded"), (Signal::TERM, "stopping")] {
             proxy.process.signal(signal);
@@ -358,7 +363,8 @@ fn signals_reload_stop_gracefully_and_stop_at_once() {
 
 #[test]
 fn bad_options_are_refused_at_the_start() {
-    let (site, Backend { url, port, .. }) = (Site::new(), &Backend::named("a"));
+    let site = Site::new();
+    let Backend { url, port, .. } = &Backend::named("a");
     site.fails("proxy", 2, "expected --backends");
     site.fails("proxy --config missing.toml", 2, "missing.toml");
     site.fails(&format!("proxy -p 0 -b {url} --backend-ca missing.pem"), 2, "missing.pem");

@@ -163,7 +163,8 @@ fn read_request(wire: &mut Wire<impl Read + Write>) -> io::Result<Message> {
 }
 
 fn serve(socket: &TcpStream) -> Recording {
-    let (mut wire, mut requests) = (Wire(BufReader::new(Recorder(socket, Vec::new()))), Vec::new());
+    let mut wire = Wire(BufReader::new(Recorder(socket, Vec::new())));
+    let mut requests = Vec::new();
     let ends_malformed = loop {
         let request = match read_request(&mut wire) {
             Ok(request) => request,
@@ -264,7 +265,8 @@ fn exchange(port: u16, input: &[u8]) -> Option<String> {
 fn trial<P>(name: &str, inputs: &[Vec<u8>], parsers: &[Parser; 2], start: impl FnOnce(u16) -> (u16, P)) -> Tally {
     let (sender, recordings) = mpsc::channel();
     let backend = Backend::scripted(move |wire| sender.send(serve(wire.socket())).map_err(io::Error::other));
-    let ((port, proxy), tally) = (start(backend.port), Mutex::new(Tally::default()));
+    let (port, proxy) = start(backend.port);
+    let tally = Mutex::new(Tally::default());
     let check = |input: &Vec<u8>| {
         let Some(seen) = exchange(port, input) else { return };
         let sent = read_request(&mut Wire(BufReader::new(Cursor::new(input.clone()))));
@@ -295,7 +297,9 @@ fn trial<P>(name: &str, inputs: &[Vec<u8>], parsers: &[Parser; 2], start: impl F
 
 /// Runs a command in a directory that has the file `conf`.
 fn reference(command: &str, conf: &str, backend: u16) -> (u16, (Process, tempfile::TempDir)) {
-    let (port, directory, mut words) = (free_port(), tempfile::tempdir().unwrap(), command.split(' '));
+    let port = free_port();
+    let directory = tempfile::tempdir().unwrap();
+    let mut words = command.split(' ');
     let conf = conf.replace("FRONT", &format!("127.0.0.1:{port}")).replace("BACK", &format!("127.0.0.1:{backend}"));
     std::fs::write(directory.path().join("conf"), conf).unwrap();
     let process = Process::spawn(Command::new(words.next().unwrap()).args(words).current_dir(&directory));

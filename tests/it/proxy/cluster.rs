@@ -71,7 +71,8 @@ impl Cluster {
 #[test]
 fn demo_servers_answer_behind_a_proxy_with_the_chosen_options() {
     let cluster = Cluster::start(2, &["-a", "least_connections", "-s"]);
-    let (port, first) = (cluster.port, get(cluster.port, "/"));
+    let port = cluster.port;
+    let first = get(cluster.port, "/");
     let id = first.field("x-server-id").unwrap();
     assert!(first.text().starts_with(&format!("Hello from {id} ")));
     let cookie = format!("Cookie: {}", first.field("set-cookie").unwrap().split(';').next().unwrap());
@@ -186,14 +187,17 @@ fn a_bad_release_costs_at_most_one_server_and_never_the_last() {
 fn a_rolling_restart_under_load_loses_and_repeats_nothing() {
     for nodes in [1, 3] {
         let cluster = Cluster::start(nodes, &["--health-interval", "0.2"]);
-        let (next, began) = (AtomicU32::new(0), Instant::now());
+        let next = AtomicU32::new(0);
+        let began = Instant::now();
         thread::scope(|scope| {
             let restarts = std::sync::Arc::new(scope.spawn(|| {
                 wait_until("the load", || next.load(Relaxed) > 100);
                 (1..=2).for_each(|times| cluster.roll("finished", times));
             }));
             for _ in 0..16 {
-                let (restarts, next, mut client) = (restarts.clone(), &next, send(cluster.port, ""));
+                let restarts = restarts.clone();
+                let next = &next;
+                let mut client = send(cluster.port, "");
                 scope.spawn(move || {
                     while !restarts.is_finished() {
                         let number = next.fetch_add(1, Relaxed);

@@ -39,7 +39,8 @@ fn read(dir: &TempDir, name: &str) -> String {
 fn only_addresses_get_from_the_registry_into_the_section() {
     let listed = ["127.0.0.1:1; include x", "a\n    stats enable:2", "127.0.0.1:3/;}", "localhost:4", "[::1]:5"];
     let answer = ok(&json!(listed.map(|it| json!({"address": format!("http://{it}")}))).to_string());
-    let (registry, dir) = (Backend::answering(move |_| answer.clone()), tempdir().unwrap());
+    let registry = Backend::answering(move |_| answer.clone());
+    let dir = tempdir().unwrap();
     let section = ends_with(0, export(registry.port, &dir, "nginx --service api", None));
     let expected = "upstream api {\n    server 127.0.0.1:4;\n    server [::1]:5;\n    keepalive 32;\n}\n";
     assert_eq!(section.split_once('\n').unwrap().1, expected);
@@ -55,7 +56,9 @@ fn only_addresses_get_from_the_registry_into_the_section() {
 
 #[test]
 fn a_reload_follows_only_a_change_and_is_retried_until_it_succeeds() {
-    let (mut node, dir, server) = (NodeProcess::start(&[]), tempdir().unwrap(), server("a"));
+    let mut node = NodeProcess::start(&[]);
+    let dir = tempdir().unwrap();
+    let server = server("a");
     let reload = Some("test -e works && echo reloaded >> log");
     let once = || export(node.port, &dir, "haproxy --output web.conf", reload);
     let works = dir.path().join("works");
@@ -98,7 +101,9 @@ impl Drop for Group {
 
 /// Starts the program with an empty list, and then sees it serve each server that registers.
 fn follows_the_registry(program: &str, options: &str, config: &str, reload: &str, without_servers: u16) {
-    let (node, dir, port) = (NodeProcess::start(&[]), tempdir().unwrap(), free_port());
+    let node = NodeProcess::start(&[]);
+    let dir = tempdir().unwrap();
+    let port = free_port();
     let words = format!("{program} --output web.conf");
     ends_with(0, export(node.port, &dir, &words, None));
     fs::write(dir.path().join("main.conf"), config.replace("ADDRESS", &format!("127.0.0.1:{port}"))).unwrap();

@@ -70,7 +70,8 @@ fn no_healthy_backend_is_a_503() {
 
 #[test]
 fn a_post_that_was_never_sent_goes_to_another_backend() {
-    let ((dead, _port), alive) = (refusing(), Backend::answering(|request| ok(request.text())));
+    let (dead, _port) = refusing();
+    let alive = Backend::answering(|request| ok(request.text()));
     let proxy = Proxy::to(&[&dead, &alive.url], "");
     for body in [300_000, 300_000, 1, 1].map(|length| "x".repeat(length)) {
         assert!(proxy.send(text_of("POST /", &[], &body)).message().text() == body);
@@ -101,7 +102,8 @@ fn an_idempotent_request_survives_two_backends() {
 #[test]
 fn an_upload_goes_on_at_the_next_backend() {
     let trio = Trio::new("");
-    let (mut client, mut first) = (trio.proxy.send(HALF_A_POST.replace("POST", "PUT")), trio.accept());
+    let mut client = trio.proxy.send(HALF_A_POST.replace("POST", "PUT"));
+    let mut first = trio.accept();
     first.head();
     first.bytes(4).unwrap();
     first.reset();
@@ -117,7 +119,8 @@ fn other_requests_are_never_repeated() {
     for (what, length, options) in cases {
         let trio = Trio::new(options);
         for die in DEATHS {
-            let (mut client, mut server) = (trio.proxy.send(text_of(what, &[], &"x".repeat(length))), trio.accept());
+            let mut client = trio.proxy.send(text_of(what, &[], &"x".repeat(length)));
+            let mut server = trio.accept();
             server.message();
             die(server);
             reason(&client.message(), 502);
@@ -141,7 +144,8 @@ fn a_truncated_response_is_neither_repeated_nor_completed() {
     ];
     for (request, start, die) in cases {
         let trio = Trio::new("");
-        let (mut client, mut server) = (trio.proxy.send(request), trio.accept());
+        let mut client = trio.proxy.send(request);
+        let mut server = trio.accept();
         server.head();
         server.send(start);
         let head = client.head();
@@ -217,7 +221,8 @@ fn a_backend_that_closes_during_the_handshake_is_a_502() {
     let backend = ManualServer::start();
     let options = format!("--connect-timeout 600 --backend-ca {}", site.path("certs/ca.pem").display());
     let proxy = Proxy::to(&[&backend.url.replace("http", "https")], &options);
-    let (mut client, server) = (proxy.send(GET), backend.accept());
+    let mut client = proxy.send(GET);
+    let server = backend.accept();
     server.socket().shutdown(std::net::Shutdown::Write).unwrap();
     reason(&client.message(), 502);
 }
@@ -253,7 +258,8 @@ fn an_invalid_response_is_a_502() {
 #[test]
 fn surplus_bytes_of_a_backend_reach_no_client() {
     let stage = Stage::new("");
-    let (mut client, surplus) = (stage.proxy.send(""), ok("surplus"));
+    let mut client = stage.proxy.send("");
+    let surplus = ok("surplus");
     for response in [ok("mine"), format!("{CHUNKED_OK}0\r\n\r\n"), "HTTP/1.1 204 No Content\r\n\r\n".to_owned()] {
         for (at_once, later) in [(&*surplus, ""), ("", &*surplus)] {
             client.send(GET);
@@ -365,7 +371,8 @@ fn the_timeout_ends_silence_but_neither_slow_messages_nor_quiet_websockets() {
 #[test]
 fn idle_clients_and_endless_heads_are_closed() {
     let stage = Stage::new("--idle-timeout 0.2 --timeout 0.2");
-    let (mut idle, mut endless) = (stage.proxy.send(""), stage.proxy.send("GET / HTTP/1.1\r\nA: "));
+    let mut idle = stage.proxy.send("");
+    let mut endless = stage.proxy.send("GET / HTTP/1.1\r\nA: ");
     endless.socket().set_nonblocking(true).unwrap();
     wait_until("the head to time out", || endless.try_send("x").is_err() || endless.socket().peek(&mut [0]).is_ok());
     assert_eq!(idle.rest(), "");
@@ -456,7 +463,8 @@ fn ten_thousand_idle_connections_cost_little() {
     };
     let files = || std::fs::read_dir(format!("/proc/{}/fd", proxy.process.id())).unwrap().count();
     let mut oldest = Wire::new(served());
-    let (memory_before, files_before) = (proxy.peak_memory(), files());
+    let memory_before = proxy.peak_memory();
+    let files_before = files();
     let idle: Vec<_> = (0..count).map(|_| served()).collect();
     let grown = proxy.peak_memory().saturating_sub(memory_before);
     println!("{count} idle connections: {} bytes each", grown / count);

@@ -40,7 +40,8 @@ impl Stage {
 
     /// Sends bytes that must reach the backend on a new connection. Returns both ends, and the head that arrived.
     pub(crate) fn begin(&self, request: impl AsRef<[u8]>) -> (Wire, Wire, Message) {
-        let (client, mut server) = (self.proxy.send(request), self.backend.accept());
+        let client = self.proxy.send(request);
+        let mut server = self.backend.accept();
         let head = server.head();
         (client, server, head)
     }
@@ -224,7 +225,8 @@ fn messages_may_arrive_byte_by_byte() {
 /// Sends chunks that nobody reads until the sender is held up. Then all of them must arrive.
 #[cfg(target_os = "linux")]
 fn assert_back_pressure(proxy: &Proxy, from: &mut Wire, to: &mut Wire<impl Read + Write>) {
-    let (before, text) = (proxy.peak_memory(), long_text());
+    let before = proxy.peak_memory();
+    let text = long_text();
     let chunk = format!("{:x}\r\n{text}\r\n", text.len());
     from.socket().set_write_timeout(Some(std::time::Duration::from_millis(100))).unwrap();
     let mut sent = 0;
@@ -258,7 +260,8 @@ fn a_slow_reader_holds_up_the_sender_and_memory_stays_bounded() {
 #[test]
 fn bodies_of_many_sizes_pass_through_two_event_loops() {
     let backend = Backend::answering(|request| ok(request.text()));
-    let (proxy, text) = (&Proxy::start(&format!("-b {} --health-path none --threads 2", backend.url)), &long_text());
+    let proxy = &Proxy::start(&format!("-b {} --health-path none --threads 2", backend.url));
+    let text = &long_text();
     thread::scope(|scope| {
         // With the last offsets, head and body together end near the end of a buffer.
         for offset in [-1, 0, 1, -42, -58, -59] {
@@ -469,7 +472,8 @@ fn tls_client(site: &Site, proxy: &Proxy) -> Wire<impl Read + Write + use<>> {
 
 #[test]
 fn tls_ends_at_the_proxy() {
-    let (site, text) = (Site::new(), long_text());
+    let site = Site::new();
+    let text = long_text();
     let stage = terminating(&site);
     let mut client = tls_client(&site, &stage.proxy);
     let mut server = thread::scope(|scope| {
@@ -529,7 +533,8 @@ fn a_websocket_works_over_tls() {
 
 #[test]
 fn an_https_backend_needs_a_trusted_certificate() {
-    let (site, text) = (Site::new(), long_text());
+    let site = Site::new();
+    let text = long_text();
     let chain = vec![CertificateDer::from_pem_file(site.path("certs/localhost.pem")).unwrap()];
     let key = PrivateKeyDer::from_pem_file(site.path("certs/localhost.key")).unwrap();
     let config = Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap());

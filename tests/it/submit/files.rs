@@ -79,8 +79,10 @@ impl Relay {
 
 #[test]
 fn commands_get_files_and_leave_files() {
-    let (site, master) = (Site::new(), Master::start(&["--max-file-bytes", "1M"]));
-    let (_worker, to) = (worker(&master, "w", &["--allow-exec"]), master.address());
+    let site = Site::new();
+    let master = Master::start(&["--max-file-bytes", "1M"]);
+    let _worker = worker(&master, "w", &["--allow-exec"]);
+    let to = master.address();
     let submit = format!("submit --to {to} shell.run");
     // 15,000 bytes are kept in memory, but do not fit into a result as text.
     for size in [0, 15_000, 300_000] {
@@ -112,7 +114,8 @@ fn commands_get_files_and_leave_files() {
 
 #[test]
 fn services_get_paths_and_long_parameters_and_give_long_results() {
-    let (site, master) = (Site::new(), Master::start(&[]));
+    let site = Site::new();
+    let master = Master::start(&[]);
     let script = r#"field() { echo "$line" | sed "s/.*\"$1\":\"\([^\"]*\)\".*/\1/"; }
         while read -r line; do tr a-z A-Z < "$(field INPUT)" > "$(field OUTPUT)"; echo "{\"ID\":\"$(field ID)\",\"RESULT\":7}"; done"#;
     fs::create_dir(site.path("services")).unwrap();
@@ -120,7 +123,8 @@ fn services_get_paths_and_long_parameters_and_give_long_results() {
     fs::write(site.path("services/upper.toml"), "name = 'upper'\nmethods = ['run']\ncommand = ['sh', 'upper.sh']")
         .unwrap();
     let _worker = worker(&master, "w", &["--services", site.path("services").to_str().unwrap()]);
-    let (submit, text) = (format!("submit --to {}", master.address()), format!("{}\n", json!(vec!["abc"; 50_000])));
+    let submit = format!("submit --to {}", master.address());
+    let text = format!("{}\n", json!(vec!["abc"; 50_000]));
     fs::write(site.path("output"), &text).unwrap();
     assert_eq!(site.ok(&format!("{submit} upper.run --input output --output loud")), "7\n");
     assert!(read(&site, "loud") == text.to_uppercase().as_bytes());
@@ -134,7 +138,8 @@ fn services_get_paths_and_long_parameters_and_give_long_results() {
 #[test]
 fn plain_http_uploads_resumes_and_downloads_until_the_job_is_forgotten() {
     let master = Master::start(&["--keep-results", "1", "--max-file-bytes", "1000000G"]);
-    let (_worker, port) = (worker(&master, "w", &["--allow-exec"]), master.node.port);
+    let _worker = worker(&master, "w", &["--allow-exec"]);
+    let port = master.node.port;
     let run = |set| {
         post(port, "/jobs?wait=20s", &json!({"SERVICE": "shell", "PARAMS": {"line": "cat a b > c"}, "FILES": set}))
             .json()
@@ -215,9 +220,11 @@ fn files_pass_tokens_and_tls() {
 
 #[test]
 fn a_killed_client_continues_its_upload_and_its_download() {
-    let (site, master) = (Site::new(), Master::start(&[]));
-    let (_worker, relay, bytes) =
-        (worker(&master, "w", &["--allow-exec"]), Relay::to(&master), noise(&site, "in", BIG));
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &["--allow-exec"]);
+    let relay = Relay::to(&master);
+    let bytes = noise(&site, "in", BIG);
     for dir in [master.directory(), &site.path("")] {
         let mut client =
             site.spawn(&format!("submit --to {} --key k shell --input in --output out -- cat", relay.address));
@@ -231,8 +238,11 @@ fn a_killed_client_continues_its_upload_and_its_download() {
 
 #[test]
 fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
-    let (site, mut master) = (Site::new(), Master::start(&[]));
-    let (front, back, bytes) = (Relay::to(&master), Relay::to(&master), noise(&site, "in", BIG));
+    let site = Site::new();
+    let mut master = Master::start(&[]);
+    let front = Relay::to(&master);
+    let back = Relay::to(&master);
+    let bytes = noise(&site, "in", BIG);
     let mut client = site.spawn(&format!("submit --to {} --key k shell --input in -- cat", front.address));
     wait_for_half(master.directory());
     master.crash();
@@ -253,8 +263,10 @@ fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
 
 #[test]
 fn a_borrowed_worker_uses_the_files_of_its_borrower() {
-    let (site, owner) = (Site::new(), Master::start(&["--keep", "0", "--interval", "0.2"]));
-    let (_worker, bytes) = (worker(&owner, "w", &["--allow-exec"]), noise(&site, "in", 100_000));
+    let site = Site::new();
+    let owner = Master::start(&["--keep", "0", "--interval", "0.2"]);
+    let _worker = worker(&owner, "w", &["--allow-exec"]);
+    let bytes = noise(&site, "in", 100_000);
     let to = site.node(&format!("--peer {} --capacity 1 --hold 0.1 --cpu-threshold 0", owner.address()));
     let submit = |name| site.spawn(&format!("submit --to {} shell --input in --output {name} -- cat", to.address()));
     for (name, mut client) in ["a", "b", "c"].map(|name| (name, submit(name))) {

@@ -156,7 +156,8 @@ fn a_protected_node_is_reached_with_tls_and_a_token() {
     let options =
         format!("--secret-file {at}/secret --tls-cert {at}/certs/localhost.pem --tls-key {at}/certs/localhost.key");
     let node = NodeProcess::start(&options.split(' ').collect::<Vec<_>>());
-    let (to, trust) = (node.address(), format!("--concurrent 2 --pipeline 4 --tls-ca {at}/certs/ca.pem"));
+    let to = node.address();
+    let trust = format!("--concurrent 2 --pipeline 4 --tls-ca {at}/certs/ca.pem");
     for target in [format!("https://{to}/tasks/jobs"), format!(r#"tls://{to} --send {{"TASK":"JOBS"}}"#)] {
         all_good(&format!("{target} {trust} --token-file {at}/token"));
         assert_eq!(load(&format!("{target} {trust} {TWENTY}"))["good"], 0);
@@ -180,9 +181,11 @@ fn a_signal_ends_a_closed_loop_with_its_report() {
 
 #[test]
 fn saved_runs_are_compared() {
-    let (directory, mut report) = (tempfile::tempdir().unwrap(), all_good(&serve(|_| "{}\n".into()).0));
+    let directory = tempfile::tempdir().unwrap();
+    let mut report = all_good(&serve(|_| "{}\n".into()).0);
     for (file, rate) in [("a", 100), ("b", 150)] {
-        (report["achieved_rate"], report["generator_limited"]) = (json!(rate), json!(file == "b"));
+        report["achieved_rate"] = json!(rate);
+        report["generator_limited"] = json!(file == "b");
         fs::write(directory.path().join(file), report.to_string()).unwrap();
     }
     let output = command(["load", "--compare", "a", "b"]).current_dir(&directory).output().unwrap();

@@ -34,8 +34,10 @@ fn upload(port: u16, fields: &str, body: &[u8]) -> u16 {
 
 #[test]
 fn commands_keep_every_byte_and_name_what_is_wrong() {
-    let (node, dir) = (NodeProcess::start(&[]), tempfile::tempdir().unwrap());
-    let (to, file) = (format!("--to={}", node.address()), dir.path().join("value"));
+    let node = NodeProcess::start(&[]);
+    let dir = tempfile::tempdir().unwrap();
+    let to = format!("--to={}", node.address());
+    let file = dir.path().join("value");
     let from_file = format!("@{}", file.display());
     let out = |args: &[&str]| {
         let output = run([args, &[&to]].concat());
@@ -162,7 +164,8 @@ fn a_member_joins_a_protected_master_that_refuses_the_uploads_of_strangers() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret").display().to_string();
     assert!(run(["secret", &file]).status.success());
-    let (node, secret) = (NodeProcess::start(&["--secret-file", &file]), Secret::read(&file).unwrap());
+    let node = NodeProcess::start(&["--secret-file", &file]);
+    let secret = Secret::read(&file).unwrap();
     for framing in ["Content-Length: 100000", "Transfer-Encoding: chunked"] {
         assert_eq!(announce(node.port, "PUT /values/a", framing).0, 401);
     }
@@ -186,9 +189,11 @@ fn a_member_joins_a_protected_master_that_refuses_the_uploads_of_strangers() {
 #[test]
 fn a_member_without_a_reachable_peer_says_so_and_keeps_its_stored_values() {
     let dir = tempfile::tempdir().unwrap();
-    let (state, nobody) = (StatePlace::Under(dir.path().into()), format!("127.0.0.1:{}", free_port()));
+    let state = StatePlace::Under(dir.path().into());
+    let nobody = format!("127.0.0.1:{}", free_port());
     let mut member = Member::new(0).with(move |setup| {
-        (setup.config.interval, setup.config.timeout) = (Duration::from_millis(50), Duration::from_millis(150));
+        setup.config.interval = Duration::from_millis(50);
+        setup.config.timeout = Duration::from_millis(150);
         setup.state = state.clone();
     });
     member.set(&nobody).unwrap();

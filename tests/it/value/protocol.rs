@@ -14,15 +14,18 @@ use crate::support::wait_until;
 use crate::support::web::get;
 
 fn publish(master: &Master, key: &str, mut request: Value) -> Value {
-    (request["TASK"], request["KEY"]) = (json!("PUBLISH"), json!(key));
+    request["TASK"] = json!("PUBLISH");
+    request["KEY"] = json!(key);
     master.ask(&request)
 }
 
 /// The answer to the last piece.
 fn upload(master: &Master, key: &str, value: &[u8]) -> Value {
-    let (mut client, mut answer) = (master.node.client(), Value::Null);
+    let mut client = master.node.client();
+    let mut answer = Value::Null;
     for (offset, piece) in (0..).step_by(40_000).zip(value.chunks(40_000)) {
-        let (more, piece) = (offset + piece.len() < value.len(), BASE64.encode(piece));
+        let more = offset + piece.len() < value.len();
+        let piece = BASE64.encode(piece);
         answer = client.ask(&format!(
             r#"{{"TASK":"PUBLISH","KEY":"{key}","VALUE_BASE64":"{piece}","OFFSET":{offset},"MORE":{more}}}"#
         ));
@@ -58,7 +61,8 @@ fn directory(master: &Master) -> PathBuf {
 
 #[test]
 fn values_reach_a_new_node_before_it_is_ready_and_survive_a_kill_of_all() {
-    let (mut a, large) = (Master::start(&[]), Vec::from_iter((0..1 << 20).map(|at| (at % 251) as u8)));
+    let mut a = Master::start(&[]);
+    let large = Vec::from_iter((0..1 << 20).map(|at| (at % 251) as u8));
     assert_eq!(upload(&a, "large", &large)["SIZE"], 1 << 20);
     publish(&a, "app/old", json!({"VALUE": "olá"}));
     let mut b = Master::start(&["--name", "beta", "--peer", &a.address()]);
@@ -114,13 +118,16 @@ fn pieces_are_atomic_and_bad_requests_change_nothing() {
 #[test]
 fn a_pipeline_reads_its_own_writes_and_a_late_reader_gets_every_key() {
     let master = Master::start(&[]);
-    let (mut watcher, mut client, value) = (master.node.client(), master.node.client(), "v".repeat(9000));
+    let mut watcher = master.node.client();
+    let mut client = master.node.client();
+    let value = "v".repeat(9000);
     watcher.ask(r#"{"TASK":"WATCH"}"#);
     assert_eq!(watcher.json()["EVENT"], "CURRENT");
     (100..700).for_each(|key| client.send_line(&format!(r#"{{"TASK":"PUBLISH","KEY":"{key}","VALUE":"{value}"}}"#)));
     client.send_line("{\"TASK\":\"KEYS\"}\n{\"TASK\":\"KEYS\",\"AFTER\":\"698\"}");
     (100..700).for_each(|_| assert_eq!(client.json()["SIZE"], 9000));
-    let (first, last) = (client.json(), client.json());
+    let first = client.json();
+    let last = client.json();
     assert_eq!(json!([first["MORE"], last["KEYS"][0]["KEY"], last["MORE"]]), json!([true, "699", false]));
     (100..700).for_each(|key| assert_eq!(watcher.json()["KEY"], key.to_string()));
     publish(&master, "100", json!({"DELETE": true}));
@@ -139,7 +146,8 @@ fn a_failing_disk_is_an_error_and_damage_stops_the_start_until_fresh() {
         assert_eq!(publish(&master, "k", json!({"VALUE": value}))["RESPONSE"], "OK");
     }
     master.node.process.kill();
-    let (log, dir) = (values.join("values-00000001.log"), master.directory().to_str().unwrap());
+    let log = values.join("values-00000001.log");
+    let dir = master.directory().to_str().unwrap();
     fs::write(&log, fs::read_to_string(&log).unwrap().replace("first", "worst")).unwrap();
     let output = run(["--port", &master.node.port.to_string(), "--data-dir", dir]);
     assert!(String::from_utf8_lossy(&output.stderr).contains("error: state damaged"), "{output:?}");

@@ -92,7 +92,9 @@ impl<L: Law> SequentialSpec for Counted<L> {
 /// Checks the history of one object. The error shows the first window that has no lawful order.
 pub(crate) fn check<L: Law>(first: L, mut calls: Vec<Call<L::Op, L::Ret>>) -> Result<Checked, String> {
     calls.sort_by_key(|call| call.begun);
-    let (mut states, mut open, mut checked) = (vec![first], Vec::new(), Checked::default());
+    let mut states = vec![first];
+    let mut open = Vec::new();
+    let mut checked = Checked::default();
     let mut window: Vec<Call<L::Op, L::Ret>> = Vec::new();
     let mut quiet_from = 0;
     let mut rest = calls.into_iter().peekable();
@@ -123,7 +125,8 @@ fn ends<L: Law>(
     open: &[Call<L::Op, L::Ret>],
     unsettled: &mut usize,
 ) -> Result<Vec<L>, String> {
-    let (mut ends, mut given_up) = (Vec::new(), false);
+    let mut ends = Vec::new();
+    let mut given_up = false;
     for start in starts {
         for end in start.ends(&[window, open].concat()) {
             if ends.contains(&end) {

@@ -28,7 +28,8 @@ pub(crate) struct Belief {
 pub(crate) fn contend(number: usize, doors: &dyn Doors, seed: u64, stop: &AtomicBool) -> Vec<Belief> {
     let mut contender =
         Contender { doors, draw: Draw::new(seed, 100 + number as u64), epoch: Instant::now(), line: None };
-    let (mut beliefs, mut turn) = (Vec::new(), 0);
+    let mut beliefs = Vec::new();
+    let mut turn = 0;
     while !stop.load(Ordering::Relaxed) {
         turn += 1;
         beliefs.extend(contender.hold(&format!("h{number}-{turn}"), stop));
@@ -110,7 +111,8 @@ pub(crate) fn check(mut beliefs: Vec<Belief>) -> Result<usize, String> {
     match beliefs.windows(2).find(|pair| pair[1].from < pair[0].until || pair[1].fence <= pair[0].fence) {
         Some(pair) => {
             let [one, other] = [&pair[0], &pair[1]];
-            let (names, fences) = ((&one.holder, &other.holder), (one.fence, other.fence));
+            let names = (&one.holder, &other.holder);
+            let fences = (one.fence, other.fence);
             let overlap = one.until.saturating_duration_since(other.from);
             Err(format!(
                 "{names:?} with the fencing numbers {fences:?} believe for {overlap:?} that they hold one lease"

@@ -134,7 +134,8 @@ impl Law for Lock {
                     Some((other, held)) => other == holder && held == fence,
                     None => *fence > self.fence,
                 };
-                (self.held, self.fence) = (Some((holder.clone(), *fence)), *fence);
+                self.held = Some((holder.clone(), *fence));
+                self.fence = *fence;
                 lawful && tick.is_none_or(|tick| tick == self.tick)
             }
             (Op::Acquire(holder), Ret::Held(grant)) => self.is_held_by(grant) && grant.0 != *holder,
@@ -161,7 +162,8 @@ pub(crate) fn check_lease(calls: Vec<Seen>) -> Result<Checked, String> {
 /// The leader ends a grant whose client hung up before the answer. So a grant that was answered to nobody may end at any time, as if by an
 /// unanswered RELEASE.
 fn settled(calls: Vec<Seen>) -> Vec<Seen> {
-    let (mut sights, mut answered) = (Vec::new(), BTreeSet::new());
+    let mut sights = Vec::new();
+    let mut answered = BTreeSet::new();
     for call in &calls {
         let Some((ended, ret)) = &call.answer else { continue };
         let seen = match (&call.op, ret) {

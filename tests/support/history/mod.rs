@@ -42,7 +42,8 @@ impl Drop for Stop<'_> {
 
 /// Lets clients call while faults come and go, then checks what they have seen.
 pub(crate) fn run(doors: &dyn Doors, seed: u64, lasts: Duration, mut fault: impl FnMut(&mut Draw) -> String + Send) {
-    let (book, stop) = (Book::default(), AtomicBool::new(false));
+    let book = Book::default();
+    let stop = AtomicBool::new(false);
     let mut callers: Vec<Caller<'_>> = (0..CALLERS).map(|nth| Caller::new(nth, doors, &book, seed)).collect();
     let begun = Instant::now();
     let seconds = lasts.as_secs();
@@ -53,7 +54,8 @@ pub(crate) fn run(doors: &dyn Doors, seed: u64, lasts: Duration, mut fault: impl
         let contenders: Vec<_> =
             (0..CONTENDERS).map(|nth| scope.spawn(move || contenders::contend(nth, doors, seed, ends))).collect();
         let nemesis = scope.spawn(move || {
-            let (mut draw, mut faults) = (Draw::new(seed, 0), 0);
+            let mut draw = Draw::new(seed, 0);
+            let mut faults = 0;
             while !ends.load(Ordering::Relaxed) {
                 println!("{}", fault(&mut draw));
                 faults += 1;
@@ -73,7 +75,8 @@ pub(crate) fn run(doors: &dyn Doors, seed: u64, lasts: Duration, mut fault: impl
     for nth in 0..doors.count() {
         wait_until(&format!("node {nth} to answer reads"), || callers[0].read_all(nth));
     }
-    let (answers, done) = (book.answers(), book.counted("OK"));
+    let answers = book.answers();
+    let done = book.counted("OK");
     println!("{faults} faults, {rounds} rounds; answers: {answers}");
     let checked = book.check().unwrap_or_else(|error| panic!("{error}"));
     let held = contenders::check(beliefs).unwrap_or_else(|error| panic!("{error}"));

@@ -70,7 +70,8 @@ impl Law for Register {
     }
 
     fn step(&mut self, op: &Op, ret: &Ret) -> bool {
-        let (before, lawful) = (self.0, self.invoke(op) == *ret);
+        let before = self.0;
+        let lawful = self.invoke(op) == *ret;
         lawful && before.is_none_or(|before| self.0.is_some_and(|after| before == after || before.index < after.index))
     }
 }
@@ -101,7 +102,8 @@ fn settled(calls: Vec<Seen>) -> Vec<Seen> {
 /// When what nobody waited for can have taken effect, that has this number, by when others have begun and ended that saw a number. Numbers only grow.
 /// Where they do not, nothing is narrowed from the left, and the search finds it.
 pub(crate) fn narrowed(begun: u64, number: u64, sights: impl Iterator<Item = (u64, u64, u64)>) -> (u64, u64) {
-    let (mut least, mut most) = (begun, u64::MAX);
+    let mut least = begun;
+    let mut most = u64::MAX;
     for (began, ended, seen) in sights {
         if seen < number {
             least = least.max(began);
@@ -202,7 +204,8 @@ mod tests {
         let mut calls = Vec::new();
         for nth in 0..24_u64 {
             let client = (nth % 4) as usize;
-            let (begun, ended) = (nth * 2 + 1, nth * 2 + 8);
+            let begun = nth * 2 + 1;
+            let ended = nth * 2 + 8;
             calls.push(match nth % 3 {
                 0 => set(client, begun, ended, nth, nth + 1),
                 _ => get(client, begun, ended, Some((nth - nth % 3, nth - nth % 3 + 1))),

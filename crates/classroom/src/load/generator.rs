@@ -367,7 +367,7 @@ impl Connection {
         if take(&mut self.awaits_hello) {
             return if let Answer::Error(class) = answer { Err(class) } else { self.next_answer(input) };
         }
-        self.written = self.written - 1;
+        self.written -= 1;
         self.has_answered = true;
         Ok(self.pending.pop_front().zip(Some(answer)))
     }

@@ -122,6 +122,8 @@ impl Work<'_> {
     }
 
     pub(super) fn on_keeper(&mut self, (): (), now: Time) {
-        self.worker.iter_mut().for_each(|worker| worker.linger(false, now));
+        if let Some(worker) = self.worker.as_mut() {
+            worker.linger(false, now);
+        }
     }
 }

@@ -118,7 +118,8 @@ impl Arrivals<'_> {
     fn worker_seen(&mut self, link: LinkId, alive: &WorkerAlive, home: Option<Address>, now: Time) -> Seen {
         let terms = self.roster().terms_for(alive);
         let own_id = self.own.identity.server_id.clone();
-        let (worker, native) = (alive.worker.clone(), alive.native.as_deref());
+        let worker = alive.worker.clone();
+        let native = alive.native.as_deref();
         let owner = match &terms {
             Some(terms) => (terms.owner != own_id).then(|| terms.owner.clone()),
             None => alive.owner.as_deref().and_then(ServerId::new).filter(|owner| *owner != own_id),
@@ -143,7 +144,9 @@ impl Arrivals<'_> {
             native.is_some() && epoch.is_none() && self.is_lent_by_stranger(&worker, lender.as_ref(), now);
         let Some(loans) = &mut self.loans else { return Seen { terms, ..Seen::default() } };
         if let Some(owner) = owner {
-            older.into_iter().for_each(|lender| loans.speaks_older(&lender, true));
+            if let Some(lender) = older {
+                loans.speaks_older(&lender, true);
+            }
             // A native worker that has an owner elsewhere but no loan is an orphan, or has not heard of its new owner
             // yet.
             let orphan = native.is_some_and(|native| native.loan_id.is_none()) && !is_lent_by_stranger;
@@ -260,7 +263,8 @@ impl Arrivals<'_> {
         {
             return false;
         }
-        let (worker, is) = (&alive.worker, if lent { "is lent" } else { "is here" });
+        let worker = &alive.worker;
+        let is = if lent { "is lent" } else { "is here" };
         let text =
             format!("a program at {host} uses the id {worker}, which belongs to a native worker that {is}: NO_TASK");
         self.comm.log_limited(LogLevel::Warn, "programs that use the id of a native worker", text, self.own.now);
@@ -334,7 +338,9 @@ mod tests {
             };
             let mut node = Node::new(config, identity, 1, Time::ZERO).unwrap();
             node.lend(LoanConfig { keep: 0, ..LoanConfig::default() }, 1, 1, Time::ZERO).unwrap();
-            let (said, opened, logged) = (Vec::new(), Vec::new(), Vec::new());
+            let said = Vec::new();
+            let opened = Vec::new();
+            let logged = Vec::new();
             let mut fixture = Fixture { node, now: Time::ZERO, said, opened, logged };
             fixture.handle(Input::Tick);
             let (link, _) = fixture.opened.remove(0);
@@ -358,7 +364,8 @@ mod tests {
         }
 
         fn link(&mut self, link: u64, remote: &str) {
-            let (local, remote): (SocketAddr, SocketAddr) = (OWN.parse().unwrap(), remote.parse().unwrap());
+            let local: SocketAddr = OWN.parse().unwrap();
+            let remote: SocketAddr = remote.parse().unwrap();
             self.handle(Input::LinkOpened { link: LinkId(link), local, remote });
         }
 
@@ -400,7 +407,8 @@ mod tests {
         fn native(&mut self, link: u64, worker: &str) {
             let name = ServiceName::new("query").unwrap();
             let services = vec![ServiceOffer { name, methods: Vec::new(), idempotent: Vec::new() }];
-            let (name, jobs) = (worker.to_owned(), Vec::new());
+            let name = worker.to_owned();
+            let jobs = Vec::new();
             let native = NativeWorker { name, slots: 1, services, epoch: None, loan_id: None, jobs };
             let native = Some(Box::new(native));
             let alive = WorkerAlive { worker: id(worker), owner: None, listens: None, native };
@@ -571,7 +579,8 @@ mod tests {
         fixture.close(6);
         fixture.pass(10_000);
         fixture.link(10, "10.0.0.9:40001");
-        let (worker, home) = (id("W"), Some(OWN.parse().unwrap()));
+        let worker = id("W");
+        let home = Some(OWN.parse().unwrap());
         let body = Registration { worker, home, owner: None, listens: None, wants_ack: true };
         fixture.say(10, None, Body::Register(Box::new(body)));
         fixture.pass(10_000);

@@ -149,8 +149,12 @@ mod tests {
                 if from_worker.is_empty() && from_master.is_empty() {
                     return;
                 }
-                from_worker.into_iter().for_each(|output| self.worker_did(output, now));
-                from_master.into_iter().for_each(|output| self.master_did(output, now));
+                for output in from_worker {
+                    self.worker_did(output, now);
+                }
+                for output in from_master {
+                    self.master_did(output, now);
+                }
             }
         }
 

@@ -39,7 +39,8 @@ impl Caller<'_> {
     }
 
     pub(super) fn broadcast(&mut self, reply: Reply, request: &Broadcast, now: Time) {
-        let (call, mut targets) = (request.call(), Vec::new());
+        let call = request.call();
+        let mut targets = Vec::new();
         if request.role != Some(Role::Worker) && offers(&self.own.offers, &call).is_some() {
             targets.push((self.own.identity.server_id.clone(), Ok(Place::Here)));
         }
@@ -182,7 +183,8 @@ impl Caller<'_> {
             }
             Body::Error(error) => match error.code {
                 ErrorCode::Failed => {
-                    let (detail, retry) = (error.detail, error.retry);
+                    let detail = error.detail;
+                    let retry = error.retry;
                     self.calls.ended(call, None, Outcome::Failed { detail, result: None, retry }, now);
                 }
                 ErrorCode::TimedOut | ErrorCode::Lost => self.calls.lost(call, &error.detail, now),
@@ -249,7 +251,8 @@ impl Caller<'_> {
 
 /// Whether one of these services serves the call. If so, whether the call is idempotent.
 fn offers(services: &[ServiceOffer], call: &Call) -> Option<bool> {
-    let (service, method): (&ServiceName, &ServiceName) = (&call.service, &call.method);
+    let service: &ServiceName = &call.service;
+    let method: &ServiceName = &call.method;
     let offer = services.iter().find(|offer| offer.name == *service && offer.has(method))?;
     Some(offer.idempotent.contains(method))
 }
@@ -281,7 +284,8 @@ mod tests {
     }
 
     fn call(service: &str, hops: u32) -> Body {
-        let (service, method) = (name(service), ServiceName::run());
+        let service = name(service);
+        let method = ServiceName::run();
         Body::Call(Box::new(Call {
             service,
             method,
@@ -315,7 +319,8 @@ mod tests {
             };
             let identity = Identity { server_id: id("me"), name: "me".to_owned() };
             let mut node = Node::new(config, identity, 1, at(0)).unwrap();
-            let (local, remote) = (SocketAddr::from(([10, 0, 0, 1], 9101)), SocketAddr::from(([10, 0, 0, 2], 9101)));
+            let local = SocketAddr::from(([10, 0, 0, 1], 9101));
+            let remote = SocketAddr::from(([10, 0, 0, 2], 9101));
             node.handle(Input::Tick, at(0));
             let opened = |output| match output {
                 Output::Open { link, .. } => Some(link),

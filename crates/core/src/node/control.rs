@@ -213,7 +213,8 @@ impl Operator<'_> {
         let mut found: SortedMap<_, _> = workers.into_iter().map(|id| (id.clone(), Target::Worker)).collect();
         let mut kind = "workers";
         if found.is_empty() {
-            (found, kind) = (self.masters_called(control.worker.as_str(), now), "masters");
+            found = self.masters_called(control.worker.as_str(), now);
+            kind = "masters";
         }
         let word = quote(control.worker.as_str(), MAX_QUOTE);
         let (code, detail) = match found.len() {

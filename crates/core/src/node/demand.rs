@@ -55,7 +55,8 @@ impl Demand<'_> {
     }
 
     fn saturation(&self, needs: Vec<Need>) -> Saturation {
-        let (report, config) = (self.load.report(), self.load.config());
+        let report = self.load.report();
+        let config = self.load.config();
         Saturation {
             saturated: report.saturated,
             released: !report.saturated && report.pending < config.release,
@@ -105,7 +106,8 @@ impl Demand<'_> {
         known.retain(|neighbour| !self.slots.as_deref().is_some_and(|slots| slots.gets_all_from(&neighbour.peer)));
         for neighbour in &mut known {
             if let Some(it) = self.course.neighbours.get(&neighbour.address) {
-                (neighbour.name, neighbour.services) = (it.party.node_label.clone(), vec![super::course::sum_range()]);
+                neighbour.name = it.party.node_label.clone();
+                neighbour.services = vec![super::course::sum_range()];
             }
         }
         let own = self.directory().local_master();
@@ -218,7 +220,9 @@ mod tests {
         // `own` tells whether an own worker offers the service. The worker runs one of the two `query` jobs, and the
         // other one waits.
         let mut node = master(0);
-        ["query", "query", "slepp"].into_iter().for_each(|name| submit(&mut node, name, Time::ZERO));
+        for name in ["query", "query", "slepp"] {
+            submit(&mut node, name, Time::ZERO);
+        }
         alive(&mut node, &["query", "sleep"], None, Time::ZERO);
         let told = |name: &str, own| Need { service: service(name), waiting: 1, own };
         assert_eq!(node.demand().needs(), [told("query", true), told("slepp", false)]);
@@ -290,9 +294,12 @@ mod tests {
     /// When a saturated master with waiting `slepp` jobs sends a guest home that offers these services, each from its
     /// time on. In ms, up to 25 s.
     fn goes_home(offers: &[(u64, &str)]) -> Option<u64> {
-        let (mut node, loan) = (master(0), LoanId::new("B-1").unwrap());
+        let mut node = master(0);
+        let loan = LoanId::new("B-1").unwrap();
         promised(&mut node, &loan);
-        ["slepp"; 5].into_iter().for_each(|name| submit(&mut node, name, Time::ZERO));
+        for name in ["slepp"; 5] {
+            submit(&mut node, name, Time::ZERO);
+        }
         let mut goes_by = |now: u64| {
             let mut told = Vec::new();
             while let Some(due) = node.deadline().filter(|due| *due <= at(now)) {

@@ -235,7 +235,8 @@ impl Directory<'_> {
         // A peer that has not answered yet has no id.
         let is_it = |peer: &&Address| Some(*peer) == address.as_ref() || Some(&peer.host) == host.as_ref();
         let mut there = self.peers_but_self().filter(is_it);
-        let (first, second) = (there.next(), there.next());
+        let first = there.next();
+        let second = there.next();
         let only = first.filter(|_| second.is_none())?;
         Some(Party { peer: ServerId::new(said)?, address: Some(only.clone()) })
     }

@@ -69,7 +69,9 @@ impl Count {
     fn tells(&mut self, calm: u64, storm: u64, now: Time) -> bool {
         if self.until <= now {
             let goes_on = self.came > calm && now < self.until + EVERY;
-            (self.until, self.came, self.room) = (now + EVERY, 0, if goes_on { storm } else { calm });
+            self.until = now + EVERY;
+            self.came = 0;
+            self.room = if goes_on { storm } else { calm };
         }
         self.came += 1;
         if self.room > 0 {
@@ -202,9 +204,11 @@ mod tests {
 
     /// Sends these lines, spread evenly over a time, and runs all ticks. Returns the log lines and the events.
     fn storm(node: &mut Node, lines: &[String], over: Duration) -> (Vec<String>, Vec<String>) {
-        let (link, own) = (LinkId(2), SocketAddr::from(([127, 0, 0, 1], 9101)));
+        let link = LinkId(2);
+        let own = SocketAddr::from(([127, 0, 0, 1], 9101));
         node.handle(Input::LinkOpened { link, local: own, remote: SocketAddr::from(([10, 0, 0, 7], 4000)) }, at(0));
-        let (mut log, mut events) = (Vec::new(), Vec::new());
+        let mut log = Vec::new();
+        let mut events = Vec::new();
         let mut hear = |node: &mut Node| {
             while let Some(output) = node.poll_output() {
                 match output {
@@ -259,7 +263,8 @@ mod tests {
         let (log, events) = storm(&mut node, &lines, Duration::from_secs(10));
         let told =
             |of: &str| log.iter().filter(|line| line.starts_with(of) && line.contains("request_id")).count() as u64;
-        let (heard, said) = ("loan message request_help from", "loan message response_rejected to");
+        let heard = "loan message request_help from";
+        let said = "loan message response_rejected to";
         assert_eq!((told(heard), told(said)), (BURST, BURST), "a burst");
         assert_eq!(told(heard) + counted(&log, heard), 5000, "and none is lost without a count");
         assert_eq!(told(said) + counted(&log, said), 5000);

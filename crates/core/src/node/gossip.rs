@@ -58,7 +58,8 @@ impl Peers<'_> {
             if let Some(address) = address.filter(is_better) {
                 profile.address = address;
             }
-            (profile.services, profile.load) = (services, load);
+            profile.services = services;
+            profile.load = load;
         };
         if let Some(gossip) = &mut self.gossip {
             gossip.describe(change, now);

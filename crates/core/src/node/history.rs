@@ -67,7 +67,8 @@ impl Historian<'_> {
                 (Status::Alive, None) => "it is another program, which keeps no history",
                 (Status::Alive, Some(_)) => "there is no connection to it",
             };
-            let (name, address) = (peer.name.unwrap_or(peer.key), peer.address);
+            let name = peer.name.unwrap_or(peer.key);
+            let address = peer.address;
             let link = peer.server_id.zip(native.map(|native| native.link));
             Peer { link, unreached: Unreached { name, address, reason: reason.to_owned() } }
         });

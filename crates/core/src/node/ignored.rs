@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn a_storm_is_a_few_lines() {
-        let (mut ignored, ms) = (Ignored::default(), |ms| Time::ZERO + Duration::from_millis(ms));
+        let mut ignored = Ignored::default();
+        let ms = |ms| Time::ZERO + Duration::from_millis(ms);
         let told: Vec<u32> =
             (1..=12_000).filter(|nth| ignored.tell(*nth, ms(u64::from(*nth) * 2000)).is_some()).collect();
         assert_eq!(told, [1, 10, 100, 1000, 10_000], "of one link");
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn a_request_for_workers_that_cannot_be_read_is_refused_at_once_with_its_mark() {
-        let (id, own) = (ServerId::new("A").unwrap(), SocketAddr::from(([127, 0, 0, 1], 9101)));
+        let id = ServerId::new("A").unwrap();
+        let own = SocketAddr::from(([127, 0, 0, 1], 9101));
         let identity = Identity { server_id: id.clone(), name: "a".to_owned() };
         let mut node = Node::new(Config::default(), identity, 1, Time::ZERO).unwrap();
         let link = LinkId(2);
@@ -105,9 +107,11 @@ mod tests {
             let answer = LoanAnswer::Rejected { master, reason: "refused".to_owned() };
             Message { id: mark.clone(), body: Body::LoanAnswer(Box::new(answer)) }
         };
-        let (refusal, line) = (Some(Box::new(refused(None))), "{..}".to_owned());
+        let refusal = Some(Box::new(refused(None)));
+        let line = "{..}".to_owned();
         node.handle(Input::Ignored { link, turn: None, why: "a number is none", line, refusal }, Time::ZERO);
-        let (mut said, mut log) = (Vec::new(), Vec::new());
+        let mut said = Vec::new();
+        let mut log = Vec::new();
         while let Some(output) = node.poll_output() {
             match output {
                 Output::Send { message, .. } => said.push(message),

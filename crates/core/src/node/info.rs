@@ -25,8 +25,10 @@ impl Peers<'_> {
         let Some(presence) = heartbeat.presence else { return };
         if !link.is_outbound() && !self.own.stopped {
             self.comm.links.speaks(link, presence.server_id.clone());
-            if !self.cluster.is_large || (presence.role == Role::Master && !self.registry.is_routine(&presence)) {
-                self.group.iter_mut().for_each(|group| group.look_soon(now));
+            if (!self.cluster.is_large || (presence.role == Role::Master && !self.registry.is_routine(&presence)))
+                && let Some(group) = self.group.as_mut()
+            {
+                group.look_soon(now);
             }
             self.registry.heard(&presence, remote, now);
             if presence.role == Role::Worker {
@@ -52,8 +54,10 @@ impl Peers<'_> {
             loans.peer_alive(&answer.server_id, now);
         }
         self.join_gossip(link, &answer, now);
-        if !answer.presence.as_ref().is_some_and(|said| self.registry.is_routine(said)) {
-            self.group.iter_mut().for_each(|group| group.look_soon(now));
+        if !answer.presence.as_ref().is_some_and(|said| self.registry.is_routine(said))
+            && let Some(group) = self.group.as_mut()
+        {
+            group.look_soon(now);
         }
         let peer = answer.server_id.clone();
         self.registry.answered(link, id.map(RequestId::as_str), answer, now);
@@ -65,7 +69,9 @@ impl Peers<'_> {
         let of_farm = self.farm.worker_on(link) == Some(server_id);
         if speaker == Some(server_id) || of_farm || self.registry.peer_of(link) == Some(server_id) {
             self.farm.left(server_id, now);
-            self.gossip.iter_mut().for_each(|gossip| gossip.left(server_id, now));
+            if let Some(gossip) = self.gossip.as_mut() {
+                gossip.left(server_id, now);
+            }
             return self.registry.left(server_id, now);
         }
         let detail = "LEAVE is accepted only on a link on which SERVER_ID has sent native heartbeats";

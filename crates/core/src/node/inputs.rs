@@ -19,7 +19,9 @@ impl Node {
     /// It may jump.
     pub fn wall_clock(&mut self, unix: Duration, now: Time) {
         self.course.stamper.wall = (unix, now);
-        self.values.iter_mut().for_each(|values| values.wall_clock(unix, now));
+        if let Some(values) = &mut self.values {
+            values.wall_clock(unix, now);
+        }
         if let Some(group) = &mut self.group {
             group.wall_clock(unix, now);
         }

@@ -233,7 +233,9 @@ impl Core {
                 self.node.slots.iter_mut().for_each(|it| it.granted(link, (*grant).clone()))
             }
             CoreInput::Progress(progress) => {
-                self.node.worker.iter_mut().for_each(|worker| worker.progress(progress.clone()));
+                if let Some(worker) = &mut self.node.worker {
+                    worker.progress(progress.clone());
+                }
                 self.node.settle(now);
             }
             CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),

@@ -26,7 +26,9 @@ impl Jobs<'_> {
         if submit.wait.is_some() && self.waiters.is_full() {
             return self.comm.reply_error(&reply, too_many_wait("SUBMIT"));
         }
-        let (wait, output, ignored) = (submit.wait, submit.output, submit.ignored.take());
+        let wait = submit.wait;
+        let output = submit.output;
+        let ignored = submit.ignored.take();
         match self.queue.submit_with(submit, options, now) {
             Err(error) => self.comm.reply_error(&reply, error),
             Ok(submitted) => {
@@ -108,7 +110,8 @@ impl Jobs<'_> {
 
     /// The error for a job whose write takes longer than the client can wait.
     fn too_slow(&self, number: JobNumber, task: JobTask, now: Time) -> ErrorAnswer {
-        let (id, trouble) = (self.queue.id(number), self.queue.disk_trouble(now));
+        let id = self.queue.id(number);
+        let trouble = self.queue.disk_trouble(now);
         let copying = self.copies.as_ref().filter(|_| self.queue.is_uncopied(number));
         let trouble = trouble.or_else(|| copying?.describe(number));
         let trouble = trouble.unwrap_or_else(|| "the disk is slow".to_owned());
@@ -224,11 +227,15 @@ impl Jobs<'_> {
                 self.answer_ready_waiters(number, now);
             }
             Notice::Stored { attempt, worker } => {
-                self.slots.iter_mut().for_each(|slots| slots.stored(&attempt, now));
+                if let Some(slots) = self.slots.as_mut() {
+                    slots.stored(&attempt, now);
+                }
                 self.farm.stored(&worker, &attempt, now);
             }
             Notice::Unwanted { attempt, worker, reason } => {
-                self.slots.iter_mut().for_each(|slots| slots.unwanted(&attempt, &reason, now));
+                if let Some(slots) = self.slots.as_mut() {
+                    slots.unwanted(&attempt, &reason, now);
+                }
                 self.farm.unwanted(&worker, &attempt, reason, now);
                 self.assignments.may_assign = true;
             }
@@ -435,7 +442,8 @@ mod tests {
     fn a_disk_that_writes_one_after_another_is_not_slow_for_who_waits_long() {
         let mut node = node(Durability::Fsync);
         for nth in 0..30u64 {
-            let (link, now) = (2 * (nth % 5), Time::ZERO + Duration::from_millis(nth * 500));
+            let link = 2 * (nth % 5);
+            let now = Time::ZERO + Duration::from_millis(nth * 500);
             assert_eq!(says(&mut node, link, Body::Submit(Box::new(job("sleep", "run"))), now), []);
             assert_eq!(pass(&mut node, nth * 500 + 400), []);
             let now = node.own.now;
@@ -468,7 +476,8 @@ mod tests {
     fn why_a_job_waits_knows_who_is_draining() {
         let mut node = node(Durability::Memory);
         let comes = |node: &mut Node, nth: u64, slots: u32| {
-            let (name, methods) = (ServiceName::new("x").unwrap(), vec![ServiceName::run()]);
+            let name = ServiceName::new("x").unwrap();
+            let methods = vec![ServiceName::run()];
             let services = vec![ServiceOffer { name, methods, idempotent: Vec::new() }];
             let native =
                 NativeWorker { name: "w".to_owned(), slots, services, jobs: Vec::new(), epoch: None, loan_id: None };
@@ -523,7 +532,8 @@ mod tests {
         ) {
             let mut node = node(Durability::Memory);
             for (step, (service, method, worker, priority)) in steps.into_iter().enumerate() {
-                let (name, method) = (["a", "b", "c", "d"][service], ["x", "y", "run"][method]);
+                let name = ["a", "b", "c", "d"][service];
+                let method = ["x", "y", "run"][method];
                 let now = Time::from_micros(step as u64);
                 // Assign nothing meanwhile, so that there is a choice at each step.
                 node.own.stopped = true;
@@ -563,7 +573,10 @@ mod tests {
         ) {
             let mut node = node(Durability::Memory);
             let mut orders: [Vec<Attempt>; 2] = Default::default();
-            let (mut submitted, mut reported, mut answers, mut acks) = (0, 0, 0, 0);
+            let mut submitted = 0;
+            let mut reported = 0;
+            let mut answers = 0;
+            let mut acks = 0;
             let offer = || ServiceOffer { name: ServiceName::new("x").unwrap(), methods: Vec::new(), idempotent: Vec::new() };
             for nth in 0..2 {
                 let native = NativeWorker { name: "w".to_owned(), slots: 3, services: vec![offer()], jobs: Vec::new(), epoch: None, loan_id: None };
@@ -634,7 +647,8 @@ mod tests {
         let identity = Identity { server_id: ServerId::new("master-0").unwrap(), name: "me".to_owned() };
         let config = Config { peers: vec!["10.0.0.2:9101".parse().unwrap()], ..Config::default() };
         let mut node = Node::new(config, identity, 1, Time::ZERO).unwrap();
-        let (at, link) = (std::net::SocketAddr::from(([127, 0, 0, 1], 1)), LinkId(2));
+        let at = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
+        let link = LinkId(2);
         node.handle(Input::LinkOpened { link, local: at, remote: at }, Time::ZERO);
         let user = Json::string("x");
         node.handle(Input::Message { link, message: Message::plain(Body::Query { user }) }, Time::ZERO);
@@ -668,7 +682,8 @@ mod tests {
             Output::Open { link, .. } => Some(link),
             _ => None,
         });
-        let (beat, near) = (opened.unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], 9101)));
+        let beat = opened.unwrap();
+        let near = std::net::SocketAddr::from(([127, 0, 0, 1], 9101));
         node.handle(Input::LinkOpened { link: beat, local: near, remote: peer.parse().unwrap() }, Time::ZERO);
         let presence = mutirao_wire::Presence {
             server_id: ServerId::new("B").unwrap(),
@@ -680,7 +695,8 @@ mod tests {
             load: Default::default(),
             services: Vec::new(),
         };
-        let (server_id, presence) = (presence.server_id.clone(), Some(Box::new(presence)));
+        let server_id = presence.server_id.clone();
+        let presence = Some(Box::new(presence));
         let answer = Body::HeartbeatAnswer(mutirao_wire::HeartbeatAnswer { server_id, presence });
         says(&mut node, beat.0, answer, Time::ZERO);
         for link in [2, 4] {
@@ -706,7 +722,8 @@ mod tests {
             jobs: Vec::new(),
         };
         let worker = ServerId::new("w").unwrap();
-        let (owner, native) = (Some("C".to_owned()), Some(Box::new(native)));
+        let owner = Some("C".to_owned());
+        let native = Some(Box::new(native));
         let alive = WorkerAlive { worker: worker.clone(), owner, listens: None, native };
         let moment = |ms: u64| Time::ZERO + Duration::from_millis(ms);
         says(&mut node, 4, Body::WorkerAlive(Box::new(alive)), moment(5_200));
@@ -726,9 +743,12 @@ mod tests {
         let comes = |node: &mut Node, link: u64, worker: &str| {
             let offer =
                 ServiceOffer { name: ServiceName::new("sleep").unwrap(), methods: Vec::new(), idempotent: Vec::new() };
-            let (name, services, jobs) = (worker.to_owned(), vec![offer], Vec::new());
+            let name = worker.to_owned();
+            let services = vec![offer];
+            let jobs = Vec::new();
             let native = NativeWorker { name, slots: 1, services, epoch: None, loan_id: None, jobs };
-            let (worker, native) = (ServerId::new(worker).unwrap(), Some(Box::new(native)));
+            let worker = ServerId::new(worker).unwrap();
+            let native = Some(Box::new(native));
             let alive = WorkerAlive { worker, owner: None, listens: None, native };
             says(node, link, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
         };
@@ -832,7 +852,8 @@ mod tests {
     #[test]
     fn a_worker_may_forget_a_result_only_when_it_is_durable() {
         let line = |text: &str| mutirao_wire::decode(text.as_bytes()).unwrap().body;
-        let (mut node, now) = (node(Durability::Fsync), Time::ZERO);
+        let mut node = node(Durability::Fsync);
+        let now = Time::ZERO;
         says(&mut node, 2, line(r#"{"WORKER":"ALIVE","WORKER_UUID":"w","SLOTS":1,"SERVICES":["sleep"]}"#), now);
         says(&mut node, 0, Body::Submit(Box::new(job("sleep", "run"))), now);
         node.handle(Input::Written { through: mutirao_state_machine::Ticket(1) }, now);

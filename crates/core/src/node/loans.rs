@@ -121,7 +121,9 @@ impl Lending<'_> {
         let gets_slots = borrower.is_some_and(|borrower| slots.lends_slots_to(borrower));
         // A worker with guest jobs is not one of those that are kept.
         all.retain(|candidate| !slots.is_shared(&candidate.worker));
-        all.iter_mut().for_each(|it| it.idle &= !gets_slots || !self.farm.lends_slots(&it.worker));
+        for it in all.iter_mut() {
+            it.idle &= !gets_slots || !self.farm.lends_slots(&it.worker);
+        }
         all
     }
 
@@ -243,7 +245,8 @@ mod tests {
             loan_id: loan.cloned(),
             jobs: Vec::new(),
         };
-        let (worker, owner) = (id(worker), owner.map(str::to_owned));
+        let worker = id(worker);
+        let owner = owner.map(str::to_owned);
         let alive = WorkerAlive { worker, owner, listens: None, native: Some(Box::new(native)) };
         let message = Message::plain(Body::WorkerAlive(Box::new(alive)));
         node.handle(Input::Message { link, message }, now);
@@ -292,7 +295,8 @@ mod tests {
             Output::Open { link, .. } => Some(link),
             _ => None,
         });
-        let (link, at) = (link.unwrap(), SocketAddr::from(([127, 0, 0, 1], 9102)));
+        let link = link.unwrap();
+        let at = SocketAddr::from(([127, 0, 0, 1], 9102));
         node.handle(Input::LinkOpened { link, local: at, remote: at }, Time::ZERO);
         let mark = std::iter::from_fn(|| node.poll_output()).find_map(|output| match output {
             Output::Send { link: to, message } if to == link => message.id,
@@ -303,7 +307,8 @@ mod tests {
 
     /// The events about refusals, and whether the connection was closed.
     fn told(node: &mut Node, link: LinkId) -> (Vec<String>, bool) {
-        let (mut refusals, mut closed) = (Vec::new(), false);
+        let mut refusals = Vec::new();
+        let mut closed = false;
         while let Some(output) = node.poll_output() {
             match output {
                 Output::Event(event) if event.kind == EventKind::LoanRefused => refusals.push(event.detail),
@@ -377,7 +382,8 @@ mod tests {
 
     #[test]
     fn who_comes_when_it_is_not_needed_any_more_is_sent_home_behind_its_welcome() {
-        let (mut node, loan) = (master(), LoanId::new("B-1").unwrap());
+        let mut node = master();
+        let loan = LoanId::new("B-1").unwrap();
         promised_for_nothing(&mut node, &loan);
         let told = alive_on(&mut node, 2, "w", Some("B"), Some(&loan), Time::ZERO);
         let [_, Body::Move(order)] = told.as_slice() else { panic!("{told:?}") };
@@ -403,7 +409,8 @@ mod tests {
 
     #[test]
     fn a_worker_is_counted_once_wherever_it_is() {
-        let (mut node, loan) = (master(), LoanId::new("B-1").unwrap());
+        let mut node = master();
+        let loan = LoanId::new("B-1").unwrap();
         let comes = |node: &mut Node, link: u64, worker: &str, owner: Option<&str>, loan: Option<&LoanId>| {
             alive_on(node, link, worker, owner, loan, Time::ZERO)
         };
@@ -457,7 +464,8 @@ mod tests {
         assert_eq!(node.ledger_check.due, None);
 
         // A proposal from before the restart is committed late.
-        let (loan_id, lease) = (LoanId::new("A-1").unwrap(), Duration::from_secs(30));
+        let loan_id = LoanId::new("A-1").unwrap();
+        let lease = Duration::from_secs(30);
         let epoch = Epoch { generation: 0, counter: 1 };
         let loan = LentWorker { loan_id: loan_id.clone(), worker, owner, borrower, epoch, lease };
         node.group.as_mut().unwrap().ask(99, LoanAction::Record(LoanRecord::Lend(loan)), node.own.now);

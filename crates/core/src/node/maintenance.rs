@@ -72,7 +72,9 @@ impl Operator<'_> {
     pub(super) fn retire(&mut self, now: Time) -> Next {
         if !self.availability().is_retiring() {
             self.maintenance.sent.clear();
-            self.group.iter_mut().for_each(|group| group.serve_again());
+            if let Some(group) = self.group.as_mut() {
+                group.serve_again();
+            }
             return Next::GoOn;
         }
         if let Some(group) = &mut self.group {
@@ -182,7 +184,8 @@ impl Duties<'_> {
 
     /// What must still happen before this master can be switched off. Each item continues "it waits for".
     fn list_duties(&self) -> Vec<String> {
-        let (running, runnable) = (self.queue.running(), self.runnable_jobs());
+        let running = self.queue.running();
+        let runnable = self.runnable_jobs();
         let lost = if self.own.config.queue.durability == Durability::Memory { self.jobs_left() } else { 0 };
         let may_go = |worker| self.maintenance.sent.get(worker).is_none_or(|(tries, _)| *tries < TRIES);
         let has_host = self.availability().hosts().next().is_some();
@@ -202,10 +205,16 @@ impl Duties<'_> {
         if unserved && self.own.now < self.maintenance.workers_back_by {
             duties.push("its workers to reconnect after its restart".to_owned());
         }
-        duties.extend(self.queue.is_writing().then(|| "its disk".to_owned()));
+        if self.queue.is_writing() {
+            duties.push("its disk".to_owned());
+        }
         let is_copying = self.copies.as_ref().is_some_and(|copies| copies.is_sending());
-        duties.extend(is_copying.then(|| "another master to store the copies of its jobs".to_owned()));
-        duties.extend(self.has_heir().then(|| "another master to take the lead".to_owned()));
+        if is_copying {
+            duties.push("another master to store the copies of its jobs".to_owned());
+        }
+        if self.has_heir() {
+            duties.push("another master to take the lead".to_owned());
+        }
         if let Some(absent) = self.absent_voters().filter(|absent| !absent.is_empty()) {
             duties.push(format!("{} to come back, or the group would lose its majority", absent.join(" or ")));
         }
@@ -225,7 +234,8 @@ impl Duties<'_> {
         let is_there =
             |id| self.members().member(id).is_some_and(|member| member.state.is_live()) && !self.members().doubts(id);
         let absent: Vec<&str> = others.iter().filter(|(id, _)| !is_there(*id)).map(|(_, name)| *name).collect();
-        let (voters, present) = (others.len() + 1, others.len() + 1 - absent.len());
+        let voters = others.len() + 1;
+        let present = others.len() + 1 - absent.len();
         (voters > 1 && present == voters / 2 + 1).then_some(absent)
     }
 

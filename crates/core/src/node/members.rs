@@ -81,7 +81,8 @@ impl<'a> Members<'a> {
         for entry in entries.iter_mut().filter(|it| it.server_id.as_ref().is_some_and(|id| self.drains.has_master(id)))
         {
             // Without a score, no client is sent there.
-            (entry.score, entry.reason) = (None, format!("{DRAINED}; {}", entry.reason));
+            entry.score = None;
+            entry.reason = format!("{DRAINED}; {}", entry.reason);
         }
         entries
     }
@@ -184,7 +185,8 @@ impl<'a> Members<'a> {
 
 impl Peers<'_> {
     pub(super) fn member_changed(&mut self, before: Option<&Member>, member: &Member, now: Time) {
-        let (id, status) = (&member.server_id, status_of(member));
+        let id = &member.server_id;
+        let status = status_of(member);
         if before.map_or(State::Alive, |before| before.state) != member.state && status != Status::Left {
             self.note_suspicion(before, member, now);
         }
@@ -209,12 +211,16 @@ impl Peers<'_> {
                 Status::Left => self.registry.left(id, now),
                 _ => self.registry.call(id, Some(address), now),
             }
-            self.group.iter_mut().for_each(|group| group.look_soon(now));
+            if let Some(group) = self.group.as_mut() {
+                group.look_soon(now);
+            }
         }
         let is_large = self.gossip.as_ref().is_some_and(|gossip| gossip.members().live() > FEW_MASTERS);
         if std::mem::replace(&mut self.cluster.is_large, is_large) != is_large {
             let peers: Vec<ServerId> = self.registry.rows().filter_map(|row| row.server_id.clone()).collect();
-            peers.iter().for_each(|peer| self.pass_hearsay(peer, now));
+            for peer in peers.iter() {
+                self.pass_hearsay(peer, now);
+            }
         }
     }
 

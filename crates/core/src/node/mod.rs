@@ -207,7 +207,9 @@ impl Node {
         config.check()?;
         let mut node = Node::assemble(&config, &identity, boot, seed, now);
         node.queue.hold_for(lost_after(config.timeout));
-        jobs.into_iter().for_each(|job| node.queue.restore(job, now));
+        for job in jobs {
+            node.queue.restore(job, now);
+        }
         if node.queue.has_changed() {
             node.copier().look_for_backups(now);
         }
@@ -303,7 +305,9 @@ impl Node {
             }
             Input::LinkOpened { link, local, remote } if LinkOwner::Slots.owns(link) => {
                 self.comm.links.opened(link, local, remote);
-                self.slots.iter_mut().for_each(|slots| slots.opened(link, now));
+                if let Some(slots) = &mut self.slots {
+                    slots.opened(link, now);
+                }
             }
             Input::LinkRefused { link, reason } | Input::LinkClosed { link, reason } if LinkOwner::Slots.owns(link) => {
                 self.forget_link(link, &reason, now)
@@ -477,7 +481,9 @@ impl Node {
             let body = Body::Leave { server_id: self.own.identity.server_id.clone() };
             self.comm.outputs.push_back(Output::Send { link, message: Message::plain(body) });
         }
-        self.gossip.iter_mut().for_each(|gossip| gossip.leave());
+        if let Some(gossip) = &mut self.gossip {
+            gossip.leave();
+        }
         self.classroom().release_for_shutdown();
         self.own.stopped = true;
         self.jobs().release_waiters();
@@ -548,8 +554,12 @@ impl Node {
             worker.hang_up_calls(link);
             self.registry.go_on(link, now);
         }
-        self.slots.iter_mut().for_each(|slots| slots.closed(link, reason, now));
-        self.keeper.iter_mut().for_each(|keeper| keeper.closed(link));
+        if let Some(slots) = &mut self.slots {
+            slots.closed(link, reason, now);
+        }
+        if let Some(keeper) = &mut self.keeper {
+            keeper.closed(link);
+        }
         self.jobs().reader(link, false);
         self.farm.closed(link, now);
         self.calls.link_gone(link, reason, now);

@@ -270,7 +270,9 @@ impl Node {
         match notice {
             Notice::Changed(note) => {
                 gossip.set_values_digest(values.table().digest);
-                note.into_iter().for_each(|note| gossip.spread_value(note, now));
+                if let Some(note) = note {
+                    gossip.spread_value(note, now);
+                }
                 self.jobs().read_shares();
                 self.operator().read_marks(now);
             }

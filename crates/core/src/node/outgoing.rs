@@ -95,7 +95,9 @@ impl Lending<'_> {
         let Some((_, &mut AnswerTo::Loans(token))) = self.outgoing.purposes().find(|(on, _)| *on == link) else {
             return;
         };
-        self.loans.iter_mut().for_each(|loans| loans.failed(token, reason, now));
+        if let Some(loans) = self.loans.as_mut() {
+            loans.failed(token, reason, now);
+        }
         self.cancel_outgoing(&AnswerTo::Loans(token), now);
     }
 
@@ -125,7 +127,9 @@ impl Lending<'_> {
     pub(super) fn outgoing_closed(&mut self, link: LinkId, reason: &str, now: Time) {
         self.outgoing.ended(link, reason, now);
         self.carry_out_outgoing(now);
-        self.loans.iter_mut().for_each(|loans| loans.link_closed(link, now));
+        if let Some(loans) = self.loans.as_mut() {
+            loans.link_closed(link, now);
+        }
     }
 
     /// Calls a foreign worker to tell it where to go.

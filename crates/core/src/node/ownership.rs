@@ -63,7 +63,8 @@ impl Ownership<'_> {
         *self.adopting = false;
         if let Body::Error(error) = body {
             self.orphan_check.due = self.orphan_check.due.max(Some(now + AGAIN));
-            let (code, detail) = (error.code.as_str(), &error.detail);
+            let code = error.code.as_str();
+            let detail = &error.detail;
             self.comm.log(
                 LogLevel::Info,
                 format!("the group has not assigned new owners to orphaned workers yet: {code}: {detail}"),

@@ -72,7 +72,8 @@ impl Progress {
         for (machine, due) in deadlines {
             let Some(due) = due.filter(|due| *due <= now) else {
                 if let Some(stuck) = self.stuck.get_mut(machine) {
-                    (stuck.ticks, stuck.until) = (0, Time::ZERO);
+                    stuck.ticks = 0;
+                    stuck.until = Time::ZERO;
                 }
                 continue;
             };
@@ -174,14 +175,17 @@ mod tests {
     #[test]
     fn a_machine_that_stays_due_is_logged_once_and_run_once_a_second_while_others_keep_their_time() {
         let mut progress = Progress::default();
-        let (mut now, mut logged, mut ticks) = (ms(1000), 0, 0);
+        let mut now = ms(1000);
+        let mut logged = 0;
+        let mut ticks = 0;
         while now < ms(61_000) {
             logged +=
                 usize::from(progress.ticked(&[("worker", Some(ms(7))), ("load", Some(ms(99_999)))], now).is_some());
             assert_eq!(progress.deadline("load", Some(ms(99_999))), Some(ms(99_999)));
             let next = progress.deadline("worker", Some(ms(7))).unwrap();
             assert!(next > now, "it is not due at once again");
-            (now, ticks) = (next, ticks + 1);
+            now = next;
+            ticks += 1;
         }
         assert_eq!(logged, 1);
         assert!((60..80).contains(&ticks), "{ticks} ticks in a minute");

@@ -62,7 +62,10 @@ impl Jobs<'_> {
         for (link, id, watch) in watchers {
             let output = if watch == Watch::Bytes { output.clone() } else { output.as_text() };
             if output.altered && is_news {
-                let (at, stream, data, altered) = (None, Stream::Err, REPLACED.into(), false);
+                let at = None;
+                let stream = Stream::Err;
+                let data = REPLACED.into();
+                let altered = false;
                 let note = JobOutput { at, stream, data, altered, ..output.clone() };
                 self.comm.send(link, Message { id: id.clone(), body: Body::JobOutput(Box::new(note)) });
                 self.readers.told.insert(number);
@@ -194,7 +197,9 @@ mod tests {
         }
         let name = ServiceName::new("shell").unwrap();
         let services = vec![ServiceOffer { name: name.clone(), methods: vec![ServiceName::run()], idempotent: vec![] }];
-        let (jobs, epoch, loan_id) = (Vec::new(), None, None);
+        let jobs = Vec::new();
+        let epoch = None;
+        let loan_id = None;
         let native = NativeWorker { name: "w".to_owned(), slots: 1, services, jobs, epoch, loan_id };
         let worker = ServerId::new("w").unwrap();
         let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };

@@ -36,7 +36,8 @@ impl Figures<'_> {
                 self.comm.event(EventKind::SupervisorReached, None, address, detail);
             }
             Some(ReportNews::Unreachable(reason)) => {
-                let (reason, every) = (quote(&reason, REASON), Seconds(REPORT_EVERY));
+                let reason = quote(&reason, REASON);
+                let every = Seconds(REPORT_EVERY);
                 let detail = format!("reports do not reach the supervisor: {reason}; retrying every {every} s");
                 self.comm.event(EventKind::SupervisorUnreachable, None, address, detail);
             }
@@ -45,7 +46,8 @@ impl Figures<'_> {
 
     /// The report for the supervisor.
     fn report(&self, now: Time) -> MasterReport {
-        let (load, config) = (self.load.report(), self.load.config());
+        let load = self.load.report();
+        let config = self.load.config();
         let (completed, failed) = self.queue.ended();
         let oldest = self.queue.oldest_queued(now).unwrap_or_default();
         MasterReport {
@@ -226,7 +228,12 @@ mod tests {
     /// two peers.
     fn story() -> World {
         let mut world = World::new(&["10.0.0.2:9101", "10.0.0.3:9101"]);
-        let (a1, a2, a3, guest, client, beta) = (LinkId(2), LinkId(4), LinkId(6), LinkId(8), LinkId(10), LinkId(12));
+        let a1 = LinkId(2);
+        let a2 = LinkId(4);
+        let a3 = LinkId(6);
+        let guest = LinkId(8);
+        let client = LinkId(10);
+        let beta = LinkId(12);
         for (link, remote) in [(a1, 1), (a2, 2), (a3, 3), (guest, 4), (client, 5)] {
             world.opens(link, &format!("127.0.0.1:5000{remote}"));
         }
@@ -248,7 +255,8 @@ mod tests {
         let attempts = world.ordered(a1);
         assert_eq!(attempts.len(), 3, "as many as it has slots");
         for (attempt, end) in attempts.iter().zip([r#""STATUS":"OK""#, r#""STATUS":"NOK","RETRY":false"#]) {
-            let (job, number) = (&attempt.job_id, attempt.attempt);
+            let job = &attempt.job_id;
+            let number = attempt.attempt;
             world
                 .says(a1, &format!(r#"{{{end},"TASK":"JOB","WORKER_UUID":"a1","JOB_ID":"{job}","ATTEMPT":{number}}}"#));
         }
@@ -347,14 +355,16 @@ mod tests {
             &ServerId::new("alpha").unwrap(),
             1,
         );
-        let (worker, client) = (LinkId(2), LinkId(4));
+        let worker = LinkId(2);
+        let client = LinkId(4);
         world.opens(worker, "127.0.0.1:50001");
         world.opens(client, "127.0.0.1:50002");
         world.says(worker, &native("w", 5, "x"));
         (0..5).for_each(|_| world.says(client, &submit("x")));
         for (nth, attempt) in world.ordered(worker).into_iter().enumerate() {
             let end = if nth < 3 { r#""STATUS":"OK""# } else { r#""STATUS":"NOK","RETRY":false"# };
-            let (job, number) = (attempt.job_id, attempt.attempt);
+            let job = attempt.job_id;
+            let number = attempt.attempt;
             let line = format!(r#"{{{end},"TASK":"JOB","WORKER_UUID":"w","JOB_ID":"{job}","ATTEMPT":{number}}}"#);
             world.says(worker, &line);
         }
@@ -373,7 +383,8 @@ mod tests {
         }
         world.give(Input::Reported(Ok(())));
         let kinds: Vec<EventKind> = world.events.iter().map(|event| event.kind).collect();
-        let (reached, lost) = (EventKind::SupervisorReached, EventKind::SupervisorUnreachable);
+        let reached = EventKind::SupervisorReached;
+        let lost = EventKind::SupervisorUnreachable;
         assert_eq!(kinds, [reached, lost, reached]);
         let event = &world.events[1];
         assert_eq!(event.address, Some("lab:8000".parse().unwrap()));

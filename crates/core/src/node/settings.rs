@@ -110,7 +110,9 @@ impl Agreement<'_> {
         // and restarts.
         let loans = self.settings.loan_options.clone();
         let mut options = Options { load: self.own.config.load.clone(), loans, forget: self.own.config.forget };
-        self.settings.agreed.iter().for_each(|(name, number)| options.set(*name, *number));
+        for (name, number) in &self.settings.agreed {
+            options.set(*name, *number);
+        }
         // The agreed capacity may be below this node's own release threshold.
         options.load.release = options.load.release.min(options.load.capacity);
         if let Err(error) = options.load.check().and_then(|()| options.loans.check()) {

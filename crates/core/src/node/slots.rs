@@ -201,7 +201,9 @@ impl Sharing<'_> {
     /// The partner on a link for slots has sent an error.
     pub(super) fn slots_refused(&mut self, link: LinkId, error: &ErrorAnswer, now: Time) {
         let reason = format!("it answers {}: {}", quote(error.code.as_str(), 40), quote(&error.detail, MAX_QUOTE));
-        self.slots.iter_mut().for_each(|slots| slots.refused(link, reason.clone(), now));
+        if let Some(slots) = self.slots.as_mut() {
+            slots.refused(link, reason.clone(), now);
+        }
     }
 
     fn acquaintance(&self, link: LinkId, id: &ServerId) -> Option<Acquaintance> {

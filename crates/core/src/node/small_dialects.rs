@@ -72,7 +72,8 @@ impl Classroom<'_> {
             *due = now + OFFLINE_AFTER;
             self.farm.pong(link, None, now);
         }
-        let (id, unix_ms) = (self.course.stamper.id(), self.course.stamper.unix_ms(now));
+        let id = self.course.stamper.id();
+        let unix_ms = self.course.stamper.unix_ms(now);
         self.comm.answer(link, None, sender.message(&self.own.identity.name, answer, id, unix_ms).body);
     }
 
@@ -137,7 +138,9 @@ impl Classroom<'_> {
         if self.registered_on(link).is_some() {
             self.farm.expel(link, why, now);
         }
-        self.version1.iter_mut().for_each(|it| _ = it.online.remove(&link));
+        if let Some(it) = self.version1.as_mut() {
+            _ = it.online.remove(&link);
+        }
     }
 
     pub(super) fn piggyback_says(&mut self, link: LinkId, line: Piggyback, now: Time) {
@@ -147,7 +150,8 @@ impl Classroom<'_> {
             (Piggyback::Heartbeat(worker), false, Some(host)) => self.farm.polls(reply, host, worker, now),
             (Piggyback::Heartbeat(_), false, None) => self.comm.reply(&reply, Body::NoTask),
             (Piggyback::Result(worker, result), false, Some(_)) => {
-                let (worker, result) = (Some(worker), Some(result));
+                let worker = Some(worker);
+                let result = Some(result);
                 let status = WorkerStatus { worker, attempt: None, ok: true, result, detail: None, retry: true };
                 self.comm.pass_on(reply, Body::WorkerStatus(Box::new(status)));
             }

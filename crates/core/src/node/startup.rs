@@ -278,7 +278,8 @@ impl Node {
     pub fn lend(&mut self, settings: LoanConfig, boot: u32, seed: u64, now: Time) -> Result<(), String> {
         settings.check().map_err(|error| error.to_string())?;
         let loans = Loans::new(self.directory().local_master(), settings.clone(), u64::from(boot), seed, now);
-        (self.loans, self.settings.loan_options) = (Some(Box::new(loans)), settings);
+        self.loans = Some(Box::new(loans));
+        self.settings.loan_options = settings;
         self.ledger_check.due = self.group.is_some().then_some(now);
         Ok(())
     }
@@ -328,13 +329,16 @@ impl Node {
         if !has_udp {
             gossip.expect_no_udp();
         }
-        (self.gossip, self.packets) = (Some(Box::new(gossip)), has_udp.then(Default::default));
+        self.gossip = Some(Box::new(gossip));
+        self.packets = has_udp.then(Default::default);
     }
 
     /// Makes this master keep shared values. Call it once, after [`Node::start_gossip`]. See [`Values::new`].
     fn start_values(&mut self, stored: Vec<(Duration, Entry)>, wall: Duration, now: Time) {
         let values = Values::new(self.own.identity.server_id.clone(), stored, wall, now);
-        self.gossip.iter_mut().for_each(|gossip| gossip.set_values_digest(values.table().digest));
+        if let Some(gossip) = &mut self.gossip {
+            gossip.set_values_digest(values.table().digest);
+        }
         self.values = Some(Box::new(values));
         self.jobs().read_shares();
         self.operator().read_marks(now);
@@ -359,7 +363,8 @@ impl Node {
         // The masters of this generation neither take orphans nor send them home.
         self.farm.limit_failover(|peer| !settings.speaks(peer));
         self.course = Course::new(settings, book, seed);
-        (self.course.is_durable, self.course.stamper.wall) = (is_durable, (wall, now));
+        self.course.is_durable = is_durable;
+        self.course.stamper.wall = (wall, now);
         self.course.goes_on_unstored = self.worker.is_some();
         self.course.probes = Some(Default::default());
         self.classroom().restore_lent(now);

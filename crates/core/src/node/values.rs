@@ -83,7 +83,8 @@ impl ValueRequests<'_> {
 
     /// The next line of a `WATCH`. Call it while the link has room. After an error, close the link.
     pub(super) fn poll_change(&mut self, link: LinkId, now: Time) -> Option<Body> {
-        let (values, watcher) = (self.values.as_ref()?, self.value_clients.watchers.get_mut(&link)?);
+        let values = self.values.as_ref()?;
+        let watcher = self.value_clients.watchers.get_mut(&link)?;
         let table = values.table();
         if table.lost > watcher.sent.max(watcher.begun) {
             let detail = "this stream was read too slowly and has missed removals; watch again";
@@ -108,7 +109,9 @@ impl ValueRequests<'_> {
         clients.uploads.remove(&link);
         clients.watchers.remove(&link);
         clients.held -= clients.writing.remove(&link).map_or(0, |(_, held)| held.len());
-        self.values.iter_mut().for_each(|values| _ = values.unpin(link));
+        if let Some(values) = self.values.as_mut() {
+            _ = values.unpin(link);
+        }
     }
 
     /// Answers those who have waited for the last batch, and serves their later requests.
@@ -199,7 +202,8 @@ impl Clients {
         let Publish { key, mut value, ttl, offset, more } = publish;
         let upload = self.uploads.remove(&reply.link).filter(|(begun, ..)| offset > 0 && *begun == key);
         let mut bytes = upload.map(|(_, bytes, _)| bytes).unwrap_or_default();
-        let (piece, is_piece) = (value.as_deref().unwrap_or_default(), more || offset > 0);
+        let piece = value.as_deref().unwrap_or_default();
+        let is_piece = more || offset > 0;
         let bad = |what: &str| Err((ErrorCode::BadField, format!("{what}; nothing is published")));
         if !is_valid_key(&key) {
             return bad("a key must have 1 to 128 bytes without control characters");

@@ -277,7 +277,9 @@ mod tests {
 
     #[test]
     fn waits_end_by_the_job_by_the_time_and_by_the_link() {
-        let (mut waiters, job, end) = (Waiters::default(), JobNumber(1), Time::from_micros(5));
+        let mut waiters = Waiters::default();
+        let job = JobNumber(1);
+        let end = Time::from_micros(5);
         waiters.add(job, waiter(2, Until::Ended(end)));
         waiters.add(job, waiter(4, Until::Ended(end)));
         waiters.add(job, waiter(6, Until::Settled(Time::from_micros(3))));
@@ -295,7 +297,8 @@ mod tests {
 
     #[test]
     fn a_hundred_thousand_who_wait_are_all_answered_or_leave_and_nothing_of_them_stays() {
-        let (mut waiters, end) = (Waiters::default(), Time::from_micros(5));
+        let mut waiters = Waiters::default();
+        let end = Time::from_micros(5);
         for link in 0..MAX_WAITERS as u64 {
             waiters.add(JobNumber(1), waiter(link, Until::Ended(end)));
         }

@@ -260,12 +260,15 @@ impl Explainer<'_> {
 
     /// Whether this master is saturated, and why it does or does not ask for workers.
     fn why_itself(&self, now: Time) -> String {
-        let (report, config) = (self.load.report(), self.load.config());
+        let report = self.load.report();
+        let config = self.load.config();
         let saturated = match self.load.saturated_since() {
             Some(since) => format!("saturated for {} s", Seconds(now.since(since))),
             None => "not saturated".to_owned(),
         };
-        let (pending, capacity, release) = (report.pending, config.capacity, config.release);
+        let pending = report.pending;
+        let capacity = config.capacity;
+        let release = config.release;
         let asks = self.loans.as_ref().map_or_else(
             || "neither lends nor borrows".to_owned(),
             |loans| why_asks(loans, self.slots.as_deref(), now),

@@ -73,7 +73,7 @@ impl Farm {
         let Some(worker) = self.key_on(link).and_then(|key| self.workers.get_mut(&key)) else { return };
         for (attempt, running) in worker.running.iter_mut().filter(|(_, running)| !running.unwanted) {
             running.unwanted = true;
-            worker.failed = worker.failed + 1;
+            worker.failed += 1;
             let reason = format!("worker {}: {why}", worker.name);
             self.out.notice(Notice::Lost {
                 attempt: attempt.clone(),

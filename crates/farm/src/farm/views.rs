@@ -82,8 +82,8 @@ impl Farm {
                 figures.available += has - runs;
             }
             if state != WorkerState::Away {
-                slots = slots + has;
-                running = running + runs;
+                slots += has;
+                running += runs;
             }
         }
         figures.utilization = Permille::of(running, slots);

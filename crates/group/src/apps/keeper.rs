@@ -248,7 +248,7 @@ impl Keeper {
 
     fn send_report(&mut self, now: Time) {
         let Some((link, _)) = self.link else { return };
-        self.count = self.count + 1;
+        self.count += 1;
         self.report_at = now + self.pace;
         let Some(id) = RequestId::new(format!("{REPORT}{}", self.count)) else { return };
         if self.sent.len() >= OPEN_REPORTS {
@@ -383,7 +383,7 @@ impl Keeper {
                 ),
             },
             ProcessNews::Checked(Err(why)) => {
-                it.misses = it.misses + 1;
+                it.misses += 1;
                 it.due = now + CHECK_READY;
                 if it.misses >= MISSES {
                     self.fail(fence, format!("{MISSES} health checks have failed: {why}"), now);

@@ -327,8 +327,8 @@ impl Scan {
             b'"' => self.state = State::Text,
             b'{' | b'[' if self.depth < MAX_DEPTH => self.open(byte),
             b'}' | b']' if self.kind == Kind::Deep || (self.arrays & 1 == 1) == (byte == b']') => {
-                self.depth = self.depth - 1;
-                self.arrays = self.arrays >> 1;
+                self.depth -= 1;
+                self.arrays >>= 1;
                 self.last = byte;
                 if self.depth == 0 {
                     self.state = State::Complete;

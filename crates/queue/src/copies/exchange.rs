@@ -40,7 +40,9 @@ struct Findings {
 impl Copies {
     /// Sends a partner as many changes as fit into a line.
     pub(super) fn send(&mut self, id: &ServerId, queue: &mut Queue) {
-        let (mut flight, mut jobs, mut room) = (Flight::default(), Vec::new(), COPY_ROOM);
+        let mut flight = Flight::default();
+        let mut jobs = Vec::new();
+        let mut room = COPY_ROOM;
         let Some(partner) = self.partners.get_mut(id) else { return };
         let had_news = partner.has_news();
         while had_news
@@ -83,7 +85,8 @@ impl Copies {
                     Some(push) if !started.contains(set) => push.later.insert(number),
                     Some(push) => push.jobs.insert(number),
                     None => {
-                        let (to, jobs) = (partner.address.clone(), [number].into());
+                        let to = partner.address.clone();
+                        let jobs = [number].into();
                         partner.pushes.insert(set.clone(), Push { to: to.clone(), jobs, later: SortedSet::new() });
                         self.out.notice(Notice::Push { to, set: set.clone() });
                         started.insert(set.clone())
@@ -105,8 +108,12 @@ impl Copies {
             return;
         }
         self.seq += 1;
-        let (master, address, to) = (self.own_id.clone(), self.address.clone(), id.clone());
-        let (session, seq, forget) = (partner.session, self.seq, flight.forget.clone());
+        let master = self.own_id.clone();
+        let address = self.address.clone();
+        let to = id.clone();
+        let session = partner.session;
+        let seq = self.seq;
+        let forget = flight.forget.clone();
         let request = Box::new(literal!(CopyRequest { master, address, to, session, seq, forget, jobs }));
         partner.flight = Some(flight);
         self.out.notice(Notice::Ask { to: partner.address.clone(), request });
@@ -126,7 +133,9 @@ impl Copies {
         let Some(Push { jobs, later, .. }) = partner.pushes.remove(set) else { return };
         let stage = if result.is_ok() { Stage::Pushed } else { Stage::Dirty };
         jobs.difference(&later).for_each(|number| partner.advance(*number, Stage::Pushing, stage));
-        later.iter().for_each(|number| partner.advance(*number, Stage::Pushing, Stage::Dirty));
+        for number in later.iter() {
+            partner.advance(*number, Stage::Pushing, Stage::Dirty);
+        }
         if let (id, Err(why)) = (id.clone(), result) {
             self.refused(&id, format!("its files cannot be copied: {why}"));
         }
@@ -182,7 +191,9 @@ impl Copies {
         if let Some(why) = refusal {
             self.refused(id, why);
         }
-        flight.jobs.into_iter().for_each(|number| self.review(number, queue));
+        for number in flight.jobs {
+            self.review(number, queue);
+        }
     }
 
     fn refused(&mut self, id: &ServerId, why: String) {
@@ -205,7 +216,9 @@ impl Copies {
             partner.their_seq = 0;
         }
         if was_lost || is_new {
-            (partner.failing, partner.is_unreachable, partner.refusal) = (None, false, None);
+            partner.failing = None;
+            partner.is_unreachable = false;
+            partner.refusal = None;
             partner.resend();
             for number in partner.jobs.keys() {
                 self.jobs.entry(*number).and_modify(|job| job.is_contested = true);
@@ -235,7 +248,9 @@ impl Copies {
         if let Some(Incoming { reply, .. }) = self.incoming.remove(&master) {
             self.out.push(Effect::Unanswered { reply });
         }
-        forget.iter().for_each(|job| self.forget(&master, job, queue));
+        for job in forget.iter() {
+            self.forget(&master, job, queue);
+        }
         self.follow(queue);
         let mut incoming = Incoming { reply, jobs: Vec::new(), states: Vec::new(), findings: Findings::default() };
         for mut copy in jobs {

@@ -131,7 +131,8 @@ impl Copies {
         for (id, address) in &candidates {
             self.partners.entry(id.clone()).and_modify(|partner| partner.address = address.clone());
         }
-        (self.address, self.candidates) = (own, candidates);
+        self.address = own;
+        self.candidates = candidates;
     }
 
     /// The master that the next job is copied to. `is_newer`: the job has an option that version 0.1 would ignore. The error
@@ -198,7 +199,9 @@ impl Copies {
         }
         let is_due = |partner: &Partner| partner.next_request(self.interval).is_some_and(|due| due <= now);
         let due: Vec<ServerId> = self.partners.iter().filter(|(_, it)| is_due(it)).map(|(id, _)| id.clone()).collect();
-        due.iter().for_each(|id| self.send(id, queue));
+        for id in due.iter() {
+            self.send(id, queue);
+        }
     }
 
     fn follow(&mut self, queue: &mut Queue) {
@@ -222,7 +225,8 @@ impl Copies {
             let stage = if is_restored { Stage::Dirty } else { Stage::Synced };
             self.partner(&original.master, &original.address).share(number, stage, false);
         }
-        let (id, primary) = (queue.id(number), original.map(|original| original.master.clone()));
+        let id = queue.id(number);
+        let primary = original.map(|original| original.master.clone());
         self.jobs.insert(
             number,
             Holders {
@@ -287,7 +291,8 @@ impl Copies {
         let is_newer = job.is_newer;
         let former = job.backups.iter().find(|id| self.partners[*id].is_usable_for(is_newer)).cloned();
         let chosen = former.or_else(|| {
-            let ((id, address), job_id) = (self.next_backup(is_newer).ok()?.clone(), self.jobs[&number].id.clone());
+            let (id, address) = self.next_backup(is_newer).ok()?.clone();
+            let job_id = self.jobs[&number].id.clone();
             let partner = self.partner(&id, &address);
             partner.forget.remove(&job_id);
             partner.share(number, Stage::Dirty, true);
@@ -381,7 +386,8 @@ impl StateMachine for Copies {
                 partner.session = self.seq;
                 let taken =
                     partner.jobs.keys().filter(|number| self.jobs[*number].primary.as_ref() == Some(id)).count();
-                let (silence, own) = (Seconds(self.timeout), partner.jobs.len() - taken);
+                let silence = Seconds(self.timeout);
+                let own = partner.jobs.len() - taken;
                 let consequence = if self.majority.is_missing {
                     format!("{} jobs with copies wait, because this master hears no majority", taken + own)
                 } else {

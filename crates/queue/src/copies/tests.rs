@@ -43,7 +43,9 @@ fn submit_beside(masters: &[(&str, bool)]) -> (Vec<String>, Option<String>) {
             let line = String::from_utf8(line).unwrap();
             assert!(!line.contains("\"SPEC\":"), "an older master would store this: {line}");
             let has_spec = line.contains("\"SPEC_2\":");
-            asked.extend(has_spec.then(|| master.as_str().to_owned()));
+            if has_spec {
+                asked.push(master.as_str().to_owned());
+            }
             let answer = literal!(CopyAnswer {
                 master: master.clone(),
                 session: 1,

@@ -149,7 +149,8 @@ impl History {
             What::Event { .. } => 2,
             What::Incident { .. } => 1,
         };
-        let (ring, capacity) = (&mut self.rings[index], RINGS[index].1);
+        let ring = &mut self.rings[index];
+        let capacity = RINGS[index].1;
         if ring.len() >= capacity {
             ring.pop_front();
         } else if ring.len() == ring.capacity() && 2 * ring.len() > capacity {

@@ -43,7 +43,8 @@ impl History {
         now: Time,
     ) -> HistoryAnswer {
         let before = query.before.as_ref().and_then(|cursor| cursor.get(&master.server_id)).unwrap_or(u64::MAX);
-        let (limit, mut found) = (limit(query), Vec::new());
+        let limit = limit(query);
+        let mut found = Vec::new();
         let matches = |record: &&Record| record.seq < before && self.matches(record, query, master, job_id);
         if let Some(since) = query.since {
             for ring in &self.rings[1..] {
@@ -55,7 +56,8 @@ impl History {
             found.extend(self.rings.iter().flat_map(|ring| ring.iter().rev().filter(matches).take(limit + 1)));
             found.order_by_key(|record| std::cmp::Reverse(record.seq));
         }
-        let (mut answer, mut bytes) = (HistoryAnswer::default(), 0);
+        let mut answer = HistoryAnswer::default();
+        let mut bytes = 0;
         let entries = found.iter().take(limit).map(|record| self.entry(record, master, job_id, now));
         answer.entries.extend(entries.take_while(|entry| {
             bytes += entry.size();
@@ -76,7 +78,8 @@ impl History {
         master: &Identity,
         job_id: &dyn Fn(JobNumber) -> JobId,
     ) -> bool {
-        let ((kind, state, is_worker), what) = (record.class(), &record.what);
+        let (kind, state, is_worker) = record.class();
+        let what = &record.what;
         let is_node = |text: &str| match &record.node {
             // A name such as `a` or `w1` must not find every id that happens to begin like it.
             Some(id) => begins(id.as_str(), text) || self.name(record).is_some_and(|name| **name == *text),
@@ -115,7 +118,8 @@ impl History {
         job_id: &dyn Fn(JobNumber) -> JobId,
         now: Time,
     ) -> HistoryEntry {
-        let ((kind, state, is_worker), Record { node, text, .. }) = (record.class(), record);
+        let (kind, state, is_worker) = record.class();
+        let Record { node, text, .. } = record;
         let name = self.name(record).map(|name| &**name);
         let named = node.as_ref().map(|id| (id.as_str(), name.unwrap_or(id.tag())));
         let (about, loan, task, detail) = match &record.what {

@@ -54,7 +54,9 @@ struct Search {
 
 impl Search {
     fn add(&mut self, master: ServerId, mut page: HistoryAnswer, now: Time) {
-        page.entries.iter_mut().for_each(|entry| entry.age = entry.age.saturating_sub(now.since(self.begun)));
+        for entry in &mut page.entries {
+            entry.age = entry.age.saturating_sub(now.since(self.begun));
+        }
         let next = page.next.filter(|_| !page.entries.is_empty()).and_then(|next| next.get(&master)).unwrap_or(0);
         self.pages.push(Page { master, entries: page.entries.into(), next });
     }
@@ -75,13 +77,18 @@ impl Search {
     fn merge(&mut self, now: Time) -> HistoryAnswer {
         // Unreached masters keep their positions. The others get the longest one for now, to reserve its room.
         let mut cursor = self.query.before.take().unwrap_or_default();
-        self.pages.iter().for_each(|page| cursor.set(&page.master, u64::MAX));
+        for page in &self.pages {
+            cursor.set(&page.master, u64::MAX);
+        }
         let mut answer = HistoryAnswer { next: Some(cursor.clone()), ..HistoryAnswer::default() };
-        let (mut bytes, missing) = (answer.size(), self.peers.len());
+        let mut bytes = answer.size();
+        let missing = self.peers.len();
         for (Peer { mut unreached, .. }, left) in self.peers.drain(..).zip((0..missing).rev()) {
             bytes += unreached.size();
             let is_cut = bytes > ROOM / 2 && left > 0;
-            unreached.reason.extend(is_cut.then(|| format!("; {left} more masters were not reached")));
+            if is_cut {
+                unreached.reason.push_str(&format!("; {left} more masters were not reached"));
+            }
             answer.unreached.push(unreached);
             if is_cut {
                 break;
@@ -100,7 +107,9 @@ impl Search {
             answer.entries.extend(newest.pop_front());
         }
         let position = |page: &Page| page.entries.front().map_or(page.next, |entry| entry.seq.saturating_add(1));
-        self.pages.iter().for_each(|page| cursor.set(&page.master, position(page)));
+        for page in &self.pages {
+            cursor.set(&page.master, position(page));
+        }
         answer.next = self.pages.iter().any(|page| position(page) > 0).then_some(cursor);
         answer
     }
@@ -169,7 +178,9 @@ impl Searches {
     /// Handles the end of a link to a client or a peer.
     pub fn link_gone(&mut self, link: LinkId, now: Time) {
         self.open.retain(|search| search.reply.link != link);
-        self.open.iter_mut().for_each(|search| search.fail(link, "the connection was lost during the search"));
+        for search in &mut self.open {
+            search.fail(link, "the connection was lost during the search");
+        }
         self.tick(now);
     }
 }

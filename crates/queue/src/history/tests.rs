@@ -22,13 +22,16 @@ fn id(text: impl ToString) -> ServerId {
 }
 
 fn job(history: &mut History, number: u64, text: &str, ms: u64) {
-    let (number, service, method) = (JobNumber(number), ServiceName::new("sleep").unwrap(), ServiceName::run());
+    let number = JobNumber(number);
+    let service = ServiceName::new("sleep").unwrap();
+    let method = ServiceName::run();
     let what = What::Job { number, status: JobStatus::Ok, service, method, attempt: 1, took_ms: 5, owner: None };
     history.add(Some(id("worker-id")), what, text.into(), at(ms));
 }
 
 fn round_trip(body: Body) -> Body {
-    let (message, mut line) = (Message { id: RequestId::new("\u{1}".repeat(128)), body }, Vec::new());
+    let message = Message { id: RequestId::new("\u{1}".repeat(128)), body };
+    let mut line = Vec::new();
     encode(&message, &mut line);
     assert!(line.len() <= MAX_LINE_BYTES && decode(line.trim_ascii_end()).unwrap() == message);
     message.body
@@ -51,7 +54,8 @@ fn find(history: &History, fields: &str) -> Vec<u64> {
 fn search(masters: &[History], known: usize, query: &HistoryQuery) -> HistoryAnswer {
     let unreached = Unreached { name: "n".repeat(64), address: "127.0.0.1:1".parse().unwrap(), reason: String::new() };
     let peers = (1..known).map(|n| Peer { link: Some((id(n), LinkId(n as u64))), unreached: unreached.clone() });
-    let (mut searches, reply) = (Searches::default(), Reply { link: LinkId(0), id: None, turn: None });
+    let mut searches = Searches::default();
+    let reply = Reply { link: LinkId(0), id: None, turn: None };
     searches.begin(reply, query.clone(), (id(0), page(&masters[0], 0, query)), peers.collect(), at(NOW));
     loop {
         match searches.poll_effect() {
@@ -72,7 +76,8 @@ fn search(masters: &[History], known: usize, query: &HistoryQuery) -> HistoryAns
 
 #[test]
 fn each_filter_selects_its_entries() {
-    let (mut history, worker) = (History::default(), id("worker-id"));
+    let mut history = History::default();
+    let worker = id("worker-id");
     history.learn_name(&worker, "w1", |_| false);
     job(&mut history, 1, "", 0);
     job(&mut history, 10, "", 0);
@@ -152,13 +157,16 @@ fn pages_have_each_entry_once_while_jobs_end_and_a_master_is_away() {
             let master = if n > 400 { 1 } else { n % 3 };
             job(&mut masters[master], n as u64, &"\"".repeat(master * 150), n as u64 / 4);
         }
-        let (mut query, mut all) = (HistoryQuery { limit: Some(limit), ..HistoryQuery::default() }, Vec::new());
+        let mut query = HistoryQuery { limit: Some(limit), ..HistoryQuery::default() };
+        let mut all = Vec::new();
         for nth in 0..600 {
             let away = usize::from(is_away && nth == 5);
             let answer = search(&masters[..3 - away], 3, &query);
             assert_eq!(answer.unreached.len(), away);
             all.extend(answer.entries);
-            masters.iter_mut().for_each(|history| job(history, 999, "", NOW));
+            for history in masters.iter_mut() {
+                job(history, 999, "", NOW);
+            }
             let Some(next) = answer.next else { break };
             query.before = Some(next);
         }

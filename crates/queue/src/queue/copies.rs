@@ -252,7 +252,8 @@ impl Queue {
 
     /// The job as another master gets it.
     pub(crate) fn copy_of(&self, number: JobNumber, with_spec: bool, now: Time) -> Option<JobCopy> {
-        let (job, now) = (self.table.get(number)?, Moment::at(now));
+        let job = self.table.get(number)?;
+        let now = Moment::at(now);
         let since = self.copied.parked.get(&number).map_or(job.since, |(since, _)| *since);
         let spec = with_spec.then(|| {
             literal!(CopiedSpec {
@@ -272,7 +273,8 @@ impl Queue {
             StoredState::Ended(end) => (end.worker.map(String::from), end.result, end.reason.map(String::from)),
             _ => (None, None, None),
         };
-        let ((status, attempt), spared) = (job.progress(), job.spared.into());
+        let (status, attempt) = job.progress();
+        let spared = job.spared.into();
         Some(literal!(JobCopy {
             job_id: self.id(number),
             from_backup: false,
@@ -298,7 +300,8 @@ impl Queue {
             key,
             ..Submit::new(spec.service, spec.method, spec.params.unwrap_or_else(Json::null))
         };
-        let (id, age) = (original.job_id.clone(), original.age);
+        let id = original.job_id.clone();
+        let age = original.age;
         let stored = literal!(StoredOptions {
             options: literal!(JobOptions { copies: Some(2), ..spec.options }),
             original: Some(original)
@@ -318,7 +321,8 @@ impl Queue {
         }
         let Some(job) = self.table.get(number).filter(|job| job.state != State::Accepting) else { return Merged::Same };
         let (status, attempt) = job.progress();
-        let (own, other) = (rank(status, attempt), rank(copy.status, copy.attempt));
+        let own = rank(status, attempt);
+        let other = rank(copy.status, copy.attempt);
         let differs = matches!(&job.state, State::Ended(end) if end.result != copy.result);
         if own > other {
             return Merged::Ahead;
@@ -329,9 +333,11 @@ impl Queue {
         if keeps_running || own == other && !is_news {
             return Merged::Same;
         }
-        let (pair, running) = (job.pair, job.running().map(|(attempt, worker)| (attempt, worker.clone())));
+        let pair = job.pair;
+        let running = job.running().map(|(attempt, worker)| (attempt, worker.clone()));
         if let Some((attempt, worker)) = running {
-            let (attempt, reason) = (Attempt { job_id: self.id(number), attempt }, "it has ended at another master");
+            let attempt = Attempt { job_id: self.id(number), attempt };
+            let reason = "it has ended at another master";
             self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
         }
         self.withdraw(number);
@@ -345,7 +351,8 @@ impl Queue {
             let untold = job.untold && new.is_ended();
             job.spared = u8::try_from(spared).unwrap_or(u8::MAX);
             if new.is_ended() {
-                let (worker, reason) = (run.map(Box::from), reason.map(Box::from));
+                let worker = run.map(Box::from);
+                let reason = reason.map(Box::from);
                 let is_uncounted = matches!(&job.state, State::Ended(end) if end.is_from_copy);
                 let shown = job.shown().unwrap_or(JobStatus::Queued);
                 job.restore_end(JobEnd { status: new, attempt, worker, result, reason }, shown, Moment::at(now));
@@ -353,8 +360,11 @@ impl Queue {
                     end.is_from_copy = is_uncounted || new != status;
                 }
             } else {
-                (job.state, job.since) = (State::Queued, job.since.min(Moment::at(now)));
-                (job.attempt, job.why, job.resumable) = (attempt, None, false);
+                job.state = State::Queued;
+                job.since = job.since.min(Moment::at(now));
+                job.attempt = attempt;
+                job.why = None;
+                job.resumable = false;
                 job.forget_start();
                 job.begun_elsewhere = begins_elsewhere;
             }
@@ -370,7 +380,8 @@ impl Queue {
     pub(crate) fn remove_copy(&mut self, number: JobNumber, now: Time) {
         let running = self.table.get(number).and_then(Job::running).map(|(nth, worker)| (nth, worker.clone()));
         if let Some((attempt, worker)) = running {
-            let (attempt, reason) = (Attempt { job_id: self.id(number), attempt }, "its first master is back");
+            let attempt = Attempt { job_id: self.id(number), attempt };
+            let reason = "its first master is back";
             self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
         }
         self.withdraw(number);

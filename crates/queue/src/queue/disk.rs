@@ -263,8 +263,11 @@ mod tests {
         }
         let (failed, begins) = disk.failed(Ticket(1), Ticket(200), "full", second(0));
         assert!(begins);
-        failed.iter().for_each(|flight| disk.postpone(flight.number, flight.kind));
-        let (mut now, mut waits) = (second(0), Vec::new());
+        for flight in failed.iter() {
+            disk.postpone(flight.number, flight.kind);
+        }
+        let mut now = second(0);
+        let mut waits = Vec::new();
         for _ in 0..6 {
             let due = disk.deadline().unwrap();
             waits.push(due.since(now).as_secs());
@@ -275,13 +278,15 @@ mod tests {
             assert_eq!(disk.deadline(), None, "wait for the batch that is on its way");
             let (failed, begins) = disk.failed(tickets[0], *tickets.last().unwrap(), "full", now);
             assert!(!begins, "it has been failing before");
-            failed.iter().for_each(|flight| disk.postpone(flight.number, flight.kind));
+            for flight in failed.iter() {
+                disk.postpone(flight.number, flight.kind);
+            }
         }
         assert_eq!(waits, [1, 2, 4, 8, 10, 10]);
         let batch = disk.due(disk.deadline().unwrap());
-        batch.iter().for_each(|(number, kind)| {
+        for (number, kind) in batch.iter() {
             disk.send(*number, *kind, second(0));
-        });
+        }
         while disk.landed(disk.last).is_some() {}
         assert!(disk.recovers(disk.last));
         assert_eq!(disk.due(now).len(), 200 - RETRY_BATCH, "the disk works again, so write the rest at once");
@@ -322,7 +327,8 @@ mod tests {
 
     #[test]
     fn a_disk_is_slow_while_its_oldest_write_is_under_way_for_a_second() {
-        let (mut disk, ms) = (Disk::default(), |ms| Time::ZERO + Duration::from_millis(ms));
+        let mut disk = Disk::default();
+        let ms = |ms| Time::ZERO + Duration::from_millis(ms);
         disk.send(JobNumber(1), Kind::Put, ms(0));
         disk.send(JobNumber(2), Kind::Put, ms(900));
         disk.send(JobNumber(3), Kind::Put, ms(2000));

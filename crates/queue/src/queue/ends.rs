@@ -25,7 +25,8 @@ impl Ends {
     #[inline]
     pub(super) fn note(&mut self, number: JobNumber, job: &Job, names: &Names) {
         let (Some(ends), State::Ended(end), true) = (&mut self.0, &job.state, job.untold) else { return };
-        let (service, method) = (names.service(job.pair).clone(), names.method(job.pair).clone());
+        let service = names.service(job.pair).clone();
+        let method = names.method(job.pair).clone();
         let took_ms = job.since.since(job.accepted).as_millis() as u64;
         let owner = job.owner().map(Box::from);
         let what = What::Job { number, status: end.status, service, method, attempt: job.attempt, took_ms, owner };

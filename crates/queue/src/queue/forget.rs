@@ -52,7 +52,8 @@ impl Queue {
                     Why::Count => "more jobs are buried than max-jobs and keep-results allow",
                     Why::Bytes => "buried jobs hold more than half of max-bytes",
                 };
-                let (id, task) = (self.id(number), self.names.task(job.pair));
+                let id = self.id(number);
+                let task = self.names.task(job.pair);
                 let text = format!("buried job {id} ({task}) is forgotten: {reason}");
                 self.out.log(LogLevel::Warn, text);
             }

@@ -147,7 +147,8 @@ impl Queue {
         self.withdraw(number);
         self.table.change(number, |job| {
             // The wall clock may have been set back, so limit the time to the present.
-            (job.state, job.since) = (State::Queued, since.min(Moment::at(now)));
+            job.state = State::Queued;
+            job.since = since.min(Moment::at(now));
         });
         self.admit(number);
         let text = format!("job {} is not held back any longer: {why}", self.id(number));

@@ -108,7 +108,9 @@ impl Ids {
 /// Joins the stem and the count. Formatting them would be several times slower, and this runs for each job.
 fn joined(stem: &str, count: u64) -> Option<JobId> {
     const MOST: usize = 64;
-    let (mut text, mut at, mut rest) = ([0; MOST], MOST, count);
+    let mut text = [0; MOST];
+    let mut at = MOST;
+    let mut rest = count;
     loop {
         at -= 1;
         text[at] = b'0' + (rest % 10) as u8;

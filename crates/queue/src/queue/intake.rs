@@ -27,7 +27,8 @@ impl Queue {
         }
         self.next = self.next.max(JobNumber(number.0.saturating_add(1)));
         let original = stored.as_ref().and_then(|stored| stored.original.as_ref());
-        let (now, put) = (Moment::at(now), Moment::at(now).before(age));
+        let now = Moment::at(now);
+        let put = now.before(age);
         let accepted = original.map_or(put, |original| put.before(original.age));
         if let Some(original) = original {
             self.ids.alias(number, original.job_id.clone());
@@ -42,10 +43,12 @@ impl Queue {
         let making =
             Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state: State::Queued };
         let mut job = Job::new(making);
-        (job.restored, job.rare) = (true, stored.map(Rare::new));
+        job.restored = true;
+        job.rare = stored.map(Rare::new);
         match state {
             StoredState::Open { attempt, spared } => {
-                (job.attempt, job.spared) = (attempt, spared);
+                job.attempt = attempt;
+                job.spared = spared;
                 job.resumable = attempt > 0 && !job.has_copied_files();
                 if attempt > 0 {
                     let until = now.before(state_age).after(job.pause(self.config.retry_pause, attempt));
@@ -136,7 +139,9 @@ impl Queue {
         let attempts = attempts.unwrap_or(self.config.attempts);
         let durable = self.is_durable();
         if durable {
-            let (service, method, params) = (service.clone(), method.clone(), params.clone());
+            let service = service.clone();
+            let method = method.clone();
+            let params = params.clone();
             let key =
                 rare.as_ref().map(|rare| rare.stored.join(key.as_deref())).or_else(|| key.as_deref().map(Box::from));
             let spec = JobSpec { service, method, params, priority, delay, timeout, attempts, key };
@@ -155,7 +160,8 @@ impl Queue {
         let state = if durable { State::Accepting } else { waits(since, now) };
         let making = Making { pair, names, params, key, priority, timeout, attempts, accepted, since, state };
         let mut job = Job::new(making);
-        (job.writes, job.rare) = (u32::from(durable), rare);
+        job.writes = u32::from(durable);
+        job.rare = rare;
         if !durable && !has_after {
             enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, &job);
         }
@@ -181,7 +187,8 @@ impl Queue {
         }
         let key = submit.key.as_ref().map_or(0, String::len);
         let names = names_of(&submit.service, &submit.method);
-        let (bytes, cost) = (self.bytes(), cost_of(names, submit.params.as_str().len(), key));
+        let bytes = self.bytes();
+        let cost = cost_of(names, submit.params.as_str().len(), key);
         if bytes + cost > max_bytes {
             return full(format!(
                 "the queue is full: jobs and results take {bytes} bytes, this job {cost}, and --max-bytes is {max_bytes}"

@@ -491,7 +491,8 @@ impl Job {
     fn stored_run(&self, end: &End) -> Option<Box<str>> {
         let worker = end.worker.as_ref().map(ServerId::as_str);
         let Some(took) = self.took_ms() else { return worker.map(Box::from) };
-        let (worker, earlier) = (worker.unwrap_or_default(), self.earlier_failure().unwrap_or_default());
+        let worker = worker.unwrap_or_default();
+        let earlier = self.earlier_failure().unwrap_or_default();
         Some(format!("{worker}\n{took}\n{}\n{earlier}", self.cause as u8).into())
     }
 
@@ -563,7 +564,8 @@ impl Job {
                 format!("not before {} s from now, as its DELAY_MS says", Seconds(self.since.since(now)))
             }
             State::Delayed => {
-                let (next, limit) = (self.attempt + 1, self.limit());
+                let next = self.attempt + 1;
+                let limit = self.limit();
                 let mut text = format!("attempt {next} of {limit} in {} s", Seconds(self.since.since(now)));
                 if let Some(last) = &self.why {
                     text.push_str(": ");

@@ -42,7 +42,8 @@ struct Lane {
 
 impl Lane {
     fn first(&self) -> Option<Urgency> {
-        let (mut bits, mut first) = (self.filled, None);
+        let mut bits = self.filled;
+        let mut first = None;
         while bits != 0 {
             let priority = bits.trailing_zeros() as usize;
             bits &= bits - 1;
@@ -339,7 +340,8 @@ mod tests {
 
     #[test]
     fn what_waits_for_one_method_does_not_hold_up_another() {
-        let (mut lanes, files) = (Lanes::default(), name("files"));
+        let mut lanes = Lanes::default();
+        let files = name("files");
         for (number, pair, method) in [(1, 5, "write"), (2, 5, "write"), (3, 9, "read")] {
             lanes.open(Pair::new(pair), &files, &name(method));
             lanes.insert(Pair::new(pair), 4, at(number), JobNumber(number));
@@ -391,7 +393,8 @@ mod tests {
         fn the_heads_are_the_minima_of_a_plain_list(
             steps in prop::collection::vec((0..3u32, 0..10u8, 0..200u64, any::<bool>()), 1..120),
         ) {
-            let (mut lanes, mut plain) = (Lanes::default(), Vec::new());
+            let mut lanes = Lanes::default();
+            let mut plain = Vec::new();
             for (count, (service, priority, since, takes)) in steps.into_iter().enumerate() {
                 if takes && !plain.is_empty() {
                     let (_, number, service, priority, since): (Moment, JobNumber, u32, u8, Moment) =

@@ -128,7 +128,8 @@ impl Queue {
             Walk::Only(number) => Box::new(self.table.get(number).map(|job| (number, job)).into_iter()),
         };
         let most = if let Walk::NewestFirst(most) = walk { most.min(JOBS_PAGE) } else { JOBS_PAGE };
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         for (looked, (number, job)) in jobs.enumerate() {
             let is_full = page.len() == most || bytes > MAX_LINE_BYTES;
             if is_full || looked >= LOOK_AT_MOST || looked >= LOOK_AT && !page.is_empty() {

@@ -281,7 +281,9 @@ impl World {
     /// Checks what clients see against the disk and the orders, and that lists and counts agree.
     fn check_shown(&self) {
         let (jobs, more) = self.queue.list(&JobsQuery::default(), self.now);
-        jobs.iter().for_each(|view| self.check_shown_job(view));
+        for view in jobs.iter() {
+            self.check_shown_job(view);
+        }
         let listed = counts_by(|status| jobs.iter().filter(|view| view.status == status).count() as u64);
         assert!(more || listed == self.queue.listed_counts(), "{jobs:?}");
     }
@@ -445,7 +447,9 @@ impl World {
         let batch: Vec<_> = self.writes.drain(..writes.min(self.writes.len())).collect();
         let (Some((from, _)), Some((through, _))) = (batch.first().cloned(), batch.last().cloned()) else { return };
         if well {
-            batch.into_iter().for_each(|(_, write)| self.store(write));
+            for (_, write) in batch {
+                self.store(write);
+            }
             self.queue.written(through, self.now);
         } else {
             self.queue.write_failed(from, through, "full", self.now);
@@ -462,16 +466,20 @@ impl World {
         self.boot += 1;
         self.now = Time::ZERO;
         self.last = Ticket(0);
-        (self.failing, self.slow) = (false, false);
+        self.failing = false;
+        self.slow = false;
         self.queue = Queue::new(self.config.clone(), &master(), self.boot);
         for (number, (spec, state)) in &self.disk {
             let is_begun = matches!(state, StoredState::Begun { .. });
-            let (spec, state, age) = (spec.clone(), state.clone(), Duration::from_secs(3600));
+            let spec = spec.clone();
+            let state = state.clone();
+            let age = Duration::from_secs(3600);
             self.queue.restore(StoredJob { number: *number, spec, state, age, state_age: age }, self.now);
             // Its Put may have become durable without a report. Then the job counts as accepted.
             let attempts = self.submitted[number];
             let promise = self.promises.entry(*number).or_insert(Promise { attempts, ..Promise::default() });
-            (promise.starts, promise.result) = (0, None);
+            promise.starts = 0;
+            promise.result = None;
             promise.spared += u32::from(is_begun);
         }
         self.submitted.retain(|number, _| self.disk.contains_key(number));

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn ages_from_before_the_epoch_are_kept() {
-        let (now, day) = (Moment::at(Time::from_micros(5)), Duration::from_secs(86_400));
+        let now = Moment::at(Time::from_micros(5));
+        let day = Duration::from_secs(86_400);
         assert_eq!(now.since(now.before(day)), day);
         assert_eq!(now.before(day).time(), Time::ZERO);
         assert_eq!(now.before(day).after(day), now);

@@ -236,7 +236,9 @@ mod tests {
         let name = |text| ServiceName::new(text).unwrap();
         let mut names = Names::default();
         let take = |names: &mut Names, method| names.take(name("query"), name(method), None, Needs::default());
-        let (one, two, other) = (take(&mut names, "a"), take(&mut names, "a"), take(&mut names, "b"));
+        let one = take(&mut names, "a");
+        let two = take(&mut names, "a");
+        let other = take(&mut names, "b");
         assert!(one == two && one != other);
         assert_eq!((names.uses(), names.task(other)), (3, "query.b".to_owned()));
         names.give_back(one);

@@ -87,7 +87,8 @@ impl Queue {
     pub fn past(&self, number: JobNumber, now: Time) -> Option<String> {
         let job = self.table.get(number)?;
         let (begun, took) = job.last_run(Moment::at(now))?;
-        let (waited, service) = (begun.since(job.accepted), self.names.service(job.pair));
+        let waited = begun.since(job.accepted);
+        let service = self.names.service(job.pair);
         if waited < NO_WAIT && job.attempt <= 1 {
             return None;
         }

@@ -129,8 +129,10 @@ impl Retention {
         }
         let keep = config.keep_for.saturating_mul(BURIED_TIMES);
         // Results are removed before buried jobs, which somebody may still want to run.
-        let (most, half) = (config.max_jobs.max(config.keep_results), half && plain.is_empty());
-        let (batch, buried) = (of(batches, most, keep, half), of(buried, most, keep, half && batches.is_empty()));
+        let most = config.max_jobs.max(config.keep_results);
+        let half = half && plain.is_empty();
+        let batch = of(batches, most, keep, half);
+        let buried = of(buried, most, keep, half && batches.is_empty());
         [ended, batch, buried].into_iter().flatten().min_by_key(|(due, number, _)| (*due, *number))
     }
 
@@ -185,7 +187,8 @@ mod tests {
 
     #[test]
     fn results_make_room_before_buried_jobs_when_half_of_the_bytes_are_used() {
-        let (mut kept, config) = (Retention::default(), config());
+        let mut kept = Retention::default();
+        let config = config();
         kept.insert(Shelf::Buried, Moment::at(at(0)), JobNumber(1));
         kept.insert(Shelf::Ended, Moment::at(at(5)), JobNumber(2));
         let bytes = config.max_bytes / 2 + 1;

@@ -72,7 +72,9 @@ impl Queue {
 
     /// Like [`Queue::next_in_turn`], and counts the turn.
     pub fn fairest<U: Ord + Copy, W: Copy>(&mut self, ready: &[(U, (JobNumber, W))]) -> Option<(JobNumber, W)> {
-        self.next_in_turn(ready).inspect(|(number, _)| self.count_turn(*number))
+        let next = self.next_in_turn(ready)?;
+        self.count_turn(next.0);
+        Some(next)
     }
 
     fn pass(&self, queue: Option<&QueueName>) -> u64 {
@@ -129,8 +131,10 @@ impl Queue {
     /// Completes the reason why a job waits with what its queue has to do with that.
     pub fn explain_share(&self, number: JobNumber, reason: String) -> String {
         let queue = self.queue_of(number);
-        let (name, Share { weight, limit }) = (queue.map_or(DEFAULT_QUEUE, ServiceName::as_str), self.share(queue));
-        let (own, all) = (self.count_in(queue, JobStatus::Running), self.running());
+        let name = queue.map_or(DEFAULT_QUEUE, ServiceName::as_str);
+        let Share { weight, limit } = self.share(queue);
+        let own = self.count_in(queue, JobStatus::Running);
+        let all = self.running();
         match limit {
             Some(limit) if own >= limit => format!("waits: its queue `{name}` is at its limit of {limit} running jobs"),
             _ if self.is_shared() => {

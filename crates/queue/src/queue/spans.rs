@@ -228,7 +228,9 @@ impl Queue {
             }
             if let Some(job) = job.filter(|job| page.wants(job)) {
                 let state = if job.status() == Some(JobStatus::Ok) { AttemptState::Done } else { AttemptState::Failed };
-                self.span(number, job, state, page.now).into_iter().for_each(|span| page.add(span));
+                if let Some(span) = self.span(number, job, state, page.now) {
+                    page.add(span);
+                }
             }
             from = (end, JobNumber(number.0.saturating_add(1)));
         }

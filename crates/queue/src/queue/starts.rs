@@ -120,7 +120,9 @@ impl Queue {
             self.starts.last = Some(pair);
             if attempt == 1 && record == Record::Missing || self.starts.current.is_multiple_of(REFILL_EVERY) {
                 let next = self.lanes.firsts(pair, expected);
-                next.into_iter().for_each(|next| self.reserve(next, now));
+                for next in next {
+                    self.reserve(next, now);
+                }
             }
         }
         Some(JobOrder {

@@ -183,7 +183,8 @@ impl Queue {
         if status.is_some_and(JobStatus::is_ended) && status != Some(JobStatus::Buried) {
             return Ok(());
         }
-        let (attempt, status) = (job.attempt, JobStatus::Cancelled);
+        let attempt = job.attempt;
+        let status = JobStatus::Cancelled;
         let why = Some("somebody cancelled it".into());
         self.end(number, End::new(status, None, None), attempt, why, Some("it is cancelled"), now);
         Ok(())
@@ -192,7 +193,8 @@ impl Queue {
     /// Buries a job until it is kicked. Only possible for jobs that are QUEUED, DELAYED or NOK.
     pub fn bury(&mut self, number: JobNumber, now: Time) -> Result<(), ErrorAnswer> {
         let job = self.reach(number, JobTask::Bury)?;
-        let (attempt, status) = (job.attempt, JobStatus::Buried);
+        let attempt = job.attempt;
+        let status = JobStatus::Buried;
         let (worker, result, before) = match &job.state {
             State::Queued | State::Delayed => (None, None, job.why.clone()),
             State::Ended(end) if end.status == JobStatus::Nok => {
@@ -230,7 +232,10 @@ impl Queue {
         self.withdraw(number);
         self.open_lane(pair);
         self.table.change(number, |job| {
-            (job.state, job.since, job.untold, job.resumable) = (State::Queued, Moment::at(now), false, false);
+            job.state = State::Queued;
+            job.since = Moment::at(now);
+            job.untold = false;
+            job.resumable = false;
             job.why = None;
             // Copies compare states by their attempts, so this one must have more than the end that it replaces.
             if job.has_copies() {
@@ -424,7 +429,8 @@ impl Queue {
         if let Some(reason) = unwanted
             && let Some((attempt, worker)) = self.table.get(number).and_then(Job::running)
         {
-            let (attempt, worker) = (Attempt { job_id: self.id(number), attempt }, worker.clone());
+            let attempt = Attempt { job_id: self.id(number), attempt };
+            let worker = worker.clone();
             self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
             self.note_span(number, AttemptState::Cancelled, now);
         }
@@ -597,11 +603,13 @@ impl StateMachine for Queue {
                 break;
             };
             let Some(job) = self.table.get(number) else { break };
-            let (nth, timeout) = (job.attempt, job.timeout());
+            let nth = job.attempt;
+            let timeout = job.timeout();
             match &job.state {
                 State::Running(run) => {
                     let reason = format!("no answer within {} s", Seconds(timeout));
-                    let (attempt, worker) = (Attempt { job_id: self.id(number), attempt: nth }, run.worker.clone());
+                    let attempt = Attempt { job_id: self.id(number), attempt: nth };
+                    let worker = run.worker.clone();
                     self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.clone() });
                     self.fail(number, nth, Failure::Overdue, reason, now);
                 }

@@ -162,7 +162,8 @@ impl Queue {
             let halves = 2 * (counts.queued + counts.delayed) + counts.running;
             let remaining =
                 work.saturating_mul(halves).checked_div(2 * timed * counts.running).map(Duration::from_millis);
-            let (age, work) = (Moment::at(now).since(row.first), Duration::from_millis(work));
+            let age = Moment::at(now).since(row.first);
+            let work = Duration::from_millis(work);
             let held = query.name.as_ref().and_then(|name| self.why_batch_is_held(name));
             literal!(BatchView { name: name.clone(), counts, age, work, remaining, held })
         });

@@ -147,7 +147,8 @@ impl Table {
         let books = &mut self.books;
         let page = books.get_mut(&(page / BOOK))?.pages[(page % BOOK) as usize].as_deref_mut()?;
         let job = page.jobs[slot].as_deref_mut()?;
-        let (from, cost) = (column(job.status()), job.cost());
+        let from = column(job.status());
+        let cost = job.cost();
         let was_shown = column(job.shown());
         self.subtotals.count(job, -1);
         let answer = change(job);

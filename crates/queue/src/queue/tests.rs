@@ -426,7 +426,8 @@ fn a_flood_of_high_priority_starves_nobody() {
 fn the_most_urgent_service_comes_first() {
     let mut harness = Harness::memory();
     let late = Submit { priority: 3, ..job("b") };
-    let (a, b) = (harness.submit(job("a")), harness.submit(late));
+    let a = harness.submit(job("a"));
+    let b = harness.submit(late);
     let c = harness.submit(Submit { priority: 9, ..job("c") });
     let services: Vec<_> = harness.queue.waiting().map(|(service, _, _)| service.to_string()).collect();
     assert_eq!((services, harness.next()), (vec!["c".to_owned(), "a".to_owned(), "b".to_owned()], vec![c, a, b]));
@@ -660,7 +661,8 @@ fn restarted() -> (Harness, [JobNumber; 3]) {
 #[test]
 fn an_attempt_that_runs_for_a_while_is_noted_once_and_nobody_waits_for_that() {
     let mut harness = Harness::durable();
-    let (short, long) = (harness.submit(job("query")), harness.submit(job("query")));
+    let short = harness.submit(job("query"));
+    let long = harness.submit(job("query"));
     harness.written();
     let attempts = [(short, "W1"), (long, "W2")].map(|(number, by)| harness.begin(number, by).attempt);
     harness.pass(SECOND / 10);
@@ -812,7 +814,8 @@ fn what_is_buried_can_be_kicked_or_cancelled_and_what_waits_cannot_be_kicked() {
     harness.queue.cancel(number, harness.now).unwrap();
     assert_eq!(harness.status(number), JobStatus::Cancelled);
     let kinds: Vec<_> = events(&harness.effects()).into_iter().map(|(kind, _)| kind).collect();
-    let (buried, ended) = (EventKind::JobBuried, EventKind::JobEnded);
+    let buried = EventKind::JobBuried;
+    let ended = EventKind::JobEnded;
     assert_eq!(kinds, [buried, buried, buried, ended, buried, ended]);
 }
 
@@ -973,7 +976,8 @@ fn buried_jobs_are_kept_longer_and_their_end_is_told() {
 fn where_nothing_is_kept_a_job_is_forgotten_once_its_end_is_told_unless_it_has_a_key() {
     let config = QueueConfig { keep_results: 0, durability: Durability::Memory, ..QueueConfig::default() };
     let mut harness = Harness::new(config.clone());
-    let (plain, with_key) = (harness.submit(job("query")), harness.submit(keyed("k")));
+    let plain = harness.submit(job("query"));
+    let with_key = harness.submit(keyed("k"));
     harness.queue.told(plain);
     assert_eq!(harness.status(plain), JobStatus::Queued, "it has not ended yet");
     for number in [plain, with_key] {
@@ -1018,7 +1022,8 @@ fn listings_go_page_by_page_in_the_order_of_acceptance() {
     let mut harness = Harness::memory();
     let mut numbers: Vec<_> = (0..250).map(|_| harness.submit(job("query"))).collect();
     let mut query = JobsQuery { list: true, ..JobsQuery::default() };
-    let (mut seen, mut more) = (Vec::new(), true);
+    let mut seen = Vec::new();
+    let mut more = true;
     while more {
         let (page, rest) = harness.queue.list(&query, harness.now);
         assert!(page.len() <= JOBS_PAGE && (!rest || !page.is_empty()));
@@ -1029,11 +1034,12 @@ fn listings_go_page_by_page_in_the_order_of_acceptance() {
     assert_eq!(seen, numbers);
 
     let running = numbers.split_off(240);
-    running.iter().for_each(|number| {
+    for number in running.iter() {
         harness.start(*number, "W1");
-    });
+    }
     let only = |status, service: Option<&str>, after: Option<JobNumber>| {
-        let (service, after) = (service.map(name), after.map(|number| harness.queue.id(number)));
+        let service = service.map(name);
+        let after = after.map(|number| harness.queue.id(number));
         let query = JobsQuery { list: true, status, service, after };
         harness
             .queue

@@ -130,7 +130,8 @@ impl Queue {
     /// start.
     pub fn ended(&self) -> (u64, u64) {
         let JobCounts { ok, nok, buried, .. } = self.listed_counts();
-        let (all, elsewhere) = ((ok + self.forgotten.0, nok + buried + self.forgotten.1), self.copied.ended_elsewhere);
+        let all = (ok + self.forgotten.0, nok + buried + self.forgotten.1);
+        let elsewhere = self.copied.ended_elsewhere;
         (all.0.saturating_sub(elsewhere.0), all.1.saturating_sub(elsewhere.1))
     }
 
@@ -222,7 +223,8 @@ impl Queue {
 
     /// Describes the end of a job, for display.
     pub(super) fn describe_end(&self, number: JobNumber, job: &Job) -> (EventKind, String) {
-        let (id, task) = (self.id(number), self.names.task(job.pair));
+        let id = self.id(number);
+        let task = self.names.task(job.pair);
         let State::Ended(end) = &job.state else {
             return (EventKind::JobEnded, format!("job {id} ({task}) goes on"));
         };

@@ -125,10 +125,10 @@ impl Reactor {
         match body {
             Body::Job(order) => self.file_order(order).into_iter().for_each(|it| it.wrap(Arc::make_mut(order))),
             Body::Slots(message) => {
-                if let SlotMessage::Run { order, .. } = &mut **message {
-                    if let Some(it) = self.file_order(order) {
-                        it.wrap(order);
-                    }
+                if let SlotMessage::Run { order, .. } = &mut **message
+                    && let Some(it) = self.file_order(order)
+                {
+                    it.wrap(order);
                 }
             }
             _ => {}

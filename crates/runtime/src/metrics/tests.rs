@@ -15,7 +15,8 @@ struct Master {
 impl Master {
     fn new() -> Master {
         let mut config = Config::default();
-        (config.queue.durability, config.queue.keep_results) = (Durability::Memory, 0);
+        config.queue.durability = Durability::Memory;
+        config.queue.keep_results = 0;
         let identity = Identity { server_id: ServerId::new("self").unwrap(), name: r#"a"b\c"#.to_owned() };
         let startup = Startup::new(config, identity, 1, 1).unwrap();
         let node = Core::start(startup, std::time::Duration::ZERO, Time::ZERO).unwrap();

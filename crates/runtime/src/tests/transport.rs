@@ -64,7 +64,8 @@ fn a_layer_such_as_tls_needs_nothing_from_the_event_loop() {
     const ROUND: usize = 20_000;
     let mut bench = Bench::new(|_| {});
     let made = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
-    let (certificate, key) = (made.cert.der().clone(), PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()));
+    let certificate = made.cert.der().clone();
+    let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
     let server = ServerConfig::builder().with_no_client_auth();
     let server = server.with_single_cert(vec![certificate.clone()], key.into()).unwrap();
     let mut roots = RootCertStore::empty();

@@ -38,7 +38,8 @@ impl Bench {
         let listener = listener();
         let address = listener.local_addr();
         let reactor = Reactor::new(Launch::new(listener, settings)).unwrap();
-        let (events, buffer) = (Events::with_capacity(EVENTS_PER_TURN), vec![0; READ_BUFFER]);
+        let events = Events::with_capacity(EVENTS_PER_TURN);
+        let buffer = vec![0; READ_BUFFER];
         Bench { reactor, watcher: Notes(channel().0), events, buffer, address }
     }
 
@@ -551,7 +552,8 @@ fn runs_that_end_at_once_do_not_keep_sockets_waiting() {
 
 fn output() -> Body {
     let job_id = JobId::new("a-1-1").unwrap();
-    let (stream, data) = (Stream::Out, vec![b'x'; 1000]);
+    let stream = Stream::Out;
+    let data = vec![b'x'; 1000];
     Body::JobOutput(Box::new(JobOutput { job_id, attempt: 1, at: None, stream, data, altered: false }))
 }
 
@@ -596,7 +598,8 @@ fn what_is_printed_waits_while_the_link_on_which_it_goes_is_congested() {
     (0..5).for_each(|_| assert_eq!(bench.turn(), None));
     assert_eq!(bench.heard(), [], "nothing flows");
     let taker = thread::spawn(move || while !matches!(stream.read(&mut [0; 65_536]), Ok(0) | Err(_)) {});
-    let (mut printed, mut finished) = (0, 0);
+    let mut printed = 0;
+    let mut finished = 0;
     bench.until("all is told", |bench| {
         for input in bench.heard() {
             match input {
@@ -729,7 +732,8 @@ fn a_question_by_unicast_is_told_and_its_answer_comes_back() {
 #[test]
 #[ignore = "needs multicast on loopback"]
 fn two_masters_on_one_port_both_hear_the_group() {
-    let ((mut one, port), socket) = (master("MASTER_1", 0), asker());
+    let (mut one, port) = master("MASTER_1", 0);
+    let socket = asker();
     let (mut two, same) = master("MASTER_2", port);
     assert_eq!(same, port);
     let group = std::net::Ipv4Addr::new(239, 255, 255, 250);

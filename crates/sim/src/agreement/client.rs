@@ -103,7 +103,8 @@ impl GroupClient {
 
     /// Requests or releases a lease.
     fn lease(&mut self, context: &mut Context) -> (Ask, Value) {
-        let (plan, dice) = (context.plan.agreement.as_ref().expect("clients of a group"), &mut context.dice);
+        let plan = context.plan.agreement.as_ref().expect("clients of a group");
+        let dice = &mut context.dice;
         let lease = format!("lease-{}", dice.pick(plan.leases));
         if dice.chance(50)
             && let Some(holding) = self.holds.remove(&lease)
@@ -116,7 +117,8 @@ impl GroupClient {
             Some(holding) => holding.holder.clone(),
             None => format!("holder-{}-{}", self.host, self.lives),
         };
-        let (ttl, wait) = (dice.between(1000, plan.ttl), dice.one_of(&[0, 0, 500, 4000]));
+        let ttl = dice.between(1000, plan.ttl);
+        let wait = dice.one_of(&[0, 0, 500, 4000]);
         let request = json!({
             "TASK": "LEASE", "ACTION": "ACQUIRE", "NAME": &lease, "HOLDER": &holder, "TTL_MS": ttl, "WAIT_MS": wait,
         });

@@ -279,7 +279,8 @@ impl Known {
             }
             Ask::Get { name, local } => {
                 let shown = &answer["SETTINGS"][0];
-                let (value, index) = (shown["VALUE"].as_u64(), shown["INDEX"].as_u64().unwrap_or(0));
+                let value = shown["VALUE"].as_u64();
+                let index = shown["INDEX"].as_u64().unwrap_or(0);
                 let register = self.registers.entry((*name).to_owned()).or_default();
                 if let Some(value) = value {
                     register.stands(name, value, index)?;

@@ -81,14 +81,19 @@ impl Behaviour {
 
     /// A program that only answers heartbeats.
     pub(crate) fn answering(dice: &mut Dice) -> Behaviour {
-        let (seed_form, drops) = (dice.chance(50), 0);
-        let (lends, borrows, keeps, beats) = (false, false, false, false);
+        let seed_form = dice.chance(50);
+        let drops = 0;
+        let lends = false;
+        let borrows = false;
+        let keeps = false;
+        let beats = false;
         Behaviour { seed_form, lends, borrows, keeps, beats, drops, doubles: 0, ..Behaviour::draw(dice) }
     }
 
     /// Its request for workers for the master at `host`.
     pub(super) fn request(&self, id: &str, host: Host, needed: u64, mark: u64) -> Value {
-        let (ip, at) = (address(host).ip().to_string(), address(host).to_string());
+        let ip = address(host).ip().to_string();
+        let at = address(host).to_string();
         let payload = match self.family {
             Family::Older => {
                 let info = json!({ "ip": ip, "port": PORT, "needed": needed });
@@ -122,7 +127,8 @@ impl Behaviour {
 
     /// The order to a worker to move to another master, or to return `home`.
     pub(super) fn order(&self, to: Host, home: bool, mark: u64) -> Value {
-        let (ip, at) = (address(to).ip().to_string(), address(to).to_string());
+        let ip = address(to).ip().to_string();
+        let at = address(to).to_string();
         let payload = match (self.family, home) {
             (Family::Older, false) => {
                 return json!({ "TASK": "REDIRECT", "SERVER_REDIRECT": { "ip": ip, "port": PORT } });

@@ -244,7 +244,9 @@ impl Actor for Seated {
                 }
             }
             Arrival::Connected { conn } => {
-                self.links.get(&conn).copied().into_iter().for_each(|link| self.give(Event::Opened(link), context));
+                if let Some(link) = self.links.get(&conn).copied() {
+                    self.give(Event::Opened(link), context);
+                }
             }
             Arrival::Bytes { conn, bytes } => {
                 self.unread.entry(conn).or_default().extend(bytes);
@@ -252,7 +254,9 @@ impl Actor for Seated {
             }
             Arrival::Refused { conn, .. } | Arrival::Closed { conn } => {
                 self.read(conn, context)?;
-                self.links.get(&conn).copied().into_iter().for_each(|link| self.give(Event::Closed(link), context));
+                if let Some(link) = self.links.get(&conn).copied() {
+                    self.give(Event::Closed(link), context);
+                }
             }
             Arrival::Datagram { .. } => {}
         }

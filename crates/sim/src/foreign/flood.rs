@@ -40,7 +40,8 @@ impl Flood {
         let nodes = (0..plan.programs.len()).filter(|host| !plan.is_foreign(*host) && !plan.is_client(*host)).count();
         let entry = self.all.entry(host).or_default();
         entry.heard += lines(bytes);
-        let (said, heard) = (entry.said, entry.heard);
+        let said = entry.said;
+        let heard = entry.heard;
         let most = said + BURST + now.as_micros() * 2 * nodes as u64 / micros(plan.interval.min(UNASKED));
         if heard > most {
             return Err(format!(

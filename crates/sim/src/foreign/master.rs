@@ -130,7 +130,8 @@ impl ForeignMaster {
 
     /// Ends a connection, and the call on it, if there is one.
     fn hang_up(&mut self, conn: Conn, context: &mut Context) {
-        let (call, read) = (self.calls.remove(&conn), self.reads.remove(&conn));
+        let call = self.calls.remove(&conn);
+        let read = self.reads.remove(&conn);
         if call.is_some() || read.is_some() {
             context.close(self.host, conn);
         }
@@ -277,7 +278,9 @@ impl Actor for ForeignMaster {
     fn tick(&mut self, context: &mut Context) -> Check {
         let now = context.now;
         let late: Vec<Conn> = self.calls.iter().filter(|(_, call)| call.until <= now).map(|(conn, _)| *conn).collect();
-        late.into_iter().for_each(|conn| self.hang_up(conn, context));
+        for conn in late {
+            self.hang_up(conn, context);
+        }
         for (_, conn, line) in self.later.extract_if(.., |(at, ..)| *at <= now).collect::<Vec<_>>() {
             self.say(conn, &line, context)?;
         }
@@ -314,7 +317,9 @@ impl Actor for ForeignMaster {
             }
             Arrival::Closed { conn } => self.hang_up(conn, context),
             Arrival::Bytes { conn, bytes } => {
-                self.reads.get_mut(&conn).into_iter().for_each(|read| read.extend(&bytes));
+                if let Some(read) = self.reads.get_mut(&conn) {
+                    read.extend(&bytes);
+                }
                 while let Some(line) = self.reads.get_mut(&conn).and_then(take_line) {
                     self.heard(conn, Heard::of(&line), context)?;
                 }

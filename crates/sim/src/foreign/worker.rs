@@ -84,7 +84,8 @@ impl ForeignWorker {
 
     /// Moves to another master.
     fn go(&mut self, to: Host) {
-        (self.server, self.failed) = (to, 0);
+        self.server = to;
+        self.failed = 0;
         self.registers = self.registers.map(|_| false);
     }
 

@@ -96,7 +96,8 @@ impl Cluster {
             created: 0,
             scratch: Vec::new(),
         };
-        let (ids, mut members) = (Vec::from_iter((0..size).map(|_| cluster.new_id())), Members::default());
+        let ids = Vec::from_iter((0..size).map(|_| cluster.new_id()));
+        let mut members = Members::default();
         for (at, id) in ids.iter().enumerate() {
             members.put(Arc::new(Member::new(id.clone(), Arc::new(cluster.profile(at)), Time::ZERO)));
         }
@@ -206,7 +207,8 @@ impl Cluster {
         for mut timeout in [1000, 1000, 200, 200].map(Duration::from_millis) {
             delay += self.latency();
             while delay < PATIENCE && self.rng.below(100) < self.loss_percent {
-                (delay, timeout) = (delay + timeout, timeout * 2);
+                delay += timeout;
+                timeout *= 2;
             }
         }
         let sleeps = matches!(self.nodes[to].life, Life::SuspendedUntil(end) if end > self.now + PATIENCE);

@@ -93,7 +93,8 @@ fn the_nodes_agree_after_any_churn() {
     for seed in seeds(60) {
         let mut cluster = Cluster::formed(8, seed);
         for _ in 0..20 {
-            let (at, choice) = (1 + cluster.rng.below(7) as usize, cluster.rng.below(6));
+            let at = 1 + cluster.rng.below(7) as usize;
+            let choice = cluster.rng.below(6);
             match (cluster.nodes[at].life, choice) {
                 (Life::Running, 0) => cluster.nodes[at].life = Life::Unplugged,
                 (Life::Running, 1) => cluster.nodes[at].life = Life::Killed,

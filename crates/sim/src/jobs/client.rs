@@ -54,7 +54,8 @@ pub(crate) struct JobClient {
 
 impl JobClient {
     pub(crate) fn new(host: Host, home: Host, context: &mut Context) -> JobClient {
-        let (plan, dice) = (&context.plan, &mut context.dice);
+        let plan = &context.plan;
+        let dice = &mut context.dice;
         let foreigners = plan.programs.iter().any(|program| matches!(program, Program::ForeignWorker { .. }));
         // So the jobs of one master are often running when those of another come.
         let lag = (!plan.jobs.bursts.is_empty()).then(|| dice.duration(Duration::ZERO, plan.jobs.run_most / 2));
@@ -69,8 +70,8 @@ impl JobClient {
             });
             if plan.is_course {
                 let Range { start, end } = range_of(&key);
-                (submit["SERVICE"], submit["PARAMS"]) =
-                    (json!(SUM_RANGE), json!({ "USER": &key, "start": start, "end": end }));
+                submit["SERVICE"] = json!(SUM_RANGE);
+                submit["PARAMS"] = json!({ "USER": &key, "start": start, "end": end });
             }
             let is_local = plan.jobs.local > 0 && dice.chance(plan.jobs.local);
             if is_local {
@@ -182,7 +183,8 @@ impl Client for JobClient {
         let job = &mut self.jobs[asked.about];
         if answer["RESPONSE"] == "OK" {
             let text = |name: &str| answer[name].as_str().unwrap_or_default().to_owned();
-            (job.status, job.reason) = (text("STATUS"), text("REASON"));
+            job.status = text("STATUS");
+            job.reason = text("REASON");
             job.checked = self.calm && job.is_ended();
             context.oracles.jobs.told(&job.key, answer)?;
             job.id = Some(text("JOB_ID"));

@@ -118,14 +118,17 @@ impl Jobs {
     /// Checks what a client was told about a job.
     pub(super) fn told(&mut self, key: &str, answer: &Value) -> Check {
         let text = |name: &str| answer[name].as_str().unwrap_or_default();
-        let (id, status, result) = (text("JOB_ID"), text("STATUS"), answer.get("RESULT"));
+        let id = text("JOB_ID");
+        let status = text("STATUS");
+        let result = answer.get("RESULT");
         let Some(keyed) = self.keys.get_mut(key) else { return Err(format!("{key} was never submitted")) };
         let known = keyed.id.get_or_insert_with(|| id.to_owned());
         if known != id {
             return Err(format!("{key} was accepted as {known}, but that is forgotten: it is now {id}"));
         }
         let record = self.jobs.entry(id.to_owned()).or_default();
-        let (attempt, most) = (answer["ATTEMPT"].as_u64().unwrap_or(0), record.most(keyed.attempts));
+        let attempt = answer["ATTEMPT"].as_u64().unwrap_or(0);
+        let most = record.most(keyed.attempts);
         if attempt > most {
             return Err(format!("{id} is reported to have had {attempt} attempts, but only {most} are allowed"));
         }
@@ -215,8 +218,9 @@ impl Oracle for Jobs {
         for observation in observations {
             if let Observation::Sent { body: Body::WorkerStatus(status), .. } = observation
                 && !status.ok
+                && let Some(attempt) = &status.attempt
             {
-                status.attempt.iter().for_each(|attempt| self.attempts.dropped(attempt, host));
+                self.attempts.dropped(attempt, host);
             }
         }
         observations.iter().try_for_each(|observation| match self.relays.order(host, observation) {
@@ -297,6 +301,7 @@ impl Record {
 /// The job number in a job id `master-0-<boot>-<count>`.
 fn number_of(id: &JobId) -> Option<JobNumber> {
     let mut parts = id.as_str().rsplit('-');
-    let (count, boot) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+    let count = parts.next()?.parse().ok()?;
+    let boot = parts.next()?.parse().ok()?;
     JobNumber::new(boot, count)
 }

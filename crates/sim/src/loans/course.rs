@@ -31,7 +31,9 @@ pub(super) fn convert(mut plan: Plan) -> Plan {
     }
     // The protocol has fixed times, so those of the nodes are their defaults.
     let Config { interval, timeout, .. } = Config::default();
-    plan.loans.iter_mut().for_each(|loans| loans.forget_owner += timeout);
+    if let Some(loans) = &mut plan.loans {
+        loans.forget_owner += timeout;
+    }
     Plan { interval, timeout, agreement: None, is_course: true, recovery: std::time::Duration::from_secs(900), ..plan }
 }
 
@@ -55,7 +57,8 @@ pub(crate) struct Course {
 
 impl Course {
     fn check_sent(&mut self, host: Host, envelope: &Envelope, see: &View<'_>) -> Check {
-        let (payload, line) = (&envelope.payload, envelope.line());
+        let payload = &envelope.payload;
+        let line = envelope.line();
         let life = if matches!(payload, Payload::Offer { .. } | Payload::Committed { .. }) {
             0
         } else {
@@ -82,7 +85,8 @@ impl Oracle for Course {
     fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
         let lent = see.machines[host].book.lent.iter();
         for loan in lent.filter(|it| matches!(it.state, LoanState::Committed | LoanState::Closed)).map(|it| &it.loan) {
-            let (worker, epoch) = (loan.worker.node_id, loan.assignment_epoch);
+            let worker = loan.worker.node_id;
+            let epoch = loan.assignment_epoch;
             let follows = epoch == 1 || self.commits.contains_key(&(worker, epoch.wrapping_sub(2)));
             if !follows || *self.commits.entry((worker, epoch)).or_insert(loan.loan_id) != loan.loan_id {
                 return Err(format!("{} skips or repeats an epoch: {epoch} in loan {}", loan.worker, loan.loan_id));

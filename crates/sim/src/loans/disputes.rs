@@ -61,10 +61,12 @@ pub(super) fn disputed(masters: &[Statement], workers: &SortedMap<Host, Assignme
         one.loans.iter().any(|other| other.out == out && is_same(other))
     };
     for one in masters {
-        let (host, ledger) = (one.host, one.ledger.as_ref());
+        let host = one.host;
+        let ledger = one.ledger.as_ref();
         let open = ledger.and_then(|ledger| ledger["LOANS"].as_array());
         for view in &one.loans {
-            let (worker, id) = (&view.worker, &view.loan_id);
+            let worker = &view.worker;
+            let id = &view.loan_id;
             let other = master_of(&view.peer).and_then(of);
             let works = view.status == LoanState::Active;
             if other.is_some_and(|other| works && !has(other, !view.out, view)) {
@@ -139,7 +141,8 @@ mod tests {
     #[test]
     fn what_one_says_and_another_does_not_know_is_in_dispute() {
         let open = || Some(json!({ "LOANS": [{ "LOAN_ID": "L", "OWNER": "master-0" }] }));
-        let (lends, borrows) = (view(true, "master-1"), view(false, "master-0"));
+        let lends = view(true, "master-1");
+        let borrows = view(false, "master-0");
         let count = |masters: &[Statement]| disputed(masters, &SortedMap::new()).len();
         let whole = [says(0, vec![lends.clone()], open()), says(1, vec![borrows.clone()], open())];
         assert_eq!(count(&whole), 0);

@@ -136,6 +136,8 @@ impl Oracle for Loans {
     }
 
     fn count(&self, tally: &mut Tally) {
-        (tally.loans, tally.strange, tally.adopted) = (self.lent, self.strange, self.adoptions.len() as u64);
+        tally.loans = self.lent;
+        tally.strange = self.strange;
+        tally.adopted = self.adoptions.len() as u64;
     }
 }

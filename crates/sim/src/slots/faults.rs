@@ -53,7 +53,9 @@ impl World {
             _ => {
                 let mut conns = network.conns_of(host);
                 conns.retain(|conn| network.peer_of(*conn, host) == Some(other));
-                conns.into_iter().for_each(|conn| network.break_up(conn, now));
+                for conn in conns {
+                    network.break_up(conn, now);
+                }
             }
         }
         Ok(())

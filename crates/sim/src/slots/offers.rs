@@ -87,7 +87,9 @@ impl Lender {
         match observation.slots_sent() {
             Some((link, SlotMessage::Offer { workers, .. })) if !workers.is_empty() => {
                 let open = self.links.entry(link).or_default();
-                workers.iter().for_each(|it| open.offer(&it.worker, it.count, now));
+                for it in workers.iter() {
+                    open.offer(&it.worker, it.count, now);
+                }
                 true
             }
             Some((link, SlotMessage::Ended(ended))) if !ended.methods.is_empty() => {

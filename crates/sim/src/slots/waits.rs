@@ -147,7 +147,9 @@ impl Waits {
 
 impl Oracle for Waits {
     fn acted(&mut self, host: Host, observations: &[Observation], see: &View<'_>) -> Check {
-        observations.iter().for_each(|observation| self.note_failure(host, observation, see.now));
+        for observation in observations.iter() {
+            self.note_failure(host, observation, see.now);
+        }
         if see.calm.is_none_or(|calm| see.now < calm + settling_time(see.plan)) {
             return Ok(());
         }

@@ -182,13 +182,13 @@ impl<'a> Scan<'a> {
                     self.at += 1;
                     if byte == b'{' && self.take(b'}').is_none() {
                         open = open << 1 | 1;
-                        depth = depth + 1;
+                        depth += 1;
                         self.skip_key()?;
                         continue;
                     }
                     if byte == b'[' && self.take(b']').is_none() {
-                        open = open << 1;
-                        depth = depth + 1;
+                        open <<= 1;
+                        depth += 1;
                         continue;
                     }
                 }
@@ -209,8 +209,8 @@ impl<'a> Scan<'a> {
                     break;
                 }
                 self.take(if object { b'}' } else { b']' })?;
-                open = open >> 1;
-                depth = depth - 1;
+                open >>= 1;
+                depth -= 1;
             }
         }
     }

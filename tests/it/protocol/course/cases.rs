@@ -23,7 +23,8 @@ fn beat(sequence: u64) -> Value {
 fn CT_01_split_and_joined_lines_are_read_once_and_a_long_one_is_refused() {
     let [a] = teams();
     let _master = a.our_master(&[], &[]);
-    let (mut worker, mut other) = (a.enrol(0), a.enrol(1));
+    let mut worker = a.enrol(0);
+    let mut other = a.enrol(1);
     let text: String = (1..=3).map(|nth| format!("{}\n", worker.message("heartbeat", beat(nth)))).collect();
     for part in [&text[..1], &text[1..90], &text[90..text.len() - 1], "\n"] {
         worker.client.send(part.as_bytes()).unwrap();
@@ -47,7 +48,8 @@ fn CT_01_split_and_joined_lines_are_read_once_and_a_long_one_is_refused() {
 fn CT_02_each_worker_has_one_entry_and_a_taken_identity_is_refused() {
     let [a] = teams();
     let master = a.our_master(&[], &[]);
-    let (mut first, mut second) = (a.enrol(0), a.dial(&a.workers[1]));
+    let mut first = a.enrol(0);
+    let mut second = a.dial(&a.workers[1]);
     let hello = second.message("register_worker", a.hello(&home(0)));
     let ack = second.exchange(&hello);
     assert_eq!(payload(&ack, "registration_ack"), accepted(0));
@@ -115,12 +117,14 @@ fn done_by_each(master: &Master) -> Vec<Value> {
 }
 
 fn assert_right_sums(master: &Master, jobs: usize) {
-    let (mut query, mut checked) = (json!({"TASK": "JOBS", "STATUS": "OK"}), 0);
+    let mut query = json!({"TASK": "JOBS", "STATUS": "OK"});
+    let mut checked = 0;
     while checked < jobs {
         let page = master.ask(&query);
         for job in page["JOBS"].as_array().filter(|jobs| !jobs.is_empty()).expect("more jobs") {
             assert_eq!(job["RESULT"], json!({"sum": 500_500}), "{job}");
-            (query["AFTER"], checked) = (job["JOB_ID"].clone(), checked + 1);
+            query["AFTER"] = job["JOB_ID"].clone();
+            checked += 1;
         }
     }
 }
@@ -145,10 +149,12 @@ fn CT_05_a_repeated_result_counts_once() {
 #[test]
 fn CT_05_our_worker_repeats_a_result_whose_ack_is_lost() {
     let [a] = teams();
-    let (desk, _worker) = (Desk::open(&a), a.our_worker(0));
+    let desk = Desk::open(&a);
+    let _worker = a.our_worker(0);
     let mut link = desk.take("register_worker", a.hello(&home(0)));
     link.answer("registration_ack", accepted(0));
-    let (ack, first) = (link.assign(&home(0)), link.last.clone());
+    let ack = link.assign(&home(0));
+    let first = link.last.clone();
     link.expect("task_result");
     assert_eq!(link.last, first);
     assert!(!link.has_got("task_request"));
@@ -178,7 +184,9 @@ fn CT_07_the_state_changes_only_after_three_samples() {
     // From the first sample to the third. A slow machine only makes the measured times longer.
     const SAMPLES: Duration = Duration::from_secs(2);
     let [a, b] = teams();
-    let (desk, _master, loan) = (Desk::open(&b), a.our_master(&[&b], &[]), b.loan_to(&a));
+    let desk = Desk::open(&b);
+    let _master = a.our_master(&[&b], &[]);
+    let loan = b.loan_to(&a);
     let _own = a.enrol(0);
     a.load(10);
     watch(SAMPLES / 2, || assert!(desk.poll("request_help").is_none()));
@@ -223,7 +231,8 @@ fn CT_09_two_askers_get_one_reservation() {
 fn CT_10_an_offer_expires_after_15_seconds() {
     let [a, b] = teams();
     let _master = b.our_master(&[&a], &EAGER);
-    let (mut worker, asked) = (b.enrol(0), Instant::now());
+    let mut worker = b.enrol(0);
+    let asked = Instant::now();
     let loan = a.offer_from(&b);
     b.load(1);
     worker.ask("task_request", home(0), "no_task");
@@ -240,7 +249,9 @@ fn CT_10_an_offer_expires_after_15_seconds() {
 #[test]
 fn CT_11_our_borrower_asks_for_the_status_when_the_commit_is_lost() {
     let [a, b] = teams();
-    let (desk, master, loan) = (Desk::open(&b), a.our_master(&[&b], &EAGER), b.loan_to(&a));
+    let desk = Desk::open(&b);
+    let master = a.our_master(&[&b], &EAGER);
+    let loan = b.loan_to(&a);
     a.load(11);
     desk.offer(&loan);
     // First the confirmation is lost, and then the answer to the second one.
@@ -257,7 +268,8 @@ fn CT_11_our_borrower_asks_for_the_status_when_the_commit_is_lost() {
 fn CT_11_our_lender_goes_on_when_the_commit_is_lost() {
     let [a, b] = teams();
     let master = b.our_master(&[&a], &EAGER);
-    let (mut worker, loan) = (b.enrol(0), a.offer_from(&b));
+    let mut worker = b.enrol(0);
+    let loan = a.offer_from(&b);
     b.dial(&a.master).tell("confirm_loan", place(&loan));
     assert_eq!(worker.expect("command_redirect"), json!({"loan": loan}));
     for kind in ["cancel_loan", "get_loan_status"] {
@@ -270,7 +282,9 @@ fn CT_11_our_lender_goes_on_when_the_commit_is_lost() {
 #[test]
 fn CT_12_a_guest_is_refused_before_the_commit_and_with_an_old_epoch() {
     let [a, b] = teams();
-    let (desk, _master, loan) = (Desk::open(&b), a.our_master(&[&b], &EAGER), b.loan_to(&a));
+    let desk = Desk::open(&b);
+    let _master = a.our_master(&[&b], &EAGER);
+    let loan = b.loan_to(&a);
     let assert_refused = |loan: &Value, code: &str| {
         let mut guest = a.dial(&b.workers[0]);
         let ack = guest.ask("register_temporary_worker", json!({"loan": loan}), "registration_ack");
@@ -293,7 +307,9 @@ fn CT_12_a_guest_is_refused_before_the_commit_and_with_an_old_epoch() {
 fn CT_12_a_repeated_confirmation_gets_the_same_answer_and_repeats_the_redirect() {
     let [a, b] = teams();
     let _master = b.our_master(&[&a], &EAGER);
-    let (mut worker, loan, mut asker) = (b.enrol(0), a.offer_from(&b), b.dial(&a.master));
+    let mut worker = b.enrol(0);
+    let loan = a.offer_from(&b);
+    let mut asker = b.dial(&a.master);
     assert_eq!(asker.error_for("confirm_loan", with(&place(&loan), json!({"assignment_epoch": 0}))), "stale_epoch");
     let confirm = asker.message("confirm_loan", place(&loan));
     assert_eq!(asker.exchange(&confirm), b.dial(&a.master).exchange(&confirm));
@@ -304,7 +320,8 @@ fn CT_12_a_repeated_confirmation_gets_the_same_answer_and_repeats_the_redirect()
 fn CT_13_a_repeated_return_raises_the_epoch_once() {
     let [a, b] = teams();
     let master = b.our_master(&[&a], &EAGER);
-    let (mut worker, loan) = (b.enrol(0), a.offer_from(&b));
+    let mut worker = b.enrol(0);
+    let loan = a.offer_from(&b);
     a.confirm(&b, &loan);
     worker.expect("command_redirect");
     // Nobody listens at the borrower's port.
@@ -323,7 +340,8 @@ fn CT_13_a_repeated_return_raises_the_epoch_once() {
 #[test]
 fn CT_13_our_worker_goes_home_when_its_borrower_dies() {
     let [a, b] = teams();
-    let (lender, _worker) = (b.our_master(&[&a], &EAGER), b.native_worker(0, 500));
+    let lender = b.our_master(&[&a], &EAGER);
+    let _worker = b.native_worker(0, 500);
     lender.wait_worker(label(&b.workers[0]), "IDLE");
     let mut borrower = a.our_master(&[&b], &EAGER);
     a.load(60);
@@ -387,7 +405,8 @@ fn we_borrow() {
 
 fn we_lend() {
     let [a, b] = teams();
-    let (collector, borrower) = (a.python(&a.collector, &[], 0), a.python(&a.master, &[&b], 0));
+    let collector = a.python(&a.collector, &[], 0);
+    let borrower = a.python(&a.master, &[&b], 0);
     let done = json!({"event": "result", "reason": "completed", "result": {"sum": 500_500}});
     let finish = |tasks| {
         let calms = borrower.events(&json!({"event": "calm"})).len();
@@ -431,7 +450,8 @@ fn we_lend() {
 fn our_workers_serve_a_python_master_and_its_borrower_with_and_without_a_manifest() {
     together(["manifest", "dialect", "address"], |known| {
         let [a, b] = teams();
-        let (borrower, owner) = (a.python(&a.master, &[&b], 0), b.python(&b.master, &[&a], 0));
+        let borrower = a.python(&a.master, &[&b], 0);
+        let owner = b.python(&b.master, &[&a], 0);
         let _workers = [0, 1].map(|nth| match known {
             "manifest" => b.our_worker(nth),
             "dialect" => Process::spawn(&mut worker_command(&(b.address() + ",dialect=2026-2"), "w", &[])),
@@ -456,7 +476,8 @@ fn our_workers_serve_a_python_master_and_its_borrower_with_and_without_a_manifes
 #[ignore = "needs python3"]
 fn our_master_lends_a_python_worker_to_a_python_master_and_to_a_native_one() {
     let [a, b] = teams();
-    let (borrower, owner) = (a.python(&a.master, &[&b], 0), b.our_master(&[&a], &EAGER));
+    let borrower = a.python(&a.master, &[&b], 0);
+    let owner = b.our_master(&[&a], &EAGER);
     let worker = b.python(&b.workers[0], &[], 0);
     a.load(11);
     worker.wait(8, json!({"master": label(&a.master), "reason": "completed"}));

@@ -32,7 +32,10 @@ fn collector(site: &Site) -> (Process, u16) {
 
 #[test]
 fn two_teams_exchange_manifests_and_one_works_for_the_other() {
-    let (ours, theirs, a, b) = (Site::new(), Site::new(), free_port(), free_port());
+    let ours = Site::new();
+    let theirs = Site::new();
+    let a = free_port();
+    let b = free_port();
     let (_collector, port) = collector(&ours);
     let manifest = create(&ours, 7, &format!("--port {a} --collector 127.0.0.1:{port}"));
     create(&theirs, 8, &format!("--port {b}"));
@@ -80,7 +83,8 @@ fn options_that_contradict_the_manifest_are_explained() {
 
 #[test]
 fn a_manifest_keeps_its_ids_and_all_its_problems_are_named() {
-    let (site, other) = (Site::new(), Site::new());
+    let site = Site::new();
+    let other = Site::new();
     let mut file = create(&site, 7, "--port 9107 --workers 4 --collector 127.0.0.1:9100");
     assert_eq!(create(&site, 7, ""), file);
     site.fails("manifest create grupo_07.json --group-label 8", 1, "is the manifest of grupo_07");

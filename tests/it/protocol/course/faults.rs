@@ -21,8 +21,10 @@ pub(crate) const NEVER: u8 = 0;
 /// A loan in which our lender is killed and restarted after this step.
 pub(crate) fn our_lender(crash_after: u8) {
     let [a, b] = teams();
-    let (desk, mut master) = (Desk::open(&a), b.our_master(&[&a], &EAGER));
-    let (mut worker, asker) = (b.enrol(0), || b.dial(&a.master));
+    let desk = Desk::open(&a);
+    let mut master = b.our_master(&[&a], &EAGER);
+    let mut worker = b.enrol(0);
+    let asker = || b.dial(&a.master);
     let mut after = |step, worker: &mut Link| {
         if step == crash_after {
             master.crash();
@@ -81,7 +83,9 @@ pub(crate) fn our_lender(crash_after: u8) {
 /// A loan in which our borrower is killed and restarted after this step.
 pub(crate) fn our_borrower(crash_after: u8) {
     let [a, b] = teams();
-    let (desk, mut master, loan) = (Desk::open(&b), a.our_master(&[&b], &EAGER), b.loan_to(&a));
+    let desk = Desk::open(&b);
+    let mut master = a.our_master(&[&b], &EAGER);
+    let loan = b.loan_to(&a);
     let mut after = |step| (step == crash_after).then(|| master.crash()).is_some();
     a.load(11);
     let _unanswered = (crash_after == 1).then(|| desk.take("request_help", a.help()));
@@ -154,7 +158,10 @@ fn host(guest: &mut Link, loan: &Value, mut is_gone: impl FnMut(u8) -> bool) {
 /// A loan between two strangers in which our worker is killed and restarted after this step.
 pub(crate) fn our_worker(crash_after: u8) {
     let [a, b] = teams();
-    let (borrower, owner, loan, mut worker) = (Desk::open(&a), Desk::open(&b), b.loan_to(&a), b.our_worker(0));
+    let borrower = Desk::open(&a);
+    let owner = Desk::open(&b);
+    let loan = b.loan_to(&a);
+    let mut worker = b.our_worker(0);
     let mut after = |step| {
         if step == crash_after {
             worker.kill();
@@ -213,7 +220,9 @@ fn the_loan_of_a_native_worker_completes_when_it_or_its_owner_is_killed() {
     let cases = ["owner", "worker"].into_iter().flat_map(|victim| [2, 4, 5, 7, 8].map(|step| (victim, step)));
     together(cases, |(victim, crash_after)| {
         let [a, b] = teams();
-        let (desk, mut master, mut worker) = (Desk::open(&a), b.our_master(&[&a], &EAGER), b.native_worker(0, 0));
+        let desk = Desk::open(&a);
+        let mut master = b.our_master(&[&a], &EAGER);
+        let mut worker = b.native_worker(0, 0);
         master.wait_worker(label(&b.workers[0]), "IDLE");
         let mut after = |step| {
             match victim {
@@ -247,7 +256,9 @@ fn the_loan_of_a_native_worker_completes_when_it_or_its_owner_is_killed() {
 #[test]
 fn a_killed_borrower_recovers_the_task_of_a_guest_that_went_home_meanwhile() {
     let [a, b] = teams();
-    let (desk, mut master, loan) = (Desk::open(&b), a.our_master(&[&b], &EAGER), b.loan_to(&a));
+    let desk = Desk::open(&b);
+    let mut master = a.our_master(&[&b], &EAGER);
+    let loan = b.loan_to(&a);
     a.load(11);
     desk.grant(&loan);
     let mut guest = a.visit(&loan);
@@ -265,10 +276,12 @@ fn a_killed_borrower_recovers_the_task_of_a_guest_that_went_home_meanwhile() {
 fn a_known_id_with_other_content_changes_nothing_even_after_a_restart() {
     let [a, b] = teams();
     let mut master = b.our_master(&[&a], &EAGER);
-    let (_workers, mut link) = ([b.enrol(0), b.enrol(1)], b.dial(&a.master));
+    let _workers = [b.enrol(0), b.enrol(1)];
+    let mut link = b.dial(&a.master);
     let task = |end| json!({"task_id": "t", "task_kind": "sum_range", "parameters": {"start": 1, "end": end}});
     let help = link.message("request_help", a.help());
-    let (offer, queued) = (link.exchange(&help), link.ask("task_submit", task(5), "task_submit_ack"));
+    let offer = link.exchange(&help);
+    let queued = link.ask("task_submit", task(5), "task_submit_ack");
     for _ in 0..2 {
         let changed = with(&help, json!({"payload": with(&a.help(), json!({"tasks_pending": 12}))}));
         assert_eq!(payload(&link.exchange(&changed), "protocol_error")["error_code"], "request_conflict");
@@ -325,7 +338,8 @@ fn mistakes_in_the_envelope_are_tolerated_or_explained() {
 #[test]
 fn our_borrower_cancels_an_offer_whose_target_is_the_lender() {
     let [a, b] = teams();
-    let (desk, _master) = (Desk::open(&b), a.our_master(&[&b], &EAGER));
+    let desk = Desk::open(&b);
+    let _master = a.our_master(&[&b], &EAGER);
     a.load(11);
     let to_itself = b.loan_to(&b);
     desk.offer(&to_itself);
@@ -335,7 +349,8 @@ fn our_borrower_cancels_an_offer_whose_target_is_the_lender() {
 #[test]
 fn our_borrower_copes_with_the_mistakes_of_a_lender() {
     let [a, b] = teams();
-    let (desk, master) = (Desk::open(&b), a.our_master(&[&b], &EAGER));
+    let desk = Desk::open(&b);
+    let master = a.our_master(&[&b], &EAGER);
     a.load(11);
     // The epoch is not raised, the address is spelt differently, and there is an extra key.
     let owner = with(&b.master, json!({"host": "localhost"}));
@@ -357,9 +372,12 @@ fn our_borrower_copes_with_the_mistakes_of_a_lender() {
 #[test]
 fn our_worker_comes_home_from_a_borrower_that_refuses_its_group() {
     let [a, b] = teams();
-    let (desk, master, _worker) = (Desk::open(&a), b.our_master(&[&a], &EAGER), b.native_worker(0, 0));
+    let desk = Desk::open(&a);
+    let master = b.our_master(&[&a], &EAGER);
+    let _worker = b.native_worker(0, 0);
     master.wait_worker(label(&b.workers[0]), "IDLE");
-    let (mut asker, sloppy) = (b.dial(&a.master), json!({"workers_needed": 2, "note": "extra"}));
+    let mut asker = b.dial(&a.master);
+    let sloppy = json!({"workers_needed": 2, "note": "extra"});
     let loan = asker.ask("request_help", with(&a.help(), sloppy.clone()), "response_accepted")["loan"].take();
     asker.ask("confirm_loan", with(&place(&loan), sloppy), "loan_committed");
     b.load(1);
@@ -381,9 +399,11 @@ fn older(kind: &str, payload: Value) -> Value {
 #[test]
 fn one_worker_is_lent_to_2026_1_and_then_to_2026_2_on_the_same_port() {
     let [a, b] = teams();
-    let (master, _worker) = (b.our_master(&[], &EAGER), b.native_worker(0, 0));
+    let master = b.our_master(&[], &EAGER);
+    let _worker = b.native_worker(0, 0);
     master.wait_worker(label(&b.workers[0]), "IDLE");
-    let (way_home, has_worked) = (json!({"original_master_address": b.address()}), AtomicBool::new(false));
+    let way_home = json!({"original_master_address": b.address()});
+    let has_worked = AtomicBool::new(false);
     let old = FakePeer::start(a.port, "A", true, move |talk| {
         while let Some(line) = talk.hear() {
             if line["STATUS"].is_string() {
@@ -403,7 +423,8 @@ fn one_worker_is_lent_to_2026_1_and_then_to_2026_2_on_the_same_port() {
     wait_no_loans(&master);
     drop(old);
 
-    let (desk, loan) = (Desk::open(&a), a.offer_from(&b));
+    let desk = Desk::open(&a);
+    let loan = a.offer_from(&b);
     a.confirm(&b, &loan);
     let mut guest = desk.take("register_temporary_worker", json!({"loan": loan}));
     host(&mut guest, &loan, |_| false);
@@ -429,7 +450,8 @@ fn our_master_borrows_from_both_generations_at_once() {
             }
         }
     });
-    let (desk, loan) = (Desk::open(&b), b.loan_to(&a));
+    let desk = Desk::open(&b);
+    let loan = b.loan_to(&a);
     // It has to find out which generation each of them speaks.
     let master = a.our_master(&[], &[&EAGER[..], &["--peer", &b.address(), "--peer", &c.address()]].concat());
     [&b, &c].iter().for_each(|team| master.node.wait_status(&team.address(), "ALIVE"));
@@ -462,7 +484,8 @@ fn our_master_borrows_from_both_generations_at_once() {
 
 #[test]
 fn a_master_with_a_secret_refuses_these_messages_without_a_token() {
-    let ([a, b], keys) = (teams(), Keys::new());
+    let [a, b] = teams();
+    let keys = Keys::new();
     let master = b.our_master(&[], &["--secret-file", &keys.path]);
     let task = json!({"task_id": "t", "task_kind": "sum_range", "parameters": {"start": 1, "end": 2}});
     let loan = a.loan_to(&b);
@@ -499,7 +522,8 @@ fn a_course_file_of_format_1_opens() {
     let book = serde_json::from_str::<Value>(&text).unwrap()["book"].take();
     let mut master = b.our_master(&[&a], &EAGER);
     master.node.process.kill();
-    let (desk, borrowed) = (Desk::open(&a), &book["borrowed"][0]["loan"]);
+    let desk = Desk::open(&a);
+    let borrowed = &book["borrowed"][0]["loan"];
     desk.set_state(borrowed, "committed");
     fs::write(master.state("course.json"), text).unwrap();
     master.crash();

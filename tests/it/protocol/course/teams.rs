@@ -127,7 +127,9 @@ pub(crate) fn teams<const N: usize>() -> [Team; N] {
 
 impl Team {
     fn new(number: usize, collector: Value) -> Team {
-        let (group, port, dir) = (format!("grupo_{number:02}"), free_port(), tempfile::tempdir().unwrap());
+        let group = format!("grupo_{number:02}");
+        let port = free_port();
+        let dir = tempfile::tempdir().unwrap();
         let node = |nth: u8, role: &str, suffix: &str| {
             json!({"group_label": group, "node_id": format!("{number:04}{nth:04}-0000-4000-8000-000000000001"),
                 "node_label": format!("{group}_master_01{suffix}"), "node_role": role})
@@ -313,7 +315,8 @@ impl Link {
 
     /// Takes the first line that contains `part`.
     fn find(&mut self, part: &Value) -> String {
-        let (started, mut nth) = (Instant::now(), 0);
+        let started = Instant::now();
+        let mut nth = 0;
         loop {
             if nth == self.unread.len() {
                 match self.client.line_within(DEADLINE.saturating_sub(started.elapsed())) {
@@ -433,7 +436,8 @@ impl Desk {
         while let Line::Text(line) = link.client.line_within(DEADLINE) {
             link.last = serde_json::from_str(&line).unwrap();
             link.destination = link.last["source"].clone();
-            let (mut inbox, loan_id) = (inbox.lock().unwrap(), link.last["payload"]["loan_id"].clone());
+            let mut inbox = inbox.lock().unwrap();
+            let loan_id = link.last["payload"]["loan_id"].clone();
             match link.last["type"].as_str().filter(|_| link.last["version"] == VERSION) {
                 Some("get_loan_status") if inbox.status["loan_id"] == loan_id => {
                     inbox.queries += 1;

@@ -119,7 +119,8 @@ fn timeline(config: Config, lines: &[(u64, Value)]) -> (Vec<u64>, u64) {
     node.handle(Input::Tick, Time::ZERO);
     let opened = |output| if let Output::Open { link, .. } = output { Some(link) } else { None };
     let link = std::iter::from_fn(|| node.poll_output()).find_map(opened).unwrap_or(LinkId(2));
-    let (local, mut sent) = ("127.0.0.1:1".parse().unwrap(), Vec::new());
+    let local = "127.0.0.1:1".parse().unwrap();
+    let mut sent = Vec::new();
     node.handle(Input::LinkOpened { link, local, remote: local }, Time::ZERO);
     for ms in (0..60_000).step_by(100) {
         let now = Time::from_micros(ms * 1000);
@@ -158,7 +159,8 @@ fn lines_of_the_variants_survive_encoding_and_need_permission() {
     for line in
         [register("a"), poll(), ack(None), ack(Some("x")), json!({"WORKER_ID": 7, "TASK": "RESULT", "RESULT": null})]
     {
-        let (message, mut bytes) = (decode(format!("{line:#}").as_bytes()).unwrap(), Vec::new());
+        let message = decode(format!("{line:#}").as_bytes()).unwrap();
+        let mut bytes = Vec::new();
         encode(&message, &mut bytes);
         assert_eq!((bytes.pop(), bytes.contains(&b'\n'), decode(&bytes)), (Some(b'\n'), false, Ok(message)));
         // Heartbeats are always answered.
@@ -246,7 +248,8 @@ fn a_worker_with_one_connection_for_each_cycle_gets_its_orders_in_answer_to_aliv
 
 #[test]
 fn our_worker_follows_orders_that_answer_alive_and_end_the_connection() {
-    let (home, away) = (free_port(), free_port());
+    let home = free_port();
+    let away = free_port();
     let master = |port, kind, key: &str, other| {
         let order = Mutex::new(Some(official(kind, json!({key: format!("127.0.0.1:{other}")}))));
         FakePeer::start(port, "O", true, move |talk| {

@@ -43,9 +43,11 @@ pub(super) struct Beacon {
 
 impl Beacon {
     pub(super) fn start(port: u16, reply: Option<Value>) -> Beacon {
-        let (stopped, heard) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
+        let stopped = Arc::new(AtomicBool::new(false));
+        let heard = Arc::new(Mutex::new(Vec::new()));
         let socket = shared(port);
-        let (stop, notes) = (Arc::clone(&stopped), Arc::clone(&heard));
+        let stop = Arc::clone(&stopped);
+        let notes = Arc::clone(&heard);
         let thread = thread::spawn(move || {
             let mut buffer = [0; 2048];
             while !stop.load(Ordering::Relaxed) {
@@ -117,7 +119,8 @@ fn start_worker_with(udp: u16, times: &[&str]) -> Process {
 
 /// Asserts that multicast reaches two sockets of this machine that share a port.
 fn assert_multicast_works(port: u16) {
-    let (one, two) = (shared(port), shared(port));
+    let one = shared(port);
+    let two = shared(port);
     let sender = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a socket");
     let socket = Socket::from(sender);
     socket.set_multicast_if_v4(&Ipv4Addr::LOCALHOST).expect("the loopback interface");

@@ -76,11 +76,14 @@ fn s3_ct02_a_loaded_master_refuses_and_redirects_nobody() {
 
 #[test]
 fn s3_ct03_two_requests_at_once_have_each_its_own_request_id() {
-    let (one, other) = (lender(&["B1"], &[]), lender(&[], &[]));
-    let (mut to_one, mut to_other) = (Student::connect(one.node.port), Student::connect(other.node.port));
+    let one = lender(&["B1"], &[]);
+    let other = lender(&[], &[]);
+    let mut to_one = Student::connect(one.node.port);
+    let mut to_other = Student::connect(other.node.port);
     to_one.say(&request_help("first", 9999, 1));
     to_other.say(&request_help("second", 9999, 1));
-    let (first, second) = (to_one.hear(), to_other.hear());
+    let first = to_one.hear();
+    let second = to_other.hear();
     assert_eq!((&first["request_id"], &first["type"]), (&json!("first"), &json!("response_accepted")));
     assert_eq!((&second["request_id"], &second["type"]), (&json!("second"), &json!("response_rejected")));
     assert_eq!(second["payload"]["reason"], "no_workers_available");
@@ -184,7 +187,8 @@ fn s3_ct06_when_the_load_falls_the_worker_is_released_and_its_owner_told() {
 
 #[test]
 fn s3_ct07_a_silent_neighbour_is_given_up_after_five_seconds_and_the_next_is_asked() {
-    let (silent, answers) = (foreign_lender("Master_B", false), foreign_lender("Master_C", true));
+    let silent = foreign_lender("Master_B", false);
+    let answers = foreign_lender("Master_C", true);
     let master = borrower(&[&silent, &answers], 3);
     let is_request = |line: &Value| line["type"] == "request_help";
     answers.wait_count("request_help", 1, is_request);

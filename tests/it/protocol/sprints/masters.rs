@@ -378,8 +378,10 @@ fn heartbeats_of_sprint_1_come_every_interval_with_a_sender() {
 
 #[test]
 fn the_second_master_is_served_when_the_first_one_dies() {
-    let (ones, twos) = (Queue::of([json!("1")]), Queue::of([json!("2")]));
-    let (first, second) = (ones.clone(), twos.clone());
+    let ones = Queue::of([json!("1")]);
+    let twos = Queue::of([json!("2")]);
+    let first = ones.clone();
+    let second = twos.clone();
     let one = FakePeer::start(free_port(), "MASTER_1", true, move |talk| keep(&first, talk));
     let two = FakePeer::start(free_port(), "MASTER_2", true, move |talk| keep(&second, talk));
     let worker = start_worker(&[&one, &two], &["--timeout", "1"]);
@@ -418,7 +420,8 @@ fn port_and_next() -> (u16, u16) {
 #[test]
 fn a_master_that_serves_workers_on_the_port_after_its_own_is_served_there_and_found_by_discovery_too() {
     for discovered in [false, true] {
-        let (queue, (port, next)) = (ten(), port_and_next());
+        let queue = ten();
+        let (port, next) = port_and_next();
         let serves = queue.clone();
         // Masters speak on the first port; workers have a room of their own, where nobody answers heartbeats.
         let front = FakePeer::start(port, "MASTER_1", true, |talk| {

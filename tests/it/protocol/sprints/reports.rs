@@ -85,7 +85,8 @@ fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
     let quick = ["--interval", "0.2", "--timeout", "2", "--hold", "0.1", "--cooldown", "0"];
     let to = supervisor.server.address();
     let beta = Master::start(&[&quick[..], &["--name", "beta", "--supervisor", &to]].concat());
-    let (peer, capacity) = (beta.address(), ["--capacity", "5", "--retry-pause", "0", "--attempts", "1"]);
+    let peer = beta.address();
+    let capacity = ["--capacity", "5", "--retry-pause", "0", "--attempts", "1"];
     let of_alpha = ["--peer", &peer, "--supervisor", &to];
     let alpha = Master::start(&[&quick[..], &capacity, &of_alpha].concat());
     let ids = (alpha.node.server_id(), beta.node.server_id());
@@ -105,7 +106,8 @@ fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
     }
     let loans = |master: &Master| master.ask(&json!({"TASK": "LOANS"}));
     wait_until("alpha to borrow, and beta to have lent", || {
-        let (inward, outward) = (loans(&alpha), loans(&beta));
+        let inward = loans(&alpha);
+        let outward = loans(&beta);
         let load = alpha.ask(&json!({"TASK": "LOAD"}));
         let active = |loans: &Value| loans["LOANS"].to_string().matches("\"ACTIVE\"").count() as u64;
         let counts = |loans: &Value, which: &str| loans[which].as_u64().expect("a count");
@@ -119,7 +121,9 @@ fn two_masters_report_every_ten_seconds_what_they_say_of_themselves() {
         (supervisor.next_of(&ids.0), other.join().expect("a report"))
     });
 
-    let (load, inward, outward) = (alpha.ask(&json!({"TASK": "LOAD"})), loans(&alpha), loans(&beta));
+    let load = alpha.ask(&json!({"TASK": "LOAD"}));
+    let inward = loans(&alpha);
+    let outward = loans(&beta);
     let borrowed = inward["BORROWED"].as_u64().expect("a count");
     let tasks = json!({
         "tasks_pending": load["PENDING"],
@@ -217,7 +221,8 @@ type Secret = (Option<String>, Result<Value, String>);
 /// A supervisor over TLS.
 fn secret_supervisor(config: &Arc<ServerConfig>) -> (u16, Arc<Mutex<Vec<Secret>>>) {
     let got: Arc<Mutex<Vec<Secret>>> = Arc::default();
-    let (book, config) = (Arc::clone(&got), Arc::clone(config));
+    let book = Arc::clone(&got);
+    let config = Arc::clone(config);
     let server = Server::start(move |stream| {
         let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).expect("a config"), stream);
         let mut text = String::new();
@@ -304,7 +309,8 @@ fn supervisors_that_are_absent_silent_or_rude_disturb_nothing_and_are_told_of_on
         let _ = std::io::Write::write_all(&mut stream, b"220 mail ready\r\n");
         let _ = stream.read_to_end(&mut Vec::new());
     });
-    let (lost, reached) = ("supervisor_unreachable", "supervisor_reached");
+    let lost = "supervisor_unreachable";
+    let reached = "supervisor_reached";
     let cases = [
         ("absent", format!("127.0.0.1:{}", free_port()), None, lost),
         ("unknown by name", "nobody.invalid:8000".to_owned(), None, lost),

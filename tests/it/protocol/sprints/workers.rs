@@ -134,7 +134,8 @@ fn one_message_a_connection_and_the_status_on_a_new_one() {
 #[test]
 fn what_two_such_workers_report_is_not_mixed_up() {
     let master = Master::start(&[]);
-    let (one, two) = (submit(&master, json!("1")), submit(&master, json!("2")));
+    let one = submit(&master, json!("1"));
+    let two = submit(&master, json!("2"));
     assert_eq!(one_shot(master.node.port, &alive("W-1"))["USER"], "1");
     assert_eq!(one_shot(master.node.port, &alive("W-2"))["USER"], "2");
     assert!(is_ack(&one_shot(master.node.port, &status("OK", "W-2")), "W-2"));
@@ -298,7 +299,8 @@ fn spawn_foreign(
 #[test]
 fn two_foreign_workers_and_a_native_one_share_a_queue_and_the_log_says_who_did_what() {
     let master = Master::start(&[]);
-    let (stop, served) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
+    let stop = Arc::new(AtomicBool::new(false));
+    let served = Arc::new(Mutex::new(Vec::new()));
     let borrowed = json!({"WORKER": "ALIVE", "WORKER_UUID": "W-B9", "SERVER_UUID": "Master_B"});
     let spawn =
         |me: Value, kept: bool| spawn_foreign(master.node.port, me, kept, Arc::clone(&stop), Arc::clone(&served));
@@ -387,7 +389,8 @@ fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_is_not_answered() 
     }
     // A flood on one connection and on many is a few lines, and the node is well.
     let told = || master.node.process.stderr.lines().iter().filter(|line| line.contains("is ignored")).count();
-    let (before, begun) = (told(), std::time::Instant::now());
+    let before = told();
+    let begun = std::time::Instant::now();
     let mut student = Student::connect(master.node.port);
     student.send(&"{\"WORKER\": \"ALIVE\"}\n".repeat(2000));
     for _ in 0..100 {
@@ -410,7 +413,8 @@ fn a_worker_that_listens_on_a_port_of_its_own_is_served_on_the_connection_that_i
         json!({"worker": "alive", "worker_uuid": "W-3", "worker_host": "127.0.0.1", "worker_port": port}),
     ];
     for (nth, me) in variants.iter().enumerate() {
-        let (id, lower) = (format!("W-{}", nth + 1), me["worker"].is_string());
+        let id = format!("W-{}", nth + 1);
+        let lower = me["worker"].is_string();
         let job = submit(&master, json!("1"));
         // One message on each connection: whoever has a port of its own need not keep one.
         let task = one_shot(master.node.port, me);

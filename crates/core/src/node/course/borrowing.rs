@@ -30,7 +30,8 @@ impl Classroom<'_> {
     /// The loans ask a master for workers. Returns whether it speaks this generation, and so is asked here.
     pub(in crate::node) fn ask_for_help(&mut self, token: Token, address: &Address, tasks_pending: u64) -> bool {
         let Some(neighbour) = self.course.neighbours.get(address) else { return false };
-        let (owner, requester_master) = (neighbour.party.clone().at(address), self.own_master(&neighbour.own));
+        let owner = neighbour.party.clone().at(address);
+        let requester_master = self.own_master(&neighbour.own);
         // A request that is still being repeated may already have reserved a worker.
         if let Some(running) = self.course.purposes().find(|it| matches!(it, Purpose::Help(_, to) if to == address)) {
             *running = Purpose::Help(token, address.clone());
@@ -55,7 +56,8 @@ impl Classroom<'_> {
                 }
                 // The address that the owner announces may be one that only works on its own machine.
                 loan.home_master = loan.home_master.party.at(address);
-                let (loan_id, book) = (loan.loan_id, self.course.book());
+                let loan_id = loan.loan_id;
+                let book = self.course.book();
                 let why = if !self.is_target(&loan) {
                     "its offer names another target_master"
                 } else if !self.load.report().saturated {
@@ -79,7 +81,8 @@ impl Classroom<'_> {
     }
 
     fn is_target(&self, loan: &Loan) -> bool {
-        let (target, own) = (&loan.target_master.party, self.own_party());
+        let target = &loan.target_master.party;
+        let own = self.own_party();
         target.node_id == own.node_id || target.node_label == own.node_label
     }
 
@@ -96,7 +99,8 @@ impl Classroom<'_> {
     fn set_borrowed(&mut self, loan_id: Uuid, state: LoanState, now: Time) {
         let since_ms = self.course.stamper.unix_ms(now);
         for record in self.course.edit().borrowed.iter_mut().filter(|it| it.loan.loan_id == loan_id) {
-            (record.state, record.since_ms) = (state, since_ms);
+            record.state = state;
+            record.since_ms = since_ms;
         }
         self.course.loans_due.insert(loan_id, now + ANSWER_WITHIN);
         if !state.is_open() {
@@ -205,9 +209,12 @@ impl Classroom<'_> {
     /// Tells the loans that a guest has joined the farm.
     pub(super) fn guest_joined(&mut self, record: &Record, now: Time) {
         let Some(loans) = &mut self.loans else { return };
-        let (loan, worker) = (&record.loan, record.worker());
-        let (owner, home) = (loan.home_master.party.server_id(), Some(loan.home_master.address()));
-        let (lender, services) = (Some(loans::Party { peer: owner.clone(), address: home.clone() }), vec![sum_range()]);
+        let loan = &record.loan;
+        let worker = record.worker();
+        let owner = loan.home_master.party.server_id();
+        let home = Some(loan.home_master.address());
+        let lender = Some(loans::Party { peer: owner.clone(), address: home.clone() });
+        let services = vec![sum_range()];
         let guest = Guest {
             worker: worker.clone(),
             owner: Some(owner),

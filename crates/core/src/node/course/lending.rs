@@ -40,7 +40,8 @@ impl Classroom<'_> {
 
     /// Handles `request_help`.
     pub(super) fn offer_worker(&mut self, asker: &Asker, target: Master, now: Time) -> Payload {
-        let (link, address) = (asker.reply.link, target.address());
+        let link = asker.reply.link;
+        let address = target.address();
         if target.party.node_id != asker.party.node_id {
             return Payload::error("identity_conflict", "requester_master is not the source of the message");
         } else if !self.may_call(&address, link) {
@@ -52,8 +53,8 @@ impl Classroom<'_> {
         if let Some(known) = self.course.settings.master_named(&target.party.node_label).cloned() {
             self.warn_of_mismatch(&target, &known, now);
         }
-        let (candidates, is_busy) =
-            (self.farm.own(&self.comm.links).collect(), self.queue.pending() >= self.load.config().release.max(1));
+        let candidates = self.farm.own(&self.comm.links).collect();
+        let is_busy = self.queue.pending() >= self.load.config().release.max(1);
         let loans = self.loans.as_mut().filter(|_| Record::fits(&self.course.book().lent));
         let borrower = (&target.party.server_id(), target.party.node_label.as_str());
         let worker =
@@ -67,9 +68,10 @@ impl Classroom<'_> {
     }
 
     fn record_lent(&mut self, id: &ServerId, own: &Address, target_master: Master, state: LoanState) -> Record {
-        let (home_master, session) =
-            (self.own_master(own), self.course.link_of(id).map(|link| &self.course.sessions[&link]));
-        let (book, native) = (self.course.book(), session.is_none().then(|| id.to_string()));
+        let home_master = self.own_master(own);
+        let session = self.course.link_of(id).map(|link| &self.course.sessions[&link]);
+        let book = self.course.book();
+        let native = session.is_none().then(|| id.to_string());
         let worker = session.map(|session| session.party.clone()).unwrap_or_else(|| {
             let party = |choice| self.course.settings.worker(&home_master.party, id, self.farm.name_of(id), choice);
             let is_free = |it: &Party| {
@@ -93,7 +95,8 @@ impl Classroom<'_> {
 
     /// Tells the loans of an offer, and starts the rest of its time.
     fn hold_offer(&mut self, record: &Record, now: Time) {
-        let (Master { party, .. }, worker) = (&record.loan.target_master, record.worker());
+        let Master { party, .. } = &record.loan.target_master;
+        let worker = record.worker();
         let offer = Offer {
             loan_id: record.loan.id(),
             native: record.native.is_some(),
@@ -102,7 +105,9 @@ impl Classroom<'_> {
             borrower: loans::Party { peer: party.server_id(), address: Some(record.loan.target_master.address()) },
             name: party.node_label.clone(),
         };
-        self.loans.iter_mut().for_each(|loans| loans.offer(&worker, offer.clone(), now));
+        if let Some(loans) = self.loans.as_mut() {
+            loans.offer(&worker, offer.clone(), now);
+        }
         let age = self.course.stamper.unix_ms(now).saturating_sub(record.since_ms);
         self.course
             .loans_due
@@ -164,7 +169,9 @@ impl Classroom<'_> {
     pub(super) fn send_lent_worker(&mut self, loan_id: Uuid, now: Time) {
         let Some(record) = self.course.book().lent(loan_id).filter(|it| it.state.is_open()).cloned() else { return };
         let worker = record.worker();
-        self.loans.iter_mut().for_each(|loans| loans.commit(&worker, now));
+        if let Some(loans) = self.loans.as_mut() {
+            loans.commit(&worker, now);
+        }
         if let Some(link) = self.course.link_of(&worker) {
             // This generation cannot take an order back, so the worker counts as gone from now on.
             self.farm.expel(link, "it is lent", now);
@@ -207,7 +214,9 @@ impl Classroom<'_> {
             self.course.book().lent(loan_id).filter(|it| it.state == LoanState::Offered).map(Record::worker)
         {
             self.set_lent(loan_id, state);
-            self.loans.iter_mut().for_each(|loans| loans.withdraw_offer(&worker, why, now));
+            if let Some(loans) = self.loans.as_mut() {
+                loans.withdraw_offer(&worker, why, now);
+            }
             self.farm.reserve(&worker, false, now);
         }
     }
@@ -235,9 +244,10 @@ impl Classroom<'_> {
     pub(super) fn check_lent(&mut self, now: Time) {
         let unsettled = self.course.book().lent.iter().filter(|it| it.state.is_open() || it.owes_notice);
         for record in unsettled.cloned().collect::<Vec<_>>() {
-            let (worker, Record { loan, state, native, .. }) = (record.worker(), record);
-            let (loan_id, is_over) =
-                (loan.loan_id, !self.loans.as_ref().is_some_and(|loans| loans.has_loan(&loan.id())));
+            let worker = record.worker();
+            let Record { loan, state, native, .. } = record;
+            let loan_id = loan.loan_id;
+            let is_over = !self.loans.as_ref().is_some_and(|loans| loans.has_loan(&loan.id()));
             let is_told = |it: &mut Purpose| matches!(it, Purpose::Notify(id) if *id == loan_id);
             match state {
                 LoanState::Offered if self.course.loans_due.get(&loan_id).is_none_or(|due| *due <= now) => {

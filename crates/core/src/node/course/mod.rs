@@ -165,7 +165,9 @@ impl Node {
             Some(record) if has_joined => self.classroom().guest_joined(&record, now),
             Some(_) => {}
             None => {
-                self.loans.iter_mut().for_each(|loans| loans.home(&worker, None, 0, now));
+                if let Some(loans) = &mut self.loans {
+                    loans.home(&worker, None, 0, now);
+                }
                 self.classroom().check_lent(now);
             }
         }

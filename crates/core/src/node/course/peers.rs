@@ -69,7 +69,8 @@ impl Classroom<'_> {
 
     pub(super) fn peer_answered(&mut self, link: LinkId, answer: &Envelope, now: Time) {
         let Some(row) = self.registry.row_on(link).filter(|_| answer.source != Party::unknown()) else { return };
-        let (address, party) = (row.address.clone(), answer.source.clone());
+        let address = row.address.clone();
+        let party = answer.source.clone();
         let was_known = self.course.neighbours.contains_key(&address) || self.course.settings.speaks(&address);
         // A slow native peer answers the heartbeat first, and then the probe.
         if row.status == Status::Alive && !row.is_stranger() && !was_known || row.is_self {
@@ -100,7 +101,9 @@ impl Classroom<'_> {
             );
         }
         let server_id = party.server_id();
-        self.loans.iter_mut().for_each(|loans| loans.peer_alive(&server_id, now));
+        if let Some(loans) = self.loans.as_mut() {
+            loans.peer_alive(&server_id, now);
+        }
         self.registry.answered(link, None, HeartbeatAnswer { server_id, presence: None }, now);
         self.registry.describe(link, party.node_label.clone(), trouble);
         self.course.neighbours.insert(address, Neighbour { party, own });

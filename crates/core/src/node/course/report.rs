@@ -36,15 +36,18 @@ impl Classroom<'_> {
     }
 
     fn performance(&self, now: Time) -> Value {
-        let (book, config, (completed, failed)) = (self.course.book(), self.load.config(), self.queue.ended());
-        let (here, is_open) = (self.farm.attendance(), |it: &&Record| it.state.is_open());
+        let book = self.course.book();
+        let config = self.load.config();
+        let (completed, failed) = self.queue.ended();
+        let here = self.farm.attendance();
+        let is_open = |it: &&Record| it.state.is_open();
         let in_loans = self.loans.iter().flat_map(|loans| loans.lent()).map(|(worker, _)| worker.clone());
         let away = in_loans.chain(book.lent.iter().filter(is_open).map(Record::worker));
         let is_absent = |worker: &ServerId| self.farm.is_borrowed(worker).is_none();
         let lent: SortedSet<ServerId> = away.filter(is_absent).collect();
         let registered = book.workers.iter().filter(|seat| !seat.is_native).map(|seat| seat.party.server_id());
-        let (lost, lent) =
-            (registered.filter(|it| is_absent(it) && !lent.contains(it)).count() as u64, lent.len() as u64);
+        let lost = registered.filter(|it| is_absent(it) && !lent.contains(it)).count() as u64;
+        let lent = lent.len() as u64;
         // A collector may refuse a report in which the borrower lists an offer. The owner lists it.
         let borrowed = book.borrowed.iter().filter(|it| it.state != LoanState::Offered);
         let loans = book.lent.iter().chain(borrowed).filter(is_open).take(MAX_LISTED).map(|Record { loan, state, .. }| {

@@ -42,9 +42,13 @@ impl Classroom<'_> {
         proof: Option<Uuid>,
         now: Time,
     ) -> Option<Admission> {
-        let (link, party, worker) = (asker.reply.link, asker.party.clone(), asker.party.server_id());
-        let (book, refusal) = (self.course.book(), self.wrong_home(&party, home).or_else(|| self.clash(&party)));
-        let (known, open) = (book.epoch_of(&party), book.open_loan(&worker).cloned());
+        let link = asker.reply.link;
+        let party = asker.party.clone();
+        let worker = asker.party.server_id();
+        let book = self.course.book();
+        let refusal = self.wrong_home(&party, home).or_else(|| self.clash(&party));
+        let known = book.epoch_of(&party);
+        let open = book.open_loan(&worker).cloned();
         if refusal.is_some() {
             self.course.answer(asker, registered(known, refusal), now);
             return None;
@@ -155,7 +159,9 @@ impl Classroom<'_> {
         let has_joined =
             self.farm.enrol(link, host, (party.server_id(), party.node_label.clone()), owner, Some(sum_range()), now);
         if has_joined {
-            let (heard, next_beat, rests_until) = (now, now + BEAT, now);
+            let heard = now;
+            let next_beat = now + BEAT;
+            let rests_until = now;
             let session =
                 Session { party, epoch, loan_id, heard, next_beat, beats: 0, attempt: None, rests_until, order: None };
             self.course.sessions.insert(link, session);
@@ -187,8 +193,11 @@ impl Classroom<'_> {
                 session.heard = now;
                 self.spare_job(link, &attempt, "it has sent no result in time", now);
             } else if session.next_beat <= now {
-                (session.next_beat, session.beats) = (now + BEAT, session.beats + 1);
-                let (to, sequence, assignment_epoch) = (session.party.clone(), session.beats, session.epoch);
+                session.next_beat = now + BEAT;
+                session.beats += 1;
+                let to = session.party.clone();
+                let sequence = session.beats;
+                let assignment_epoch = session.epoch;
                 let beat = self.envelope(to, Payload::Heartbeat { sequence, assignment_epoch });
                 self.course.send(link, beat);
             } else if let Some((order, due)) =

@@ -40,7 +40,8 @@ fn attempt_id(Attempt { job_id, attempt }: &Attempt) -> String {
 }
 
 fn submitted(task_id: String, number: JobNumber, refusal: Option<String>) -> Payload {
-    let (accepted, reason) = (refusal.is_none(), refusal.or_else(|| Some("queued".to_owned())));
+    let accepted = refusal.is_none();
+    let reason = refusal.or_else(|| Some("queued".to_owned()));
     Payload::Submitted { task_id, task_label: label(number), accepted, reason }
 }
 
@@ -74,7 +75,8 @@ impl Classroom<'_> {
     }
 
     pub(super) fn request_task(&mut self, asker: Asker, epoch: u64, loan_id: Option<Uuid>, now: Time) {
-        let (link, worker) = (asker.reply.link, asker.party.server_id());
+        let link = asker.reply.link;
+        let worker = asker.party.server_id();
         let is_here = self.farm.worker_on(link) == Some(&worker);
         let answer = match self.course.sessions.get(&link).filter(|it| it.party.node_id == asker.party.node_id) {
             Some(session) if session.order.is_some() || self.course.book().open_loan(&worker).is_some() => NO_TASK,
@@ -101,7 +103,8 @@ impl Classroom<'_> {
         let range = Range::of(&order.params.value());
         // A strict worker would drop the message, so the job fails here, as it would at a native worker.
         let range = range.map_err(|why| self.end_attempt(link, Err(why.to_owned()))).ok()?;
-        let (task_id, number) = (self.submitted_id(job).unwrap_or_else(|| job.to_string()), self.queue.number(job)?);
+        let task_id = self.submitted_id(job).unwrap_or_else(|| job.to_string());
+        let number = self.queue.number(job)?;
         let session = self.course.sessions.get_mut(&link)?;
         session.attempt = Some((order.attempt.clone(), now + TASK_TIME));
         Some(Assignment {

@@ -254,7 +254,7 @@ impl World {
             let old = self.leader;
             let new = self.rng.below(MASTERS as u64) as usize;
             self.leader = new;
-            self.term = self.term + 1;
+            self.term += 1;
             // Entries that the new leader has inherited come before its own, and are applied before it can confirm a
             // read. The others are lost.
             let waiting: Vec<(u64, u64)> = self.mail.keys().copied().collect();

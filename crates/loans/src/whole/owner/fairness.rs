@@ -70,8 +70,8 @@ pub(super) fn hand(has: usize, needed: usize, rivals: &[Rival], free: usize) -> 
     for _ in 0..free {
         let next = table.iter_mut().filter(|(.., wants)| *wants > 0).min_by_key(|(has, turn, _)| (*has, *turn));
         let Some((has, _, wants)) = next else { break };
-        *has = *has + 1;
-        *wants = *wants - 1;
+        *has += 1;
+        *wants -= 1;
     }
     needed - table.last().map_or(0, |(.., wants)| *wants)
 }

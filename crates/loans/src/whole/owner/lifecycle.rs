@@ -223,7 +223,7 @@ impl Loans {
         loan.stage = Stage::Moving { until: now + self.ctx.config.match_timeout };
         loan.here = true;
         loan.unread = None;
-        loan.told = loan.told + 1;
+        loan.told += 1;
         loan.reason = format!("it was ordered to go to {}", loan.name);
         let order = loan.order(&self.ctx, loan.lease.since(now));
         self.ctx

@@ -352,7 +352,8 @@ fn when_the_load_falls_guests_go_home_the_oldest_first_and_the_owner_is_told() {
     // One job waits for a service that only the two guests run.
     let mut load = calm(59);
     for need in &mut load.needs {
-        (need.waiting, need.own) = (1, need.service != service("sleep"));
+        need.waiting = 1;
+        need.own = need.service != service("sleep");
     }
     harness.loans.load(load, at(4_000));
     let sent = releases(&harness.effects());

@@ -337,7 +337,9 @@ impl Master {
         }
         let is_early = wire.has(Habit::ReleasesEarly) && self.rounds == 6;
         if (self.is_done() || is_early) && !wire.has(Habit::NeverReleases) {
-            self.ids(|seat| seat.is_guest && !seat.is_sent).iter().for_each(|id| self.release(id, wire));
+            for id in self.ids(|seat| seat.is_guest && !seat.is_sent).iter() {
+                self.release(id, wire);
+            }
         }
         let pushes = wire.has(Habit::PushesOrders) || wire.has(Habit::OrdersOnNewestLink);
         for id in self.ids(|seat| seat.order.is_some() || (seat.is_waiting && !self.queue.is_empty())) {

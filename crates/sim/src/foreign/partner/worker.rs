@@ -160,7 +160,9 @@ impl Worker {
     }
 
     fn hang_up(&mut self, wire: &mut Wire) {
-        self.link.take().into_iter().for_each(|link| wire.close(link));
+        if let Some(link) = self.link.take() {
+            wire.close(link);
+        }
         self.is_registered &= wire.habits.generation != Generation::Of2026_2;
     }
 

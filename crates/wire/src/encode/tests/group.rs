@@ -106,8 +106,8 @@ fn append() -> impl Strategy<Value = Agree> {
     (envelope(), previous, vec((item(), 0..2u64), 0..4), count()).prop_map(|(envelope, previous, items, commit)| {
         let (mut index, mut term) = previous;
         let entry = |(what, more): (LedgerItem, u64)| {
-            index = index + 1;
-            term = term + more;
+            index += 1;
+            term += more;
             LedgerEntry { index, term, what }
         };
         let entries = items.into_iter().map(entry).collect();

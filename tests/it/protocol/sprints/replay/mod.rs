@@ -171,7 +171,8 @@ fn works(film: &Film, place: &str, home: &str, lent: bool) {
         .recording()
         .without(|record, _| record.kind.starts_with("ELECTION_ACK") && (record.from == place || record.to == place));
     let mut stage = Stage::new(film.cast(&recording, place, "ours"));
-    let (own, other) = (stage.address(home), stage.address(if home == "masterA" { "masterB" } else { "masterA" }));
+    let own = stage.address(home);
+    let other = stage.address(if home == "masterA" { "masterB" } else { "masterA" });
     let options = ["--interval", "0.2", "--timeout", "60"];
     let worker = Process::spawn(&mut worker_command(&own, "w", &options));
     stage.play(&mut |_| ());
@@ -180,7 +181,8 @@ fn works(film: &Film, place: &str, home: &str, lent: bool) {
     let joined = |address: &str| format!("works for a foreign master at {address}");
     // What it has read last it may not have logged yet.
     if lent {
-        let (away, back) = (joined(&other), joined(&own));
+        let away = joined(&other);
+        let back = joined(&own);
         wait_until("it to be home again", || text().find(&away).is_some_and(|away| text().rfind(&back) > Some(away)));
     }
     wait_until("it to work at home", || text().contains(&joined(&own)));

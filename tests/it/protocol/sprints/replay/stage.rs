@@ -99,7 +99,8 @@ pub(crate) struct Stage<'r> {
 impl<'r> Stage<'r> {
     /// Opens the ports of all that are played.
     pub(crate) fn new(cast: Cast<'r>) -> Stage<'r> {
-        let (mut listeners, mut ports) = (BTreeMap::new(), BTreeMap::new());
+        let mut listeners = BTreeMap::new();
+        let mut ports = BTreeMap::new();
         for party in cast.recording.addresses.keys().filter(|party| *party != cast.place) {
             let listener = ManualServer::start();
             ports.insert(party.clone(), listener.port);
@@ -347,7 +348,8 @@ impl<'r> Stage<'r> {
         }
         self.real.insert(record.conn, wire);
         self.has_happened(at);
-        let (conn, asks_again) = (record.conn, self.cast.asks_again);
+        let conn = record.conn;
+        let asks_again = self.cast.asks_again;
         if let Some(hand) = self.hands.get_mut(&party) {
             hand.busy = false;
             hand.polls = match kind.as_str() {
@@ -463,7 +465,8 @@ impl<'r> Stage<'r> {
         for party in due {
             let Some(hand) = self.hands.get_mut(&party) else { continue };
             let Some((conn, _)) = hand.polls else { continue };
-            (hand.busy, hand.polls) = (true, Some((conn, None)));
+            hand.busy = true;
+            hand.polls = Some((conn, None));
             let records = &self.cast.recording.records;
             let place = self.cast.place;
             let alive = records.iter().enumerate().rfind(|(at, record)| {

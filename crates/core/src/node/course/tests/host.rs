@@ -56,11 +56,13 @@ impl<'a> Host<'a> {
         let identity = Identity { server_id: ServerId::new("ours").unwrap(), name: own.node_label.clone() };
         let mut settings = Settings { masters: run.masters(), ..Settings::default() };
         let load = LoadConfig { capacity: 10, release: 4, hold: HOLD, ..LoadConfig::default() };
-        let (mut config, mut now) = (Config { load, ..Config::default() }, Time::ZERO);
+        let mut config = Config { load, ..Config::default() };
+        let mut now = Time::ZERO;
         config.queue.retry_pause = Duration::ZERO;
         if let Some(home) = settings.masters.iter().find(|it| own.node_label.starts_with(&format!("{}_", it.party))) {
             config.worker = Some(WorkerConfig { masters: vec![home.address()], slots: 1, grace: BEAT });
-            (config.role, now) = (Role::Worker, first.at());
+            config.role = Role::Worker;
+            now = first.at();
             settings.workers.push(own);
         } else {
             config.peers = settings.masters.iter().filter(|it| it.party != own).map(Master::address).collect();

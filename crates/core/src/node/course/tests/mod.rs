@@ -76,13 +76,16 @@ fn is_common(record: &Record) -> bool {
 
 #[test]
 fn a_node_takes_every_place_in_both_recordings() {
-    let (mut places, mut compared, mut unexpected) = (0, 0, Vec::new());
+    let mut places = 0;
+    let mut compared = 0;
+    let mut unexpected = Vec::new();
     let mut unused: SortedSet<_> = DELIBERATE.iter().collect();
     for run in runs() {
         for place in run.places() {
             let replay = Replay::play(&run, place, is_common);
             let name = format!("{} {place}", run.name);
-            (places, compared) = (places + 1, compared + replay.compared);
+            places += 1;
+            compared += replay.compared;
             for difference in replay.differences {
                 match DELIBERATE.iter().find(|(at, begin)| name.starts_with(at) && difference.starts_with(begin)) {
                     Some(row) => _ = unused.remove(row),

@@ -53,9 +53,12 @@ impl Replay<'_> {
 
     /// Brings the queue into the state that led to this line of the master.
     pub(super) fn prepare(&mut self, line: &Record) {
-        self.host.sent.iter().for_each(|it| self.omitted.count(&it.json));
+        for it in &self.host.sent {
+            self.omitted.count(&it.json);
+        }
         let Omitted { submitted, started, workers, .. } = self.omitted;
-        let (payload, number) = (&line.json["payload"], task_number(&line.json).unwrap_or(1));
+        let payload = &line.json["payload"];
+        let number = task_number(&line.json).unwrap_or(1);
         let tasks = |state: &str| payload[format!("tasks_{state}")].as_u64().unwrap();
         match kind(&line.json) {
             "task_submit_ack" => self.submit_until(number - 1),
@@ -100,8 +103,8 @@ impl Replay<'_> {
         for left in (0..started.saturating_sub(self.omitted.started)).rev() {
             let idle = self.host.node.course.sessions.iter().find(|(_, it)| it.attempt.is_none());
             let (&link, worker) = idle.expect("an idle worker");
-            let (party, request) =
-                (json!(worker.party), json!({"assignment_epoch": worker.epoch, "loan_id": worker.loan_id}));
+            let party = json!(worker.party);
+            let request = json!({"assignment_epoch": worker.epoch, "loan_id": worker.loan_id});
             let task = self.ask(link, &party, "task_request", &request);
             self.omitted.running.push(task);
             if left >= running {
@@ -113,7 +116,8 @@ impl Replay<'_> {
     fn finish_omitted(&mut self) {
         for Sent { link, json, .. } in std::mem::take(&mut self.omitted.running) {
             let mut result = json["payload"].clone();
-            (result["status"], result["result"]) = (json!("ok"), json!({"sum": 500_500}));
+            result["status"] = json!("ok");
+            result["result"] = json!({"sum": 500_500});
             self.ask(link, &json["destination"], "task_result", &result);
         }
     }
@@ -137,7 +141,8 @@ impl Replay<'_> {
         }
         let mut index = 0;
         while let Some(Sent { json, at, .. }) = self.host.sent.get(index) {
-            let (payload, is_old) = (&json["payload"], *at + SLACK <= self.host.now);
+            let payload = &json["payload"];
+            let is_old = *at + SLACK <= self.host.now;
             let (answer, payload) = match kind(json) {
                 "get_loan_status" if !self.ids.values().any(|id| payload["loan_id"] == **id) => {
                     ("loan_status", json!({"loan_id": payload["loan_id"], "loan_state": "unknown", "loan": null}))

@@ -80,7 +80,8 @@ impl<'a> Replay<'a> {
     }
 
     fn act(&mut self, record: &Record) {
-        let (is_own, conn) = (record.from == self.place, record.conn);
+        let is_own = record.from == self.place;
+        let conn = record.conn;
         match (record.ev.as_str(), self.links.get(&conn).copied()) {
             ("proc", _) => self.register_omitted(&record.from),
             ("data", link) if is_own => self.expect(record, link),
@@ -117,7 +118,8 @@ impl<'a> Replay<'a> {
 
     /// Waits for the node's version of a line, and compares the two.
     fn expect(&mut self, record: &Record, link: Option<LinkId>) {
-        let (theirs, name) = (&record.json, kind(&record.json));
+        let theirs = &record.json;
+        let name = kind(&record.json);
         if name == "task_result" {
             self.host.finish_task();
         }
@@ -143,7 +145,8 @@ impl<'a> Replay<'a> {
         self.omitted.count(&ours.json);
         self.compared += 1;
         if name == "request_help" {
-            (self.help_left, self.last_help) = (self.help_left - 1, ours.at);
+            self.help_left -= 1;
+            self.last_help = ours.at;
         }
         if ours.at + SLACK < record.at() && name != "task_request" {
             self.differences.insert(format!("{name} comes {} s earlier", record.at().since(ours.at).as_secs()));
