@@ -174,7 +174,8 @@ fn file_size(source: &Source) -> Vec<String> {
 
 #[test]
 fn no_file_is_longer_than_its_idea() {
-    let (long, short) = ("x\n".repeat(MAX_LINES + 1), "x\n".repeat(MAX_LINES));
+    let long = "x\n".repeat(MAX_LINES + 1);
+    let short = "x\n".repeat(MAX_LINES);
     let tested = format!("{short}#[cfg(test)]\n{long}");
     let good = [("crates/runtime/src/a.rs", short.as_str()), ("crates/runtime/src/a.rs", tested.as_str())];
     law_holds(file_size, &["src", "crates", "tests"], &[("crates/runtime/src/a.rs", &long)], &good);
@@ -260,7 +261,83 @@ fn nothing_left_open(source: &Source) -> Vec<String> {
 
 #[test]
 fn nothing_is_marked_as_unfinished() {
-    let (later, never) = (concat!("// TO", "DO: later"), concat!("    to", "do!()"));
+    let later = concat!("// TO", "DO: later");
+    let never = concat!("    to", "do!()");
     let bad = [("src/a.rs", later), ("src/a.rs", never)];
     law_holds(nothing_left_open, &["src", "crates", "tests"], &bad, &[("src/a.rs", "let todo_list = 1;")]);
+}
+
+/// Whether these lines begin with a statement that takes a tuple apart right after it has built it.
+fn packs_values(lines: &[&str]) -> bool {
+    let first = lines[0].trim_start();
+    if !first.starts_with("let (") && !first.starts_with('(') {
+        return false;
+    }
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let continues = |line: &&&str| indent(line) > indent(lines[0]) || line.trim_start().starts_with(')');
+    let rest = lines[1..].iter().take_while(continues).map(|line| line.trim());
+    let statement = [first].into_iter().chain(rest).collect::<Vec<_>>().join(" ");
+    let Some((_, value)) = statement.split_once(") = (").filter(|(names, _)| !names.contains('"')) else {
+        return false;
+    };
+    let mut depth = 0;
+    let mut is_tuple = false;
+    let mut is_text = false;
+    let mut letters = value.chars();
+    while let Some(letter) = letters.next() {
+        match letter {
+            '\\' => drop(letters.next()),
+            '"' => is_text = !is_text,
+            _ if is_text => {}
+            '(' | '[' | '{' => depth += 1,
+            // A tuple that `else` or a method follows is matched or used, not only taken apart.
+            ')' if depth == 0 => return is_tuple && letters.next() == Some(';'),
+            ')' | ']' | '}' => depth -= 1,
+            ',' if depth == 0 => is_tuple = true,
+            _ => {}
+        }
+    }
+    false
+}
+
+fn one_value_each(source: &Source) -> Vec<String> {
+    let lines: Vec<&str> = source.text.lines().collect();
+    let packed = (0..lines.len()).filter(|at| packs_values(&lines[*at..]));
+    packed.map(|at| format!("line {}: give each value a statement of its own", at + 1)).collect()
+}
+
+#[test]
+fn each_value_has_its_own_let() {
+    let bad = [
+        ("src/a.rs", "    let (a, mut b) = (f(1, 2), \")\");"),
+        ("src/a.rs", "    let (a, b): (u8, u8) = (1, 2);"),
+        ("src/a.rs", "    let (a, b) =\n        (1, 2);"),
+        ("src/a.rs", "    let (a, b) = (\n        1,\n        2,\n    );"),
+        ("src/a.rs", "    (self.a, self.b) = (1, 2);"),
+    ];
+    let good = [
+        ("src/a.rs", "let (tell, told) = channel();\nlet pair = (1, 2);"),
+        ("src/a.rs", "let (a, b) = (0..9).partition(|n| f(n, 2));"),
+        ("src/a.rs", "let (a, b) = if c { (1, 2) } else { (2, 1) };"),
+        ("src/a.rs", "let (Some(a), Some(b)) = (x, y) else { return };"),
+    ];
+    law_holds(one_value_each, &["src", "crates", "tests", "benches", "examples"], &bad, &good);
+}
+
+/// The crates of ours that a crate is built from, directly or through others, and itself.
+fn built_from(name: &str) -> BTreeSet<String> {
+    let path = format!("{}/../{name}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
+    let manifest = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
+    let used = manifest.lines().filter_map(|line| line.strip_prefix("mutirao-")?.strip_suffix(".workspace = true"));
+    let mut all: BTreeSet<String> = used.flat_map(built_from).collect();
+    all.insert(name.to_owned());
+    all
+}
+
+#[test]
+fn the_client_is_built_from_nothing_of_a_node() {
+    let allowed = ["auth", "dependency-features", "http-framing", "os", "primitives", "sorted", "transport", "wire"];
+    let mut others = built_from("batch");
+    others.retain(|name| !allowed.contains(&name.as_str()));
+    assert_eq!(Vec::from_iter(others), ["batch", "cli-support", "client"]);
 }
