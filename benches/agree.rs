@@ -14,20 +14,22 @@
 //! | `failover` | the leader killed with SIGKILL until a write succeeds at a survivor, 20 times | etcd as it comes, and with 50 ms and 500 ms |
 //! | `busy` | does the term change while as many threads as there are cores do nothing but turn, and 100 clients write, for a minute? | etcd |
 //!
-//! Three processes on loopback on either side, all of them with their state on one disk, and each write synced by a majority before it is
-//! answered; neither is given any option that makes it faster or slower. One thread is all clients, with a connection for each. A write
-//! of ours is `LEASE` with `ACTION` `TICK`: the next number of a lease that the client holds, an entry of the ledger each time. One of etcd's
-//! is a PUT of the same number under a key of the same name, over gRPC: its JSON gateway would cost it more (see `support/grpc`). Every
-//! answer is checked.
+//! Three processes on loopback on either side, all of them with their state on one disk, and each write synced by a
+//! majority before it is answered; neither is given any option that makes it faster or slower. One thread is all
+//! clients, with a connection for each. A write of ours is `LEASE` with `ACTION` `TICK`: the next number of a lease
+//! that the client holds, an entry of the ledger each time. One of etcd's is a PUT of the same number under a key of
+//! the same name, over gRPC: its JSON gateway would cost it more (see `support/grpc`). Every answer is checked.
 //!
-//! How to read it: as `throughput`. Rounds are interleaved, ratios are medians over pairs of rounds. `cpu` is what all three processes spend on a
-//! commit. Seven threads and more share two cores here, so nothing is pinned, and a round counts only if others had less than a tenth of a core.
+//! How to read it: as `throughput`. Rounds are interleaved, ratios are medians over pairs of rounds. `cpu` is what all
+//! three processes spend on a commit. Seven threads and more share two cores here, so nothing is pinned, and a round
+//! counts only if others had less than a tenth of a core.
 //!
-//! `failover` counts from just before the kill. A client at each survivor, connected before, tries again every 20 ms from the moment
-//! the process is gone, and on its open connection may be answered later. The killed one is started again, and the
-//! next kill waits until it has all that the leader has. A killed process closes its connections, but neither side takes that for the end of
-//! its leader: both wait until it has been silent for the election time-out, so a pulled cable takes as long. What a cable adds is that requests which were
-//! handed on to that leader are known to be lost only later.
+//! `failover` counts from just before the kill. A client at each survivor, connected before, tries again every 20 ms
+//! from the moment the process is gone, and on its open connection may be answered later. The killed one is started
+//! again, and the next kill waits until it has all that the leader has. A killed process closes its connections, but
+//! neither side takes that for the end of its leader: both wait until it has been silent for the election time-out, so
+//! a pulled cable takes as long. What a cable adds is that requests which were handed on to that leader are known to be
+//! lost only later.
 
 #[path = "support/mod.rs"]
 mod support;

@@ -10,8 +10,8 @@
 //!   two inputs (SUBMIT, STATUS), four outputs at least (the order, the ACK, the answer, what the shell is told).
 //! - *backlog D*: the same beside D jobs of another service that wait for a worker that never comes.
 //!
-//! The messages are made before the clock is read, as the edge would make them; dropping the outputs counts. The figure is
-//! the median of the rounds.
+//! The messages are made before the clock is read, as the edge would make them; dropping the outputs counts. The figure
+//! is the median of the rounds.
 
 #[path = "support/mod.rs"]
 mod support;
@@ -122,7 +122,8 @@ impl Bench {
         Ok(Input::Message { link: CLIENT, message: Message { id, body: Body::Submit(Box::new(submit)) } })
     }
 
-    /// Tells the node all this as one turn of the shell does. What it tells the worker, and how many jobs were answered.
+    /// Tells the node all this as one turn of the shell does. What it tells the worker, and how many jobs were
+    /// answered.
     fn tell(&mut self, inputs: Vec<Input>, orders: &mut Vec<Attempt>) -> (Duration, usize) {
         let mut outputs = Vec::with_capacity(4 * inputs.len());
         let begin = Instant::now();

@@ -15,8 +15,8 @@
 //! - *heartbeat*: bare heartbeats, answered at the edge from the prepared line.
 //! - *load*: bare LOAD to a message. *load and answer*: and the answer rendered. The answer's body is cloned first: the
 //!   core makes a new one each time, too.
-//! - *submit*, *status*: a job of 64 bytes, and its result from a native worker, to a message. *and answer*: and what the
-//!   client is told of the result, and the worker's ACK, rendered.
+//! - *submit*, *status*: a job of 64 bytes, and its result from a native worker, to a message. *and answer*: and what
+//!   the client is told of the result, and the worker's ACK, rendered.
 //! - *native*: a native node's heartbeat with all its fields to a message. *native and answer*: and the answer
 //!   rendered.
 

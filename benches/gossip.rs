@@ -8,8 +8,9 @@
 //!
 //! - *spread*: among 50 members, the time until the last one knows of a change; median of three, but SIGSTOP only once.
 //!   Then the false alarms, after 15 s with eight busy threads on each core.
-//! - *idle*: 25 and 100 nodes in one group. Packets are all those on the loopback, so nothing else should run. The memory
-//!   for a member of the own group is the difference of the two, and includes its connections and its part of the ledger.
+//! - *idle*: 25 and 100 nodes in one group. Packets are all those on the loopback, so nothing else should run. The
+//!   memory for a member of the own group is the difference of the two, and includes its connections and its part of
+//!   the ledger.
 //! - *memory*: what a node needs for each member of another group. The bench plays a member that lists 10,000 of them.
 //! - *suspend*: one of 20 nodes is suspended for 10 s, in 20 clusters, ten at a time.
 //!

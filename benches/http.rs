@@ -6,15 +6,16 @@
 //!   cargo bench --bench http -- --smoke          a few seconds: does it work?
 //! ```
 //!
-//! One generator drives both servers over 64 keep-alive connections without pipelining, and checks every response. nginx
-//! has one worker and no access log. Its fixed response has the body and the headers of the node's, plus `Server` and
-//! `Connection`. TLS is version 1.3 with AES-128-GCM; handshakes are not measured.
+//! One generator drives both servers over 64 keep-alive connections without pipelining, and checks every response.
+//! nginx has one worker and no access log. Its fixed response has the body and the headers of the node's, plus `Server`
+//! and `Connection`. TLS is version 1.3 with AES-128-GCM; handshakes are not measured.
 //!
-//! With `one core`, server and generator share a core. With `two cores`, each has its own. `throughput.rs` explains rounds
-//! and ratios.
+//! With `one core`, server and generator share a core. With `two cores`, each has its own. `throughput.rs` explains
+//! rounds and ratios.
 //!
-//! `slow` connects 4,000 slow clients to the leader of three masters, and asks it for `/health` 200 times a second, each
-//! time on a new connection. Latency is corrected for coordinated omission: a stall counts for each probe that it delays.
+//! `slow` connects 4,000 slow clients to the leader of three masters, and asks it for `/health` 200 times a second,
+//! each time on a new connection. Latency is corrected for coordinated omission: a stall counts for each probe that it
+//! delays.
 //!
 //! `viewers` lets 1,000 viewers follow the dashboard of a busy cluster of 50 nodes.
 //!

@@ -23,22 +23,26 @@
 //! | `batches client` | the peak memory of `node each` for 100,000 and for 1,000,000 inputs | |
 //! | `memory` | resident memory a job of 1,000,000 queued ones of 64 bytes | |
 //!
-//! Workers of gearmand and beanstalkd run one job at a time, so many in flight are compared with many workers. The node keeps
-//! nothing on disk here and no results, as the others do; gearmand runs without threads, which is its best setting for one core.
+//! Workers of gearmand and beanstalkd run one job at a time, so many in flight are compared with many workers. The node
+//! keeps nothing on disk here and no results, as the others do; gearmand runs without threads, which is its best
+//! setting for one core.
 //!
 //! How to read it: as `throughput`. Rounds are interleaved, ratios are medians over pairs of rounds, 1.20 is faster
-//! than the yardstick. The generator is client and worker in one thread, on the first core; with a core each, all threads of
-//! a server are on the second one: NATS, whose runtime has several, as well. Payloads are 64 bytes both ways, and every one is
-//! compared. The generator reads the lines of each server from one field to the next and searches none, so that it is no
-//! bottleneck: it takes less than half a microsecond a job for the node, a third for NATS.
+//! than the yardstick. The generator is client and worker in one thread, on the first core; with a core each, all
+//! threads of a server are on the second one: NATS, whose runtime has several, as well. Payloads are 64 bytes both
+//! ways, and every one is compared. The generator reads the lines of each server from one field to the next and
+//! searches none, so that it is no bottleneck: it takes less than half a microsecond a job for the node, a third for
+//! NATS.
 //!
-//! On a machine that others use, compare `p50` and `cpu`: in a closed loop the rate is the jobs in flight by the latency.
+//! On a machine that others use, compare `p50` and `cpu`: in a closed loop the rate is the jobs in flight by the
+//! latency.
 //!
-//! The targets of `relay` at 64 in flight hold for a core each: a broker has a machine to itself, and the figure of NATS
-//! that the target was taken from, 385,000 a second, was measured so. On one core a server rests until the generator has
-//! asked for all that may be in flight: every server then answers in batches of up to 64, and the rate is that of the CPU
-//! which server and generator spend on a job together. That is the steadier figure on a busy machine, and `cpu` is to be
-//! compared there; NATS is twice as fast so, because it spends little but on system calls, and its batches grow.
+//! The targets of `relay` at 64 in flight hold for a core each: a broker has a machine to itself, and the figure of
+//! NATS that the target was taken from, 385,000 a second, was measured so. On one core a server rests until the
+//! generator has asked for all that may be in flight: every server then answers in batches of up to 64, and the rate is
+//! that of the CPU which server and generator spend on a job together. That is the steadier figure on a busy machine,
+//! and `cpu` is to be compared there; NATS is twice as fast so, because it spends little but on system calls, and its
+//! batches grow.
 
 #[path = "support/mod.rs"]
 mod support;

@@ -12,9 +12,10 @@
 //! | `gain` | jobs/s that three borrowed workers add to one own | three own workers more, at another master in the same seconds |
 //! | `crowd` | what 10,000 native workers cost one master: memory, CPU while nothing happens, a job from SUBMIT to its result, a request for workers | the same master program with one worker, in the same minute |
 //!
-//! Masters and workers are processes on loopback, with their state on disk as it comes. The jobs sleep, since two cores cannot show how eight workers
-//! compute. The crowd is one thread with a connection for each worker, which says ALIVE every two seconds and does at once what it is given. The masters of
-//! `gain` run all three at the same time, so that whatever disturbs one disturbs all.
+//! Masters and workers are processes on loopback, with their state on disk as it comes. The jobs sleep, since two cores
+//! cannot show how eight workers compute. The crowd is one thread with a connection for each worker, which says ALIVE
+//! every two seconds and does at once what it is given. The masters of `gain` run all three at the same time, so that
+//! whatever disturbs one disturbs all.
 
 #[path = "support/mod.rs"]
 mod support;

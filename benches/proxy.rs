@@ -6,15 +6,17 @@
 //!   cargo bench --bench proxy -- --smoke         a few seconds: does it work?
 //! ```
 //!
-//! The proxy has one core. The generator and two backends are one thread on another. There are 64 keep-alive connections
-//! without pipelining, and every response is checked. `support/proxies.rs` has the settings; `bare` is nginx that adds no
-//! headers. TLS is version 1.3 with AES-128-GCM, and handshakes are not measured. `throughput.rs` explains rounds and ratios.
+//! The proxy has one core. The generator and two backends are one thread on another. There are 64 keep-alive
+//! connections without pipelining, and every response is checked. `support/proxies.rs` has the settings; `bare` is
+//! nginx that adds no headers. TLS is version 1.3 with AES-128-GCM, and handshakes are not measured. `throughput.rs`
+//! explains rounds and ratios.
 //!
-//! `busy` is the use of each side's core. Where the proxy stays below 100 %, the generator limits the rate, and CPU time
-//! per request is the better comparison. On a machine with two cores, `two threads` shares one of them with the generator.
+//! `busy` is the use of each side's core. Where the proxy stays below 100 %, the generator limits the rate, and CPU
+//! time per request is the better comparison. On a machine with two cores, `two threads` shares one of them with the
+//! generator.
 //!
-//! Memory is the sum over a proxy's processes after the last round. RSS counts the pages that nginx's master shares with its
-//! worker twice, PSS once. The last line is the same as JSON. Targets are listed and never fail a run.
+//! Memory is the sum over a proxy's processes after the last round. RSS counts the pages that nginx's master shares
+//! with its worker twice, PSS once. The last line is the same as JSON. Targets are listed and never fail a run.
 
 #[path = "support/mod.rs"]
 mod support;

@@ -27,19 +27,21 @@
 //! # }
 //! ```
 //!
-//! [`Master`] and [`Worker`] build nodes, with the defaults of the command line. [`Client`] also calls services, follows
-//! what jobs print, reads events and takes locks. [`Member`] joins a cluster only to know its nodes and share values.
-//! `docs/library.md` has an example of each.
+//! [`Master`] and [`Worker`] build nodes, with the defaults of the command line. [`Client`] also calls services,
+//! follows what jobs print, reads events and takes locks. [`Member`] joins a cluster only to know its nodes and share
+//! values. `docs/library.md` has an example of each.
 //!
 //! The feature `cli` is the command line with its dependencies. It is on by default; programs that only use the library
 //! turn it off.
 
 #![warn(missing_docs)]
 
-// This package is the facade and the command line. All other code is in `crates/`: `docs/contributing/architecture.md` has the map.
+// This package is the facade and the command line. All other code is in `crates/`: `docs/contributing/architecture.md`
+// has the map.
 //
-// The facade names each public item, and nothing else belongs to the library. Programs of version 0.1 use the modules below, as
-// tests, benchmarks and fuzz targets do, so they stay public. The documentation shows them with `--cfg internals`.
+// The facade names each public item, and nothing else belongs to the library. Programs of version 0.1 use the modules
+// below, as tests, benchmarks and fuzz targets do, so they stay public. The documentation shows them with
+// `--cfg internals`.
 
 #[cfg(feature = "cli")]
 #[cfg_attr(not(internals), doc(hidden))]

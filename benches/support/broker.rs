@@ -1,7 +1,8 @@
 //! Job brokers as they are spoken to: submit a job, have a worker do it, get its result. Pure: bytes in, bytes out.
 //!
-//! Each broker has several connections, its lanes: the client's, one for each worker, and for beanstalkd one more, because a
-//! connection that reserves a job does nothing else meanwhile. The generator moves bytes; a [`Workload`] understands them.
+//! Each broker has several connections, its lanes: the client's, one for each worker, and for beanstalkd one more,
+//! because a connection that reserves a job does nothing else meanwhile. The generator moves bytes; a [`Workload`]
+//! understands them.
 
 use std::net::SocketAddr;
 
@@ -21,7 +22,8 @@ pub(crate) const CLIENT: usize = 0;
 pub(crate) struct Crew {
     /// How many there are, at least 1.
     pub(crate) workers: usize,
-    /// Jobs that each runs at a time. Those of gearmand and beanstalkd run one, whatever this is; those of NATS take what comes.
+    /// Jobs that each runs at a time. Those of gearmand and beanstalkd run one, whatever this is; those of NATS take
+    /// what comes.
     pub(crate) slots: usize,
 }
 
@@ -134,7 +136,8 @@ impl Workload for Node {
     }
 }
 
-/// NATS: request and reply over two subjects, the workers as one queue group. Nothing is stored, nothing is acknowledged.
+/// NATS: request and reply over two subjects, the workers as one queue group. Nothing is stored, nothing is
+/// acknowledged.
 struct Nats {
     crew: Crew,
     pongs: usize,
@@ -346,8 +349,8 @@ impl Workload for Beanstalk {
     }
 }
 
-// The node writes its fields in a fixed order, so that its lines are read from one to the next, as those of NATS are: searching
-// them for each field took the generator twice as long as everything else together.
+// The node writes its fields in a fixed order, so that its lines are read from one to the next, as those of NATS are:
+// searching them for each field took the generator twice as long as everything else together.
 
 /// Whether this answer is the right one: that its job is OK, with the payload as its result.
 fn answered(line: &[u8]) -> Option<()> {

@@ -69,7 +69,8 @@ impl Cluster {
             let settled = stands.iter().flatten().filter(|it| it.led && it.voters == 3).count() == 3;
             settled && stands.iter().flatten().all(|it| it.term == stands[0].map_or(0, |first| first.term))
         })?;
-        // The change of voters may not be over yet, and until it is the first leader is needed. What is agreed on after it has it behind it.
+        // The change of voters may not be over yet, and until it is the first leader is needed. What is agreed on after
+        // it has it behind it.
         let leader = cluster.leader()?;
         let index = cluster.write(leader)?;
         cluster

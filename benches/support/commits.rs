@@ -1,8 +1,8 @@
 //! Clients that commit in a closed loop: each has a connection and a name of its own, and one write in flight.
 //!
-//! To our nodes a write is the next tick of a lease that the client holds, an entry of the ledger each time. To etcd it is a PUT of the same
-//! number under a key of the same name. Every answer is checked in full: ours byte by byte, etcd's by a revision that is higher than the
-//! last one.
+//! To our nodes a write is the next tick of a lease that the client holds, an entry of the ledger each time. To etcd it
+//! is a PUT of the same number under a key of the same name. Every answer is checked in full: ours byte by byte, etcd's
+//! by a revision that is higher than the last one.
 
 use std::io::Write;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! Thousands of native workers at one master, played by one thread: each has a connection, says ALIVE at its pace, and does at once
-//! what it is given.
+//! Thousands of native workers at one master, played by one thread: each has a connection, says ALIVE at its pace, and
+//! does at once what it is given.
 
 use std::io::Write;
 use std::net::SocketAddr;

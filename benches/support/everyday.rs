@@ -1,8 +1,8 @@
 //! Everyday tasks, timed as a user types them, with the node and with the usual tools.
 //!
-//! Each round is a script for bash in an empty directory: it prepares, times one command line, and checks its effect. All
-//! tools get the same commands and run four at a time. The node and Redis sync each write; the others keep their defaults.
-//! A tool that is not on the PATH is skipped.
+//! Each round is a script for bash in an empty directory: it prepares, times one command line, and checks its effect.
+//! All tools get the same commands and run four at a time. The node and Redis sync each write; the others keep their
+//! defaults. A tool that is not on the PATH is skipped.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

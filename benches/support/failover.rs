@@ -18,9 +18,9 @@ const DEADLINE: Duration = Duration::from_millis(20);
 /// No write has succeeded for this long: the cluster is lost.
 const LOST: Duration = Duration::from_secs(30);
 
-/// Kills the leader and tells how long it took until a write succeeded at one of the others, from just before the kill. A client at each
-/// survivor has its connection already, and tries as soon as the process is gone. Then starts the killed one again and waits until it
-/// follows with all that the leader has.
+/// Kills the leader and tells how long it took until a write succeeded at one of the others, from just before the kill.
+/// A client at each survivor has its connection already, and tries as soon as the process is gone. Then starts the
+/// killed one again and waits until it follows with all that the leader has.
 pub(crate) fn once(cluster: &mut Cluster) -> Result<Duration, Failure> {
     let leader = cluster.leader()?;
     let gone = AtomicBool::new(false);

@@ -32,7 +32,8 @@ pub(crate) struct Farm {
 }
 
 impl Farm {
-    /// A master of the node at this path with these options beside the defaults, and so many workers of one slot each, at home.
+    /// A master of the node at this path with these options beside the defaults, and so many workers of one slot each,
+    /// at home.
     pub(crate) fn start(program: &Path, name: &str, workers: usize, options: &[&str]) -> Result<Farm, Failure> {
         let state = tempfile::tempdir()?;
         let port = free_port();

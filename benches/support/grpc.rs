@@ -1,8 +1,9 @@
 //! As much of gRPC as a yardstick needs: unary calls of etcd over one HTTP/2 connection, without sockets.
 //!
-//! etcd's own JSON gateway would cost it a second hop and a translation of each request; a gRPC crate would bring a hundred others. One fixed
-//! call needs little: headers are literals that are never indexed (RFC 7541, 6.2.2), so that nothing is remembered between
-//! requests, and of an answer the message alone is read: a server that has one to give has done what was asked.
+//! etcd's own JSON gateway would cost it a second hop and a translation of each request; a gRPC crate would bring a
+//! hundred others. One fixed call needs little: headers are literals that are never indexed (RFC 7541, 6.2.2), so that
+//! nothing is remembered between requests, and of an answer the message alone is read: a server that has one to give
+//! has done what was asked.
 
 /// Bytes that either side may send before the other has given it more, in each stream and in all together.
 const WINDOW: i64 = 65_535;
@@ -155,7 +156,8 @@ pub(crate) fn put_request(key: &str, value: &str) -> Vec<u8> {
     message
 }
 
-/// The number in this field of a protobuf message; 0 where it is left out, as protobuf has it. `None`: the message is broken.
+/// The number in this field of a protobuf message; 0 where it is left out, as protobuf has it. `None`: the message is
+/// broken.
 pub(crate) fn number(mut message: &[u8], field: u64) -> Option<u64> {
     while !message.is_empty() {
         let tag = varint(&mut message)?;

@@ -1,6 +1,7 @@
 //! The workload of one request that is sent again and again, on each of C connections.
 //!
-//! It costs little: requests are laid out beforehand, and replies that are known to the byte are compared a chunk at a time.
+//! It costs little: requests are laid out beforehand, and replies that are known to the byte are compared a chunk at a
+//! time.
 
 use std::net::SocketAddr;
 

@@ -1,6 +1,7 @@
 //! Clusters of nodes or of serf agents with default settings, each member started with one peer.
 //!
-//! Both are observed in the same way, which costs them nothing: a thread notes when each line of a member's log arrives.
+//! Both are observed in the same way, which costs them nothing: a thread notes when each line of a member's log
+//! arrives.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -143,7 +144,8 @@ impl Swarm<'_> {
         Ok(())
     }
 
-    /// From a member's report of its own change until the last member's, so that no client's start counts. Once for each.
+    /// From a member's report of its own change until the last member's, so that no client's start counts. Once for
+    /// each.
     pub(crate) fn change(&self, nth: usize) -> Result<Duration, Failure> {
         let member = &self.members[nth];
         if self.node.is_some() {

@@ -16,7 +16,8 @@ use crate::support::report::Targets;
 const JOB: Duration = Duration::from_millis(200);
 const STEP: Duration = Duration::from_millis(500);
 
-/// Watches the leader of so many masters with so many workers each. All get jobs, and one after the other gets too many.
+/// Watches the leader of so many masters with so many workers each. All get jobs, and one after the other gets too
+/// many.
 pub(crate) fn measure(
     options: &Options,
     program: &Path,

@@ -1,7 +1,8 @@
-// The group in the body of the fuzz target `core`: what is stored of it, what members and strangers say of it, and proofs of its key.
+// The group in the body of the fuzz target `core`: what is stored of it, what members and strangers say of it, and
+// proofs of its key.
 //
-// Links prove the key by construction, since no fuzzer guesses an HMAC; what is said on them is as hostile as on the others. Whatever
-// members gone mad say, the node must not panic.
+// Links prove the key by construction, since no fuzzer guesses an HMAC; what is said on them is as hostile as on the
+// others. Whatever members gone mad say, the node must not panic.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Any bytes as HTTP: reading never panics, and finds the same requests however the bytes are cut. A body that the proxy
-//! copies keeps its content and ends where the original does.
+//! Any bytes as HTTP: reading never panics, and finds the same requests however the bytes are cut. A body that the
+//! proxy copies keeps its content and ends where the original does.
 
 use mutirao::http::framing::{BodyCopier, BodyDecoder, Length, MAX_BODY_BYTES, Reader, ResponseHead, field_space};
 use mutirao::time::Time;

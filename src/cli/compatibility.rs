@@ -7,8 +7,8 @@
 //!    -p, --port <PORT>  [default: 8000]  [env: NODE_PORT]  [values: 80, 8000]  [hidden]
 //! ```
 //!
-//! [`declared_lines`] makes such lines from the parser's definitions, and [`Item::keeps`] compares them with the recorded
-//! ones. Whatever else differs is an error, unless [`DIFFERENCES`] has it.
+//! [`declared_lines`] makes such lines from the parser's definitions, and [`Item::keeps`] compares them with the
+//! recorded ones. Whatever else differs is an error, unless [`DIFFERENCES`] has it.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

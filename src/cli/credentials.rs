@@ -1,5 +1,5 @@
-//! The token and the certificates of commands that ask a node. They are loaded once, before the command runs, and all its
-//! connections use them.
+//! The token and the certificates of commands that ask a node. They are loaded once, before the command runs, and all
+//! its connections use them.
 
 use std::env;
 use std::io::Write;

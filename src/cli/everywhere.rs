@@ -1,7 +1,8 @@
-//! Puts one question to all masters of the cluster, for the commands that list or search what each master keeps for itself.
+//! Puts one question to all masters of the cluster, for the commands that list or search what each master keeps for
+//! itself.
 //!
-//! The masters are asked at the same time. The one that the user has named comes first, and those that do not answer are
-//! named on standard error. A question fails only if no master answers it.
+//! The masters are asked at the same time. The one that the user has named comes first, and those that do not answer
+//! are named on standard error. A question fails only if no master answers it.
 
 use std::time::Duration;
 

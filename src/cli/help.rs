@@ -1,5 +1,5 @@
-//! `node help`, `tool completions` and `tool man`, which are generated from the parser's definitions; the texts that surround the
-//! options in `-h`, `--help` and the man page; and the two names of the program.
+//! `node help`, `tool completions` and `tool man`, which are generated from the parser's definitions; the texts that
+//! surround the options in `-h`, `--help` and the man page; and the two names of the program.
 
 use std::ffi::OsString;
 use std::mem;

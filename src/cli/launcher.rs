@@ -1,7 +1,7 @@
 //! The program `node`: a small launcher, because Node.js has the same name.
 //!
-//! It runs `mutirao`, which is installed in the same directory or found on the PATH. Command lines for Node.js go to the
-//! next `node` on the PATH, so that `npm` and scripts keep working.
+//! It runs `mutirao`, which is installed in the same directory or found on the PATH. Command lines for Node.js go to
+//! the next `node` on the PATH, so that `npm` and scripts keep working.
 //!
 //! The first argument decides:
 //!

@@ -1,11 +1,12 @@
-//! The command line. Each subcommand has a module with its arguments and its output; none of them contains logic of the node.
+//! The command line. Each subcommand has a module with its arguments and its output; none of them contains logic of the
+//! node.
 //!
 //! [`tree`] declares the commands, and [`old_spellings`] what they were called before. Each first word of a
-//! command has the file or directory of its name. `node` has `master` and `worker`, and `lock` has `schedule` too. `output`
-//! prints text, tables and JSON for all of them.
+//! command has the file or directory of its name. `node` has `master` and `worker`, and `lock` has `schedule` too.
+//! `output` prints text, tables and JSON for all of them.
 //!
-//! The crates `locks`, `demo`, `mqtt` and `batch` have the logic of the larger commands, and `cli-support` what they share
-//! with this module.
+//! The crates `locks`, `demo`, `mqtt` and `batch` have the logic of the larger commands, and `cli-support` what they
+//! share with this module.
 
 mod admin;
 mod app;

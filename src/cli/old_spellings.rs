@@ -1,7 +1,7 @@
 //! The spellings of earlier releases. They keep their meaning, and neither the help nor a warning mentions them.
 //!
-//! An old command is a row of [`SPELLINGS`]: its words are replaced by those of a command of [`super::tree`], and by the
-//! options that give that command its old meaning. There is no second implementation.
+//! An old command is a row of [`SPELLINGS`]: its words are replaced by those of a command of [`super::tree`], and by
+//! the options that give that command its old meaning. There is no second implementation.
 //!
 //! The structs of the commands declare their options as the old spellings have them. A row also says how the options
 //! of its new spelling differ. These changes are made unless the old words were typed, so `OLD --help` is still true.

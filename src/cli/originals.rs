@@ -1,7 +1,7 @@
 //! The options and variables of the programs that this one descends from. `docs/coming-from.md` lists them for users.
 //!
-//! A master or worker accepts those options, and the variables that can only be meant for it. Variables with common names
-//! may be meant for another program, so they only get a warning with our name. The help shows none of them.
+//! A master or worker accepts those options, and the variables that can only be meant for it. Variables with common
+//! names may be meant for another program, so they only get a warning with our name. The help shows none of them.
 
 use std::env;
 use std::ffi::{OsStr, OsString};

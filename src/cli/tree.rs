@@ -2,7 +2,8 @@
 //!
 //! This is the only declaration of the commands: the help, the completions, the man page, `docs/commands.md` and the
 //! words of the launcher derive from it. The first word is a verb for every day or a noun, and nouns use the same
-//! subcommands for the same things: `ls`, `show`, `set`, `run`, `rm`. Earlier spellings are in [`super::old_spellings`].
+//! subcommands for the same things: `ls`, `show`, `set`, `run`, `rm`. Earlier spellings are in
+//! [`super::old_spellings`].
 
 use std::error::Error;
 use std::path::PathBuf;

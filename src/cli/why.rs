@@ -32,8 +32,8 @@ pub(crate) struct WhyArgs {
     #[command(flatten)]
     to: ToArgs,
 
-    /// A job, worker, peer, member, loan, lock or app, by any name or id that another command prints. Without it the latest
-    /// decisions are listed
+    /// A job, worker, peer, member, loan, lock or app, by any name or id that another command prints. Without it the
+    /// latest decisions are listed
     #[arg(value_name = "JOB|WORKER|PEER|LOAN")]
     what: Option<String>,
 

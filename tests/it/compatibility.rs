@@ -1,7 +1,7 @@
 //! What an earlier release has written opens with this one, and everything is there.
 //!
-//! `tests/fixtures/state-0.1.tar.gz` is the state directory of a master of release 0.1, as [`fill`] has filled it. That of another release
-//! is made by its binary:
+//! `tests/fixtures/state-0.1.tar.gz` is the state directory of a master of release 0.1, as [`fill`] has filled it. That
+//! of another release is made by its binary:
 //!
 //! ```sh
 //! MUTIRAO_RELEASE=/path/to/node-0.1 cargo test --test it compatibility -- --ignored

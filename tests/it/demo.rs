@@ -1,6 +1,8 @@
-//! `node tool cluster`, `node demo` and `node loan ls`, as real processes: they show what happens, lose no job, and leave no process behind.
+//! `node tool cluster`, `node demo` and `node loan ls`, as real processes: they show what happens, lose no job, and
+//! leave no process behind.
 //!
-//! Who belongs to a cluster is found by the name of its directory on the command lines of all processes, so on Linux alone.
+//! Who belongs to a cluster is found by the name of its directory on the command lines of all processes, so on Linux
+//! alone.
 
 use std::fs;
 use std::path::Path;

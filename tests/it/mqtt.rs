@@ -288,7 +288,8 @@ fn a_burst_is_not_lost_while_the_master_is_behind() {
     let master = Master::start(&["--mqtt", &broker.url()]);
     broker.listen().wait_last(STATUS, "online");
 
-    // These are more jobs than the broker's queue holds, and more bytes than the socket does. Spaces cost the node nothing.
+    // These are more jobs than the broker's queue holds, and more bytes than the socket does. Spaces cost the node
+    // nothing.
     let job = format!("{:4000}\n", r#"{"SERVICE":"nobody"}"#);
     fs::write(broker.site.path("burst"), job.repeat(2500)).unwrap();
     master.node.process.signal(Signal::STOP);

@@ -1,4 +1,5 @@
-//! WHY says one true sentence with the figures: each reason brought about at a real master, with workers and neighbours typed by hand.
+//! WHY says one true sentence with the figures: each reason brought about at a real master, with workers and neighbours
+//! typed by hand.
 
 use serde_json::{Value, json};
 

@@ -1,5 +1,6 @@
-//! A loan whose parties are on three machines with a network that fails: cut between borrower and owner, or between worker and borrower, both
-//! ways and one way, for less than the lease and for more. No job is lost, the loan ends, and nobody is used beyond the lease.
+//! A loan whose parties are on three machines with a network that fails: cut between borrower and owner, or between
+//! worker and borrower, both ways and one way, for less than the lease and for more. No job is lost, the loan ends, and
+//! nobody is used beyond the lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,8 +121,9 @@ fn an_owner_that_is_not_heard_by_the_borrower_has_its_worker_back() {
 fn a_worker_that_is_cut_off_from_its_borrower_goes_home() {
     let mut field = Field::lent(&[]);
     field.cut(&[Way::WorkerBorrower, Way::BorrowerWorker]);
-    // The borrower renews what it takes for its guest until that is TIMEOUT there; the worker is at home sooner or later, and only once.
-    // The borrower is still saturated and may be promised the worker again. It gives that up after 10 s.
+    // The borrower renews what it takes for its guest until that is TIMEOUT there; the worker is at home sooner or
+    // later, and only once. The borrower is still saturated and may be promised the worker again. It gives that up
+    // after 10 s.
     field.lab.wait_home();
     field.lab.owner_works();
     field.lab.open_all();

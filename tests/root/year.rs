@@ -1,7 +1,7 @@
 //! A year in the life of three masters on three machines, with a secret, TLS, sealed state, loans, files and copies.
 //!
-//! Each event happens while jobs run and wait. Afterwards every job that was ever accepted must deliver its file, and no
-//! two starts of a job may have had the same attempt number.
+//! Each event happens while jobs run and wait. Afterwards every job that was ever accepted must deliver its file, and
+//! no two starts of a job may have had the same attempt number.
 
 use std::collections::BTreeSet;
 use std::fs;

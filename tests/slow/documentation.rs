@@ -1,14 +1,15 @@
 //! Every command in README.md and docs/ is run as written, or says why it is not.
 //!
-//! A page is one session: its commands share a directory, a home and a PATH, and ports 9101 to 9199 are replaced by free ones. Nodes and
-//! workers that the page starts run until its end. README.md, run_examples.txt and the lessons follow each other in one home, as
-//! a reader would try them.
+//! A page is one session: its commands share a directory, a home and a PATH, and ports 9101 to 9199 are replaced by
+//! free ones. Nodes and workers that the page starts run until its end. README.md, run_examples.txt and the lessons
+//! follow each other in one home, as a reader would try them.
 //!
-//! What a block of `console` shows is compared with what is printed. Numbers, ids and the order of lines may differ, and `...` stands for
-//! anything. A block of `text output` shows some lines of what the command before it prints.
+//! What a block of `console` shows is compared with what is printed. Numbers, ids and the order of lines may differ,
+//! and `...` stands for anything. A block of `text output` shows some lines of what the command before it prints.
 //!
-//! A block behind a line `<!-- not run: REASON -->` is left out. Of its commands, and of commands and options within sentences and tables,
-//! `tests/it/documentation.rs` checks only the names, against docs/commands.md, which the program writes.
+//! A block behind a line `<!-- not run: REASON -->` is left out. Of its commands, and of commands and options within
+//! sentences and tables, `tests/it/documentation.rs` checks only the names, against docs/commands.md, which the program
+//! writes.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -26,7 +27,8 @@ use crate::support::{Client, wait_until};
 /// Pages that lost their commands must not pass.
 const AT_LEAST: usize = 30;
 
-/// How long after its end a command that did not print what the page shows is run again. Its output may still be on the way.
+/// How long after its end a command that did not print what the page shows is run again. Its output may still be on the
+/// way.
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// The limit for a command of run_examples.txt. The simulation computes for seconds without optimisation.

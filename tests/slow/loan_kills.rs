@@ -1,5 +1,6 @@
-//! A loan in which anybody dies at any time: each party of it is killed with SIGKILL at each of its steps, or suspended beyond the lease.
-//! No accepted job is lost, every loan ends, and the worker ends at home. The table of docs/contributing/testing.md names every cell.
+//! A loan in which anybody dies at any time: each party of it is killed with SIGKILL at each of its steps, or suspended
+//! beyond the lease. No accepted job is lost, every loan ends, and the worker ends at home. The table of
+//! docs/contributing/testing.md names every cell.
 
 use std::fs;
 
@@ -8,7 +9,8 @@ use serde_json::json;
 use crate::support::lending::{Lab, Party, Step};
 use crate::support::wait::wait_until;
 
-/// One cell: the loan is held at a step, a party is killed, the others deal with it, it is started anew, and all ends well.
+/// One cell: the loan is held at a step, a party is killed, the others deal with it, it is started anew, and all ends
+/// well.
 fn cell(step: Step, victim: Party, first: First) {
     let mut lab = Lab::start();
     lab.reach(step);

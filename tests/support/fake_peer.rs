@@ -113,7 +113,8 @@ impl Talk {
     }
 }
 
-/// A listener that keeps what it hears. Gone, with its connections, when dropped; a panic of one of its threads is then the test's.
+/// A listener that keeps what it hears. Gone, with its connections, when dropped; a panic of one of its threads is then
+/// the test's.
 pub(crate) struct FakePeer {
     /// Its port on 127.0.0.1.
     pub(crate) port: u16,
@@ -125,8 +126,8 @@ impl FakePeer {
     /// The `SERVER_ID` of a [native](FakePeer::native) peer.
     pub(crate) const ID: &str = "5c0de9ee-0000-4000-8000-000000000001";
 
-    /// Listens on `port`. `reply` answers heartbeats. `serve` is called with each connection, on a thread of its own; the
-    /// connection ends with it.
+    /// Listens on `port`. `reply` answers heartbeats. `serve` is called with each connection, on a thread of its own;
+    /// the connection ends with it.
     pub(crate) fn replying(
         port: u16,
         name: &str,
@@ -173,8 +174,8 @@ impl FakePeer {
         FakePeer::answering(port, closing, move |_| Some(answer.clone()))
     }
 
-    /// An idle master that offers these `SERVICES`. It answers heartbeats itself, and all else with what `answer` returns
-    /// and the `ID` of the request.
+    /// An idle master that offers these `SERVICES`. It answers heartbeats itself, and all else with what `answer`
+    /// returns and the `ID` of the request.
     pub(crate) fn native(
         services: &Value,
         answer: impl Fn(&Value) -> Option<Value> + Send + Sync + 'static,
@@ -194,8 +195,8 @@ impl FakePeer {
         })
     }
 
-    /// Listens on `port` and answers each line with what `answer` returns, if anything, and a newline. As a node does, it
-    /// also takes several lines at once.
+    /// Listens on `port` and answers each line with what `answer` returns, if anything, and a newline. As a node does,
+    /// it also takes several lines at once.
     pub(crate) fn answering(
         port: u16,
         closing: Closing,

@@ -81,7 +81,8 @@ impl Masters {
         let port = free_port();
         let from = self.state.path().join(format!("m{nth}"));
         let to = self.state.path().join(format!("twin{nth}"));
-        // The directory of a node is named after its address: a cloned machine has the same one, this machine another port.
+        // The directory of a node is named after its address: a cloned machine has the same one, this machine another
+        // port.
         let own = std::fs::read_dir(&from).expect("its state").next().expect("a directory").expect("readable");
         let name = own.file_name().into_string().expect("plain letters");
         let name = name.replace(&format!("-{}", self.ports[nth]), &format!("-{port}"));

@@ -1,7 +1,8 @@
-//! A loan between two masters as real processes, held at any of its steps: jobs that wait at gates, parties that are suspended, killed
-//! and started anew. What must hold at the end is [`Lab::settle`].
+//! A loan between two masters as real processes, held at any of its steps: jobs that wait at gates, parties that are
+//! suspended, killed and started anew. What must hold at the end is [`Lab::settle`].
 //!
-//! The borrower has a worker `b1` of its own, the owner has `w` alone, which is the one that is lent. Each runs one job at a time.
+//! The borrower has a worker `b1` of its own, the owner has `w` alone, which is the one that is lent. Each runs one job
+//! at a time.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -76,7 +77,8 @@ pub(crate) enum Step {
     Home,
 }
 
-/// A node that can be killed and started anew on the same state. Fields are dropped in this order: it ends before its machine goes.
+/// A node that can be killed and started anew on the same state. Fields are dropped in this order: it ends before its
+/// machine goes.
 pub(crate) struct Node {
     name: &'static str,
     process: Option<Process>,
@@ -262,7 +264,8 @@ impl Lab {
         Lab::start_at([const { None }; 3], &[])
     }
 
-    /// The borrower with its own worker, the owner, and the worker that is lent on a machine each. `options` are those of both masters.
+    /// The borrower with its own worker, the owner, and the worker that is lent on a machine each. `options` are those
+    /// of both masters.
     pub(crate) fn start_at(places: [Option<Arc<Machine>>; 3], options: &[&str]) -> Lab {
         let dir = tempfile::tempdir().expect("a directory");
         fs::create_dir(dir.path().join("gates")).expect("a directory");
@@ -462,7 +465,8 @@ impl Lab {
         });
     }
 
-    /// All gates open: every job is done, once; no loan goes on anywhere; everybody is at home and ALIVE; and the figures say so.
+    /// All gates open: every job is done, once; no loan goes on anywhere; everybody is at home and ALIVE; and the
+    /// figures say so.
     pub(crate) fn settle(&mut self) {
         self.open_all();
         self.wait("all to be well", |lab| {

@@ -27,8 +27,8 @@ pub(crate) fn free_port() -> u16 {
     panic!("no free port from {FIRST} on");
 }
 
-/// The probe does not listen. A process that another test starts meanwhile holds a copy of it until its `exec`, and a copy
-/// that listened would keep the port taken and accept connections.
+/// The probe does not listen. A process that another test starts meanwhile holds a copy of it until its `exec`, and a
+/// copy that listened would keep the port taken and accept connections.
 fn is_free(port: u16) -> bool {
     let probe = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     // On Windows this option would allow a port that is in use.

@@ -133,8 +133,9 @@ impl Drop for Process {
     }
 }
 
-/// A command whose process hears SIGINT and SIGQUIT. Shells have the processes that they start in the background ignore them, and
-/// what is ignored stays so in all that a process starts: in a test run of that kind nobody would hear Ctrl-C.
+/// A command whose process hears SIGINT and SIGQUIT. Shells have the processes that they start in the background ignore
+/// them, and what is ignored stays so in all that a process starts: in a test run of that kind nobody would hear
+/// Ctrl-C.
 fn heedful(program: &str) -> Command {
     let ignored = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = ignored.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -148,8 +149,8 @@ fn heedful(program: &str) -> Command {
     command
 }
 
-/// A command that runs the program under test with a clean environment: no option comes from outside the test. Nodes log
-/// everything, single jobs and messages that repeat included.
+/// A command that runs the program under test with a clean environment: no option comes from outside the test. Nodes
+/// log everything, single jobs and messages that repeat included.
 pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Command {
     let mut command = heedful(PROGRAM);
     command.args(args);

@@ -39,8 +39,8 @@ impl Server {
         Server { port, streams, acceptor: Some(acceptor) }
     }
 
-    /// Joins each connection on `port` with one to the port `to`. `copy` gets each direction: 0 towards `to` or 1 back, the
-    /// source and the sink.
+    /// Joins each connection on `port` with one to the port `to`. `copy` gets each direction: 0 towards `to` or 1 back,
+    /// the source and the sink.
     pub(crate) fn forwarding(
         port: u16,
         to: u16,

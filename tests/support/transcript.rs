@@ -16,10 +16,11 @@
 //! In `text`, `\r`, `\t`, `\0` and `\\` outside of JSON strings are the usual escapes when the line ends with the
 //! mark ` \e`; otherwise text is sent as it stands. Options: `peer` (the node has a living peer), `stream` (lines
 //! may follow the last one), `uncut` (not replayed in pieces, because the node answers before the end), `fresh` (each
-//! replay has a node of its own, because what is said changes it; whole and byte by byte only. With `peer`, the node has a peer of its own, too).
-//! A transcript with several connections is `uncut`.
+//! replay has a node of its own, because what is said changes it; whole and byte by byte only. With `peer`, the node
+//! has a peer of its own, too). A transcript with several connections is `uncut`.
 //!
-//! `"<string:NAME>"` in an answer is any string, and `$NAME` in what is sent later is that string; `"<number:NAME>"` a number.
+//! `"<string:NAME>"` in an answer is any string, and `$NAME` in what is sent later is that string; `"<number:NAME>"` a
+//! number.
 //!
 //! Addresses are written as a reader would type them and are replaced by true ones: port 9101 is the node, 9102 its
 //! peer, 9103 is a port where nobody listens.
@@ -332,8 +333,8 @@ impl Step {
     }
 }
 
-/// Notes what stands where `expected` has `"<string:NAME>"` or `"<number:NAME>"`, and makes that a plain `"<string>"` or `"<number>"`. Names are of the
-/// outermost object, or one level below.
+/// Notes what stands where `expected` has `"<string:NAME>"` or `"<number:NAME>"`, and makes that a plain `"<string>"`
+/// or `"<number>"`. Names are of the outermost object, or one level below.
 fn take_names(expected: &Value, value: &Value, names: &mut BTreeMap<String, String>) -> Value {
     match (expected, value) {
         (Value::String(text), _) => {

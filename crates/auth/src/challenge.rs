@@ -1,7 +1,7 @@
 //! Two nodes prove to each other that they know a key, without sending it.
 //!
-//! The key is the secret. A worker that has only a token uses the token as the key and sends it without its signature. The
-//! master computes the signature from the secret. So a false master learns nothing that it could use.
+//! The key is the secret. A worker that has only a token uses the token as the key and sends it without its signature.
+//! The master computes the signature from the secret. So a false master learns nothing that it could use.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use mutirao_wire::Token;

@@ -1,7 +1,8 @@
 //! Authentication and permissions: who a caller is, and what it may do. Nothing here uses the network.
 //!
-//! The nodes of a cluster share a [`Secret`]. People and programs get tokens, which are JWTs signed with it. All times are
-//! seconds since 1970. Refusals are error answers with the code `UNAUTHORIZED` or `FORBIDDEN`, and never quote a token.
+//! The nodes of a cluster share a [`Secret`]. People and programs get tokens, which are JWTs signed with it. All times
+//! are seconds since 1970. Refusals are error answers with the code `UNAUTHORIZED` or `FORBIDDEN`, and never quote a
+//! token.
 //!
 //! ```text
 //!   secret       reads and creates the file;  rotation: follows its changes

@@ -1,7 +1,7 @@
 //! Tokens with the role `neighbour`, for masters of other clusters.
 //!
-//! The published [`TokenRole`] cannot grow, and a program that reads [`Claims`] must not take a neighbour for one of its
-//! roles. So these tokens have a type of their own, and everything that is published refuses them.
+//! The published [`TokenRole`] cannot grow, and a program that reads [`Claims`] must not take a neighbour for one of
+//! its roles. So these tokens have a type of their own, and everything that is published refuses them.
 
 use mutirao_wire::expiry::Lifetime;
 use mutirao_wire::{Token, is_valid_name};

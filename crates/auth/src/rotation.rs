@@ -1,7 +1,7 @@
 //! Follows the file of a secret and the directory `FILE.accepted`, so that a running cluster can replace its secret.
 //!
-//! A process uses the secret of the file for all that it sends or signs, and also accepts those in the directory. A change
-//! that cannot be read, or that would cut the process off from its cluster, is logged and not applied.
+//! A process uses the secret of the file for all that it sends or signs, and also accepts those in the directory. A
+//! change that cannot be read, or that would cut the process off from its cluster, is logged and not applied.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -21,7 +21,8 @@ const MAX_SECRETS: usize = 4;
 
 impl Secret {
     /// Like [`Secret::read`], and also accepts up to three other secrets: one from each file in the directory
-    /// `PATH.accepted`, if that exists. A thread applies changes within about a second, if they keep one of the secrets.
+    /// `PATH.accepted`, if that exists. A thread applies changes within about a second, if they keep one of the
+    /// secrets.
     pub fn watch(path: impl AsRef<Path>) -> Result<Secret, SecretError> {
         let path = path.as_ref();
         // A pipe can be read only once.

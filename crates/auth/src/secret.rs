@@ -57,8 +57,8 @@ pub enum SecretError {
 }
 
 impl Secret {
-    /// Takes 32 to 4,096 bytes as the secret. White space around them and a byte order mark do not count, because editors
-    /// add them.
+    /// Takes 32 to 4,096 bytes as the secret. White space around them and a byte order mark do not count, because
+    /// editors add them.
     pub fn new(bytes: impl AsRef<[u8]>) -> Result<Secret, SecretError> {
         let bytes = bytes.as_ref();
         match bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes).trim_ascii() {

@@ -53,8 +53,8 @@ pub struct TokenRequest {
     pub subject: Option<String>,
     /// How long it is valid, 1 s to 3,650 days. Default 24 h.
     pub ttl: Duration,
-    /// The only methods that it may use, at most 32: `service.method`, or a beginning of that with `*` behind it. Default
-    /// none, which allows all.
+    /// The only methods that it may use, at most 32: `service.method`, or a beginning of that with `*` behind it.
+    /// Default none, which allows all.
     pub methods: Vec<String>,
 }
 
@@ -141,8 +141,8 @@ fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
 }
 
 impl Claims {
-    /// Makes `wanted` a token that was obtained with this one: it ends no later, and is revoked with it. Fails if it would
-    /// allow more.
+    /// Makes `wanted` a token that was obtained with this one: it ends no later, and is revoked with it. Fails if it
+    /// would allow more.
     #[doc(hidden)]
     pub fn narrow(&self, wanted: Claims) -> Result<Claims, TokenError> {
         let is_unlimited = wanted.methods.is_empty() && wanted.role != TokenRole::Worker;
@@ -203,8 +203,8 @@ pub(super) fn read_unverified(token: &Token) -> Result<Value, TokenError> {
     jsonwebtoken::dangerous::insecure_decode_claims(token.expose()).map_err(explain)
 }
 
-/// Reads the claims of a token without verifying it. Fails if it is not a token for nodes, or has the role `neighbour` or
-/// `user`.
+/// Reads the claims of a token without verifying it. Fails if it is not a token for nodes, or has the role `neighbour`
+/// or `user`.
 pub fn inspect(token: &Token) -> Result<Claims, TokenError> {
     match AnyClaims::inspect(token)? {
         AnyClaims::Own(claims) => Ok(claims),

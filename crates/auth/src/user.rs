@@ -1,9 +1,10 @@
 //! Tokens with the role `user`, for one user among several.
 //!
-//! A user has no permission. What it may do is listed where requests are checked, so a new task or route is closed to it.
-//! Like those of neighbours, these tokens have a type of their own, and everything that is published refuses them.
+//! A user has no permission. What it may do is listed where requests are checked, so a new task or route is closed to
+//! it. Like those of neighbours, these tokens have a type of their own, and everything that is published refuses them.
 //!
-//! Each user has its own job keys, batches and sets of files. The master stores them under names that contain the user's.
+//! Each user has its own job keys, batches and sets of files. The master stores them under names that contain the
+//! user's.
 
 use mutirao_wire::files::is_optional;
 use mutirao_wire::shared::{is_valid_key, lease_of};

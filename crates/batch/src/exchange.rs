@@ -1,5 +1,5 @@
-//! Many requests about jobs over one connection. Each has an `ID` of its own, and is sent again after the connection was
-//! lost.
+//! Many requests about jobs over one connection. Each has an `ID` of its own, and is sent again after the connection
+//! was lost.
 
 use std::io::{self, Write};
 use std::thread::sleep;
@@ -19,8 +19,8 @@ use crate::pipeline::{Pipeline, WINDOW};
 const LOOK: Duration = Duration::from_millis(50);
 const SHORTEST_LOOK: Duration = Duration::from_millis(1);
 
-/// With this many requests in flight, answers that trickle in are left to gather for a moment. Waking up for each of them
-/// would take the time from a worker on the same machine.
+/// With this many requests in flight, answers that trickle in are left to gather for a moment. Waking up for each of
+/// them would take the time from a worker on the same machine.
 const MANY: usize = 256;
 const GATHER: Duration = Duration::from_millis(10);
 
@@ -84,9 +84,9 @@ impl Exchange {
         self.client.address()
     }
 
-    /// Sends the requests that are due, and returns the answers that have arrived, each with its job. `request` encodes a
-    /// request as a line, and `find` returns the job of an `ID`. Fails if the first connection fails, or if the other side is
-    /// not a node that accepts such requests.
+    /// Sends the requests that are due, and returns the answers that have arrived, each with its job. `request` encodes
+    /// a request as a line, and `find` returns the job of an `ID`. Fails if the first connection fails, or if the other
+    /// side is not a node that accepts such requests.
     pub fn turn(
         &mut self,
         request: &dyn Fn(usize) -> Result<Vec<u8>, AskError>,

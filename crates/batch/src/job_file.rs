@@ -1,5 +1,5 @@
-//! Reads and checks a file of jobs, one job at a time and in a limited amount of memory. The usual form is one JSON object
-//! on each line. Arrays and objects over several lines are also accepted if they are unambiguous.
+//! Reads and checks a file of jobs, one job at a time and in a limited amount of memory. The usual form is one JSON
+//! object on each line. Arrays and objects over several lines are also accepted if they are unambiguous.
 
 use std::fmt;
 use std::io::{self, Read, Seek, Write};
@@ -26,8 +26,8 @@ use crate::submitter::Job;
 /// The most bytes of one job in a file, with its blanks. A line may be longer only if it has an array.
 const LONGEST: usize = 1 << 20;
 
-/// What may stand between objects: the commas of an array from which they were copied, and the Ctrl-Z and the byte order
-/// mark of files from Windows that were joined.
+/// What may stand between objects: the commas of an array from which they were copied, and the Ctrl-Z and the byte
+/// order mark of files from Windows that were joined.
 const BETWEEN: &[u8] = ",\x1a\u{feff}".as_bytes();
 
 /// Position of a job in its file: the line where it begins, and its number among the jobs that begin there, both from

@@ -12,8 +12,8 @@ use std::time::Duration;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::time::Backoff;
 
-/// Maximum number of unanswered jobs. This keeps a node busy while it syncs its disk. The answers fit into the system's socket
-/// buffers, so that neither side blocks.
+/// Maximum number of unanswered jobs. This keeps a node busy while it syncs its disk. The answers fit into the system's
+/// socket buffers, so that neither side blocks.
 pub const WINDOW: usize = 1024;
 
 /// Window size after a pause, unless requested otherwise.

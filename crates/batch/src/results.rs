@@ -1,7 +1,8 @@
 //! `node submit --file --wait`: prints the results of a file of jobs as NDJSON, in the order in which the jobs end.
 //!
 //! Results are requested over a separate connection while other jobs are still being submitted, because a master keeps
-//! results only for a limited time. The connection goes from master to master while jobs are missing at the current one.
+//! results only for a limited time. The connection goes from master to master while jobs are missing at the current
+//! one.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,5 @@
-//! Keeps any number of values in a limited amount of memory. What does not fit goes to temporary files, which have no name
-//! and vanish with the process. If these cannot be written, the values stay in memory.
+//! Keeps any number of values in a limited amount of memory. What does not fit goes to temporary files, which have no
+//! name and vanish with the process. If these cannot be written, the values stay in memory.
 
 use std::collections::BTreeMap;
 use std::fs::File;

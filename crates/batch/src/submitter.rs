@@ -1,7 +1,7 @@
 //! Submits a stream of jobs, each exactly once, and holds only those that have no answer yet.
 //!
-//! A full queue is waited for, however long it takes. When a master stays away, the jobs that it cannot have received go to
-//! another one. Jobs that the record of an interrupted run has are not sent again.
+//! A full queue is waited for, however long it takes. When a master stays away, the jobs that it cannot have received
+//! go to another one. Jobs that the record of an interrupted run has are not sent again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -44,8 +44,8 @@ pub struct Job<T> {
 }
 
 impl<T> Job<T> {
-    /// Encodes a job. Without a key of its own it gets one from `run` and `mark`, which makes it safe to send it again after
-    /// a lost connection or an interrupted run. Fails if the job is too long.
+    /// Encodes a job. Without a key of its own it gets one from `run` and `mark`, which makes it safe to send it again
+    /// after a lost connection or an interrupted run. Fails if the job is too long.
     pub fn new(run: &str, mark: String, mut submit: Submit, options: JobOptions, about: T) -> Result<Job<T>, String> {
         let has_own_key = submit.key.is_some();
         let key = submit.key.get_or_insert_with(|| format!("{run}-{mark}")).clone();
@@ -129,8 +129,8 @@ impl<T> Submitter<T> {
         }
     }
 
-    /// Whether another job should be added before the next turn. Jobs that wait for a master that is away leave room for
-    /// others, which may go to another master.
+    /// Whether another job should be added before the next turn. Jobs that wait for a master that is away leave room
+    /// for others, which may go to another master.
     pub fn has_room(&self) -> bool {
         let unsure = self.exchange.jobs.unsure().len().min(2 * WINDOW);
         let most_bytes = if unsure > 0 { 3 * MOST_BYTES } else { MOST_BYTES };
@@ -167,8 +167,8 @@ impl<T> Submitter<T> {
         Ok(())
     }
 
-    /// Sends what is due, and returns the new verdicts. It may pause for some seconds. Fails like [`Exchange::turn`]; jobs
-    /// that were accepted before remain accepted.
+    /// Sends what is due, and returns the new verdicts. It may pause for some seconds. Fails like [`Exchange::turn`];
+    /// jobs that were accepted before remain accepted.
     pub fn turn(&mut self) -> Result<Vec<(T, Verdict)>, AskError> {
         if self.exchange.jobs.gave_up {
             self.give_up();
@@ -259,7 +259,8 @@ impl<T> Submitter<T> {
         self.doubtful.clear();
     }
 
-    /// Looks at all masters for the keys of some jobs that are not in flight, and counts those that it finds as accepted.
+    /// Looks at all masters for the keys of some jobs that are not in flight, and counts those that it finds as
+    /// accepted.
     fn find_keys(&mut self, wanted: &[usize]) {
         if wanted.is_empty() {
             return;
@@ -354,7 +355,8 @@ mod tests {
         Silence,
     }
 
-    /// A node that follows the script and then repeats its last act. It recognises jobs by their keys, which it returns.
+    /// A node that follows the script and then repeats its last act. It recognises jobs by their keys, which it
+    /// returns.
     fn node(script: Vec<Act>) -> (Address, Arc<Mutex<SortedSet<String>>>) {
         let has = Arc::<Mutex<SortedSet<String>>>::default();
         let keys = Arc::clone(&has);

@@ -78,8 +78,8 @@ impl Member {
         self
     }
 
-    /// Gives the member a text of at most 1 MiB, such as its purpose, which others read with [`Member::tag_of`]. It is the
-    /// shared value `mutirao.tag:ID`, which the member publishes when it starts and deletes when it stops.
+    /// Gives the member a text of at most 1 MiB, such as its purpose, which others read with [`Member::tag_of`]. It is
+    /// the shared value `mutirao.tag:ID`, which the member publishes when it starts and deletes when it stops.
     pub fn tag(mut self, tag: impl Into<String>) -> Member {
         self.tag = Some(tag.into());
         self

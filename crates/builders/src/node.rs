@@ -116,7 +116,8 @@ macro_rules! builder {
                 self
             }
 
-            /// Serves TLS on the port. With an authority, the node also calls others with TLS and demands it from callers.
+            /// Serves TLS on the port. With an authority, the node also calls others with TLS and demands it from
+            /// callers.
             pub fn tls(mut self, certificates: Certificates) -> $node {
                 self.0.setup.security.certificates = Some(certificates);
                 self
@@ -134,8 +135,9 @@ macro_rules! builder {
                 self
             }
 
-            /// Offers a method of a service, such as `text.reverse`. Several methods of one name before the dot make one
-            /// service. [`Context`] tells the closure when nobody waits for the result any more, and passes on output.
+            /// Offers a method of a service, such as `text.reverse`. Several methods of one name before the dot make
+            /// one service. [`Context`] tells the closure when nobody waits for the result any more, and passes on
+            /// output.
             pub fn method(
                 mut self,
                 target: &str,
@@ -258,8 +260,8 @@ impl Default for Worker {
 }
 
 impl Worker {
-    /// A worker with one slot for each core that offers the built-in services. Without [`Worker::master`] it searches for
-    /// a master by UDP.
+    /// A worker with one slot for each core that offers the built-in services. Without [`Worker::master`] it searches
+    /// for a master by UDP.
     pub fn new() -> Worker {
         Worker::default()
     }
@@ -278,8 +280,8 @@ impl Worker {
         self
     }
 
-    /// Something that jobs can ask for, as `NAME` or `NAME=COUNT`, such as `gpu=2`. Repeat it for up to 32 names. A count
-    /// is 1 to 1024. A name without a count is a property, which any number of jobs can ask for.
+    /// Something that jobs can ask for, as `NAME` or `NAME=COUNT`, such as `gpu=2`. Repeat it for up to 32 names. A
+    /// count is 1 to 1024. A name without a count is a property, which any number of jobs can ask for.
     pub fn has(mut self, amount: &str) -> Worker {
         let added = self.0.setup.protocols.stock.named.add(amount);
         self.0.read(added.map_err(StartError::Has));
@@ -299,8 +301,8 @@ impl Worker {
         self
     }
 
-    /// Like [`Worker::token`], from a file. When the file changes, the worker moves its open connections to the new token
-    /// within a few seconds. If it cannot be read now, the start fails with [`StartError::TokenFile`].
+    /// Like [`Worker::token`], from a file. When the file changes, the worker moves its open connections to the new
+    /// token within a few seconds. If it cannot be read now, the start fails with [`StartError::TokenFile`].
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Worker {
         let path = path.into();
         let follow = |(token, _)| TokenFile::follow(token, Some(path.clone())).map_err(|error| error.to_string());

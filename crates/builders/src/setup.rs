@@ -1,7 +1,7 @@
 //! Opens a node: its state, its stores and its identity.
 //!
-//! The order matters. The port comes first: if another node has it, its state is not touched. Then comes the state, since
-//! its place depends on the port. The steps are separate, because the command line tells its user about each.
+//! The order matters. The port comes first: if another node has it, its state is not touched. Then comes the state,
+//! since its place depends on the port. The steps are separate, because the command line tells its user about each.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -28,8 +28,8 @@ use uuid::Uuid;
 /// Threads of a worker for calls, in addition to those for its slots.
 const CALL_THREADS: usize = 64;
 
-/// Why a node could not start, or why it failed. Words with two dashes are options of the command line; the builders have
-/// methods of the same names.
+/// Why a node could not start, or why it failed. Words with two dashes are options of the command line; the builders
+/// have methods of the same names.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -102,8 +102,8 @@ impl From<SealError> for StartError {
 pub enum StatePlace {
     /// Not stored.
     Memory,
-    /// Under the default directory: `$XDG_STATE_HOME/mutirao`, or the equivalent of this system. A master on port 0 stores
-    /// nothing there, because it could not find its state again.
+    /// Under the default directory: `$XDG_STATE_HOME/mutirao`, or the equivalent of this system. A master on port 0
+    /// stores nothing there, because it could not find its state again.
     Default,
     /// Under this directory.
     Under(PathBuf),

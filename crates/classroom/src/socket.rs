@@ -17,7 +17,8 @@ use serde_json::Value;
 pub(crate) const TICK: Duration = Duration::from_millis(20);
 /// After this much silence, a whole object counts as a message although its newline is missing.
 const UNENDED: Duration = Duration::from_millis(250);
-/// The least time between two writes to a program that has called. Many lose a line that comes in one read with another.
+/// The least time between two writes to a program that has called. Many lose a line that comes in one read with
+/// another.
 const GAP: Duration = Duration::from_millis(100);
 const MAX_LINE: usize = 1 << 17;
 const MAX_STEPS: usize = 2000;
@@ -170,7 +171,8 @@ impl Link {
         let _ = self.stream.shutdown(Shutdown::Write);
     }
 
-    /// Waits for the next line that is not blank. An object without a newline counts at the end of the stream, or after a pause.
+    /// Waits for the next line that is not blank. An object without a newline counts at the end of the stream, or after
+    /// a pause.
     pub(crate) fn receive(&self, limit: Duration) -> Heard {
         let end = Instant::now() + limit;
         let mut unread = lock(&self.unread);
@@ -223,7 +225,8 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// `reflex` sees each object first, and may answer it at once. If it returns true, [`Server::next`] skips the object.
+    /// `reflex` sees each object first, and may answer it at once. If it returns true, [`Server::next`] skips the
+    /// object.
     pub(crate) fn bind(
         address: SocketAddr,
         log: &Log,

@@ -13,8 +13,8 @@ pub fn is_interrupted() -> bool {
     IS_INTERRUPTED.load(Ordering::SeqCst)
 }
 
-/// Receives Ctrl-C and SIGTERM from now on, with `hangup` also SIGHUP. Signals that were ignored at the start, for example
-/// in background jobs of a script, stay ignored.
+/// Receives Ctrl-C and SIGTERM from now on, with `hangup` also SIGHUP. Signals that were ignored at the start, for
+/// example in background jobs of a script, stay ignored.
 pub fn interrupts(hangup: bool) -> io::Result<Receiver<()>> {
     let (tell, told) = bounded(8);
     #[cfg(unix)]

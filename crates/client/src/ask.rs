@@ -308,8 +308,8 @@ fn ask_once(talk: &mut dyn Conversation, message: &Message, more: Duration) -> R
     }
 }
 
-/// Submits a job, and again for a minute if its master goes away before the answer. Give it a key, which prevents a second
-/// job; without one it is sent only once.
+/// Submits a job, and again for a minute if its master goes away before the answer. Give it a key, which prevents a
+/// second job; without one it is sent only once.
 pub fn submit(
     talk: &mut dyn Conversation,
     submit: &Submit,

@@ -32,8 +32,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Talks to a node. It connects when it has something to ask, and again after the connection was lost.
 ///
-/// It learns the other masters of the cluster from the first. It finds a job at whichever of them has it, and goes on with
-/// another one when its own cannot be reached.
+/// It learns the other masters of the cluster from the first. It finds a job at whichever of them has it, and goes on
+/// with another one when its own cannot be reached.
 ///
 /// ```no_run
 /// # mod mutirao { pub use {mutirao_client::*, serde_json::json}; }
@@ -58,8 +58,8 @@ pub struct Upload {
 }
 
 impl Client {
-    /// A client of the node at `host:port`, such as `127.0.0.1:9101`, or of several masters of one cluster, separated by
-    /// commas. It does not connect yet.
+    /// A client of the node at `host:port`, such as `127.0.0.1:9101`, or of several masters of one cluster, separated
+    /// by commas. It does not connect yet.
     pub fn new(address: impl Display) -> Result<Client, Error> {
         let all = parse_addresses(&address.to_string())?;
         Ok(Client::over(Masters::new(all[0].clone(), all).connection(PATIENCE, Credentials::default())))
@@ -106,14 +106,14 @@ impl Client {
         Client { timeout, ..self }
     }
 
-    /// Submits a job for `SERVICE.METHOD`. When this returns, the job is on the disk of the master, unless the master was
-    /// started without one.
+    /// Submits a job for `SERVICE.METHOD`. When this returns, the job is on the disk of the master, unless the master
+    /// was started without one.
     pub fn submit(&mut self, target: &str, params: Value) -> Result<JobId, Error> {
         Ok(self.submit_job(Submit::to(target, &params)?)?.job_id)
     }
 
-    /// Submits a job with its own priority, delay, key or number of attempts. Without a key it gets a new one, so that it
-    /// can be submitted again when the answer is lost, without a second job. [`Error::Unsure`] means that the master
+    /// Submits a job with its own priority, delay, key or number of attempts. Without a key it gets a new one, so that
+    /// it can be submitted again when the answer is lost, without a second job. [`Error::Unsure`] means that the master
     /// went away before its answer and did not return within a minute.
     pub fn submit_job(&mut self, job: Submit) -> Result<JobView, Error> {
         self.submit_with(job, &JobOptions::default())
@@ -134,8 +134,8 @@ impl Client {
     /// Uploads files and directories once, and names them in `options`, for any number of jobs. Set the other options
     /// first, so that nothing is sent to a master that is too old for them.
     ///
-    /// A job finds a relative path as it is given here, and any other under its last part. Without any path, the jobs get
-    /// an empty directory for their outputs. Jobs with files go to the master that has got the last upload.
+    /// A job finds a relative path as it is given here, and any other under its last part. Without any path, the jobs
+    /// get an empty directory for their outputs. Jobs with files go to the master that has got the last upload.
     pub fn upload(&mut self, paths: &[&Path], options: &mut JobOptions) -> Result<Upload, Error> {
         let paths: Vec<PathBuf> = paths.iter().map(PathBuf::from).collect();
         let inputs = Inputs::find(&paths, Naming::AsTyped).map_err(Error::Files)?;
@@ -152,8 +152,8 @@ impl Client {
         Ok(Upload { _hold: hold })
     }
 
-    /// Waits until a job with files has ended, in whatever way, and saves all that it has written in `dir`. The directory
-    /// is created if necessary, and files with the same names are replaced.
+    /// Waits until a job with files has ended, in whatever way, and saves all that it has written in `dir`. The
+    /// directory is created if necessary, and files with the same names are replaced.
     pub fn download(&mut self, job: &JobId, dir: impl AsRef<Path>) -> Result<JobView, Error> {
         let job = self.result(job, None, Watch::No, &mut |_| ())?;
         let remote = results(&self.node, &job.job_id);
@@ -222,8 +222,8 @@ impl Client {
         Ok(jobs)
     }
 
-    /// Calls `SERVICE.METHOD` directly, without a job: nothing is stored, and nothing is repeated. The node passes the call
-    /// on to a worker or peer that offers the service.
+    /// Calls `SERVICE.METHOD` directly, without a job: nothing is stored, and nothing is repeated. The node passes the
+    /// call on to a worker or peer that offers the service.
     pub fn call(&mut self, target: &str, params: Value) -> Result<Value, Error> {
         let Target { service, method } = target.parse()?;
         let timeout = self.timeout;
@@ -245,8 +245,8 @@ impl Client {
         Ok(Events(Some(stream.begun()?)))
     }
 
-    /// Waits until this program holds the lease `name` of the node's group, as a lock that all programs share which use the
-    /// group.
+    /// Waits until this program holds the lease `name` of the node's group, as a lock that all programs share which use
+    /// the group.
     pub fn lock(&self, name: &str) -> Result<Lock, Error> {
         loop {
             if let Some(lock) = Lock::acquire(&self.node, name, Duration::from_secs(30))? {

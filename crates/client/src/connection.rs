@@ -1,7 +1,7 @@
 //! A blocking connection that sends and receives lines, for programs that ask a node. Nodes use the event loop instead.
 //!
-//! It connects when there is something to send and no open connection. Only [`Connection::ask`] repeats a line, so it is
-//! only for queries; the module `ask` decides which other requests may be repeated.
+//! It connects when there is something to send and no open connection. Only [`Connection::ask`] repeats a line, so it
+//! is only for queries; the module `ask` decides which other requests may be repeated.
 
 mod http;
 mod opening;
@@ -166,7 +166,8 @@ impl Connection {
         Connection { masters: masters.clone(), ..self }
     }
 
-    /// A second, quiet connection to the same peer, with the same credentials, masters and requirement. It does not connect yet.
+    /// A second, quiet connection to the same peer, with the same credentials, masters and requirement. It does not
+    /// connect yet.
     pub fn another(&self) -> Connection {
         let new =
             Connection { newer_option: self.newer_option, ..Connection::new(self.address.clone(), self.patience) };

@@ -17,8 +17,8 @@ use super::waiting::status_query;
 /// How often a client that waits at a copy looks whether the master of the job is back.
 const LOOK_BACK_EVERY: Duration = Duration::from_secs(1);
 
-/// How often a client checks its master if there are others. It must reach the copy before that takes the job over, because
-/// only attempts that are watched from their start send their output.
+/// How often a client checks its master if there are others. It must reach the copy before that takes the job over,
+/// because only attempts that are watched from their start send their output.
 const WATCH_CLOSELY_EVERY: Duration = Duration::from_secs(2);
 
 /// The pause before a request is repeated.
@@ -62,7 +62,8 @@ impl Connection {
         }
     }
 
-    /// Asks all masters for a job, and goes on with the one that has it. One that runs it is preferred to one with a copy.
+    /// Asks all masters for a job, and goes on with the one that has it. One that runs it is preferred to one with a
+    /// copy.
     pub fn find(&mut self, job: &JobRef) -> Search {
         self.find_without(job, None)
     }

@@ -21,8 +21,9 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 /// A lease that this program holds. It is renewed until this is dropped, which frees it.
 ///
-/// A program that was suspended or cut off may believe for a moment that it still holds a lease which somebody else has got
-/// since. So give [`Lock::fence`] to whatever the lock protects, and let that refuse smaller numbers than it has seen.
+/// A program that was suspended or cut off may believe for a moment that it still holds a lease which somebody else has
+/// got since. So give [`Lock::fence`] to whatever the lock protects, and let that refuse smaller numbers than it has
+/// seen.
 pub struct Lock {
     fence: u64,
     until: Arc<AtomicU64>,

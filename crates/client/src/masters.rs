@@ -186,8 +186,8 @@ impl Masters {
         self.known().at(address).is_some_and(|master| master.away_since.is_some())
     }
 
-    /// The masters that may still have a job which those in `denied` do not know. The master that gave out its id counts
-    /// however long it is away, and any other one for [`AWAY`]. If there are none, the job is gone.
+    /// The masters that may still have a job which those in `denied` do not know. The master that gave out its id
+    /// counts however long it is away, and any other one for [`AWAY`]. If there are none, the job is gone.
     pub fn awaited(&self, job: &JobRef, denied: &[Address]) -> Vec<Address> {
         let is_origin = |master: &Master| match (job, &master.id) {
             (JobRef::Id(job), Some(id)) => job.as_str().starts_with(id.short()),

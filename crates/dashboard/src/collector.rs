@@ -1,7 +1,7 @@
 //! Asks each master for its figures, with the tasks that any client has.
 //!
-//! A round is a chain of requests: [`Collector::begin`] gives the first, and [`Collector::answered`] each further one. A
-//! master that does not know a task, as older versions do not, only lacks those figures. Times are those since 1970.
+//! A round is a chain of requests: [`Collector::begin`] gives the first, and [`Collector::answered`] each further one.
+//! A master that does not know a task, as older versions do not, only lacks those figures. Times are those since 1970.
 
 use std::time::Duration;
 

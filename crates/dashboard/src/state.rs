@@ -221,7 +221,8 @@ pub struct Worker {
     pub home: String,
     /// The key of the master that it works for. It is lent if that is not `home`.
     pub at: String,
-    /// Empty if it takes jobs. Else `DRAINING`, `QUARANTINED`, `AWAY`, [`LOST`], or `LENT` if only its owner reports it.
+    /// Empty if it takes jobs. Else `DRAINING`, `QUARANTINED`, `AWAY`, [`LOST`], or `LENT` if only its owner reports
+    /// it.
     pub status: String,
     pub running: u32,
     /// The instances of apps that it runs.

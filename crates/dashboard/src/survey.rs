@@ -1,4 +1,5 @@
-//! Asks one master for what changes slowly: batches, queues, jobs that cannot start, its majority, disk and credentials.
+//! Asks one master for what changes slowly: batches, queues, jobs that cannot start, its majority, disk and
+//! credentials.
 //!
 //! A survey is a chain of requests like a round of the collector, but runs beside it, so that a slow answer never makes
 //! a master look silent. Only the node itself is asked for apps and shared values: the answer about apps waits for a

@@ -12,7 +12,8 @@
 //!   m1, m2, ..., w1, w2, ...     child: a process that ends with its parent, and its log
 //! ```
 //!
-//! It may use `batch`, `proxy`, `cli-support`, `client` and what is below that. The arguments belong to the command line.
+//! It may use `batch`, `proxy`, `cli-support`, `client` and what is below that. The arguments belong to the command
+//! line.
 
 mod child;
 mod jobs;

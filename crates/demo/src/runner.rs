@@ -454,7 +454,8 @@ impl<'a> Runner<'a> {
         text
     }
 
-    /// What is missing until all masters see each other and all workers are at their own master. Empty when all is ready.
+    /// What is missing until all masters see each other and all workers are at their own master. Empty when all is
+    /// ready.
     fn missing(&self) -> Vec<String> {
         let count = self.plan.masters().count();
         let of_master = |master: NodeIndex| {

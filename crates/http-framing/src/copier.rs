@@ -1,4 +1,5 @@
-//! Copies a body from one connection to another. Chunks are encoded anew, so the receiver never parses the sender's framing.
+//! Copies a body from one connection to another. Chunks are encoded anew, so the receiver never parses the sender's
+//! framing.
 
 use std::io::Write;
 

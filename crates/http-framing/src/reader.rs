@@ -21,7 +21,8 @@ pub trait Receiver {
         Ok(false)
     }
 
-    /// Whether the receiver reads the body itself. It then gets the head at once, and the reader must not be used again.
+    /// Whether the receiver reads the body itself. It then gets the head at once, and the reader must not be used
+    /// again.
     fn streams_body(&self, _: &Head<'_>) -> bool {
         false
     }

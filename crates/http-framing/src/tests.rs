@@ -4,7 +4,8 @@ use mutirao_wire::time::Time;
 
 use super::*;
 
-/// Each request as `method host path?query body`, with `!` if the connection ends after it, and the status of a violation.
+/// Each request as `method host path?query body`, with `!` if the connection ends after it, and the status of a
+/// violation.
 fn read(text: &str, piece: usize) -> String {
     let mut reader = Reader::default();
     let mut seen = Vec::new();

@@ -76,7 +76,8 @@ impl<'a> Context<'a> {
         Ok(self.read("hops", "a whole number", |hops| hops.parse().ok())?.max(in_field).unwrap_or(0))
     }
 
-    /// The body as a JSON value; `empty` if there is none. Its content type is ignored, because `curl -d` sends a wrong one.
+    /// The body as a JSON value; `empty` if there is none. Its content type is ignored, because `curl -d` sends a wrong
+    /// one.
     pub(super) fn json<T: Deserialize<'a>>(&self, empty: &'a str) -> Result<T, Response> {
         let body = Some(self.json_bytes()).filter(|body| !body.is_empty()).unwrap_or(empty.as_bytes());
         serde_json::from_slice(body).map_err(|error| match json_mistake(body) {
@@ -99,8 +100,8 @@ impl<'a> Context<'a> {
         self.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(self.body).trim_ascii()
     }
 
-    /// Responds with the page of `entries` that `after` and `limit` select, in the order of their keys. `more`: there are
-    /// further entries behind these.
+    /// Responds with the page of `entries` that `after` and `limit` select, in the order of their keys. `more`: there
+    /// are further entries behind these.
     pub(super) fn page<T>(
         &self,
         entries: Vec<(String, T)>,

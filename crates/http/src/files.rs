@@ -1,5 +1,5 @@
-//! The routes `/files`, `/results` and `/backup`. They check a request, and describe it as a [`Transfer`], which the event loop hands
-//! to a thread together with the connection.
+//! The routes `/files`, `/results` and `/backup`. They check a request, and describe it as a [`Transfer`], which the
+//! event loop hands to a thread together with the connection.
 
 use std::time::Duration;
 
@@ -120,7 +120,8 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
     transfer(context, id.as_str(), folder(head).unwrap_or(INPUTS))
 }
 
-/// Gives the worker of an attempt, which has shown that it may use this folder, what the predecessors of its job have left.
+/// Gives the worker of an attempt, which has shown that it may use this folder, what the predecessors of its job have
+/// left.
 fn of_predecessors(context: &Context<'_>, set: &SetName, folder: &str) -> Handled {
     let View { node, now, .. } = context.view;
     let unknown = || Response::error(ErrorCode::NotFound, "this folder is not that of an open job with AFTER");

@@ -1,7 +1,7 @@
 //! HTTP/1.1 without I/O: the API of a node, on top of `http-framing`. `docs/http.md` describes it for users.
 //!
-//! The event loop keeps one `Api` and a `Session` for each connection. It passes bytes and a view of the node in, and gets
-//! response bytes or a request for the core out. Errors are responses; after a framing error the connection ends.
+//! The event loop keeps one `Api` and a `Session` for each connection. It passes bytes and a view of the node in, and
+//! gets response bytes or a request for the core out. Errors are responses; after a framing error the connection ends.
 //!
 //! ```text
 //!   session     one connection: a request at a time, its caller, event streams

@@ -1,6 +1,7 @@
 //! `GET /cluster/nodes`: the masters in the registry and the workers of all of them, with the fields of P2P Core.
 //!
-//! The event loop asks each other master for one page of its workers. A master that does not answer is named in the response.
+//! The event loop asks each other master for one page of its workers. A master that does not answer is named in the
+//! response.
 
 use std::time::Duration;
 

@@ -89,8 +89,8 @@ routes! {
     GET "/assets/{file}" Read documents::serve, "Styles and scripts of the pages";
 }
 
-/// The routes that a token with the role `user` may use. They show no state, or send a task that is checked like a line,
-/// or check the owner of files themselves.
+/// The routes that a token with the role `user` may use. They show no state, or send a task that is checked like a
+/// line, or check the owner of files themselves.
 const FOR_USERS: [&str; 17] = [
     "/rpc/{service}/{method}",
     "/local/call/{service}/{method}",

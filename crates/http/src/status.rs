@@ -31,7 +31,8 @@ impl Api {
     }
 }
 
-/// The masters that this node knows, and the workers that they have last reported. A worker counts itself and its master.
+/// The masters that this node knows, and the workers that they have last reported. A worker counts itself and its
+/// master.
 #[derive(Default)]
 pub(super) struct Census {
     pub(super) masters: u64,

@@ -1,7 +1,8 @@
 //! A worker knows only its master, so it passes requests about the whole cluster on to that one.
 //!
-//! The request goes there over HTTP with the caller's own token, and the master checks it as it would any other. That also
-//! works on a worker that has no secret to check tokens. The event loop decides whether the worker may act for the caller.
+//! The request goes there over HTTP with the caller's own token, and the master checks it as it would any other. That
+//! also works on a worker that has no secret to check tokens. The event loop decides whether the worker may act for the
+//! caller.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -45,8 +45,8 @@ fn lease_of(Limits { term_at, kill_at }: Limits) -> Lease {
     Lease { term_at, kill_at }
 }
 
-/// Starts an instance with this port, under a guard. `files` is the directory with its inputs. Unless it fails, it reports
-/// the output and the end from other threads.
+/// Starts an instance with this port, under a guard. `files` is the directory with its inputs. Unless it fails, it
+/// reports the output and the end from other threads.
 pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, tell: Tell) -> io::Result<Box<dyn Guarded>> {
     let spec = &launch.spec;
     let first = spec.command.first().map_or("", String::as_str);

@@ -1,4 +1,5 @@
-//! The master and its own workers as devices of Home Assistant: each has a retained state and a retained discovery message.
+//! The master and its own workers as devices of Home Assistant: each has a retained state and a retained discovery
+//! message.
 //!
 //! The broker's retained states are also the memory of which workers were announced before this start.
 

@@ -3,8 +3,8 @@
 //! A message is acknowledged when its job is stored or refused. Until then it waits here, and the broker keeps it too.
 //!
 //! Every job gets a key, so a message that the broker repeats
-//! finds its job again. The keys have a prefix of their own, so that publishers cannot reach the jobs of other clients. All
-//! jobs are in one queue, by which a restarted master finds those whose results it still owes.
+//! finds its job again. The keys have a prefix of their own, so that publishers cannot reach the jobs of other clients.
+//! All jobs are in one queue, by which a restarted master finds those whose results it still owes.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -34,7 +34,8 @@ const MAX_OPEN: usize = 10_000;
 const MAX_SUBMITTING: usize = 256;
 
 /// The size of the messages that wait before that, each with `OVERHEAD` bytes more. Further ones stay at the broker.
-/// Beyond three quarters of it, no job waits for room in the queue: that is fewer jobs than the broker may send at once.
+/// Beyond three quarters of it, no job waits for room in the queue: that is fewer jobs than the broker may send at
+/// once.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 const OVERHEAD: usize = 1024;
 
@@ -88,7 +89,8 @@ pub(super) struct Jobs {
     open: SortedMap<JobId, String>,
     /// Those of them for which no request waits at the node.
     unwatched: Vec<JobId>,
-    /// The last message with each packet number: the count of `arrivals` at its time, its checksum and its invented key.
+    /// The last message with each packet number: the count of `arrivals` at its time, its checksum and its invented
+    /// key.
     recent: SortedMap<u16, (u64, u32, Uuid)>,
     arrivals: u64,
     /// Up to which of them the broker has read the acknowledgements, and up to which it will have at its next sign.

@@ -5,8 +5,8 @@
 //!   broker <── outbox ── jobs, devices <── answers, events, snapshots ── node
 //! ```
 //!
-//! The node believes whatever the bridge asks. So the bridge passes on no message as it is: it builds each request itself,
-//! after checking what the options allow.
+//! The node believes whatever the bridge asks. So the bridge passes on no message as it is: it builds each request
+//! itself, after checking what the options allow.
 //!
 //! It may use `cli-support`, `client` and what is below that. The arguments belong to the command line.
 
@@ -44,9 +44,9 @@ const SWITCH: &str = "switch";
 /// Requests of switches that wait for the disk. More stay at the broker.
 const MAX_SWITCHING: usize = 64;
 
-/// Mosquitto drops the packets for a client beyond 1,000 that its socket has not taken, and sends those jobs again only on
-/// the next connection. So a burst of this many messages is followed by a new connection, as soon as a tick brings fewer
-/// than `LULL` and either all are acknowledged or confirmations seem to be dropped too.
+/// Mosquitto drops the packets for a client beyond 1,000 that its socket has not taken, and sends those jobs again only
+/// on the next connection. So a burst of this many messages is followed by a new connection, as soon as a tick brings
+/// fewer than `LULL` and either all are acknowledged or confirmations seem to be dropped too.
 const BURST: usize = 1000;
 const LULL: usize = 10;
 

@@ -1,8 +1,8 @@
 //! What waits to be published. A message is kept until the broker has confirmed it, and is sent again after an outage.
 //! Of a retained topic only the latest payload is kept.
 //!
-//! A broker refuses a message with a reason code, by never confirming it, or by closing the connection. To tell the last
-//! from an outage, what was unconfirmed is sent again one by one. Refused messages wait in [`Refused`].
+//! A broker refuses a message with a reason code, by never confirming it, or by closing the connection. To tell the
+//! last from an outage, what was unconfirmed is sent again one by one. Refused messages wait in [`Refused`].
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -73,7 +73,8 @@ pub(super) fn connect(broker: &Broker, session: &Session, is_v5: bool, has_will:
     if is_v5 {
         // Even the session of a master without a lasting name must outlive a lost connection.
         let expiry_seconds = if session.persistent { u32::MAX } else { 600 };
-        // The highest Receive Maximum: jobs that the broker may send at once do not count against the limit of its queue.
+        // The highest Receive Maximum: jobs that the broker may send at once do not count against the limit of its
+        // queue.
         body.extend([&[8, 0x11][..], &expiry_seconds.to_be_bytes(), &[0x21, 0xff, 0xff]].concat());
     }
     body.extend(text(&session.id));
@@ -158,7 +159,8 @@ fn decode(first: u8, body: &[u8], is_v5: bool) -> Option<Packet> {
         3 => {
             let topic = String::from_utf8_lossy(reader.text()?).into_owned();
             let ack = if first & 6 == 0 { None } else { Some(reader.number(2)? as u16) };
-            // If the properties go beyond the part that was kept, the rest of that counts as a payload, which is too long.
+            // If the properties go beyond the part that was kept, the rest of that counts as a payload, which is too
+            // long.
             let _ = reader.properties(is_v5);
             let payload = reader.0[..reader.0.len().min(MAX_LINE_BYTES + 1)].to_vec();
             Packet::Message(Delivery { topic, payload, retained: first & 1 != 0, repeated: first & 8 != 0, ack })

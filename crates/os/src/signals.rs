@@ -4,7 +4,8 @@ use rustix::process::Signal;
 
 /// Whether a signal was ignored when this process started, as under `nohup`. It must then stay ignored.
 ///
-/// Without unsafe code, only Linux tells. On other systems SIGHUP counts as ignored, so its default action stays in effect.
+/// Without unsafe code, only Linux tells. On other systems SIGHUP counts as ignored, so its default action stays in
+/// effect.
 pub fn is_ignored(signal: i32) -> bool {
     if !cfg!(target_os = "linux") {
         return signal == Signal::HUP.as_raw();

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! Some peers close the connection after each answer. That is not a failure: the next heartbeat opens a new one. If an
-//! answer is late, no second request follows on the same connection, because TCP would not deliver its answer any sooner.
-//! The next request is sent as soon as the late answer arrives.
+//! answer is late, no second request follows on the same connection, because TCP would not deliver its answer any
+//! sooner. The next request is sent as soon as the late answer arrives.
 
 use std::time::Duration;
 

@@ -114,8 +114,8 @@ impl Peer {
         std::mem::replace(&mut self.status, Status::Alive) != Status::Alive
     }
 
-    /// Spares it the heartbeats if gossip agrees with its status. The load is then that of gossip, because one from a rare
-    /// heartbeat would stay long after it has changed.
+    /// Spares it the heartbeats if gossip agrees with its status. The load is then that of gossip, because one from a
+    /// rare heartbeat would stay long after it has changed.
     pub(crate) fn follow_hearsay(&mut self) {
         let agreed = self.hearsay.filter(|it| !self.is_self && it.is_live == (self.status == Status::Alive));
         self.beat.spare(agreed.map(|it| it.is_live));

@@ -1,9 +1,9 @@
 //! The registry: the table of peers.
 //!
-//! Peers are configured, or discovered by their own heartbeats. A row stands for an address that this node calls. Its answers
-//! show which node is there. If another id answers at an address, it replaces the old one, unless it belongs to another
-//! cluster (`occupants`). If a discovered node turns out to be at a configured address, only the configured row remains. So
-//! the table contains no outdated rows.
+//! Peers are configured, or discovered by their own heartbeats. A row stands for an address that this node calls. Its
+//! answers show which node is there. If another id answers at an address, it replaces the old one, unless it belongs to
+//! another cluster (`occupants`). If a discovered node turns out to be at a configured address, only the configured row
+//! remains. So the table contains no outdated rows.
 
 mod occupants;
 mod sparing;

@@ -1,8 +1,8 @@
-//! What lies below the messages: time and durations, text as people save it, the splitting of bytes into lines, and the limits
-//! of the protocol.
+//! What lies below the messages: time and durations, text as people save it, the splitting of bytes into lines, and the
+//! limits of the protocol.
 //!
-//! Something belongs here if it needs no message. It knows no socket, clock, thread or source of randomness. Other crates reach it
-//! through `wire`.
+//! Something belongs here if it needs no message. It knows no socket, clock, thread or source of randomness. Other
+//! crates reach it through `wire`.
 
 mod documents;
 pub mod limits;

@@ -1,5 +1,5 @@
-//! Text from outside: files as editors, spreadsheets and shells save them (UTF-8 or UTF-16, with or without a byte order
-//! mark), and what peers say.
+//! Text from outside: files as editors, spreadsheets and shells save them (UTF-8 or UTF-16, with or without a byte
+//! order mark), and what peers say.
 
 mod decoder;
 
@@ -14,8 +14,8 @@ pub fn to_utf8(bytes: Vec<u8>) -> Vec<u8> {
     if Decoder::new(bytes.as_slice()).read_to_end(&mut decoded).is_ok() { decoded } else { bytes }
 }
 
-/// Decodes a text file. CR ends the lines of one that has no LF, and a Ctrl-Z at its end is left out. The error names the
-/// cause and how to fix the file.
+/// Decodes a text file. CR ends the lines of one that has no LF, and a Ctrl-Z at its end is left out. The error names
+/// the cause and how to fix the file.
 pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let mut text = decode_exactly(bytes)?;
     text.truncate(text.trim_end_matches('\x1a').len());

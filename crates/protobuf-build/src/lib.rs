@@ -1,8 +1,9 @@
-//! Takes the place of the published crate `protobuf-build`, of which the build script of `raft-proto` uses four functions.
+//! Takes the place of the published crate `protobuf-build`, of which the build script of `raft-proto` uses four
+//! functions.
 //!
-//! The published one runs `protoc`, a program that it carries for some systems and not for Macs with Apple Silicon. This one
-//! reads the `.proto` files in Rust, so that `raft` builds wherever Rust does. It is selected by `[patch.crates-io]` in the
-//! manifest of the project.
+//! The published one runs `protoc`, a program that it carries for some systems and not for Macs with Apple Silicon.
+//! This one reads the `.proto` files in Rust, so that `raft` builds wherever Rust does. It is selected by
+//! `[patch.crates-io]` in the manifest of the project.
 //!
 //! Everything here runs in a build script: what goes wrong panics with its cause, and ends the build.
 
@@ -67,8 +68,8 @@ impl Builder {
     }
 }
 
-/// Lets a message with an unknown value of an enumeration be refused, as the published crate does. The generator would take the
-/// first value of the enumeration for it: a message of another kind.
+/// Lets a message with an unknown value of an enumeration be refused, as the published crate does. The generator would
+/// take the first value of the enumeration for it: a message of another kind.
 fn refuse_unknown_values(file: &Path) {
     const LENIENT: &str = "::protobuf::rt::read_proto3_enum_with_unknown_fields_into(";
     let text = fs::read_to_string(file).expect("the generator has written it");

@@ -1,5 +1,5 @@
-//! One backend with its health and counters, shared by all routes and event loops. While it is healthy, a request touches
-//! only atomics.
+//! One backend with its health and counters, shared by all routes and event loops. While it is healthy, a request
+//! touches only atomics.
 
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -134,7 +134,8 @@ impl Backend {
         lock(&self.state).address
     }
 
-    /// Whether a connection to `address` may stay open without a request. `unused` counts it and the others of its event loop.
+    /// Whether a connection to `address` may stay open without a request. `unused` counts it and the others of its
+    /// event loop.
     pub(crate) fn keeps(&self, address: SocketAddr, unused: usize, now: Instant) -> bool {
         let state = &mut *lock(&self.state);
         !self.is_retired()

@@ -102,7 +102,8 @@ impl Balancer {
         Some(best)
     }
 
-    /// Weighted rendezvous hashing. A rank depends only on the client and one backend, so other backends may come and go.
+    /// Weighted rendezvous hashing. A rank depends only on the client and one backend, so other backends may come and
+    /// go.
     fn rendezvous(&self, client: IpAddr) -> Option<usize> {
         let bits = match client {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),

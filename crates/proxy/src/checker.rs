@@ -49,8 +49,8 @@ fn check(backend: &Arc<Backend>, address: &Address, checks: &Checks) -> io::Resu
     let to = socket.peer_addr()?;
     let mut path = path.clone();
     let (mut status, mut body) = ask(backend, socket, &path, checks)?;
-    // A server that is mounted below the path of its route has no pages elsewhere. Its answer there counts only if it is
-    // clear, because `health` may be taken for the name of some item.
+    // A server that is mounted below the path of its route has no pages elsewhere. Its answer there counts only if it
+    // is clear, because `health` may be taken for the name of some item.
     if path == DEFAULT_HEALTH_PATH && !checks.client.prefix.is_empty() && status >= 400 && status != 503 {
         let below = format!("{}{path}", checks.client.prefix);
         let second = TcpStream::connect_timeout(&to, checks.timeout).and_then(|it| ask(backend, it, &below, checks));

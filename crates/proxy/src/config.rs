@@ -1,4 +1,5 @@
-//! What the operator has asked for, from the command line and the configuration file. `cli/web/proxy` reads and checks it.
+//! What the operator has asked for, from the command line and the configuration file. `cli/web/proxy` reads and checks
+//! it.
 
 use std::str::FromStr;
 use std::time::Duration;

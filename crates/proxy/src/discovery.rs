@@ -1,4 +1,5 @@
-//! Follows the instances of services in the registry. A registry that is down or has just restarted takes no backend away.
+//! Follows the instances of services in the registry. A registry that is down or has just restarted takes no backend
+//! away.
 //!
 //! Every master of a group lists the instances of `node app run`, as far as it has applied the ledger. So the proxy
 //! asks the leader as well, and keeps whichever list comes from the longer ledger.
@@ -102,7 +103,8 @@ fn leads(master: &mut Connection) -> Result<bool, AskError> {
 /// What one registry node, and the leader of its group, have said about one service.
 #[derive(Default)]
 struct Listing {
-    /// What only the registry node itself can take back: the registered servers, and all that a node without a group lists.
+    /// What only the registry node itself can take back: the registered servers, and all that a node without a group
+    /// lists.
     own: Vec<Instance>,
     /// The instances of `node app run`, from the ledger in this `version`.
     agreed: Vec<Instance>,
@@ -110,8 +112,9 @@ struct Listing {
 }
 
 impl Listing {
-    /// Takes the instances of a ledger, unless the known ones are newer. A leader is believed even with a shorter ledger,
-    /// because its group may have been restored from a backup. Another group takes over only with instances of its own.
+    /// Takes the instances of a ledger, unless the known ones are newer. A leader is believed even with a shorter
+    /// ledger, because its group may have been restored from a backup. Another group takes over only with instances of
+    /// its own.
     fn agree(&mut self, agreed: Vec<Instance>, version: Version, leads: bool) {
         let is_newer = self.version.as_ref().is_none_or(|known| match known.group == version.group {
             true => version.applied >= known.applied || (leads && version.is_complete),
@@ -166,7 +169,8 @@ impl Registry {
         // The version is asked first, so that the list is at least as new.
         let version = Version::of(node);
         let asked = instances(node, service, &known, Some(proxy));
-        // Scores go stale, so a failure clears them. It does that once, because another registry node may have newer ones.
+        // Scores go stale, so a failure clears them. It does that once, because another registry node may have newer
+        // ones.
         let scored = asked.as_ref().map_or(if was_failing { &[][..] } else { &known }, Vec::as_slice);
         let edit = |listing: &mut Listing| match (&asked, version) {
             (Err(_), _) => {}

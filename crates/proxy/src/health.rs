@@ -1,7 +1,7 @@
 //! The health of one backend, as a state machine without I/O.
 //!
-//! Active checks decide between up and down. Failed requests eject a backend that is up, for a time that doubles while it
-//! goes on failing. A backend that comes back starts slowly.
+//! Active checks decide between up and down. Failed requests eject a backend that is up, for a time that doubles while
+//! it goes on failing. A backend that comes back starts slowly.
 
 use std::time::{Duration, Instant};
 

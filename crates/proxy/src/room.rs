@@ -1,8 +1,8 @@
 //! Decides when the proxy closes an unused connection to a backend, to make room for a new one.
 //!
-//! Some servers serve one connection at a time, or one for each of a few threads. The system accepts further connections,
-//! but they get no answer until another one closes. From outside, such a server looks like a slow one. So the proxy closes
-//! connections only at a pace that costs other servers nothing noticeable.
+//! Some servers serve one connection at a time, or one for each of a few threads. The system accepts further
+//! connections, but they get no answer until another one closes. From outside, such a server looks like a slow one. So
+//! the proxy closes connections only at a pace that costs other servers nothing noticeable.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,6 @@
 //! What all threads of a proxy share. The table is built from three sources: the configuration, the registry, and the
-//! changes of the operator. A backend that stays in it keeps its counters and health. A change that fails changes nothing.
+//! changes of the operator. A backend that stays in it keeps its counters and health. A change that fails changes
+//! nothing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -95,8 +96,8 @@ impl Shared {
         })
     }
 
-    /// Adds a backend, changes its weight, or ends its drain. Without a name, it means the routes that have the backend,
-    /// or else the only route. Without a weight, a known backend keeps its own.
+    /// Adds a backend, changes its weight, or ends its drain. Without a name, it means the routes that have the
+    /// backend, or else the only route. Without a weight, a known backend keeps its own.
     pub(crate) fn add(&self, route: Option<&str>, url: &str, weight: Option<u32>) -> Result<Arc<Backend>, ChangeError> {
         let target = Target::new(url, weight.unwrap_or(1)).map_err(ChangeError::Invalid)?;
         let table = self.table();
@@ -195,7 +196,8 @@ impl Sources {
             let mut members = Vec::new();
             for target in own {
                 let mut checks = checks.clone();
-                // A route without a host takes one from another route of the backend, which is more likely to know that.
+                // A route without a host takes one from another route of the backend, which is more likely to know
+                // that.
                 let mut sharing =
                     all_checks.iter().zip(&targets).filter(|it| it.1.iter().any(|it| it.url == target.url));
                 checks.client.host = checks.client.host.or_else(|| sharing.find_map(|it| it.0.client.host.clone()));

@@ -1,5 +1,6 @@
-//! The cookie `SERVERID`. Its value is an HMAC of the route and the backend: it reveals neither, cannot be made up, and is
-//! valid at every proxy with the same key. Its path is that of the route, so browsers keep one cookie for each route.
+//! The cookie `SERVERID`. Its value is an HMAC of the route and the backend: it reveals neither, cannot be made up, and
+//! is valid at every proxy with the same key. Its path is that of the route, so browsers keep one cookie for each
+//! route.
 
 use std::fmt::Display;
 use std::fs;

@@ -161,7 +161,8 @@ pub(super) const STOP_DEADLINE: Duration = Duration::from_millis(800);
 pub(super) const STOP_AFTER_GRACE: Duration = Duration::from_secs(1);
 
 /// How long services may take to end after a graceful end of the loop. Their jobs are over by then, and a program
-/// that sees the end of its input needs far less. One that does not gets TERM after half a second, and its full grace time.
+/// that sees the end of its input needs far less. One that does not gets TERM after half a second, and its full grace
+/// time.
 pub(super) const SERVICES_DEADLINE: Duration = Duration::from_millis(2500);
 
 /// Longest discovery datagram, in bytes. Those of the classroom are below 200, and an Ethernet frame carries 1,472.

@@ -65,9 +65,9 @@ impl Context {
     /// the time that this run has left, at most one hour, and is stopped with this run.
     ///
     /// # Errors
-    /// The method has failed, nobody offers it, calls are nested more than 32 deep, or this run was stopped. The failure
-    /// can be returned as it is. [Cheap](crate::Service::is_cheap) methods cannot call others, and no service can call
-    /// `shell` or `system.invalidate`.
+    /// The method has failed, nobody offers it, calls are nested more than 32 deep, or this run was stopped. The
+    /// failure can be returned as it is. [Cheap](crate::Service::is_cheap) methods cannot call others, and no service
+    /// can call `shell` or `system.invalidate`.
     pub fn call(&self, method: &str, params: Value) -> Result<Value, Failure> {
         if !self.0.may_wait() {
             return Err(Failure::refused("a method that is declared as cheap cannot call other services"));

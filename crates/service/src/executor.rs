@@ -33,8 +33,8 @@ struct RustService {
 }
 
 impl Executor {
-    /// Starts the executor and reports its offers before it returns. Fails without starting anything if a setting is out
-    /// of range, two services have the same name, the directory cannot be read, or a thread cannot be started.
+    /// Starts the executor and reports its offers before it returns. Fails without starting anything if a setting is
+    /// out of range, two services have the same name, the directory cannot be read, or a thread cannot be started.
     pub fn start(config: ExecutorConfig, report: Arc<dyn Report>) -> io::Result<Executor> {
         Executor::start_with(config, None, report)
     }

@@ -22,7 +22,8 @@ pub trait ServicesAtRest: Send {
 pub trait Services: Send {
     /// Begins a run. Blocks only for cheap built-in methods. May report the end of the run before it returns.
     fn run(&self, run: Run);
-    /// Like [`Services::run`], for a job with files. Returns false, and begins nothing, if this executor knows no files.
+    /// Like [`Services::run`], for a job with files. Returns false, and begins nothing, if this executor knows no
+    /// files.
     fn run_in(&self, _run: Run, _workspace: Arc<Workspace>) -> bool {
         false
     }
@@ -64,7 +65,8 @@ impl ServicesAtRest for ExecutorConfig {
 }
 
 impl ExecutorConfig {
-    /// Adds Redis as a second level of the cache, which nodes share. The node also starts and works while Redis is down.
+    /// Adds Redis as a second level of the cache, which nodes share. The node also starts and works while Redis is
+    /// down.
     pub fn with_redis(self, redis: Redis) -> impl ServicesAtRest {
         WithRedis(self, redis)
     }

@@ -1,13 +1,13 @@
 //! Services: execute work on this node.
 //!
-//! The core decides what to run ([`Run`]). An [`Executor`] runs it on its own threads and in child processes, and sends the
-//! outcome to a [`Report`]. There are three kinds of services:
+//! The core decides what to run ([`Run`]). An [`Executor`] runs it on its own threads and in child processes, and sends
+//! the outcome to a [`Report`]. There are three kinds of services:
 //!
-//! - **Rust**: any implementation of [`Service`], such as the built-ins ([`builtins`]). They run on a thread pool. Cheap
-//!   methods (see [`Service::is_cheap`]) run on the calling thread.
-//! - **Programs**: a manifest `*.toml` in [`ExecutorConfig::directory`] names a program that reads requests as lines from
-//!   its standard input and writes answers as lines to its standard output. It is started with the node, monitored,
-//!   restarted after a crash, and stopped with the node. See [`manifest_help`].
+//! - **Rust**: any implementation of [`Service`], such as the built-ins ([`builtins`]). They run on a thread pool.
+//!   Cheap methods (see [`Service::is_cheap`]) run on the calling thread.
+//! - **Programs**: a manifest `*.toml` in [`ExecutorConfig::directory`] names a program that reads requests as lines
+//!   from its standard input and writes answers as lines to its standard output. It is started with the node,
+//!   monitored, restarted after a crash, and stopped with the node. See [`manifest_help`].
 //! - **`shell`**, only with [`ExecutorConfig::allow_exec`]: any command of the operating system.
 //!
 //! ```text
@@ -83,14 +83,15 @@ pub trait Service: Send + Sync + 'static {
         false
     }
 
-    /// How long the result of a call may be reused for calls with equal PARAMS, counted from the start of the call. More
-    /// than 24 h counts as 24 h. The default, `None`, turns caching off. Jobs and failures are never cached, and cheap
-    /// methods only in memory. Asked before each call, on the event loop.
+    /// How long the result of a call may be reused for calls with equal PARAMS, counted from the start of the call.
+    /// More than 24 h counts as 24 h. The default, `None`, turns caching off. Jobs and failures are never cached, and
+    /// cheap methods only in memory. Asked before each call, on the event loop.
     fn cache_time(&self, _method: &str) -> Option<Duration> {
         None
     }
 
-    /// Whether a program or another Rust service of the same name replaces this one. By default, a name can be used only once.
+    /// Whether a program or another Rust service of the same name replaces this one. By default, a name can be used
+    /// only once.
     fn is_fallback(&self) -> bool {
         false
     }
@@ -188,9 +189,9 @@ pub struct ExecutorConfig {
     /// `--allow-exec`: offer `shell`, with which anybody who can submit jobs to this node can run any command as the
     /// user of the node. Default: false.
     pub allow_exec: bool,
-    /// Maximum number of simultaneous runs of Rust services and `shell`; further runs wait. Default 64, range 1 to 4096. A worker
-    /// needs at least as many as it has slots. Threads are started on demand and end when idle, so a high number costs
-    /// nothing. Programs have their own concurrency limit.
+    /// Maximum number of simultaneous runs of Rust services and `shell`; further runs wait. Default 64, range 1
+    /// to 4096. A worker needs at least as many as it has slots. Threads are started on demand and end when idle, so a
+    /// high number costs nothing. Programs have their own concurrency limit.
     pub threads: usize,
     /// How often the directory is checked for changes. Default 1 s, range 10 ms to 1 h.
     pub rescan: Duration,

@@ -12,7 +12,8 @@ const IDLE: Duration = Duration::from_secs(10);
 /// the size of the pool. A service that never ends can thus use up the pool, but not the machine.
 const MAX_ABANDONED: usize = 64;
 
-/// Maximum number of waiting jobs. The core already limits what it starts; this limits the effect of an error in the core.
+/// Maximum number of waiting jobs. The core already limits what it starts; this limits the effect of an error in the
+/// core.
 const MAX_WAITING: usize = 100_000;
 
 type Job = Box<dyn FnOnce() + Send>;

@@ -20,8 +20,8 @@ use super::pool::Pool;
 use super::runs::Runs;
 use super::{Answer, Failure, JobFiles, Report, Workspace, within_limits};
 
-/// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the acknowledgement
-/// interval.
+/// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the
+/// acknowledgement interval.
 const AHEAD: u64 = 256 * 1024;
 
 /// The same limit for threads that must not pause because they also serve other runs. Also the most output that is
@@ -244,8 +244,8 @@ impl Running {
         !self.state().hurries
     }
 
-    /// Waits until `is_done` after a [`Running::wake`], or until the run is over. Meanwhile the pool has one more thread,
-    /// because what is waited for may need one.
+    /// Waits until `is_done` after a [`Running::wake`], or until the run is over. Meanwhile the pool has one more
+    /// thread, because what is waited for may need one.
     pub(super) fn wait_until(&self, is_done: impl Fn() -> bool) {
         self.pool.while_blocked(|| {
             let mut state = self.state();

@@ -32,9 +32,9 @@ const PROGRESS_PAUSE_PER_BYTE: Duration = Duration::from_micros(100);
 /// `shell.run {"command":["prog","arg",..]}` or `{"line":"a line for the shell"}`. Optional fields: `env` (an object of
 /// strings, added to this node's environment), `dir` (working directory) and `stdin` (a string; default: empty input).
 ///
-/// All output is reported while the command runs. The result is `{"EXIT":0,"STDOUT":"..","STDERR":".."}`. A job keeps the
-/// last 16 KiB of each output; a call as much as fits into one line. If the exit code is not 0, the run fails with the same
-/// result. `SIGNAL` replaces `EXIT` if a signal killed the command.
+/// All output is reported while the command runs. The result is `{"EXIT":0,"STDOUT":"..","STDERR":".."}`. A job keeps
+/// the last 16 KiB of each output; a call as much as fits into one line. If the exit code is not 0, the run fails with
+/// the same result. `SIGNAL` replaces `EXIT` if a signal killed the command.
 ///
 /// `STDOUT_LEFT_OUT` and `STDERR_LEFT_OUT` are the numbers of omitted bytes, if any. Output that is not UTF-8 is also
 /// included unchanged in `STDOUT_BASE64` and `STDERR_BASE64`.

@@ -1,21 +1,22 @@
 //! Apps: a group of masters keeps an app running on workers, while a client updates and scales it. Processes crash,
-//! are slow to start and to end, and some revisions never become healthy. Their guards work even while a worker is paused.
+//! are slow to start and to end, and some revisions never become healthy. Their guards work even while a worker is
+//! paused.
 //!
 //! Laws:
 //!
-//! 1. An index has two processes only during a handover: their revisions differ, or a worker is stopping. It never has three.
-//!    This does not hold in the third of the worlds whose app has `KEEP_RUNNING`.
+//! 1. An index has two processes only during a handover: their revisions differ, or a worker is stopping. It never has
+//!    three. This does not hold in the third of the worlds whose app has `KEEP_RUNNING`.
 //! 2. A fencing number belongs to one process of one worker.
-//! 3. A missing instance is replaced within the time to detect that, plus the time to start. That counts from the last fault or election,
-//!    while a worker reaches the leader and the disks work.
+//! 3. A missing instance is replaced within the time to detect that, plus the time to start. That counts from the last
+//!    fault or election, while a worker reaches the leader and the disks work.
 //! 4. A revision that is never healthy never gets requests.
-//! 5. After the faults, exactly the wanted instances run, in one healthy revision, and every master lists them. They are
-//!    spread evenly over the workers.
+//! 5. After the faults, exactly the wanted instances run, in one healthy revision, and every master lists them. They
+//!    are spread evenly over the workers.
 //!
 //! A quarter of the worlds only restart masters and break their connections. There this holds too:
 //!
-//! 6. No instance is started twice, unless it leaves a worker that has another. With `KEEP_RUNNING`, a master may be down for
-//!    longer than the lease.
+//! 6. No instance is started twice, unless it leaves a worker that has another. With `KEEP_RUNNING`, a master may be
+//!    down for longer than the lease.
 
 use std::time::Duration;
 
@@ -295,7 +296,8 @@ impl Oracle for Apps {
         let disks = see.machines.iter().map(|it| it.disk.failing_until.max(it.disk.slow.0)).max().unwrap_or_default();
         let served = self.served.values().filter(|(_, last)| see.now <= *last + lease(see.plan) / 4);
         let able = served.map(|(since, _)| *since).min().unwrap_or(Time::FAR).max(disks).max(self.upset.2);
-        // A worker that has just failed may still get a lease for four reports. The leader's clock may be slow by a tenth.
+        // A worker that has just failed may still get a lease for four reports. The leader's clock may be slow by a
+        // tenth.
         let detection = (lease(see.plan) + (lease(see.plan) / 2).min(Duration::from_secs(2))) * 10 / 9;
         let limit = detection + START_UP + see.plan.interval;
         if let Some((index, _)) = self.present.range(..COPIES).find(|(_, last)| see.now.since(able.max(**last)) > limit)

@@ -10,13 +10,14 @@
 //! 4. No two starts of a job have the same attempt number, unless three masters have been cut off from each other,
 //!    or a disk was restored amid other faults.
 //!
-//! Half of the worlds have all kinds of faults and lose one disk, and their clients also cancel and kick jobs. The others
-//! have one fault at a time, and lose many disks. There this holds too:
+//! Half of the worlds have all kinds of faults and lose one disk, and their clients also cancel and kick jobs. The
+//! others have one fault at a time, and lose many disks. There this holds too:
 //!
 //! 5. Once a client was told that a job has ended, no master starts it, and no master reports another end.
 //!
-//! In every eighth world three masters form a group, and the only fault is that the first one is cut off from the others,
-//! while its workers and clients still reach it. Law 5 then holds for the ends that the majority reports, and this too:
+//! In every eighth world three masters form a group, and the only fault is that the first one is cut off from the
+//! others, while its workers and clients still reach it. Law 5 then holds for the ends that the majority reports, and
+//! this too:
 //!
 //! 6. A master that is cut off from the majority starts no job, once it has had the time to notice.
 

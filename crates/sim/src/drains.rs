@@ -1,8 +1,9 @@
-//! Drains: an operator drains and resumes workers and masters at any master, in half of the worlds with all kinds of faults,
-//! except those of registries and apps. After the faults it resumes them all, so every job must still end and every worker must come home.
+//! Drains: an operator drains and resumes workers and masters at any master, in half of the worlds with all kinds of
+//! faults, except those of registries and apps. After the faults it resumes them all, so every job must still end and
+//! every worker must come home.
 //!
-//! From the time that a master has acknowledged a drain as stored until somebody asks any master to resume that node, these
-//! laws hold, also after a restart:
+//! From the time that a master has acknowledged a drain as stored until somebody asks any master to resume that node,
+//! these laws hold, also after a restart:
 //!
 //! 1. **A drained worker gets no new attempt** from that master.
 //! 2. **A drained master accepts no job**, if it has acknowledged its own drain. It still stores copies for others.

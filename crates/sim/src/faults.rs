@@ -136,8 +136,8 @@ impl World {
         self.tell(host, Event::Told(Input::Command(Command::Stop).into()))
     }
 
-    /// Crashes a machine and deletes or restores its data directory, if its group has a majority without it: the lost member
-    /// never comes back.
+    /// Crashes a machine and deletes or restores its data directory, if its group has a majority without it: the lost
+    /// member never comes back.
     pub(super) fn lose_state(&mut self, host: Host, down: Duration) -> Check {
         if self.context.plan.kind == Kind::Copies {
             return self.destroy_disk(host, down);

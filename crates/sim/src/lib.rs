@@ -1,14 +1,14 @@
 //! The simulator runs whole clusters of nodes in one thread, with a simulated network, clocks and disks. One seed
 //! determines the whole run.
 //!
-//! The nodes are real: a [`mutirao_core::Core`] behind [`mutirao_wire::Session`], fed with bytes, and started and driven by
-//! the same calls as in the event loop. Their surroundings, the *world*, are simulated.
+//! The nodes are real: a [`mutirao_core::Core`] behind [`mutirao_wire::Session`], fed with bytes, and started and
+//! driven by the same calls as in the event loop. Their surroundings, the *world*, are simulated.
 //!
 //! Connections behave like TCP: they deliver in order, with delays, can be cut in one or both
 //! directions, and lose unacknowledged data when they break. Datagrams get lost, duplicated and reordered. Machines
 //! crash, restart and pause, and their clocks run at different speeds. Disks lose unsynced data in a crash, except
-//! perhaps the beginning of the batch that is being written. They also reject writes for a while, or are slow. A run has
-//! two phases:
+//! perhaps the beginning of the batch that is being written. They also reject writes for a while, or are slow. A run
+//! has two phases:
 //!
 //! 1. **Safety**: faults happen. After every step the oracles check each node against what was sent and received.
 //! 2. **Liveness**: all faults end. Soon everything must recover.
@@ -24,7 +24,8 @@
 //! Gossip, shared values and drains have no kind of their own. They run beside the other subjects, with the laws of
 //! `membership`, `values` and `drains`. So do lent `slots`, which also have some worlds of loans to themselves.
 //! Half of those add `needs`.
-//! Only `gossip` runs that one machine without a node, to measure large clusters. `scale` measures lending with whole nodes.
+//! Only `gossip` runs that one machine without a node, to measure large clusters. `scale` measures lending with whole
+//! nodes.
 //!
 //! The same seed gives the same run: [`Report::trace`] is a hash of everything that every node did.
 

@@ -2,8 +2,8 @@
 //!
 //! Laws:
 //!
-//! 1. **Masters find each other.** After the faults, a master has as many ALIVE members as its cluster has masters, even
-//!    if it calls only one of them.
+//! 1. **Masters find each other.** After the faults, a master has as many ALIVE members as its cluster has masters,
+//!    even if it calls only one of them.
 //! 2. **Gossip returns to UDP.** After the faults, each master of a cluster uses datagrams, if the world has them.
 //! 3. **A packet fits into a datagram.** `host` checks that.
 

@@ -1,7 +1,8 @@
 //! Needs: jobs that take several slots, memory or GPUs, beside a steady stream of small jobs.
 //!
 //! Every eighth world of loans, from seed 5 on, is a world of `slots` with these additions. Some workers are older than
-//! needs. Each job fits on the relief worker of its master, or, if it needs a licence, only on workers of the last master.
+//! needs. Each job fits on the relief worker of its master, or, if it needs a licence, only on workers of the last
+//! master.
 //!
 //! 1. **No worker is overbooked**, no GPU is given to two runs, and an older worker gets no job with needs.
 //! 2. **No job starves.** Small jobs keep all slots busy until every other job has ended, which must be within

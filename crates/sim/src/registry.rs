@@ -9,8 +9,8 @@
 //! 4. Time in which a process was paused does not count as silence of others.
 //! 5. After the faults every node is soon ALIVE to every other, and from then on nobody becomes TIMEOUT.
 //!
-//! The laws 1, 2 and 4 are about the peers that a node calls, not those that it knows only by gossip. One world in eight has
-//! so many masters that gossip replaces the heartbeats. There only the laws 3 and 5 hold.
+//! The laws 1, 2 and 4 are about the peers that a node calls, not those that it knows only by gossip. One world in
+//! eight has so many masters that gossip replaces the heartbeats. There only the laws 3 and 5 hold.
 
 use std::time::Duration;
 
@@ -69,8 +69,8 @@ struct Knowledge {
     asked: SortedMap<LinkId, Host>,
     /// Ids that have said goodbye.
     goodbyes: SortedSet<String>,
-    /// Machines whose last answer was cut off. A node may take half an answer for a sign of life, so nothing is expected
-    /// of their entries until the next whole one.
+    /// Machines whose last answer was cut off. A node may take half an answer for a sign of life, so nothing is
+    /// expected of their entries until the next whole one.
     garbled: SortedSet<Host>,
 }
 

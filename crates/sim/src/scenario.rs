@@ -1,4 +1,5 @@
-//! Scenarios for lessons: small worlds with one scripted fault, told as a timeline. The nodes and the laws are the usual ones.
+//! Scenarios for lessons: small worlds with one scripted fault, told as a timeline. The nodes and the laws are the
+//! usual ones.
 
 use std::time::Duration;
 
@@ -35,8 +36,8 @@ struct Story {
     released: Option<Host>,
 }
 
-/// The leader of three masters dies, and the other two stand for election at the same time. Uses the first seed from `first` on in
-/// which that happens.
+/// The leader of three masters dies, and the other two stand for election at the same time. Uses the first seed from
+/// `first` on in which that happens.
 pub fn split_vote(first: u64) -> Result<Vec<String>, String> {
     for seed in (0..TRIES).map(|more| first.wrapping_add(more)) {
         let (mut story, leader) = Story::of_group(seed)?;

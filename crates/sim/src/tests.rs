@@ -1,4 +1,5 @@
-//! Small worlds that show that the laws of gossip, shared values, drains and slots hold, and that each notices a planted fault.
+//! Small worlds that show that the laws of gossip, shared values, drains and slots hold, and that each notices a
+//! planted fault.
 
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
-//! Shared values, in every world that has all kinds of faults. Clients publish, delete and read a few keys at any master,
-//! and watch them on the same connection.
+//! Shared values, in every world that has all kinds of faults. Clients publish, delete and read a few keys at any
+//! master, and watch them on the same connection.
 //!
 //! Laws:
 //!
 //! 1. **Values are genuine.** A version has one value, and a client has published that for this key.
-//! 2. **Nothing goes back.** On one connection, a read is not older than what came before its request, and a write beats
-//!    all of that, whatever the clocks say.
+//! 2. **Nothing goes back.** On one connection, a read is not older than what came before its request, and a write
+//!    beats all of that, whatever the clocks say.
 //! 3. **The masters of a cluster converge.** After the faults they are ready, and have the same values and tombstones.
 //! 4. **Acknowledged writes stay.** In the end each key has its highest acknowledged version or a later one, unless a
 //!    disk was lost. Values that expire are gone.

@@ -172,7 +172,8 @@ impl<K, V> SortedMap<K, V> {
         true
     }
 
-    /// The place of this key, and whether it is there. A key beyond the last one is placed at the end of the last chunk.
+    /// The place of this key, and whether it is there. A key beyond the last one is placed at the end of the last
+    /// chunk.
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (Place, bool)
     where
         K: Borrow<Q>,

@@ -1,7 +1,8 @@
 //! Sorting that is compiled once.
 //!
-//! The standard library generates its whole algorithm again for each type and each comparison, about 10 kB of code. Here only the
-//! positions are sorted, by one instance of it. That is slower, so long or often sorted lists should use the standard methods.
+//! The standard library generates its whole algorithm again for each type and each comparison, about 10 kB of code.
+//! Here only the positions are sorted, by one instance of it. That is slower, so long or often sorted lists should use
+//! the standard methods.
 
 use std::cmp::Ordering;
 

@@ -39,8 +39,8 @@ pub struct Config {
     pub load: LoadConfig,
     /// The job queue of a master.
     pub queue: QueueConfig,
-    /// Whether [`super::Output::Event`] also reports jobs that end OK. Failed jobs are always reported, and `EVENTS` streams
-    /// get all of them. Default true. If unsure, true, unless nobody reads the events.
+    /// Whether [`super::Output::Event`] also reports jobs that end OK. Failed jobs are always reported, and `EVENTS`
+    /// streams get all of them. Default true. If unsure, true, unless nobody reads the events.
     pub tell_ends: bool,
     /// Settings of a worker. Present exactly if `role` is worker.
     pub worker: Option<WorkerConfig>,

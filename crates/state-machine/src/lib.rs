@@ -1,8 +1,8 @@
-//! What all state machines share: the trait [`StateMachine`], the [`Input`] and [`Output`] of a node, its settings, the stored
-//! records, and small collections.
+//! What all state machines share: the trait [`StateMachine`], the [`Input`] and [`Output`] of a node, its settings, the
+//! stored records, and small collections.
 //!
-//! Something belongs here if machines of two crates need it. Like them, this crate uses only `wire`, and knows no socket, clock,
-//! thread or source of randomness.
+//! Something belongs here if machines of two crates need it. Like them, this crate uses only `wire`, and knows no
+//! socket, clock, thread or source of randomness.
 
 pub mod attempts;
 pub mod config;

@@ -1,7 +1,7 @@
 //! The stored form of jobs and of the group's state: the contract between core and store.
 //!
-//! A job is stored as one [`StoredJob`], followed by states that replace each other. The store keeps only the last state of
-//! each job, and interprets neither.
+//! A job is stored as one [`StoredJob`], followed by states that replace each other. The store keeps only the last
+//! state of each job, and interprets neither.
 
 use std::time::Duration;
 

@@ -35,7 +35,8 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// For gossip, shared values and copies. With connections of their own, large values never delay heartbeats or votes.
+    /// For gossip, shared values and copies. With connections of their own, large values never delay heartbeats or
+    /// votes.
     pub const SHARED: Policy = Policy { owner: LinkOwner::Requests, shares: true, patience: Some(PATIENCE) };
 }
 

@@ -1,7 +1,7 @@
 //! A sorted map for keys that mostly arrive at the back and leave at the front, such as job numbers.
 //!
-//! An access at either end costs one comparison or two. Elsewhere it is a binary search, and a change moves up to half of
-//! the entries. So entries should be small, and at most some tens of thousands.
+//! An access at either end costs one comparison or two. Elsewhere it is a binary search, and a change moves up to half
+//! of the entries. So entries should be small, and at most some tens of thousands.
 
 use std::collections::VecDeque;
 

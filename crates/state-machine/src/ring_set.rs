@@ -1,9 +1,9 @@
 //! A sorted set for entries that arrive nearly in order and mostly leave from the front, such as waiting jobs and
 //! deadlines.
 //!
-//! Most entries are in one ring buffer. Adding the newest and removing the oldest entry moves nothing and allocates nothing.
-//! Entries far out of order are in a separate tree. An entry removed far from both ends is only marked, until it reaches the
-//! front or half of the ring is marked. So every operation takes at most logarithmic time, amortised.
+//! Most entries are in one ring buffer. Adding the newest and removing the oldest entry moves nothing and allocates
+//! nothing. Entries far out of order are in a separate tree. An entry removed far from both ends is only marked, until
+//! it reaches the front or half of the ring is marked. So every operation takes at most logarithmic time, amortised.
 
 use std::collections::{BTreeSet, VecDeque};
 

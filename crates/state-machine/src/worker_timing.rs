@@ -3,10 +3,11 @@
 //! They guarantee that **a network failure shorter than the master's timeout never starts a job twice.** Proof: let the
 //! failure last from `C` to `H`, with `H < C + timeout`, and let every one-way delay be at most half of [`ROUND_TRIP`].
 //!
-//! 1. A worker sends something on its connection at least every [`pace`]. So its last message before the failure reached the
-//!    master at `C - pace - ROUND_TRIP / 2` or later: the next one was sent within the pace, and was still on its way at `C`.
-//! 2. A worker that gets no answer for [`ANSWER`] closes the connection and dials. Each attempt takes at most [`DIAL`], and
-//!    the next one follows within [`AGAIN`]. So the worker never waits for the slow retransmissions of TCP:
+//! 1. A worker sends something on its connection at least every [`pace`]. So its last message before the failure
+//!    reached the master at `C - pace - ROUND_TRIP / 2` or later: the next one was sent within the pace, and was still
+//!    on its way at `C`.
+//! 2. A worker that gets no answer for [`ANSWER`] closes the connection and dials. Each attempt takes at most [`DIAL`],
+//!    and the next one follows within [`AGAIN`]. So the worker never waits for the slow retransmissions of TCP:
 //!    - it gives up a broken connection at `C + pace + ANSWER`, or at `H + ANSWER` if it sent something just before `H`;
 //!    - its last failing attempt to dial ends at `H + DIAL`, and the next one starts at `H + DIAL + AGAIN`.
 //! 3. From then on, the first message needs three one-way delays: SYN, its answer, ALIVE. So it arrives before
@@ -15,7 +16,8 @@
 //!    `RESUME >= max(ANSWER, DIAL + AGAIN) + ROUND_TRIP * 2`. The second one also needs a pace that is less than the timeout,
 //!    or so short that [`RESUME`] covers it.
 //!
-//! With longer delays, [`ANSWER`] and [`DIAL`] take longer, and the guarantee holds only for correspondingly shorter failures.
+//! With longer delays, [`ANSWER`] and [`DIAL`] take longer, and the guarantee holds only for correspondingly shorter
+//! failures.
 
 use std::time::Duration;
 

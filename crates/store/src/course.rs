@@ -16,7 +16,8 @@ struct Stored<B> {
     book: B,
 }
 
-/// Reads the book, which is empty if there is no file. A damaged file is an error, because a worker could be lent twice.
+/// Reads the book, which is empty if there is no file. A damaged file is an error, because a worker could be lent
+/// twice.
 pub fn load(dir: &Dir) -> io::Result<Book> {
     let path = dir.join(FILE);
     let read = || -> io::Result<Book> {

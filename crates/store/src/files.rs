@@ -1,9 +1,10 @@
 //! The files of jobs on a master. Only [`FileStore`] knows how they are stored. Its methods block.
 //!
-//! A file is `files/SET/FOLDER.NAME.part` while it grows, and ends with `.file` once it is complete and durable. Callers
-//! check the names; those of sets and folders have no dot.
+//! A file is `files/SET/FOLDER.NAME.part` while it grows, and ends with `.file` once it is complete and durable.
+//! Callers check the names; those of sets and folders have no dot.
 //!
-//! With a key, each of the three names is replaced by a keyed hash, and the real ones are in the file; see `seal::content`.
+//! With a key, each of the three names is replaced by a keyed hash, and the real ones are in the file; see
+//! `seal::content`.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,8 +1,8 @@
 //! `history/`: the history of a master. No failure here stops the node, and nothing is synced.
 //!
-//! Each ring of the history is appended to `NAME.v1.log`. When that holds a whole ring, it replaces `NAME.v1.old`. A line
-//! is a checksum and a JSON array. Lines with a wrong checksum are skipped. It covers the id of the master, so that
-//! files of another one are skipped, too. With a key, each line is sealed for its ring and stored in base64.
+//! Each ring of the history is appended to `NAME.v1.log`. When that holds a whole ring, it replaces `NAME.v1.old`. A
+//! line is a checksum and a JSON array. Lines with a wrong checksum are skipped. It covers the id of the master, so
+//! that files of another one are skipped, too. With a key, each line is sealed for its ring and stored in base64.
 
 use std::borrow::Cow;
 use std::fs::{self, File};

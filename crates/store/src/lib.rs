@@ -29,7 +29,8 @@
 //! Every JSON file is written under a temporary name, synced and renamed, so a reader finds either the old or the new
 //! file, complete.
 //!
-//! A new kind of data is read and written through `Dir`, and is added to the lists in `seal::convert`, which backups use too.
+//! A new kind of data is read and written through `Dir`, and is added to the lists in `seal::convert`, which backups
+//! use too.
 
 pub mod backup;
 pub mod course;

@@ -1,8 +1,8 @@
 //! The mark: a file that shows other machines that a node is using a state directory.
 //!
-//! The lock does that on one machine. On a network file system the lock may not work: some of them do not forward locks, and
-//! a file server drops the locks of a machine that slept. So a running node rewrites a line in the file `mark` every
-//! second:
+//! The lock does that on one machine. On a network file system the lock may not work: some of them do not forward
+//! locks, and a file server drops the locks of a machine that slept. So a running node rewrites a line in the file
+//! `mark` every second:
 //!
 //! ```text
 //!   running 0000000042 5f3d8c1e 0d1b7c52-41a2-4f0e-9f6e-2b8f0c6d3a11 lab-1      state, counter, node, boot id, machine name

@@ -1,5 +1,5 @@
-//! `peers.json`: which master has answered at each address of `--peer`, so that a restart with the same options does not
-//! merge this cluster with one that has got such an address since.
+//! `peers.json`: which master has answered at each address of `--peer`, so that a restart with the same options does
+//! not merge this cluster with one that has got such an address since.
 //!
 //! No fault of this file stops a node. Without it, each `--peer` counts as new.
 

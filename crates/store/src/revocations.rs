@@ -16,8 +16,8 @@ struct Stored {
     tokens: Revocations,
 }
 
-/// Reads the list, which is empty if there is no file. A damaged file is an error, because ignoring it would make revoked
-/// tokens valid again.
+/// Reads the list, which is empty if there is no file. A damaged file is an error, because ignoring it would make
+/// revoked tokens valid again.
 pub fn load(dir: &Dir) -> io::Result<Revocations> {
     let path = dir.join(FILE);
     let why = match dir.read(FILE).map(|bytes| bytes.map(|bytes| serde_json::from_slice(&bytes))) {

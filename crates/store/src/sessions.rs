@@ -3,8 +3,9 @@
 //! A worker that has the lock of its state directory knows that all earlier starts in that directory have ended. It
 //! names their sessions to the leader, which then need not wait for their leases.
 //!
-//! Each start creates an empty file, and its session is a digest of the name, the inode and the time of creation of that
-//! file. So a copy of the directory yields other numbers, and cannot claim the instances of a worker that still runs.
+//! Each start creates an empty file, and its session is a digest of the name, the inode and the time of creation of
+//! that file. So a copy of the directory yields other numbers, and cannot claim the instances of a worker that still
+//! runs.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,7 +1,7 @@
 //! Follows the file of a token, so that a process outlives the token that it was started with.
 //!
-//! Only a node that has the secret can tell whether a new token is valid. So the one that was last accepted is kept, and
-//! is used again if a node refuses the newest.
+//! Only a node that has the secret can tell whether a new token is valid. So the one that was last accepted is kept,
+//! and is used again if a node refuses the newest.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -100,7 +100,8 @@ impl TokenFile {
         }
     }
 
-    /// Reads the file now, which may block. Fails, and changes nothing, if it has no token that can replace the last one.
+    /// Reads the file now, which may block. Fails, and changes nothing, if it has no token that can replace the last
+    /// one.
     pub fn reload(&self) -> Result<(), String> {
         let Some(path) = &self.0.path else { return Ok(()) };
         let (token, claims) = TokenFile::read(path)?;

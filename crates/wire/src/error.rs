@@ -120,8 +120,8 @@ codes! {
     NoGroup = ("NO_GROUP", true),
     /// Somebody else holds the lease; `DETAIL` names the holder. The asker should wait and ask again.
     Held = ("HELD", true),
-    /// Only members of this group may send this message, and this connection has not proved the group key. The asker must
-    /// prove the key, or not send the message.
+    /// Only members of this group may send this message, and this connection has not proved the group key. The asker
+    /// must prove the key, or not send the message.
     NotAMember = ("NOT_A_MEMBER", false),
     /// The lease is no longer the asker's: it was released, has expired, or belongs to somebody else. The asker must
     /// stop whatever the lease protects, and acquire the lease again.

@@ -5,9 +5,9 @@
 //!
 //! A [`Session`] turns bytes into messages and back. There is one for each connection. It does no I/O: it maps
 //! `(bytes, now)` to messages and a deadline. It keeps answers in the order of their requests, and says when the
-//! connection must not be read because too many of them wait. Its [`Edge`] splits the bytes into lines, recognises other
-//! protocols by their first bytes, and writes answers in the dialect that the other side speaks. The code behind them
-//! never handles bytes or dialects.
+//! connection must not be read because too many of them wait. Its [`Edge`] splits the bytes into lines, recognises
+//! other protocols by their first bytes, and writes answers in the dialect that the other side speaks. The code behind
+//! them never handles bytes or dialects.
 //!
 //! ```text
 //!   socket bytes ──> Session ──> Message, Turn ──> core ──> Turn, Message ──> Session ──> socket bytes

@@ -91,26 +91,28 @@ cloned_once! {
         /// An event about a service. It is only written: `decode` ignores it, like any unknown kind of event.
         #[doc(hidden)]
         Incident(Box<crate::incident::Incident>),
-        /// `LEAVE`: a native peer says goodbye on its own connection. The receiver marks the peer as LEFT; nobody answers.
+        /// `LEAVE`: a native peer says goodbye on its own connection. The receiver marks the peer as LEFT; nobody
+        /// answers.
         Leave {
-            /// `SERVER_ID` of the peer that leaves. The receiver believes it only on a connection whose speaker has that
-            /// id.
+            /// `SERVER_ID` of the peer that leaves. The receiver believes it only on a connection whose speaker has
+            /// that id.
             server_id: ServerId,
         },
-        /// `SUBMIT` with `SERVICE`: do this job. The receiver answers [`Body::JobAnswer`] once it has stored the job as its
-        /// `--durability` demands. With `WAIT_MS` it answers once the job has ended. An error means that the job was not
-        /// accepted. An asker that says `FOLLOW` may get [`Body::Redirect`].
+        /// `SUBMIT` with `SERVICE`: do this job. The receiver answers [`Body::JobAnswer`] once it has stored the job as
+        /// its `--durability` demands. With `WAIT_MS` it answers once the job has ended. An error means that the job
+        /// was not accepted. An asker that says `FOLLOW` may get [`Body::Redirect`].
         Submit(Box<Submit>),
         /// `SUBMIT` with a batch, a queue or other options: like [`Body::Submit`].
         SubmitWith(Box<super::SubmitWith>),
-        /// `RESULT` with a job: what became of it? The receiver answers [`Body::JobAnswer`]. With `WAIT_MS` it answers when
-        /// the job has ended or the time is over. Until then it sends [`Body::JobOutput`] if `OUTPUT` was asked for.
+        /// `RESULT` with a job: what became of it? The receiver answers [`Body::JobAnswer`]. With `WAIT_MS` it answers
+        /// when the job has ended or the time is over. Until then it sends [`Body::JobOutput`] if `OUTPUT` was asked
+        /// for.
         Result(Box<ResultQuery>),
         /// `CANCEL` with a job: do not do it. The receiver answers [`Body::JobAnswer`] with the resulting status:
         /// CANCELLED, or the status with which the job had already ended.
         Cancel(JobRef),
-        /// `BURY` with a job: put it aside until somebody kicks it. Only a waiting job can be buried. The receiver answers
-        /// [`Body::JobAnswer`].
+        /// `BURY` with a job: put it aside until somebody kicks it. Only a waiting job can be buried. The receiver
+        /// answers [`Body::JobAnswer`].
         Bury(JobRef),
         /// `KICK` with a job: queue a BURIED or NOK job again. The receiver answers
         /// [`Body::JobAnswer`].
@@ -157,8 +159,8 @@ cloned_once! {
         #[doc(hidden)]
         TimelineAnswer(Box<crate::timeline::TimelineAnswer>),
 
-        /// `CALL` with `SERVICE`: do this now. The receiver answers [`Body::CallAnswer`], an error, or [`Body::Redirect`].
-        /// `RETRY` of the error says whether calling again is safe and may help.
+        /// `CALL` with `SERVICE`: do this now. The receiver answers [`Body::CallAnswer`], an error, or
+        /// [`Body::Redirect`]. `RETRY` of the error says whether calling again is safe and may help.
         Call(Box<Call>),
         /// `CALL` with `CALL_DEPTH`: a service calls another one. A master answers [`Body::CallAnswer`] or an error.
         #[doc(hidden)]
@@ -203,8 +205,8 @@ cloned_once! {
         WorkerAlive(Box<WorkerAlive>),
         /// `WORKER` / `OK`: a native master has accepted a native worker. Nobody answers.
         WorkerWelcome(Box<WorkerWelcome>),
-        /// `{"TASK":"REQUEST","WORKER_UUID":...}`: a worker of one family of classroom programs asks for a task after it
-        /// got `ACK`. The master answers [`Body::Query`] or [`Body::NoTask`].
+        /// `{"TASK":"REQUEST","WORKER_UUID":...}`: a worker of one family of classroom programs asks for a task after
+        /// it got `ACK`. The master answers [`Body::Query`] or [`Body::NoTask`].
         TaskRequest {
             /// `WORKER_UUID`, if the worker says it.
             worker: Option<ServerId>,
@@ -216,7 +218,8 @@ cloned_once! {
             /// `USER`: any JSON value. Some programs send a list.
             user: super::Json,
         },
-        /// Like [`Body::Query`], from a master: these parameters of a job have `USER` and other keys. It is read as a plain one.
+        /// Like [`Body::Query`], from a master: these parameters of a job have `USER` and other keys. It is read as a
+        /// plain one.
         #[doc(hidden)]
         QueryWith(super::Json),
         /// `{"TASK":"NO_TASK"}`: there is nothing to do now. The worker asks again later.
@@ -241,16 +244,16 @@ cloned_once! {
             /// `WORKER_UUID`, if the worker says it.
             worker: Option<ServerId>,
         },
-        /// `{"TYPE":"ELECTION_ACK","WORKER_UUID":...,"SELECTED_MASTER":...}`: a worker has chosen this master. The master
-        /// answers [`Body::ElectionAccepted`].
+        /// `{"TYPE":"ELECTION_ACK","WORKER_UUID":...,"SELECTED_MASTER":...}`: a worker has chosen this master. The
+        /// master answers [`Body::ElectionAccepted`].
         ElectionAck {
             /// `WORKER_UUID`.
             worker: ServerId,
             /// `SELECTED_MASTER`: the name of the chosen master.
             selected: String,
         },
-        /// `{"TYPE":"ELECTION_ACK","STATUS":"ACCEPTED","MASTER_NAME":...}`: the master accepts the worker's choice. Nobody
-        /// answers.
+        /// `{"TYPE":"ELECTION_ACK","STATUS":"ACCEPTED","MASTER_NAME":...}`: the master accepts the worker's choice.
+        /// Nobody answers.
         ElectionAccepted {
             /// `MASTER_NAME`.
             master: String,
@@ -260,19 +263,20 @@ cloned_once! {
         ElectQuestion,
         /// `ELECT` / `OK`: who leads the speaker's group, and whether the group can make decisions. Nobody answers.
         ElectAnswer(Box<ElectAnswer>),
-        /// `ELECT` with `KIND`: an election message between members of a group. The receiver answers [`Body::ElectVote`],
-        /// except to `NOW`, which it only obeys. It answers an error `NOT_A_MEMBER` if the connection has not proved the
-        /// group key.
+        /// `ELECT` with `KIND`: an election message between members of a group. The receiver answers
+        /// [`Body::ElectVote`], except to `NOW`, which it only obeys. It answers an error `NOT_A_MEMBER` if the
+        /// connection has not proved the group key.
         Elect(Box<Elect>),
         /// `ELECT` / `OK` with `VOTE_GRANTED`: the vote of one member. The candidate counts it; nobody answers.
         ElectVote(Box<ElectVote>),
         /// `AGREE` without `KIND`: what is in the ledger? The receiver answers [`Body::LedgerAnswer`].
         LedgerQuestion,
-        /// `AGREE` / `OK`: how far the speaker's ledger has come, with descriptions of its last entries. Nobody answers.
+        /// `AGREE` / `OK`: how far the speaker's ledger has come, with descriptions of its last entries. Nobody
+        /// answers.
         LedgerAnswer(Box<LedgerAnswer>),
-        /// `AGREE` with `KIND`: a leader replicates the ledger to a member. The receiver answers [`Body::AgreeAnswer`] once
-        /// it has stored durably what its answer confirms. It answers an error `NOT_A_MEMBER` if the connection has not
-        /// proved the group key.
+        /// `AGREE` with `KIND`: a leader replicates the ledger to a member. The receiver answers [`Body::AgreeAnswer`]
+        /// once it has stored durably what its answer confirms. It answers an error `NOT_A_MEMBER` if the connection
+        /// has not proved the group key.
         Agree(Box<Agree>),
         /// `AGREE` / `OK` with `KIND`: how much of the ledger a member has. The leader notes it; nobody answers.
         AgreeAnswer(Box<AgreeAnswer>),
@@ -283,8 +287,8 @@ cloned_once! {
         /// `MEMBERS` / `OK`: the members of the group. Nobody answers.
         MembersAnswer(Box<MembersAnswer>),
         /// `MEMBERS` with `ACTION`: change the membership of the group. Once the group has agreed, the receiver answers
-        /// [`Body::Admission`] to `ADMIT` and [`Body::MembersDone`] to any other action. An error means that nothing has
-        /// changed, as far as the receiver knows.
+        /// [`Body::Admission`] to `ADMIT` and [`Body::MembersDone`] to any other action. An error means that nothing
+        /// has changed, as far as the receiver knows.
         Members(Box<MembersAction>),
         /// `MEMBERS` / `OK` with `GROUP_KEY`: the group has admitted the asker. Nobody answers.
         Admission(Box<Admission>),
@@ -304,24 +308,24 @@ cloned_once! {
         },
         /// `LEASE` / `OK` with `LEASES`: a page of the leases. Nobody answers.
         LeasesAnswer(Box<LeasesAnswer>),
-        /// `LEASE` with `ACTION`: acquire a lease, or do something with a lease that the asker holds. The receiver answers
-        /// [`Body::LeaseAnswer`] once the group has agreed, or an error.
+        /// `LEASE` with `ACTION`: acquire a lease, or do something with a lease that the asker holds. The receiver
+        /// answers [`Body::LeaseAnswer`] once the group has agreed, or an error.
         Lease(Box<LeaseRequest>),
         /// `LEASE` / `OK` with `NAME`: the state of the lease after the requested action. Nobody answers.
         LeaseAnswer(Box<Lease>),
 
-        /// `request_help`, `WORKER_REQUEST`: a saturated master asks for workers. The receiver answers [`Body::LoanAnswer`]
-        /// within five seconds.
+        /// `request_help`, `WORKER_REQUEST`: a saturated master asks for workers. The receiver answers
+        /// [`Body::LoanAnswer`] within five seconds.
         LoanRequest(Box<LoanRequest>),
-        /// `response_accepted`, `response_rejected`, `AVAILABLE`, `UNAVAILABLE`: whether the asker gets workers. After a
-        /// refusal it asks the next master. Nobody answers.
+        /// `response_accepted`, `response_rejected`, `AVAILABLE`, `UNAVAILABLE`: whether the asker gets workers. After
+        /// a refusal it asks the next master. Nobody answers.
         LoanAnswer(Box<LoanAnswer>),
-        /// `command_redirect`, `REDIRECT`, `command_release`, `RETURN`: a master tells a worker which master to go to. A
-        /// worker that got the order on a port where it listens for its masters answers [`Body::StatusAck`]. Other workers
-        /// go without an answer.
+        /// `command_redirect`, `REDIRECT`, `command_release`, `RETURN`: a master tells a worker which master to go to.
+        /// A worker that got the order on a port where it listens for its masters answers [`Body::StatusAck`]. Other
+        /// workers go without an answer.
         Move(Box<WorkerMove>),
-        /// `register_temporary_worker`: a borrowed worker has arrived. The edge waits briefly for an ALIVE that may follow.
-        /// The receiver answers [`Body::StatusAck`], [`Body::Query`] or [`Body::NoTask`].
+        /// `register_temporary_worker`: a borrowed worker has arrived. The edge waits briefly for an ALIVE that may
+        /// follow. The receiver answers [`Body::StatusAck`], [`Body::Query`] or [`Body::NoTask`].
         Register(Box<Registration>),
         /// `COMMAND_RELEASE`: a borrower that speaks the 2025/2 dialect gives workers back. The owner answers
         /// [`Body::ReleaseAnswer`].
@@ -329,8 +333,8 @@ cloned_once! {
         /// `RELEASE_ACK`, `RELEASE_COMPLETED`: the owner answers a release. The borrower sends the workers home when it
         /// gets `RELEASE_ACK`. Nobody answers.
         ReleaseAnswer(Box<ReleaseAnswer>),
-        /// `notify_worker_returned`: a borrower has sent a worker home. The owner notes it, and answers a native borrower
-        /// with [`Body::StatusAck`].
+        /// `notify_worker_returned`: a borrower has sent a worker home. The owner notes it, and answers a native
+        /// borrower with [`Body::StatusAck`].
         Returned(Box<Returned>),
         /// `LOANS` without `ACTION`: which workers are lent, and to whom? The receiver answers [`Body::LoansAnswer`].
         Loans {
@@ -339,12 +343,13 @@ cloned_once! {
         },
         /// `LOANS` / `OK` with `LOANS`: a page of the loans. Nobody answers.
         LoansAnswer(Box<LoansAnswer>),
-        /// `LOANS` with `ACTION`: a native master asks another one to renew, recall or record a loan, or to have workers
-        /// adopted. The receiver answers [`Body::LoanDone`], or an error.
+        /// `LOANS` with `ACTION`: a native master asks another one to renew, recall or record a loan, or to have
+        /// workers adopted. The receiver answers [`Body::LoanDone`], or an error.
         LoanAction(Box<LoanAction>),
         /// `LOANS` / `OK` with `ACTION`: the action is done. Nobody answers.
         LoanDone(Box<LoanDone>),
-        /// `LOANS` with `TOTALS`: how much slot time was lent and borrowed? The receiver answers with a page of its account.
+        /// `LOANS` with `TOTALS`: how much slot time was lent and borrowed? The receiver answers with a page of its
+        /// account.
         #[doc(hidden)]
         Totals(Box<crate::favours::TotalsQuery>),
         /// `LOANS` / `OK` with `TOTALS`: a page of the account of favours. Nobody answers.
@@ -428,8 +433,8 @@ cloned_once! {
         /// `FLEET` / `OK` with `ORDERS`: the instances that a worker may run.
         FleetOrders(Box<crate::workers::apps::AppOrders>),
 
-        /// `HELLO` with `TOKEN`: give this connection the rights of the token. The receiver answers [`Body::HelloAnswer`],
-        /// or an error `UNAUTHORIZED`.
+        /// `HELLO` with `TOKEN`: give this connection the rights of the token. The receiver answers
+        /// [`Body::HelloAnswer`], or an error `UNAUTHORIZED`.
         Login(Token),
         /// `AUTH` without `ACTION`: what may this connection do? The receiver answers [`Body::AuthAnswer`].
         AuthQuestion,
@@ -452,8 +457,8 @@ cloned_once! {
         /// Any line of the variant in which tasks come with the answers to heartbeats.
         Piggyback(Box<super::Piggyback>),
 
-        /// `RESPONSE` `ERROR`: the answer to any request that failed. [`ErrorAnswer::retry`] tells the asker whether to try
-        /// again. Nobody answers.
+        /// `RESPONSE` `ERROR`: the answer to any request that failed. [`ErrorAnswer::retry`] tells the asker whether to
+        /// try again. Nobody answers.
         Error(Box<ErrorAnswer>),
     }
 }

@@ -20,7 +20,8 @@
 //! - **At home, or without an owner**, it obeys every order with a higher epoch. It believes what a welcome says about
 //!   the owner, its address and the epoch.
 //! - **At a borrower**, it only obeys a RETURN that names its loan and is not lower than the order that it obeyed. It
-//!   goes to the home address that it already knows. A foreign borrower sends it home with any order. It believes the remaining lease, within what its owner allowed.
+//!   goes to the home address that it already knows. A foreign borrower sends it home with any order. It believes the
+//!   remaining lease, within what its owner allowed.
 //! - **At a master that took it as an orphan**, it obeys a RETURN without a loan, and a REDIRECT of a higher
 //!   generation, which means that it was adopted. It believes in a new owner of a higher generation. It believes a new
 //!   address of its owner only from the owner itself.

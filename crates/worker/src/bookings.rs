@@ -3,7 +3,8 @@
 //! A stopped run keeps what it has until the executor reports its end. The master frees it at once, so the next job may
 //! arrive earlier, and then waits here. Only a job without needs does not wait for another such job.
 //!
-//! What the instances of services take is not offered to any master. A new instance waits for the jobs that still have it.
+//! What the instances of services take is not offered to any master. A new instance waits for the jobs that still have
+//! it.
 
 use std::sync::Arc;
 

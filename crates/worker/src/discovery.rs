@@ -76,7 +76,8 @@ impl Discovery {
         Discovery { state: State::Idle, failures: 0, shunned: None, awaited: None, fallback: None }
     }
 
-    /// Begins a new discovery and drops earlier answers. A pause, in which the fallback may have been called, ends first.
+    /// Begins a new discovery and drops earlier answers. A pause, in which the fallback may have been called, ends
+    /// first.
     pub(super) fn begin(&mut self, now: Time) {
         if matches!(self.state, State::Pausing { until } if until > now) {
             return;

@@ -1,7 +1,8 @@
 //! The conversations with masters that speak a dialect of docs/protocol/variants.md.
 //!
-//! A master of version 1.0 answers ALIVE with an `error`. The worker then registers on the same link and sends heartbeats.
-//! With a master that piggybacks tasks, the worker keeps its usual cycle and only writes its lines in another form.
+//! A master of version 1.0 answers ALIVE with an `error`. The worker then registers on the same link and sends
+//! heartbeats. With a master that piggybacks tasks, the worker keeps its usual cycle and only writes its lines in
+//! another form.
 
 use std::time::Duration;
 
@@ -117,8 +118,9 @@ impl Worker {
         self.out.send(link, master.message(&self.name, content, id, unix_ms));
     }
 
-    /// The program at this address has answered the node's heartbeat with `HEARTBEAT_ACK`. Returns whether it is the chosen
-    /// master. Then the worker takes the task and opens a new session, because the old one waits for an answer to ALIVE.
+    /// The program at this address has answered the node's heartbeat with `HEARTBEAT_ACK`. Returns whether it is the
+    /// chosen master. Then the worker takes the task and opens a new session, because the old one waits for an answer
+    /// to ALIVE.
     pub fn meets_piggyback(&mut self, address: &Address, task: Option<Json>, now: Time) -> bool {
         let is_free = self.assignment.owner.is_none() && !self.piggybacks();
         let Some(tie) = self.tied().filter(|tie| tie.address == *address && is_free) else { return false };

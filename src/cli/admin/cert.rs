@@ -163,7 +163,8 @@ impl CertArgs {
     }
 }
 
-/// The CA in `ca.pem` and `ca.key` of `dir`. A missing one is created, unless `signed` names something that depends on it.
+/// The CA in `ca.pem` and `ca.key` of `dir`. A missing one is created, unless `signed` names something that depends on
+/// it.
 pub(super) fn authority_in(dir: &Path, signed: Option<&Path>) -> Outcome<Authority> {
     CertArgs { masters: Vec::new(), dir: dir.to_owned(), days: CA_DAYS }.open_authority(signed, &mut String::new())
 }

@@ -50,8 +50,8 @@ pub(crate) struct TokenArgs {
     secret_file: Option<PathBuf>,
 
     /// client reads, submits jobs, calls services and holds locks; admin also changes the cluster; worker runs jobs;
-    /// neighbour lets a master of another cluster borrow and lend slots; user is a client that sees and changes only its
-    /// own, and needs --subject
+    /// neighbour lets a master of another cluster borrow and lend slots; user is a client that sees and changes only
+    /// its own, and needs --subject
     #[arg(long, value_name = "admin|client|worker|neighbour|user", required = true)]
     role: Option<Role>,
 

@@ -31,7 +31,8 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "URL")]
     health: Option<String>,
 
-    /// File with environment variables, as for dotenv: NAME=VALUE on each line. It is read here, and its values are never shown
+    /// File with environment variables, as for dotenv: NAME=VALUE on each line. It is read here, and its values are
+    /// never shown
     #[arg(long, value_name = "FILE", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     env_file: Option<PathBuf>,

@@ -1,5 +1,5 @@
-//! Gathers jobs and batches from all masters of the cluster. The jobs of a batch may be at several of them, and a job with
-//! two copies counts once.
+//! Gathers jobs and batches from all masters of the cluster. The jobs of a batch may be at several of them, and a job
+//! with two copies counts once.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -67,8 +67,8 @@ pub(crate) fn records(
     Ok(all)
 }
 
-/// Merges lists by the age of their entries, and keeps the order within each. Sorting would not, because the pages of a list
-/// are made at different moments.
+/// Merges lists by the age of their entries, and keeps the order within each. Sorting would not, because the pages of a
+/// list are made at different moments.
 pub(crate) fn oldest_first<T>(
     lists: impl Iterator<Item = impl Iterator<Item = T>>,
     age: impl Fn(&T) -> Option<Duration>,

@@ -69,7 +69,8 @@ pub(crate) enum BatchCommand {
         /// Write the files stdout, stderr, exit, status and command of each job to DIR/JOB_ID
         #[arg(long, value_parser = crate::cli::path::parser())]
         dir: Option<PathBuf>,
-        /// Print CSV with a row for each job: its inputs, exit code, duration, worker, and its output or the fields of that
+        /// Print CSV with a row for each job: its inputs, exit code, duration, worker, and its output or the fields of
+        /// that
         #[arg(long, conflicts_with_all = ["dir", "json"])]
         table: bool,
         #[command(flatten)]

@@ -1,4 +1,5 @@
-//! `node batch results --table`: fetches the outputs of a batch, and prints the table that `mutirao_batch::table` makes.
+//! `node batch results --table`: fetches the outputs of a batch, and prints the table that `mutirao_batch::table`
+//! makes.
 
 use std::collections::BTreeMap;
 use std::error::Error;

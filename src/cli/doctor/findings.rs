@@ -163,7 +163,8 @@ pub(super) fn disk(disk: &DiskAnswer) -> Option<Finding> {
     })
 }
 
-/// A finding for each credential that must be renewed, or else one for the next that expires. `now`: seconds since 1970.
+/// A finding for each credential that must be renewed, or else one for the next that expires. `now`: seconds since
+/// 1970.
 pub(super) fn expiry(lifetimes: &[Lifetime], now: u64) -> Vec<Finding> {
     let judge = |it: &Lifetime| match it.urgency(now) {
         Urgency::Distant => None,

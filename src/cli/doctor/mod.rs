@@ -1,7 +1,7 @@
 //! `node doctor`: checks a node and a sample of its peers from this machine, and changes nothing.
 //!
-//! The checks run concurrently and share one deadline. Only the named node gets the user's token, because a wrong address
-//! may belong to anybody. This module asks, and `findings` judges the answers.
+//! The checks run concurrently and share one deadline. Only the named node gets the user's token, because a wrong
+//! address may belong to anybody. This module asks, and `findings` judges the answers.
 
 mod findings;
 
@@ -148,8 +148,9 @@ impl Doctor {
         }
     }
 
-    /// Reports the credentials of the node `named` or of its `peer`, and those of their callers. Only a caller with a token
-    /// is told the latter, so the named node passes the question on. Reports nothing about a node that is too old to tell.
+    /// Reports the credentials of the node `named` or of its `peer`, and those of their callers. Only a caller with a
+    /// token is told the latter, so the named node passes the question on. Reports nothing about a node that is too old
+    /// to tell.
     fn check_expiry(&self, named: &Address, peer: Option<&NodeEntry>) {
         let at = peer.map_or(named, |peer| &peer.address);
         let id =

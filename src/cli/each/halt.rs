@@ -65,8 +65,8 @@ impl FromStr for Halt {
 }
 
 impl Halt {
-    /// The exit code if the batch ends with the job that has just ended with `code`. `tally` includes that job, and `total`
-    /// is the number of inputs, which only a share needs.
+    /// The exit code if the batch ends with the job that has just ended with `code`. `tally` includes that job, and
+    /// `total` is the number of inputs, which only a share needs.
     pub(crate) fn check(self, tally: Tally, code: u8, total: usize) -> Option<u8> {
         let count = match self.counted {
             Counted::Fail => tally.failed,

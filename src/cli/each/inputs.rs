@@ -18,7 +18,8 @@ pub(crate) struct InputArgs {
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub(crate) command: String,
 
-    /// Lists of values and ranges such as 1..100, each after :::, instead of standard input; {1} is a value of the first
+    /// Lists of values and ranges such as 1..100, each after :::, instead of standard input; {1} is a value of the
+    /// first
     #[arg(value_name = "::: VALUES", conflicts_with_all = ["null", "csv"])]
     lists: Vec<OsString>,
 

@@ -1,5 +1,5 @@
-//! `node each`: runs a command for each input, as one batch. Jobs are submitted as their inputs arrive, and the same command
-//! continues a run that was interrupted.
+//! `node each`: runs a command for each input, as one batch. Jobs are submitted as their inputs arrive, and the same
+//! command continues a run that was interrupted.
 //!
 //! ```text
 //!   thread that reads ──inputs──> thread that submits ──accepted jobs──> thread that collects (each_outputs)
@@ -269,8 +269,8 @@ impl EachArgs {
         Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok()))
     }
 
-    /// The directory in which the commands run, unless each has its own. A relative one is meant from here if it exists here, and otherwise from
-    /// the worker's own.
+    /// The directory in which the commands run, unless each has its own. A relative one is meant from here if it exists
+    /// here, and otherwise from the worker's own.
     fn directory(&self) -> Result<Option<String>, &'static str> {
         let here = match self.workdir.as_deref() {
             None if !self.input.is_empty() || self.job.options().after.is_some() => return Ok(None),

@@ -1,5 +1,5 @@
-//! Follows the accepted jobs of `node each` to their ends: passes on their outputs, with `-k` in the order of the inputs, and
-//! tells the thread that submits when it may go on and when `--halt` stops it.
+//! Follows the accepted jobs of `node each` to their ends: passes on their outputs, with `-k` in the order of the
+//! inputs, and tells the thread that submits when it may go on and when `--halt` stops it.
 
 use std::io;
 

@@ -109,8 +109,8 @@ fn all(to: &ToArgs) -> Changed {
     }
 }
 
-/// Retries the buried jobs of one master, which may be too old to have records. Jobs that were retried or cancelled in the
-/// meantime are skipped.
+/// Retries the buried jobs of one master, which may be too old to have records. Jobs that were retried or cancelled in
+/// the meantime are skipped.
 fn all_here(talk: &mut dyn Conversation) -> Changed {
     let mut kicked = 0_u64;
     let buried = JobsQuery { status: Some(JobStatus::Buried), ..JobsQuery::default() };
@@ -145,8 +145,8 @@ pub(crate) fn change_many(to: &ToArgs, mut jobs: Vec<(Address, JobId)>, change: 
     Changed { count: changed, faults: faults.collect() }
 }
 
-/// Sends the changes without waiting for each answer. If the master goes away, only a CANCEL is sent again, since a second
-/// KICK could run a job once more.
+/// Sends the changes without waiting for each answer. If the master goes away, only a CANCEL is sent again, since a
+/// second KICK could run a job once more.
 fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed: &mut u64) -> Result<(), String> {
     let request = |job: usize| line(&Message { id: RequestId::new(job.to_string()), body: changes[job].clone() });
     let find = |id: &RequestId| id.as_str().parse().ok().filter(|job| *job < changes.len());

@@ -18,8 +18,8 @@ const MOST_REMEMBERED: usize = 32 << 20;
 
 const STREAMS: [Stream; 2] = [Stream::Out, Stream::Err];
 
-/// Maximum size of the output of a job that a worker of version 0.1 sends. The limit also applies to any worker with a master of
-/// version 0.1.
+/// Maximum size of the output of a job that a worker of version 0.1 sends. The limit also applies to any worker with a
+/// master of version 0.1.
 const MOST_OF_OLD_WORKERS: u64 = 4 << 20;
 
 /// What has become of one stream.

@@ -69,7 +69,8 @@ pub(crate) struct ElectArgs {
     #[arg(long, value_name = "SECONDS", default_value = "10")]
     patience: Span,
 
-    /// Write this program's own messages as lines of JSON; they go to standard error, since the command has standard output
+    /// Write this program's own messages as lines of JSON; they go to standard error, since the command has standard
+    /// output
     #[arg(long)]
     json: bool,
 

@@ -95,8 +95,8 @@ pub(crate) fn run(command: ControlCommand) -> u8 {
     CommandOutput { code: if is_late { exit::UNFINISHED } else { shown.code }, ..shown }.print()
 }
 
-/// Finds the worker that a word means, and the master to ask about it. `None` if it is no worker of a master that answers:
-/// the named node then knows whether it is a master, or a drained worker that is gone.
+/// Finds the worker that a word means, and the master to ask about it. `None` if it is no worker of a master that
+/// answers: the named node then knows whether it is a master, or a drained worker that is gone.
 fn locate(to: &ToArgs, action: ControlAction, word: &ServerId) -> Result<Option<(Address, ServerId)>, Box<dyn Error>> {
     let names = |id: &ServerId| [id.as_str(), id.tag()].contains(&word.as_str());
     let is_release = action == ControlAction::Release;

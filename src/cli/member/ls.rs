@@ -185,7 +185,8 @@ fn merged(parts: &[Part<View>], service: Option<&ServiceName>) -> Vec<Member> {
     all
 }
 
-/// The masters that any of those asked knows. With `absent_ones`, also the members of the group that none has heard from.
+/// The masters that any of those asked knows. With `absent_ones`, also the members of the group that none has heard
+/// from.
 fn masters(parts: &[Part<View>], absent_ones: bool) -> Vec<Member> {
     let mut entries: Vec<&NodeEntry> = parts.iter().flat_map(|part| &part.answer.masters).collect();
     // The freshest entry of a master is its own.

@@ -1,4 +1,5 @@
-//! `node member masters` and `node member resolve`: the registry of a master together with that master, for people and for scripts.
+//! `node member masters` and `node member resolve`: the registry of a master together with that master, for people and
+//! for scripts.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -119,8 +120,8 @@ pub(super) fn entries(node: &mut Connection, service: Option<&ServiceName>) -> R
     Ok((lines, all))
 }
 
-/// Prints the changes of what `look` finds: the status of each node, by its place and name. Ends only if standard output
-/// cannot be written. A node that is no longer listed is printed as `REMOVED`.
+/// Prints the changes of what `look` finds: the status of each node, by its place and name. Ends only if standard
+/// output cannot be written. A node that is no longer listed is printed as `REMOVED`.
 pub(super) fn watch<P: Display + Ord>(
     interval: Duration,
     mut look: impl FnMut() -> Result<SortedMap<(P, String), &'static str>, AskError>,

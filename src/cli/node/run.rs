@@ -1,8 +1,8 @@
 //! `node` without a subcommand: runs a master. Also contains the start-up that masters and workers share.
 //!
-//! [`Setup`] opens the node. Between its steps, the console tells the user about each: the log goes to it once the port is
-//! there, and the announcement comes when the node has its id. Warnings and errors about the state tell the operator how
-//! to use another.
+//! [`Setup`] opens the node. Between its steps, the console tells the user about each: the log goes to it once the port
+//! is there, and the announcement comes when the node has its id. Warnings and errors about the state tell the operator
+//! how to use another.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The options of a master as they are given, on the command line, in the environment or in a file. `options` checks them.
+//! The options of a master as they are given, on the command line, in the environment or in a file. `options` checks
+//! them.
 
 use std::path::PathBuf;
 
@@ -50,8 +51,8 @@ pub(crate) struct RunArgs {
     pub(crate) host: Option<BindHost>,
 
     /// A peer to call for as long as this node runs; can be repeated. The node detects the peer's protocol unless
-    /// dialect names it (native, seed, 2025-2, 2026-1, 2026-2). workers is the port for workers, if the peer has a separate
-    /// one. NODE_PEER separates peers by spaces or commas
+    /// dialect names it (native, seed, 2025-2, 2026-1, 2026-2). workers is the port for workers, if the peer has a
+    /// separate one. NODE_PEER separates peers by spaces or commas
     #[serde(deserialize_with = "option_types::peers")]
     #[arg(long, value_name = "HOST:PORT[,dialect=NAME][,workers=PORT]", help_heading = "Network")]
     pub(crate) peer: Option<Vec<Peers>>,
@@ -92,9 +93,9 @@ pub(crate) struct RunArgs {
     #[arg(long, value_enum, value_name = "RULE", help_heading = "Loans")]
     pub(crate) lending: Option<LendingRule>,
 
-    /// A master of another cluster, with which this one lends and borrows slots; can be repeated. token-file has a token
-    /// from there, with the role neighbour. Further parts: slots=COUNT and method=PATTERN limit that cluster here; ca=FILE or
-    /// ca=none, cert=FILE and key=FILE replace the options for TLS
+    /// A master of another cluster, with which this one lends and borrows slots; can be repeated. token-file has a
+    /// token from there, with the role neighbour. Further parts: slots=COUNT and method=PATTERN limit that cluster
+    /// here; ca=FILE or ca=none, cert=FILE and key=FILE replace the options for TLS
     #[arg(long, value_name = "HOST:PORT,token-file=FILE", help_heading = "Loans")]
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     pub(crate) neighbour: Option<Vec<String>>,
@@ -120,8 +121,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) lease: Option<Span>,
 
-    /// How long a job of this master waits for a guest job or a recalled worker. If given, also how long this master may finish its
-    /// jobs after it is told to stop [default: 10]
+    /// How long a job of this master waits for a guest job or a recalled worker. If given, also how long this master
+    /// may finish its jobs after it is told to stop [default: 10]
     #[arg(long, value_name = "SECONDS", help_heading = "Loans")]
     pub(crate) grace: Option<Span>,
 
@@ -178,7 +179,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "WORD", help_heading = "Jobs")]
     pub(crate) durability: Option<Durable>,
 
-    /// How many masters store a job that does not set its own number; with 2, it survives the loss of a disk [default: 1]
+    /// How many masters store a job that does not set its own number; with 2, it survives the loss of a disk [default:
+    /// 1]
     #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = clap::value_parser!(u32).range(1..=2))]
     pub(crate) copies: Option<u32>,
 
@@ -227,7 +229,8 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "PORT", help_heading = "Network", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) discovery: Option<Discovery>,
 
-    /// Supervisor that gets a report of this master every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP, http:// a POST
+    /// Supervisor that gets a report of this master every 10 s. tls:// or port 443 means TLS, tcp:// plain TCP, http://
+    /// a POST
     #[arg(long, value_name = "[tcp://|tls://]HOST:PORT", help_heading = "Supervisor")]
     pub(crate) supervisor: Option<Supervisor>,
 
@@ -279,8 +282,8 @@ pub(crate) struct RunArgs {
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     pub(crate) mqtt_method: Option<Vec<String>>,
 
-    /// Let whoever can publish at the broker drain and resume workers [default: only if this master does not authenticate
-    /// its clients]
+    /// Let whoever can publish at the broker drain and resume workers [default: only if this master does not
+    /// authenticate its clients]
     #[arg(long, value_name = "BOOL", help_heading = "MQTT")]
     pub(crate) mqtt_switches: Option<bool>,
 

@@ -26,7 +26,8 @@ pub(crate) struct SharedArgs {
     #[serde(deserialize_with = "path::toml")]
     secret_file: Option<PathBuf>,
 
-    /// Key (see the command secret) that encrypts what the node stores; existing data is converted. Read again when it changes
+    /// Key (see the command secret) that encrypts what the node stores; existing data is converted. Read again when it
+    /// changes
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     seal_key_file: Option<PathBuf>,
@@ -55,7 +56,8 @@ pub(crate) struct SharedArgs {
     #[serde(deserialize_with = "path::toml")]
     tls_key: Option<PathBuf>,
 
-    /// Certificate authorities (PEM) of the cluster. The node then calls others with TLS, and demands TLS from its callers
+    /// Certificate authorities (PEM) of the cluster. The node then calls others with TLS, and demands TLS from its
+    /// callers
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
     tls_ca: Option<PathBuf>,
@@ -74,7 +76,8 @@ pub(crate) struct SharedArgs {
     #[serde(deserialize_with = "one_or_more")]
     http_origin: Option<Vec<String>>,
 
-    /// Redis server in which nodes share cached results, as redis://HOST:PORT/DATABASE, or rediss:// for TLS. It may be any server of a Redis Cluster
+    /// Redis server in which nodes share cached results, as redis://HOST:PORT/DATABASE, or rediss:// for TLS. It may be
+    /// any server of a Redis Cluster
     #[arg(long, value_name = "URL", help_heading = "Cache", hide_env_values = true)]
     redis_url: Option<Url>,
 

@@ -26,7 +26,8 @@ use crate::cli::path;
 #[command(after_long_help = EXAMPLES, mut_args = complete)]
 pub(crate) struct WorkerArgs {
     /// The master to work for; repeat it to name replacements, tried in this order. Without --master, the worker
-    /// searches for a master by UDP, and without --discovery then tries 127.0.0.1:9101. NODE_MASTER separates masters by spaces
+    /// searches for a master by UDP, and without --discovery then tries 127.0.0.1:9101. NODE_MASTER separates masters
+    /// by spaces
     #[serde(deserialize_with = "option_types::peers")]
     #[arg(long, value_name = "HOST:PORT[,dialect=NAME]", help_heading = "Work")]
     master: Option<Vec<Peers>>,

@@ -36,7 +36,8 @@ impl Form {
         Room { width: if self.terminal { terminal_size().0 } else { u16::MAX }, height: u16::MAX, colour: self.colour }
     }
 
-    /// The result of a command that has no single answer of a node to print: a text for people, or these fields as JSON.
+    /// The result of a command that has no single answer of a node to print: a text for people, or these fields as
+    /// JSON.
     pub(crate) fn either(self, text: impl Into<String>, fields: &serde_json::Value) -> CommandOutput {
         if self.json { self.value(&fields.to_string()) } else { text.into() }.into()
     }

@@ -1,5 +1,5 @@
-//! Makes known when the token and the certificates of the proxy expire: in its metrics, and at its registry nodes, where
-//! `node doctor` finds them.
+//! Makes known when the token and the certificates of the proxy expire: in its metrics, and at its registry nodes,
+//! where `node doctor` finds them.
 
 use std::time::Duration;
 use std::{io, thread};

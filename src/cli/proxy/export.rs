@@ -1,7 +1,7 @@
 //! `node proxy export`: the servers of a service as a section for nginx or HAProxy.
 //!
-//! Only IP addresses and ports get from the registry into the file. So no registration can add configuration, and no name
-//! that fails to resolve can make the other program refuse the file.
+//! Only IP addresses and ports get from the registry into the file. So no registration can add configuration, and no
+//! name that fails to resolve can make the other program refuse the file.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};

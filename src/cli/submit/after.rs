@@ -82,8 +82,8 @@ fn open_key(batch: &BatchName) -> String {
     format!("{OPEN_PREFIX}{batch}")
 }
 
-/// Batches that are being submitted. Jobs that wait for them stay held until [`OpenBatches::close`], also if this process
-/// is interrupted, because the same command then continues the batches.
+/// Batches that are being submitted. Jobs that wait for them stay held until [`OpenBatches::close`], also if this
+/// process is interrupted, because the same command then continues the batches.
 pub(crate) struct OpenBatches<'a> {
     to: &'a ToArgs,
     keys: Vec<String>,

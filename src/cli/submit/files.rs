@@ -37,8 +37,8 @@ pub(crate) fn show_transfers() {
 /// The options of `node submit` for files.
 #[derive(Args, Debug, Default)]
 pub(crate) struct FileArgs {
-    /// Send this file or directory with the job, - for standard input; can be repeated. A command finds it in its working
-    /// directory under the last part of the path, and a program gets its path
+    /// Send this file or directory with the job, - for standard input; can be repeated. A command finds it in its
+    /// working directory under the last part of the path, and a program gets its path
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
     pub(crate) input: Vec<PathBuf>,
 
@@ -66,8 +66,8 @@ impl FileArgs {
         Saving { files: &self.output, dir: self.output_dir.as_deref() }
     }
 
-    /// Uploads the inputs of one job and names them in its options, if it has files. `master` then stays with the one that
-    /// has them.
+    /// Uploads the inputs of one job and names them in its options, if it has files. `master` then stays with the one
+    /// that has them.
     pub(crate) fn upload(&self, master: &mut Connection, params: &Json, options: &mut JobOptions) -> io::Result<()> {
         self.saving().check()?;
         let mut inputs = Inputs::find(&self.input, Naming::LastPart)?;
@@ -91,8 +91,8 @@ impl Saving<'_> {
         wrong.map_or(Ok(()), |path| Err(at(path)(io::Error::other("expected a file in a directory that exists"))))
     }
 
-    /// Saves the outputs of a job that has ended, and prints what was too long for its result. `conclude` makes the rest
-    /// of the command's output, and is told whether the streams of the job have been printed.
+    /// Saves the outputs of a job that has ended, and prints what was too long for its result. `conclude` makes the
+    /// rest of the command's output, and is told whether the streams of the job have been printed.
     pub(crate) fn conclude(
         &self,
         master: &Connection,

@@ -56,7 +56,8 @@ pub(crate) struct JobSettings {
     #[arg(long)]
     local: bool,
 
-    /// Hold the jobs until this job, or all jobs of this batch, have ended OK, and give them their outputs; can be repeated
+    /// Hold the jobs until this job, or all jobs of this batch, have ended OK, and give them their outputs; can be
+    /// repeated
     #[arg(long, value_name = "JOB|BATCH", value_parser = parse_name)]
     after: Vec<ServiceName>,
 

@@ -1,5 +1,5 @@
-//! What `node each` and `node submit --file` share while they submit: the record by which the same command continues, the
-//! choice of the master, and what the user is told about a wait, an interruption and refused jobs.
+//! What `node each` and `node submit --file` share while they submit: the record by which the same command continues,
+//! the choice of the master, and what the user is told about a wait, an interruption and refused jobs.
 
 use std::fmt;
 use std::fs::File;
@@ -63,8 +63,8 @@ pub(crate) fn record(to: &ToArgs, work: &[u8], again: bool) -> Record {
     })
 }
 
-/// A conversation with a master that is there and knows the `newer_option` of the jobs. Fails if a master is away that may
-/// have unrecorded jobs of an interrupted run, since they would be doubled.
+/// A conversation with a master that is there and knows the `newer_option` of the jobs. Fails if a master is away that
+/// may have unrecorded jobs of an interrupted run, since they would be doubled.
 pub(crate) fn choose_master(
     to: &ToArgs,
     record: &Record,
@@ -134,7 +134,8 @@ fn style() -> Result<ProgressStyle, TemplateError> {
 pub(crate) struct Watch(Arc<Mutex<Progress>>);
 
 impl Watch {
-    /// Watches for the rest of the process. `total` is the number of jobs if that is known, and `rest` says how to continue.
+    /// Watches for the rest of the process. `total` is the number of jobs if that is known, and `rest` says how to
+    /// continue.
     pub(crate) fn start(
         total: Option<usize>,
         rest: String,

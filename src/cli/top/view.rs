@@ -152,8 +152,8 @@ impl View {
     fn draw_panes(&mut self, frame: &mut Frame<'_>, area: Rect, rows: [Vec<Row>; PANES]) {
         let room = usize::from(area.height);
         let width = self.name_width(&rows).min(usize::from(area.width).saturating_sub(FIGURES).max(8));
-        // Each pane gets up to a seventh of the room. The rest goes to those that need it: to the concerns up to half of
-        // the room, then to the pane in focus.
+        // Each pane gets up to a seventh of the room. The rest goes to those that need it: to the concerns up to half
+        // of the room, then to the pane in focus.
         let needs: [usize; PANES] = std::array::from_fn(|nth| rows[nth].len() + usize::from(is_shown(nth, &rows[nth])));
         let mut heights = needs.map(|need| need.min(room / 7));
         let claims = [(ATTENTION, room / 2), (self.focus, room)].into_iter().chain((0..PANES).map(|nth| (nth, room)));

@@ -55,7 +55,8 @@ fn try_all<T: Sync + std::fmt::Debug>(trials: &[T], trial: impl Fn(&T) -> Result
     });
 }
 
-/// Starts one program at a time, to spare the other tests. `python3` may be a slow wrapper, so it is asked once for the real one.
+/// Starts one program at a time, to spare the other tests. `python3` may be a slow wrapper, so it is asked once for the
+/// real one.
 fn python(file: &str, class: &str, ports: &[String; 4]) -> Process {
     static PYTHON: Mutex<Option<String>> = Mutex::new(None);
     let mut path = PYTHON.lock().unwrap();

@@ -13,7 +13,8 @@ use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
 use crate::support::{Client, wait_until};
 
-/// All cases of a master together, where they share loans; each way to lend or borrow by itself; and all cases of a worker.
+/// All cases of a master together, where they share loans; each way to lend or borrow by itself; and all cases of a
+/// worker.
 const GROUPS: [&str; 10] = [
     "",
     "CT_07 CT_08-LEND CT_09",

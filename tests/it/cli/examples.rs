@@ -19,7 +19,8 @@ const EXAMPLES: &str = include_str!("../../../run_examples.txt");
 /// A file that lost its commands must not pass.
 const AT_LEAST: usize = 15;
 
-/// The limit for one command. The simulation computes for seconds without optimisation, and shares the cores with other tests.
+/// The limit for one command. The simulation computes for seconds without optimisation, and shares the cores with other
+/// tests.
 const ENDS_WITHIN: Duration = Duration::from_secs(120);
 
 /// How a command of the file begins that runs this program.

@@ -16,7 +16,8 @@ use crate::support::process::{NodeProcess, Process, command, fails, run, succeed
 use crate::support::terminal::Terminal;
 use crate::support::{wait_for, wait_until, with};
 
-/// A command that writes a line every so often: when, by which fence, and that it is it. `$1`: the file, `$2`: what it does on TERM.
+/// A command that writes a line every so often: when, by which fence, and that it is it. `$1`: the file, `$2`: what it
+/// does on TERM.
 const WRITER: &str = r#"
 trap "$2" TERM
 echo "$MUTIRAO_FENCE start $$" >> "$1"
@@ -210,7 +211,8 @@ fn one_of_three_runs_and_when_it_is_killed_another_does_and_nothing_of_the_first
     let masters = Masters::started(3, &STEADY);
     let journal = Journal::new();
     let children = journal.directory.path().join("children");
-    // A grandchild in a session of its own, one of them with nothing in its environment and without a parent; TERM is not heard.
+    // A grandchild in a session of its own, one of them with nothing in its environment and without a parent; TERM is
+    // not heard.
     let script = format!(
         r#"(setsid sh -c 'echo $$ >> {0}; exec sleep 1000' &)
            (env -i setsid /bin/sh -c 'echo $$ >> {0}; trap "" TERM; while :; do sleep 1000; done' &)

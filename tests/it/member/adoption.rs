@@ -1,4 +1,5 @@
-//! Workers whose owner is gone, as real processes: they go on elsewhere, are adopted by the word of the ledger, and do not move back.
+//! Workers whose owner is gone, as real processes: they go on elsewhere, are adopted by the word of the ledger, and do
+//! not move back.
 
 use std::time::Duration;
 
@@ -125,7 +126,8 @@ const LENDING: [&str; 20] = [
     "0",
 ];
 
-/// Three masters, of which the one that has w1 lends it to the one that has a1 and many jobs. `leader`: who of the two leads.
+/// Three masters, of which the one that has w1 lends it to the one that has a1 and many jobs. `leader`: who of the two
+/// leads.
 fn lent(leader: Side) -> (Masters, [usize; 3], [Process; 2], Vec<String>) {
     let options: Vec<&str> = LENDING.iter().chain(&["--keep", "0"]).copied().collect();
     let masters = Masters::started(3, &options);

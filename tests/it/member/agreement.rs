@@ -387,7 +387,8 @@ fn who_gives_up_waiting_for_a_lease_is_not_granted_it_wherever_it_asked() {
     for nth in [follower, leader] {
         let mut gone = Process::spawn(&mut command(["elect", "x", "--to", &masters.address(nth), "--", "true"]));
         wait_until("it to wait", || gone.stderr.text().contains("waiting"));
-        // That it waits was told after a first question without waiting; the next one waits at the leader, before this one.
+        // That it waits was told after a first question without waiting; the next one waits at the leader, before this
+        // one.
         assert_eq!(masters.ask(nth, &acquire("late", 500))["ERROR"], "HELD");
         gone.signal(rustix::process::Signal::TERM);
         gone.wait();

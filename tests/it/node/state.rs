@@ -31,7 +31,8 @@ fn leave_a_job(port: u16, data: &Path, more: &[&str]) -> String {
     id
 }
 
-/// What a new container, or a new address, makes of the state of a master: its directory has the name of another machine.
+/// What a new container, or a new address, makes of the state of a master: its directory has the name of another
+/// machine.
 fn forget_machine(dir: &Path, machine: &str, port: u16) -> PathBuf {
     let name = dir.with_file_name(format!("{machine}-172.17.0.2-{port}"));
     fs::rename(dir, &name).unwrap();

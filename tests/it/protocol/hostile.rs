@@ -267,7 +267,8 @@ fn a_half_closed_stream_goes_on() {
     assert!(event["EVENT"].is_string(), "{event}");
 }
 
-/// What a stranger may say of elections and of the log, in the form of members: everything fits but what is changed in each line.
+/// What a stranger may say of elections and of the log, in the form of members: everything fits but what is changed in
+/// each line.
 fn letters_of_a_stranger(group: &str, to: u64, from: u64) -> Vec<Value> {
     let most = (1_u64 << 53) - 1;
     let head = |task: &str, kind: &str, term: u64, rest: Value| {

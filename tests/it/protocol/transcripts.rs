@@ -1,5 +1,5 @@
-//! Every transcript of protocol.md and docs/protocol/, replayed against real nodes: whole, cut at every byte, byte by byte, and with
-//! all requests in one write. The tables of protocol.md are compared with the code.
+//! Every transcript of protocol.md and docs/protocol/, replayed against real nodes: whole, cut at every byte, byte by
+//! byte, and with all requests in one write. The tables of protocol.md are compared with the code.
 
 use std::fs;
 use std::path::Path;

@@ -242,7 +242,8 @@ impl Tally {
                     break;
                 }
                 self.agreed += 1;
-                // Node.js drops what it has read together with an upgrade request. A proxy sends that only after the response.
+                // Node.js drops what it has read together with an upgrade request. A proxy sends that only after the
+                // response.
                 if !requests[next - 1].0.values("upgrade").is_empty() {
                     break;
                 }

@@ -1,10 +1,11 @@
 //! Histories of calls, and whether they are linearizable: each call seems to take effect at one instant between its
 //! begin and its end. The search is stateright's; it knows nothing of this project.
 //!
-//! That search tries orders without remembering what it has tried, so it must be given short histories. Two things make them
-//! short, and neither loses an error: each object (a setting, a lease) has a history of its own, since linearizability is
-//! compositional; and each history is cut into windows where no answered call is under way. A window begins in every state in which
-//! the one before may have ended; to learn whether it may end in a state, one more read that sees exactly that is appended.
+//! That search tries orders without remembering what it has tried, so it must be given short histories. Two things make
+//! them short, and neither loses an error: each object (a setting, a lease) has a history of its own, since
+//! linearizability is compositional; and each history is cut into windows where no answered call is under way. A window
+//! begins in every state in which the one before may have ended; to learn whether it may end in a state, one more read
+//! that sees exactly that is appended.
 
 use std::cell::Cell;
 use std::fmt::Debug;
@@ -31,7 +32,8 @@ pub(crate) struct Call<O, R> {
 
 /// What an object does, call by call.
 pub(crate) trait Law: SequentialSpec<Op: Clone + Debug, Ret: Clone + Debug> + Clone + Debug + PartialEq {
-    /// The states in which the calls of a window may leave it: all that are possible, and as few others as is easily seen.
+    /// The states in which the calls of a window may leave it: all that are possible, and as few others as is easily
+    /// seen.
     fn ends(&self, window: &[Call<Self::Op, Self::Ret>]) -> Vec<Self>;
 
     /// A read that sees that the state is this one.

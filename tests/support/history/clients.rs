@@ -11,7 +11,8 @@ use super::seed::Draw;
 use crate::support::wait::sleep;
 use crate::support::{Client, Line};
 
-/// The settings that are registers here, and the least of the values that they are given: none of them does anything to the nodes.
+/// The settings that are registers here, and the least of the values that they are given: none of them does anything to
+/// the nodes.
 const SETTINGS: [&str; 3] = ["capacity", "hold", "forget"];
 const LEAST_VALUE: u64 = 1_000_000;
 
@@ -289,7 +290,8 @@ fn told(op: &lease::Op, answer: &Value, name: &str) -> lease::Ret {
     }
 }
 
-/// Rounds of calls by all clients while `goes_on`. Between two rounds nobody calls, so that windows stay short whatever hangs.
+/// Rounds of calls by all clients while `goes_on`. Between two rounds nobody calls, so that windows stay short whatever
+/// hangs.
 pub(crate) fn rounds(callers: &mut [Caller<'_>], goes_on: impl Fn() -> bool) -> u64 {
     let mut count = 0;
     while goes_on() {

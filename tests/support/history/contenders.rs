@@ -1,4 +1,5 @@
-//! Holders of a lease with a short term, each by its own reckoning: at no instant do two of them believe that they hold it.
+//! Holders of a lease with a short term, each by its own reckoning: at no instant do two of them believe that they hold
+//! it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

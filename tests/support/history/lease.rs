@@ -155,12 +155,12 @@ pub(crate) fn check_lease(calls: Vec<Seen>) -> Result<Checked, String> {
     check(Lock::default(), settled(calls))
 }
 
-/// An unanswered ACQUIRE whose grant was seen has taken effect after everything that saw an earlier grant began, and before anything that saw this one or
-/// a later one ended: as often as it has given grants that were answered to nobody, for members repeat it. One whose grant nobody saw may be
-/// left out.
+/// An unanswered ACQUIRE whose grant was seen has taken effect after everything that saw an earlier grant began, and
+/// before anything that saw this one or a later one ended: as often as it has given grants that were answered to
+/// nobody, for members repeat it. One whose grant nobody saw may be left out.
 ///
-/// The leader ends a grant whose client hung up before the answer. So a grant that was answered to nobody may end at any time, as if by an
-/// unanswered RELEASE.
+/// The leader ends a grant whose client hung up before the answer. So a grant that was answered to nobody may end at
+/// any time, as if by an unanswered RELEASE.
 fn settled(calls: Vec<Seen>) -> Vec<Seen> {
     let mut sights = Vec::new();
     let mut answered = BTreeSet::new();

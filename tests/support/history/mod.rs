@@ -1,7 +1,8 @@
-//! What clients of a group see while its nodes are killed, stopped and cut off from each other, checked for linearizability.
+//! What clients of a group see while its nodes are killed, stopped and cut off from each other, checked for
+//! linearizability.
 //!
-//! A run prints its seed. `MUTIRAO_HISTORY_SEED` draws the same calls and faults again, `MUTIRAO_HISTORY_SECONDS` makes a run longer,
-//! `MUTIRAO_HISTORY_NODES` says how many nodes there are.
+//! A run prints its seed. `MUTIRAO_HISTORY_SEED` draws the same calls and faults again, `MUTIRAO_HISTORY_SECONDS` makes
+//! a run longer, `MUTIRAO_HISTORY_NODES` says how many nodes there are.
 
 mod book;
 mod check;

@@ -81,8 +81,9 @@ pub(crate) fn check_setting(calls: Vec<Seen>) -> Result<Checked, String> {
     check(Register::default(), settled(calls))
 }
 
-/// An unanswered write whose value was read has taken effect after everything that saw a smaller index began, and before anything that saw its own or a
-/// larger one ended. One whose value nobody ever read may be left out: where there is a lawful order with it, there is one without.
+/// An unanswered write whose value was read has taken effect after everything that saw a smaller index began, and
+/// before anything that saw its own or a larger one ended. One whose value nobody ever read may be left out: where
+/// there is a lawful order with it, there is one without.
 fn settled(calls: Vec<Seen>) -> Vec<Seen> {
     // Begin, end, and the stamp that was the last one then.
     let sights: Vec<(u64, u64, Stamp)> = calls.iter().filter_map(sighted).collect();
@@ -99,8 +100,8 @@ fn settled(calls: Vec<Seen>) -> Vec<Seen> {
     calls.into_iter().filter_map(settle).collect()
 }
 
-/// When what nobody waited for can have taken effect, that has this number, by when others have begun and ended that saw a number. Numbers only grow.
-/// Where they do not, nothing is narrowed from the left, and the search finds it.
+/// When what nobody waited for can have taken effect, that has this number, by when others have begun and ended that
+/// saw a number. Numbers only grow. Where they do not, nothing is narrowed from the left, and the search finds it.
 pub(crate) fn narrowed(begun: u64, number: u64, sights: impl Iterator<Item = (u64, u64, u64)>) -> (u64, u64) {
     let mut least = begun;
     let mut most = u64::MAX;

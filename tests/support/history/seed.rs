@@ -42,7 +42,8 @@ pub(crate) fn from_env(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text}")))
 }
 
-/// The seed that is asked for, or another one each time. Printed, so that a run can be repeated as far as processes repeat.
+/// The seed that is asked for, or another one each time. Printed, so that a run can be repeated as far as processes
+/// repeat.
 pub(crate) fn seed() -> u64 {
     let now = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(1, |since| since.as_secs());
     let seed = from_env("MUTIRAO_HISTORY_SEED").unwrap_or_else(now);

@@ -1,4 +1,5 @@
-//! The lists after `:::`, with their ranges, and all combinations of their values. Nothing is expanded ahead of its use.
+//! The lists after `:::`, with their ranges, and all combinations of their values. Nothing is expanded ahead of its
+//! use.
 
 use super::Values;
 

@@ -1,6 +1,8 @@
-//! The inputs of `node each`: lines, combinations of lists, or the rows of a table, each made into a line for the shell.
+//! The inputs of `node each`: lines, combinations of lists, or the rows of a table, each made into a line for the
+//! shell.
 //!
-//! An input is read only when it is asked for, so memory does not grow with their number. Warnings go to standard error.
+//! An input is read only when it is asked for, so memory does not grow with their number. Warnings go to standard
+//! error.
 
 mod lists;
 mod rows;

@@ -1,7 +1,7 @@
 //! Reads a table whose first row names the columns, as spreadsheets and PowerShell save it.
 //!
-//! Commas, semicolons, tabs or bars separate the fields. Where a row could be read in two ways, it is an error: a lenient
-//! reader of CSV would take the rest of the file for one field after a quote that is never closed.
+//! Commas, semicolons, tabs or bars separate the fields. Where a row could be read in two ways, it is an error: a
+//! lenient reader of CSV would take the rest of the file for one field after a quote that is never closed.
 
 use std::io::Read;
 

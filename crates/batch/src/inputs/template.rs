@@ -1,7 +1,7 @@
 //! Puts the values of an input of `node each` into a line for `sh`, or for `cmd.exe` (see `cmd.rs`).
 //!
-//! A value with special characters is assigned to a variable, and its placeholder becomes a reference to that. The shell
-//! therefore never reads an input as code, even where this module misjudges the quotes around a placeholder.
+//! A value with special characters is assigned to a variable, and its placeholder becomes a reference to that. The
+//! shell therefore never reads an input as code, even where this module misjudges the quotes around a placeholder.
 
 mod cmd;
 
@@ -146,8 +146,8 @@ impl Template {
         self.gaps.last_mut().map_or(&mut self.start, |gap| &mut gap.after)
     }
 
-    /// The line for the job with this number. There is a value for each name, with any bytes but NUL. Fails if the shell
-    /// would evaluate a value as an expression.
+    /// The line for the job with this number. There is a value for each name, with any bytes but NUL. Fails if the
+    /// shell would evaluate a value as an expression.
     pub(super) fn fill(&self, number: u64, values: &[Vec<u8>]) -> Result<String, String> {
         if self.shell == Shell::Cmd {
             return self.fill_for_cmd(number, values);

@@ -1,4 +1,5 @@
-//! The checker as a worker or client of the checked master. It sorts what arrives by kind, and so follows every dialect.
+//! The checker as a worker or client of the checked master. It sorts what arrives by kind, and so follows every
+//! dialect.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Finds out which generation and style a program speaks. Unusual lines are sent only if the official one gets no quick answer.
+//! Finds out which generation and style a program speaks. Unusual lines are sent only if the official one gets no quick
+//! answer.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +10,8 @@ use super::dialect::{Style, field, kind};
 use super::{Generation, MOMENT, Outcome, Role, Run, course, failed, master, object, peer, stage, within};
 use crate::socket::{Link, TICK};
 
-/// Sends each line on a connection of its own: the first at once, and the others if that has no quick answer. Returns the
-/// answer that `counts` to the earliest line, with the index of that line.
+/// Sends each line on a connection of its own: the first at once, and the others if that has no quick answer. Returns
+/// the answer that `counts` to the earliest line, with the index of that line.
 pub(super) fn probe(
     run: &Run,
     lines: &[Value],

@@ -11,8 +11,8 @@ use crate::socket::Link;
 /// The name of the checker as a master.
 pub(super) const NAME: &str = "CHECKER";
 
-/// Each row has a kind, and a form that means it. The first part of a form identifies it, in any letter case. The message is
-/// official if it has all parts exactly. `-` marks forms that never are.
+/// Each row has a kind, and a form that means it. The first part of a form identifies it, in any letter case. The
+/// message is official if it has all parts exactly. `-` marks forms that never are.
 const FORMS: &[(&str, &str)] = &[
     ("help", "type=request_help payload/master_id payload/current_load payload/capacity payload/workers_needed"),
     ("accepted", "type=response_accepted payload/workers_offered payload/worker_details"),

@@ -1,7 +1,7 @@
 //! Keeps a busy machine from causing a verdict.
 //!
-//! A finding that rests on time counts only if a second run of its case shows it again. Since the second run waits for the
-//! whole time, the first may wait less. If the runs disagree and nothing explains why, the case is not reached.
+//! A finding that rests on time counts only if a second run of its case shows it again. Since the second run waits for
+//! the whole time, the first may wait less. If the runs disagree and nothing explains why, the case is not reached.
 
 use std::sync::{Arc, Mutex};
 use std::thread::{self, sleep};
@@ -113,7 +113,8 @@ impl Run {
         }
     }
 
-    /// The time to wait for an answer that will probably never come. A failure after it is confirmed with the whole time.
+    /// The time to wait for an answer that will probably never come. A failure after it is confirmed with the whole
+    /// time.
     pub(super) fn short_wait(&self) -> Duration {
         let Doubts { slowest_answer, shortened_waits, .. } = &self.doubts;
         shortened_waits.set(shortened_waits.get() + 1);

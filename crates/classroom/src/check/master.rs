@@ -1,4 +1,5 @@
-//! The cases for a master before 2026/2. Those that need a full queue come first, and those that need an empty one last.
+//! The cases for a master before 2026/2. Those that need a full queue come first, and those that need an empty one
+//! last.
 
 use std::thread::sleep;
 
@@ -197,8 +198,8 @@ fn duplicate(run: &Run) -> Outcome {
     worker.work(|_| true).map(drop)
 }
 
-/// Many masters draw USER from a few names, and some make up new tasks all the time. So two workers keep their tasks until
-/// the queue is empty, and only then die.
+/// Many masters draw USER from a few names, and some make up new tasks all the time. So two workers keep their tasks
+/// until the queue is empty, and only then die.
 fn lost_task(run: &Run) -> Outcome {
     serves_many(run)?;
     let start = Instant::now();

@@ -1,4 +1,5 @@
-//! The conformance checker: plays the other side of a classroom program, runs cases against it, and explains the results.
+//! The conformance checker: plays the other side of a classroom program, runs cases against it, and explains the
+//! results.
 //!
 //! A case is a function that talks through a [`Run`] and returns the [`Finding`] that ended it. Each case also
 //! works alone. A known dialect never fails. Nor does a case whose precondition the
@@ -83,7 +84,8 @@ pub enum Verdict {
     Failed,
 }
 
-/// An observation. `key` is stable, and names its texts. `detail` replaces `{}` in them, so it must need no translation.
+/// An observation. `key` is stable, and names its texts. `detail` replaces `{}` in them, so it must need no
+/// translation.
 #[derive(Clone, Debug)]
 pub struct Finding {
     verdict: Verdict,

@@ -1,4 +1,5 @@
-//! Turns the steps of a case into one shell line that sends the same bytes in the same order, with one netcat per connection.
+//! Turns the steps of a case into one shell line that sends the same bytes in the same order, with one netcat per
+//! connection.
 //!
 //! A line ends by itself, and works with the netcats of OpenBSD, macOS and nmap and with the traditional one.
 
@@ -10,7 +11,8 @@ use crate::socket::{Channel, Event, Step, Way};
 /// A longer conversation is cut after this many writes.
 const MAX_WRITES: usize = 16;
 
-/// A `printf` command for exactly this text. It has only printable ASCII, and writes a long run of blanks or `x` briefly.
+/// A `printf` command for exactly this text. It has only printable ASCII, and writes a long run of blanks or `x`
+/// briefly.
 fn printf(text: &str) -> String {
     let mut format = String::new();
     let mut arguments = String::new();

@@ -1,4 +1,5 @@
-//! The cases of loans before 2026/2. The checker is the neighbour of the checked master, and also the workers that move.
+//! The cases of loans before 2026/2. The checker is the neighbour of the checked master, and also the workers that
+//! move.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -343,7 +344,8 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
         run.note(differs("fewer-workers"));
     }
     desk.has_lent.set(true);
-    // One of several workers comes home without a notice for S3-CT08, which saves that case a loan and the pause before it.
+    // One of several workers comes home without a notice for S3-CT08, which saves that case a loan and the pause before
+    // it.
     let spared = usize::from(moved.len() > 1 && run.is_queued("S3-CT08"));
     let announced = if notify { moved.len() - spared } else { 0 };
     desk.unannounced.borrow_mut().extend_from_slice(&moved[announced..]);

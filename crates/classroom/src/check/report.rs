@@ -60,8 +60,8 @@ fn brief(text: &str, limit: usize) -> String {
     printable(&shown).replace('\n', "\\n")
 }
 
-/// The index of the step that a finding is about: the latest before it that has its detail, or else the latest before it.
-/// Routine steps count only if there is nothing else.
+/// The index of the step that a finding is about: the latest before it that has its detail, or else the latest before
+/// it. Routine steps count only if there is nothing else.
 fn crucial(steps: &[Step], finding: &Finding) -> Option<usize> {
     let before = &steps[..steps.partition_point(|step| step.at <= finding.at)];
     let detail = finding.detail.rsplit(" = ").next().unwrap_or_default();
@@ -82,7 +82,8 @@ fn parsed(step: &Step) -> Value {
     serde_json::from_str(&step.text).unwrap_or_default()
 }
 
-/// The indices of the steps to show. A long conversation keeps the first of each sort of line, and those around `marked`.
+/// The indices of the steps to show. A long conversation keeps the first of each sort of line, and those around
+/// `marked`.
 fn excerpt(steps: &[Step], marked: Option<usize>) -> Vec<usize> {
     let centre = marked.unwrap_or(steps.len());
     let sort = |step: &Step| {
@@ -292,7 +293,8 @@ impl Language {
     }
 }
 
-/// The steps with their connections numbered from 1, and with only the first end of each connection that carried something.
+/// The steps with their connections numbered from 1, and with only the first end of each connection that carried
+/// something.
 fn numbered(steps: &[Step]) -> Vec<Step> {
     let mut known = Vec::new();
     let mut ended = Vec::new();

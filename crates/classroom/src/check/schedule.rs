@@ -1,9 +1,9 @@
 //! When each case runs, and how long it waits.
 //!
-//! While a case only waits for the program, it lets others run that cannot disturb it. They take turns on one thread, so
-//! no two of them ever compete for a task, a worker or a connection. Cases of 2026/2 that need the same step of a loan also
-//! share that loan. Such sharing can only lead to a pass: a case that it does not get through runs again later, alone.
-//! At the time limit of the check every wait ends, and the remaining cases are not reached.
+//! While a case only waits for the program, it lets others run that cannot disturb it. They take turns on one thread,
+//! so no two of them ever compete for a task, a worker or a connection. Cases of 2026/2 that need the same step of a
+//! loan also share that loan. Such sharing can only lead to a pass: a case that it does not get through runs again
+//! later, alone. At the time limit of the check every wait ends, and the remaining cases are not reached.
 
 use std::collections::VecDeque;
 use std::thread::sleep;
@@ -23,8 +23,9 @@ const COMPANY: &[(&str, &str)] = &[
     ("CT_14-RECOVER", "CT_01 CT_03"),
 ];
 
-/// The cases for a master of 2026/2 that begin first; all others begin in the order of their tables. The longest waits lead,
-/// and lending alternates with borrowing, so that the pause between two offers is over when the next one is needed.
+/// The cases for a master of 2026/2 that begin first; all others begin in the order of their tables. The longest waits
+/// lead, and lending alternates with borrowing, so that the pause between two offers is over when the next one is
+/// needed.
 const FIRST: &str = "R-ENVELOPE CT_10 CT_14-LEND CT_12-LEND CT_08-LEND CT_14-RECOVER CT_13 CT_11-LEND CT_14-BORROW \
     CT_12-BORROW CT_11-BORROW CT_08-BORROW CT_07 CT_09 CT_01 CT_02 CT_03 CT_04 CT_05 CT_06";
 
@@ -85,7 +86,8 @@ pub(super) struct Schedule {
 }
 
 impl Run {
-    /// Runs the cases, and returns their results in the same order. `tell` gets each when it is known, and those before it.
+    /// Runs the cases, and returns their results in the same order. `tell` gets each when it is known, and those before
+    /// it.
     pub fn check_all(
         &mut self,
         cases: &[&'static Case],
@@ -237,8 +239,8 @@ impl Run {
         self.companion().is_some()
     }
 
-    /// Lets time pass: runs another case if one may, or else sleeps for a moment. Returns the tasks that were overheard.
-    /// Fails if that case has lost the program.
+    /// Lets time pass: runs another case if one may, or else sleeps for a moment. Returns the tasks that were
+    /// overheard. Fails if that case has lost the program.
     pub(super) fn meanwhile(&self) -> Outcome<Vec<Value>> {
         let Some(place) = self.companion() else {
             sleep(MOMENT);

@@ -133,7 +133,8 @@ fn reconnects(run: &Run) -> Outcome {
     require(storm.is_none(), failed("no-pause"))
 }
 
-/// Gives an order as the answer to a request, or at the worker's own port. Returns whether it comes to the other master.
+/// Gives an order as the answer to a request, or at the worker's own port. Returns whether it comes to the other
+/// master.
 fn moves(run: &Run, from: usize, dial: bool, order: &Value, limit: Duration) -> Outcome<bool> {
     let stage = stage(run)?;
     let link = match stage.port.get().filter(|_| dial) {

@@ -28,7 +28,8 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Returns the first address that accepts a connection. If the host has only one, it is tested only if `probe` is set.
+    /// Returns the first address that accepts a connection. If the host has only one, it is tested only if `probe` is
+    /// set.
     pub(super) fn resolve(&self, timeout: Duration, probe: bool) -> io::Result<SocketAddr> {
         let addresses: Vec<_> = self.address.to_string().to_socket_addrs()?.collect();
         let mut found =

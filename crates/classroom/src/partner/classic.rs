@@ -16,7 +16,8 @@ use super::{Generation, PATIENCE, Partner, address, lock, serve};
 
 const SATURATED_ABOVE: u32 = 10;
 const CALM_UP_TO: u32 = 3;
-/// A worker that is silent for this long loses its task. A closed connection is no sign: many open one for each message.
+/// A worker that is silent for this long loses its task. A closed connection is no sign: many open one for each
+/// message.
 const GONE_AFTER: Duration = Duration::from_secs(15);
 
 fn typed(kind: &str, payload: Value) -> Value {
@@ -282,8 +283,8 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Waits for one of the `wanted` answers, or for an order. Connects again if a used connection has ended, because some
-    /// masters close it after each answer.
+    /// Waits for one of the `wanted` answers, or for an order. Connects again if a used connection has ended, because
+    /// some masters close it after each answer.
     fn ask(&mut self, at: &Address, message: &Value, wanted: &[&str]) -> io::Result<Value> {
         let was_used = self.link.is_some();
         let mut link = self.link.take().map_or_else(|| connect(self.partner, at), Ok)?;

@@ -1,7 +1,8 @@
 //! A master or worker to develop against. It sends only the official messages of one generation, prints every line, and
 //! misbehaves on request.
 //!
-//! `classic` plays the generations up to 2026/1. For 2026/2, `relay` puts a real node behind the same kind of connection.
+//! `classic` plays the generations up to 2026/1. For 2026/2, `relay` puts a real node behind the same kind of
+//! connection.
 
 mod classic;
 mod relay;
@@ -58,8 +59,8 @@ struct Partner {
     end: Sender<io::Result<()>>,
 }
 
-/// Plays a master on `listener`, or else a worker, until `stop` or the planned death. The caller must then end the process,
-/// which closes the connections.
+/// Plays a master on `listener`, or else a worker, until `stop` or the planned death. The caller must then end the
+/// process, which closes the connections.
 pub fn run(plan: Plan, listener: Option<TcpListener>, stop: &Receiver<()>) -> io::Result<()> {
     let (end, ended) = unbounded();
     let partner = Arc::new(Partner { plan, started: Instant::now(), sent: AtomicU64::new(0), end });

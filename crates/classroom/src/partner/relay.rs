@@ -1,6 +1,7 @@
 //! The partner of 2026/2: a real node in a child process, all of whose connections pass through this one.
 //!
-//! The node knows each other master only by a loopback port of this process. Addresses in messages are translated both ways.
+//! The node knows each other master only by a loopback port of this process. Addresses in messages are translated both
+//! ways.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};

@@ -24,7 +24,8 @@ struct Row {
 }
 
 impl Diagram {
-    /// The diagram of these records, if they have anything to show. With `all`, it has each repeat and the ends of connections.
+    /// The diagram of these records, if they have anything to show. With `all`, it has each repeat and the ends of
+    /// connections.
     pub fn of(records: &[Record], all: bool) -> Option<Diagram> {
         let mut diagram = Diagram::default();
         let parties = parties(records);
@@ -61,7 +62,8 @@ impl Diagram {
         })
     }
 
-    /// Keeps the first round of each exchange that two programs repeat, with a count. Only a note interrupts it, not other programs.
+    /// Keeps the first round of each exchange that two programs repeat, with a count. Only a note interrupts it, not
+    /// other programs.
     fn fold(&mut self) {
         let mut pairs = SortedMap::<_, Vec<&mut Row>>::new();
         let mut section = 0;
@@ -173,7 +175,8 @@ impl Diagram {
     }
 }
 
-/// Writes ASCII punctuation as numeric entities, which begin with `prefix`. Drops the two characters that XML forbids even so.
+/// Writes ASCII punctuation as numeric entities, which begin with `prefix`. Drops the two characters that XML forbids
+/// even so.
 fn escaped(text: &str, prefix: &str) -> String {
     let escape = |c: char| match c.is_ascii_punctuation() && !"_-.,()".contains(c) {
         true => format!("{prefix}{};", u32::from(c)),

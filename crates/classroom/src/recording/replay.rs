@@ -41,7 +41,8 @@ pub struct Step {
     bytes: Vec<u8>,
 }
 
-/// The first client and server that fit `names`, and their steps on the connections `only`, or all. The error lists the choices.
+/// The first client and server that fit `names`, and their steps on the connections `only`, or all. The error lists the
+/// choices.
 pub fn script(records: &[Record], names: [Option<&str>; 2], only: &[u64]) -> Result<(String, Vec<Step>), String> {
     let mut parties = parties(records);
     let title = |pair: &[&str; 2]| clipped(&pair.join(" -> "), 90);
@@ -136,7 +137,8 @@ impl Replay {
     }
 }
 
-/// The next line, or what has come of it in time. Heartbeats follow the program's own clock, so unexpected ones are skipped.
+/// The next line, or what has come of it in time. Heartbeats follow the program's own clock, so unexpected ones are
+/// skipped.
 fn next_line(link: &mut BufReader<TcpStream>, recorded: &str, within: Duration) -> Result<String, String> {
     let started = Instant::now();
     let mut line = Vec::new();

@@ -1,8 +1,8 @@
 //! Opens a [`Connection`]: chooses a master that is there, makes sure that it belongs to the cluster, and logs in.
 //!
-//! An address proves nothing, because another program may listen where a master was. So the token goes unchecked only to
-//! the one address that the user has named, and only until that has turned out to be protected. In all other cases the
-//! node must first prove that it knows the secret with which the token was made.
+//! An address proves nothing, because another program may listen where a master was. So the token goes unchecked only
+//! to the one address that the user has named, and only until that has turned out to be protected. In all other cases
+//! the node must first prove that it knows the secret with which the token was made.
 
 use std::io;
 use std::time::Instant;
@@ -117,10 +117,11 @@ impl Connection {
         if is_known { Ok(()) } else { Err(self.stranger("it is not a master of the same cluster")) }
     }
 
-    /// Lets the node prove that it has the secret of the token. False: it has no secret, nor has the rest of the cluster.
+    /// Lets the node prove that it has the secret of the token. False: it has no secret, nor has the rest of the
+    /// cluster.
     fn is_proved_for(&mut self, token: &Token) -> Result<bool, ConnectionError> {
-        // The address in the challenge keeps a stranger from passing it on to a real master. An address that the user has
-        // chosen is left out, so that it may be a forwarded port.
+        // The address in the challenge keeps a stranger from passing it on to a real master. An address that the user
+        // has chosen is left out, so that it may be a forwarded port.
         let reached = self.link.as_ref().and_then(|link| link.stream.socket.peer_addr().ok()).map(Address::of);
         let mut to: Vec<Address> = [self.address.clone()].into_iter().chain(reached).collect();
         to.retain(|_| self.masters.is_learnt(&self.address));

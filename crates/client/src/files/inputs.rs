@@ -166,8 +166,8 @@ impl Inputs {
 
     /// Uploads the inputs of many jobs, and names them in the options of these. `None` if there are no inputs.
     ///
-    /// `master` stays with the one that has them, and the jobs must go there. With the same `run` and unchanged inputs the
-    /// set is the same, and only what the master lacks is sent. Keep the result until the last job is accepted.
+    /// `master` stays with the one that has them, and the jobs must go there. With the same `run` and unchanged inputs
+    /// the set is the same, and only what the master lacks is sent. Keep the result until the last job is accepted.
     pub fn share(mut self, run: &str, master: &mut Connection, options: &mut JobOptions) -> io::Result<Option<Hold>> {
         if self.is_empty() {
             return Ok(None);

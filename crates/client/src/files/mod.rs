@@ -113,8 +113,8 @@ pub fn store(arrival: Arrival<'_>, path: &Path, source: Option<&str>) -> io::Res
     Ok(())
 }
 
-/// Lets `write` fill a hidden file, which then gets the name `path`. If an earlier command has left fewer than `bytes` of
-/// the same `source` there, `write` is told to begin behind them.
+/// Lets `write` fill a hidden file, which then gets the name `path`. If an earlier command has left fewer than `bytes`
+/// of the same `source` there, `write` is told to begin behind them.
 pub fn replace(
     path: &Path,
     source: &str,

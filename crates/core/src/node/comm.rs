@@ -1,7 +1,7 @@
 //! What all handlers share: they answer, send, log and publish events through [`Comm`].
 //!
-//! A handler cannot call the node. What needs the whole node is left as a [`FollowUp`], which the node carries out after
-//! the handler has returned and before the next effect of any machine.
+//! A handler cannot call the node. What needs the whole node is left as a [`FollowUp`], which the node carries out
+//! after the handler has returned and before the next effect of any machine.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,7 @@
 //! Access control for the service `shell`, which runs any command as the user of its node.
 //!
-//! A node without a secret that is reachable from other machines does not offer `shell`, and must not give access to it through another
-//! node either:
+//! A node without a secret that is reachable from other machines does not offer `shell`, and must not give access to it
+//! through another node either:
 //!
 //! - A worker runs no commands for a master that is reachable from other machines.
 //! - Such a master passes no calls of `shell` to peers that serve only their own machine.

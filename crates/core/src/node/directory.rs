@@ -1,7 +1,7 @@
 //! The directory: finds the master that an id, a name, an address or a link stands for, and the address of a master.
 //!
-//! It stores nothing. It joins the options of the operator, the peers in the registry, the members in the ledger and the
-//! open links. What a sender says about itself counts only as far as these confirm it.
+//! It stores nothing. It joins the options of the operator, the peers in the registry, the members in the ledger and
+//! the open links. What a sender says about itself counts only as far as these confirm it.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -82,7 +82,8 @@ impl Directory<'_> {
         for neighbour in &mut known {
             neighbour.asks_back = self.own.config.hints.get(&neighbour.address).is_some_and(|hint| hint.older);
             neighbour.member &= self.is_fellow(&neighbour.peer);
-            // Heartbeats leave out `system`, because every node offers it. An empty list already stands for any service.
+            // Heartbeats leave out `system`, because every node offers it. An empty list already stands for any
+            // service.
             if !neighbour.services.is_empty() {
                 neighbour.services.extend(ServiceName::new("system"));
             }
@@ -126,8 +127,8 @@ impl Directory<'_> {
         self.is_at(&known, from).then_some(known.address)
     }
 
-    /// Finds the neighbour that sends a request for workers over a link from the host `from`, and the addresses to which
-    /// workers may be sent. `speaker` is the sender's id if it has proved it on this link.
+    /// Finds the neighbour that sends a request for workers over a link from the host `from`, and the addresses to
+    /// which workers may be sent. `speaker` is the sender's id if it has proved it on this link.
     pub(super) fn borrower(
         &self,
         request: &LoanRequest,

@@ -1,6 +1,7 @@
 //! Reaches the *distant* masters: those that gossip knows, but that this node sends no heartbeats, as in other groups.
 //!
-//! There is no link to them. A call gets a connection of its own, because it may take an hour, and closing that stops it.
+//! There is no link to them. A call gets a connection of its own, because it may take an hour, and closing that stops
+//! it.
 
 use mutirao_farm::calls::{CallKey, Candidate, Place};
 use mutirao_sorted::Order;

@@ -1,7 +1,8 @@
-//! Which workers and masters are drained. Each has a shared value, so a drain survives restarts and all masters know it.
+//! Which workers and masters are drained. Each has a shared value, so a drain survives restarts and all masters know
+//! it.
 //!
-//! The master that an operator asks applies the change at once and stores it afterwards. So a master whose disk fails can
-//! still be drained.
+//! The master that an operator asks applies the change at once and stores it afterwards. So a master whose disk fails
+//! can still be drained.
 
 use std::ops::Bound;
 

@@ -1,5 +1,5 @@
-//! Rate limits for log lines and events that others can cause as often as they like. What exceeds the limit is only counted,
-//! and the count is logged once a second: "and 1234 more like it".
+//! Rate limits for log lines and events that others can cause as often as they like. What exceeds the limit is only
+//! counted, and the count is logged once a second: "and 1234 more like it".
 //!
 //! ```text
 //!   each subject   20 in a second; while more than that come in each second, only their count

@@ -1,8 +1,8 @@
 //! Inner calls: a service calls another one while it serves a job or a call.
 //!
 //! The node that runs the service serves the call itself if it can. Otherwise a master routes it like that of a client,
-//! and a worker sends it to its master, on their session. The worker names the order in which the call is nested, and the
-//! master accepts it only while the worker has that order. Inner calls take no slot and are never redirected.
+//! and a worker sends it to its master, on their session. The worker names the order in which the call is nested, and
+//! the master accepts it only while the worker has that order. Inner calls take no slot and are never redirected.
 
 use mutirao_farm::calls::{CallKey, Candidate, Place};
 use mutirao_state_machine::links::{LinkOwner, Reply};

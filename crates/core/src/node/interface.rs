@@ -37,8 +37,8 @@ pub enum CoreInput {
     Packet(Box<Packet>),
     /// Call this address from now on, as if it had been configured.
     AddPeer(Box<Address>),
-    /// Send this question to a master to which there is no link. It may be sent twice. The answer, or an error, goes to the
-    /// link of the event loop.
+    /// Send this question to a master to which there is no link. It may be sent twice. The answer, or an error, goes to
+    /// the link of the event loop.
     AskDistant(Box<(Address, Message)>),
     /// These healthy web servers have registered here. The core tells the cluster.
     WebServers(Vec<WebServer>),

@@ -190,8 +190,8 @@ impl Jobs<'_> {
         }
     }
 
-    /// Answers a client whose wait has timed out. A state that is not durable is not reported: the client waits until it
-    /// is, or until the disk counts as slow.
+    /// Answers a client whose wait has timed out. A state that is not durable is not reported: the client waits until
+    /// it is, or until the disk counts as slow.
     pub(super) fn on_wait_over(&mut self, (number, waiter): (JobNumber, Waiter), now: Time) {
         if self.queue.is_settled(number) {
             self.answer_waiter(number, &waiter, now);

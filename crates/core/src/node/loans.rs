@@ -114,7 +114,8 @@ impl Lending<'_> {
         }
     }
 
-    /// The workers that may be lent whole to this borrower. One that gets slots takes only those that have none to lend.
+    /// The workers that may be lent whole to this borrower. One that gets slots takes only those that have none to
+    /// lend.
     fn candidates(&self, borrower: Option<&ServerId>) -> Vec<Candidate> {
         let mut all: Vec<Candidate> = self.farm.own(&self.comm.links).collect();
         let Some(slots) = self.slots.as_deref() else { return all };

@@ -17,9 +17,9 @@ macro_rules! node {
         machines { $($(#[$about:meta])* $name:ident: $machine:ty = $new:expr => $handler:ident $(in $subject:ident)?,)+ }
         state { $($(#[$doc:meta])* $field:ident: $type:ty $(= $value:expr)?,)+ }
     ) => {
-        /// A node with all its state, for programs that drive one themselves: call [`Node::handle`] with one input, then
-        /// [`Node::poll_output`] until it returns `None`, and pass [`Input::Tick`] by [`Node::deadline`]. Driven in this
-        /// way, it takes no part in gossip and keeps no shared values.
+        /// A node with all its state, for programs that drive one themselves: call [`Node::handle`] with one input,
+        /// then [`Node::poll_output`] until it returns `None`, and pass [`Input::Tick`] by [`Node::deadline`]. Driven
+        /// in this way, it takes no part in gossip and keeps no shared values.
         // Not Clone, Eq or Hash, because the Raft engine is not.
         #[derive(Debug)]
         pub struct Node {

@@ -6,8 +6,8 @@
 //!   no job runs                   it can be switched off
 //! ```
 //!
-//! A worker that is handed over keeps its owner. Its host treats it as an orphan, and so sends it home when the owner is
-//! alive and not drained. Steps are derived from the current state each time, so a restart continues where it was.
+//! A worker that is handed over keeps its owner. Its host treats it as an orphan, and so sends it home when the owner
+//! is alive and not drained. Steps are derived from the current state each time, so a restart continues where it was.
 
 use std::time::Duration;
 

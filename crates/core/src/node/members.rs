@@ -1,7 +1,7 @@
 //! Joins the peers that this node calls and the members of gossip to one registry, in which each change is one event.
 //!
-//! Up to [`FEW_MASTERS`], heartbeats decide the status of a peer, and gossip only adds the masters that are not called. Above
-//! that, gossip decides, and the registry spares members their heartbeats.
+//! Up to [`FEW_MASTERS`], heartbeats decide the status of a peer, and gossip only adds the masters that are not called.
+//! Above that, gossip decides, and the registry spares members their heartbeats.
 
 use mutirao_peers::gossip::Member;
 use mutirao_peers::peer::Hearsay;
@@ -55,8 +55,8 @@ impl<'a> Members<'a> {
                 entry.reason = self.reason_for(member, now);
             }
         }
-        // A row counts once its first call has an outcome, unless that is a failure which gossip explains. Of the nodes that have
-        // had an address, only the last is shown.
+        // A row counts once its first call has an outcome, unless that is a failure which gossip explains. Of the nodes
+        // that have had an address, only the last is shown.
         let is_gone = |address: &Address| {
             self.other_members().filter(|it| it.profile.address == *address).map(|it| it.state.is_live()).max()
                 == Some(false)

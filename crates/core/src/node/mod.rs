@@ -2,11 +2,11 @@
 //!
 //! The table below names the machines, and `machines` drives them. `routes` passes each message to its handler, and
 //! `notices` does the same for what a machine tells the others. Only this routing sees the whole [`Node`]. A handler
-//! belongs to a *subject*, which declares the fields that it reads and changes (see `subjects`). Handlers answer through
-//! `comm`, and look masters up in the `directory` and workers in the `roster`.
+//! belongs to a *subject*, which declares the fields that it reads and changes (see `subjects`). Handlers answer
+//! through `comm`, and look masters up in the `directory` and workers in the `roster`.
 //!
-//! Other crates reach all this through `interface`, `startup` and `view`. The `pub` methods of [`Node`] are those of the
-//! published library, and no others may become `pub`.
+//! Other crates reach all this through `interface`, `startup` and `view`. The `pub` methods of [`Node`] are those of
+//! the published library, and no others may become `pub`.
 
 mod apps;
 mod arrivals;

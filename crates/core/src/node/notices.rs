@@ -225,7 +225,8 @@ impl Node {
                 }
                 (None, None) => {}
             },
-            // Only the welcome of a native worker has an epoch, and `carry_out_before_welcome` takes the notice for that.
+            // Only the welcome of a native worker has an epoch, and `carry_out_before_welcome` takes the notice for
+            // that.
             Notice::AtHome { .. } => {}
         }
     }

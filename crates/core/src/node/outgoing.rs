@@ -193,7 +193,8 @@ impl Lending<'_> {
         Ok(())
     }
 
-    /// Sends a message, and logs it if it is `notify_worker_returned`. That gets no answer, so it leaves no other trace.
+    /// Sends a message, and logs it if it is `notify_worker_returned`. That gets no answer, so it leaves no other
+    /// trace.
     fn send_traced(&mut self, link: LinkId, message: Message) {
         if let Body::Returned(returned) = &message.body
             && let Some(to) = self.comm.links.get(link).map(|link| link.remote)

@@ -1,9 +1,9 @@
 //! The time of a node: its next deadline, suspensions of the process, and state machines that stay due.
 //!
-//! After a tick at a time `now`, no deadline may be at or before `now`. Otherwise the node would be ticked again and again
-//! without a pause. That is a bug of the state machine: a debug build panics, and the simulator reports it. A release build
-//! logs it once and ticks that machine less and less often, down to once a second. One feature may stall then, but the rest
-//! of the node goes on, obeys signals and does not use up a core.
+//! After a tick at a time `now`, no deadline may be at or before `now`. Otherwise the node would be ticked again and
+//! again without a pause. That is a bug of the state machine: a debug build panics, and the simulator reports it. A
+//! release build logs it once and ticks that machine less and less often, down to once a second. One feature may stall
+//! then, but the rest of the node goes on, obeys signals and does not use up a core.
 
 use std::time::Duration;
 
@@ -104,8 +104,8 @@ impl Node {
         self.deadlines().iter().map(|(machine, due)| self.progress.deadline(machine, *due)).fold(pulse, earlier)
     }
 
-    /// Moves on to a later time. If the last deadline was missed by far, this process did not run, and that time must not
-    /// count as silence of the peers.
+    /// Moves on to a later time. If the last deadline was missed by far, this process did not run, and that time must
+    /// not count as silence of the peers.
     pub(super) fn advance(&mut self, now: Time) {
         let lost = self.deadline().map_or(Duration::ZERO, |due| now.since(due.max(self.progress.excused)));
         if lost > PAUSE.min(self.own.config.interval) {

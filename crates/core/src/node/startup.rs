@@ -100,7 +100,8 @@ impl Startup {
         self.history = Some(history);
     }
 
-    /// Makes a master keep shared values. It continues with these, each with the time since 1970 at which it was stored.
+    /// Makes a master keep shared values. It continues with these, each with the time since 1970 at which it was
+    /// stored.
     pub fn values(&mut self, values: Vec<(Duration, Entry)>) {
         self.values = Some(values);
     }
@@ -122,8 +123,8 @@ impl Startup {
         self.is_protected = is_protected;
     }
 
-    /// Makes a master take part in gossip, over TCP only unless it `has_udp`. `run` must come from the operating system,
-    /// because it keeps strangers from forging packets.
+    /// Makes a master take part in gossip, over TCP only unless it `has_udp`. `run` must come from the operating
+    /// system, because it keeps strangers from forging packets.
     pub fn gossip(&mut self, run: u64, has_udp: bool) {
         self.gossip = Some((run, has_udp));
     }
@@ -187,7 +188,8 @@ impl Startup {
             .map_err(|error| error.to_string())?;
         node.queue.set_lineage(self.lineage);
         node.registry.restore_occupants(self.occupants);
-        // Held jobs are examined before the shared values have started, which then say which of these marks still count.
+        // Held jobs are examined before the shared values have started, which then say which of these marks still
+        // count.
         let marks = self.values.iter().flatten().filter_map(|(_, entry)| entry.key.strip_prefix(OPEN_PREFIX));
         node.queue.set_open_batches(marks.filter_map(ServiceName::new));
         node.maintenance.grace = self.stop_grace;
@@ -244,7 +246,8 @@ impl Node {
     /// `entropy` must come from the operating system, because keys and challenges are derived from it.
     ///
     /// # Errors
-    /// If the settings are out of range or the stored state contradicts itself. The node then takes no part in agreement.
+    /// If the settings are out of range or the stored state contradicts itself. The node then takes no part in
+    /// agreement.
     pub fn agree(
         &mut self,
         settings: AgreementConfig,
@@ -270,8 +273,8 @@ impl Node {
         Ok(())
     }
 
-    /// Enables lending and borrowing with these settings. Call it once, on a master, before the first input. `boot` is the one
-    /// of [`Node::restored`].
+    /// Enables lending and borrowing with these settings. Call it once, on a master, before the first input. `boot` is
+    /// the one of [`Node::restored`].
     ///
     /// # Errors
     /// If the settings are out of range. The node then lends and borrows nothing.
@@ -310,7 +313,8 @@ impl Node {
     }
 
     /// Makes this master take part in gossip. Call it once, before the first input. `run` must come from the operating
-    /// system, because it keeps strangers from forging packets. With `has_udp`, call [`Node::poll_packet`] after each input.
+    /// system, because it keeps strangers from forging packets. With `has_udp`, call [`Node::poll_packet`] after each
+    /// input.
     fn start_gossip(&mut self, run: u64, has_udp: bool, seed: u64, now: Time) {
         if self.worker.is_some() || self.own.identity.server_id.as_str().len() > MAX_NAME_BYTES {
             return;
@@ -345,8 +349,8 @@ impl Node {
         self.value_requests().check_value_sources();
     }
 
-    /// Continues with a stored book, and looks for masters of this generation. Call it once, after [`Node::lend`] and before the
-    /// first input. With a book, call [`Node::poll_book`] after each input. `wall` is the time since 1970.
+    /// Continues with a stored book, and looks for masters of this generation. Call it once, after [`Node::lend`] and
+    /// before the first input. With a book, call [`Node::poll_book`] after each input. `wall` is the time since 1970.
     pub(super) fn start_course(
         &mut self,
         settings: Settings,

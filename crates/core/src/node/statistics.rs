@@ -1,4 +1,5 @@
-//! The figures of a node for monitoring. The time to read them grows with peers, workers and methods, but not with jobs.
+//! The figures of a node for monitoring. The time to read them grows with peers, workers and methods, but not with
+//! jobs.
 
 use std::collections::VecDeque;
 use std::time::Duration;

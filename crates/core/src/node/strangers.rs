@@ -1,9 +1,9 @@
 //! Keeps clusters apart: decides whether an unknown master may have the address of a known one.
 //!
-//! A cluster is known by the ids of its masters and groups. The newcomer is accepted if it shares one of them, or if it has
-//! no cluster of its own, like a member that was restarted with `--fresh`. It is asked with `NODES` and `KEYS`, which
-//! tell it nothing and which older versions answer too. A master that calls by itself is never checked: it has checked this
-//! one, or its operator has told it to call.
+//! A cluster is known by the ids of its masters and groups. The newcomer is accepted if it shares one of them, or if it
+//! has no cluster of its own, like a member that was restarted with `--fresh`. It is asked with `NODES` and `KEYS`,
+//! which tell it nothing and which older versions answer too. A master that calls by itself is never checked: it has
+//! checked this one, or its operator has told it to call.
 
 use mutirao_state_machine::LinkId;
 use mutirao_wire::shared::Keys;
@@ -117,8 +117,8 @@ impl Peers<'_> {
         if *group != newcomer.expected_group {
             return Verdict::Refuse(format!("its --group is `{group}`, not `{}`", newcomer.expected_group));
         }
-        // A fresh master may have no other way into the cluster than a `--peer` that names it. So it is accepted there even if
-        // its own peers are down, or a client has been quicker with a value.
+        // A fresh master may have no other way into the cluster than a `--peer` that names it. So it is accepted there
+        // even if its own peers are down, or a client has been quicker with a value.
         if newcomer.is_named && has_group && group_presence.term <= FIRST_TERM {
             return Verdict::Accept;
         }

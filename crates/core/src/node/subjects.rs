@@ -1,8 +1,8 @@
 //! Which parts of the node each handler may touch.
 //!
-//! A handler is a method of a *subject*, as in `node.jobs().result(...)`. A subject stores nothing. It borrows the fields
-//! of the node that its row below names, so the row shows all that its handlers can read or change, and the compiler
-//! checks that. If a handler needs another field, add it to the row.
+//! A handler is a method of a *subject*, as in `node.jobs().result(...)`. A subject stores nothing. It borrows the
+//! fields of the node that its row below names, so the row shows all that its handlers can read or change, and the
+//! compiler checks that. If a handler needs another field, add it to the row.
 
 use super::{Node, Parts};
 
@@ -208,7 +208,8 @@ subjects! {
             reads: own, registry, gossip, group;
             changes: comm, values, value_clients;
         }
-        /// A worker's side: passes the orders of its master to the worker and the keeper, and refuses commands of others.
+        /// A worker's side: passes the orders of its master to the worker and the keeper, and refuses commands of
+        /// others.
         Work as work {
             reads: own;
             changes: comm, registry, worker, keeper, permits;

@@ -1,6 +1,7 @@
 //! Serves `PUBLISH`, `READ`, `KEYS`, `WATCH` and `REPLICATE`, and connects the shared values with gossip and the disk.
 //!
-//! The requests of a link take effect in their order, so a client reads its own writes without waiting for their answers.
+//! The requests of a link take effect in their order, so a client reads its own writes without waiting for their
+//! answers.
 
 use std::collections::VecDeque;
 use std::ops::Bound;

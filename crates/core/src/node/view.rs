@@ -314,7 +314,8 @@ impl<'a> CoreView<'a> {
         queue.pair_of(queue.find(job)?).map(|(_, service, method)| (service, method))
     }
 
-    /// The kinds of jobs that lack only a slot: their service, whether they are local, and since when the oldest has waited.
+    /// The kinds of jobs that lack only a slot: their service, whether they are local, and since when the oldest has
+    /// waited.
     pub fn waiting_lanes(self) -> impl Iterator<Item = (&'a ServiceName, bool, Time)> {
         let queue = &self.node().queue;
         queue.startable().map(|(pair, _, since)| (queue.method_of(pair).0, queue.group_of(pair).1, since))

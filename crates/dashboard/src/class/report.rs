@@ -145,8 +145,8 @@ impl Loan {
     }
 }
 
-/// The value of the first of `keys` that exists, or `null`. Teams nest their blocks differently, so it may be at any depth.
-/// Lists are not searched: they describe other nodes.
+/// The value of the first of `keys` that exists, or `null`. Teams nest their blocks differently, so it may be at any
+/// depth. Lists are not searched: they describe other nodes.
 pub(super) fn find<'a>(json: &'a Value, keys: &[&str]) -> &'a Value {
     fn below<'a>(json: &'a Value, key: &str) -> Option<&'a Value> {
         let fields = json.as_object()?;

@@ -1,7 +1,8 @@
-//! BROADCAST makes one call on many nodes, and answers when each has a result or an error, at the deadline at the latest.
+//! BROADCAST makes one call on many nodes, and answers when each has a result or an error, at the deadline at the
+//! latest.
 //!
-//! Each node gets one *part*, which has a [`CallKey`] like any call and is never repeated. The part of a peer stands for
-//! its workers, too. A broadcast continues if its client disconnects, so that it is not left half done.
+//! Each node gets one *part*, which has a [`CallKey`] like any call and is never repeated. The part of a peer stands
+//! for its workers, too. A broadcast continues if its client disconnects, so that it is not left half done.
 
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_state_machine::LinkId;
@@ -38,8 +39,8 @@ pub(super) struct Gathering {
 }
 
 impl Gathering {
-    /// Records the outcome on one node. If the line is full, large results become errors. Then entries are only counted,
-    /// successes first.
+    /// Records the outcome on one node. If the line is full, large results become errors. Then entries are only
+    /// counted, successes first.
     fn add(&mut self, server_id: ServerId, outcome: Result<Json, &str>) {
         let error = outcome.as_ref().err().map(|error| quote(error, MAX_ERROR));
         let entry = BroadcastResult { server_id, result: outcome.ok(), error };

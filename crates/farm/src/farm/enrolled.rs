@@ -1,5 +1,5 @@
-//! Enrolled workers: foreign workers that register once and stay as long as their connection, as in generation 2026/2. The node
-//! speaks with them, so the farm never sends them anything unasked.
+//! Enrolled workers: foreign workers that register once and stay as long as their connection, as in generation 2026/2.
+//! The node speaks with them, so the farm never sends them anything unasked.
 
 use std::net::IpAddr;
 

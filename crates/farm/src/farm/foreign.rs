@@ -95,7 +95,8 @@ impl Farm {
             return self.out.answer(reply, Body::NoTask);
         };
         self.only_answer(&id);
-        // Heartbeats may go on during a job. If that were repeated, its second result would be taken for that of the next job.
+        // Heartbeats may go on during a job. If that were repeated, its second result would be taken for that of the
+        // next job.
         let job = self.workers.get(&key).and_then(|worker| worker.running.values().next());
         if job.is_some_and(|job| now < job.begun + REPEAT_AFTER) {
             return self.out.answer(reply, Body::NoTask);

@@ -83,8 +83,8 @@ impl Farm {
         self.note_guest(key);
         let Some(worker) = self.workers.get_mut(&key) else { return };
         if was_guest && worker.owner.is_none() {
-            // It belongs to this master now: it was adopted, or its process was restarted and has forgotten its owner. So
-            // it may be used again, and would not obey an order to return.
+            // It belongs to this master now: it was adopted, or its process was restarted and has forgotten its owner.
+            // So it may be used again, and would not obey an order to return.
             worker.reserved = false;
             worker.ordered.take_if(|ordered| ordered.order.kind == MoveKind::Return);
         }

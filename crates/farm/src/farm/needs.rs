@@ -1,8 +1,8 @@
 //! Finds a worker for a job with needs, books what the job takes, and keeps room for large jobs that wait.
 //!
 //! A large job that has its turn but fits nowhere gets a *hold* on one worker. Other jobs start there only on what the
-//! hold leaves (see [`Room::hold`]), so the job starts when those that run there now have ended. The job itself respects
-//! only earlier holds, so two holds never wait for each other. It may still start on any other worker.
+//! hold leaves (see [`Room::hold`]), so the job starts when those that run there now have ended. The job itself
+//! respects only earlier holds, so two holds never wait for each other. It may still start on any other worker.
 
 use std::sync::Arc;
 
@@ -102,8 +102,8 @@ impl Worker {
 }
 
 impl Farm {
-    /// The best worker on which a job fits now. `overtakes`: whether it may use the room that is kept for that job. Call
-    /// [`Farm::settle_loose`] first.
+    /// The best worker on which a job fits now. `overtakes`: whether it may use the room that is kept for that job.
+    /// Call [`Farm::settle_loose`] first.
     #[inline]
     pub fn pick_for(
         &self,

@@ -192,7 +192,8 @@ impl Farm {
         self.pushed.values().any(|(pushed, _)| pushed == worker)
     }
 
-    /// The worker on this link, if it was told to go to another master and has neither answered nor closed the connection.
+    /// The worker on this link, if it was told to go to another master and has neither answered nor closed the
+    /// connection.
     pub fn pushed_away_on(&self, link: LinkId) -> Option<&ServerId> {
         self.pushed.get(&link).map(|(worker, _)| worker)
     }

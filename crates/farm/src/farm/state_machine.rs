@@ -96,8 +96,8 @@ pub struct Ended {
 }
 
 impl Farm {
-    /// An empty farm. Native workers are lost after [`lost_after`] the timeout, and try the first 16 peers when this master
-    /// is gone.
+    /// An empty farm. Native workers are lost after [`lost_after`] the timeout, and try the first 16 peers when this
+    /// master is gone.
     pub fn new(identity: &Identity, config: &Config) -> Farm {
         Farm {
             server_id: identity.server_id.clone(),
@@ -164,7 +164,8 @@ impl Farm {
         }
     }
 
-    /// Handles the result of a worker. An attempt is returned once, even if several reports arrive before it is recorded.
+    /// Handles the result of a worker. An attempt is returned once, even if several reports arrive before it is
+    /// recorded.
     #[inline]
     pub fn status(&mut self, reply: Reply, mut status: WorkerStatus, now: Time) -> Option<Ended> {
         self.advance(now);
@@ -283,8 +284,8 @@ impl Farm {
         }
     }
 
-    /// Gives an attempt to a worker that was picked since the last input. For a native worker, returns the link on which
-    /// the node must send the order.
+    /// Gives an attempt to a worker that was picked since the last input. For a native worker, returns the link on
+    /// which the node must send the order.
     pub fn assign(&mut self, worker: WorkerKey, order: &Arc<JobOrder>, now: Time) -> Option<LinkId> {
         self.advance(now);
         self.given += 1;

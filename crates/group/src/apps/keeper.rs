@@ -1,4 +1,5 @@
-//! The worker's side: runs the instances for which it holds leases, checks and restarts them, and reports to the leader.
+//! The worker's side: runs the instances for which it holds leases, checks and restarts them, and reports to the
+//! leader.
 //!
 //! ```text
 //!   order ──> STARTING ──> READY ── ends, or fails its checks ──> BACKOFF ── pause ──> STARTING

@@ -1,8 +1,8 @@
 //! The latest lines of output, in a bounded amount of memory.
 //!
-//! The lines of one index on one worker form a *stream*, and `NTH` counts them. A reader can therefore tell how many are
-//! missing, wherever they were dropped. The oldest lines are dropped first, but half of the room is divided evenly among
-//! the streams, so a loud one cannot push out a quiet one.
+//! The lines of one index on one worker form a *stream*, and `NTH` counts them. A reader can therefore tell how many
+//! are missing, wherever they were dropped. The oldest lines are dropped first, but half of the room is divided evenly
+//! among the streams, so a loud one cannot push out a quiet one.
 
 use std::collections::VecDeque;
 

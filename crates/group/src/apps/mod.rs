@@ -10,12 +10,12 @@
 //! ```
 //!
 //! An instance runs only while its worker holds a lease for it. The leader renews the leases of a worker at each
-//! of its reports. A worker whose renewals fail stops its instances before their leases expire, and a guard process sees
-//! to that even if the worker hangs. Everything that the scheduler knows besides the ledger comes again with the next
-//! reports, so a new leader restarts nothing.
+//! of its reports. A worker whose renewals fail stops its instances before their leases expire, and a guard process
+//! sees to that even if the worker hangs. Everything that the scheduler knows besides the ledger comes again with the
+//! next reports, so a new leader restarts nothing.
 //!
-//! An instance of an app with `KEEP_RUNNING` needs its lease only to start. It runs until its worker gets orders that do
-//! not name it, and the leader takes its lease away only when a replacement is steady.
+//! An instance of an app with `KEEP_RUNNING` needs its lease only to start. It runs until its worker gets orders that
+//! do not name it, and the leader takes its lease away only when a replacement is steady.
 
 pub(crate) mod changes;
 mod incidents;

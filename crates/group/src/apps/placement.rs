@@ -1,4 +1,5 @@
-//! Chooses the worker for an instance. It knows the workers' last reports and the leases of one plan, and stores nothing.
+//! Chooses the worker for an instance. It knows the workers' last reports and the leases of one plan, and stores
+//! nothing.
 //!
 //! Among the workers that can take an instance, the best is on the machine with the fewest instances of that app.
 //! Then it counts those on the worker itself, and last those of all apps.

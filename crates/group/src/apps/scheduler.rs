@@ -1,7 +1,8 @@
 //! The leader's side: keeps the reports of workers, renews their leases, and makes a plan ten times a second.
 //!
-//! A plan moves the record of each app on, lets [`super::planner`] start and retire its instances, and updates its list of
-//! ready instances. When a new revision fails, the record goes back to its fallback, so the same rules undo the update.
+//! A plan moves the record of each app on, lets [`super::planner`] start and retire its instances, and updates its list
+//! of ready instances. When a new revision fails, the record goes back to its fallback, so the same rules undo the
+//! update.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Validates messages, voter sets and changes of voters before the `raft` crate sees them. Invalid ones would make the
 //! crate panic or mislead it.
 //!
-//! Senders have proved that they are members. Their messages may still be damaged, forged by a faulty member, or based on a
-//! disk that was replaced.
+//! Senders have proved that they are members. Their messages may still be damaged, forged by a faulty member, or based
+//! on a disk that was replaced.
 
 use mutirao_sorted::SortedSet;
 use mutirao_wire::{

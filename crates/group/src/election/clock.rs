@@ -1,14 +1,15 @@
 //! The clock of an engine: converts time into ticks of the `raft` crate.
 //!
-//! An election timeout measures silence that this process could have noticed. So time in which its event loop did not run
-//! gives no ticks:
+//! An election timeout measures silence that this process could have noticed. So time in which its event loop did not
+//! run gives no ticks:
 //!
-//! - If more than two heartbeats pass between two calls, only one tick counts. A process that was suspended or starved first
-//!   reads its messages, then judges.
+//! - If more than two heartbeats pass between two calls, only one tick counts. A process that was suspended or starved
+//!   first reads its messages, then judges.
 //! - Shorter delays, as reported by [`Clock::delayed`], do not count either.
 //! - If this loop is late, the leader's is probably late, too, because they often share a machine. So the timeout is
-//!   extended by twice the largest recent delay, up to four times [`Pace::election`]. A recorded delay is halved every five
-//!   seconds. Example: with delays of 80 ms and a timeout of 300 ms, a member stands for election after 460 ms of silence.
+//!   extended by twice the largest recent delay, up to four times [`Pace::election`]. A recorded delay is halved every
+//!   five seconds. Example: with delays of 80 ms and a timeout of 300 ms, a member stands for election after 460 ms of
+//!   silence.
 
 use std::time::Duration;
 

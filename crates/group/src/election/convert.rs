@@ -1,8 +1,8 @@
 //! Converts between our messages and those of the `raft` crate.
 //!
-//! Our entries are not copied into the crate's. Index and term identify an entry (by the Log Matching property), and the
-//! crate needs only its size and the content of voter changes. So the data of an entry is a constant of about the right
-//! length.
+//! Our entries are not copied into the crate's. Index and term identify an entry (by the Log Matching property), and
+//! the crate needs only its size and the content of voter changes. So the data of an entry is a constant of about the
+//! right length.
 
 use mutirao_sorted::Order;
 use mutirao_wire::{

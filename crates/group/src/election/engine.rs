@@ -109,9 +109,9 @@ impl fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// Starts the engine of a membership from its stored state, all of which is durable. The first write gets `first_ticket`.
-    /// The caller must have restored the ledger from the stored snapshot. [`Action::Apply`] then continues with the committed
-    /// entries after it. `seed` must differ at each start.
+    /// Starts the engine of a membership from its stored state, all of which is durable. The first write gets
+    /// `first_ticket`. The caller must have restored the ledger from the stored snapshot. [`Action::Apply`] then
+    /// continues with the committed entries after it. `seed` must differ at each start.
     ///
     /// # Errors
     ///
@@ -299,11 +299,11 @@ impl Engine {
         Ok(())
     }
 
-    /// Proposes a change of the ledger. Returns index and term of its entry. If another entry is committed at that index, the
-    /// proposal has failed for good.
+    /// Proposes a change of the ledger. Returns index and term of its entry. If another entry is committed at that
+    /// index, the proposal has failed for good.
     ///
-    /// The proposal is sent with the next [`Engine::tick`], which is due at once, or with any earlier call. So all proposals of
-    /// one turn of the event loop go to each member in one message.
+    /// The proposal is sent with the next [`Engine::tick`], which is due at once, or with any earlier call. So all
+    /// proposals of one turn of the event loop go to each member in one message.
     ///
     /// # Errors
     ///
@@ -321,8 +321,8 @@ impl Engine {
         offered
     }
 
-    /// Proposes a change of the voters, one change at a time. It becomes a joint change if it affects more than one member.
-    /// Otherwise like [`Engine::propose`].
+    /// Proposes a change of the voters, one change at a time. It becomes a joint change if it affects more than one
+    /// member. Otherwise like [`Engine::propose`].
     ///
     /// # Errors
     ///

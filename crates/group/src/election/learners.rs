@@ -1,8 +1,8 @@
 //! Keeps the cost of an idle group independent of its size.
 //!
-//! In a group of more than [`FEW_MASTERS`], learners that have all entries get heartbeats in turn, and need no timer. Voters
-//! get them half as often. Election timeouts are the same and entries go to everybody at once, so
-//! elections and commits are as fast as in a small group.
+//! In a group of more than [`FEW_MASTERS`], learners that have all entries get heartbeats in turn, and need no timer.
+//! Voters get them half as often. Election timeouts are the same and entries go to everybody at once, so elections and
+//! commits are as fast as in a small group.
 
 use std::time::Duration;
 
@@ -52,8 +52,8 @@ impl Engine {
         self.raw.raft.msgs = messages;
     }
 
-    /// Counts the leader's silence before a message is handled, in place of a timer. A candidate may know before this learner
-    /// that it has become a voter, and it would refuse its vote while it believes that it hears a leader.
+    /// Counts the leader's silence before a message is handled, in place of a timer. A candidate may know before this
+    /// learner that it has become a voter, and it would refuse its vote while it believes that it hears a leader.
     pub(super) fn count_silence(&mut self, now: Time) {
         if self.turn_of(self.me).is_some() {
             self.ticked = self.now;

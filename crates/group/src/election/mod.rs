@@ -2,8 +2,8 @@
 //!
 //! The crate makes the decisions. This module protects it and makes it deterministic:
 //!
-//! - It checks every message first, because a commit index beyond the log, gaps between entries, absurd terms or unknown
-//!   senders would make the crate panic.
+//! - It checks every message first, because a commit index beyond the log, gaps between entries, absurd terms or
+//!   unknown senders would make the crate panic.
 //! - It draws the election timeouts from our own seed.
 //! - It holds back messages until what they depend on is durable, as [`Engine::written`] reports.
 //!
@@ -12,8 +12,8 @@
 //!        <── Action: Send, Write, Apply, Install, Read, Role ──
 //! ```
 //!
-//! An engine serves one membership. It starts from a [`mutirao_state_machine::StoredGroup`] that contains one, and ends when the node
-//! leaves the group.
+//! An engine serves one membership. It starts from a [`mutirao_state_machine::StoredGroup`] that contains one, and ends
+//! when the node leaves the group.
 
 mod check;
 mod clock;

@@ -115,7 +115,8 @@ impl Engine {
                 // All members ignore a change that is invalid for the current sets.
                 if let Ok(state) = self.raw.apply_conf_change(&conf_change_of(change)) {
                     self.members.push_back((entry.index, sets_of(&state)));
-                    // Each new member gets a buffer of 2 KB, which only a leader uses. It is allocated again when it is needed.
+                    // Each new member gets a buffer of 2 KB, which only a leader uses. It is allocated again when it is
+                    // needed.
                     self.raw.raft.maybe_free_inflight_buffers();
                 }
             }

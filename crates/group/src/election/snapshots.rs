@@ -10,8 +10,8 @@
 //!     │ <───── AGREE OK APPEND MATCH_INDEX ─── │ once it is durable
 //! ```
 //!
-//! An unanswered chunk is repeated. After many attempts the leader gives up, and starts again when it hears from the member.
-//! A receiver that was restarted asks for the first chunk.
+//! An unanswered chunk is repeated. After many attempts the leader gives up, and starts again when it hears from the
+//! member. A receiver that was restarted asks for the first chunk.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,17 +1,18 @@
-//! The leader's wall clock. It keeps fencing numbers growing when the state of the group is lost, and detects ticks that are
-//! far in the future.
+//! The leader's wall clock. It keeps fencing numbers growing when the state of the group is lost, and detects ticks
+//! that are far in the future.
 //!
 //! In the log, a grant is identified by the index of its entry. A group that is founded anew or restored from a backup
-//! starts with smaller indices. So clients get another number: index plus `AHEAD`. The leader chooses `AHEAD` so that the sum
-//! is at least the microseconds since 1970, and never decreases it. All members store it, so the next leader continues from
-//! there.
+//! starts with smaller indices. So clients get another number: index plus `AHEAD`. The leader chooses `AHEAD` so that
+//! the sum is at least the microseconds since 1970, and never decreases it. All members store it, so the next leader
+//! continues from there.
 //!
 //! ```text
 //!   FENCE of clients = index of the grant + AHEAD        AHEAD = max(every AHEAD before, microseconds since 1970 - index)
 //! ```
 //!
-//! Members of version 0.1 ignore `AHEAD` and would return smaller fencing numbers as leaders. So `AHEAD` stays 0 until all
-//! members support it. A member of version 0.1 that joins later gets no vote for its election as long as another can lead.
+//! Members of version 0.1 ignore `AHEAD` and would return smaller fencing numbers as leaders. So `AHEAD` stays 0 until
+//! all members support it. A member of version 0.1 that joins later gets no vote for its election as long as another
+//! can lead.
 //!
 //! Times before 2026 and after 2112 are ignored as wrong.
 

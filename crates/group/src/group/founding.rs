@@ -1,9 +1,9 @@
 //! Founding and joining a group: decides what a master without a group does.
 //!
-//! Two masters that start together must not found two groups. So each master names in its heartbeats the one that may found
-//! the group: the smallest id that it sees. A master founds the group only if every master that it sees names it. A master
-//! that names another does not found a group as long as it sees that other one. If the network is split at the very first
-//! start, both sides may still found a group. `--expect` prevents that.
+//! Two masters that start together must not found two groups. So each master names in its heartbeats the one that may
+//! found the group: the smallest id that it sees. A master founds the group only if every master that it sees names it.
+//! A master that names another does not found a group as long as it sees that other one. If the network is split at the
+//! very first start, both sides may still found a group. `--expect` prevents that.
 
 use std::time::Duration;
 

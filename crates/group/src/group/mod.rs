@@ -8,9 +8,9 @@
 //!   client ── request ──> any member ── forwarded ──> leader ── engine ──> ledger ──> answer
 //! ```
 //!
-//! A [`active_member::ActiveMember`] is the active membership of this node. The node passes in the state of its peers ([`Group::look`]),
-//! messages of members ([`Group::peer_message`], [`Group::proof`]) and requests of clients ([`Group::asked`]), and carries out the
-//! [`Effect`]s.
+//! A [`active_member::ActiveMember`] is the active membership of this node. The node passes in the state of its peers
+//! ([`Group::look`]), messages of members ([`Group::peer_message`], [`Group::proof`]) and requests of clients
+//! ([`Group::asked`]), and carries out the [`Effect`]s.
 
 mod active_member;
 mod answers;

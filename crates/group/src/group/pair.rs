@@ -4,7 +4,8 @@
 //! Both of two voters store every entry before it is committed. So if the log of one of them holds nothing but members,
 //! the other has committed nothing else either, and the group can be given up without loss. That happens in two cases:
 //!
-//! - This master was started without peers, has not heard the other one since, and gets a request. It founds a new group.
+//! - This master was started without peers, has not heard the other one since, and gets a request. It founds a new
+//!   group.
 //! - The other master says that it is no longer in this group. This one searches for a group again.
 //!
 //! A member that has no vote yet cannot know what the other has committed alone, and so gives up nothing.

@@ -1,5 +1,5 @@
-//! Identity proofs on links between members. Both ends must prove that they know the key of the group before either accepts
-//! an ELECT or AGREE message there.
+//! Identity proofs on links between members. Both ends must prove that they know the key of the group before either
+//! accepts an ELECT or AGREE message there.
 //!
 //! ```text
 //!   dialled link:   unproved ── challenge() ──> Challenged ── counter() ──> Proved

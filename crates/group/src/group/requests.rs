@@ -1,7 +1,7 @@
 //! Requests to the group.
 //!
-//! Any member accepts any request. The leader executes it. Other members forward it to the leader and pass the answer back.
-//! A forwarded request is not forwarded again: it is refused, and the first member asks the next leader.
+//! Any member accepts any request. The leader executes it. Other members forward it to the leader and pass the answer
+//! back. A forwarded request is not forwarded again: it is refused, and the first member asks the next leader.
 
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
@@ -149,8 +149,8 @@ impl Group {
     /// Executes a request as leader. `confirmed` means that the ledger contains everything that was committed when the
     /// request came.
     ///
-    /// A refusal that depends on the ledger needs this. Otherwise another node may already lead, or earlier entries may not be
-    /// applied yet, and a client that is told OVER would stop work that it may rightly do.
+    /// A refusal that depends on the ledger needs this. Otherwise another node may already lead, or earlier entries may
+    /// not be applied yet, and a client that is told OVER would stop work that it may rightly do.
     pub(super) fn lead(&mut self, pending: PendingRequest, confirmed: bool, now: Time) {
         if let Some((name, LeaseAction::Acquire { .. })) = pending.lease()
             && !pending.may_be_done

@@ -1,5 +1,5 @@
-//! A member whose state was restored from a copy. It may have forgotten entries that it has confirmed, so its vote could
-//! elect a leader that lacks them.
+//! A member whose state was restored from a copy. It may have forgotten entries that it has confirmed, so its vote
+//! could elect a leader that lacks them.
 //!
 //! It follows a leader like any member, and is an ordinary one again when it has caught up. Until then it supports only
 //! the candidate with the longest log of all voters, itself included. Each voter without a leader states the end of its
@@ -27,7 +27,8 @@ pub(super) struct CatchUp {
 }
 
 impl Group {
-    /// Declares that the stored state is a copy which may be outdated. [`Notice::CaughtUp`] follows when it no longer is.
+    /// Declares that the stored state is a copy which may be outdated. [`Notice::CaughtUp`] follows when it no longer
+    /// is.
     pub fn restored(&mut self, now: Time) {
         self.is_restored_alone = true;
         self.catch_up = Some(CatchUp { since: now, log_ends: SortedMap::new(), goal: None });

@@ -6,8 +6,8 @@ use mutirao_wire::{RaftId, ServerId};
 use super::state_machine::Group;
 
 impl Group {
-    /// Hands the leadership to a voter that `may_lead`. Call it repeatedly, because a transfer can fail, and this member
-    /// is elected again if no other can be.
+    /// Hands the leadership to a voter that `may_lead`. Call it repeatedly, because a transfer can fail, and this
+    /// member is elected again if no other can be.
     pub fn retire(&mut self, may_lead: impl Fn(&ServerId) -> bool, now: Time) {
         let heir = self.heir(may_lead);
         let Some(active) = &mut self.active else { return };

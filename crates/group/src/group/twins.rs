@@ -1,7 +1,7 @@
 //! Detects twins: two live processes with the same server id, caused by a copied data directory or a cloned machine.
 //!
-//! Each process draws a random `RUN` when it starts, and signs it in every identity proof. After a restart, only the new run
-//! appears. So if a run answers a fresh challenge although another run has proved itself since, both are alive:
+//! Each process draws a random `RUN` when it starts, and signs it in every identity proof. After a restart, only the
+//! new run appears. So if a run answers a fresh challenge although another run has proved itself since, both are alive:
 //!
 //! ```text
 //!   run a proves ── run b proves ──> older links are closed ── a proves again ──> twins

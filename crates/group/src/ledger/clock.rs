@@ -8,8 +8,8 @@
 //!   resign              another member may lead: forget everything
 //! ```
 //!
-//! A holder counts from the moment when it sent a request, this clock from a moment after its arrival. So every lease ends
-//! at the holder first (see [`super::HeldLease`]).
+//! A holder counts from the moment when it sent a request, this clock from a moment after its arrival. So every lease
+//! ends at the holder first (see [`super::HeldLease`]).
 
 use std::time::Duration;
 

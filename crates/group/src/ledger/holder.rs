@@ -7,8 +7,9 @@
 //!    └ is sent; its answer may come at any time
 //! ```
 //!
-//! The holder counts from the moment before it sends a request, the leader from the moment after it has received it. So the
-//! lease ends here before it can be granted elsewhere, as long as the speeds of the two clocks differ by less than a fifth.
+//! The holder counts from the moment before it sends a request, the leader from the moment after it has received it. So
+//! the lease ends here before it can be granted elsewhere, as long as the speeds of the two clocks differ by less than
+//! a fifth.
 
 use std::time::Duration;
 

@@ -8,11 +8,11 @@
 //! ```
 //!
 //! The fence of a grant is the index of its entry, so it grows with each grant of any lease. If the holder repeats its
-//! request, it keeps the fence. An EXPIRE that was proposed before the repetition must not end the lease, because the holder
-//! was told that it continues. `heard` detects this case.
+//! request, it keeps the fence. An EXPIRE that was proposed before the repetition must not end the lease, because the
+//! holder was told that it continues. `heard` detects this case.
 //!
-//! Clients see another number: the fence plus `ahead`, which is part of the entry (see `core::group::fences`). Version 0.1
-//! does not know `ahead`, so nothing here depends on it, and members of both versions get the same leases.
+//! Clients see another number: the fence plus `ahead`, which is part of the entry (see `core::group::fences`). Version
+//! 0.1 does not know `ahead`, so nothing here depends on it, and members of both versions get the same leases.
 
 use std::time::Duration;
 

@@ -6,8 +6,8 @@
 //!   Ledger::text ──> GroupWrite::Snapshot
 //! ```
 //!
-//! The ledger contains no clock: a lease ends by an entry. [`LeaseClock`] decides when the leader proposes that entry, and
-//! [`HeldLease`] how long the holder may rely on the lease.
+//! The ledger contains no clock: a lease ends by an entry. [`LeaseClock`] decides when the leader proposes that entry,
+//! and [`HeldLease`] how long the holder may rely on the lease.
 
 mod apps;
 mod clock;

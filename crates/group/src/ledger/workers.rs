@@ -1,7 +1,8 @@
 //! Adoptions and loans of workers in the ledger.
 //!
-//! Only an adoption increases the generation in a worker's epoch. So its record is kept for ever, and a former owner that was
-//! disconnected meanwhile has an outdated generation when it returns. A loan is kept until its end is recorded.
+//! Only an adoption increases the generation in a worker's epoch. So its record is kept for ever, and a former owner
+//! that was disconnected meanwhile has an outdated generation when it returns. A loan is kept until its end is
+//! recorded.
 
 use std::collections::VecDeque;
 

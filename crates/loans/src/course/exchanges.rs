@@ -1,5 +1,5 @@
-//! Requests to other nodes. Each has a connection of its own, and is sent again on a new one if it gets no answer. Each ends
-//! with one [`Notice::Outcome`].
+//! Requests to other nodes. Each has a connection of its own, and is sent again on a new one if it gets no answer. Each
+//! ends with one [`Notice::Outcome`].
 
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::{Outcome, Policy, Request};
@@ -19,8 +19,8 @@ pub(super) const POLICY: Policy = Policy { owner: LinkOwner::Course, shares: fal
 pub enum Purpose {
     /// `request_help` to the master at this address.
     Help(Token, Address),
-    /// To confirm or to ask about a borrowed loan. The token is that of the request for help, if the loans may still wait for it.
-    /// The number counts these requests in a row.
+    /// To confirm or to ask about a borrowed loan. The token is that of the request for help, if the loans may still
+    /// wait for it. The number counts these requests in a row.
     Loan(Uuid, Option<Token>, u32),
     /// To ask about the loan of a guest that waits for the answer to its registration.
     Admit(Box<Asker>, Box<Loan>),

@@ -1,8 +1,8 @@
-//! What generation 2026/2 of the course adds to a node: cached answers, requests that are sent again, registered workers, and
-//! a durable book of loans and epochs.
+//! What generation 2026/2 of the course adds to a node: cached answers, requests that are sent again, registered
+//! workers, and a durable book of loans and epochs.
 //!
-//! Nodes are known by their `node_id`, and loans by their `loan_id`. The handlers are in `node/course`, because each of them
-//! also involves the farm, the queue or the loans. A worker's side is in `worker/course.rs`.
+//! Nodes are known by their `node_id`, and loans by their `loan_id`. The handlers are in `node/course`, because each of
+//! them also involves the farm, the queue or the loans. A worker's side is in `worker/course.rs`.
 //!
 //! After a change of the [`Book`], everything that this machine sends is held back until the book is stored. So no node
 //! tells of a state that a crash could undo. If storing fails, it is tried again every second. A master stays silent

@@ -1,7 +1,8 @@
 //! Tries this generation with programs that close the connection on any line of another one.
 //!
-//! Such a program never reads a question behind that line, so every fourth connection begins with the question. A native
-//! node answers it too. Therefore the first answer is followed by the usual line, and only a later answer is believed.
+//! Such a program never reads a question behind that line, so every fourth connection begins with the question. A
+//! native node answers it too. Therefore the first answer is followed by the usual line, and only a later answer is
+//! believed.
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;

@@ -8,7 +8,8 @@
 //! 2. The host of the connection with the port in the payload, if the payload names only a port.
 //! 3. The address at which this node calls the peer that asks.
 //! 4. The host of the connection with the port of the address in the payload, if rule 1 rejected its host.
-//! 5. The configured peer or member at the host of the connection. If there are several, that host with this node's own port.
+//! 5. The configured peer or member at the host of the connection. If there are several, that host with this node's own
+//!    port.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,5 @@
-//! Loans of whole workers: a master whose queue overflows borrows workers from its neighbours and later sends them back.
-//! Only the state machine of these loans belongs here.
+//! Loans of whole workers: a master whose queue overflows borrows workers from its neighbours and later sends them
+//! back. Only the state machine of these loans belongs here.
 //!
 //! ```text
 //!        as borrower A                                            as owner B
@@ -347,8 +347,8 @@ pub enum Notice {
     /// Order this worker to move to another master. The farm tells it now, or at its next ALIVE.
     Order { worker: ServerId, order: WorkerMove },
     /// Cancel the last order to this worker. If the worker is still here, tell it to stay: send a
-    /// [`MoveKind::Redirect`](mutirao_wire::MoveKind) with this epoch and without a target. Then it stays even if it has
-    /// read the order and is finishing its jobs. If it is not here, do nothing.
+    /// [`MoveKind::Redirect`](mutirao_wire::MoveKind) with this epoch and without a target. Then it stays even if it
+    /// has read the order and is finishing its jobs. If it is not here, do nothing.
     TakeBack {
         worker: ServerId,
         /// Higher than the epoch of the cancelled order.

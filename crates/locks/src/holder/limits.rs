@@ -7,9 +7,9 @@
 //!    └ is sent    renewal                    by guard   node elect  gone           granted elsewhere
 //! ```
 //!
-//! The percentages are shares of the TTL with the default grace, which is 10 % between TERM and KILL. All times count from
-//! when a renewal was *sent* ([`HeldLease`]), on a clock that includes suspended time. If the guard is hung and does not
-//! kill the command, `node lock run` kills the guard and all processes below it.
+//! The percentages are shares of the TTL with the default grace, which is 10 % between TERM and KILL. All times count
+//! from when a renewal was *sent* ([`HeldLease`]), on a clock that includes suspended time. If the guard is hung and
+//! does not kill the command, `node lock run` kills the guard and all processes below it.
 
 use std::time::Duration;
 

@@ -20,7 +20,8 @@ pub(super) fn check(program: &OsStr) -> Result<OsString, (u8, String)> {
     check_in(program, &env::current_dir().unwrap_or_default(), env::var_os("PATH"), "")
 }
 
-/// Like [`check`], for a process with this absolute directory and this `PATH`. The `hint` follows if the file is missing.
+/// Like [`check`], for a process with this absolute directory and this `PATH`. The `hint` follows if the file is
+/// missing.
 pub(crate) fn check_in(
     program: &OsStr,
     dir: &Path,

@@ -6,8 +6,8 @@
 //!                         └────────────────────────────> settle(goal) <──────────────────────────┘
 //! ```
 //!
-//! All requests are about the same lease and holder, so repeating them is harmless. The time of a lease counts from when
-//! the answered request was sent.
+//! All requests are about the same lease and holder, so repeating them is harmless. The time of a lease counts from
+//! when the answered request was sent.
 
 use std::time::Duration;
 

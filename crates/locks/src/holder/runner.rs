@@ -303,8 +303,8 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Tells the candidate of processes that have changed their user, if they are new or `again` is set. Returns whether
-    /// there are any.
+    /// Tells the candidate of processes that have changed their user, if they are new or `again` is set. Returns
+    /// whether there are any.
     fn report_unstoppable(&mut self, again: bool) -> bool {
         let Some(running) = self.running.as_mut().filter(|_| !os::may_signal_all()) else { return false };
         let found = running.tree.unstoppable();

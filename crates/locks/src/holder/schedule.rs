@@ -1,7 +1,8 @@
 //! The times at which a timetable is due: multiples of an interval, or cron expressions in a time zone.
 //!
-//! Clock changes are treated as in Vixie cron. An expression whose minute or hour begins with `*` follows real time. Any
-//! other one names fixed times of day: a skipped time is due at the end of the gap, a repeated one only the first time.
+//! Clock changes are treated as in Vixie cron. An expression whose minute or hour begins with `*` follows real time.
+//! Any other one names fixed times of day: a skipped time is due at the end of the gap, a repeated one only the first
+//! time.
 
 use std::env;
 
@@ -184,8 +185,8 @@ mod tests {
         Schedule::calendar(at, cron, Some(zone), unix("2025-01-01T00:00Z"))
     }
 
-    /// The local times of the runs in the `hours` after `from`. The timetable is looked at each minute, once by a single
-    /// holder and once by a new holder each time, and both must run the same ticks, on time.
+    /// The local times of the runs in the `hours` after `from`. The timetable is looked at each minute, once by a
+    /// single holder and once by a new holder each time, and both must run the same ticks, on time.
     fn runs(text: &str, zone: &str, from: &str, hours: u64) -> Vec<String> {
         let schedule = schedule(text, zone).unwrap();
         let from = unix(from);

@@ -7,8 +7,8 @@
 //!      └── new name ──── Stopping (until all are gone) <─┘
 //! ```
 //!
-//! A candidate with a time limit lets the master end its wait at that limit. The answer is then either a grant or a refusal,
-//! and no grant is left behind. Only if no answer comes does it exit on its own, which withdraws the request.
+//! A candidate with a time limit lets the master end its wait at that limit. The answer is then either a grant or a
+//! refusal, and no grant is left behind. Only if no answer comes does it exit on its own, which withdraws the request.
 
 use std::collections::VecDeque;
 use std::time::Duration;

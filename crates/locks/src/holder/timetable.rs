@@ -1,10 +1,10 @@
 //! Decides when a timetable is due. A tick is a time of the schedule, in whole seconds since 1970. All candidates
 //! therefore calculate the same ticks, and ticks stay comparable if the schedule changes.
 //!
-//! The ledger, not the clock, makes sure that no tick runs twice. A tick is claimed before it runs, and it must be later
-//! than all claimed ones. If the holder's clock is behind, ticks run late. If it is ahead, they run early, and later holders
-//! wait until their clocks have caught up. The same happens after a clock is set back. The leading master limits the wait to
-//! an hour: it refuses and drops claims that are further ahead of its own clock.
+//! The ledger, not the clock, makes sure that no tick runs twice. A tick is claimed before it runs, and it must be
+//! later than all claimed ones. If the holder's clock is behind, ticks run late. If it is ahead, they run early, and
+//! later holders wait until their clocks have caught up. The same happens after a clock is set back. The leading master
+//! limits the wait to an hour: it refuses and drops claims that are further ahead of its own clock.
 
 use super::Missed;
 use super::schedule::Schedule;

@@ -20,7 +20,8 @@ const MAX_FORMER_CONTACTS: usize = 1024;
 /// The longest rumor with its profile. It must fit on a page.
 const MAX_RUMOR_BYTES: usize = MAX_LINE_BYTES - 2048;
 
-/// Each member adds this to the time between two announcements of a load, so a cluster of any size has at most 20 a second.
+/// Each member adds this to the time between two announcements of a load, so a cluster of any size has at most 20 a
+/// second.
 const LOAD_PAUSE_PER_MEMBER: Duration = Duration::from_millis(50);
 
 /// What is due for a member that is not `ALIVE`.
@@ -191,7 +192,8 @@ impl Gossip {
 /// Whether CPU or memory has moved by 15 points, the jobs have about doubled or halved, or the workers have changed.
 fn differs_much(new: LoadReport, old: LoadReport) -> bool {
     let counts = |load: LoadReport| (load.pending.checked_ilog2(), load.running.checked_ilog2(), load.workers);
-    // A CPU below 15 % is idle, and its noise is no news. Otherwise masters that last announced 20 % would cause pulls for minutes.
+    // A CPU below 15 % is idle, and its noise is no news. Otherwise masters that last announced 20 % would cause pulls
+    // for minutes.
     let cpu = new.cpu.get().max(150);
     let cpu_before = old.cpu.get().max(150);
     let step = if cpu == 150 { 50 } else { 150 };

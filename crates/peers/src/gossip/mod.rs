@@ -13,8 +13,8 @@
 //! Every node runs the timer of a suspicion itself, and never takes `TIMEOUT` from another. So a node that was slow or
 //! cut off cannot make the others drop a member.
 //!
-//! `members` is the table, `merge` changes it, `probes` detects failures, `rumors` spreads changes, `pulls` repairs what
-//! rumors have missed, and `packets` sends and admits packets.
+//! `members` is the table, `merge` changes it, `probes` detects failures, `rumors` spreads changes, `pulls` repairs
+//! what rumors have missed, and `packets` sends and admits packets.
 
 mod members;
 mod merge;

@@ -1,8 +1,8 @@
 //! Detects failures. In each period one member is pinged: in turn the next in the ring of ids, so that every member is
 //! watched, and a random one. While a large cluster is calm, periods are four times as long.
 //!
-//! Without an answer within half a period, three other members ping it too, and it is pinged over TCP. Without an answer
-//! a period later, it is suspected.
+//! Without an answer within half a period, three other members ping it too, and it is pinged over TCP. Without an
+//! answer a period later, it is suspected.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! Spreads news. Each round sends one packet of it to a few members, so the rate of packets has a fixed limit.
 //!
-//! The first round is sent at once. It includes the next member in the ring of ids, so without losses everybody is reached.
+//! The first round is sent at once. It includes the next member in the ring of ids, so without losses everybody is
+//! reached.
 
 use std::cmp::Reverse;
 use std::time::Duration;

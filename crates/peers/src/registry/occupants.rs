@@ -2,8 +2,8 @@
 //!
 //! A master that gets the heartbeat of another one calls it back and joins its cluster. So the first heartbeat on a new
 //! connection to a remembered address is *masked*: it names the role of a worker, which no version calls back. The
-//! connection serves nothing else until the node has accepted the answer. If it does not know who has answered, it calls
-//! [`Registry::hold_back`], and later [`Registry::accept`] or [`Registry::refuse`].
+//! connection serves nothing else until the node has accepted the answer. If it does not know who has answered, it
+//! calls [`Registry::hold_back`], and later [`Registry::accept`] or [`Registry::refuse`].
 //!
 //! An address that the operator has named is not remembered until a master has answered there.
 

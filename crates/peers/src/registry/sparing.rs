@@ -1,7 +1,7 @@
 //! Spares the peers of a large cluster their regular heartbeats.
 //!
-//! A row is spared while it agrees with gossip on whether its peer is alive. A live peer then keeps its connection and never
-//! times out by itself, and one that is gone is not called. While the two disagree, heartbeats run as usual.
+//! A row is spared while it agrees with gossip on whether its peer is alive. A live peer then keeps its connection and
+//! never times out by itself, and one that is gone is not called. While the two disagree, heartbeats run as usual.
 
 use std::time::Duration;
 
@@ -56,8 +56,8 @@ impl Registry {
         }
     }
 
-    /// Sends one heartbeat to the spared peer whose turn it is, usually in every second interval. That keeps connections from
-    /// being closed as idle, and finds broken ones and new programs at old addresses.
+    /// Sends one heartbeat to the spared peer whose turn it is, usually in every second interval. That keeps
+    /// connections from being closed as idle, and finds broken ones and new programs at old addresses.
     pub fn call_next(&mut self, now: Time) {
         if now < self.next_turn {
             return;

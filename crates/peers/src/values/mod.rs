@@ -1,7 +1,7 @@
 //! Shared values: a map that every master has a copy of, in which the last writer wins.
 //!
-//! A write of a client becomes visible when it is durable, so a restart never uses a version twice. A replica is visible
-//! and passed on at once, and stored afterwards. One [`Batch`] is on its way to the disk at a time.
+//! A write of a client becomes visible when it is durable, so a restart never uses a version twice. A replica is
+//! visible and passed on at once, and stored afterwards. One [`Batch`] is on its way to the disk at a time.
 //!
 //! `table` decides which record wins, and `replication` gets records from other masters.
 
@@ -128,7 +128,8 @@ impl Values {
         self.wall = (wall, now);
     }
 
-    /// Whether a record of the cluster fits into the room that is kept for its kind. `is_lease`: whether a lease exists.
+    /// Whether a record of the cluster fits into the room that is kept for its kind. `is_lease`: whether a lease
+    /// exists.
     fn has_own_room(&self, key: &str, size: usize, is_lease: &dyn Fn(&str) -> bool) -> bool {
         let (prefixes, most) = match lease_of(key) {
             // Clients can fill their own room with such keys.
@@ -177,7 +178,8 @@ impl Values {
         self.publish_among(&|_| false, key, value, ttl, now)
     }
 
-    /// Accepts any write. `is_lease` says whether a lease exists, so that the records of its schedule may use their room.
+    /// Accepts any write. `is_lease` says whether a lease exists, so that the records of its schedule may use their
+    /// room.
     pub fn publish_among(
         &mut self,
         is_lease: &dyn Fn(&str) -> bool,

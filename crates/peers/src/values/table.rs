@@ -1,4 +1,5 @@
-//! The latest record of each key. Merging the same records in any order gives the same table, until tombstones are dropped.
+//! The latest record of each key. Merging the same records in any order gives the same table, until tombstones are
+//! dropped.
 
 use std::ops::Bound;
 use std::sync::Arc;

@@ -1,12 +1,14 @@
 //! Finds the end of each message in input that is not simply one object per line, and skips what belongs to no message.
 //!
-//! A message is one object. It may span several lines, and the next one may follow without a newline. The scan skips a UTF-8 byte order
-//! mark, NULs, and a length before an object, in digits or in binary (`DataOutputStream.writeUTF`, `struct.pack`).
+//! A message is one object. It may span several lines, and the next one may follow without a newline. The scan skips a
+//! UTF-8 byte order mark, NULs, and a length before an object, in digits or in binary (`DataOutputStream.writeUTF`,
+//! `struct.pack`).
 //!
-//! An array is kept together like an object, so that it is refused once and not line by line. Input that cannot be JSON ends with its line.
-//! The lines after it are dropped if they can only be the rest of it.
+//! An array is kept together like an object, so that it is refused once and not line by line. Input that cannot be JSON
+//! ends with its line. The lines after it are dropped if they can only be the rest of it.
 //!
-//! The scan looks only at brackets, strings and the first byte of each line. The parser decides whether an object is well-formed.
+//! The scan looks only at brackets, strings and the first byte of each line. The parser decides whether an object is
+//! well-formed.
 
 use std::time::Duration;
 
@@ -49,8 +51,8 @@ pub(super) struct Scan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Plain,
-    /// Its first key is in lower case, as in the envelopes that programs write. If it breaks off after a colon, an object at the
-    /// beginning of the next line is the next message.
+    /// Its first key is in lower case, as in the envelopes that programs write. If it breaks off after a colon, an
+    /// object at the beginning of the next line is the next message.
     Envelope,
     /// More brackets have been open than `arrays` has bits, so `arrays` can no longer be used.
     Deep,

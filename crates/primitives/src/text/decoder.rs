@@ -1,7 +1,8 @@
 //! The one decoder for text that users bring. It reads no further than it must, so it also serves pipes.
 //!
-//! [`Decoder`] gives UTF-8 without a byte order mark, and [`Lines`] splits that at the line breaks of any system. Neither
-//! ever replaces a character or guesses a code page: bytes that are not UTF-8 pass unchanged, and the caller judges them.
+//! [`Decoder`] gives UTF-8 without a byte order mark, and [`Lines`] splits that at the line breaks of any system.
+//! Neither ever replaces a character or guesses a code page: bytes that are not UTF-8 pass unchanged, and the caller
+//! judges them.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Read};

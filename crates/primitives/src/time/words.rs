@@ -24,8 +24,8 @@ pub fn split_unit(text: &str) -> (&str, &str) {
     (number, unit.trim_start())
 }
 
-/// A number from [`split_unit`] times `factor`, rounded down, and whether that is exact. Uses no floating-point numbers,
-/// so that every machine gets the same result.
+/// A number from [`split_unit`] times `factor`, rounded down, and whether that is exact. Uses no floating-point
+/// numbers, so that every machine gets the same result.
 pub fn scaled(number: &str, factor: u128) -> Option<(u128, bool)> {
     let (whole, part) = number.split_once('.').unwrap_or((number, ""));
     // Further decimals are far below a nanosecond.

@@ -1,4 +1,5 @@
-//! Prints a line of JSON for each request. A thread does the writing, so a reader that stalls costs lines, not requests.
+//! Prints a line of JSON for each request. A thread does the writing, so a reader that stalls costs lines, not
+//! requests.
 
 use std::io::{self, Write};
 use std::net::IpAddr;

@@ -1,10 +1,11 @@
 //! The connection of a client. It carries one request at a time; those that were sent ahead wait in the socket.
 //!
-//! The event loop calls [`Client::read`] and then [`Client::write`] whenever one of the client's sockets is ready. An error
-//! means that the connection is over, and the loop calls [`Client::close`].
+//! The event loop calls [`Client::read`] and then [`Client::write`] whenever one of the client's sockets is ready. An
+//! error means that the connection is over, and the loop calls [`Client::close`].
 //!
 //! A client that has left looks like one that has only finished sending, until something is written to it. So while its
-//! backend is silent, it gets *probes*: single bytes of its response, ahead of time. One that has left answers with a reset.
+//! backend is silent, it gets *probes*: single bytes of its response, ahead of time. One that has left answers with a
+//! reset.
 
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};

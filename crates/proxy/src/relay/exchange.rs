@@ -77,8 +77,8 @@ impl Exchange {
         self.is_http_10 && self.has_response() && !self.is_response_done()
     }
 
-    /// Bytes that the client can be sent before the backend has said more: the start of every head, or leading zeros for
-    /// the size of the next chunk. Within any other body there are none.
+    /// Bytes that the client can be sent before the backend has said more: the start of every head, or leading zeros
+    /// for the size of the next chunk. Within any other body there are none.
     pub(super) fn foreseeable(&self) -> &'static [u8] {
         match self.response {
             None => b"HTTP/1.1 ",
@@ -99,8 +99,9 @@ impl Exchange {
         self.request.copier.end(out)
     }
 
-    /// Moves bytes of the response to `out`. An incomplete head stays in `input`, and so does what follows the response.
-    /// `add_fields` is called for the final head, with its status. After an error, nothing of this input was forwarded.
+    /// Moves bytes of the response to `out`. An incomplete head stays in `input`, and so does what follows the
+    /// response. `add_fields` is called for the final head, with its status. After an error, nothing of this input was
+    /// forwarded.
     pub(super) fn response_bytes(
         &mut self,
         input: &mut &[u8],
@@ -174,8 +175,8 @@ impl Exchange {
 
     /// Chooses how the body reaches the client, and writes the fields for that.
     fn frame_response(&mut self, head: &ResponseHead<'_>, out: &mut Vec<u8>) -> BodyCopier {
-        // Some servers stop reading HTTP after a request for an upgrade, even if they decline it. One that answers before
-        // the request is complete may take the rest for another request.
+        // Some servers stop reading HTTP after a request for an upgrade, even if they decline it. One that answers
+        // before the request is complete may take the rest for another request.
         self.keeps_backend = head.keep_alive && !self.wants_websocket && self.is_request_done();
         if self.is_tunnel() {
             put!(out, headers::UPGRADE);

@@ -30,7 +30,8 @@ const HOP_BY_HOP: [&str; 9] = [
     "upgrade",
 ];
 
-/// Fields of a request that the proxy writes itself. `Proxy` is only removed: CGI programs would take it for `HTTP_PROXY`.
+/// Fields of a request that the proxy writes itself. `Proxy` is only removed: CGI programs would take it for
+/// `HTTP_PROXY`.
 const REPLACED: [&str; 10] = [
     "expect",
     "forwarded",
@@ -130,8 +131,8 @@ impl Origin {
     }
 }
 
-/// Whether the request asks for a WebSocket. Other upgrades, such as `h2c`, are ignored: requests within them would bypass
-/// the routes and the checks of the proxy.
+/// Whether the request asks for a WebSocket. Other upgrades, such as `h2c`, are ignored: requests within them would
+/// bypass the routes and the checks of the proxy.
 pub(super) fn wants_websocket(head: &Head<'_>) -> bool {
     let lists = |name, wanted| head.list(name).any(|item| item.eq_ignore_ascii_case(wanted));
     lists("upgrade", "websocket") && lists("connection", "upgrade") && head.method == "GET" && !head.is_http_10

@@ -330,7 +330,8 @@ impl Transfer {
             }
     }
 
-    /// Handles the deadline. Only the side that was awaited is blamed. `client_reads`: whether it takes what it is sent.
+    /// Handles the deadline. Only the side that was awaited is blamed. `client_reads`: whether it takes what it is
+    /// sent.
     pub(super) fn expire(&mut self, client_reads: bool, cx: &mut Context) -> Result<(), Failure> {
         let time = spoken(self.deadline(&cx.table.forwarding) - self.progressed);
         let Stage::Assigned(attempt) = &self.stage else {

@@ -1,10 +1,11 @@
 //! The rule of the majority, for subtotals of three or more masters.
 //!
-//! A master that hears no majority may be the one that is cut off, and then the others take its jobs over. So it *holds* all
-//! jobs with copies, its own and those of others: it starts none, and finds no new backup for them. Attempts that run go on.
+//! A master that hears no majority may be the one that is cut off, and then the others take its jobs over. So it
+//! *holds* all jobs with copies, its own and those of others: it starts none, and finds no new backup for them.
+//! Attempts that run go on.
 //!
-//! When the majority is back after more than a moment, each job stays held until the other master that has it has reported
-//! its state, or would have if it lived.
+//! When the majority is back after more than a moment, each job stays held until the other master that has it has
+//! reported its state, or would have if it lived.
 
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::requests::PATIENCE;
@@ -25,8 +26,8 @@ pub(super) struct Majority {
 }
 
 impl Copies {
-    /// Sets whether this master hears a majority of its group. `None`: the group has fewer than three members. Call it before
-    /// each [`Copies::step`].
+    /// Sets whether this master hears a majority of its group. `None`: the group has fewer than three members. Call it
+    /// before each [`Copies::step`].
     pub fn set_majority(&mut self, is_heard: Option<bool>, queue: &mut Queue, now: Time) {
         let is_missing = is_heard == Some(false);
         let was_missing = std::mem::replace(&mut self.majority.is_missing, is_missing);
@@ -41,7 +42,8 @@ impl Copies {
             }
             return;
         }
-        // Nobody takes a job over during an election. A process that was suspended has not noticed that it heard nothing.
+        // Nobody takes a job over during an election. A process that was suspended has not noticed that it heard
+        // nothing.
         let harmless = if was_missing { self.timeout / 4 } else { self.timeout / 2 };
         let before = std::mem::replace(&mut self.majority.heard, is_heard.map(|_| now));
         if before.is_some_and(|before| before + harmless <= now) {

@@ -1,21 +1,22 @@
 //! Keeps jobs with `COPIES` 2 on two masters, so that the loss of one disk loses nothing.
 //!
-//! The master that has sent a job to another one is its *primary* there, and the receiver is its *backup*. Both send each
-//! other every change (`exchange`), and the queue merges them. For each job, [`Copies::review`] applies these rules:
+//! The master that has sent a job to another one is its *primary* there, and the receiver is its *backup*. Both send
+//! each other every change (`exchange`), and the queue merges them. For each job, [`Copies::review`] applies these
+//! rules:
 //!
 //! - While its primary lives, a copy is parked. When the primary has been silent for the timeout, the job runs here.
 //!   When the primary is back, the job is parked again; an attempt that has begun here goes on.
 //! - A job that may run here has one usable backup. A former backup keeps its copy until the new one has stored it.
 //! - A state is reported only when the other master has it too. If no other master can be used, it is reported all the
 //!   same, but no job is accepted.
-//! - A job with an option that version 0.1 would ignore has no such master as its backup. If only those are there, a new
-//!   one is refused.
+//! - A job with an option that version 0.1 would ignore has no such master as its backup. If only those are there, a
+//!   new one is refused.
 //! - A master that was restored from an older copy of its state takes the jobs that it lacks back from their backups.
 //! - After a restart, jobs wait until their backups have reported, or would have if they lived.
 //! - In a group of three or more, no job starts while this master hears no `majority`.
 //!
-//! Only the primary of a copy is stored. Everything else follows from who is heard, so in a group of two, masters that are
-//! cut off from each other both run a job.
+//! Only the primary of a copy is stored. Everything else follows from who is heard, so in a group of two, masters that
+//! are cut off from each other both run a job.
 //!
 //! Inputs are the changes of the queue, requests, answers and ticks. [`Copies::step`] must follow each of them.
 
@@ -135,8 +136,8 @@ impl Copies {
         self.candidates = candidates;
     }
 
-    /// The master that the next job is copied to. `is_newer`: the job has an option that version 0.1 would ignore. The error
-    /// says why there is none.
+    /// The master that the next job is copied to. `is_newer`: the job has an option that version 0.1 would ignore. The
+    /// error says why there is none.
     pub fn next_backup(&self, is_newer: bool) -> Result<&(ServerId, Address), String> {
         let is_usable = |id| self.partners.get(id).is_none_or(|it: &Partner| it.is_usable_for(is_newer));
         let usable = self.candidates.iter().filter(|(id, _)| is_usable(id));

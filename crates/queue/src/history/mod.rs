@@ -18,8 +18,8 @@ use mutirao_wire::incident::{Incident, IncidentKind};
 use mutirao_wire::time::Time;
 use mutirao_wire::{EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceName, quote};
 
-/// The ring buffers of a history, with their capacities. They are separate so that frequent records do not displace rare
-/// ones.
+/// The ring buffers of a history, with their capacities. They are separate so that frequent records do not displace
+/// rare ones.
 pub const RINGS: [(&str, usize); 3] = [("jobs", 10_000), ("events", 10_000), ("attempts", 1000)];
 
 /// Each start skips more numbers than a crash can have left unstored.

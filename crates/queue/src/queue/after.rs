@@ -1,8 +1,8 @@
 //! Holds a job with `AFTER` until its predecessors have ended OK, and that is durable.
 //!
 //! Jobs that name the same predecessors share a *gate*. Whenever such a job would become QUEUED while its gate is shut,
-//! it is *held* instead: it counts as DELAYED. Nothing about that is stored, because it follows from the jobs. The state of
-//! a batch is read from its counts, so the end of a predecessor costs the same however many jobs wait for it.
+//! it is *held* instead: it counts as DELAYED. Nothing about that is stored, because it follows from the jobs. The
+//! state of a batch is read from its counts, so the end of a predecessor costs the same however many jobs wait for it.
 //!
 //! ```text
 //!   held ──┬── all predecessors are OK, and no batch among them is still being submitted: QUEUED
@@ -313,7 +313,8 @@ impl Queue {
         self.after.changed.extend(before.difference(&self.after.open).cloned());
     }
 
-    /// Releases or cancels the jobs whose predecessors have ended. Returns whether a job may be waiting for a worker now.
+    /// Releases or cancels the jobs whose predecessors have ended. Returns whether a job may be waiting for a worker
+    /// now.
     #[inline]
     pub fn open_gates(&mut self, now: Time) -> bool {
         self.after.is_restoring = false;
@@ -434,7 +435,8 @@ impl Queue {
         Some(format!("{} {}", self.after.gates.get(&**names)?.first, self.standing(names).ok))
     }
 
-    /// The predecessors of a job that are OK, name by name and in the order of their acceptance. Visits every job that is OK.
+    /// The predecessors of a job that are OK, name by name and in the order of their acceptance. Visits every job that
+    /// is OK.
     pub fn predecessors(&self, number: JobNumber, now: Time) -> Vec<Predecessor> {
         let describe = |name: &ServiceName, owner, number| {
             let job = self.table.get(number)?;

@@ -1,7 +1,7 @@
 //! Counts jobs by service and status while they change, so that reading the counts visits no job.
 //!
-//! Clients choose the names of services. So only the first [`MAX_SERVICES`] names get counts of their own, which they keep
-//! until the node stops. All later ones are counted together.
+//! Clients choose the names of services. So only the first [`MAX_SERVICES`] names get counts of their own, which they
+//! keep until the node stops. All later ones are counted together.
 
 use mutirao_wire::{JobOptions, JobStatus, Needs, ServiceName};
 

@@ -156,8 +156,9 @@ impl Queue {
         let Some(worker) = worker.filter(|_| process != Some(Process::Same)) else { return };
         let Some(job) = self.table.get(number) else { return };
         let nth = job.attempt;
-        // A power cut during the first attempt must not bury a job, whatever its number of attempts is. Attempts that do not
-        // count are included in `nth`: the disk does not say why they were spared, and a job that takes its machine down must end.
+        // A power cut during the first attempt must not bury a job, whatever its number of attempts is. Attempts that
+        // do not count are included in `nth`: the disk does not say why they were spared, and a job that takes its
+        // machine down must end.
         let excused = if process == Some(Process::New) { 1 } else { job.attempts.saturating_add(EXTRA_IF_AWAY) };
         let is_shared = nth <= excused || self.holds.crowded.contains(&worker);
         self.resume(number, nth, &worker, now);

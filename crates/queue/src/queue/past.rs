@@ -1,6 +1,7 @@
 //! Remembers why a job waited, so that it can be explained after its end.
 //!
-//! The cause is noted for each lane, not for each job. A job that starts takes the latest cause that held while it waited.
+//! The cause is noted for each lane, not for each job. A job that starts takes the latest cause that held while it
+//! waited.
 
 use std::time::Duration;
 

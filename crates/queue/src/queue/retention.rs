@@ -4,7 +4,8 @@
 //! - Buried jobs, which somebody may want to kick: as many as may wait or run, or `keep_results` if that is more, for
 //!   ten times `keep_for`.
 //! - Ended jobs of batches: likewise, so that a batch is still complete when its last job ends.
-//! - The predecessors of a job that may still run are *pinned* when their time has come, and stay until that job is done.
+//! - The predecessors of a job that may still run are *pinned* when their time has come, and stay until that job is
+//!   done.
 //! - All together: at most half of `max_bytes`, so that old results never block new jobs.
 //!
 //! The oldest go first. Each job is kept for at least [`GRACE`] after its end, so that clients that wait for it get the

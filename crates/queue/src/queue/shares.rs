@@ -1,8 +1,8 @@
 //! Fair shares: decides which queue gets the next free slot. Priorities count within a queue.
 //!
-//! A queue at its limit gets none. Of the others, those that run less than their weighted part of the jobs go first, so long
-//! jobs cannot crowd out short ones. Among equals, stride scheduling hands out the starts in proportion to the weights.
-//! A queue is named by an `Option`, in which `None` is the default queue.
+//! A queue at its limit gets none. Of the others, those that run less than their weighted part of the jobs go first, so
+//! long jobs cannot crowd out short ones. Among equals, stride scheduling hands out the starts in proportion to the
+//! weights. A queue is named by an `Option`, in which `None` is the default queue.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;

@@ -1,8 +1,8 @@
 //! Answers TIMELINE: from when to when each attempt ran, and on which worker.
 //!
 //! A job knows its last attempt, and the kept jobs are sorted by their ends. So a job that succeeds costs nothing here.
-//! Only the attempts that a job forgets, such as one that was recalled, are noted in [`Earlier`], and they are not stored.
-//! An attempt may be listed twice. Its first end is the one that counts.
+//! Only the attempts that a job forgets, such as one that was recalled, are noted in [`Earlier`], and they are not
+//! stored. An attempt may be listed twice. Its first end is the one that counts.
 
 use std::collections::VecDeque;
 use std::time::Duration;

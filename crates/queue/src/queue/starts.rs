@@ -136,8 +136,8 @@ impl Queue {
         })
     }
 
-    /// A number above the attempts that a restore may have erased; 0 if the job is newer than the last restore. The number
-    /// of the start that found the restored state is large enough, and differs for each restore.
+    /// A number above the attempts that a restore may have erased; 0 if the job is newer than the last restore. The
+    /// number of the start that found the restored state is large enough, and differs for each restore.
     #[inline]
     pub(super) fn first_unused_attempt(&self, number: JobNumber, job: &Job) -> u32 {
         let restored = self.copied.lineage.restored;
@@ -150,8 +150,8 @@ impl Queue {
         if first.boot() < restored { restored } else { 0 }
     }
 
-    /// Whether clients might not get the files of an attempt that is not running here. Its worker may then not go on with it,
-    /// and its result is ignored.
+    /// Whether clients might not get the files of an attempt that is not running here. Its worker may then not go on
+    /// with it, and its result is ignored.
     pub(super) fn may_lack_outputs(&self, number: JobNumber, job: &Job, nth: u32) -> bool {
         let Some(set) = job.options().and_then(|options| options.files.as_ref()) else { return false };
         // Clients get the files of the last attempt.

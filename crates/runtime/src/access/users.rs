@@ -1,8 +1,8 @@
 //! Records who makes jobs and schedules, and confines a token with the role `user` to what it owns.
 //!
 //! [`confine`] lists all that a user may send; anything else is refused. Requests get the names under which the master
-//! stores the user's keys, batches and sets, and [`show`] turns them back. A job of somebody else looks like one that does
-//! not exist. A user adds to a table only while it has less of it than is still free, so others always find room.
+//! stores the user's keys, batches and sets, and [`show`] turns them back. A job of somebody else looks like one that
+//! does not exist. A user adds to a table only while it has less of it than is still free, so others always find room.
 
 use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
 use mutirao_core::CoreView;

@@ -1,7 +1,7 @@
 //! The port of a supervisor. It takes reports and serves the dashboard, plainly or over TLS.
 //!
-//! Each connection has a thread, which never holds the lock while it uses its socket. When there are too many, the address
-//! with the most connections loses its oldest one, so a report always gets in.
+//! Each connection has a thread, which never holds the lock while it uses its socket. When there are too many, the
+//! address with the most connections loses its oldest one, so a report always gets in.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};

@@ -1,8 +1,8 @@
 //! Gives a job with `AFTER` the outputs of its predecessors. Everything blocks.
 //!
-//! The master presents them as one file, [`AFTER_FILE`]: for each predecessor a [`Header`] as a line of JSON, followed by
-//! its stored files, and at the end an empty line. So thousands of them cost one request, which can be resumed like any
-//! other. The worker unpacks that beside the inputs of the job:
+//! The master presents them as one file, [`AFTER_FILE`]: for each predecessor a [`Header`] as a line of JSON, followed
+//! by its stored files, and at the end an empty line. So thousands of them cost one request, which can be resumed like
+//! any other. The worker unpacks that beside the inputs of the job:
 //!
 //! ```text
 //!   after/NAME.jsonl    a line for each job that NAME stands for
@@ -135,8 +135,8 @@ impl Bundle {
     }
 }
 
-/// Sorts the jobs of a batch by the `N` of their `ROW`, because a full queue may have accepted them in another order. If
-/// these numbers do not tell them apart, they stay in the order of their acceptance.
+/// Sorts the jobs of a batch by the `N` of their `ROW`, because a full queue may have accepted them in another order.
+/// If these numbers do not tell them apart, they stay in the order of their acceptance.
 fn in_input_order(jobs: &[Predecessor]) -> Vec<&Predecessor> {
     let number = |job: &Predecessor| job.row.as_ref()?.member("N")?.as_str().parse::<u64>().ok();
     let by_number = BTreeMap::from_iter(jobs.iter().filter_map(|job| Some((number(job)?, job))));
@@ -258,7 +258,8 @@ impl Layout<'_> {
         file.set_modified(self.modified)
     }
 
-    /// Gives each output that only one predecessor wrote its own path too, unless an input or another output is in the way.
+    /// Gives each output that only one predecessor wrote its own path too, unless an input or another output is in the
+    /// way.
     fn repeat_at_top(self) -> io::Result<()> {
         for (name, writer) in &self.writers {
             let is_reserved = RESERVED.iter().any(|reserved| name.starts_with(reserved));

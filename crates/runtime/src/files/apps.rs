@@ -1,8 +1,8 @@
 //! The inputs of apps. Each is a set with one archive, whose hash is in the name of the set.
 //!
-//! The client uploads it to the masters that it reaches. A master keeps the sets that its ledger names, and fetches those
-//! that it lacks from the other members. A worker downloads a set from its own master into its cache. Each instance gets a
-//! copy, which stays while the instance is restarted in place.
+//! The client uploads it to the masters that it reaches. A master keeps the sets that its ledger names, and fetches
+//! those that it lacks from the other members. A worker downloads a set from its own master into its cache. Each
+//! instance gets a copy, which stays while the instance is restarted in place.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -142,7 +142,8 @@ impl Reactor {
         self.files.apps.copies.get(&fence).map(|copy| copy.path.clone()).filter(|path| path.exists())
     }
 
-    /// Tries once to give an instance its directory, and then calls `then`. Dropping the sender of `stop` cuts that short.
+    /// Tries once to give an instance its directory, and then calls `then`. Dropping the sender of `stop` cuts that
+    /// short.
     pub(crate) fn fetch_for_instance(
         &mut self,
         launch: &Launch,

@@ -1,8 +1,8 @@
 //! Gives each run a directory with its inputs, and keeps them for the next run of the same set. Everything blocks.
 //!
-//! A set is downloaded once, into an *original* that no run sees. A run gets a copy. Afterwards, what the run has created
-//! or changed is removed from that copy, which then waits as a *spare* for the next run. So only changed files are copied
-//! again. A [`Stamp`] shows any change, also one by a job that runs as root.
+//! A set is downloaded once, into an *original* that no run sees. A run gets a copy. Afterwards, what the run has
+//! created or changed is removed from that copy, which then waits as a *spare* for the next run. So only changed files
+//! are copied again. A [`Stamp`] shows any change, also one by a job that runs as root.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -124,8 +124,8 @@ impl Cache {
         self.sets().is_empty()
     }
 
-    /// Creates `dir` with the inputs of a set. `key` names the master, the set and its version; without it nothing is kept.
-    /// `after`: the folder of a run that also gets the outputs of its predecessors.
+    /// Creates `dir` with the inputs of a set. `key` names the master, the set and its version; without it nothing is
+    /// kept. `after`: the folder of a run that also gets the outputs of its predecessors.
     pub(super) fn provide(
         &self,
         remote: &Remote,
@@ -333,7 +333,8 @@ pub(super) fn write_input(
     Ok(())
 }
 
-/// Removes everything from a directory that has another stamp than in `stamps`, or none. Returns the stamps of the rest.
+/// Removes everything from a directory that has another stamp than in `stamps`, or none. Returns the stamps of the
+/// rest.
 fn remove_changes(dir: &Path, mut stamps: Stamps) -> io::Result<Stamps> {
     // If the directory itself has become a link, the files behind it are not ours.
     let own = stamps.remove_entry(Path::new("")).filter(|(_, stamp)| Stamp::at(dir).is_ok_and(|now| now == *stamp));
@@ -364,7 +365,8 @@ fn outlast(stamps: &Stamps, probe: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether stamps show every change below `dir`. In a tmpfs, writing through mapped memory can leave the times as they are.
+/// Whether stamps show every change below `dir`. In a tmpfs, writing through mapped memory can leave the times as they
+/// are.
 #[cfg(target_os = "linux")]
 fn shows_changes(dir: &Path) -> bool {
     const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;

@@ -1,8 +1,9 @@
 //! Keeps a set of files from being deleted while a client or another master uploads it for a new job.
 //!
-//! A client or another master lists a set, uploads what is missing, and only then sends the job or its copy. Until that job arrives,
-//! nothing uses the set, and the end of an older job may have released it. So such a transfer claims its set, and the claim lasts a
-//! little longer than the transfer. If the set is already being deleted, the transfer waits for that, and finds it empty.
+//! A client or another master lists a set, uploads what is missing, and only then sends the job or its copy. Until that
+//! job arrives, nothing uses the set, and the end of an older job may have released it. So such a transfer claims its
+//! set, and the claim lasts a little longer than the transfer. If the set is already being deleted, the transfer waits
+//! for that, and finds it empty.
 
 use std::time::Duration;
 
@@ -27,7 +28,8 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// Claims a set for one transfer. If the set is being deleted, the transfer must wait until the returned channel is closed.
+    /// Claims a set for one transfer. If the set is being deleted, the transfer must wait until the returned channel is
+    /// closed.
     pub(super) fn begin(&mut self, set: &str) -> Option<Receiver<()>> {
         self.claims.entry(set.to_owned()).or_default().transfers += 1;
         self.deleting.get(set).cloned()

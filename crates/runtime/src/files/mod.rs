@@ -1,4 +1,5 @@
-//! Moves the files of jobs. Each transfer has a connection and a thread of its own, so the event loop sees none of the bytes.
+//! Moves the files of jobs. Each transfer has a connection and a thread of its own, so the event loop sees none of the
+//! bytes.
 //!
 //! ```text
 //!   mod      the master's part: orders, pushes to other masters, and deleting sets
@@ -209,8 +210,8 @@ impl Reactor {
         });
     }
 
-    /// Deletes the sets that were released or abandoned, except those that are in use or claimed. A hold protects a set until
-    /// it counts as abandoned. One sweep runs at a time.
+    /// Deletes the sets that were released or abandoned, except those that are in use or claimed. A hold protects a set
+    /// until it counts as abandoned. One sweep runs at a time.
     fn sweep(&mut self) {
         self.files.claims.expire(self.scheduler.now);
         let released = mem::take(&mut self.files.released);

@@ -1,5 +1,5 @@
-//! A run with files: download the inputs, run the service, upload the outputs. The core learns of the end only after that,
-//! so the files of a job that has ended are durable.
+//! A run with files: download the inputs, run the service, upload the outputs. The core learns of the end only after
+//! that, so the files of a job that has ended are durable.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -240,8 +240,8 @@ fn list_inputs(remote: &Remote) -> io::Result<Listing> {
     Ok(listing)
 }
 
-/// Puts the inputs into the workspace. Also returns the parameters, if they are among them. `cached_as` names the master and
-/// the set, if other runs may want the same inputs. `after`: the folder of a run that has predecessors.
+/// Puts the inputs into the workspace. Also returns the parameters, if they are among them. `cached_as` names the
+/// master and the set, if other runs may want the same inputs. `after`: the folder of a run that has predecessors.
 fn fetch(
     remote: &Remote,
     listing: &Listing,
@@ -314,8 +314,8 @@ struct Outputs {
     /// As in [`Fetched`].
     archive_bytes: Option<u64>,
     parcel: Parcel,
-    /// The names of links, of special files, and of what is in a directory and cannot be sent. They do not fail the job,
-    /// because programs leave much in directories that nobody wants.
+    /// The names of links, of special files, and of what is in a directory and cannot be sent. They do not fail the
+    /// job, because programs leave much in directories that nobody wants.
     left_behind: Vec<String>,
     /// Why files at the top cannot be sent. They fail the job.
     refusals: Vec<String>,

@@ -61,8 +61,8 @@ impl Connections {
         self.slots.get_mut(slot)
     }
 
-    /// Replaces the stream of an accepted connection. After an error the connection is gone, and the time of its timer is
-    /// returned.
+    /// Replaces the stream of an accepted connection. After an error the connection is gone, and the time of its timer
+    /// is returned.
     pub(crate) fn change_stream(
         &mut self,
         slot: usize,

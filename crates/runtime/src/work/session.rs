@@ -14,8 +14,8 @@ pub(crate) fn begin(dir: Option<&Dir>, random: u64) -> Session {
     Session { number, follows, machine: machine() }
 }
 
-/// Machines made from one image may share their name, but not the id of their boot. A container with a network of its own
-/// counts as a machine, because it has its own ports.
+/// Machines made from one image may share their name, but not the id of their boot. A container with a network of its
+/// own counts as a machine, because it has its own ports.
 fn machine() -> u64 {
     let name = sysinfo::System::host_name().unwrap_or_default();
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or(name);

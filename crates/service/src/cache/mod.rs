@@ -130,7 +130,8 @@ impl Cache {
         found.map_err(|entry| Box::new(Ticket { key, entry, expires: now + time.min(MAX_CACHE_TIME), stamp: None }))
     }
 
-    /// Looks in Redis after a miss in memory. Calls `then` on the thread for Redis, or at once if Redis is not available.
+    /// Looks in Redis after a miss in memory. Calls `then` on the thread for Redis, or at once if Redis is not
+    /// available.
     pub(super) fn in_redis(
         self: &Arc<Cache>,
         mut ticket: Box<Ticket>,

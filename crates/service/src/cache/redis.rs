@@ -1,15 +1,16 @@
 //! The cache in Redis, which nodes share. One thread owns the connection and makes all requests, in order.
 //!
 //! An entry belongs to four scopes: everything, its service, its method and its parameters. Each scope has a random
-//! *generation* in Redis, and invalidating the scope deletes it. A result is stored with the generations from before its
-//! call, and is valid only while they are unchanged. So neither a slow call on another node nor a delayed write can undo an
-//! invalidation. The server's `run_id` is a fifth generation, because a server may restart from an old snapshot.
+//! *generation* in Redis, and invalidating the scope deletes it. A result is stored with the generations from before
+//! its call, and is valid only while they are unchanged. So neither a slow call on another node nor a delayed write can
+//! undo an invalidation. The server's `run_id` is a fifth generation, because a server may restart from an old
+//! snapshot.
 //!
-//! A Redis Cluster reads keys together only if they are in one slot. There the entries are spread over [`PARTS`] by their
-//! parameters. Each part has its own slot and its own generations, and an invalidation goes to all parts.
+//! A Redis Cluster reads keys together only if they are in one slot. There the entries are spread over [`PARTS`] by
+//! their parameters. Each part has its own slot and its own generations, and an invalidation goes to all parts.
 //!
-//! After a failure, calls bypass Redis until the thread has reconnected. If an invalidation may have been lost, the thread
-//! first invalidates everything.
+//! After a failure, calls bypass Redis until the thread has reconnected. If an invalidation may have been lost, the
+//! thread first invalidates everything.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,7 +27,8 @@ use super::{Filter, Key, MAX_CACHE_TIME};
 /// The number of slots that the cache uses in a Redis Cluster. All nodes must agree on it.
 const PARTS: u8 = 16;
 
-/// The transaction of [`look_up`] as one command, which a cluster can redirect. It also names the server that has answered.
+/// The transaction of [`look_up`] as one command, which a cluster can redirect. It also names the server that has
+/// answered.
 const LOOK_UP: &str = "
     for n = 1, 4 do redis.call('SET', KEYS[n], ARGV[1], 'NX', 'PX', ARGV[n + 1]) end
     return {redis.call('MGET', unpack(KEYS, 1, 4)), redis.call('GET', KEYS[5]), redis.call('PTTL', KEYS[5]),

@@ -18,8 +18,8 @@ pub(super) const TIMEOUT: Duration = Duration::from_millis(500);
 /// The most servers of a cluster that are remembered.
 const MAX_SERVERS: usize = 16;
 
-/// The address and credentials of a Redis server, version 6.2 or later. It may be any server of a Redis Cluster. `Debug`
-/// shows only the address.
+/// The address and credentials of a Redis server, version 6.2 or later. It may be any server of a Redis Cluster.
+/// `Debug` shows only the address.
 #[derive(Clone)]
 pub struct Redis {
     client: Client,
@@ -27,8 +27,8 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Reads a URL such as `redis://host:6379/0`, without connecting. `password` replaces the one in the URL. `rediss://`
-    /// uses TLS, and trusts the certificate authorities of the system.
+    /// Reads a URL such as `redis://host:6379/0`, without connecting. `password` replaces the one in the URL.
+    /// `rediss://` uses TLS, and trusts the certificate authorities of the system.
     ///
     /// # Errors
     /// The URL is invalid. The error does not quote it, because it may contain a password.

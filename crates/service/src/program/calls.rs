@@ -6,8 +6,8 @@
 //!   node ──> {"CALL_ID":1,"ERROR":"one sentence","RETRY":false}
 //! ```
 //!
-//! `ID` is that of the request that the program works on. Each such line gets one answer, also if it is invalid, because
-//! the program waits for it.
+//! `ID` is that of the request that the program works on. Each such line gets one answer, also if it is invalid,
+//! because the program waits for it.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Monitors the directory of manifests, so that services can be added and removed while the node runs.
 //!
-//! A manifest is `X.toml`, `NAME/NAME.toml` or `NAME/service.toml`. Other names in folders do not count, because projects
-//! have such files of their own, and people put manifests into a folder to switch them off. Whatever belongs to no service
-//! is reported once.
+//! A manifest is `X.toml`, `NAME/NAME.toml` or `NAME/service.toml`. Other names in folders do not count, because
+//! projects have such files of their own, and people put manifests into a folder to switch them off. Whatever belongs
+//! to no service is reported once.
 
 use std::fs;
 use std::io;

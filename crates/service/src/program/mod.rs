@@ -10,10 +10,10 @@
 //!   node ──> {"CALL_ID":1,"RESULT":{...}}
 //! ```
 //!
-//! `JOB_ID` and `ATTEMPT` are only sent for jobs, not for calls. Answers may come in any order. A line that looks like an
-//! answer but cannot be parsed fails its request, unless a valid answer follows soon (see `answers`). All other lines on
-//! standard output, and all lines on standard error, go to the log and to clients that watch the run. A program must exit
-//! when its standard input ends.
+//! `JOB_ID` and `ATTEMPT` are only sent for jobs, not for calls. Answers may come in any order. A line that looks like
+//! an answer but cannot be parsed fails its request, unless a valid answer follows soon (see `answers`). All other
+//! lines on standard output, and all lines on standard error, go to the log and to clients that watch the run. A
+//! program must exit when its standard input ends.
 //!
 //! Programs are started with the node, not on first use, so that a broken program is known before it gets work.
 

@@ -14,7 +14,8 @@ use crate::output::{Tail, head};
 use crate::shell::said;
 use crate::tree::{End, Rules, Tree, small_thread};
 
-/// Maximum number of lines that have been read but not processed. Beyond it, the program blocks when it writes to its pipe.
+/// Maximum number of lines that have been read but not processed. Beyond it, the program blocks when it writes to its
+/// pipe.
 const UNREAD: usize = 64;
 
 /// How many bytes of standard error are included in the message about a crash.

@@ -7,11 +7,11 @@
 //!      └──────────────────┘
 //! ```
 //!
-//! A program is restarted without a pause if it hung in a request or if its only request was stopped. Otherwise, clients
-//! with short time limits could slow it down for others.
+//! A program is restarted without a pause if it hung in a request or if its only request was stopped. Otherwise,
+//! clients with short time limits could slow it down for others.
 //!
-//! While a program waits for a call, it gets the calls of other services beyond its `concurrency`. Otherwise services that
-//! call each other would wait for ever.
+//! While a program waits for a call, it gets the calls of other services beyond its `concurrency`. Otherwise services
+//! that call each other would wait for ever.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -79,8 +79,8 @@ const HEALTH: Duration = Duration::from_secs(5);
 /// Time limit for the first health check of a process, which may still be starting.
 const STARTING: Duration = Duration::from_secs(30);
 
-/// A program that asks for a call while this many lines wait for it does not read its input. Its requests and open calls
-/// alone are fewer.
+/// A program that asks for a call while this many lines wait for it does not read its input. Its requests and open
+/// calls alone are fewer.
 const MAX_UNWRITTEN: usize = 4096;
 
 /// The answer to a call of the program.
@@ -383,8 +383,8 @@ impl Runner {
         }
     }
 
-    /// The call of another service, if the program waits for a call of its own and so has room for one. Requests that have
-    /// ever asked do not count: in a program with one thread, they may lie beneath the one that waits.
+    /// The call of another service, if the program waits for a call of its own and so has room for one. Requests that
+    /// have ever asked do not count: in a program with one thread, they may lie beneath the one that waits.
     fn next_inner_call(&mut self) -> Option<Arc<Running>> {
         let waits = self.flights.values().any(|flight| flight.open_calls.is_some_and(|open| open > 0));
         let working = || self.flights.values().filter(|flight| flight.open_calls.is_none()).count();

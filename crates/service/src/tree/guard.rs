@@ -31,7 +31,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(20);
 /// the lease stays held.
 const KILL_TAKES: Duration = Duration::from_millis(500);
 
-/// Serves an owner until it is gone. `children` becomes readable when a child ends; it is `None` if the guard is a thread.
+/// Serves an owner until it is gone. `children` becomes readable when a child ends; it is `None` if the guard is a
+/// thread.
 pub(super) fn serve(socket: UnixStream, children: Option<UnixStream>) -> io::Result<()> {
     let mut guard = Guard { link: Link::new(socket), has_owner: true, children, alarm: Alarm::new()? };
     while guard.has_owner {

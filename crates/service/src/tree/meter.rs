@@ -1,8 +1,8 @@
 //! Measures the CPU time and the memory of a tree, and tells when it has more memory than it may.
 //!
-//! The system counts the CPU time of all processes that the guard has collected, and the peak memory of the largest one.
-//! The memory of several processes together is known only from looks at `/proc`, so only Linux enforces a limit. A control
-//! group would need rights that ordinary users lack.
+//! The system counts the CPU time of all processes that the guard has collected, and the peak memory of the largest
+//! one. The memory of several processes together is known only from looks at `/proc`, so only Linux enforces a limit. A
+//! control group would need rights that ordinary users lack.
 
 use std::time::Duration;
 
@@ -20,14 +20,15 @@ const SOON: Duration = Duration::from_millis(20);
 /// The longest time between two looks.
 const SELDOM: Duration = Duration::from_secs(5);
 
-/// How fast a process can fill memory, in bytes a second. The next look comes before the limit can be passed at this rate.
+/// How fast a process can fill memory, in bytes a second. The next look comes before the limit can be passed at this
+/// rate.
 const FILL_RATE: u64 = 2 << 30;
 
 /// Looks take at most this part of the time. Those at many processes, or at much memory, are slow.
 const COST_DIVISOR: u32 = 20;
 
-/// The system's peak is that of the largest process that a guard has ever started, and each begins as large as the guard.
-/// Up to this many bytes it is therefore only an upper bound. After a larger peak, the guard is replaced.
+/// The system's peak is that of the largest process that a guard has ever started, and each begins as large as the
+/// guard. Up to this many bytes it is therefore only an upper bound. After a larger peak, the guard is replaced.
 const NEGLIGIBLE: u64 = 32 << 20;
 
 /// The measurements of one tree.

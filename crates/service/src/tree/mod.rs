@@ -6,8 +6,8 @@
 //! ```
 //!
 //! A tree is stopped when its owner says so, when its lease runs out, when its first process ends, and when its owner
-//! dies. Every process then gets TERM, and those that are left after the grace time get KILL. Only the end of a lease or
-//! the death of the owner shortens that time. The tree has ended when its last process has.
+//! dies. Every process then gets TERM, and those that are left after the grace time get KILL. Only the end of a lease
+//! or the death of the owner shortens that time. The tree has ended when its last process has.
 //!
 //! The guard is a copy of this program that keeps one tree at a time. It sleeps until a child ends, an order arrives or
 //! a deadline is due. A thread that runs one command after another reuses its guard. Which processes it finds depends

@@ -148,7 +148,8 @@ impl Tree {
     /// Extends the lease, unless it has run out.
     pub fn extend(&self, lease: Lease) {
         if let Some(mut pipe) = self.extensions.as_ref() {
-            // This fails if the tree has ended. If the pipe is full, it holds a lease at whose end the guard empties it.
+            // This fails if the tree has ended. If the pipe is full, it holds a lease at whose end the guard empties
+            // it.
             let _: io::Result<usize> = pipe.write(&line(&lease));
         }
     }

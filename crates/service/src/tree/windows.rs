@@ -149,8 +149,8 @@ impl Tree {
     pub fn wait(&self, _time: Duration) {}
 }
 
-/// Gives `to` the arguments of `from`. The line in `cmd ... /C LINE` is passed as it is, because `cmd.exe` does not know
-/// the backslashes with which other programs expect their quotes. It only removes the outer pair.
+/// Gives `to` the arguments of `from`. The line in `cmd ... /C LINE` is passed as it is, because `cmd.exe` does not
+/// know the backslashes with which other programs expect their quotes. It only removes the outer pair.
 fn copy_arguments(from: &Command, to: &mut Command) {
     let program = Path::new(from.get_program()).file_name().unwrap_or_default();
     let is_cmd = ["cmd", "cmd.exe"].iter().any(|name| program.eq_ignore_ascii_case(name));

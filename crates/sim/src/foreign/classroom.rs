@@ -1,5 +1,5 @@
-//! Our nodes in a classroom of generated partners. A seed gives a team's [`Habits`] and a [`Cast`]. The nodes have their
-//! default settings but for the thresholds of the load, and are not told the generation. These laws hold:
+//! Our nodes in a classroom of generated partners. A seed gives a team's [`Habits`] and a [`Cast`]. The nodes have
+//! their default settings but for the thresholds of the load, and are not told the generation. These laws hold:
 //!
 //! 1. **The work is done**, unless a habit makes that impossible for any program.
 //! 2. **Every worker comes home**, and our master closes its loans.

@@ -1,10 +1,11 @@
 //! Experiments with gossip in clusters of up to 10,000 nodes: `node tool simulate --gossip`.
 //!
-//! Each takes a seed and returns what it has measured, or the promise that was broken. The same seed gives the same result.
+//! Each takes a seed and returns what it has measured, or the promise that was broken. The same seed gives the same
+//! result.
 //!
-//! The measurements run the machine of gossip without a node, in `cluster`. There all nodes begin with one shared table of
-//! members. Whole nodes would each have to fetch and keep a copy of their own, which are 100 million entries at 10,000
-//! nodes, and their heartbeats would be counted as traffic of gossip. [`values`] is an ordinary world.
+//! The measurements run the machine of gossip without a node, in `cluster`. There all nodes begin with one shared table
+//! of members. Whole nodes would each have to fetch and keep a copy of their own, which are 100 million entries at
+//! 10,000 nodes, and their heartbeats would be counted as traffic of gossip. [`values`] is an ordinary world.
 
 mod cluster;
 mod plot;

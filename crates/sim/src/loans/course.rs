@@ -1,5 +1,5 @@
-//! Loans of generation 2026/2. All masters speak it with each other, and every second worker with its owner. Besides the usual
-//! faults, its messages are lost and repeated. Besides the usual laws, these hold:
+//! Loans of generation 2026/2. All masters speak it with each other, and every second worker with its owner. Besides
+//! the usual faults, its messages are lost and repeated. Besides the usual laws, these hold:
 //!
 //! 1. **Epochs rise once** for each committed loan, and once for each return.
 //! 2. **A commit is durable** before anybody is told of it, and before the borrower gives the worker a task.

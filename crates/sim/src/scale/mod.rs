@@ -1,8 +1,8 @@
 //! Measures how well many masters share their slots: `node tool simulate --lending`.
 //!
 //! The masters and workers are whole nodes with the default settings, in a world without faults. They get a
-//! [`Workload`], and are compared with an *ideal pool*: one queue for all slots, in which nothing but the jobs takes time.
-//! A message takes 0.2 to 1 ms, and a write up to 2 ms. Processors and bandwidth have no limit.
+//! [`Workload`], and are compared with an *ideal pool*: one queue for all slots, in which nothing but the jobs takes
+//! time. A message takes 0.2 to 1 ms, and a write up to 2 ms. Processors and bandwidth have no limit.
 
 mod submitter;
 #[cfg(test)]

@@ -22,8 +22,8 @@ pub(crate) struct Guests {
     borrowed: SortedMap<(Host, Attempt), (LinkId, u32)>,
     /// The attempts that a lender has handed back, each with its worker. A restarted master may use an attempt again.
     returned: SortedSet<(Attempt, ServerId)>,
-    /// The masters that only wait for their disks before they end. They take no reports, and spare these attempts at their
-    /// next start.
+    /// The masters that only wait for their disks before they end. They take no reports, and spare these attempts at
+    /// their next start.
     stopped: SortedSet<Host>,
 }
 

@@ -1,9 +1,9 @@
 //! Slots: masters that run their waiting jobs on free slots of each other's workers.
 //!
-//! Every fourth world of loans, from seed 1 on, is made for them. Its workers have several slots and different services.
-//! Its jobs are short or long, and come in bursts, of which some follow the faults. Most other worlds of jobs, copies and
-//! loans lend slots too. Some masters keep the threshold rule or are older than slots, and so are some workers. In some
-//! worlds, the last master is a neighbour from another cluster.
+//! Every fourth world of loans, from seed 1 on, is made for them. Its workers have several slots and different
+//! services. Its jobs are short or long, and come in bursts, of which some follow the faults. Most other worlds of
+//! jobs, copies and loans lend slots too. Some masters keep the threshold rule or are older than slots, and so are some
+//! workers. In some worlds, the last master is a neighbour from another cluster.
 //!
 //! | module | laws |
 //! |---|---|

@@ -1,6 +1,7 @@
 //! Checks that a slot works for one master at a time, based on the messages of lenders.
 //!
-//! 1. **A slot is offered to one master.** The jobs of a worker and the offers that are in force never exceed its slots.
+//! 1. **A slot is offered to one master.** The jobs of a worker and the offers that are in force never exceed its
+//!    slots.
 //! 2. **An offer is used once, by the master that got it.** Only then does the job of another master reach a worker.
 
 use std::time::Duration;

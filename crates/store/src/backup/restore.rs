@@ -34,7 +34,8 @@ pub struct Restored {
 /// Replaces the state in `dir` with a backup. With a `key`, a sealed backup must open with it.
 ///
 /// # Errors
-/// The backup is damaged, the key is wrong, or the system reports an error. Nothing is lost, and the call may be repeated.
+/// The backup is damaged, the key is wrong, or the system reports an error. Nothing is lost, and the call may be
+/// repeated.
 pub fn restore(dir: &StateDir, backup: impl Read, key: Option<&SealKey>) -> io::Result<Restored> {
     let dir = dir.path();
     let unpacking = dir.join(UNPACKING);
@@ -117,7 +118,8 @@ pub(crate) fn check_complete(dir: &Path, fresh: bool) -> Result<(), StateError> 
     Err(StateError::Damaged { file, what: "a restore was interrupted; run `node admin restore` again".to_owned() })
 }
 
-/// Adds the revoked tokens of the states that backups have replaced. What cannot be read is tried again at the next start.
+/// Adds the revoked tokens of the states that backups have replaced. What cannot be read is tried again at the next
+/// start.
 pub(crate) fn keep_revocations(dir: &Dir, key: Option<&SealKey>) {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let take_over = |path: &Path| -> io::Result<()> {

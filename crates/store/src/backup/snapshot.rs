@@ -1,8 +1,8 @@
 //! Reads the state of a running master without stopping its writers.
 //!
-//! The logs only grow, and their files stay readable while they are open. So each log is cut behind a complete batch, as
-//! a crash would cut it. Everything that a log refers to is read after that cut: the files of jobs, the number of the
-//! start, and at last the keys.
+//! The logs only grow, and their files stay readable while they are open. So each log is cut behind a complete batch,
+//! as a crash would cut it. Everything that a log refers to is read after that cut: the files of jobs, the number of
+//! the start, and at last the keys.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, Write};

@@ -71,7 +71,8 @@ impl Format for Group {
         let length = words.next()?.parse::<usize>().ok()?;
         let (line, behind) = bytes.split_at(line.len() + 1);
         let records = behind.get(..length)?;
-        // Encode the head again and compare: this checks the checksum, and that the numbers are in their only valid form.
+        // Encode the head again and compare: this checks the checksum, and that the numbers are in their only valid
+        // form.
         let is_whole = head(batch, records).as_bytes() == line;
         // A batch is written only after the previous one is synced.
         is_whole.then(|| Frame { batch, synced: batch.saturating_sub(1), head: line, records })

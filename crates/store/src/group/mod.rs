@@ -23,7 +23,8 @@
 //! `store/log` describes how batches are stored, and what a restart and disk errors do. In this log:
 //! - A batch is written only after the previous one is synced.
 //! - The first frame of a file holds the whole state, so older files are leftovers.
-//! - A batch that failed is retried, together with all later writes. Until that succeeds, no write is reported as stored.
+//! - A batch that failed is retried, together with all later writes. Until that succeeds, no write is reported as
+//!   stored.
 //!
 //! **Compaction** begins a new file. It happens when the file is above 1 MiB and more than half of it is
 //! obsolete, and when the master changes its group, so that the old group's key is deleted. Only the owner can read

@@ -1,13 +1,15 @@
-//! The number of each start of a master: `boot.json`. It is the upper part of the job numbers and of the epochs of loans,
-//! so it must not repeat, even after an older copy of the directory was put back.
+//! The number of each start of a master: `boot.json`. It is the upper part of the job numbers and of the epochs of
+//! loans, so it must not repeat, even after an older copy of the directory was put back.
 //!
-//! - The number grows by one with each start, or by the minutes since the previous start if these are more. So it passes
-//!   the numbers that a snapshot of the file system has missed, although nothing shows that a snapshot was rolled back.
+//! - The number grows by one with each start, or by the minutes since the previous start if these are more. So it
+//!   passes the numbers that a snapshot of the file system has missed, although nothing shows that a snapshot was
+//!   rolled back.
 //! - Each start creates an empty *witness* file and notes its inode and time of creation. Any tool that copies the
-//!   directory gives the witness others. Such a start skips at least [`LEAST_SKIP`] numbers, and more the later it is, so
-//!   that two restores of the same copy differ too.
+//!   directory gives the witness others. Such a start skips at least [`LEAST_SKIP`] numbers, and more the later it is,
+//!   so that two restores of the same copy differ too.
 //!
-//! The format of the file also keeps version 0.1 from starting with jobs whose options it would ignore: see [`Barrier`].
+//! The format of the file also keeps version 0.1 from starting with jobs whose options it would ignore: see
+//! [`Barrier`].
 
 use std::fs::{self, File};
 use std::io;
@@ -111,8 +113,8 @@ pub(super) fn advance(
 
 /// Raises the format before the first job with a newer option is stored, so that version 0.1 refuses to start.
 ///
-/// The job log cannot say this itself, because it keeps the records of removed jobs for a long time. This file is written
-/// at each start, so a downgrade is possible again after a start without such jobs.
+/// The job log cannot say this itself, because it keeps the records of removed jobs for a long time. This file is
+/// written at each start, so a downgrade is possible again after a start without such jobs.
 pub(super) struct Barrier {
     pub(super) dir: Dir,
     pub(super) start: Start,

@@ -1,7 +1,7 @@
 //! The job log while the node runs: appends batches, and keeps the index of the live records.
 //!
-//! A batch is reported as failed only when it is certain that no restart will find it ([`Log::settle`]): when the segment
-//! that may hold it is followed by another one, whose header says where it ends.
+//! A batch is reported as failed only when it is certain that no restart will find it ([`Log::settle`]): when the
+//! segment that may hold it is followed by another one, whose header says where it ends.
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobNumber, JobWrite, Ticket};

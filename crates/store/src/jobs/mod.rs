@@ -28,8 +28,8 @@
 //! the newest, a small step per batch. Once the copies are synced, an empty batch says that the oldest segment is not
 //! needed. Once that batch is synced, the file is removed.
 //!
-//! **With durability `os`**, batches do not wait for a sync; only the switch to a new segment does. A power cut may lose the last batches, each
-//! one completely.
+//! **With durability `os`**, batches do not wait for a sync; only the switch to a new segment does. A power cut may
+//! lose the last batches, each one completely.
 
 mod boot;
 mod compact;

@@ -51,8 +51,8 @@ pub(super) fn encode(write: &JobWrite, to: &mut Vec<u8>) -> usize {
     })
 }
 
-/// Appends a copy of `record`, which was first written at `stamp` unless it is itself a copy, to `to`. Returns its length
-/// in bytes. Removals are never copied.
+/// Appends a copy of `record`, which was first written at `stamp` unless it is itself a copy, to `to`. Returns its
+/// length in bytes. Removals are never copied.
 pub(super) fn copy(record: &[u8], stamp: u64, to: &mut Vec<u8>) -> Result<usize, &'static str> {
     let (number, part, own_stamp, content) = open(record)?;
     Ok(with_length(to, |to| {
@@ -85,8 +85,8 @@ fn length(bytes: &[u8]) -> Result<usize, &'static str> {
     Ok(4 + length)
 }
 
-/// Reads one record, as [`split`] returns it. In a copy it has the time when the original was written, in milliseconds of
-/// the wall clock. Other records have the time of their frame.
+/// Reads one record, as [`split`] returns it. In a copy it has the time when the original was written, in milliseconds
+/// of the wall clock. Other records have the time of their frame.
 pub(super) fn decode(record: &[u8]) -> Result<(JobWrite, Option<u64>), &'static str> {
     let (number, part, stamp, mut content) = open(record)?;
     let write = match part {

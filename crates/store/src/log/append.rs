@@ -28,7 +28,8 @@ pub(crate) struct Appender<D> {
     pub(crate) synced: Boundary,
     /// Whether a batch counts as stored only when it is synced.
     pub(crate) must_sync: bool,
-    /// The newest file must not be written to again. Until the next one begins, a restart might find a batch that failed.
+    /// The newest file must not be written to again. Until the next one begins, a restart might find a batch that
+    /// failed.
     pub(crate) abandoned: bool,
     /// The length of the file. Space is preallocated from the end to here.
     filled: u64,

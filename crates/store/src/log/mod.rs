@@ -19,10 +19,11 @@
 //! beginning is never torn. One assumption about the disk remains: writing to a sector does not alter the bytes of the
 //! sector that stay the same.
 //!
-//! **Encryption.** The records of a frame are one sealed piece, and the checksum covers them as they are stored. So torn
-//! writes are found as without a key, and a complete frame that does not open is damage.
+//! **Encryption.** The records of a frame are one sealed piece, and the checksum covers them as they are stored. So
+//! torn writes are found as without a key, and a complete frame that does not open is damage.
 //!
-//! **Thread** ([`writer`]). The event loop queues writes and never waits. A thread stores all queued writes as one batch.
+//! **Thread** ([`writer`]). The event loop queues writes and never waits. A thread stores all queued writes as one
+//! batch.
 
 pub(super) mod append;
 pub(super) mod disk;
@@ -43,7 +44,8 @@ pub(super) trait Format {
     const MAGIC: &'static [u8];
     /// The byte of preallocated space. After a power cut, file systems may leave zeroes in its place.
     const FILL: u8;
-    /// Whether to give back space at once if the disk has too little to preallocate. Otherwise the log keeps what it got.
+    /// Whether to give back space at once if the disk has too little to preallocate. Otherwise the log keeps what it
+    /// got.
     const SPARES_SPACE: bool;
     /// What a complete frame proves about a broken one before it, for people.
     const PROOF: &'static str;

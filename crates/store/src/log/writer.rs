@@ -20,7 +20,8 @@ const WRITE_AGAIN: Duration = Duration::from_secs(10);
 pub(crate) trait Storing<T, W> {
     /// Stores the first few of `waiting` as one batch, and reports the result. Called again if it leaves some.
     ///
-    /// Returns a pause if the disk reported an error and this must be repeated. It is called then even if nothing waits.
+    /// Returns a pause if the disk reported an error and this must be repeated. It is called then even if nothing
+    /// waits.
     fn store(&mut self, waiting: &mut VecDeque<(T, W)>) -> Option<Duration>;
 
     /// Whether [`Storing::compact`] may have something to do.

@@ -75,7 +75,8 @@ impl Content {
         Ok(content)
     }
 
-    /// Opens or creates a file for writing behind its first `from` bytes, which it must have. `name`: `SET/FOLDER/NAME`.
+    /// Opens or creates a file for writing behind its first `from` bytes, which it must have. `name`:
+    /// `SET/FOLDER/NAME`.
     pub(crate) fn write(path: &Path, seal: &Seal, name: &str, from: u64) -> io::Result<Content> {
         let file = File::options().create(true).read(true).write(true).truncate(false).open(path)?;
         if !seal.is_on() {

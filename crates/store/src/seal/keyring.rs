@@ -43,7 +43,8 @@ pub struct SealKey {
 
 impl SealKey {
     /// Reads the key from a file such as [`Secret::create`] writes, and up to three earlier keys from the files in the
-    /// directory `PATH.accepted`, if that exists. A running node changes to a new key in the file within about a second.
+    /// directory `PATH.accepted`, if that exists. A running node changes to a new key in the file within about a
+    /// second.
     ///
     /// # Errors
     /// Those of [`Secret::read`], for any of these files.

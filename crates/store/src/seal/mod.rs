@@ -7,9 +7,9 @@
 //!   content   the files of jobs, in chunks
 //! ```
 //!
-//! A sealed piece is `ciphertext │ tag 16 │ number of the data key 4 │ salt 24`. Each piece has a key of its own, derived
-//! from the data key and the random salt. So no counter has to survive a crash or a restored backup, and no nonce is
-//! used twice under one key. The piece's place is authenticated with it: it does not open anywhere else.
+//! A sealed piece is `ciphertext │ tag 16 │ number of the data key 4 │ salt 24`. Each piece has a key of its own,
+//! derived from the data key and the random salt. So no counter has to survive a crash or a restored backup, and no
+//! nonce is used twice under one key. The piece's place is authenticated with it: it does not open anywhere else.
 
 pub(super) mod content;
 pub(super) mod convert;

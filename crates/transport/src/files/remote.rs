@@ -1,6 +1,7 @@
 //! Lists, uploads and downloads the files of one folder on a master. Everything blocks.
 //!
-//! A transfer that is cut continues where it was. It fails when the master refuses it, or after [`AWAY`] without progress.
+//! A transfer that is cut continues where it was. It fails when the master refuses it, or after [`AWAY`] without
+//! progress.
 
 use std::cell::{Cell, RefCell};
 use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -125,7 +126,8 @@ impl Remote {
         Ok(listing)
     }
 
-    /// Uploads a file, and returns when it is durable. `resumes`: what the master has under this name is from this file.
+    /// Uploads a file, and returns when it is durable. `resumes`: what the master has under this name is from this
+    /// file.
     pub fn upload(&self, name: &str, file: &mut (impl Read + Seek), mut resumes: bool) -> io::Result<()> {
         let total = file.seek(SeekFrom::End(0))?;
         self.persist(name, || {

@@ -1,8 +1,8 @@
 //! Lets directories and executable files travel as plain files, which is all that a master stores. Everything blocks.
 //!
-//! A file at the top with an ordinary name travels as it is, and the file [`EXECUTABLES`] says whether it is executable.
-//! All others travel in tar archives, which hold only files and directories. So thousands of files cost one request and
-//! one sync. A [`Parcel`] packs a tree, and [`receive`] unpacks it.
+//! A file at the top with an ordinary name travels as it is, and the file [`EXECUTABLES`] says whether it is
+//! executable. All others travel in tar archives, which hold only files and directories. So thousands of files cost one
+//! request and one sync. A [`Parcel`] packs a tree, and [`receive`] unpacks it.
 
 use std::cell::Cell;
 use std::fs::{self, File, Metadata};
@@ -178,7 +178,8 @@ impl Part {
 }
 
 impl Read for Part {
-    /// A source that cannot be read gives an error of the kind `InvalidInput`, because repeating the upload is of no use.
+    /// A source that cannot be read gives an error of the kind `InvalidInput`, because repeating the upload is of no
+    /// use.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let (start, piece) = &self.pieces[self.pieces.partition_point(|(start, _)| *start <= self.position) - 1];
         let offset = self.position - start;
@@ -381,8 +382,8 @@ pub fn inside(path: &Path) -> Option<PathBuf> {
     parts.collect()
 }
 
-/// Creates the directories above `name` in `root`, and `name` itself if it is one. Returns its path. Fails if a link or a
-/// special file is in the way, because that could lead anywhere.
+/// Creates the directories above `name` in `root`, and `name` itself if it is one. Returns its path. Fails if a link or
+/// a special file is in the way, because that could lead anywhere.
 pub fn make_place(root: &Path, name: &Path, is_dir: bool) -> io::Result<PathBuf> {
     let mut path = root.to_owned();
     let mut parts = name.iter().peekable();

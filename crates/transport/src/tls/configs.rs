@@ -134,7 +134,8 @@ pub fn client_config(trust: Trust, identity: Option<Arc<SingleCertAndKey>>) -> A
     })
 }
 
-/// Reads a file of certificates, keys or other credentials, as UTF-8 if it was saved as UTF-16 or with a byte order mark.
+/// Reads a file of certificates, keys or other credentials, as UTF-8 if it was saved as UTF-16 or with a byte order
+/// mark.
 pub fn read(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));

@@ -1,7 +1,8 @@
 //! One TLS connection, on a socket that blocks or on one that does not.
 //!
-//! Each `read` reads the socket at most once, so that a peer cannot hold up the caller. If that brings no plaintext, the
-//! result is [`ErrorKind::Interrupted`], and the caller reads again. Failures of TLS are [`ErrorKind::InvalidData`].
+//! Each `read` reads the socket at most once, so that a peer cannot hold up the caller. If that brings no plaintext,
+//! the result is [`ErrorKind::Interrupted`], and the caller reads again. Failures of TLS are
+//! [`ErrorKind::InvalidData`].
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
@@ -54,7 +55,8 @@ impl<S: Read + Write> TlsStream<S> {
     pub fn receive(&mut self, scratch: &mut [u8]) -> io::Result<()> {
         let read = self.socket.read(scratch);
         let count = read.inspect_err(|error| self.unannounced &= error.kind() != ErrorKind::WouldBlock)?;
-        // Many programs close without `close_notify`. Lines and HTTP messages show by themselves whether they are whole.
+        // Many programs close without `close_notify`. Lines and HTTP messages show by themselves whether they are
+        // whole.
         self.ended |= count == 0;
         self.decrypt(&scratch[..count])?;
         self.unannounced |= self.ended || count == scratch.len();

@@ -1,4 +1,5 @@
-//! Says what is wrong with a certificate, a file or a handshake, and what to change. "It" is the other side, or the file.
+//! Says what is wrong with a certificate, a file or a handshake, and what to change. "It" is the other side, or the
+//! file.
 
 use memchr::memmem;
 use rustls::{AlertDescription as Alert, CertificateError as Fault, Error};

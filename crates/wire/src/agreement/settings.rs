@@ -1,5 +1,5 @@
-//! The settings on which a group can agree: their names, units and ranges. SETTINGS, `node setting set` and the ledger all use
-//! this table.
+//! The settings on which a group can agree: their names, units and ranges. SETTINGS, `node setting set` and the ledger
+//! all use this table.
 //!
 //! Only options that every node can change safely while it runs are settings. A value is a JSON number, or a word for
 //! `lend`. The ledger and the core use it as a whole number, which [`SettingName::read`] returns.
@@ -61,7 +61,8 @@ macro_rules! declare_names {
         $setting:ident ($name:literal, $least:literal to $most:literal $unit:literal $(, 0 for $zero:literal)?)
             => $($option:ident).+;
     )+) => {
-        /// A setting of the whole group. If the group has set it, it overrides the option of the same name on each node.
+        /// A setting of the whole group. If the group has set it, it overrides the option of the same name on each
+        /// node.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum SettingName {$(
             $(#[doc = $about])+

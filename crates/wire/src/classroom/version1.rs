@@ -1,4 +1,5 @@
-//! The dialect of 2026/2 whose `version` is "1.0". It has only registration and heartbeats. See docs/protocol/variants.md.
+//! The dialect of 2026/2 whose `version` is "1.0". It has only registration and heartbeats. See
+//! docs/protocol/variants.md.
 //!
 //! The edge hands on each [`Line`] unread, because even the answer to a broken one needs the node's name and the time.
 

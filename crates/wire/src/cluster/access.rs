@@ -104,7 +104,8 @@ declare! {
         Revoke {
             /// `TOKEN_ID`: the claim `jti` of the token.
             token_id: String = "TOKEN_ID" as Id,
-            /// `EXPIRES`: the claim `exp` of the token, in seconds since 1970. Without it the revocation is kept for ever.
+            /// `EXPIRES`: the claim `exp` of the token, in seconds since 1970. Without it the revocation is kept for
+            /// ever.
             expires: Option<u64> = "EXPIRES",
         } = "REVOKE",
         /// `CHALLENGE`: a node asks the node that it has called for a proof of the secret.

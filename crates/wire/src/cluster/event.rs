@@ -84,8 +84,8 @@ kinds! {
     LoanAsked = "LOAN_ASKED" is Farm, Repeats;
     /// A neighbour offers workers to this master, or this master offers workers to a neighbour.
     LoanAccepted = "LOAN_ACCEPTED" is Farm;
-    /// A neighbour refuses to lend workers or does not answer, or this master refuses. Told at most 20 times a second for
-    /// each borrower.
+    /// A neighbour refuses to lend workers or does not answer, or this master refuses. Told at most 20 times a second
+    /// for each borrower.
     LoanRefused = "LOAN_REFUSED" is Farm, Repeats;
     /// A worker of this master is on its way to a borrower.
     WorkerLent = "WORKER_LENT" is Farm;

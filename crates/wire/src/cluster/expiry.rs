@@ -49,7 +49,8 @@ declare! {
     pub struct ExpiryQuery {
         /// `EXPIRY`: true asks what expires when. False gets the usual answer.
         pub expiry: bool = "EXPIRY",
-        /// `OWN`: with `EXPIRY` false, the certificates that the sender uses now. They count while its connection lasts.
+        /// `OWN`: with `EXPIRY` false, the certificates that the sender uses now. They count while its connection
+        /// lasts.
         pub own: Vec<Lifetime> = "OWN" as Sparse,
     }
 

@@ -1,10 +1,10 @@
 //! Generation 2026/2 of the course's protocol, `sd_2026_2_v1`. docs/protocol/2026-2.md describes it.
 //!
-//! Each line is an [`Envelope`] with one [`Payload`]. Its conversations have steps that native ones lack, so the edge does not
-//! translate them: they reach the core as [`Body::Course`].
+//! Each line is an [`Envelope`] with one [`Payload`]. Its conversations have steps that native ones lack, so the edge
+//! does not translate them: they reach the core as [`Body::Course`].
 //!
-//! Reading is lenient: extra keys, any label and any version of UUID are accepted. Writing produces exactly the keys of the
-//! course's catalogue. A line that cannot be read becomes [`Payload::Unreadable`].
+//! Reading is lenient: extra keys, any label and any version of UUID are accepted. Writing produces exactly the keys of
+//! the course's catalogue. A line that cannot be read becomes [`Payload::Unreadable`].
 
 mod manifest;
 mod party;

@@ -1,4 +1,5 @@
-//! Identities and labels. A node whose name is a label, such as `grupo_07_master_01`, uses it; others get one from their id.
+//! Identities and labels. A node whose name is a label, such as `grupo_07_master_01`, uses it; others get one from
+//! their id.
 
 use std::fmt;
 
@@ -70,7 +71,8 @@ impl Party {
         Party::new("grupo_00", id, "grupo_00_collector_01".to_owned(), Role::Collector)
     }
 
-    /// The node with this label. `None` unless that has the form `grupo_NN_master_NN` or `grupo_NN_master_NN_worker_NN`.
+    /// The node with this label. `None` unless that has the form `grupo_NN_master_NN` or
+    /// `grupo_NN_master_NN_worker_NN`.
     pub fn labelled(node_id: Uuid, label: &str) -> Option<Party> {
         let (group, role) = match label.split('_').collect::<Vec<_>>()[..] {
             ["grupo", group, "master", master] if is_number(master) => (group, Role::Master),
@@ -90,7 +92,8 @@ impl Party {
         })
     }
 
-    /// A native worker of this master. A name that ends in `worker_NN` gives its number. Otherwise each `choice` gives another.
+    /// A native worker of this master. A name that ends in `worker_NN` gives its number. Otherwise each `choice` gives
+    /// another.
     pub fn worker(&self, id: &ServerId, name: &str, choice: u8) -> Party {
         let id = id_of(id);
         let named = name.rsplit_once("worker_").filter(|(_, number)| is_number(number));

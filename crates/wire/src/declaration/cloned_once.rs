@@ -1,7 +1,7 @@
 //! `Clone` for an enum with many variants.
 
-/// Declares an enum and implements `Clone` for it. A derived `Clone` is compiled again in every crate that uses it, together with
-/// those of all its contents. This one is compiled once.
+/// Declares an enum and implements `Clone` for it. A derived `Clone` is compiled again in every crate that uses it,
+/// together with those of all its contents. This one is compiled once.
 macro_rules! cloned_once {
     (
         $(#[$about:meta])*

@@ -393,7 +393,8 @@ pub(crate) const fn schema_of<C: Codec<T>, M, T>(_: fn(&M) -> Option<&T>) -> Sch
     C::SCHEMA
 }
 
-/// The word in the selector of `C`. `None` if it is left out. That is an error if the message has fields of some variant.
+/// The word in the selector of `C`. `None` if it is left out. That is an error if the message has fields of some
+/// variant.
 pub(crate) fn chosen<'a, C: Choice>(
     parts: &Parts<'a>,
     has_fields: impl Fn() -> bool,

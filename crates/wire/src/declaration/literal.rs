@@ -1,7 +1,8 @@
 //! Struct expressions for `#[non_exhaustive]` structs of other crates.
 //!
-//! Messages that will get more fields are `#[non_exhaustive]`, so that programs which use the library keep compiling. Our own
-//! crates must still build them, and should fail to compile when they forget a new field. [`literal!`](crate::literal!) does that.
+//! Messages that will get more fields are `#[non_exhaustive]`, so that programs which use the library keep compiling.
+//! Our own crates must still build them, and should fail to compile when they forget a new field.
+//! [`literal!`](crate::literal!) does that.
 
 /// A struct that has an exhaustive twin with the same fields. `declare!` implements it.
 pub trait HasTwin {

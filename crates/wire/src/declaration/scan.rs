@@ -30,7 +30,8 @@ pub(crate) fn all_bytes(text: &str, test: impl Fn(u8) -> bool) -> bool {
     }
 }
 
-/// Whether there are at least `N` bytes, and the first and the last `N` pass a test. The compiler tests them all at once.
+/// Whether there are at least `N` bytes, and the first and the last `N` pass a test. The compiler tests them all at
+/// once.
 #[inline(always)]
 pub(crate) fn both_ends<const N: usize>(bytes: &[u8], test: impl Fn(u8) -> bool) -> bool {
     let (Some(first), Some(last)) = (bytes.first_chunk::<N>(), bytes.last_chunk::<N>()) else { return false };
@@ -55,7 +56,8 @@ pub(crate) fn plain_bytes(bytes: &[u8]) -> usize {
     first_special(head).unwrap_or_else(|| many_plain_bytes(bytes))
 }
 
-/// Like [`plain_bytes`], if the first 16 bytes are plain. Whether a chunk has a special byte is found faster than where.
+/// Like [`plain_bytes`], if the first 16 bytes are plain. Whether a chunk has a special byte is found faster than
+/// where.
 #[inline(never)]
 fn many_plain_bytes(bytes: &[u8]) -> usize {
     let mut rest = &bytes[16..];
@@ -90,7 +92,8 @@ fn first_special(bytes: &[u8; 16]) -> Option<usize> {
 // Uses `|` without short-circuiting, so that the compiler can check many bytes at once.
 #[inline(always)]
 pub(crate) fn is_special(byte: u8) -> bool {
-    // Flipping this bit exchanges the quote with the blank, which follows the control characters. That saves a comparison.
+    // Flipping this bit exchanges the quote with the blank, which follows the control characters. That saves a
+    // comparison.
     (byte ^ 2 <= b' ') | (byte == b'\\')
 }
 

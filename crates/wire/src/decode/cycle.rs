@@ -1,6 +1,7 @@
 //! Reads the worker cycle: the lines by which workers report to a master and get work from it.
 //!
-//! Official keys are in upper case. One family of programs writes the same keys in lower case. Values may have either letter case.
+//! Official keys are in upper case. One family of programs writes the same keys in lower case. Values may have either
+//! letter case.
 
 use std::borrow::Cow;
 
@@ -119,7 +120,8 @@ pub(super) fn is_alive(fields: &Fields) -> bool {
     is_word(either(fields, "WORKER", "worker"), &["ALIVE"])
 }
 
-/// Reads `WORKER` `ALIVE`. `None` if the worker's ID is missing, or if the line has `SLOTS` and one of its native fields is invalid.
+/// Reads `WORKER` `ALIVE`. `None` if the worker's ID is missing, or if the line has `SLOTS` and one of its native
+/// fields is invalid.
 pub(super) fn alive(fields: &Fields) -> Option<(Body, Shape)> {
     let (_, shape) = either(fields, "WORKER", "worker")?;
     let worker = worker(fields)?;
@@ -172,7 +174,8 @@ const NO_RESULT: [&str; 12] = [
     "WORKING",
 ];
 
-/// Whether the line reports a result: `STATUS` `OK` or `NOK`, or another word of a foreign worker, which counts as `NOK`.
+/// Whether the line reports a result: `STATUS` `OK` or `NOK`, or another word of a foreign worker, which counts as
+/// `NOK`.
 pub(super) fn is_status(fields: &Fields) -> bool {
     let said = status(fields).filter(|(word, _)| !word.is_empty());
     let is_about_query = || match task(fields) {
@@ -188,7 +191,8 @@ fn is_native(fields: &Fields) -> bool {
     !fields.is_absent("JOB_ID") && fields.text("JOB_ID") != Some("")
 }
 
-/// Reads a result. `None` if the ID or the attempt of a native worker is invalid, or if the result is longer than [`MAX_JSON_BYTES`].
+/// Reads a result. `None` if the ID or the attempt of a native worker is invalid, or if the result is longer than
+/// [`MAX_JSON_BYTES`].
 ///
 /// `before` is the worker that last reported on this link. Its ID is reused instead of copied.
 pub(super) fn worker_status(fields: &Fields, before: Option<&ServerId>) -> Option<(Body, Shape)> {
@@ -222,7 +226,8 @@ pub(super) fn worker_status(fields: &Fields, before: Option<&ServerId>) -> Optio
     Some((Body::WorkerStatus(Box::new(status)), shape))
 }
 
-/// What is wrong with the line of a native worker, so that the worker can be told. `SLOTS` or `JOB_ID` show that it is native.
+/// What is wrong with the line of a native worker, so that the worker can be told. `SLOTS` or `JOB_ID` show that it is
+/// native.
 ///
 /// `None` if the line is valid, or if the worker is foreign and may not expect an error.
 pub(super) fn native_fault(fields: &Fields) -> Option<Fault> {
@@ -248,7 +253,8 @@ pub(super) fn native_fault(fields: &Fields) -> Option<Fault> {
     if native { check(fields.parts.by(Manner::Quoted)).err() } else { None }
 }
 
-/// The members that a foreign worker adds to the known fields of a STATUS, as an object. `None` if there are none, or if they are too long.
+/// The members that a foreign worker adds to the known fields of a STATUS, as an object. `None` if there are none, or
+/// if they are too long.
 fn beside(fields: &Fields) -> Option<Json> {
     let others = fields.parts.all().iter().filter(|(key, _)| !is_of_status(key));
     let members: Vec<String> = others.map(|(key, json)| format!("{}:{json}", Json::string(key))).collect();

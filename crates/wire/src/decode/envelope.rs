@@ -1,6 +1,7 @@
 //! Reads the envelopes of 2026/1, `{"type","request_id","payload"}`, in all their variants.
 //!
-//! Some programs use keys of their own, write everything in upper case, or put the fields beside the payload. Native nodes add fields.
+//! Some programs use keys of their own, write everything in upper case, or put the fields beside the payload. Native
+//! nodes add fields.
 //!
 //! No error is ever sent in reply to an envelope. An incomplete one is ignored, with one sentence for the log.
 

@@ -61,7 +61,8 @@ pub(crate) fn refusal(line: &[u8]) -> Option<(Message, Shape)> {
     Some((Message { id, body: Body::LoanAnswer(Box::new(answer)) }, shape))
 }
 
-/// What is wrong with a line that came while an answer was expected, if the line is an unusable answer or no JSON object.
+/// What is wrong with a line that came while an answer was expected, if the line is an unusable answer or no JSON
+/// object.
 ///
 /// `None` if the line is something else. The answer may then still come.
 pub(crate) fn wrong_answer(line: &[u8]) -> Option<&'static str> {

@@ -1,12 +1,14 @@
-//! A fast reader for the lines that busy nodes receive most: SUBMIT, CALL and the STATUS of an attempt at a master, and JOB and
-//! the ACK of an attempt at a worker.
+//! A fast reader for the lines that busy nodes receive most: SUBMIT, CALL and the STATUS of an attempt at a master, and
+//! JOB and the ACK of an attempt at a worker.
 //!
-//! It accepts only the fields that native nodes write there, in any order and none twice. Strings must have no escapes, and whole
-//! numbers no signs. There are no blanks between fields.
+//! It accepts only the fields that native nodes write there, in any order and none twice. Strings must have no escapes,
+//! and whole numbers no signs. There are no blanks between fields.
 //!
-//! It leaves every other line to the general reader, above all invalid ones. So only one reader decides what is invalid, and words the errors.
+//! It leaves every other line to the general reader, above all invalid ones. So only one reader decides what is
+//! invalid, and words the errors.
 //!
-//! This reader may reject any line. But what it accepts, it must read exactly as the general reader does. The tests check that.
+//! This reader may reject any line. But what it accepts, it must read exactly as the general reader does. The tests
+//! check that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +23,8 @@ use crate::{
     Watch, WorkerStatus,
 };
 
-/// Takes a SUBMIT, a CALL or the STATUS of an attempt from the front of `text`, and `end`, which must follow it. `None` takes
-/// nothing, and leaves the line to the general reader.
+/// Takes a SUBMIT, a CALL or the STATUS of an attempt from the front of `text`, and `end`, which must follow it. `None`
+/// takes nothing, and leaves the line to the general reader.
 ///
 /// `worker` makes the id of the worker in a STATUS, or rejects it.
 #[inline(always)]
@@ -54,8 +56,8 @@ pub(super) fn read_at_worker(text: &str) -> Option<Message> {
 /// The `ID` of an object, its content, and what follows it. These are cheaper to move than a message.
 type Found<'a, T> = Option<(Option<&'a str>, Box<T>, Rest<'a>)>;
 
-/// Reads the rest of an object into one variable for each key. Leaves the function with `None` if another key comes, or one
-/// for the second time, or if a value is invalid. Keys in the order given here are read in one round.
+/// Reads the rest of an object into one variable for each key. Leaves the function with `None` if another key comes, or
+/// one for the second time, or if a value is invalid. Keys in the order given here are read in one round.
 macro_rules! fields {
     ($line:ident: $($key:literal => $name:ident = $value:expr;)+) => {
         $( let mut $name = None; )+
@@ -254,7 +256,8 @@ mod tests {
     use super::*;
     use crate::encode;
 
-    /// Checks that the general reader reads a line in the same way, if this reader accepts it. Returns whether this reader does.
+    /// Checks that the general reader reads a line in the same way, if this reader accepts it. Returns whether this
+    /// reader does.
     fn agrees(line: &[u8]) -> Result<bool, String> {
         let Ok(line) = str::from_utf8(line) else { return Ok(false) };
         for worker in [None, ServerId::new("w"), ServerId::new("another")] {

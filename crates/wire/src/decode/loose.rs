@@ -1,9 +1,10 @@
 //! Reads the fields of foreign programs, which vary in form.
 //!
-//! Keys may have any letter case, and may be in the payload or beside it. Numbers may be strings. An address may be one field or two.
+//! Keys may have any letter case, and may be in the payload or beside it. Numbers may be strings. An address may be one
+//! field or two.
 //!
-//! An empty, null or unusable field counts as absent, so the next key that may hold the value is tried. No error is sent in reply: a
-//! required field that is absent is described in one sentence for the log.
+//! An empty, null or unusable field counts as absent, so the next key that may hold the value is tried. No error is
+//! sent in reply: a required field that is absent is described in one sentence for the log.
 
 use std::borrow::Cow;
 

@@ -1,13 +1,15 @@
 //! Turns a line into a message, into the error answer to send, or into nothing.
 //!
-//! The keys of a line tell what it is. Declared messages are then read as [`declare`](crate::declaration::declare) describes.
+//! The keys of a line tell what it is. Declared messages are then read as [`declare`](crate::declaration::declare)
+//! describes.
 //!
 //! - `jobs`: a fast reader for the lines that busy masters and workers receive most.
 //! - `request`: tasks. Invalid ones are answered by an error that names the field.
-//! - `envelope`, `older`: messages about loans from foreign masters of 2026/1 and 2025/2. Native masters use the envelopes of 2026/1,
-//!   too. No error is sent in reply.
+//! - `envelope`, `older`: messages about loans from foreign masters of 2026/1 and 2025/2. Native masters use the
+//!   envelopes of 2026/1, too. No error is sent in reply.
 //! - `loose`: finds the fields of such messages.
-//! - `cycle`: what workers and masters say to each other, in either letter case. Most of these lines are no tasks, and no error answers those.
+//! - `cycle`: what workers and masters say to each other, in either letter case. Most of these lines are no tasks, and
+//!   no error answers those.
 //! - `ignored`: explains in the log why a line was ignored.
 
 mod cycle;
@@ -43,7 +45,8 @@ pub enum Undecoded {
     Ignored,
 }
 
-/// The form of a line, which shows what its sender speaks. Only heartbeats, their answers, the worker cycle and loans have different forms.
+/// The form of a line, which shows what its sender speaks. Only heartbeats, their answers, the worker cycle and loans
+/// have different forms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
     /// A heartbeat without an ID, or a message that has only one form.
@@ -52,7 +55,8 @@ pub(super) enum Shape {
     Id,
     /// A heartbeat with `SERVER_UUID`, but without a complete [`Presence`].
     Uuid,
-    /// A heartbeat with a complete [`Presence`], or a native line of the worker cycle, such as one with `SLOTS` or `JOB_ID`.
+    /// A heartbeat with a complete [`Presence`], or a native line of the worker cycle, such as one with `SLOTS` or
+    /// `JOB_ID`.
     Native,
     /// A line of the worker cycle with the official upper-case keys.
     Upper,
@@ -84,8 +88,8 @@ pub(super) fn read(line: &[u8]) -> Result<(Message, Shape), Undecoded> {
     read_from(line, None)
 }
 
-/// Like [`read`], for a line of a link on which `worker` has reported before. If the same worker reports again, its ID is reused
-/// instead of copied.
+/// Like [`read`], for a line of a link on which `worker` has reported before. If the same worker reports again, its ID
+/// is reused instead of copied.
 pub(super) fn read_from(line: &[u8], worker: Option<&ServerId>) -> Result<(Message, Shape), Undecoded> {
     // The JSON parser does not check the encoding of values that it skips, so check the whole line first.
     let text = str::from_utf8(line).map_err(|error| {

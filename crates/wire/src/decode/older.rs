@@ -1,6 +1,7 @@
 //! Reads what masters of 2025/2 and of its drafts say about loans.
 //!
-//! These lines are no tasks of this node, and no error is sent in reply. An incomplete line is ignored, with one sentence for the log.
+//! These lines are no tasks of this node, and no error is sent in reply. An incomplete line is ignored, with one
+//! sentence for the log.
 
 use super::Shape;
 use super::loose::{self, Loose, Why};
@@ -42,7 +43,8 @@ const RESPONSES: [(&str, Kind); 4] = [
     ("RELEASE_COMPLETED", Kind::ReleaseCompleted),
 ];
 
-/// The kind of a line with this TASK. `REDIRECT` is not among them, because it is also a native task. Its fields tell the two apart.
+/// The kind of a line with this TASK. `REDIRECT` is not among them, because it is also a native task. Its fields tell
+/// the two apart.
 pub(super) fn of_task(task: &str) -> Option<Kind> {
     TASKS.iter().find(|(word, _)| word.eq_ignore_ascii_case(task)).map(|(_, kind)| *kind)
 }

@@ -1,4 +1,5 @@
-//! Reads lines that are not answers: tasks, and what workers say. An error for an invalid task names the field and what was expected.
+//! Reads lines that are not answers: tasks, and what workers say. An error for an invalid task names the field and what
+//! was expected.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -22,8 +23,9 @@ type Found = Result<(Body, Shape), Option<Fault>>;
 
 /// Reads a line that is not an answer. `worker` is the worker that last reported on this link.
 ///
-/// People and their programs may write the name of a task, and the keys beside it, in any letter case. Such a line is read twice: with all its
-/// keys, and with the exact ones alone. Another key that a program adds for itself must not make a valid task fail.
+/// People and their programs may write the name of a task, and the keys beside it, in any letter case. Such a line is
+/// read twice: with all its keys, and with the exact ones alone. Another key that a program adds for itself must not
+/// make a valid task fail.
 pub(super) fn read(text: &str, fields: &Fields, worker: Option<&ServerId>) -> Result<(Message, Shape), Undecoded> {
     let exact = Request { text, fields, worker }.read();
     let Some((name, task)) = in_any_case(fields) else { return exact };
@@ -169,7 +171,8 @@ impl Request<'_, '_> {
         })
     }
 
-    /// Reads STATUS and ALIVE. If the line is invalid, a native worker gets an error, and a foreign one nothing. `None` if it is another line.
+    /// Reads STATUS and ALIVE. If the line is invalid, a native worker gets an error, and a foreign one nothing. `None`
+    /// if it is another line.
     fn of_worker(&self) -> Option<Found> {
         let found = if cycle::is_status(self.fields) {
             cycle::worker_status(self.fields, self.worker)
@@ -181,7 +184,8 @@ impl Request<'_, '_> {
         Some(found.ok_or_else(|| cycle::native_fault(self.fields)))
     }
 
-    /// Reads a line without a valid TASK: a line of a worker, a task in lower case, or an envelope. Anything else gets an error about `TASK`.
+    /// Reads a line without a valid TASK: a line of a worker, a task in lower case, or an envelope. Anything else gets
+    /// an error about `TASK`.
     fn without_task(&self) -> Found {
         if let Some(found) = self.of_worker() {
             return found;
@@ -210,7 +214,8 @@ impl Request<'_, '_> {
         Err(Some(wrong))
     }
 
-    /// Whether the line belongs to a conversation in which this node takes no part: between workers and masters, or in `type` envelopes.
+    /// Whether the line belongs to a conversation in which this node takes no part: between workers and masters, or in
+    /// `type` envelopes.
     fn is_envelope(&self) -> bool {
         ["type", "TYPE", "WORKER", "worker", "STATUS"].iter().any(|key| !self.fields.is_absent(key))
     }

@@ -38,11 +38,13 @@ pub(super) enum Meaning {
     Message,
     /// Ignore it: it answers nothing that was asked on this link.
     Stray,
-    /// Refuse it with an error: it is an order, but the other side is not this node's master. Holds the name of the task.
+    /// Refuse it with an error: it is an order, but the other side is not this node's master. Holds the name of the
+    /// task.
     Order(&'static str),
 }
 
-/// How to treat `body` on a link that this node opened (`outbound`) or accepted. `works`: this node has spoken there as a worker.
+/// How to treat `body` on a link that this node opened (`outbound`) or accepted. `works`: this node has spoken there as
+/// a worker.
 pub(super) fn meaning(body: &Body, outbound: bool, works: bool) -> Meaning {
     match (body, outbound, works) {
         // What a master says to its worker.
@@ -62,8 +64,8 @@ pub(super) fn meaning(body: &Body, outbound: bool, works: bool) -> Meaning {
         (Body::Pong { .. } | Body::ElectionAck { .. }, true, _) => Meaning::Stray,
         // Some masters give out work in reply to a heartbeat.
         (Body::Query { .. }, true, false) => Meaning::Message,
-        // A foreign master may ask about loans and give orders on any link, and the core checks whether it may. Answers come on links
-        // that this node opened.
+        // A foreign master may ask about loans and give orders on any link, and the core checks whether it may. Answers
+        // come on links that this node opened.
         (Body::Register(_), true, _) | (Body::LoanRequest(_) | Body::Returned(_), true, true) => Meaning::Stray,
         (Body::LoanAnswer(_), false, _) => Meaning::Stray,
         // This is a foreign master's order to its worker. The master would not understand an answer.
@@ -93,8 +95,8 @@ pub(super) fn of_dialect(dialect: Option<Dialect>) -> Option<Form> {
     }
 }
 
-/// The form of a link after `body` came in `shape`. Some lines are the same in the native and the official form, so a native link stays
-/// native. Only an ALIVE, which may be that of another worker, can change it.
+/// The form of a link after `body` came in `shape`. Some lines are the same in the native and the official form, so a
+/// native link stays native. Only an ALIVE, which may be that of another worker, can change it.
 pub(super) fn shown(form: Option<Form>, body: &Body, shape: Shape) -> Option<Form> {
     // An election is written alike by all programs, so it does not show the form.
     if matches!(body, Body::ElectionAck { .. } | Body::ElectionAccepted { .. }) {
@@ -124,7 +126,8 @@ pub(super) fn render(message: &Message, form: Option<Form>, out: &mut Vec<u8>) {
             let line = Object::begin(out).text("WORKER", "ALIVE").worker_uuid(Some(&alive.worker));
             line.maybe("SERVER_UUID", alive.owner.as_deref()).listens(alive, "WORKER_HOST", "WORKER_PORT").end();
         }
-        // A STATUS that every program reads. Some masters answer one message on each connection, so on a new one the form is unknown again.
+        // A STATUS that every program reads. Some masters answer one message on each connection, so on a new one the
+        // form is unknown again.
         (Body::WorkerStatus(status), None) if status.attempt.is_none() => {
             lower_status(official_status(status, out), status).end()
         }
@@ -142,7 +145,8 @@ pub(super) fn render(message: &Message, form: Option<Form>, out: &mut Vec<u8>) {
 fn universal_alive(alive: &WorkerAlive, message: &Message, out: &mut Vec<u8>) {
     let line = Object::begin(out).text("WORKER", "ALIVE").id(message.id.as_ref());
     let line = lower_alive(line.worker_alive(alive), alive);
-    // Where the worker listens comes last, since native masters do not need it. Without native fields, `worker_alive` has written it already.
+    // Where the worker listens comes last, since native masters do not need it. Without native fields, `worker_alive`
+    // has written it already.
     match &alive.native {
         Some(_) => line.listens(&WorkerAlive { native: None, ..alive.clone() }, "WORKER_HOST", "WORKER_PORT").end(),
         None => line.end(),
@@ -166,7 +170,8 @@ fn lower_status<'o>(line: Object<'o>, status: &WorkerStatus) -> Object<'o> {
 
 /// Adds those members of a result that foreign masters understand, such as `CPF` and `SALDO`.
 ///
-/// These are the members with upper-case names and plain values. Names that have another meaning in a STATUS are left out.
+/// These are the members with upper-case names and plain values. Names that have another meaning in a STATUS are left
+/// out.
 fn members<'o>(mut line: Object<'o>, result: Option<&Json>, name: impl Fn(&str) -> String) -> Object<'o> {
     let Some(result) = result.filter(|result| result.as_str().trim_start().starts_with('{')) else { return line };
     let found: BTreeMap<String, &RawValue> = serde_json::from_str(result.as_str()).unwrap_or_default();

@@ -26,8 +26,8 @@ use crate::{
 ///   }
 /// ```
 ///
-/// Before the next call, act on the message and render its answer into the same `out`. The edge writes some answers itself, so only this keeps
-/// answers in the order of their requests.
+/// Before the next call, act on the message and render its answer into the same `out`. The edge writes some answers
+/// itself, so only this keeps answers in the order of their requests.
 pub struct Edge {
     lines: Lines,
     /// Bare heartbeats answered since the last [`Edge::take_heartbeats`].
@@ -55,8 +55,8 @@ pub struct Edge {
     loan_form: Option<LoanForm>,
     /// The shape of the last envelope received.
     envelope: Option<Shape>,
-    /// The ID that recurs on this link: that of the worker that last reported here, which is kept for reuse. In the form
-    /// `Piggyback` it is that of this node, for the answers.
+    /// The ID that recurs on this link: that of the worker that last reported here, which is kept for reuse. In the
+    /// form `Piggyback` it is that of this node, for the answers.
     usual_id: Option<Box<ServerId>>,
     /// A registration that is held back, because an ALIVE may follow it.
     held: Option<Box<Held>>,
@@ -90,8 +90,8 @@ impl Edge {
 
     /// The edge of a connection that this node opened. It speaks lines, and its heartbeats have the form of `dialect`.
     ///
-    /// With `None`, the first heartbeat has `SERVER_UUID` and the native fields together, which every generation understands. The following
-    /// heartbeats have the form that the answer has shown.
+    /// With `None`, the first heartbeat has `SERVER_UUID` and the native fields together, which every generation
+    /// understands. The following heartbeats have the form that the answer has shown.
     pub fn outbound(dialect: Option<Dialect>) -> Edge {
         Edge::new(Phase::Lines, Side::Opened, dialect)
     }
@@ -118,10 +118,11 @@ impl Edge {
         }
     }
 
-    /// Takes bytes from the front of `input` until a message is complete or `input` is empty. Call it again until it returns `None`.
+    /// Takes bytes from the front of `input` until a message is complete or `input` is empty. Call it again until it
+    /// returns `None`.
     ///
-    /// Answers that need no core are appended to `out`. They have at most 80 times the bytes of `input`: the worst case is an error for each
-    /// line of one byte. To limit `out`, pass `input` in small parts.
+    /// Answers that need no core are appended to `out`. They have at most 80 times the bytes of `input`: the worst case
+    /// is an error for each line of one byte. To limit `out`, pass `input` in small parts.
     pub fn poll(&mut self, prepared: &Prepared, input: &mut &[u8], now: Time, out: &mut Vec<u8>) -> Option<Decoded> {
         loop {
             if let Some(next) = loans::after(&mut self.held) {
@@ -166,8 +167,8 @@ impl Edge {
         }
     }
 
-    /// A shortcut for [`Edge::poll`]: takes a whole line about a job from the front of `input`, if it changes nothing here.
-    /// The line is passed over once, without a search for its end. `None` takes nothing.
+    /// A shortcut for [`Edge::poll`]: takes a whole line about a job from the front of `input`, if it changes nothing
+    /// here. The line is passed over once, without a search for its end. `None` takes nothing.
     #[inline(always)]
     pub(crate) fn poll_job(&self, input: &mut &str) -> Option<Message> {
         let is_calm = self.phase == Phase::Lines && self.lines.is_idle() && self.held.is_none();
@@ -240,7 +241,8 @@ impl Edge {
         }
     }
 
-    /// Appends `message` as a line, in the form that the other side spoke last. Appends nothing once the edge has asked to close.
+    /// Appends `message` as a line, in the form that the other side spoke last. Appends nothing once the edge has asked
+    /// to close.
     #[inline]
     pub fn render(&mut self, message: &Message, out: &mut Vec<u8>) {
         match &message.body {
@@ -292,8 +294,8 @@ impl Edge {
 
     /// How many lines have been ignored since the last call, because no answer was due to them.
     ///
-    /// These are answers that this node did not ask for, and unknown envelopes. On a link that this node opened, every invalid line counts, too,
-    /// unless the other side is known to be native.
+    /// These are answers that this node did not ask for, and unknown envelopes. On a link that this node opened, every
+    /// invalid line counts, too, unless the other side is known to be native.
     pub fn take_ignored(&mut self) -> u64 {
         std::mem::take(&mut self.ignored).into()
     }
@@ -311,13 +313,14 @@ impl Edge {
 
     /// Bytes of memory that the edge holds on the heap.
     ///
-    /// None while no line has begun. Otherwise at most twice the longest line, and a little for a registration that is held back.
+    /// None while no line has begun. Otherwise at most twice the longest line, and a little for a registration that is
+    /// held back.
     pub fn heap_bytes(&self) -> usize {
         self.lines.heap_bytes() + self.held.as_ref().map_or(0, |_| size_of::<Held>())
     }
 
-    /// The protocol that the connection speaks if `input` comes next, and the bytes of it that came before. `None` if the
-    /// protocol was decided earlier.
+    /// The protocol that the connection speaks if `input` comes next, and the bytes of it that came before. `None` if
+    /// the protocol was decided earlier.
     #[inline]
     pub(crate) fn opening(&self, input: &[u8]) -> Option<(Opening, &[u8])> {
         (self.phase == Phase::Opening).then(|| {
@@ -368,8 +371,8 @@ impl Edge {
 
     /// Reads a line, and answers it if no core is needed. Returns what to hand on.
     ///
-    /// Unless `is_last`, a line that is not JSON returns an error and changes nothing, so that the caller can split the input
-    /// in another way.
+    /// Unless `is_last`, a line that is not JSON returns an error and changes nothing, so that the caller can split the
+    /// input in another way.
     fn take(
         &mut self,
         prepared: &Prepared,
@@ -422,8 +425,8 @@ impl Edge {
             Err(Undecoded::Ignored) => None,
         };
         Ok(match refused {
-            // On a link that this node opened, an invalid line is a failed answer. A foreign peer might answer an error in turn, and so on for
-            // ever. A native peer never does.
+            // On a link that this node opened, an invalid line is a failed answer. A foreign peer might answer an error
+            // in turn, and so on for ever. A native peer never does.
             Some(_) if self.is_outbound() && self.spoken != Some(Dialect::Native) => Some(self.stray(line)),
             None if self.is_outbound() => Some(self.stray(line)),
             Some(answer) => {

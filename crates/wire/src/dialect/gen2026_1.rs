@@ -22,7 +22,8 @@ const ANSWER_TYPES: [&str; 7] = [
     "election_ack",
 ];
 
-/// Whether `word` is the `type` of an answer, in any letter case. One family of programs writes everything in upper case.
+/// Whether `word` is the `type` of an answer, in any letter case. One family of programs writes everything in upper
+/// case.
 pub(crate) fn is_answer_type(word: &str) -> bool {
     ANSWER_TYPES.iter().any(|answer| answer.eq_ignore_ascii_case(word))
 }

@@ -69,7 +69,8 @@ impl Known {
         }
     }
 
-    /// The form of an order to a worker. The worker's own letter case counts more than that of the master that asked for the worker.
+    /// The form of an order to a worker. The worker's own letter case counts more than that of the master that asked
+    /// for the worker.
     fn form_of_order(self, named: Option<LoanForm>) -> LoanForm {
         match (self.form(named), self.shown, self.cycle) {
             (LoanForm::Older, Some(shown), _) if shown.raised() == LoanForm::Draft => shown,
@@ -105,7 +106,8 @@ pub(super) fn render(message: &Message, known: Known, out: &mut Vec<u8>) -> Opti
     Some(form)
 }
 
-/// Like [`render`], but writes 2025/2 always in upper case. Returns a lower-case form only if the message or the link has named it.
+/// Like [`render`], but writes 2025/2 always in upper case. Returns a lower-case form only if the message or the link
+/// has named it.
 fn render_raised(message: &Message, known: Known, out: &mut Vec<u8>) -> Option<LoanForm> {
     let id = message.id.as_ref();
     let form = match &message.body {
@@ -186,7 +188,8 @@ pub(super) fn recase(line: &mut [u8], turn: fn(&mut [u8]), words: &[&str]) {
     }
 }
 
-/// Notes in a request for workers the form in which it came. The workers that are lent get their orders in the same form.
+/// Notes in a request for workers the form in which it came. The workers that are lent get their orders in the same
+/// form.
 pub(super) fn name_form(body: &mut Body, shape: Shape) {
     if let Body::LoanRequest(asked) = body {
         asked.dialect = LoanForm::of(shape).filter(|form| *form != LoanForm::Envelope);
@@ -216,7 +219,8 @@ impl Held {
 
 /// Takes the next message, and returns what to hand on now.
 ///
-/// A registration is held back. An ALIVE of the same worker replaces it, and takes over its fields. Any other message is handed on after it.
+/// A registration is held back. An ALIVE of the same worker replaces it, and takes over its fields. Any other message
+/// is handed on after it.
 pub(super) fn look_ahead(held: &mut Option<Box<Held>>, mut decoded: Decoded, now: Time) -> Option<Decoded> {
     let first = give_up(held);
     let passes = match &first {
@@ -242,7 +246,8 @@ pub(super) fn give_up(held: &mut Option<Box<Held>>) -> Option<Decoded> {
     held.take().map(|held| held.decoded).filter(Held::is_due)
 }
 
-/// Adds the fields of the registration in `first` to `second`, if that is an ALIVE of the same worker. Returns whether it is.
+/// Adds the fields of the registration in `first` to `second`, if that is an ALIVE of the same worker. Returns whether
+/// it is.
 fn merge(first: &Decoded, second: &mut Decoded) -> bool {
     let Decoded::Message(Message { body: Body::Register(registration), .. }) = first else { return false };
     let Decoded::Message(Message { body: Body::WorkerAlive(alive), .. }) = second else { return false };
@@ -602,7 +607,8 @@ mod tests {
         ] {
             assert_eq!(Link::new(Edge::outbound(told)).say(Some("r"), request(named)), said, "{told:?} {named:?}");
         }
-        // If the envelope gets no answer, the same link is asked in the other form. The form of the answer is remembered.
+        // If the envelope gets no answer, the same link is asked in the other form. The form of the answer is
+        // remembered.
         let mut link = Link::new(Edge::outbound(None));
         assert_eq!(link.say(Some("r"), request(None)), envelope);
         assert_eq!(link.say(Some("r"), request(older_form)), older);

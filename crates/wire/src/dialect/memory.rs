@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use super::Dialect;
 use crate::{Address, MAX_DIALECTS};
 
-/// Remembers which dialect the peer at each address speaks. The operator tells it with `--peer host:port,dialect=NAME`, or this node finds out.
+/// Remembers which dialect the peer at each address speaks. The operator tells it with `--peer host:port,dialect=NAME`,
+/// or this node finds out.
 ///
-/// If the operator has not told the dialect, each connection opens with the universal heartbeat, which every generation understands. So a
-/// native node that replaces an older program at the same address is recognised at once. Only a peer that does not answer the universal
-/// heartbeat gets other forms:
+/// If the operator has not told the dialect, each connection opens with the universal heartbeat, which every generation
+/// understands. So a native node that replaces an older program at the same address is recognised at once. Only a peer
+/// that does not answer the universal heartbeat gets other forms:
 ///
 /// ```text
 ///             unanswered               unanswered                  unanswered
@@ -19,7 +20,8 @@ use crate::{Address, MAX_DIALECTS};
 ///                         Proved(seed) ──────────────> Strict(seed)
 /// ```
 ///
-/// `Proved` tries the universal form once more, because a peer that crashed at that moment looks the same as one that rejects the form.
+/// `Proved` tries the universal form once more, because a peer that crashed at that moment looks the same as one that
+/// rejects the form.
 #[derive(Clone, Debug, Default)]
 pub struct DialectMemory {
     entries: BTreeMap<Address, Entry>,
@@ -81,10 +83,11 @@ impl DialectMemory {
         entry.told.or(found)
     }
 
-    /// Like [`DialectMemory::get`], but never a form that is only being tried. For connections that carry more than heartbeats.
+    /// Like [`DialectMemory::get`], but never a form that is only being tried. For connections that carry more than
+    /// heartbeats.
     ///
-    /// A port forwarder accepts and closes connections while its node is down, just as a strict program does. A worker that
-    /// used the tried form would count as a program of the classroom when its master is back.
+    /// A port forwarder accepts and closes connections while its node is down, just as a strict program does. A worker
+    /// that used the tried form would count as a program of the classroom when its master is back.
     #[doc(hidden)]
     pub fn confirmed(&self, address: &Address) -> Option<Dialect> {
         let entry = self.entries.get(address)?;
@@ -93,7 +96,8 @@ impl DialectMemory {
 
     /// Notes that the peer accepted a connection and closed it without an answer to the heartbeat.
     ///
-    /// The heartbeat had the form that [`DialectMemory::get`] returned. The next connection tries another form, unless the operator has told one.
+    /// The heartbeat had the form that [`DialectMemory::get`] returned. The next connection tries another form, unless
+    /// the operator has told one.
     pub fn unanswered(&mut self, address: &Address) {
         let Some(entry) = self.entry(address) else { return };
         let native = entry.found == Some(Dialect::Native);
@@ -111,8 +115,8 @@ impl DialectMemory {
         };
     }
 
-    /// Notes that no connection could be made. The last heartbeat may have been unanswered only because the peer was ending, so
-    /// the search for a form starts again.
+    /// Notes that no connection could be made. The last heartbeat may have been unanswered only because the peer was
+    /// ending, so the search for a form starts again.
     #[doc(hidden)]
     pub fn unreachable(&mut self, address: &Address) {
         if let Some(entry) = self.entries.get_mut(address).filter(|entry| matches!(entry.stage, Stage::Trying(_))) {
@@ -129,7 +133,8 @@ impl DialectMemory {
         Some(self.entries.entry(address.clone()).or_default()).filter(|entry| entry.told.is_none())
     }
 
-    /// The dialects that this node has found out, sorted by address, for storing. The operator tells the others again at each start.
+    /// The dialects that this node has found out, sorted by address, for storing. The operator tells the others again
+    /// at each start.
     pub fn known(&self) -> impl Iterator<Item = (&Address, Dialect)> {
         self.entries.iter().filter_map(|(address, entry)| Some((address, entry.found?)))
     }

@@ -1,7 +1,8 @@
-//! The edge: a state machine for each link that turns bytes into messages and messages into bytes. It does no I/O itself.
+//! The edge: a state machine for each link that turns bytes into messages and messages into bytes. It does no I/O
+//! itself.
 //!
-//! Other programs in the classroom speak older generations of the protocol, such as 2025/2 and 2026/1. The edge finds out which form the other
-//! side understands, and answers in that form.
+//! Other programs in the classroom speak older generations of the protocol, such as 2025/2 and 2026/1. The edge finds
+//! out which form the other side understands, and answers in that form.
 
 mod cycle;
 mod edge;
@@ -44,17 +45,19 @@ words! {
 pub enum Decoded {
     /// Hand this message to the core.
     Message(Message),
-    /// The error answer for an invalid line that came right after a registration. It must be written after the answer to that, so the edge
-    /// leaves it to the [`super::Session`].
+    /// The error answer for an invalid line that came right after a registration. It must be written after the answer
+    /// to that, so the edge leaves it to the [`super::Session`].
     Refused(Box<Message>),
-    /// A line that this node cannot use as an answer, on a link that this node opened. Tell the core, which reports it to people. Send no answer.
+    /// A line that this node cannot use as an answer, on a link that this node opened. Tell the core, which reports it
+    /// to people. Send no answer.
     Stray {
         /// The beginning of the line: at most [`super::MAX_QUOTE`] characters, without control characters.
         line: String,
         /// What is wrong with the line, if it is an answer or no JSON object.
         wrong: Option<&'static str>,
     },
-    /// An invalid or unknown line on an accepted link, to which no answer is due. Tell the core as its `Input::Ignored`.
+    /// An invalid or unknown line on an accepted link, to which no answer is due. Tell the core as its
+    /// `Input::Ignored`.
     Ignored {
         /// What is wrong with the line, for people.
         why: &'static str,
@@ -78,7 +81,8 @@ pub enum CloseReason {
     Http,
     /// The first bytes looked like the beginning of HTTP, and then nothing more came.
     HeadTooSlow,
-    /// The other side speaks TLS, and this node has no certificate. If it opened the connection, an error answer is queued.
+    /// The other side speaks TLS, and this node has no certificate. If it opened the connection, an error answer is
+    /// queued.
     Tls,
 }
 

@@ -11,10 +11,11 @@ pub(super) fn heartbeat(presence: &Presence, id: Option<&RequestId>, out: &mut V
 /// Many classroom programs read at most this many bytes at once, and take them for a whole line.
 const ONE_READ: usize = 1024;
 
-/// Appends a heartbeat to a node whose dialect is not known. It has `SERVER_UUID` and the native fields, so every generation understands it.
+/// Appends a heartbeat to a node whose dialect is not known. It has `SERVER_UUID` and the native fields, so every
+/// generation understands it.
 ///
-/// If it is longer than [`ONE_READ`], the services are left out, and then the state of the group, too. If the answer shows that the other node
-/// is native, the next heartbeat has them.
+/// If it is longer than [`ONE_READ`], the services are left out, and then the state of the group, too. If the answer
+/// shows that the other node is native, the next heartbeat has them.
 pub(super) fn first_heartbeat(presence: &Presence, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let start = out.len();
     let render = |presence: &Presence, out: &mut Vec<u8>| {

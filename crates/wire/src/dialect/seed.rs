@@ -34,7 +34,8 @@ pub(super) fn is_bare(line: &[u8]) -> bool {
     line == &COMPACT[..COMPACT.len() - 1] || line == &SPACED[..SPACED.len() - 1]
 }
 
-/// Appends `line` `count` times. It doubles what is written so far, because a few large copies are faster than many small ones.
+/// Appends `line` `count` times. It doubles what is written so far, because a few large copies are faster than many
+/// small ones.
 pub(super) fn repeat(line: &[u8], count: usize, out: &mut Vec<u8>) {
     let start = out.len();
     let total = line.len() * count;

@@ -58,7 +58,8 @@ impl<'o> Object<'o> {
         }
     }
 
-    /// Where a foreign worker listens. One family of masters reads the port under `port`, whatever form its other keys have.
+    /// Where a foreign worker listens. One family of masters reads the port under `port`, whatever form its other keys
+    /// have.
     pub(crate) fn listens(self, alive: &WorkerAlive, host: &str, port: &str) -> Object<'o> {
         match &alive.listens {
             Some(listens) if alive.native.is_none() => {

@@ -1,6 +1,7 @@
 //! Writes messages about loans: what masters say to each other and to workers.
 //!
-//! The form is that of 2026/1, envelopes, with native fields beside the payload if the message has any. Some functions write the form of 2025/2.
+//! The form is that of 2026/1, envelopes, with native fields beside the payload if the message has any. Some functions
+//! write the form of 2025/2.
 
 use super::object::{Object, push_text};
 use super::request;
@@ -134,7 +135,8 @@ pub(crate) fn worker_move(order: &WorkerMove, id: Option<&RequestId>, out: &mut 
 
 /// `register_temporary_worker`.
 ///
-/// Some masters answer `ACK` if the message has `original_master_id` or `worker_address`. Without `wants_ack`, other keys replace these two.
+/// Some masters answer `ACK` if the message has `original_master_id` or `worker_address`. Without `wants_ack`, other
+/// keys replace these two.
 fn register(registration: &Registration, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let Registration { worker, home, owner, listens, wants_ack } = registration;
     let payload = |payload: Object<'_>| {
@@ -217,7 +219,8 @@ pub(crate) fn draft_move(order: &WorkerMove, id: Option<&RequestId>, out: &mut V
     let Some(address) = &order.target else { return older_move(order, id, out) };
     let to = |to: Object<'_>| to.host_and_port("IP", "PORT", address).close();
     match order.kind {
-        // The order says neither where the worker is at home nor which other masters it could call, so the list is empty.
+        // The order says neither where the worker is at home nor which other masters it could call, so the list is
+        // empty.
         MoveKind::Redirect => {
             let line = request("REDIRECT", id, out).object("TARGET_MASTER", to);
             line.ids("FAILOVER_LIST", std::iter::empty()).end();

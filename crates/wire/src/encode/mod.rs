@@ -1,4 +1,5 @@
-//! Writes messages as lines in native form: compact JSON with `TASK`, `RESPONSE` and `ID` first, and the other fields in a fixed order.
+//! Writes messages as lines in native form: compact JSON with `TASK`, `RESPONSE` and `ID` first, and the other fields
+//! in a fixed order.
 //!
 //! - `object`: writes JSON.
 //! - `report`: writes the report to a supervisor, which is not a message.
@@ -24,8 +25,8 @@ use crate::declaration::declare::{Choice, Declared};
 
 /// Appends `message` as a line in native form, newline included.
 ///
-/// If the line would be longer than [`super::MAX_LINE_BYTES`], a page is cut after the last entry that fits, and the line says `MORE`.
-/// A sentence for people is cut as well, but the line does not say so.
+/// If the line would be longer than [`super::MAX_LINE_BYTES`], a page is cut after the last entry that fits, and the
+/// line says `MORE`. A sentence for people is cut as well, but the line does not say so.
 pub fn encode(message: &Message, out: &mut Vec<u8>) {
     let id = message.id.as_ref();
     match &message.body {
@@ -101,7 +102,8 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends a request with declared fields. Each type gets a function of its own, in which the compiler writes keys without calls.
+/// Appends a request with declared fields. Each type gets a function of its own, in which the compiler writes keys
+/// without calls.
 pub(super) fn put_request<T: Declared>(task: &str, fields: &T, id: Option<&RequestId>, out: &mut Vec<u8>) {
     request(task, id, out).all(fields).end();
 }

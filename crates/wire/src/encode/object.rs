@@ -9,13 +9,16 @@ use crate::{Address, Json, MAX_LINE_BYTES, Permille, RequestId};
 /// A JSON object that is being written. Its keys are constants of this program and need no escapes.
 pub struct Object<'o> {
     pub(super) out: &'o mut Vec<u8>,
-    /// Where the object begins in `out`. Every key is written with a comma before it, so the first comma stands here until `{` replaces it.
+    /// Where the object begins in `out`. Every key is written with a comma before it, so the first comma stands here
+    /// until `{` replaces it.
     pub(super) start: usize,
-    /// Whether the last page that was written was cut. `None` if there was no page, or if a field has reported this already.
+    /// Whether the last page that was written was cut. `None` if there was no page, or if a field has reported this
+    /// already.
     pub(crate) page: Option<bool>,
 }
 
-// Inlining lets the compiler write a key and the punctuation around it as constants, in a few instructions and without calls.
+// Inlining lets the compiler write a key and the punctuation around it as constants, in a few instructions and without
+// calls.
 impl<'o> Object<'o> {
     /// Begins an object after the bytes that are already in `out`.
     #[inline(always)]
@@ -135,7 +138,8 @@ impl<'o> Object<'o> {
         self
     }
 
-    /// A sentence for people, cut so that the line is at most [`MAX_LINE_BYTES`] long. No other long field may follow it.
+    /// A sentence for people, cut so that the line is at most [`MAX_LINE_BYTES`] long. No other long field may follow
+    /// it.
     pub(crate) fn sentence(self, key: &str, text: &str) -> Object<'o> {
         // Room for the key itself, and for what follows the sentence: a flag at most.
         const REST: usize = 64;

@@ -7,11 +7,12 @@ use crate::{
     ThresholdsReport, WorkersReport,
 };
 
-/// Most bytes of the list of workers that are not at home: enough for about three hundred. The counts beside the list include all of them.
+/// Most bytes of the list of workers that are not at home: enough for about three hundred. The counts beside the list
+/// include all of them.
 const LENT_BYTES: usize = 24 * 1024;
 
-/// Most bytes of `performance` up to the end of its list of neighbours. The fields before `performance` have room in the rest of the line,
-/// so the line is never longer than [`MAX_LINE_BYTES`].
+/// Most bytes of `performance` up to the end of its list of neighbours. The fields before `performance` have room in
+/// the rest of the line, so the line is never longer than [`MAX_LINE_BYTES`].
 const NEIGHBOURS_END: usize = MAX_LINE_BYTES - 4 * 1024;
 
 /// Most bytes of the name of a machine or of another master, as JSON.
@@ -26,7 +27,8 @@ pub struct ReportNames {
     pub workers: Vec<Option<String>>,
 }
 
-/// Appends the report as one line, newline included. Its lists are cut so that the line is at most [`MAX_LINE_BYTES`] long.
+/// Appends the report as one line, newline included. Its lists are cut so that the line is at most [`MAX_LINE_BYTES`]
+/// long.
 pub fn encode_report(report: &Report, out: &mut Vec<u8>) {
     encode_named_report(report, &ReportNames::default(), out);
 }

@@ -84,8 +84,8 @@ impl Session {
         Session { edge, turns: None }
     }
 
-    /// The protocol that the connection speaks if `input` comes next, and the bytes of it that came before. `None` if the
-    /// protocol was decided earlier. A session refuses HTTP and TLS, so a caller that serves them asks this first.
+    /// The protocol that the connection speaks if `input` comes next, and the bytes of it that came before. `None` if
+    /// the protocol was decided earlier. A session refuses HTTP and TLS, so a caller that serves them asks this first.
     #[inline]
     #[doc(hidden)]
     pub fn opening(&self, input: &[u8]) -> Option<(Opening, &[u8])> {
@@ -200,7 +200,8 @@ impl Session {
         self.edge.heap_bytes() + self.turns.as_ref().map_or(0, |turns| turns.early_bytes)
     }
 
-    /// Lets the edge decode. What it answers by itself is written now, or waits behind the answers that are due earlier.
+    /// Lets the edge decode. What it answers by itself is written now, or waits behind the answers that are due
+    /// earlier.
     fn decode(
         &mut self,
         out: &mut Vec<u8>,

@@ -26,8 +26,8 @@ pub const WAITS_FOR_RETRY: &str = "waits for a retry: ";
 pub struct After {
     /// `AFTER`: 1 to 32 ids of jobs and names of batches.
     pub names: Vec<ServiceName>,
-    /// `AFTER_JOBS`: how many jobs the names stood for when the master accepted the job. A master with a copy of the job
-    /// sees by this whether it has all of them. The value of a client is ignored.
+    /// `AFTER_JOBS`: how many jobs the names stood for when the master accepted the job. A master with a copy of the
+    /// job sees by this whether it has all of them. The value of a client is ignored.
     #[doc(hidden)]
     pub jobs: u64,
     /// `AFTER_METHODS`: the patterns of the methods whose results the submitter may read; `None` for all. A protected
@@ -37,7 +37,8 @@ pub struct After {
 }
 
 impl After {
-    /// The value of [`JobOptions::after`](crate::JobOptions::after) for these jobs and batches. `None` if there are none.
+    /// The value of [`JobOptions::after`](crate::JobOptions::after) for these jobs and batches. `None` if there are
+    /// none.
     pub fn of(names: impl IntoIterator<Item = ServiceName>) -> Option<Box<After>> {
         let mut names = Vec::from_iter(names);
         names.sort();

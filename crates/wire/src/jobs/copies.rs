@@ -15,8 +15,8 @@ pub const COPY_JOBS: usize = 500;
 /// Part of the `STORE_SLOW` for a job that only waits for its second master, so that a client can go on waiting.
 pub const BEING_COPIED: &str = "it is being copied";
 
-/// Why a worker refuses an attempt that it has had from another master. A master that continues with a copy may not know
-/// that the number was used.
+/// Why a worker refuses an attempt that it has had from another master. A master that continues with a copy may not
+/// know that the number was used.
 pub const GIVEN_UP: &str = "this attempt was given up when another master took the worker";
 
 declare! {

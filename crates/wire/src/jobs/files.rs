@@ -101,7 +101,8 @@ pub struct Listing {
     /// The size of the largest file that the master takes. Version 0.1 does not tell it, and gets no archives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
-    /// On the wire, the size of [`EXECUTABLES`] stands here. Among the files, version 0.1 would take it for one of the job's.
+    /// On the wire, the size of [`EXECUTABLES`] stands here. Among the files, version 0.1 would take it for one of the
+    /// job's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub executables: Option<u64>,
 }

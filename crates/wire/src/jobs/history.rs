@@ -14,7 +14,8 @@ use crate::{Address, EventKind, JobStatus, LoanId, ServerId, ServiceName};
 /// The largest `LIMIT` of `HISTORY`.
 pub const HISTORY_PAGE: u32 = 1000;
 
-/// An `ABOUT` of `owner:NAME` finds the jobs of this owner, and `owner:NAME:ABOUT` some of them. An older master finds none.
+/// An `ABOUT` of `owner:NAME` finds the jobs of this owner, and `owner:NAME:ABOUT` some of them. An older master finds
+/// none.
 #[doc(hidden)]
 pub const ABOUT_OWNER: &str = "owner:";
 
@@ -55,8 +56,8 @@ declare! {
         pub before: Option<HistoryCursor> = "BEFORE",
         /// `LOCAL`: search only the history of the receiver. Default false.
         pub local: bool = "LOCAL" as Sparse,
-        /// `SINCE`: only entries of the receiver that are not jobs, are at most an hour old, and have a larger `SEQ`. If
-        /// not all fit, the answer has the oldest.
+        /// `SINCE`: only entries of the receiver that are not jobs, are at most an hour old, and have a larger `SEQ`.
+        /// If not all fit, the answer has the oldest.
         pub since: Option<u64> = "SINCE",
     }
 

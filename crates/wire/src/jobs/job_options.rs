@@ -1,4 +1,5 @@
-//! The fields of `SUBMIT` that most jobs do without: batch, queue, retries of commands, copies, files, where it may run, and its owner.
+//! The fields of `SUBMIT` that most jobs do without: batch, queue, retries of commands, copies, files, where it may
+//! run, and its owner.
 //!
 //! A line that has none of them is a [`Body::Submit`], and any other a [`Body::SubmitWith`].
 
@@ -34,8 +35,8 @@ declare! {
         pub local: bool = "LOCAL" as Sparse,
         /// `SLOTS`, `MEMORY` and `NEEDS`: what the job needs of its worker.
         pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" as super::needs::Spread,
-        /// `ROW`: the job's place among the inputs of its batch and its named input values, for the table of results, as
-        /// in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
+        /// `ROW`: the job's place among the inputs of its batch and its named input values, for the table of results,
+        /// as in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
         pub row: Option<Json> = "ROW" as Passed,
         /// `AFTER`: the jobs and batches that must end OK first, and whose outputs the job gets.
         pub after: Option<Box<After>> = "AFTER" | "AFTER_JOBS" | "AFTER_METHODS" as Predecessors,

@@ -250,7 +250,8 @@ codec! {
         }
     }
 
-    /// [`Needs`] as an object, which is left out if any worker will do. An empty one asks for a worker with a [`Stock`].
+    /// [`Needs`] as an object, which is left out if any worker will do. An empty one asks for a worker with a
+    /// [`Stock`].
     Nested for Needs {
         read(parts, key) { Ok(Needs(<Plain as Codec<Option<NeedsFields>>>::read(parts, key)?.map(Arc::new))) }
         write(needs, key, object) {
@@ -258,8 +259,8 @@ codec! {
         }
     }
 
-    /// `SERVICES` and `HAS` of a worker. [`NativeWorker`] is published and cannot grow, so in memory the [`Stock`] is the
-    /// last of its offers. The name of that offer is the stock as JSON, which no service can be called.
+    /// `SERVICES` and `HAS` of a worker. [`NativeWorker`] is published and cannot grow, so in memory the [`Stock`] is
+    /// the last of its offers. The name of that offer is the stock as JSON, which no service can be called.
     Stocked for Vec<ServiceOffer> {
         schema(<Offers as Codec<Vec<ServiceOffer>>>::SCHEMA)
         read(parts, key) {

@@ -5,7 +5,8 @@
 use crate::{JobOptions, MAX_WAIT, Submit};
 
 impl JobOptions {
-    /// The first option of a job that version 0.1 would ignore or refuse, in words for a message. `None` if there is none.
+    /// The first option of a job that version 0.1 would ignore or refuse, in words for a message. `None` if there is
+    /// none.
     #[doc(hidden)]
     pub fn newer_option(&self, submit: &Submit) -> Option<&'static str> {
         if self.needs.is_large() {

@@ -48,7 +48,8 @@ declare! {
     pub struct JobRecord {
         /// The job as `JOBS` lists it.
         pub view: JobView = "" as Flat,
-        /// `RESULT_OMITTED`: the result does not fit beside the parameters, or is too long for `NEWEST`. The task `RESULT` gives it.
+        /// `RESULT_OMITTED`: the result does not fit beside the parameters, or is too long for `NEWEST`. The task
+        /// `RESULT` gives it.
         pub result_omitted: bool = "RESULT_OMITTED" as Sparse,
         /// `PARAMS`. Above 4 KiB they are not kept once the job is OK or CANCELLED.
         pub params: Option<Json> = "PARAMS" as Passed,

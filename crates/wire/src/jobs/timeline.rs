@@ -1,6 +1,7 @@
 //! The task TIMELINE: when the attempts at the jobs of one master ran, and on which workers.
 //!
-//! A viewer fetches many thousands of attempts, so each is a few numbers, and what they share is told once in an answer.
+//! A viewer fetches many thousands of attempts, so each is a few numbers, and what they share is told once in an
+//! answer.
 
 use std::time::Duration;
 
@@ -61,8 +62,8 @@ declare! {
         pub names: Vec<String> = "NAMES",
         /// `KINDS`: what several attempts have in common.
         pub kinds: Vec<AttemptKind> = "KINDS" as AtMost<{ usize::MAX }>,
-        /// `ATTEMPTS`: six numbers for each: its place in `WORKERS`, its place in `KINDS`, the end of the id of its job,
-        /// the number of the attempt, the milliseconds since it ended, and those that it ran.
+        /// `ATTEMPTS`: six numbers for each: its place in `WORKERS`, its place in `KINDS`, the end of the id of its
+        /// job, the number of the attempt, the milliseconds since it ended, and those that it ran.
         pub attempts: Vec<u64> = "ATTEMPTS",
     }
 

@@ -1,7 +1,7 @@
 //! The CPU time and memory that a command has used.
 //!
-//! A worker adds them to the command's result, as its last member. So they are stored, copied and relayed with it, also by
-//! older masters. The master of the job takes them out of the result, and shows them in the job's record.
+//! A worker adds them to the command's result, as its last member. So they are stored, copied and relayed with it, also
+//! by older masters. The master of the job takes them out of the result, and shows them in the job's record.
 
 use std::time::Duration;
 

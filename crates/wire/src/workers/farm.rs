@@ -66,8 +66,8 @@ declare! {
     pub struct NativeWorker {
         /// `NAME`: a name for people. Default: the first eight characters of `WORKER_UUID`.
         pub name: String = "NAME" as Called,
-        /// `SLOTS`: how many jobs the worker runs at a time, 0 to 1024. 0 means that it finishes its jobs and takes no new
-        /// ones.
+        /// `SLOTS`: how many jobs the worker runs at a time, 0 to 1024. 0 means that it finishes its jobs and takes no
+        /// new ones.
         pub slots: u32 = "SLOTS" as Slots,
         /// `EPOCH`: the highest epoch among the orders that the worker has seen. `None` if it has seen none.
         pub epoch: Option<Epoch> = "EPOCH",
@@ -75,9 +75,9 @@ declare! {
         pub loan_id: Option<LoanId> = "LOAN_ID",
         /// `SERVICES` that the worker offers, at most 256.
         pub services: Vec<ServiceOffer> = "SERVICES" | "HAS" as crate::needs::Stocked,
-        /// `JOBS`: attempts that the worker has, as `"<JOB_ID>/<ATTEMPT>"`. They are running, or done and not acknowledged
-        /// yet. After a reconnection the master sends again what is missing in this list, and does not give its entries to
-        /// other workers.
+        /// `JOBS`: attempts that the worker has, as `"<JOB_ID>/<ATTEMPT>"`. They are running, or done and not
+        /// acknowledged yet. After a reconnection the master sends again what is missing in this list, and does not
+        /// give its entries to other workers.
         pub jobs: Vec<Attempt> = "JOBS" as Attempts<false>,
     }
 }

@@ -1,6 +1,7 @@
 //! `node class generate` and `node class compare`: the load of the course's test case CT_14.
 //!
-//! The protocol has no question about a task. So only a native master, where tasks are jobs, can tell when they have ended.
+//! The protocol has no question about a task. So only a native master, where tasks are jobs, can tell when they have
+//! ended.
 
 use std::error::Error;
 use std::sync::OnceLock;
@@ -76,7 +77,8 @@ pub(crate) fn generate(GenerateArgs { node, load, seed }: GenerateArgs) -> Outco
         Err(_) => (listed, false),
         Ok((answer, line)) => (answer.source.clone(), answer.line() == line.trim_end()),
     };
-    // Only a master that writes byte for byte like a native one is asked. For any other, this is a probe with one more key.
+    // Only a master that writes byte for byte like a native one is asked. For any other, this is a probe with one more
+    // key.
     let question = probe(&master).line().replacen('{', r#"{"TASK":"WORKERS","#, 1);
     let is_native = may_be_native && talk.ask(&question).is_ok_and(|answer| answer.contains("\"WORKERS\":["));
     talk.hang_up();

@@ -18,7 +18,8 @@ use crate::cli::path;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ManifestCommand {
-    /// Write and import the manifest of your team. An existing one keeps its ids, and gives the defaults except for --host
+    /// Write and import the manifest of your team. An existing one keeps its ids, and gives the defaults except for
+    /// --host
     #[command(after_long_help = "Examples:\n  node class manifest create --group-label 7 --collector 10.0.0.5:9100")]
     Create(CreateArgs),
     /// Name every problem of some manifests, with its fix

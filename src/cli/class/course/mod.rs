@@ -49,7 +49,8 @@ fn read(file: &Path) -> Result<Manifest, String> {
     if faults.is_empty() { Ok(manifest) } else { Err(printable(&format!("{}: {}", file.display(), faults.join("; ")))) }
 }
 
-/// A request of a command. It calls itself a worker of the master, because strict masters ignore clients and odd labels.
+/// A request of a command. It calls itself a worker of the master, because strict masters ignore clients and odd
+/// labels.
 fn request(master: &Party, payload: Payload) -> Envelope {
     let id = ServerId::new("load generator").expect("a valid id");
     let source = master.worker(&id, "worker_99", 0);

@@ -1,4 +1,5 @@
-//! `--group-label`, `--label` and `--manifest`: finds the node in the manifests, and fills in the options that follow from them.
+//! `--group-label`, `--label` and `--manifest`: finds the node in the manifests, and fills in the options that follow
+//! from them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -28,8 +29,8 @@ pub(crate) struct TeamArgs {
     #[arg(long, value_name = "LABEL", help_heading = "Class of 2026/2")]
     label: Option<Label>,
 
-    /// Manifest of a team, with the identities and addresses of its nodes; can be repeated. NODE_MANIFEST separates files
-    /// by commas
+    /// Manifest of a team, with the identities and addresses of its nodes; can be repeated. NODE_MANIFEST separates
+    /// files by commas
     #[arg(long, value_name = "FILE", help_heading = "Class of 2026/2", value_parser = path::parser())]
     #[arg(value_delimiter = ',')]
     #[serde(deserialize_with = "path::toml_list")]

@@ -1,4 +1,5 @@
-//! The course's test cases for generation 2026/2, under the course's names, and further meetings with `fixtures/team.py`.
+//! The course's test cases for generation 2026/2, under the course's names, and further meetings with
+//! `fixtures/team.py`.
 //!
 //! As in the course, team `a` borrows and team `b` lends.
 
@@ -352,9 +353,9 @@ fn CT_13_our_worker_goes_home_when_its_borrower_dies() {
     assert_eq!(a.offer_from(&b)["assignment_epoch"], 3);
 }
 
-/// In each direction the borrower gets the same load three times: its neighbour is dead, refuses, and helps. Its own workers
-/// start only when the neighbour has had its turn, so the speed of the machine does not decide who works. For that, 40 tasks are
-/// as good as the course's 200.
+/// In each direction the borrower gets the same load three times: its neighbour is dead, refuses, and helps. Its own
+/// workers start only when the neighbour has had its turn, so the speed of the machine does not decide who works. For
+/// that, 40 tasks are as good as the course's 200.
 #[test]
 #[ignore = "needs python3"]
 fn CT_14_two_independent_teams_in_both_directions() {

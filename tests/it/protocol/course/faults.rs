@@ -1,7 +1,8 @@
 //! Generation 2026/2 with crashes, with strangers that make mistakes, and beside other generations.
 //!
-//! Team `a` borrows and team `b` lends. The steps of a loan have the course's numbers: 1 request, 2 offer, 3 confirmation,
-//! 4 commit, 5 redirect, 6 registration, 7 tasks, 8 release, 9 return, 10 notice of the return, 11 its acknowledgement.
+//! Team `a` borrows and team `b` lends. The steps of a loan have the course's numbers: 1 request, 2 offer, 3
+//! confirmation, 4 commit, 5 redirect, 6 registration, 7 tasks, 8 release, 9 return, 10 notice of the return, 11 its
+//! acknowledgement.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};

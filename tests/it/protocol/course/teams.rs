@@ -406,8 +406,8 @@ impl Link {
     }
 }
 
-/// The port of a scripted master. It answers `get_loan_status` by itself and ignores other generations. A connection with any
-/// other request waits until the script takes it.
+/// The port of a scripted master. It answers `get_loan_status` by itself and ignores other generations. A connection
+/// with any other request waits until the script takes it.
 pub(crate) struct Desk {
     inbox: Arc<Mutex<Inbox>>,
     _server: Server,

@@ -112,7 +112,8 @@ fn a_master_of_version_1_is_a_living_peer_and_gets_our_worker_on_each_connection
     assert!(peer.nodes().iter().any(|node| node["NAME"] == "theirs"));
 }
 
-/// A node on virtual time with one link. Returns the milliseconds at which it sends lines there, and at which it closes the link.
+/// A node on virtual time with one link. Returns the milliseconds at which it sends lines there, and at which it closes
+/// the link.
 fn timeline(config: Config, lines: &[(u64, Value)]) -> (Vec<u64>, u64) {
     let identity = Identity { server_id: ServerId::new("own").unwrap(), name: "own".to_owned() };
     let mut node = Node::new(config, identity, 1, Time::ZERO).unwrap();

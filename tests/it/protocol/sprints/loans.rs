@@ -126,7 +126,8 @@ fn borrowed(owner: &FakePeer) -> Value {
     json!({"WORKER": "ALIVE", "WORKER_UUID": "B1", "SERVER_UUID": owner.address()})
 }
 
-/// A master of ours with three jobs and one worker, which a foreign master has lent it and which has registered; and the answer to that.
+/// A master of ours with three jobs and one worker, which a foreign master has lent it and which has registered; and
+/// the answer to that.
 fn borrowed_one() -> (FakePeer, Master, Value) {
     let owner = foreign_lender("Master_B", true);
     let master = borrower(&[&owner], 3);

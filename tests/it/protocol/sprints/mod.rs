@@ -1,5 +1,5 @@
-//! The classroom's cycle with workers and masters of every generation from the seed to 2026/1: our node is a real process,
-//! the other side is played by the test, as faithful as course-protocol.md and the recordings tell it.
+//! The classroom's cycle with workers and masters of every generation from the seed to 2026/1: our node is a real
+//! process, the other side is played by the test, as faithful as course-protocol.md and the recordings tell it.
 
 mod discovery;
 mod habits;

@@ -1,4 +1,5 @@
-//! Our master and neighbours of other teams that speak otherwise than the course's documents: it asks them for workers all the same.
+//! Our master and neighbours of other teams that speak otherwise than the course's documents: it asks them for workers
+//! all the same.
 
 use serde_json::{Value, json};
 

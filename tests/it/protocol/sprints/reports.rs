@@ -1,4 +1,5 @@
-//! The reports of real masters to real supervisors: good ones, over plain TCP and TLS, and bad ones, which disturb nothing.
+//! The reports of real masters to real supervisors: good ones, over plain TCP and TLS, and bad ones, which disturb
+//! nothing.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

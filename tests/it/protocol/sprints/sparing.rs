@@ -1,4 +1,5 @@
-//! Masters of other teams with habits that the course's documents do not tell of: our node needs no hint to get on with them.
+//! Masters of other teams with habits that the course's documents do not tell of: our node needs no hint to get on with
+//! them.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The traps of course-protocol.md, "How 2026/1 implementations differ", each with its test. Those that stand elsewhere:
+//! The traps of course-protocol.md, "How 2026/1 implementations differ", each with its test. Those that stand
+//! elsewhere:
 //!
 //! | trap | test |
 //! | --- | --- |
@@ -202,8 +203,8 @@ fn a_worker_that_says_where_it_listens_is_called_and_where_it_does_not_answer_to
     }
 }
 
-/// Saturates a master of ours that knows a lender which answers notices so, and promises so many workers of which one comes. Returns them
-/// when that one was sent home.
+/// Saturates a master of ours that knows a lender which answers notices so, and promises so many workers of which one
+/// comes. Returns them when that one was sent home.
 fn loan_with(offered: usize, answer: Option<Value>) -> (Master, FakePeer) {
     let owner = FakePeer::master("Master_B", move |talk, line| {
         let mark = line["request_id"].clone();

@@ -12,8 +12,8 @@ pub(crate) const GROUP: &str = "grupo_98";
 pub(super) const VERSION: &str = "sd_2026_2_v1";
 pub(super) const IDENTITY: &str = "group_label node_id node_label node_role";
 
-/// Each row is a name and its keys. `key=rule` names another row or a rule of [`check`], and a bare key is a whole number.
-/// `+ROW` includes a row, and `!` forbids further keys. Before a rule, `?` allows null and `*` means a list.
+/// Each row is a name and its keys. `key=rule` names another row or a rule of [`check`], and a bare key is a whole
+/// number. `+ROW` includes a row, and `!` forbids further keys. Before a rule, `?` allows null and `*` means a list.
 const SHAPES: &str = "\
 ENVELOPE type=text message_id=id request_id=id timestamp_ms source=NODE destination=NODE payload=ANY
 ANY

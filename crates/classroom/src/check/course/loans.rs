@@ -255,7 +255,8 @@ impl<'a> Lending<'a> {
         same(&payload(&got, "loan_status")?, &json!({"loan_state": state}), "loan_state")
     }
 
-    /// The rest of a committed loan. `away` runs while the worker is gone, which then registers at home `returns` times.
+    /// The rest of a committed loan. `away` runs while the worker is gone, which then registers at home `returns`
+    /// times.
     fn travel(&self, returns: usize, away: impl FnOnce() -> Outcome) -> Outcome {
         let run = self.run;
         let loan = &self.loan;
@@ -476,7 +477,8 @@ pub(super) enum Twist {
     Reported,
 }
 
-/// One loan to the checked master. A plain one can have the early worker of CT_12, and a reported one the lost answer of CT_11.
+/// One loan to the checked master. A plain one can have the early worker of CT_12, and a reported one the lost answer
+/// of CT_11.
 pub(super) fn borrow(run: &Run, twist: Twist) -> Outcome {
     let is_plain = twist == Twist::None && run.also("CT_08-BORROW");
     let is_early = twist == Twist::None && run.also("CT_12-BORROW");

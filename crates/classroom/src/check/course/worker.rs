@@ -1,4 +1,5 @@
-//! The checker as the master of a worker. It takes the identity that the worker expects, and listens anew for each case.
+//! The checker as the master of a worker. It takes the identity that the worker expects, and listens anew for each
+//! case.
 
 use mutirao_wire::Address;
 use serde_json::{Value, json};

@@ -5,8 +5,8 @@
 //!   notify_worker_returned, or a status that has ended ──> closed
 //! ```
 //!
-//! While the worker of an open loan is not here, its owner is asked for the status every 5 s. That repairs every lost message
-//! and every restart. After ten minutes without the worker, the loan is given up, whatever the owner answers.
+//! While the worker of an open loan is not here, its owner is asked for the status every 5 s. That repairs every lost
+//! message and every restart. After ten minutes without the worker, the loan is given up, whatever the owner answers.
 
 use std::time::Duration;
 

@@ -6,8 +6,8 @@
 //!                       └ 15 s ─────────> expired
 //! ```
 //!
-//! A native borrower confirms nothing, so its loans begin as committed. A native worker keeps its lease, so its loan is also
-//! closed when that ends.
+//! A native borrower confirms nothing, so its loans begin as committed. A native worker keeps its lease, so its loan is
+//! also closed when that ends.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ use crate::node::subjects::Classroom;
 const RESERVATION_MS: u64 = 15_000;
 
 impl Classroom<'_> {
-    /// Whether this node may call an address that was named on this link, or send a worker there: it is on the sender's machine
-    /// or on that of a known master.
+    /// Whether this node may call an address that was named on this link, or send a worker there: it is on the sender's
+    /// machine or on that of a known master.
     pub(super) fn may_call(&self, address: &Address, link: LinkId) -> bool {
         let from = self.comm.links.get(link).map(|link| link.remote.ip().to_canonical());
         let is_sender =
@@ -179,7 +179,8 @@ impl Classroom<'_> {
         }
     }
 
-    /// The loans lend a worker to a native master. Returns whether the worker speaks this generation, and so gets its order here.
+    /// The loans lend a worker to a native master. Returns whether the worker speaks this generation, and so gets its
+    /// order here.
     pub(in crate::node) fn lend_enrolled(&mut self, worker: &ServerId, order: &WorkerMove) -> bool {
         let Some(link) = self.course.link_of(worker) else { return false };
         if let (Some(address), Some(id), None) = (&order.target, &order.target_id, self.course.book().open_loan(worker))

@@ -1,10 +1,10 @@
 //! Handles the messages of generation 2026/2.
 //!
-//! Its workers join the farm, its tasks are jobs of the queue, and the loans decide when to ask and whom to lend. So `WORKERS`,
-//! `JOBS`, `LOANS` and `WHY` show them like all others.
+//! Its workers join the farm, its tasks are jobs of the queue, and the loans decide when to ask and whom to lend. So
+//! `WORKERS`, `JOBS`, `LOANS` and `WHY` show them like all others.
 //!
-//! `sessions` registers workers and `tasks` gives them work. `lending` and `borrowing` are the two sides of a loan. `peers` finds
-//! and watches the masters of this generation, and `report` tells the collector. This file only routes.
+//! `sessions` registers workers and `tasks` gives them work. `lending` and `borrowing` are the two sides of a loan.
+//! `peers` finds and watches the masters of this generation, and `report` tells the collector. This file only routes.
 
 mod borrowing;
 mod envelopes;

@@ -1,8 +1,8 @@
 //! Finds out which peers speak generation 2026/2, and watches them.
 //!
-//! Its masters ignore lines of other generations, and have no heartbeat among themselves. So a peer that leaves its first
-//! heartbeat unanswered is asked for the status of a random loan on the same connection. Any answer shows who it is. From then on
-//! that question is its heartbeat.
+//! Its masters ignore lines of other generations, and have no heartbeat among themselves. So a peer that leaves its
+//! first heartbeat unanswered is asked for the status of a random loan on the same connection. Any answer shows who it
+//! is. From then on that question is its heartbeat.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ use crate::node::subjects::Classroom;
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 
 impl Classroom<'_> {
-    /// A heartbeat is due on this link. Returns whether the peer speaks this generation or is tried, and so has got it here.
+    /// A heartbeat is due on this link. Returns whether the peer speaks this generation or is tried, and so has got it
+    /// here.
     pub(in crate::node) fn beat_in_course(&mut self, link: LinkId, sequence: u64, now: Time) -> bool {
         let Some(row) = self.registry.row_on(link) else { return false };
         if row.status != Status::Alive {

@@ -1,5 +1,5 @@
-//! Registers workers, exchanges heartbeats with them, and gives them orders. A worker is in the farm as long as its connection
-//! lasts. If it registers on a second one, the newer one counts.
+//! Registers workers, exchanges heartbeats with them, and gives them orders. A worker is in the farm as long as its
+//! connection lasts. If it registers on a second one, the newer one counts.
 
 use mutirao_loans::course::{ANSWER_WITHIN, Asker, BEAT, Record, SILENCE, Seat, Session};
 use mutirao_state_machine::{LinkId, LogLevel};
@@ -98,7 +98,8 @@ impl Classroom<'_> {
         (worker.group_label != own.group_label).then(|| format!("group_label mismatch: this is {}", own.group_label))
     }
 
-    /// Why a worker cannot be here beside the others. An identity is free again once its worker is neither connected nor lent.
+    /// Why a worker cannot be here beside the others. An identity is free again once its worker is neither connected
+    /// nor lent.
     pub(super) fn clash(&self, party: &Party) -> Option<String> {
         let worker = party.server_id();
         let lent = self.course.book().lent.iter().filter(|it| it.state.is_open());

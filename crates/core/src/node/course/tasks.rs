@@ -1,9 +1,9 @@
 //! Tasks, which are jobs of the service `sum_range`.
 //!
-//! A submitted task is a job with the key `task "ID" START-END`, so it is recognised after it has ended and after a restart. It has
-//! the course's three attempts of 30 s. Any other job uses its job id as `task_id`, and the attempts that a worker of this
-//! generation spoils do not count for it. Only an attempt that was running when this master went down is judged like any
-//! other, because the disk does not say which generation its worker speaks.
+//! A submitted task is a job with the key `task "ID" START-END`, so it is recognised after it has ended and after a
+//! restart. It has the course's three attempts of 30 s. Any other job uses its job id as `task_id`, and the attempts
+//! that a worker of this generation spoils do not count for it. Only an attempt that was running when this master went
+//! down is judged like any other, because the disk does not say which generation its worker speaks.
 
 use mutirao_loans::course::{ANSWER_WITHIN, Asker, Pending, TASK_TIME};
 use mutirao_state_machine::links::Reply;
@@ -175,8 +175,8 @@ impl Classroom<'_> {
         self.comm.pass_on(reply, Body::WorkerStatus(Box::new(status)));
     }
 
-    /// Takes an attempt from the worker on this link without counting it, and lets the others go first. Returns false, and does
-    /// nothing, for a submitted task.
+    /// Takes an attempt from the worker on this link without counting it, and lets the others go first. Returns false,
+    /// and does nothing, for a submitted task.
     pub(super) fn spare_job(&mut self, link: LinkId, attempt: &Attempt, why: &str, now: Time) -> bool {
         let is_spared = self.submitted_id(&attempt.job_id).is_none();
         if is_spared {

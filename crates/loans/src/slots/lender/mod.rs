@@ -208,8 +208,8 @@ impl Slots {
         }
         self.withdraw_offers(id);
         let borrower = self.lending.borrowers.get_mut(id).expect("it has a link");
-        // Its guests are stopped no later than it gives them up. A neighbour, whose token may be revoked, cannot ask for
-        // more time than this master takes itself.
+        // Its guests are stopped no later than it gives them up. A neighbour, whose token may be revoked, cannot ask
+        // for more time than this master takes itself.
         let Partner { timeout, grant, .. } = &borrower.partner;
         let timeout = if grant.is_some() { self.links.own.timeout.min(*timeout) } else { *timeout };
         let gives_up = now + lost_after(timeout);
@@ -370,8 +370,8 @@ impl Slots {
     }
 
     /// Stops the youngest guest that keeps a job of this master waiting for longer than the grace time. Call it after
-    /// [`Slots::waiting`]. `blocks`: whether a guest on a worker is in the way of a lane. Returns the worker and the lane
-    /// if a guest is stopped.
+    /// [`Slots::waiting`]. `blocks`: whether a guest on a worker is in the way of a lane. Returns the worker and the
+    /// lane if a guest is stopped.
     pub fn make_room(
         &mut self,
         blocks: &dyn Fn(&ServerId, &Attempt, &Lane) -> bool,

@@ -1,5 +1,5 @@
-//! Loans that the borrower must confirm, as in generation 2026/2. The node stores them and keeps the time of an offer, so the
-//! group is not asked. After the commit they are like any other loan to a stranger.
+//! Loans that the borrower must confirm, as in generation 2026/2. The node stores them and keeps the time of an offer,
+//! so the group is not asked. After the commit they are like any other loan to a stranger.
 
 use mutirao_wire::time::Time;
 use mutirao_wire::{Epoch, EventKind, LoanId, LoanRequest, NativeLoanRequest, ServerId, ServiceName};
@@ -24,8 +24,8 @@ pub struct Offer {
 }
 
 impl Loans {
-    /// Chooses one worker for the borrower with this id and name, or gives the course's reason for a refusal. `is_busy`: too many
-    /// jobs wait here.
+    /// Chooses one worker for the borrower with this id and name, or gives the course's reason for a refusal.
+    /// `is_busy`: too many jobs wait here.
     pub fn choose(
         &mut self,
         (peer, name): (&ServerId, &str),

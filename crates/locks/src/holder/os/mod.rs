@@ -1,4 +1,5 @@
-//! What differs between Unix and Windows when a command is found, started and followed. Each file offers the same names.
+//! What differs between Unix and Windows when a command is found, started and followed. Each file offers the same
+//! names.
 
 #[cfg(unix)]
 mod unix;

@@ -45,8 +45,8 @@ pub(in crate::holder) fn shared_group() -> Option<i32> {
     shares.then(|| rustix::process::getpgrp().as_raw_nonzero().get())
 }
 
-/// Receives signals from now on. Signals that were ignored at the start stay ignored. `shares`: the command gets the signals
-/// of the terminal, too.
+/// Receives signals from now on. Signals that were ignored at the start stay ignored. `shares`: the command gets the
+/// signals of the terminal, too.
 pub(in crate::holder) fn watch_signals(events: Sender<Input>, shares: bool) -> io::Result<()> {
     let wanted = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
     let wanted = wanted.into_iter().filter(|signal| !mutirao_os::is_ignored(*signal));

@@ -179,8 +179,8 @@ codec! {
 /// The entries of an `APPEND`, which continue the log: their indexes have no gaps, and their terms never fall or exceed
 /// that of the leader. Code that uses the entries need not check this again.
 ///
-/// Entries for which the line has no room are not written. The answer says which entries the receiver has, so the leader
-/// sends the others next.
+/// Entries for which the line has no room are not written. The answer says which entries the receiver has, so the
+/// leader sends the others next.
 pub(crate) struct Entries;
 
 /// Most entries in one line: so many of the shortest possible entries fill it.
@@ -240,8 +240,8 @@ codec! {
         write(ids, key, object) { object.each(key, ids, RaftId::write_json) }
     }
 
-    /// The voters and learners at the index of a snapshot, which must not contradict each other. Lists that only a change
-    /// of voters needs are left out if they are empty.
+    /// The voters and learners at the index of a snapshot, which must not contradict each other. Lists that only a
+    /// change of voters needs are left out if they are empty.
     Sets for VoterSets {
         read(parts, _) {
             let sets = VoterSets::read(parts)?;
@@ -273,8 +273,8 @@ codec! {
         }
     }
 
-    /// `VALUE` of the setting in `NAME`, or the JSON value null, which unsets it. A string with a unit, such as `"1.5s"`, is
-    /// read as a number, because older members read only numbers.
+    /// `VALUE` of the setting in `NAME`, or the JSON value null, which unsets it. A string with a unit, such as
+    /// `"1.5s"`, is read as a number, because older members read only numbers.
     NewValue for Option<Json> {
         schema(Schema::Variants(&[
             field("Show", Schema::Flat(&[field("NAME", Schema::Optional(&SettingName::SCHEMA), "Only this one.")]), ""),

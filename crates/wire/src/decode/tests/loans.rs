@@ -674,8 +674,8 @@ fn the_lines_of_2025_2_are_read_in_either_letter_case() {
     assert!(read(br#"{"task":"redirect"}"#).is_err());
 }
 
-/// The conversations of loans in the recordings `2025-2-pushed`, `2026-1-dialled` and `2026-1-queued`, line by line, with what repeats on a
-/// connection left out.
+/// The conversations of loans in the recordings `2025-2-pushed`, `2026-1-dialled` and `2026-1-queued`, line by line,
+/// with what repeats on a connection left out.
 const RECORDED: &str = include_str!("../../../../../tests/fixtures/loans.ndjson");
 
 #[test]

@@ -1,4 +1,5 @@
-//! The example lines of docs/protocol/agreement.md and docs/protocol/loans.md are what a node reads and writes, to the byte.
+//! The example lines of docs/protocol/agreement.md and docs/protocol/loans.md are what a node reads and writes, to the
+//! byte.
 
 use super::*;
 

@@ -25,8 +25,8 @@ const SAME: [&str; 16] = [
     "workers_offered",
 ];
 
-/// Panics unless `ours` has all that `recorded` has, in the same types, and the same words where words matter. `answers`: it answers a request
-/// whose mark it has to echo.
+/// Panics unless `ours` has all that `recorded` has, in the same types, and the same words where words matter.
+/// `answers`: it answers a request whose mark it has to echo.
 pub(crate) fn serves(recorded: &Value, ours: &Value, answers: bool, context: &str) {
     match (recorded, ours) {
         (Value::Object(recorded), Value::Object(members)) => {

@@ -1,5 +1,5 @@
-//! The worker cycle of the recordings `2025-2-pushed`, `2026-1-dialled` and `2026-1-queued` at its full length: each pair of a
-//! worker and a master by itself, without the loans, with our node in the place of either.
+//! The worker cycle of the recordings `2025-2-pushed`, `2026-1-dialled` and `2026-1-queued` at its full length: each
+//! pair of a worker and a master by itself, without the loans, with our node in the place of either.
 
 use std::collections::BTreeMap;
 use std::thread;

@@ -1,8 +1,9 @@
-//! The recorded loans of 2025/2 and 2026/1, each replayed with our node in the place of every master and every worker in turn.
+//! The recorded loans of 2025/2 and 2026/1, each replayed with our node in the place of every master and every worker
+//! in turn.
 //!
-//! `fixtures/{2025-2-pushed,2026-1-dialled,2026-1-queued}.ndjson` hold the recordings without the exchanges that repeat: the exact text of
-//! each line, who said it to whom and on which connection, in an order in which every line stands behind its causes. Lines of programs that
-//! knew nothing of each other may have changed places.
+//! `fixtures/{2025-2-pushed,2026-1-dialled,2026-1-queued}.ndjson` hold the recordings without the exchanges that
+//! repeat: the exact text of each line, who said it to whom and on which connection, in an order in which every line
+//! stands behind its causes. Lines of programs that knew nothing of each other may have changed places.
 
 mod compare;
 mod cycle;
@@ -95,7 +96,8 @@ fn kinds(events: &mut Client, until: &str) -> Vec<String> {
 
 /// Our master as the saturated one, `masterA`. `jobs`: how many it has.
 fn borrows(film: &Film, jobs: usize, borrowed: usize) {
-    // How often a saturated master asks is its own affair where one request brings all; the answer to more is that of the recording.
+    // How often a saturated master asks is its own affair where one request brings all; the answer to more is that of
+    // the recording.
     let again = film.dialect == "2026-1";
     let first = film.recording().said("masterA", "request_help").map(|record| record.conn);
     let recording = film.recording().without(|record, _| {
@@ -133,7 +135,8 @@ fn borrows(film: &Film, jobs: usize, borrowed: usize) {
     assert_eq!(came, borrowed, "{kinds:?}");
 }
 
-/// Our master as the one that lends, `masterB`. `renamed`: what played workers are called instead, where the choice of our node goes by names.
+/// Our master as the one that lends, `masterB`. `renamed`: what played workers are called instead, where the choice of
+/// our node goes by names.
 fn lends(film: &Film, lent: usize, renamed: &[(&'static str, &str)]) {
     let recording = film.recording();
     let mut stage = Stage::new(film.cast(&recording, "masterB", "ours"));

@@ -1,9 +1,10 @@
 //! The stage: our node in the place of one party, and all others played from the recording.
 //!
-//! A line is said once everything before it in the recording has happened, whoever said it; what two played parties told each other happens
-//! by itself. Our node may say its lines sooner or later than the recorded party did, but only after what it had heard from the same peer
-//! before. What it says more often than was recorded is answered as the recorded peer answered the like: it is asked for work again until the
-//! recorded answer comes, and a task that it gives beyond the recorded ones is done.
+//! A line is said once everything before it in the recording has happened, whoever said it; what two played parties
+//! told each other happens by itself. Our node may say its lines sooner or later than the recorded party did, but only
+//! after what it had heard from the same peer before. What it says more often than was recorded is answered as the
+//! recorded peer answered the like: it is asked for work again until the recorded answer comes, and a task that it
+//! gives beyond the recorded ones is done.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -141,7 +142,8 @@ impl<'r> Stage<'r> {
         self.ports.insert(self.cast.place.to_owned(), port);
     }
 
-    /// Plays until everything has happened. `feeds` submits a job of this USER to our node, where a worker is given one.
+    /// Plays until everything has happened. `feeds` submits a job of this USER to our node, where a worker is given
+    /// one.
     pub(crate) fn play(&mut self, feeds: &mut dyn FnMut(Value)) {
         self.begun = true;
         self.moved = Instant::now();
@@ -389,7 +391,8 @@ impl<'r> Stage<'r> {
         }
     }
 
-    /// The first line of this kind that the recorded one said to this party and our node has not, if it may say it by now.
+    /// The first line of this kind that the recorded one said to this party and our node has not, if it may say it by
+    /// now.
     fn recorded(&self, wire: usize, party: &str, kind: &str) -> Option<usize> {
         let records = &self.cast.recording.records;
         let place = self.cast.place;

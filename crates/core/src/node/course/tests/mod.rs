@@ -1,7 +1,7 @@
 //! A node takes the place of every master and every worker in 13 recorded runs of another program.
 //!
-//! It must send what that program sent: on the same connection, at about the same time, with the same keys and values. Ids that
-//! it draws must correspond one to one. The tables below have the deliberate differences.
+//! It must send what that program sent: on the same connection, at about the same time, with the same keys and values.
+//! Ids that it draws must correspond one to one. The tables below have the deliberate differences.
 
 mod disk;
 mod host;
@@ -58,8 +58,8 @@ const DELIBERATE: &[(&str, &str)] = &[
     ("lost workerB2", "register_worker.payload.home_master.port is 21002, not 21012"),
 ];
 
-/// Requests in the run `probe` that the recorded master refuses and this node serves: the connection, and the answer. They would
-/// change the rest of the run, so each has a replay of its own.
+/// Requests in the run `probe` that the recorded master refuses and this node serves: the connection, and the answer.
+/// They would change the rest of the run, so each has a replay of its own.
 const SERVED: [(u64, &str); 7] = [
     (11010, "heartbeat_ack"),     // The epoch is null.
     (11011, "task_submit_ack"),   // The role is `client`.

@@ -1,7 +1,7 @@
 //! Supplies what the recordings leave out: most tasks, some workers, and the answers to routine requests.
 //!
-//! The lines that were kept show what the queue of a master was like: labels count the tasks, and requests for help and reports
-//! give its length. Tasks are submitted and run, over the protocol, until the node has had as many.
+//! The lines that were kept show what the queue of a master was like: labels count the tasks, and requests for help and
+//! reports give its length. Tasks are submitted and run, over the protocol, until the node has had as many.
 
 use std::time::Duration;
 
@@ -122,7 +122,8 @@ impl Replay<'_> {
         }
     }
 
-    /// Registers a worker that has just started, such as `workerA2`, if it belongs to this master and its lines were left out.
+    /// Registers a worker that has just started, such as `workerA2`, if it belongs to this master and its lines were
+    /// left out.
     pub(super) fn register_omitted(&mut self, name: &str) {
         let number = self.place.strip_prefix("master").and_then(|it| name.strip_prefix("worker")?.strip_prefix(it));
         let Some(number) = number.filter(|_| self.host.run.lines_of(name).next().is_none()) else { return };
@@ -134,7 +135,8 @@ impl Replay<'_> {
         self.omitted.workers += 1;
     }
 
-    /// Answers the routine requests of the node for which the recording has no line, and ends tasks before they are overdue.
+    /// Answers the routine requests of the node for which the recording has no line, and ends tasks before they are
+    /// overdue.
     pub(super) fn answer_routine(&mut self) {
         if self.omitted.running.first().is_some_and(|it| it.at + Duration::from_secs(20) < self.host.now) {
             self.finish_omitted();

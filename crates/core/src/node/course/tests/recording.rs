@@ -1,5 +1,5 @@
-//! The recorded runs. The fixtures hold every record of two recordings of one classroom team's program, with the exact text of
-//! each line. Their notes say what happens in each run, and which routine exchanges were left out.
+//! The recorded runs. The fixtures hold every record of two recordings of one classroom team's program, with the exact
+//! text of each line. Their notes say what happens in each run, and which routine exchanges were left out.
 
 use std::io::read_to_string;
 

@@ -195,7 +195,8 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// The envelope without the keys that the recorded program adds to the course's, and with the real code in `error_code`.
+/// The envelope without the keys that the recorded program adds to the course's, and with the real code in
+/// `error_code`.
 fn official(envelope: &Value) -> Value {
     let mut official = envelope.clone();
     official["source"].as_object_mut().unwrap().retain(|key, _| key == "group_label" || key.starts_with("node_"));
