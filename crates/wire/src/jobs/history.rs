@@ -134,7 +134,7 @@ const STATES: &[(&str, &str)] = &{
         words[at] = match at.checked_sub(JobStatus::ALL.len()) {
             None => (JobStatus::ALL[at].as_str(), "The status of a job."),
             Some(at) if at < EventKind::ALL.len() => (EventKind::ALL[at].as_str(), EventKind::ALL[at].about()),
-            Some(at) => (IncidentKind::ALL[at - EventKind::ALL.len()].as_str(), "An event about a service."),
+            Some(at) => (IncidentKind::ALL[at - EventKind::ALL.len()].as_str(), "An event about an app."),
         };
         at += 1;
     }

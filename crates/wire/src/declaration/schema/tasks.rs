@@ -13,7 +13,7 @@ use crate::{Body, JobAnswer, JobTask, Permission, Redirect, ServerId, decode};
 const HANDSHAKE: [(&str, &str); 2] = [("AUTH", "CHALLENGE"), ("AUTH", "PROVE")];
 
 /// Answers that only nodes get.
-const FOR_NODES: [&str; 6] = ["AppOrders", "ElectVote", "AgreeAnswer", "Admission", "LoanDone", "AuthProof"];
+const FOR_NODES: [&str; 6] = ["FleetOrders", "ElectVote", "AgreeAnswer", "Admission", "LoanDone", "AuthProof"];
 
 const USAGE: &[Field] =
     &[field("USAGE", Schema::TEXT, "How the task is used."), field("EXAMPLE", Schema::TEXT, "A line to type.")];
