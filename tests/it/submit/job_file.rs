@@ -154,7 +154,7 @@ fn a_service_that_nobody_offers_is_told_at_once_and_the_job_is_queued() {
     assert!(submit("slepp").starts_with("note: no worker offers the service `slepp`; "));
     let _worker = worker(&master, "w1", &["--slots", "1"]);
     assert_eq!(submit("sleep"), "");
-    assert_eq!(master.count("QUEUED"), 1);
+    wait_until("the job that has a worker to start", || master.count("QUEUED") == 1);
 }
 
 #[test]
