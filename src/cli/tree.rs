@@ -115,7 +115,7 @@ pub(super) enum Lock {
     /// List the locks with their holders
     Ls(lock::lease::ListArgs),
     /// Run a command under a lock, on one machine of the cluster at a time
-    Run(lock::run::ElectArgs),
+    Run(lock::run::HolderArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -125,7 +125,7 @@ pub(super) enum Schedule {
     /// Run a command at set times, on one of the machines on which this is started
     #[command(mut_group("schedule", |times| times.required(true)), mut_arg("wait", |wait| wait.hide(true)))]
     #[command(after_long_help = lock::run::SCHEDULE_HELP)]
-    Run(lock::run::ElectArgs),
+    Run(lock::run::HolderArgs),
     /// Resume a schedule after a clock that was ahead has claimed a run in the future
     Reset(lock::lease::ResetArgs),
 }

@@ -1,6 +1,7 @@
 //! Tests that need root: network namespaces and mounts. They run with `cargo test --test root -- --ignored`.
 #![cfg(target_os = "linux")]
 
+mod apps;
 mod cuts;
 mod first_process;
 mod full_disk;
@@ -9,7 +10,6 @@ mod histories;
 mod history;
 mod labs;
 mod loan_cuts;
-mod services;
 #[path = "../support/mod.rs"]
 mod support;
 mod year;

@@ -155,7 +155,7 @@ impl Launch {
         Launch { protocols, ..self }
     }
 
-    /// How a worker starts the instances of services. Without it, the worker gets none. Only the command line has a
+    /// How a worker starts the instances of apps. Without it, the worker gets none. Only the command line has a
     /// launcher, because the guard of an instance is a second process of that program.
     pub fn launcher(self, launcher: Launcher) -> Launch {
         Launch { launcher: Some(launcher), ..self }

@@ -1,5 +1,5 @@
 //! What is left of one worker. The master, a lender and the worker itself all decide with this whether a job or an
-//! instance of a service fits.
+//! instance of an app fits.
 
 use mutirao_wire::Needs;
 use mutirao_wire::needs::{MAX_STOCKED, Stock};

@@ -3,7 +3,7 @@
 //! A stopped run keeps what it has until the executor reports its end. The master frees it at once, so the next job may
 //! arrive earlier, and then waits here. Only a job without needs does not wait for another such job.
 //!
-//! What the instances of services take is not offered to any master. A new instance waits for the jobs that still have
+//! What the instances of apps take is not offered to any master. A new instance waits for the jobs that still have
 //! it.
 
 use std::sync::Arc;
@@ -189,7 +189,7 @@ impl Worker {
         self.jobs.bookings.allotment(run)
     }
 
-    /// Keeps from jobs what these instances of services need, by their fencing numbers. Returns those that have got it.
+    /// Keeps from jobs what these instances of apps need, by their fencing numbers. Returns those that have got it.
     pub fn set_aside(&mut self, wanted: &SortedMap<u64, Needs>, now: Time) -> Vec<(u64, Arc<Allotment>)> {
         if self.jobs.bookings.set_instances(wanted) {
             // If a welcome is on its way, the new amounts are sent after it.

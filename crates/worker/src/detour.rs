@@ -1,4 +1,4 @@
-//! Leaves a master that has lost the majority of its group, so that the instances of services keep their leases.
+//! Leaves a master that has lost the majority of its group, so that the instances of apps keep their leases.
 //!
 //! The master names the voters that it misses. The worker sends them heartbeats, and goes to one only after it has
 //! answered, because the jobs of the present master are stopped when another one takes the worker.

@@ -178,7 +178,7 @@ impl Jobs {
         self.bookings.next_start(self.slots, self.runs.len())
     }
 
-    /// What an instance of a service has got, as soon as the jobs have left room for it.
+    /// What an instance of an app has got, as soon as the jobs have left room for it.
     pub(super) fn allot_instance(&mut self, fence: u64) -> Option<Arc<Allotment>> {
         self.bookings.allot_instance(fence, self.slots, self.runs.len())
     }

@@ -156,7 +156,7 @@ pub struct Worker {
     pub(super) listens: Option<Address>,
     /// The worker drains, until this time at most.
     pub(super) draining: Option<Time>,
-    /// Whether a drain waits for instances of services to move.
+    /// Whether a drain waits for instances of apps to move.
     lingers: bool,
     /// How much longer than the grace period a drain may wait for that.
     pub overtime: Duration,

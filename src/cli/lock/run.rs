@@ -18,7 +18,7 @@ const LONGEST_EVERY: Duration = Duration::from_secs(366 * 86_400);
 #[command(after_long_help = HELP)]
 #[command(group = ArgGroup::new("schedule").args(["every", "at", "cron"]).multiple(true))]
 #[command(group = ArgGroup::new("calendar").args(["at", "cron"]).multiple(true).conflicts_with("every"))]
-pub(crate) struct ElectArgs {
+pub(crate) struct HolderArgs {
     /// Name of the lock or schedule, 1 to 64 bytes. Only one of all processes that use the same name runs its command
     #[arg(value_name = "NAME")]
     name: Label,
@@ -152,7 +152,7 @@ fn parse_every(text: &str) -> Result<Span, String> {
 }
 
 /// Runs the command whenever this process holds the lease.
-pub(crate) fn run(args: ElectArgs) -> u8 {
+pub(crate) fn run(args: HolderArgs) -> u8 {
     let spelling = match args.every.is_some() || !args.at.is_empty() || !args.cron.is_empty() {
         _ if args.as_before => "elect",
         true => "schedule run",

@@ -4,7 +4,7 @@
 //!   sent        + 1/3          + 65 %     + 75 %     + 77.5 %    + 80 %        + 100 %
 //!    ├────────────┼───────────────┼──────────┼──────────┼───────────┼──────────────┤
 //!    │ renewal    next            TERM       KILL       KILL by     all are        lease may be
-//!    └ is sent    renewal                    by guard   node elect  gone           granted elsewhere
+//!    └ is sent    renewal                    by guard   lock run    gone           granted elsewhere
 //! ```
 //!
 //! The percentages are shares of the TTL with the default grace, which is 10 % between TERM and KILL. All times count

@@ -33,7 +33,7 @@ enum Worlds {
     All,
     /// Masters that store copies of each other's jobs, and lose their disks
     Copies,
-    /// Services that a group keeps running on its workers
+    /// Apps that a group keeps running on its workers
     Fleet,
 }
 
