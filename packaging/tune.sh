@@ -24,7 +24,7 @@ measure() {
 train() {
     rm -rf "$counts/busy" "$counts/idle"
     export LLVM_PROFILE_FILE="$counts/busy/%m.profraw"
-    for bench in throughput jobs http proxy agree loans gossip; do
+    for bench in throughput jobs http proxy group loans gossip; do
         cargo bench --locked --profile test --bench $bench -- --smoke --no-yardsticks --node "$counts/mutirao"
     done
     "$counts/mutirao" demo

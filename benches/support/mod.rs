@@ -5,7 +5,7 @@
 //!   footprint  ─┼─ support ──┼─ server    the yardsticks: fixed answer, lines split, typed serde
 //!   edge       ─┤            ├─ broker    the languages of job brokers
 //!   jobs       ─┤            ├─ commits   clients that write to a cluster in a closed loop, by lines or gRPC
-//!   agree      ─┤            ├─ cluster   three nodes, or three etcd
+//!   group      ─┤            ├─ cluster   three nodes, or three etcd
 //!   http       ─┤            ├─ http      checks of responses, and nginx; transport has TLS, slow the slow clients
 //!   proxy      ─┤            ├─ proxies   ours, nginx and HAProxy with equal settings; backends answers them
 //!   gossip     ─┤            ├─ swarm     many nodes or serf agents, observed through their logs

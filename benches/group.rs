@@ -1,9 +1,9 @@
 //! Agreement among three masters beside etcd, in the same minutes. Linux only.
 //!
 //! ```text
-//!   cargo bench --bench agree                       all, about five minutes
-//!   cargo bench --bench agree -- --only commit      what has `commit` in its name
-//!   cargo bench --bench agree -- --smoke            some seconds, without etcd: does it work?
+//!   cargo bench --bench group                       all, about five minutes
+//!   cargo bench --bench group -- --only commit      what has `commit` in its name
+//!   cargo bench --bench group -- --smoke            some seconds, without etcd: does it work?
 //! ```
 //!
 //! | name | what | yardstick |
@@ -57,7 +57,7 @@ const OTHERS: f64 = 0.1;
 const BUSY: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
-    support::main("agree", run)
+    support::main("group", run)
 }
 
 fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
