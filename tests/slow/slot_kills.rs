@@ -5,7 +5,6 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::support::slots::{Pair, wait_why, worker_in};
-use crate::support::wait::wait_until;
 
 const QUICK: [&str; 4] = ["--interval", "0.3", "--timeout", "3"];
 
