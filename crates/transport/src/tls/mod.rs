@@ -170,6 +170,7 @@ impl Certificates {
     }
 
     /// Certificates that trust the same authority, but show none. Reads its file again.
+    #[doc(hidden)]
     pub fn without_identity(&self) -> io::Result<Certificates> {
         let files = CertificateFiles { authority: self.0.files.authority.clone(), ..CertificateFiles::default() };
         files.load().map_err(io::Error::other)
@@ -192,6 +193,7 @@ impl Certificates {
     }
 
     /// Like `connect`. Errors name the parts of `--neighbour` instead of the options for TLS.
+    #[doc(hidden)]
     pub fn connect_to_neighbour(&self, socket: TcpStream, host: &Host) -> io::Result<Box<dyn Transport>> {
         let mut stream = self.client(socket, host)?;
         stream.explain = words::explain_for_neighbour;
@@ -199,6 +201,7 @@ impl Certificates {
     }
 
     /// Like `connect`, for any socket.
+    #[doc(hidden)]
     pub fn client<S: Read + Write>(&self, socket: S, host: &Host) -> io::Result<TlsStream<S>> {
         let config = self.configs().client.ok_or_else(|| invalid("calling a node with TLS needs --tls-ca".into()))?;
         let connection = ClientConnection::new(config, server_name(host).map_err(invalid)?);

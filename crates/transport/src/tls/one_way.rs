@@ -8,6 +8,7 @@ use super::{Certificates, TlsStream, invalid};
 
 impl Certificates {
     /// Serves TLS on a socket from which `first` was read already. The caller must flush before each read.
+    #[doc(hidden)]
     pub fn accept_one_way<S: Read + Write>(&self, socket: S, first: &[u8]) -> io::Result<TlsStream<S>> {
         let config = self.configs().server.ok_or_else(|| invalid("serving TLS needs --tls-cert".into()))?;
         let mut config = ServerConfig::clone(&config);
