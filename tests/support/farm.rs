@@ -1,6 +1,5 @@
 //! A farm of real processes: a master that keeps its jobs on disk, and workers.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -10,7 +9,7 @@ use mutirao_wire::{Durability, ServerId};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::files::{entries, files};
+use super::files::{copy_of_live_state, entries};
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
 use super::wait::{DEADLINE, wait_for, wait_until};
@@ -98,13 +97,7 @@ impl Master {
         let has_worker =
             |job: &StoredJob| matches!(&job.state, StoredState::Begun { worker, .. } if !worker.is_empty());
         wait_until("the disk to know who runs the job", || {
-            let copy = tempfile::tempdir().expect("a temporary directory can be made");
-            for file in files(&state) {
-                let target = copy.path().join(file.strip_prefix(&state).expect("it is below the state"));
-                fs::create_dir_all(target.parent().expect("it is below the copy")).expect("the copy is writable");
-                // The master may have replaced the file meanwhile.
-                let _ = fs::copy(&file, target);
-            }
+            let copy = copy_of_live_state(&state);
             let opened = JobStore::open(copy.path(), Durability::Os, &id);
             opened.is_ok_and(|(_, recovered)| recovered.jobs.iter().any(has_worker))
         });

@@ -14,3 +14,15 @@ pub(crate) fn entries(directory: &Path) -> Vec<PathBuf> {
 pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
     entries(directory).into_iter().flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
+
+/// A copy of the state directory of a running node: what it would find after `kill -9`.
+pub(crate) fn copy_of_live_state(state: &Path) -> tempfile::TempDir {
+    let copy = tempfile::tempdir().expect("a temporary directory can be made");
+    for file in files(state) {
+        let target = copy.path().join(file.strip_prefix(state).expect("it is below the state"));
+        fs::create_dir_all(target.parent().expect("it is below the copy")).expect("the copy is writable");
+        // The node may have replaced the file meanwhile.
+        let _ = fs::copy(&file, target);
+    }
+    copy
+}

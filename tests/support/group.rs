@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
+use mutirao::ServerId;
+use mutirao::store::group::GroupStore;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::files::entries;
+use super::files::{copy_of_live_state, entries};
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
 use super::wait::poll;
@@ -161,6 +163,18 @@ impl Masters {
             voters == count && answer["SPARE"].as_u64().is_some_and(|told| told >= spare)
         };
         wait_until(&format!("{count} voters"), || self.leader().is_some() && self.running().into_iter().all(vote));
+    }
+
+    /// Waits until a master would know after a crash that all it has applied so far is committed.
+    pub(crate) fn wait_until_commit_is_stored(&self, nth: usize) {
+        let applied = self.ask(nth, &json!({"TASK": "AGREE"}))["APPLIED"].as_u64().expect("an index");
+        let id = ServerId::new(self.node(nth).server_id()).expect("a valid id");
+        let mut places = entries(&self.state.path().join(format!("m{nth}"))).into_iter();
+        let state = places.find(|path| path.is_dir()).expect("a state directory");
+        wait_until("the disk to have the commit index", || {
+            let copy = copy_of_live_state(&state);
+            GroupStore::open(copy.path(), &id).is_ok_and(|(_, stored, _)| stored.commit >= applied)
+        });
     }
 
     /// The answer of the group to a request at one master. A busy machine can cause an election at any time, so this

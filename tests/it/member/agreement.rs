@@ -58,6 +58,10 @@ fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
 fn two_masters_that_only_watch_each_other_are_quiet_and_one_goes_on_alone_later() {
     for alone in 0..2 {
         let mut masters = Masters::started(2, &[&QUICK[..], &["--log-level", "info"]].concat());
+        // A master gives up the pair only if its disk says that it is a voter.
+        for nth in 0..2 {
+            masters.wait_until_commit_is_stored(nth);
+        }
         masters.kill(1 - alone);
         let log = || masters.node(alone).process.stderr.text();
         wait_until("the majority to be missed", || {
