@@ -20,8 +20,9 @@ use super::connection::Connection;
 use super::credentials::{Credentials, Login};
 use super::event_stream::{EventStream, StreamEvent};
 use super::failover::{ask_about, go_to_key};
-use super::files::inputs::{Hold, Inputs, Naming};
-use super::files::{results, save_all};
+use super::files::inputs::{Exclusions, Inputs, Naming};
+use super::files::outputs::JobOutputs;
+use super::files::upload::Hold;
 use super::lock::Lock;
 use super::masters::{Masters, parse_addresses};
 use super::question::each_page_of_jobs;
@@ -138,7 +139,9 @@ impl Client {
     /// get an empty directory for their outputs. Jobs with files go to the master that has got the last upload.
     pub fn upload(&mut self, paths: &[&Path], options: &mut JobOptions) -> Result<Upload, Error> {
         let paths: Vec<PathBuf> = paths.iter().map(PathBuf::from).collect();
-        let inputs = Inputs::find(&paths, Naming::AsTyped).map_err(Error::Files)?;
+        let inputs = Exclusions::new(&[], None)
+            .and_then(|none| Inputs::find(&paths, Naming::AsTyped, &none))
+            .map_err(Error::Files)?;
         self.node.roam();
         let hold = self.requiring(options.newer_option(&Submit::to("any", &Value::Null)?), |client| {
             client.node.connect()?;
@@ -156,11 +159,9 @@ impl Client {
     /// directory is created if necessary, and files with the same names are replaced.
     pub fn download(&mut self, job: &JobId, dir: impl AsRef<Path>) -> Result<JobView, Error> {
         let job = self.result(job, None, Watch::No, &mut |_| ())?;
-        let remote = results(&self.node, &job.job_id);
-        let source = format!("{} {}", job.job_id, job.attempt);
+        let outputs = JobOutputs::new(&self.node, &job.job_id, job.result.as_ref(), Default::default());
         std::fs::create_dir_all(&dir).map_err(Error::Files)?;
-        let listing = remote.list().map_err(Error::Files)?;
-        save_all(&remote, &listing, (dir.as_ref(), Path::new("")), Some(&source), &[]).map_err(Error::Files)?;
+        outputs.save_all(dir.as_ref(), &Default::default(), &[]).map_err(Error::Files)?;
         Ok(job)
     }
 
@@ -304,7 +305,10 @@ impl Client {
         match &job.result {
             Some(result) if job.status == JobStatus::Ok && result.as_str() == RESULT_IN_FILE => {
                 let mut json = Vec::new();
-                results(&self.node, &job.job_id).download(RESULT_FILE, 0, &mut json).map_err(Error::Files)?;
+                let outputs = JobOutputs::new(&self.node, &job.job_id, Some(result), Default::default());
+                let file =
+                    outputs.ours(RESULT_FILE).and_then(|file| file.ok_or_else(|| io::ErrorKind::NotFound.into()));
+                file.and_then(|file| outputs.copy(&file, &mut json)).map_err(Error::Files)?;
                 serde_json::from_slice(&json).map_err(|error| Error::Files(io::Error::other(error)))
             }
             Some(result) if job.status == JobStatus::Ok => Ok(result.value()),

@@ -35,5 +35,6 @@ mod tests;
 
 pub use mutirao_queue::queue::Predecessor;
 pub use node::{
-    Core, CoreInput, CoreOutput, CoreView, FilePush, Forbidden, Node, SERVICES_LINK, ServiceCall, Startup, Statistics,
+    Core, CoreInput, CoreOutput, CoreView, FileNews, FilePush, Forbidden, Node, SERVICES_LINK, ServiceCall, Startup,
+    Statistics,
 };

@@ -1,15 +1,16 @@
-//! The routes `/files`, `/results` and `/backup`. They check a request, and describe it as a [`Transfer`], which the
+//! The routes `/store`, `/files`, `/results` and `/backup`. They check a request, and describe it as a [`Transfer`], which the
 //! event loop hands to a thread together with the connection.
 
 use std::time::Duration;
 
 use mutirao_auth::{Rights, forbidden, patterns_allow};
-use mutirao_core::Predecessor;
+use mutirao_core::{CoreView, Predecessor};
 use mutirao_http_framing::{Head, Length};
 use mutirao_wire::files::{
-    AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, OF_APP, folder_of, is_file_name, is_optional, job_of,
+    AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, OF_APP, attempt_of, folder_of, is_file_name, is_optional,
 };
-use mutirao_wire::{ErrorCode, JobId, JobRef, Permission, Role, ServiceName, SetName};
+use mutirao_wire::time::Time;
+use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobRef, Permission, Role, ServiceName, SetName};
 
 use super::answers::Form;
 use super::context::{Action, Context, Handled, invalid, respond};
@@ -35,6 +36,13 @@ pub struct Transfer {
 pub enum Operation {
     /// Send the whole state of the master. The names of the transfer are empty.
     Backup,
+    /// Make the connection a link for objects. The names of the transfer are empty. The rights are those of the caller.
+    /// If it has shown a pass or a ticket in their place, the event loop has to check that.
+    Link {
+        rights: Rights,
+        pass: Option<String>,
+        ticket: Option<String>,
+    },
     List,
     Delete,
     /// Keep the set even while no job uses it, or end that.
@@ -82,8 +90,10 @@ pub(super) fn has_ticket(head: &Head<'_>, set: &str, caller: &Caller, view: View
     head.path.starts_with("/files/")
         && !matches!(head.method, "DELETE" | "POST")
         && caller.rights != Rights::Unencrypted
-        && head.field("file-ticket").zip(view.authority.secret.as_ref()).is_some_and(|(ticket, secret)| {
-            secret.admits(ticket, set, folder(head).unwrap_or(INPUTS), head.method != "PUT", view.wall.as_secs())
+        && head.field("file-ticket").is_some_and(|ticket| {
+            let folder = folder(head).unwrap_or(INPUTS);
+            let mut keys = view.authority.secret.iter().chain(view.passes);
+            keys.any(|key| key.admits(ticket, set, folder, head.method != "PUT", view.wall.as_secs()))
         })
 }
 
@@ -125,7 +135,8 @@ pub(super) fn of_set(context: &mut Context<'_>) -> Handled {
 fn of_predecessors(context: &Context<'_>, set: &SetName, folder: &str) -> Handled {
     let View { node, now, .. } = context.view;
     let unknown = || Response::error(ErrorCode::NotFound, "this folder is not that of an open job with AFTER");
-    let job = job_of(folder).filter(|job| node.files_of(job, now).is_some_and(|(own, _)| own == set));
+    let job =
+        attempt_of(folder).map(|it| it.job_id).filter(|job| node.files_of(job, now).is_some_and(|(own, _)| own == set));
     let job = job.ok_or_else(unknown)?;
     let (after, tag) = node.after_of(&job).zip(node.predecessors_tag(&job)).ok_or_else(unknown)?;
     if context.argument(1) == AFTER_VERSION_FILE {
@@ -133,34 +144,48 @@ fn of_predecessors(context: &Context<'_>, set: &SetName, folder: &str) -> Handle
         let version = format!("{tag} {}", after.methods.as_ref().map_or_else(String::new, |all| all.join(" ")));
         return respond(Response::new("text/plain", version.into_bytes()));
     }
-    let predecessors = node.predecessors(&job, now);
-    let method = |it: &Predecessor| Some(format!("{}.{}", it.job.service.as_ref()?, it.job.method.as_ref()?));
-    if let Some(patterns) = &after.methods
-        && let Some(method) = predecessors.iter().filter_map(method).find(|method| !patterns_allow(patterns, method))
-    {
-        return Err(forbidden(format!("the submitter of this job may not read the outputs of `{method}`")).into());
-    }
+    let predecessors = predecessors_of(node, &job, now)?;
     let operation = Operation::GetOutputs { range: range(context.head).unwrap_or_default(), predecessors };
     let [set, folder, name] = [set.as_str(), folder, AFTER_FILE].map(str::to_owned);
     let transfer = Transfer { set, folder, name, operation, owner: None, claims: false, delivery: Delivery::default() };
     Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 
-pub(super) fn of_job(context: &mut Context<'_>) -> Handled {
-    let node = context.view.node;
-    let unknown = || Response::error(ErrorCode::NotFound, "this master has no such job, or the job has no FILES");
-    let job_id = JobId::new(&*context.argument(0)).ok_or_else(unknown)?;
-    if context.caller.rights.user().is_some_and(|user| node.owner_of(&JobRef::Id(job_id.clone())) != Some(user.name()))
-    {
+/// The set and the folder with the outputs of a job, if a caller with these rights may have them now.
+pub fn outputs_of(node: CoreView<'_>, rights: &Rights, job: &str, now: Time) -> Result<(String, String), ErrorAnswer> {
+    let unknown = || ErrorAnswer::new("", ErrorCode::NotFound, "this master has no such job, or the job has no FILES");
+    let job_id = JobId::new(job).ok_or_else(unknown)?;
+    if rights.user().is_some_and(|user| node.owner_of(&JobRef::Id(job_id.clone())) != Some(user.name())) {
         return Err(unknown());
     }
     let (service, method) = node.method_of(&JobRef::Id(job_id.clone())).ok_or_else(unknown)?;
-    context.caller.rights.require_method(service.as_str(), method.as_str())?;
-    let (set, job) = node.files_of(&job_id, context.view.now).ok_or_else(unknown)?;
+    rights.require_method(service.as_str(), method.as_str())?;
+    let (set, job) = node.files_of(&job_id, now).ok_or_else(unknown)?;
     if !job.status.is_ended() {
-        return Err(Response::error(ErrorCode::WrongState, format!("job {job_id} has not ended; wait for it first")));
+        return Err(ErrorAnswer::new(
+            "",
+            ErrorCode::WrongState,
+            format!("job {job_id} has not ended; wait for it first"),
+        ));
     }
-    transfer(context, set.as_str(), &folder_of(&job))
+    Ok((set.to_string(), folder_of(&job)))
+}
+
+/// The predecessors of a job, unless its submitter may not read the outputs of one of them.
+pub fn predecessors_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec<Predecessor>, ErrorAnswer> {
+    let predecessors = node.predecessors(job, now);
+    let method = |it: &Predecessor| Some(format!("{}.{}", it.job.service.as_ref()?, it.job.method.as_ref()?));
+    if let Some(patterns) = node.after_of(job).and_then(|after| after.methods.as_ref())
+        && let Some(method) = predecessors.iter().filter_map(method).find(|method| !patterns_allow(patterns, method))
+    {
+        return Err(forbidden(format!("the submitter of this job may not read the outputs of `{method}`")));
+    }
+    Ok(predecessors)
+}
+
+pub(super) fn of_job(context: &mut Context<'_>) -> Handled {
+    let (set, folder) = outputs_of(context.view.node, &context.caller.rights, &context.argument(0), context.view.now)?;
+    transfer(context, &set, &folder)
 }
 
 pub(super) fn backup(context: &mut Context<'_>) -> Handled {
@@ -170,16 +195,28 @@ pub(super) fn backup(context: &mut Context<'_>) -> Handled {
     if context.head.method == "HEAD" {
         return Err(Response::refusal(405, "`/backup` allows only GET").with("Allow", "GET"));
     }
+    without_names(Operation::Backup)
+}
+
+pub(super) fn link(context: &mut Context<'_>) -> Handled {
+    let Context { head, caller, view, .. } = *context;
+    let [pass, ticket] = ["file-pass", "file-ticket"].map(|name| head.field(name).map(str::to_owned));
+    let has_other_right = pass.is_some() || ticket.is_some() || caller.rights.user().is_some();
+    if caller.rights == Rights::Unencrypted || !(has_other_right || caller.rights.has(Permission::Submit)) {
+        caller.rights.require(Permission::Read)?;
+    }
+    if view.node.config().role != Role::Master {
+        return Err(Response::error(ErrorCode::NotAMaster, "a worker stores no files; ask its master"));
+    }
+    if head.method == "HEAD" || !head.list("upgrade").any(|protocol| protocol == "mutirao-files") {
+        return Err(invalid("Upgrade", head.field("upgrade").unwrap_or_default(), "mutirao-files"));
+    }
+    without_names(Operation::Link { rights: caller.rights.clone(), pass, ticket })
+}
+
+fn without_names(operation: Operation) -> Handled {
     let [set, folder, name] = Default::default();
-    let transfer = Transfer {
-        set,
-        folder,
-        name,
-        operation: Operation::Backup,
-        owner: None,
-        claims: false,
-        delivery: Delivery::default(),
-    };
+    let transfer = Transfer { set, folder, name, operation, owner: None, claims: false, delivery: Delivery::default() };
     Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 

@@ -45,7 +45,7 @@ use std::time::Duration;
 pub use browsers::Sites;
 pub(crate) use documents::dashboard;
 pub use documents::{asset, proxy_page};
-pub use files::{Operation, Transfer};
+pub use files::{Operation, Transfer, outputs_of, predecessors_of};
 use mutirao_auth::Authority;
 use mutirao_core::CoreView;
 use mutirao_wire::time::Time;
@@ -81,6 +81,8 @@ impl Api {
 pub struct View<'a> {
     pub node: CoreView<'a>,
     pub authority: &'a Authority,
+    /// The key of the tickets that this master has given to workers.
+    pub passes: Option<&'a mutirao_auth::Secret>,
     pub now: Time,
     /// The time since 1970.
     pub wall: Duration,

@@ -58,6 +58,7 @@ routes! {
     DELETE "/files/{set}" Submit files::of_set, "Delete a set that no job uses";
     GET "/results/{id}/{name}" Read files::of_job, "Download a file that a job has written";
     GET "/results/{id}" Read files::of_job, "List the files that a job has written";
+    GET "/store" Public files::link, "Open a link on which files travel by their hashes";
     GET "/tasks/{task}" Public tasks::any, "Send a task that changes nothing";
     POST "/tasks/{task}" Public tasks::any, "Send a task";
     GET "/" Read redirect::home, "The dashboard for browsers; for others this node, or a redirect if it is busy";

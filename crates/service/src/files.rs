@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mutirao_wire::Stream;
-use mutirao_wire::files::{OUTPUT_FILE, PARAMS_FILE, STDIN_FILE};
+use mutirao_wire::files::OUTPUT_FILE;
 
 /// Where a service finds and leaves the files of a job. All paths are absolute.
 #[derive(Clone, Debug)]
@@ -52,17 +52,14 @@ impl Workspace {
         self.root.join("files")
     }
 
-    /// Notes that these inputs have arrived. They are the files and directories at the top.
+    /// Notes that the inputs have arrived. `input`: the name of [`JobFiles::input`].
     #[doc(hidden)]
-    pub fn set_inputs<'a>(&self, names: impl Iterator<Item = &'a Path>) {
-        let names = Vec::from_iter(names.map(Path::as_os_str).filter(|name| *name != PARAMS_FILE));
+    pub fn set_inputs(&self, input: Option<&Path>) {
         let dir = self.dir();
-        let input = names.iter().find(|name| **name == STDIN_FILE || names.len() == 1).map(|name| dir.join(name));
-        let input = input.filter(|path| path.is_file());
         // The output of one job may be the input of the next, and must not be overwritten while it is read.
-        let is_taken = names.iter().any(|name| *name == OUTPUT_FILE);
+        let is_taken = dir.join(OUTPUT_FILE).symlink_metadata().is_ok();
         let output = if is_taken { &self.root } else { &dir }.join(OUTPUT_FILE);
-        self.files.get_or_init(|| JobFiles { dir, input, output });
+        self.files.get_or_init(|| JobFiles { input: input.map(|name| dir.join(name)), dir, output });
     }
 
     /// `None` if the run only keeps long output.

@@ -1,6 +1,7 @@
 //! `shell`: runs any command of the operating system, if the owner of this node allows it.
 
 use std::borrow::Cow;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mutirao_wire::files::STDIN_FILE;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::{MAX_JSON_BYTES, ServiceOffer, Stream};
 use serde_json::{Map, Value, json};
@@ -51,11 +53,12 @@ impl Service for Shell {
     fn call(&self, _: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
         let (mut command, input) = read(params).map_err(Failure::refused)?;
         if let Some(attempt) = context.attempt() {
-            command.env("JOB_ID", attempt.job_id.as_str()).env("ATTEMPT", attempt.attempt.to_string());
+            set_unless_given(&mut command, "JOB_ID", attempt.job_id.as_str());
+            set_unless_given(&mut command, "ATTEMPT", attempt.attempt.to_string());
             command.envs(super::allotment::variables(context.0.allotment.as_deref()));
         }
         if let Some(files) = context.files() {
-            command.envs(files.named());
+            files.named().for_each(|(name, path)| set_unless_given(&mut command, name, path));
             if command.get_current_dir().is_none() {
                 command.current_dir(&files.dir);
             }
@@ -120,6 +123,31 @@ fn set(command: &mut Command, variables: &Map<String, Value>) -> Result<(), Stri
     Ok(())
 }
 
+/// A variable that `env` has is the user's.
+fn set_unless_given(command: &mut Command, name: &str, value: impl AsRef<OsStr>) {
+    if command.get_envs().all(|(given, _)| given != name) {
+        command.env(name, value);
+    }
+}
+
+/// Whether a command names a file, as a word or as `$INPUT`. It then opens the file itself, and would take the same bytes
+/// on its standard input for keystrokes.
+fn names_file(command: &Command, file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let is_in_name = |letter: char| letter.is_alphanumeric() || "._-".contains(letter);
+    let has_word = |text: &str, word: &str| {
+        let is_alone =
+            |at: usize| !text[..at].ends_with(is_in_name) && !text[at + word.len()..].starts_with(is_in_name);
+        text.match_indices(word).any(|(at, _)| is_alone(at))
+    };
+    let spellings = [&*name, &name.replace('\'', r"'\''"), &name.replace(' ', r"\ "), "$INPUT", "${INPUT}", "%INPUT%"]
+        .map(str::to_owned);
+    // A program without a directory is looked for elsewhere.
+    let program = Some(command.get_program()).filter(|program| Path::new(program).components().count() > 1);
+    let mut texts = command.get_args().chain(program).map(OsStr::to_string_lossy);
+    name != STDIN_FILE && texts.any(|text| spellings.iter().any(|word| has_word(&text, word)))
+}
+
 fn command_of(program: &str, arguments: &[&str]) -> Command {
     let mut command = super::child_command(program);
     command.args(arguments);
@@ -139,7 +167,8 @@ fn kind(value: &Value) -> &'static str {
 }
 
 fn run(command: &Command, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
-    let file = context.files().and_then(|files| files.input.as_ref()).filter(|_| input.is_none());
+    let file = context.files().and_then(|files| files.input.as_ref());
+    let file = file.filter(|file| input.is_none() && !names_file(command, file));
     let file = file.map(File::open).transpose();
     let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
     let mut outputs = Outputs::new(context);
@@ -370,6 +399,20 @@ mod tests {
             assert!(error.contains(part), "{params}: {error}");
         }
         assert!(read(&json!({"command": ["ls", "-l"], "env": {"A": "b"}, "dir": ".", "stdin": "x"})).is_ok());
+    }
+
+    #[test]
+    fn a_command_names_its_input_as_a_word_or_by_the_variable() {
+        let names = |line: &str, file: &str| {
+            names_file(&read(&json!({"line": line})).unwrap().0, &Path::new("/job").join(file))
+        };
+        for line in ["ffmpeg -i a.mp3 out.ogg", "dd if=./a.mp3", "cat 'a.mp3'", "wc \"$INPUT\""] {
+            assert!(names(line, "a.mp3"), "{line}");
+        }
+        for line in ["gzip > a.mp3.gz", "cat > data.mp3", "echo $INPUTS", "sort"] {
+            assert!(!names(line, "a.mp3"), "{line}");
+        }
+        assert!(names(r"_in0='it'\''s'; cat $_in0", "it's") && !names("cat - stdin", "stdin") && !names("cat", "sh"));
     }
 
     #[test]

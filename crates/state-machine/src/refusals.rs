@@ -11,9 +11,13 @@ pub const SLOTS_BUSY: &str = " slots are busy";
 pub const NO_ROOM: &str = "the worker has no room for what the job needs";
 pub const UNACKNOWLEDGED: &str = " results are not acknowledged; expected ACK of some first";
 
+/// How the refusal of a worker begins whose disk is full.
+pub const DISK_IS_FULL: &str = "the worker has no room for the inputs";
+
 /// Whether this is the `DETAIL` of a job that its worker has not started.
 pub fn is_refusal(detail: &str) -> bool {
     [DRAINING, MOVING, GIVEN_UP, NO_ROOM].contains(&detail)
+        || detail.starts_with(DISK_IS_FULL)
         || detail.ends_with(SLOTS_BUSY)
         || detail.ends_with(UNACKNOWLEDGED)
 }

@@ -1,4 +1,5 @@
-//! The files of jobs on a master. Only [`FileStore`] knows how they are stored. Its methods block.
+//! The files on the disk of a node that belong to jobs: the plain files of sets, and those in which the crate `files`
+//! keeps its objects. Only [`FileStore`] knows where they are, and seals them. Its methods block.
 //!
 //! A file is `files/SET/FOLDER.NAME.part` while it grows, and ends with `.file` once it is complete and durable.
 //! Callers check the names; those of sets and folders have no dot.
@@ -11,10 +12,11 @@ use std::fs;
 use std::io::{self, ErrorKind, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use mutirao_os::{create_dir, create_scratch_dir, sync_dir};
 use mutirao_sorted::SortedMap;
+use mutirao_wire::doctor::LOW_BELOW;
 use mutirao_wire::files::{HOLD, Listing, MAX_FILES};
 use uuid::Uuid;
 
@@ -28,9 +30,6 @@ pub const FILES: &str = "files";
 
 /// The directory of the files of running jobs. They are never sealed, because other programs use them.
 pub const WORK: &str = "work";
-
-/// Files leave this much of the disk to the logs of the node.
-const KEPT_FREE: u64 = 128 << 20;
 
 /// An upload is synced after this many bytes, because the sync of the job log may have to wait for them.
 const SYNC_EVERY: u64 = 1 << 20;
@@ -52,6 +51,16 @@ pub struct FileStore {
     uploads: Mutex<SortedMap<PathBuf, u64>>,
     /// For the directories of large sets: `FOLDER.NAME` as on disk, of every file that may exist.
     indexes: Mutex<SortedMap<PathBuf, BTreeSet<String>>>,
+}
+
+/// A file of a set.
+pub struct Found {
+    pub folder: String,
+    pub name: String,
+    pub is_complete: bool,
+    /// The size of its content.
+    pub bytes: u64,
+    pub written: SystemTime,
 }
 
 /// A file that is being written. Dropping it keeps what has arrived.
@@ -160,6 +169,53 @@ impl FileStore {
             listing.version = Some(Uuid::new_v5(&Uuid::NAMESPACE_URL, state.as_bytes()).simple().to_string());
         }
         Ok(listing)
+    }
+
+    /// The files of all folders of a set. A sealed one that is damaged is left out.
+    pub fn all(&self, set: &str) -> io::Result<Vec<Found>> {
+        let dir = self.set_dir(set);
+        let mut found = Vec::new();
+        for entry in entries(&dir)? {
+            let path = entry.path.clone();
+            match self.describe(&dir, vec![entry]) {
+                Err(error) if error.kind() == ErrorKind::InvalidData => log::warn!("{}: {error}", path.display()),
+                described => {
+                    for (Entry { folder, name, is_complete, .. }, bytes) in described? {
+                        let written = path.metadata().and_then(|it| it.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
+                        found.push(Found { folder, name, is_complete, bytes, written });
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Opens what has arrived of a file that is not complete.
+    pub fn read_part(&self, set: &str, folder: &str, name: &str) -> io::Result<impl Read + Seek + use<>> {
+        Content::open(&self.path(set, folder, name, false), &self.seal, false)
+    }
+
+    /// Deletes one file, if it exists.
+    pub fn remove_file(&self, set: &str, folder: &str, name: &str, is_complete: bool) -> io::Result<()> {
+        if_found(fs::remove_file(self.path(set, folder, name, is_complete)))?;
+        let mut indexes = self.indexes();
+        if let Some(index) =
+            indexes.get_mut(&self.set_dir(set)).filter(|_| !self.path(set, folder, name, !is_complete).exists())
+        {
+            index.remove(&self.stem(set, folder, name));
+        }
+        Ok(())
+    }
+
+    /// The path of a complete file in the state directory, as a backup names it.
+    pub fn name_in_backup(&self, set: &str, folder: &str, name: &str) -> String {
+        format!("{FILES}/{}/{}.file", self.seal.name("", set), self.stem(set, folder, name))
+    }
+
+    /// The bytes that are free for files, beside those that running uploads have announced.
+    pub fn room(&self) -> u64 {
+        let promised = self.uploads().values().sum();
+        self.dir.ancestors().find(|dir| dir.exists()).map_or(u64::MAX, |dir| room(dir, promised))
     }
 
     /// Opens a complete file. Damage to a sealed one is an error of the kind `InvalidData`, here or when it is read.
@@ -351,9 +407,13 @@ pub(super) fn convert(from: &Dir, to: &Dir) -> Result<(), StateError> {
     Ok(())
 }
 
+fn room(dir: &Path, promised: u64) -> u64 {
+    free_bytes(dir).unwrap_or(u64::MAX).saturating_sub(LOW_BELOW).saturating_sub(promised)
+}
+
 /// Fails with `StorageFull` unless the disk of `dir` can take `bytes` beside those that are `promised` to others.
-pub fn check_room(dir: &Path, bytes: u64, promised: u64) -> io::Result<()> {
-    let room = free_bytes(dir).unwrap_or(u64::MAX).saturating_sub(KEPT_FREE).saturating_sub(promised);
+fn check_room(dir: &Path, bytes: u64, promised: u64) -> io::Result<()> {
+    let room = room(dir, promised);
     let detail = || format!("the disk has no room: {bytes} bytes are needed, and {room} are free for files");
     if bytes > room { Err(io::Error::new(ErrorKind::StorageFull, detail())) } else { Ok(()) }
 }

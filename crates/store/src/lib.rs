@@ -45,6 +45,7 @@ mod identity;
 pub mod jobs;
 mod log;
 mod mark;
+pub mod passes;
 pub mod peers;
 mod place;
 mod reserve;

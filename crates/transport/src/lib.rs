@@ -6,12 +6,10 @@
 //!   tls          that layer; certificates, their checks and their renewal
 //!   blocking     connections and the HTTP client of threads and programs
 //!   token_file   follows the file of a token;  expiry: warns before tokens and certificates expire
-//!   files        uploads and downloads the files of jobs
 //! ```
 
 pub mod blocking;
 pub mod expiry;
-pub mod files;
 pub mod stream;
 pub mod tls;
 mod token_file;

@@ -3,22 +3,28 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Instant;
 
 use crossbeam_channel::Receiver;
 use indicatif::ProgressBar;
 use mutirao_batch::exchange::Exchange;
 use mutirao_batch::results::{Outcome, ResultsError, Tally, results};
-use mutirao_transport::files::Remote;
+use mutirao_client::files::outputs::{JobOutputs, Pool};
+use mutirao_client::files::replace;
+use mutirao_files::attached::{Attached, wanted};
+use mutirao_files::local::at;
+use mutirao_files::{Name, Node};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::text::one_line;
-use mutirao_wire::{BatchName, JobId, Json, Stream};
+use mutirao_wire::{Address, BatchName, JobId, Json, Stream};
 use serde_json::json;
 
 use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{Form, exit_code, printed};
-use crate::cli::submit::files::{self, copy_result, copy_stream, replace};
+use crate::cli::submit::files::{self, copy_result, copy_stream, name_in_job};
 
 /// What a job runs.
 pub(crate) struct Work {
@@ -27,6 +33,19 @@ pub(crate) struct Work {
     pub(crate) is_shell: bool,
     /// Whether it may have written files. A master does not tell that in its records.
     pub(crate) has_files: bool,
+    /// Where those of its files go that `--output` names.
+    pub(crate) outputs: Vec<PathBuf>,
+}
+
+/// The links for files to each master, which stay open from one job to the next.
+#[derive(Default)]
+pub(crate) struct Links(SortedMap<Address, Arc<Pool>>);
+
+impl Links {
+    pub(crate) fn outputs_of<T>(&mut self, to: &ToArgs, job: &Outcome<'_, T>) -> JobOutputs {
+        let pool = Arc::clone(self.0.entry(job.master.clone()).or_default());
+        JobOutputs::new(&to.open_at(job.master), job.id, job.result, pool)
+    }
 }
 
 /// Where the outputs of a batch come from, and where they go.
@@ -42,6 +61,9 @@ pub(crate) struct Collector<'a> {
     json: bool,
     lacks_dir: bool,
     can_retry: bool,
+    links: Links,
+    /// How many jobs have written files that stay on the master.
+    with_files: usize,
 }
 
 impl<'a> Collector<'a> {
@@ -53,7 +75,18 @@ impl<'a> Collector<'a> {
         bar: ProgressBar,
     ) -> Result<Self, String> {
         dir.map_or(Ok(()), |dir| fs::create_dir_all(dir).map_err(|error| unwritten(dir, &error)))?;
-        Ok(Collector { to, batch, dir, bar, json: *json, is_incomplete: false, lacks_dir: false, can_retry: false })
+        Ok(Collector {
+            to,
+            batch,
+            dir,
+            bar,
+            json: *json,
+            is_incomplete: false,
+            lacks_dir: false,
+            can_retry: false,
+            links: Links::default(),
+            with_files: 0,
+        })
     }
 
     /// Waits for the jobs, at most `until` then. Returns the exit code.
@@ -67,25 +100,25 @@ impl<'a> Collector<'a> {
     /// Prints or saves the output of an ended job. Fails only if standard output does.
     pub(crate) fn show(&mut self, job: &Outcome<'_, Work>) -> io::Result<()> {
         self.bar.inc(1);
+        let is_saved = self.dir.is_some() || !job.about.outputs.is_empty();
+        self.with_files += usize::from(!is_saved && job.result.and_then(Attached::of).is_some_and(|it| it.count > 0));
         if self.json {
             self.bar.suspend(|| writeln!(io::stdout(), "{}", Form::here(true).value(&json_line(job))))?;
-        } else if self.dir.is_none()
-            && job.status == "OK"
-            && job.about.is_shell
-            && job.result.and_then(printed) == Some(0)
-        {
+        } else if !is_saved && job.status == "OK" && job.about.is_shell && job.result.and_then(printed) == Some(0) {
             return Ok(());
         }
         self.bar.suspend(|| {
             let mut out = Printed(None);
-            let remote = files::results(&self.to.open_at(job.master), job.id);
+            let outputs = self.links.outputs_of(self.to, job);
+            // What a failed job has written must not replace a good file.
+            let named = if job.status == "OK" { save_named(&outputs, &job.about.outputs) } else { Ok(()) };
             let written = match self.dir {
-                Some(dir) => save(job, &remote, dir),
+                Some(dir) => save(job, &outputs, dir),
                 None if self.json => Ok(()),
-                None => print(job, &remote, &mut out),
+                None => print(job, &outputs, &mut out),
             };
             out.0.map_or_else(|| io::stdout().flush(), Err)?;
-            if let Err(error) = written {
+            if let Err(error) = named.and(written) {
                 eprintln!("error: job {}: {error}", job.id);
                 self.is_incomplete = true;
             }
@@ -109,6 +142,13 @@ impl<'a> Collector<'a> {
                 exit::error(error.exit_code(), format!("{error}; to try again: node batch results {batch} --wait"))
             }
         };
+        if self.with_files > 0 {
+            eprintln!(
+                "note: {} of the jobs wrote files, which stay on the master. To save them: node batch results {batch} \
+                 --output-dir DIR; or give `node each` an --output such as '{{.}}.out'",
+                self.with_files
+            );
+        }
         if self.lacks_dir {
             eprintln!(
                 "a worker lacks the directory; with `node each --input FILE` the files travel with the jobs, and with \
@@ -130,24 +170,41 @@ fn json_line(job: &Outcome<'_, Work>) -> String {
 }
 
 /// Writes one stream of a command. Any other result counts as standard output, and is a line of JSON.
-fn write(job: &Outcome<'_, Work>, remote: &Remote, stream: Stream, out: &mut dyn Write) -> io::Result<()> {
+fn write(job: &Outcome<'_, Work>, outputs: &JobOutputs, stream: Stream, out: &mut dyn Write) -> io::Result<()> {
     match (job.result, stream) {
-        (Some(result), _) if job.about.is_shell && exit_code(result).is_some() => {
-            copy_stream(remote, result, stream, out)
-        }
+        (Some(result), _) if job.about.is_shell && exit_code(result).is_some() => copy_stream(outputs, stream, out),
         // A long result is in a file.
-        (Some(result), Stream::Out) if exit_code(result).is_none() => copy_result(remote, result, out),
+        (Some(result), Stream::Out) if exit_code(result).is_none() => copy_result(outputs, out),
         (Some(result), Stream::Out) => writeln!(out, "{}", result.as_str()),
         _ => Ok(()),
     }
 }
 
-fn print(job: &Outcome<'_, Work>, remote: &Remote, out: &mut dyn Write) -> io::Result<()> {
-    write(job, remote, Stream::Out, out).and(write(job, remote, Stream::Err, &mut io::stderr()))
+fn print(job: &Outcome<'_, Work>, outputs: &JobOutputs, out: &mut dyn Write) -> io::Result<()> {
+    write(job, outputs, Stream::Out, out).and(write(job, outputs, Stream::Err, &mut io::stderr()))
+}
+
+/// Saves the files and directories that `--output` names, at their paths.
+fn save_named(outputs: &JobOutputs, paths: &[PathBuf]) -> io::Result<()> {
+    let save = |path: &PathBuf| {
+        let tree = outputs.tree()?;
+        let name = wanted(tree, &outputs.result, &name_in_job(path), paths.len() == 1);
+        match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
+            Some((_, Node::File(file))) => {
+                path.parent().map_or(Ok(()), fs::create_dir_all).map_err(at(path))?;
+                outputs.save(vec![(path.clone(), *file)])
+            }
+            Some((name, _)) => outputs.save_below(name, path),
+            // The worker has found it among the inputs, unchanged. One of an earlier release does not look.
+            None if Attached::of(&outputs.result).is_some() && Name::of_path(path).is_some() && path.exists() => Ok(()),
+            None => Err(at(path)(io::Error::other("the job has not written this output"))),
+        }
+    };
+    paths.iter().map(save).fold(Ok(()), Result::and)
 }
 
 /// Writes the folder of a job. What an earlier command has saved there is replaced only by a complete output.
-fn save(job: &Outcome<'_, Work>, remote: &Remote, dir: &Path) -> io::Result<()> {
+fn save(job: &Outcome<'_, Work>, outputs: &JobOutputs, dir: &Path) -> io::Result<()> {
     // The id comes from the network and must not lead out of the directory.
     let folder = dir.join(job.id.as_str().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"));
     if matches!(job.status, "FORGOTTEN" | "UNKNOWN") && folder.exists() {
@@ -161,7 +218,7 @@ fn save(job: &Outcome<'_, Work>, remote: &Remote, dir: &Path) -> io::Result<()> 
         let is_new = !path.exists();
         if is_new || job.result.is_some() {
             let mut cut = Ok(());
-            let saved = replace(&path, stream.as_str(), 0, |_, out| match write(job, remote, stream, out) {
+            let saved = replace(&path, stream.as_str(), |out| match write(job, outputs, stream, out) {
                 // The end of an output is better than none.
                 Err(error) if is_new && error.kind() == io::ErrorKind::NotFound => {
                     cut = Err(error);
@@ -172,9 +229,9 @@ fn save(job: &Outcome<'_, Work>, remote: &Remote, dir: &Path) -> io::Result<()> 
             outcome = outcome.and(saved).and(cut);
         }
     }
-    if let Some(result) = job.result.filter(|_| job.about.has_files) {
-        let within = Path::new(folder.file_name().unwrap_or_default()).join("files");
-        outcome = outcome.and(files::save_own(remote, result, (dir, &within)));
+    if job.result.is_some() && job.about.has_files {
+        let within = Name::default().child(folder.file_name().unwrap_or_default()).child("files".as_ref());
+        outcome = outcome.and(files::save_own(outputs, dir, &within));
     }
     let code = job.result.filter(|_| job.about.is_shell).and_then(exit_code).filter(|code| *code != 0);
     let code = code.unwrap_or(u8::from(job.status != "OK"));

@@ -143,7 +143,7 @@ pub(super) fn unknown(name: &ServiceName) -> String {
 }
 
 fn work(job: &JobRecord) -> Work {
-    Work { text: work_text(job), is_shell: runs_command(&job.view), has_files: true }
+    Work { text: work_text(job), is_shell: runs_command(&job.view), has_files: true, outputs: Vec::new() }
 }
 
 impl Batch {

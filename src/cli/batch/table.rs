@@ -16,7 +16,7 @@ use crate::cli::exit;
 use crate::cli::job::ls::work_text;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{exit_code, unwritten};
-use crate::cli::submit::files::{self, copy_result};
+use crate::cli::submit::files::copy_result;
 use crate::cli::submit::work::runs_command;
 
 /// How much of an output is fetched, in bytes. A longer JSON object counts as text.
@@ -34,6 +34,7 @@ pub(super) fn print(to: &ToArgs, list: impl Fn() -> Listed, until: Option<Instan
     // The rows of the jobs that have ended since they were listed.
     let mut outdated = Vec::new();
     let mut is_incomplete = false;
+    let mut links = super::collect::Links::default();
     let tally = results(&rows, Exchange::patient(&to.open()), until, &mut |outcomes, _| {
         for outcome in outcomes.iter().filter(|outcome| outcome.ended) {
             let job = &jobs[*outcome.about];
@@ -41,8 +42,8 @@ pub(super) fn print(to: &ToArgs, list: impl Fn() -> Listed, until: Option<Instan
                 outdated.push(*outcome.about);
             }
             let mut output = Cursor::new(buffer.as_mut_slice());
-            let remote = files::results(&to.open_at(outcome.master), outcome.id);
-            let fetched = outcome.result.map_or(Ok(()), |result| copy_result(&remote, result, &mut output));
+            let outputs = links.outputs_of(to, outcome);
+            let fetched = outcome.result.map_or(Ok(()), |_| copy_result(&outputs, &mut output));
             let length = output.position() as usize;
             // A full buffer ends the download with an error.
             if let Some(error) = fetched.err().filter(|_| length < MAX_OUTPUT) {

@@ -6,6 +6,7 @@
 //!                                          ^───────────── news, for -j and --halt ─────────┘
 //! ```
 
+mod files;
 pub(super) mod halt;
 pub(super) mod inputs;
 pub(super) mod outputs;
@@ -21,13 +22,15 @@ use clap::builder::PossibleValuesParser;
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, unbounded};
 use indicatif::ProgressBar;
 use mutirao_batch::exchange::Exchange;
-use mutirao_batch::fields::{add_env, new_key, parse_name};
+use mutirao_batch::fields::{add_env, parse_name};
 use mutirao_batch::inputs::{Input, Shell};
 use mutirao_batch::pipeline::WINDOW;
 use mutirao_batch::shelf::{Backlog, Shelf};
 use mutirao_batch::submitter::{Job, Submitter, Verdict};
 use mutirao_cli_support::interrupts::is_interrupted;
+use mutirao_client::files::upload::Sharing;
 use mutirao_client::waiting::nobody_offers;
+use mutirao_wire::files::OUTPUTS_FIELD;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, BatchName, Body, JobId, JobOptions, Json, MAX_JSON_BYTES, Submit};
 use serde_json::json;
@@ -41,9 +44,9 @@ use super::submit::submitting::{self, GIVE_UP, Problems, Watch, choose_master, p
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output;
+use files::{FileArgs, JobFiles, Plan};
 use halt::{Halt, When};
 use inputs::InputArgs;
-use mutirao_client::files::inputs::{self as files, Naming};
 use outputs::{News, Numbered, Outputs};
 
 /// How many inputs are read ahead.
@@ -56,10 +59,6 @@ const READ_AHEAD: usize = 256;
 pub(crate) struct EachArgs {
     #[command(flatten)]
     inputs: InputArgs,
-
-    /// Send this file or directory with the jobs, which then run in directories of their own; can be repeated
-    #[arg(long, value_name = "PATH", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
-    input: Vec<PathBuf>,
 
     /// Write a folder for each job into this directory, instead of printing the outputs
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
@@ -102,6 +101,9 @@ pub(crate) struct EachArgs {
 
     #[command(flatten)]
     request: RequestArgs,
+
+    #[command(flatten)]
+    files: FileArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -110,6 +112,8 @@ Examples:
   node each --output-dir out --workdir . 'ping -c 1 {}' < hosts.txt
   find . -name '*.log' -print0 | node each -0 gzip
   node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..100
+  node each --input {} --output {.}.png 'convert {} {.}.png' ::: photos/*.jpg
+  node each --after split --take {} 'sort {} > {}.sorted' ::: part-aa part-ab
   node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
   node each -k -j 4 --halt now,fail=1 --env LANG 'make test-{}' ::: a b c
 
@@ -136,16 +140,16 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     let args = &args;
     let unsent = |what: String| Ok(exit::error(exit::USAGE, format!("{what}; nothing was sent")));
     let dir = args.directory()?;
-    let (inputs, total) = match args.open() {
+    let (inputs, total, mut plan) = match args.open() {
         Ok(opened) => opened,
         Err(what) => return unsent(what),
     };
     if args.dry_run {
         return Ok(print_commands(inputs, args.request.json));
     }
-    let files = files::Inputs::for_many(&args.input, Naming::AsTyped)?;
+    let mut shared = plan.shared_inputs()?;
     let mut inputs = inputs.peekable();
-    let first = match inputs.peek().cloned().map(|input| args.submit(&input?, dir.as_deref())) {
+    let first = match inputs.peek().cloned().map(|input| args.submit(&input?, dir.as_deref(), &plan)) {
         Some(Ok(first)) => first,
         Some(Err(what)) => return unsent(what),
         None => {
@@ -154,7 +158,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
         }
     };
     let mut options = args.job.options();
-    let version = files.identity(args.results.as_deref()).unwrap_or_else(new_key);
+    let version = shared.root();
     // Later inputs are not known yet. Each is compared with the record when it arrives.
     let record =
         submitting::record(&args.request.to, format!("each {first:?} {options:?} {version}").as_bytes(), args.again);
@@ -164,7 +168,8 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     let collector = Collector::new(&args.request, &batch, args.results.as_deref(), bar.clone())?;
     let mut master = choose_master(&args.request.to, &record, options.newer_option(&first))?;
     let open = OpenBatches::begin(&args.request.to, &args.job.options().batch);
-    let hold = files.share(&record.run, &mut master, &mut options)?;
+    let sharing = args.files.are_given().then(|| Sharing::begin(shared, &record.run, &mut master, &mut options));
+    let (sharing, hold) = sharing.transpose()?.unzip();
     master.require(options.newer_option(&first))?;
     if record.count > 0 {
         eprintln!(
@@ -198,6 +203,8 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
         dir,
         batch: &batch,
         options,
+        plan: &mut plan,
+        sharing,
         submitter: Submitter::new(Exchange::new(0, &master, false), record, GIVE_UP),
         inputs: Some(arriving),
         news,
@@ -249,31 +256,33 @@ impl EachArgs {
     }
 
     /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.
-    fn open(&self) -> Result<(Inputs, Option<usize>), String> {
+    fn open(&self) -> Result<(Inputs, Option<usize>, Plan), String> {
         let inputs = self.inputs.open(self.shell())?;
+        let plan = self.files.plan(&inputs, &self.job.take, self.results.as_deref())?;
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
         if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
-            return Ok((Box::new(inputs), total));
+            return Ok((Box::new(inputs), total, plan));
         }
         let mut shelf = Shelf::default();
         let mut count = 0;
         for input in inputs {
-            let Input { number, line, row } = input?;
-            shelf.put(number, &(line, row.as_str().to_owned()));
+            let Input { number, line, row, values } = input?;
+            shelf.put(number, &(line, row.as_str().to_owned(), values));
             count = number;
         }
         let again = move |number| {
-            let (line, row) = shelf.take(number).map_err(|error| error.to_string())?.ok_or("an input was lost")?;
-            Ok(Input { number, line, row: Json::trusted(row) })
+            let (line, row, values) =
+                shelf.take(number).map_err(|error| error.to_string())?.ok_or("an input was lost")?;
+            Ok(Input { number, line, row: Json::trusted(row), values })
         };
-        Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok()))
+        Ok((Box::new((1..=count).map(again)), usize::try_from(count).ok(), plan))
     }
 
     /// The directory in which the commands run, unless each has its own. A relative one is meant from here if it exists
     /// here, and otherwise from the worker's own.
     fn directory(&self) -> Result<Option<String>, &'static str> {
         let here = match self.workdir.as_deref() {
-            None if !self.input.is_empty() || self.job.options().after.is_some() => return Ok(None),
+            None if self.files.are_given() || self.job.options().after.is_some() => return Ok(None),
             None => env::current_dir(),
             Some(dir) if dir != "." && Path::new(dir).is_dir() => std::path::absolute(dir),
             Some(dir) => return Ok(Some(dir.to_owned())),
@@ -282,13 +291,17 @@ impl EachArgs {
         here.map(Some).ok_or("the current directory has no name in UTF-8; add --workdir with a full path")
     }
 
-    fn submit(&self, input: &Input, dir: Option<&str>) -> Result<Submit, String> {
+    fn submit(&self, input: &Input, dir: Option<&str>, plan: &Plan) -> Result<Submit, String> {
         let mut submit = self.job.defaults(&"shell.run".parse().expect("it is a valid target"));
         // With `line`, a worker on another system would use a shell that quotes differently.
         let command = [self.shell().words(), &[input.line.as_str()]].concat();
         let mut params = json!({"command": command});
         if let Some(dir) = dir {
             params["dir"] = dir.into();
+        }
+        let expected = plan.expected(input).map_err(|what| format!("input {}: {what}", input.number))?;
+        if !expected.is_empty() {
+            params[OUTPUTS_FIELD] = expected.into();
         }
         submit.params = Json::of(&params);
         let length = submit.params.as_str().len();
@@ -325,6 +338,9 @@ struct Flow<'a> {
     dir: Option<String>,
     batch: &'a BatchName,
     options: JobOptions,
+    plan: &'a mut Plan,
+    /// `Some` if the jobs have inputs or named outputs.
+    sharing: Option<Sharing>,
     submitter: Submitter<Numbered>,
     /// `None` once no more inputs are taken.
     inputs: Option<Receiver<Result<Input, String>>>,
@@ -348,7 +364,11 @@ impl Flow<'_> {
     fn submit(&mut self, accepted: &Backlog<Numbered>, watch: &Watch) -> Result<(), Box<dyn Error>> {
         loop {
             while self.hear(false) {}
-            while self.submitter.has_room() && self.take_input()? {}
+            while self.submitter.has_room()
+                && !self.sharing.as_ref().is_some_and(Sharing::is_due)
+                && self.take_input()?
+            {}
+            self.sharing.as_mut().map_or(Ok(()), Sharing::flush)?;
             let is_stopped = self.halted.is_some() || !self.is_heard;
             if is_stopped && !self.submitter.exchange.jobs.is_waiting() {
                 return Ok(());
@@ -399,16 +419,25 @@ impl Flow<'_> {
         Ok(false)
     }
 
-    fn job(&self, input: Input) -> Result<Job<Numbered>, String> {
-        let submit = self.args.submit(&input, self.dir.as_deref())?;
-        let Input { number, line, row } = input;
-        let params = submit.params.as_str();
+    fn job(&mut self, input: Input) -> Result<Job<Numbered>, String> {
+        let submit = self.args.submit(&input, self.dir.as_deref(), self.plan)?;
+        let wrong = |what: String| format!("input {}: {what}", input.number);
+        let JobFiles { inputs, outputs, take, is_in_place } = self.plan.files_of(&input).map_err(wrong)?;
         let mut options = self.options.clone();
-        options.row = Some(row);
+        let mut work = submit.params.as_str().to_owned();
+        if let Some((mut own, sharing)) = inputs.zip(self.sharing.as_mut()) {
+            // An interrupted run may have replaced the input by its output, which must not be processed a second time.
+            work.extend((!is_in_place).then(|| own.root().to_string()));
+            sharing.add(own, &mut options).map_err(|error| wrong(format!("--input: {error}")))?;
+        }
+        work.extend(take.iter().cloned());
+        options.after.iter_mut().for_each(|after| after.take.clone_from(&take));
+        options.row = Some(input.row.clone());
         // The digest keeps another input in the same place from getting the job of an interrupted run.
-        let digest = Uuid::new_v5(&Uuid::NAMESPACE_URL, params.as_bytes()).as_u64_pair().1;
-        Job::new(&self.submitter.record.run, format!("{number}-{digest:x}"), submit, options, (number, line))
-            .map_err(|what| format!("input {number}: {what}"))
+        let digest = Uuid::new_v5(&Uuid::NAMESPACE_URL, work.as_bytes()).as_u64_pair().1;
+        let mark = format!("{}-{digest:x}", input.number);
+        Job::new(&self.submitter.record.run, mark, submit, options, (input.number, input.line.clone(), outputs))
+            .map_err(wrong)
     }
 
     /// Returns the job if it is accepted.

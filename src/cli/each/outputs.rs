@@ -17,8 +17,8 @@ use crate::cli::job::change::change_many;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::exit_code;
 
-/// The number of an input, from 1, and its command.
-pub(super) type Numbered = (u64, String);
+/// The number of an input, from 1, its command, and the paths of its outputs.
+pub(super) type Numbered = (u64, String, Vec<Vec<u8>>);
 
 /// What the thread that submits must know.
 pub(super) enum News {
@@ -34,6 +34,7 @@ struct Early {
     master: String,
     id: String,
     command: String,
+    outputs: Vec<Vec<u8>>,
     status: String,
     result: Option<String>,
     reason: Option<String>,
@@ -96,7 +97,7 @@ impl Outputs<'_> {
     }
 
     fn take(&mut self, job: &Outcome<'_, Numbered>, course: &mut Course) -> io::Result<()> {
-        let (number, command) = job.about;
+        let (number, command, outputs) = job.about;
         let is_put_aside = job.status == "BURIED"
             && job.result.is_none()
             && job.reason.is_some_and(|why| why.starts_with("somebody buried"));
@@ -123,7 +124,7 @@ impl Outputs<'_> {
         if !self.keeps_order || *number == course.printed + 1 {
             course.printed += 1;
             let Outcome { master, id, status, ended, result, reason, .. } = *job;
-            let about = &self.work(command.clone());
+            let about = &self.work(command.clone(), outputs.clone());
             self.collector.show(&Outcome { master, id, about, status, ended, result, reason })?;
             return self.print_early(course, false);
         }
@@ -131,6 +132,7 @@ impl Outputs<'_> {
             master: job.master.to_string(),
             id: job.id.to_string(),
             command: command.clone(),
+            outputs: outputs.clone(),
             status: job.status.to_owned(),
             result: job.result.map(|result| result.as_str().to_owned()),
             reason: job.reason.map(str::to_owned),
@@ -146,22 +148,25 @@ impl Outputs<'_> {
             match course.early.take(course.printed + 1)? {
                 None if is_at_end => {}
                 None => break,
-                Some(Early { master, id, command, status, result, reason }) => self.collector.show(&Outcome {
-                    master: &master.parse().map_err(io::Error::other)?,
-                    id: &JobId::new(id).ok_or(io::ErrorKind::InvalidData)?,
-                    about: &self.work(command),
-                    status: &status,
-                    ended: true,
-                    result: result.and_then(Json::new).as_ref(),
-                    reason: reason.as_deref(),
-                })?,
+                Some(Early { master, id, command, outputs, status, result, reason }) => {
+                    self.collector.show(&Outcome {
+                        master: &master.parse().map_err(io::Error::other)?,
+                        id: &JobId::new(id).ok_or(io::ErrorKind::InvalidData)?,
+                        about: &self.work(command, outputs),
+                        status: &status,
+                        ended: true,
+                        result: result.and_then(Json::new).as_ref(),
+                        reason: reason.as_deref(),
+                    })?
+                }
             }
             course.printed += 1;
         }
         Ok(())
     }
 
-    fn work(&self, text: String) -> Work {
-        Work { text, is_shell: true, has_files: self.has_files }
+    fn work(&self, text: String, outputs: Vec<Vec<u8>>) -> Work {
+        let outputs = outputs.into_iter().map(super::files::path_of).collect();
+        Work { text, is_shell: true, has_files: self.has_files, outputs }
     }
 }

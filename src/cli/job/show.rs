@@ -34,7 +34,7 @@ pub(crate) struct ResultArgs {
     #[arg(long, requires = "wait")]
     output: bool,
 
-    /// Save the job's file of this name, or else its only output; - for standard output; can be repeated
+    /// Save the job's file of this name; a new file can also get its only output; - for standard output; can be repeated
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
     save: Vec<PathBuf>,
 
@@ -53,7 +53,7 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
     let mut master = args.to.open();
     let outcome = ask_for(args, &mut master, &mut |output| printed.write(output), &mut sleep);
     let faults = printed.finish(outcome.as_ref().ok());
-    let saving = Saving { files: &args.save, dir: args.save_dir.as_deref() };
+    let saving = Saving { files: &args.save, dir: args.save_dir.as_deref(), inputs: None };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
     saving.conclude(&master, outcome, args.json, printed.any(), rest).with_faults(faults).print()
 }

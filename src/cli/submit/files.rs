@@ -10,16 +10,17 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use mutirao_client::ask::{AskError, Reply};
 use mutirao_client::connection::Connection;
-use mutirao_client::files::{WATCHER, Watcher, is_dash, save_all, store};
-pub(crate) use mutirao_client::files::{replace, results};
-use mutirao_transport::files::Remote;
-use mutirao_transport::files::tree::{self, Arrival, Content, at, inside, plain_name};
-use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE, is_reserved};
+use mutirao_client::files::inputs::{Exclusions, Inputs, Naming};
+use mutirao_client::files::outputs::JobOutputs;
+use mutirao_client::files::{WATCHER, Watcher, is_dash, replace};
+use mutirao_files::attached::{all_ours, wanted};
+use mutirao_files::local::at;
+use mutirao_files::{Name, Node};
+use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Body, JobOptions, JobStatus, JobView, Json, Stream};
 
 use crate::cli::output::command_output::{self, CommandOutput};
 use crate::cli::path;
-use mutirao_client::files::inputs::{Inputs, Naming};
 
 /// Lets transfers show their notes, and a progress bar for each large file if there is a terminal.
 pub(crate) fn show_transfers() {
@@ -34,6 +35,22 @@ pub(crate) fn show_transfers() {
     });
 }
 
+/// What is left out of the inputs.
+#[derive(Args, Debug, Default)]
+pub(crate) struct ExcludeArgs {
+    /// Leave what this matches out of directories that are inputs, like a line of .gitignore or of .mutiraoignore; can be
+    /// repeated
+    #[arg(long, value_name = "PATTERN", help_heading = "Files", requires = "input")]
+    exclude: Vec<String>,
+}
+
+impl ExcludeArgs {
+    /// `output_dir`: where the command saves outputs.
+    pub(crate) fn exclusions(&self, output_dir: Option<&Path>) -> Result<Exclusions, String> {
+        Exclusions::new(&self.exclude, output_dir).map_err(|error| format!("--exclude: {error}"))
+    }
+}
+
 /// The options of `node submit` for files.
 #[derive(Args, Debug, Default)]
 pub(crate) struct FileArgs {
@@ -42,11 +59,15 @@ pub(crate) struct FileArgs {
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
     pub(crate) input: Vec<PathBuf>,
 
+    #[command(flatten)]
+    pub(crate) exclude: ExcludeArgs,
+
     /// Take PARAMS from this file, which may be longer than 60 KiB
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["params", "command", "file", "follow"])]
     params_file: Option<PathBuf>,
 
-    /// Wait, and save the job's file of this name, or else its only output; - for standard output; can be repeated
+    /// Wait, and save the job's file of this name; a new file can also get its only output; - for standard output; can be
+    /// repeated
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "follow"])]
     output: Vec<PathBuf>,
 
@@ -59,22 +80,38 @@ pub(crate) struct FileArgs {
 pub(crate) struct Saving<'a> {
     pub(crate) files: &'a [PathBuf],
     pub(crate) dir: Option<&'a Path>,
+    /// Those of `files` that were inputs of the job. `None` if only its master can tell.
+    pub(crate) inputs: Option<&'a [PathBuf]>,
 }
 
 impl FileArgs {
     pub(crate) fn saving(&self) -> Saving<'_> {
-        Saving { files: &self.output, dir: self.output_dir.as_deref() }
+        Saving { files: &self.output, dir: self.output_dir.as_deref(), inputs: None }
     }
 
     /// Uploads the inputs of one job and names them in its options, if it has files. `master` then stays with the one
-    /// that has them.
-    pub(crate) fn upload(&self, master: &mut Connection, params: &Json, options: &mut JobOptions) -> io::Result<()> {
+    /// that has them. Returns the files of `--output` that are among the inputs.
+    pub(crate) fn upload(
+        &self,
+        master: &mut Connection,
+        params: &Json,
+        options: &mut JobOptions,
+    ) -> io::Result<Vec<PathBuf>> {
         self.saving().check()?;
-        let mut inputs = Inputs::find(&self.input, Naming::LastPart)?;
+        let exclusions = self.exclude.exclusions(self.output_dir.as_deref()).map_err(io::Error::other)?;
+        let mut inputs = Inputs::find(&self.input, Naming::LastPart, &exclusions)?;
         // On some disks every file is executable, and `sh job.sh` has always worked on older workers.
         inputs.is_mode_optional = !params.as_str().contains("./");
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
-        if inputs.is_empty() && !self.saving().is_wanted() { Ok(()) } else { inputs.send(master, options) }
+        let is_named = self.input.iter().any(|path| path.file_name().is_some_and(|name| name == PARAMS_FILE));
+        if is_named && matches!(params.as_str(), "null" | "{}") {
+            inputs.give_params()?;
+        }
+        let among_inputs = self.output.iter().filter(|path| inputs.has(path)).cloned().collect();
+        if !inputs.is_empty() || !self.input.is_empty() || self.saving().is_wanted() {
+            inputs.send(master, options)?;
+        }
+        Ok(among_inputs)
     }
 }
 
@@ -105,142 +142,130 @@ impl Saving<'_> {
             Ok(Body::JobAnswer(answer)) if answer.job.status.is_ended() => answer.job.clone(),
             _ => return conclude(outcome, streamed),
         };
-        let remote = results(master, &job.job_id);
-        let result = job.result.clone().unwrap_or_else(Json::null);
+        let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
+        let result = &outputs.result;
         let is_long = result.as_str() == RESULT_IN_FILE;
-        let is_cut = !streamed && command_output::left_out(&result).is_some();
-        let is_stored = || is_long || (is_cut && remote.list().is_ok_and(|it| !it.files.is_empty()));
+        let is_cut = !streamed && command_output::left_out(result).is_some();
+        let is_stored = || is_long || (is_cut && outputs.tree().is_ok_and(|tree| !tree.is_empty()));
         if !self.is_wanted() && (json || !is_stored()) {
             return conclude(outcome, streamed);
         }
         let mut shown = conclude(outcome, true);
         // With `--output` alone, the user has named all that is wanted.
-        match left_behind(&remote, &result) {
+        match left_behind(&outputs) {
             Some(text) if self.dir.is_some() => shown = shown.with_faults([text]),
             Some(text) => shown.err += &format!("warning: {text}\n"),
             None => {}
         }
-        let done = self.save(&remote, &job, &result).and_then(|took_result| {
+        let done = self.save(&outputs, &job).and_then(|took_result| {
             let prints = !took_result && !self.files.iter().any(|path| is_dash(path));
             if json {
                 return Ok(());
             }
-            let has_streams = command_output::stream(&result, Stream::Err).is_some() && !streamed;
+            let has_streams = command_output::stream(result, Stream::Err).is_some() && !streamed;
             if !prints || is_long || has_streams {
                 shown.out.clear();
             }
             if has_streams {
-                copy_stream(&remote, &result, Stream::Err, &mut io::stderr())?;
+                copy_stream(&outputs, Stream::Err, &mut io::stderr())?;
             } else if !is_long {
                 return Ok(());
             }
-            if prints { copy_result(&remote, &result, &mut io::stdout()) } else { Ok(()) }
+            if prints { copy_result(&outputs, &mut io::stdout()) } else { Ok(()) }
         });
         shown.with_faults(done.err().filter(|error| error.kind() != ErrorKind::BrokenPipe).map(|it| it.to_string()))
     }
 
     /// Returns whether the result, or the standard output of a command, was saved in place of a file.
-    fn save(&self, remote: &Remote, job: &JobView, result: &Json) -> io::Result<bool> {
+    fn save(&self, outputs: &JobOutputs, job: &JobView) -> io::Result<bool> {
         self.check()?;
-        let listing = remote.list()?;
-        let files = &listing.files;
-        let source = format!("{} {}", job.job_id, job.attempt);
-        if let Some(dir) = self.dir {
-            save_all(remote, &listing, (dir, Path::new("")), Some(&source), &[])?;
-        }
+        let tree = outputs.tree()?;
+        let all = self.dir.map_or(Ok(()), |dir| outputs.save_all(dir, &Name::default(), &[]));
         // What a failed job has written must not replace a good file.
-        if job.status != JobStatus::Ok || self.files.is_empty() {
-            return Ok(false);
+        if job.status != JobStatus::Ok {
+            return all.map(|()| false);
         }
-        let executables = tree::executables(remote, &listing)?;
-        let fetch = |name: &str, path: &Path| {
-            let content = Content::Plain(remote, name, files[name]);
-            store(
-                Arrival { name: Path::new(name), is_executable: executables.contains(name), content },
-                path,
-                Some(&source),
-            )
-        };
-        let is_own = |name: &&str| {
-            !is_reserved(name)
-                && ![RESULT_FILE, LEFT_BEHIND_FILE, Stream::Out.as_str(), Stream::Err.as_str()].contains(name)
-        };
-        let own: Vec<&str> = files.keys().map(String::as_str).filter(is_own).collect();
-        let only = own.iter().find(|name| **name == OUTPUT_FILE || own.len() == 1).filter(|_| self.files.len() == 1);
-        let mut wanted = Vec::from_iter(self.files);
-        let mut unwanted = None;
-        if own.is_empty() || wanted.iter().any(|path| inside(path).is_some_and(|name| plain_name(&name).is_none())) {
-            tree::receive_packed(remote, &listing, &mut |arrival| {
-                match wanted.iter().position(|path| inside(path).as_deref() == Some(arrival.name)) {
-                    _ if arrival.content.is_dir() => {}
-                    Some(nth) => store(arrival, wanted.remove(nth), None)?,
-                    None => _ = unwanted.get_or_insert_with(|| arrival.name.to_owned()),
-                }
-                Ok(())
-            })?;
-        }
-        let hint =
-            unwanted.map(|name| format!("; it has written {name:?}, which --output-dir saves")).unwrap_or_default();
+        let mut found = Vec::new();
         let mut missing = Vec::new();
-        for path in wanted {
-            match Some(name_of(path)).filter(|name| files.contains_key(*name)).or(only.copied()) {
-                Some(name) => fetch(name, path)?,
-                None if own.is_empty() && self.files.len() == 1 => {
-                    // What a job has printed must not replace a file that it has written in another place.
-                    let has_content = !is_dash(path) && path.metadata().is_ok_and(|it| it.len() > 0);
-                    if has_content && (is_empty(result) || !hint.is_empty() || left_behind(remote, result).is_some()) {
-                        let detail = format!("the job has delivered no such output; the file is unchanged{hint}");
-                        return Err(at(path)(io::Error::other(detail)));
-                    }
-                    if !hint.is_empty() && !is_dash(path) {
-                        eprintln!("warning: {} gets what the job has printed{hint}", path.display());
-                    }
-                    match [Stream::Out.as_str(), RESULT_FILE].into_iter().find(|name| files.contains_key(*name)) {
-                        Some(name) => fetch(name, path)?,
-                        None => replace(path, job.job_id.as_str(), 0, |_, out| copy_result(remote, result, out))?,
-                    }
-                    return Ok(true);
-                }
-                None => missing.push(path.display().to_string()),
+        for path in self.files {
+            match wanted(tree, &outputs.result, &name_in_job(path), self.files.len() == 1)
+                .and_then(|name| tree.get(&name))
+            {
+                Some(Node::File(file)) => found.push((path.clone(), *file)),
+                _ => missing.push(path),
             }
         }
-        match missing.is_empty() {
-            true => Ok(false),
-            false => {
-                Err(io::Error::other(format!("{}: the job wrote no such file, only {own:?}{hint}", missing.join(", "))))
+        let saved = all.and(outputs.save(found));
+        let ours = all_ours(tree, &outputs.result);
+        let own = Vec::from_iter(tree.files().filter(|(name, _)| !ours.contains(name)));
+        let at_top = Vec::from_iter(own.iter().filter(|(name, _)| name.depth() == 1));
+        let hint = own
+            .first()
+            .map(|(name, _)| format!("; it has written {name:?}, which --output-dir saves"))
+            .unwrap_or_default();
+        let path = match missing[..] {
+            [] => return saved.map(|()| false),
+            [path] if self.files.len() == 1 && at_top.len() <= 1 => path,
+            _ => {
+                let paths = Vec::from_iter(missing.iter().map(|path| path.display().to_string())).join(", ");
+                let names = Vec::from_iter(own.iter().take(10).map(|(name, _)| name));
+                return Err(io::Error::other(format!("{paths}: the job wrote no such file, only {names:?}")));
             }
+        };
+        // Nothing is lost if an empty file, a device or a pipe gets what the user may have meant.
+        let has_content = !is_dash(path) && path.metadata().is_ok_and(|it| it.len() > 0);
+        let was_input = || self.inputs.map_or_else(|| outputs.had_as_input(path), |inputs| inputs.contains(path));
+        if has_content
+            && (!own.is_empty() || is_empty(&outputs.result) || left_behind(outputs).is_some() || was_input())
+        {
+            let detail = format!("the job has delivered no such output; the file is unchanged{hint}");
+            return Err(at(path)(io::Error::other(detail)));
         }
+        if let [(name, file)] = at_top[..] {
+            if !is_dash(path) {
+                eprintln!("note: the job wrote no such file, so {} gets its only one, {name:?}", path.display());
+            }
+            return saved.and(outputs.save(vec![(path.clone(), **file)])).map(|()| false);
+        }
+        if !hint.is_empty() && !is_dash(path) {
+            eprintln!("warning: {} gets what the job has printed{hint}", path.display());
+        }
+        let printed = match outputs.ours(Stream::Out.as_str())?.or(outputs.ours(RESULT_FILE)?) {
+            Some(file) => outputs.save(vec![(path.clone(), file)]),
+            None => replace(path, job.job_id.as_str(), |out| copy_result(outputs, out)),
+        };
+        saved.and(printed).map(|()| true)
     }
+}
+
+/// The path in the directory of a job that `--output` means. Of one that leads out of it, the last part counts.
+pub(crate) fn name_in_job(path: &Path) -> Name {
+    Name::of_path(path).unwrap_or_else(|| Name::default().child(path.file_name().unwrap_or_default()))
 }
 
 /// Saves what a job has written beside its streams and its result, in a subdirectory of a directory.
-pub(crate) fn save_own(remote: &Remote, result: &Json, place: (&Path, &Path)) -> io::Result<()> {
-    let listing = match remote.list() {
+pub(crate) fn save_own(outputs: &JobOutputs, dir: &Path, within: &Name) -> io::Result<()> {
+    let tree = match outputs.tree() {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        listing => listing?,
+        tree => tree?,
     };
-    // Otherwise a file of such a name is one that the job itself has written.
-    let is_cut = |stream: &Stream| command_output::stream(result, *stream).is_some_and(|(_, is_cut)| is_cut);
-    let streams = [Stream::Out, Stream::Err].into_iter().filter(is_cut).map(|stream| stream.as_str());
-    let skipped = Vec::from_iter(streams.chain((result.as_str() == RESULT_IN_FILE).then_some(RESULT_FILE)));
-    save_all(remote, &listing, place, None, &skipped)?;
-    let may_have_left = listing.files.contains_key(LEFT_BEHIND_FILE) || result.as_str().contains(LEFT_BEHIND_FIELD);
-    may_have_left.then(|| left_behind(remote, result)).flatten().map_or(Ok(()), |text| Err(io::Error::other(text)))
+    let mut skipped = all_ours(tree, &outputs.result);
+    skipped.retain(|name| name.at_top() != Some(LEFT_BEHIND_FILE));
+    outputs.save_all(dir, within, &skipped)?;
+    left_behind(outputs).map_or(Ok(()), |text| Err(io::Error::other(text)))
 }
 
 /// Says what a job has created that its worker cannot deliver, if there is anything.
-fn left_behind(remote: &Remote, result: &Json) -> Option<String> {
+fn left_behind(outputs: &JobOutputs) -> Option<String> {
     let mut names = Vec::new();
-    match result.value().get(LEFT_BEHIND_FIELD).and_then(|names| names.as_str()) {
-        Some(text) => names.extend(text.bytes()),
-        None if remote.list().ok()?.files.contains_key(LEFT_BEHIND_FILE) => {
-            remote.download(LEFT_BEHIND_FILE, 0, &mut names).ok()?;
-        }
-        None => return None,
+    match outputs.result.member(LEFT_BEHIND_FIELD).map(|names| names.value()) {
+        Some(serde_json::Value::String(text)) => names.extend(text.bytes()),
+        _ => outputs.copy(&outputs.ours(LEFT_BEHIND_FILE).ok()??, &mut names).ok()?,
     }
     let names = mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end());
     Some(format!(
-        "links, special files and what the master does not take cannot be outputs, so these were left behind: {names}"
+        "links that lead out, special files and what the master does not take cannot be outputs, so these were left \
+         behind: {names}"
     ))
 }
 
@@ -251,13 +276,13 @@ fn is_empty(result: &Json) -> bool {
 
 /// Writes all that a command has printed on a stream. If the master does not have all, it writes the end and fails
 /// with `NotFound`.
-pub(crate) fn copy_stream(remote: &Remote, result: &Json, stream: Stream, out: &mut dyn Write) -> io::Result<()> {
-    let (end, is_cut) = command_output::stream(result, stream).unwrap_or_default();
+pub(crate) fn copy_stream(outputs: &JobOutputs, stream: Stream, out: &mut dyn Write) -> io::Result<()> {
+    let (end, is_cut) = command_output::stream(&outputs.result, stream).unwrap_or_default();
     let name = stream.as_str();
-    let why = match is_cut.then(|| remote.list()) {
+    let why = match is_cut.then(|| outputs.ours(name)) {
         None => return out.write_all(&end),
-        Some(Ok(listing)) if listing.files.contains_key(name) => return remote.download(name, 0, out),
-        Some(Ok(_)) => "the worker has not kept the rest".to_owned(),
+        Some(Ok(Some(file))) => return outputs.copy(&file, out),
+        Some(Ok(None)) => "the worker has not kept the rest".to_owned(),
         Some(Err(error)) => error.to_string(),
     };
     out.write_all(&end)?;
@@ -268,14 +293,12 @@ pub(crate) fn copy_stream(remote: &Remote, result: &Json, stream: Stream, out: &
 }
 
 /// Writes the standard output of a command, or the whole result of another service.
-pub(crate) fn copy_result(remote: &Remote, result: &Json, out: &mut dyn Write) -> io::Result<()> {
+pub(crate) fn copy_result(outputs: &JobOutputs, out: &mut dyn Write) -> io::Result<()> {
+    let result = &outputs.result;
+    let lost = || io::Error::new(ErrorKind::NotFound, "the master does not have the file with the result");
     match command_output::stream(result, Stream::Out) {
-        Some(_) => copy_stream(remote, result, Stream::Out, out),
-        None if result.as_str() == RESULT_IN_FILE => remote.download(RESULT_FILE, 0, out),
+        Some(_) => copy_stream(outputs, Stream::Out, out),
+        None if result.as_str() == RESULT_IN_FILE => outputs.copy(&outputs.ours(RESULT_FILE)?.ok_or_else(lost)?, out),
         None => writeln!(out, "{result}"),
     }
-}
-
-fn name_of(path: &Path) -> &str {
-    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }

@@ -61,6 +61,10 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "JOB|BATCH", value_parser = parse_name)]
     after: Vec<ServiceName>,
 
+    /// Give the jobs only these files of those that --after names: a path, or a pattern with * and **; can be repeated
+    #[arg(long, value_name = "PATTERN", requires = "after")]
+    pub(crate) take: Vec<String>,
+
     #[command(flatten)]
     needs: super::needs_args::JobNeeds,
 }
@@ -72,6 +76,11 @@ impl JobSettings {
             to.to = super::after::home_of(to, &self.after)?;
         }
         Ok(())
+    }
+
+    /// Finds a wrong pattern of `--take` before any job is sent.
+    pub(crate) fn check_take(&self) -> Result<(), String> {
+        check_patterns(&self.take)
     }
 
     /// The job settings that the options give, for any target.
@@ -89,15 +98,27 @@ impl JobSettings {
     pub(crate) fn options(&self) -> JobOptions {
         let batch = self.batch.clone();
         let queue = self.queue.clone();
+        let mut after = After::of(self.after.iter().cloned());
+        after.iter_mut().for_each(|after| after.take.clone_from(&self.take));
         literal!(JobOptions {
             batch,
             queue,
             retry_on_exit: self.retry_on_exit,
             copies: self.copies,
             local: self.local,
-            after: After::of(self.after.iter().cloned()),
+            after,
             needs: self.needs.0.clone(),
             ..JobOptions::default()
         })
     }
+}
+
+/// Checks the patterns of `--take` for one job.
+pub(crate) fn check_patterns(patterns: &[String]) -> Result<(), String> {
+    if patterns.len() > mutirao_wire::MAX_AFTER {
+        return Err(format!("--take is given more than {} times; use a pattern with *", mutirao_wire::MAX_AFTER));
+    }
+    patterns
+        .iter()
+        .try_for_each(|it| mutirao_files::after::Pattern::new(it).map(drop).map_err(|error| error.to_string()))
 }

@@ -82,7 +82,7 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
         if file.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(file).map_err(unread)?) };
     let defaults = |target: &_| args.job.defaults(target);
     let env = &args.job.env;
-    let files = Inputs::for_many(&args.files.input, Naming::LastPart)?;
+    let mut files = Inputs::for_many(&args.files.input, Naming::LastPart, &args.files.exclude.exclusions(None)?)?;
     let mut options = args.job.options();
     let mut text = Copying::new(Decoder::new(source));
     let settings = Settings { run: &new_key(), defaults: &defaults, options: &options, env };
@@ -106,7 +106,7 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
         work.extend(format!("{env:?}").bytes());
     }
     if !files.is_empty() {
-        work.extend(files.identity(None).unwrap_or_else(new_key).bytes());
+        work.extend(files.root().to_string().bytes());
     }
     let record = submitting::record(&args.to, &work, args.again);
     let before = record.count.min(total);

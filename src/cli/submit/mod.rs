@@ -120,6 +120,9 @@ missing, standard error says so and the exit code is not 0.";
 
 /// Submits the job and prints its status or result.
 pub(crate) fn run(args: &SubmitArgs) -> u8 {
+    if let Err(what) = args.job.check_take() {
+        return exit::error(exit::USAGE, what);
+    }
     if let Some(file) = &args.file {
         return job_file::submit(args, file).unwrap_or_else(|error| exit::error(exit::FAILURE, error));
     }
@@ -140,10 +143,12 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
         eprintln!("note: {away} does not answer, so it is not known whether it has a job with this key");
     }
     let mut options = args.job.options();
-    let options = match args.files.upload(&mut master, &submit.params, &mut options) {
-        Ok(()) => keeping_output(&submit, options),
+    let among_inputs = match args.files.upload(&mut master, &submit.params, &mut options) {
+        Ok(among_inputs) => among_inputs,
         Err(error) => return exit::error(exit::FAILURE, error),
     };
+    let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving() };
+    let options = keeping_output(&submit, options);
     let mut open = |address: &Address| {
         let mut talk = args.to.open();
         talk.move_to(address);
@@ -170,7 +175,7 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
     let faults = printed.finish(outcome.as_ref().ok());
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
     match args.time_limit() {
-        Some(_) => args.files.saving().conclude(&master, outcome, args.json, printed.any(), rest),
+        Some(_) => saving.conclude(&master, outcome, args.json, printed.any(), rest),
         None => rest(outcome, false),
     }
     .with_faults(faults)

@@ -16,7 +16,7 @@ use std::path::Path;
 pub use lists::LIST;
 use mutirao_wire::text::{Decoder, Lines, not_utf8, one_line};
 use mutirao_wire::{Json, MAX_JSON_BYTES};
-pub use template::{Command, Shell, quoted};
+pub use template::{Command, PathTemplate, Shell, quoted};
 
 use self::lists::Combinations;
 use self::rows::Rows;
@@ -34,12 +34,15 @@ pub struct Input {
     pub line: String,
     /// The `ROW` of its job: `{"N":1,"INPUTS":{"name":"value"}}`.
     pub row: Json,
+    /// One value for each list or column.
+    pub values: Vec<Vec<u8>>,
 }
 
 /// The inputs in their order. An error says where and why they cannot be read, and is the last item.
 pub struct Inputs {
     values: Box<dyn Iterator<Item = Result<Values, String>> + Send>,
     names: Vec<String>,
+    origin: Origin,
     template: Template,
     count: u64,
     total: Option<u64>,
@@ -56,7 +59,7 @@ impl Inputs {
         for warning in &template.warnings {
             warn(warning);
         }
-        Ok(Inputs { values: Box::new(values), names, template, count: 0, total: None })
+        Ok(Inputs { values: Box::new(values), names, origin, template, count: 0, total: None })
     }
 
     /// An input for each line that is not blank.
@@ -151,15 +154,20 @@ impl Inputs {
         self.total
     }
 
-    fn input(&self, values: &Values) -> Result<Input, String> {
+    /// A path in which the placeholders of the command stand for the values of each input.
+    pub fn path(&self, text: &[u8]) -> PathTemplate {
+        PathTemplate::new(text, self.origin, &self.names)
+    }
+
+    fn input(&self, values: Values) -> Result<Input, String> {
         let number = self.count;
-        let line = self.template.fill(number, values).map_err(|what| format!("input {number}: {what}"))?;
+        let line = self.template.fill(number, &values).map_err(|what| format!("input {number}: {what}"))?;
         let member = |(name, value): (&String, &Vec<u8>)| {
             format!("{}:{}", Json::string(name).as_str(), Json::string(&readable(value)).as_str())
         };
-        let members: Vec<String> = self.names.iter().zip(values).map(member).collect();
+        let members: Vec<String> = self.names.iter().zip(&values).map(member).collect();
         let row = Json::trusted(format!("{{\"N\":{number},\"INPUTS\":{{{}}}}}", members.join(",")));
-        Ok(Input { number, line, row })
+        Ok(Input { number, line, row, values })
     }
 }
 
@@ -169,7 +177,7 @@ impl Iterator for Inputs {
     fn next(&mut self) -> Option<Self::Item> {
         let values = self.values.next()?;
         self.count += 1;
-        let input = values.and_then(|values| self.input(&values));
+        let input = values.and_then(|values| self.input(values));
         if input.is_err() {
             self.values = Box::new(iter::empty());
         }

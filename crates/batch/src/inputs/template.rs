@@ -4,9 +4,11 @@
 //! shell therefore never reads an input as code, even where this module misjudges the quotes around a placeholder.
 
 mod cmd;
+mod path;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::quote;
+pub use path::PathTemplate;
 
 /// What may follow the name of a value. They stand for all of it; for it without its extension, without its directory,
 /// and without both; and for its directory.

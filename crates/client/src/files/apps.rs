@@ -1,15 +1,15 @@
 //! The inputs of an app: packs them into one archive, and uploads that to the masters of a group.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
 
-use mutirao_transport::files::tree::Parcel;
+use mutirao_files::sets::{Holding, Parcel};
 use mutirao_wire::files::{OF_APP, archive_name};
 use mutirao_wire::{Address, Body, MembersAnswer, Status};
-use ring::digest::{Context, SHA256};
 
-use super::inputs::{Hold, Inputs, Naming};
+use super::inputs::{Exclusions, Inputs, Naming};
+use super::upload::Hold;
 use super::{note, remote, showing};
 use crate::connection::Connection;
 use crate::question::{AGREEMENT, question};
@@ -27,18 +27,20 @@ impl Archive {
     pub fn of(base: &Path, paths: &[PathBuf]) -> io::Result<Archive> {
         // Errors name the whole path.
         let base = std::path::absolute(Path::new(".").join(base))?;
-        let packed = Inputs::find_in(&base, paths, Naming::AsTyped)?.items.into_values().collect();
-        let part = Parcel { packed, ..Parcel::default() }.into_parts(Some(u64::MAX), &[])?.pop();
-        let mut part = part.ok_or_else(|| io::Error::other("the directory is empty"))?;
-        let mut file = tempfile::tempfile()?;
-        let mut hash = Context::new(&SHA256);
-        let mut buffer = vec![0; 1 << 16];
-        while let count @ 1.. = part.read(&mut buffer)? {
-            hash.update(&buffer[..count]);
-            file.write_all(&buffer[..count])?;
+        let scan = Inputs::find_in(&base, paths, Naming::AsTyped, &Exclusions::new(&[], None)?)?.scan;
+        let parcel = Parcel::of(&scan.tree, Holding::App, Some(u64::MAX))?;
+        if !parcel.unfit.is_empty() {
+            return Err(mutirao_files::listing::too_many(mutirao_wire::files::MAX_TREE_ENTRIES));
         }
-        let digits: String = hash.finish().as_ref().iter().take(20).map(|byte| format!("{byte:02x}")).collect();
-        Ok(Archive { set: format!("{OF_APP}{digits}"), file })
+        let archive = parcel.files.get(&archive_name(1)).ok_or_else(|| io::Error::other("the directory is empty"))?;
+        let mut file = tempfile::tempfile()?;
+        io::copy(&mut archive.open(&scan.local), &mut file)?;
+        if let Some(path) = scan.local.changed() {
+            return Err(io::Error::other(format!("{} has changed while it was read; try again", path.display())));
+        }
+        file.rewind()?;
+        let hash = mutirao_files::Object::of_reader(&file, archive.bytes)?.to_string();
+        Ok(Archive { set: format!("{OF_APP}{}", &hash[..40]), file })
     }
 
     /// Uploads it to this master, which must succeed, and to the other members of its group. Keep the result until the

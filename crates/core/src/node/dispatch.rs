@@ -12,7 +12,7 @@ use mutirao_queue::queue::{Cause, Finish, Pair, Queue};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::refusals::is_refusal;
+use mutirao_state_machine::refusals::{DISK_IS_FULL, is_refusal};
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
@@ -72,6 +72,7 @@ impl Jobs<'_> {
                 }
             };
             let Some(id) = self.farm.id_of(worker) else { break };
+            let number = self.files.promises.choose(self.queue, number, id, now);
             let Some(mut order) = self.queue.start(number, id, now) else { break };
             order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
             let order = Arc::new(order);
@@ -174,6 +175,9 @@ impl Jobs<'_> {
             return self.comm.unanswered(&reply);
         }
         let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, now) else { return };
+        if matches!(&outcome, Outcome::Failed { detail, .. } if detail.starts_with(DISK_IS_FULL)) {
+            self.files.worker_is_full(now);
+        }
         if let Some(slots) =
             self.slots.as_deref_mut().filter(|it| it.has_guests() && it.is_guest(&ack.worker, &attempt))
         {

@@ -1,14 +1,38 @@
 //! What the core knows about the files of jobs: which sets are in use. The event loop stores and moves them.
 
+use std::time::Duration;
+
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::files::is_optional;
-use mutirao_wire::{Address, ErrorAnswer, ErrorCode, JobOptions, ServiceName, SetName, Submit};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Address, Attempt, ErrorAnswer, ErrorCode, JobOptions, ServiceName, SetName, Submit};
 
-/// Work that the event loop has not taken yet.
+use super::prefetch::Promises;
+use super::subjects::Jobs;
+
+/// How long the doctor is told of a full disk after the last job that has met it. Such jobs try again sooner.
+const FULL_FOR: Duration = Duration::from_secs(5);
+
+/// What the event loop has learnt about the files of a running attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileNews {
+    /// Its outputs are arriving.
+    Delivers,
+    /// It waits until the disk of this master has room.
+    AwaitsRoom,
+    /// Its worker wants to fetch the inputs of the next job. [`super::CoreView::promised_after`] then names that.
+    WantsNext,
+}
+
+/// Work that the event loop has not taken yet, and what it has told.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FileWork {
     released: Vec<ServiceName>,
     pushes: Vec<(ServiceName, Address)>,
+    pub(super) promises: Promises,
+    /// Until when the disk of this master counts as too full for files, and that of some worker.
+    full_until: Time,
+    worker_full_until: Time,
 }
 
 /// Whether only native workers run this service.
@@ -22,7 +46,28 @@ pub(super) fn refusal(submit: &Submit, options: &JobOptions) -> Option<ErrorAnsw
     Some(ErrorAnswer::new("SUBMIT", ErrorCode::BadField, format!("the service `{}` takes no FILES", submit.service)))
 }
 
+impl Jobs<'_> {
+    pub(super) fn file_news(&mut self, attempt: &Attempt, news: FileNews, now: Time) {
+        match news {
+            FileNews::WantsNext => return self.files.promises.make(self.queue, attempt, now),
+            FileNews::AwaitsRoom => self.files.full_until = now + FULL_FOR,
+            FileNews::Delivers => {}
+        }
+        self.queue.prolong(attempt, now);
+    }
+}
+
 impl FileWork {
+    /// A worker has handed a job back because its disk is full.
+    pub(super) fn worker_is_full(&mut self, now: Time) {
+        self.worker_full_until = now + FULL_FOR;
+    }
+
+    /// Whether jobs wait for room on the disk of this master, and on that of a worker.
+    pub(super) fn shortages(&self, now: Time) -> (bool, bool) {
+        (now < self.full_until, now < self.worker_full_until)
+    }
+
     /// Has a set deleted, unless it is still in use then.
     pub(super) fn release_files(&mut self, set: SetName) {
         self.released.push(set);

@@ -88,6 +88,12 @@ impl Node {
         }
     }
 
+    pub(super) fn file_news(&mut self, attempt: &mutirao_wire::Attempt, news: super::FileNews, now: Time) {
+        let now = self.begin_input(now);
+        self.jobs().file_news(attempt, news, now);
+        self.settle(now);
+    }
+
     /// What to store next. Report the result to [`Node::values_stored`].
     pub(super) fn poll_values_batch(&mut self) -> Option<Batch> {
         self.values.as_mut()?.poll_batch()

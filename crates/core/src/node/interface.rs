@@ -60,6 +60,8 @@ pub enum CoreInput {
     ServiceCall(Box<super::ServiceCall>),
     /// The files of [`CoreOutput::PushFiles`] are durable on the other master, or the push has failed for this reason.
     FilesPushed(Box<FilePush>, Result<(), String>),
+    /// Something has happened to the files of an attempt of this master.
+    Files(Box<mutirao_wire::Attempt>, super::FileNews),
 }
 
 impl From<Input> for CoreInput {
@@ -240,6 +242,7 @@ impl Core {
             }
             CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),
+            CoreInput::Files(attempt, news) => self.node.file_news(&attempt, news, now),
             CoreInput::FilesPushed(push, result) => {
                 self.node.settle(now);
                 self.node.files_pushed(&push.set, &push.to, result, now);

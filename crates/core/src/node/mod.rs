@@ -46,6 +46,7 @@ mod overview;
 mod own;
 mod owners;
 mod ownership;
+mod prefetch;
 mod progress;
 mod readers;
 mod records;
@@ -68,6 +69,7 @@ mod work;
 use std::collections::VecDeque;
 
 use comm::Comm;
+pub use files::FileNews;
 pub use inner_calls::{SERVICES_LINK, ServiceCall};
 pub use interface::{Core, CoreInput, CoreOutput, FilePush, Forbidden};
 use maintenance::Next;

@@ -58,6 +58,8 @@ impl Jobs<'_> {
         let Some(slots) = self.slots.as_deref_mut().filter(|_| !self.own.stopped) else { return };
         while let Some(offer) = slots.next_offer() {
             let job = job_for(self.queue, slots, offer);
+            let job =
+                job.map(|(first, lane)| (self.files.promises.choose(self.queue, first, offer.worker(), now), lane));
             let started =
                 job.and_then(|(number, lane)| Some((number, lane, self.queue.start(number, offer.worker(), now)?)));
             match started {

@@ -299,6 +299,8 @@ impl Node {
             side: Side::Borrower,
             takes_progress: true,
             takes_needs: true,
+            // The event loop adds it, because the core makes no secrets.
+            files: None,
             port: self.directory().own_address().port.into(),
             timeout: config.timeout,
             open: config.is_open() && !self.own.protected,

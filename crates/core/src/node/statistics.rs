@@ -99,7 +99,9 @@ impl Figures<'_> {
     pub(super) fn disk(&mut self, reply: &Reply, now: Time) {
         let ledger_fails = self.group.as_ref().is_some_and(|group| group.is_disk_failing());
         let writes = !ledger_fails && self.queue.disk_trouble(now).is_none();
-        self.comm.reply(reply, Body::DiskAnswer(Box::new(DiskAnswer { writes, free: None })));
+        let (files_wait, worker_is_full) = self.files.shortages(now);
+        self.comm
+            .reply(reply, Body::DiskAnswer(Box::new(DiskAnswer { writes, free: None, files_wait, worker_is_full })));
     }
 
     pub(super) fn hello(&self, link: LinkId, now: Time) -> HelloAnswer {

@@ -147,7 +147,7 @@ subjects! {
         }
         /// Answers HELLO, WORKERS, STATS and DOCTOR, and reports to the supervisor.
         Figures as figures {
-            reads: own, load, registry, queue, farm, group, loans, slots, gossip, throughput;
+            reads: own, load, registry, queue, farm, group, loans, slots, gossip, throughput, files;
             changes: comm, reports;
             uses: description, directory, roster;
         }

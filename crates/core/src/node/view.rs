@@ -333,6 +333,29 @@ impl<'a> CoreView<'a> {
         Some((queue.options_of(number)?.files.as_ref()?, queue.shown(number, now, false)?))
     }
 
+    /// The result of a job that is OK, which may have its outputs.
+    pub fn result_of(self, job: &JobId, now: Time) -> Option<mutirao_wire::Json> {
+        let queue = &self.node().queue;
+        queue.view(queue.number(job)?, now, true).filter(|job| job.status == mutirao_wire::JobStatus::Ok)?.result
+    }
+
+    /// Whether the next job of the same batch may have other inputs than this one.
+    pub fn has_own_inputs(self, job: &JobId) -> bool {
+        let queue = &self.node().queue;
+        queue.number(job).and_then(|number| queue.options_of(number)).is_some_and(super::prefetch::has_own_inputs)
+    }
+
+    /// The job that the worker of this one will probably get next.
+    pub fn promised_after(self, job: &JobId) -> Option<JobId> {
+        let queue = &self.node().queue;
+        self.node().files.promises.after(queue.number(job)?).map(|number| queue.id(number))
+    }
+
+    /// The slots that this master lends and borrows. `None` on a worker.
+    pub fn slots(self) -> Option<&'a mutirao_loans::slots::Slots> {
+        self.node().slots.as_deref()
+    }
+
     /// The jobs whose outputs must be among the files of this set that are being copied to another master.
     pub fn jobs_to_push(self, set: &SetName, to: &Address, now: Time) -> Vec<JobView> {
         let numbers = self.node().copies.iter().flat_map(|copies| copies.jobs_to_push(set, to));

@@ -53,13 +53,28 @@ pub struct Acquaintance {
     pub is_unchecked: bool,
 }
 
+/// How files travel between this master and a partner. They use connections that the same side opens as the link.
+#[derive(Clone, Copy, Debug)]
+pub struct FileRoute<'a> {
+    pub partner: &'a ServerId,
+    /// The link for slots.
+    pub link: LinkId,
+    /// The address of the partner, if this master has opened the link.
+    pub called: Option<&'a Address>,
+    /// What a lender that passes files on has said as `FILES`.
+    pub pass: Option<&'a str>,
+    pub is_neighbour: bool,
+    /// How many attempts run for the borrower.
+    pub running: usize,
+}
+
 /// A partner, as its latest HELLO has described it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Partner {
     /// Its id. For a neighbour the name of its grant comes first, so that it cannot pose as another master.
     pub(super) id: ServerId,
     pub(super) name: String,
-    /// Where it serves files.
+    /// Where it serves plain files.
     pub(super) address: Address,
     /// The link comes from the host of the master with this id.
     pub(super) is_recognised: bool,
@@ -69,6 +84,8 @@ pub(super) struct Partner {
     pub(super) takes_progress: bool,
     /// It knows that jobs have needs.
     pub(super) takes_needs: bool,
+    /// The pass for links to a lender that passes files on.
+    pub(super) files: Option<String>,
     pub(super) timeout: Duration,
     /// `Some` for a neighbour.
     pub(super) grant: Option<Grant>,
@@ -169,6 +186,18 @@ impl Links {
         self.table.get(&link)?.called.as_ref()
     }
 
+    pub(super) fn file_route<'a>(&'a self, link: LinkId, partner: &'a Partner, running: usize) -> FileRoute<'a> {
+        let is_neighbour = partner.grant.is_some();
+        FileRoute {
+            partner: &partner.id,
+            link,
+            called: self.called(link),
+            pass: partner.files.as_deref(),
+            is_neighbour,
+            running,
+        }
+    }
+
     /// Whether this master has opened the link, and not to a neighbour.
     pub(super) fn has_called_member(&self, link: LinkId) -> bool {
         let key = self.table.get(&link).and_then(|it| Some((it.side, it.called.clone()?)));
@@ -227,6 +256,8 @@ impl Links {
             address: entry.called.clone().or(known_address).unwrap_or(Address { host: known.host, port }),
             takes_progress: hello.takes_progress,
             takes_needs: hello.takes_needs,
+            // It goes into the head of an HTTP request.
+            files: hello.files.filter(|pass| pass.len() <= 1024 && pass.bytes().all(|byte| byte.is_ascii_graphic())),
             is_open: hello.open || (known.is_unchecked && grant.is_none()),
             timeout,
             grant,

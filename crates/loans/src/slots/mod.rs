@@ -53,7 +53,7 @@ pub use account::Account;
 pub use borrower::Offer;
 pub use config::{Grant, Neighbour, Policy, Rule, SlotConfig};
 pub use lender::Spare;
-pub use links::{Acquaintance, Candidate};
+pub use links::{Acquaintance, Candidate, FileRoute};
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::slots::Method;

@@ -38,6 +38,9 @@ const REFILL_EVERY: usize = MAX_AHEAD / 4;
 /// How long an order may wait at its gate. The time limit of the attempt begins after that wait.
 const MAX_WAIT: Duration = Duration::from_secs(24 * 3600);
 
+/// How long an attempt may go on after the last sign that its files are on their way.
+const PROLONGED_BY: Duration = Duration::from_secs(40);
+
 /// Whether the disk knows of the attempt that a job runs, or of the next one of a job that waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Record {
@@ -181,6 +184,38 @@ impl Queue {
             });
             due.map(|due| self.agenda.insert((due, number)));
         }
+    }
+
+    /// Gives an attempt more time, because its files are on their way or wait for room. That is no fault of the job.
+    pub fn prolong(&mut self, attempt: &Attempt, now: Time) {
+        let Some(number) = self.number(&attempt.job_id) else { return };
+        let due = Moment::at(now).after(PROLONGED_BY);
+        let is_short =
+            |job: &Job| matches!(&job.state, State::Running(run) if job.attempt == attempt.attempt && run.due < due);
+        if self.table.get(number).is_some_and(is_short) {
+            self.withdraw(number);
+            self.table.change_shown(number, |job| {
+                if let State::Running(run) = &mut job.state {
+                    run.due = due;
+                }
+            });
+            self.agenda.insert((due, number));
+        }
+    }
+
+    /// The most urgent jobs that wait together with this one, at most `most` of them.
+    pub fn waiting_beside(&self, number: JobNumber, most: usize) -> Vec<JobNumber> {
+        self.table.get(number).map(|job| self.lanes.firsts(job.pair, most)).unwrap_or_default()
+    }
+
+    /// Whether a job waits for a worker.
+    pub fn is_queued(&self, number: JobNumber) -> bool {
+        self.table.get(number).is_some_and(|job| job.state == State::Queued)
+    }
+
+    /// The worker on which a job runs, and the number of that attempt.
+    pub fn running_at(&self, number: JobNumber) -> Option<(u32, &ServerId)> {
+        self.table.get(number)?.running()
     }
 
     /// Reports that a job has just been started on a borrowed slot. A lender does not say when an attempt that must

@@ -42,6 +42,8 @@ pub(super) struct AccessControl {
     pub(super) is_active: bool,
     role: Role,
     pub(super) authority: Authority,
+    /// Signs what lets workers and partners exchange the files of jobs. `None` until the first of them.
+    pub(super) passes: Option<mutirao_auth::Secret>,
     pub(super) certificates: Option<Certificates>,
     allow_open: Vec<IpNet>,
     /// The token of a worker that does not have the secret.
@@ -94,6 +96,7 @@ impl AccessControl {
         role: Role,
     ) -> io::Result<AccessControl> {
         let Security { secret, token, token_file, allow_open, certificates, .. } = security;
+        let passes = crate::files::passes::stored_key(state_dir.as_ref());
         let dir = state_dir.filter(|_| secret.is_some());
         let revoked = dir.as_ref().map(revocations::load).transpose()?.unwrap_or_default();
         let token = token.map(|token| token_file.map_or_else(|| TokenFile::follow(token, None), Ok)).transpose()?;
@@ -104,6 +107,7 @@ impl AccessControl {
             is_active,
             role,
             authority,
+            passes,
             certificates,
             allow_open,
             token,

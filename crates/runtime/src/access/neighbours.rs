@@ -37,6 +37,11 @@ impl fmt::Debug for NeighbourLogin {
 }
 
 impl AccessControl {
+    /// If a link that this node has opened leads to a neighbour: the certificates for it, if it needs any.
+    pub(crate) fn certificates_for_neighbour(&self, link: LinkId, address: &Address) -> Option<Option<Certificates>> {
+        self.neighbour_at(link, address).map(|neighbour| self.neighbours[neighbour].certificates.clone())
+    }
+
     /// The index of the neighbour to which a link leads that this node opens.
     pub(super) fn neighbour_at(&self, link: LinkId, address: &Address) -> Option<usize> {
         self.neighbours.iter().position(|it| it.address == *address).filter(|_| LinkOwner::Slots.owns(link))

@@ -1,5 +1,6 @@
 //! Sends the backup of a running master, and notes when a restored one has caught up.
 
+use std::collections::HashSet;
 use std::io::{self, BufWriter, Write};
 use std::net::SocketAddr;
 
@@ -25,13 +26,18 @@ pub(crate) struct Source {
 
 impl Source {
     /// Sends the backup. If none can be made, it sends nothing and returns the error response for the caller to send.
-    pub(crate) fn send(&self, to: &mut dyn Write) -> io::Result<Option<Response>> {
+    /// `cached` names the files of jobs that it can do without.
+    pub(crate) fn send(
+        &self,
+        to: &mut dyn Write,
+        cached: impl FnOnce() -> HashSet<String>,
+    ) -> io::Result<Option<Response>> {
         let Some(dir) = &self.dir else {
             let detail = "this master stores nothing (--ephemeral), so there is nothing to save";
             return Ok(Some(Response::error(ErrorCode::WrongState, detail)));
         };
         let snapshot = match Snapshot::take(dir, self.address, self.has_jobs, wall_clock()) {
-            Ok(snapshot) => snapshot,
+            Ok(snapshot) => snapshot.without(cached()),
             Err(error) => return Ok(Some(Response::refusal(507, format!("the state cannot be read: {error}")))),
         };
         let mut to = BufWriter::new(to);

@@ -186,7 +186,7 @@ impl Reactor {
             Output::Send { link: INSIDE_LINK, message } => self.observers.inside.answer(message),
             Output::Send { link: SERVICES_LINK, message } => self.work.open_calls.answer(message),
             Output::Send { link, mut message } => {
-                self.add_files(&mut message.body);
+                self.add_files(link, &mut message.body);
                 self.gate().send(link, &message);
             }
             Output::Answer { link, turn, mut message } => self.gate().answer(link, turn, message.as_mut()),

@@ -63,7 +63,7 @@ impl Reactor {
         let mut scheduler = Scheduler::new(poller.mailbox.post.clone());
         let logins = take(&mut protocols.neighbour_logins);
         let access = AccessControl::new(security.clone(), logins, storage.dir.clone(), settings.config.role)?;
-        let files = Files::new(&storage, &settings.config);
+        let files = Files::new(&storage, &settings.config, &scheduler.post);
 
         let mut startup = driver::startup(&mut settings, &storage, &mut protocols, launcher.is_some())?;
         startup.protected(access.authority.is_protected());

@@ -1,17 +1,19 @@
 //! The inputs of apps. Each is a set with one archive, whose hash is in the name of the set.
 //!
 //! The client uploads it to the masters that it reaches. A master keeps the sets that its ledger names, and fetches
-//! those that it lacks from the other members. A worker downloads a set from its own master into its cache. Each
+//! those that it lacks from the other members. A worker downloads a set from its own master into its store. Each
 //! instance gets a copy, which stays while the instance is restarted in place.
 
 use std::io::{self, ErrorKind};
+use std::mem;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, mem};
 
 use crossbeam_channel::Receiver;
 use mutirao_auth::nonce;
+use mutirao_files::sets::Remote;
+use mutirao_files::worker::Checkout;
 use mutirao_group::apps::Launch;
 use mutirao_sorted::SortedMap;
 use mutirao_store::files::FileStore;
@@ -20,9 +22,8 @@ use mutirao_wire::files::{INPUTS, OF_APP, archive_name};
 use mutirao_wire::time::Time;
 use mutirao_wire::{ServiceName, SetName};
 
-use super::cache::Inputs;
-use super::tree::read_download;
-use super::{HOUR, Remote};
+use super::HOUR;
+use super::worker::provide_plain;
 use crate::event_loop::reactor::Reactor;
 
 /// A set outlives its last use by this time, because the ledger of a master may be a little behind.
@@ -42,7 +43,7 @@ pub(crate) struct AppFiles {
     sets: SortedMap<SetName, Stored>,
     is_fetching: bool,
     /// On a worker: the directories of instances, by their fencing numbers.
-    copies: SortedMap<u64, Directory>,
+    copies: SortedMap<u64, Checkout>,
 }
 
 #[derive(Default)]
@@ -52,12 +53,6 @@ struct Stored {
     has_warned: bool,
 }
 
-/// The copy of an instance. Its set stays in the cache as long as this exists.
-struct Directory {
-    path: PathBuf,
-    inputs: Inputs,
-}
-
 /// A master.
 impl Reactor {
     /// Lets the worker that gets these orders read the inputs of its new instances.
@@ -65,7 +60,7 @@ impl Reactor {
         for order in &mut answer.orders {
             let set = order.spec.as_ref().and_then(|spec| ServiceName::new(spec.input.as_ref()?));
             // The worker gets no second ticket, however long it has to try.
-            order.ticket = set.and_then(|set| self.ticket(&set, NO_FOLDER, HOUR * 24 * 30));
+            order.ticket = set.and_then(|set| self.ticket(set.as_str(), NO_FOLDER, HOUR * 24 * 30));
         }
     }
 
@@ -102,9 +97,10 @@ impl Reactor {
 
     fn fetch_sets(&mut self, sets: Vec<SetName>) {
         let fellows = self.core.view().fellow_addresses();
-        let sources = |set| Vec::from_iter(fellows.iter().map(|at| self.on_master(at, set, NO_FOLDER)));
+        let sources =
+            |set: &SetName| Vec::from_iter(fellows.iter().map(|at| self.on_master(at, set.as_str(), NO_FOLDER)));
         let work = Vec::from_iter(sets.iter().map(|set| (set.clone(), sources(set))));
-        let store = Arc::clone(&self.files.store);
+        let store = Arc::clone(&self.files.shared.sets);
         let fetch = move |(set, sources): (ServiceName, _)| (fetch_set(&store, set.as_str(), sources), set);
         let fetch_all = move || Ok(Vec::from_iter(work.into_iter().map(fetch)));
         self.scheduler.in_background(fetch_all, |reactor, results| {
@@ -127,8 +123,8 @@ fn fetch_set(store: &FileStore, set: &str, sources: Vec<Remote>) -> io::Result<(
         remote.patience = CONNECT_WITHIN;
         let bytes = remote.list()?.files.remove(&name).ok_or_else(|| io::Error::other("no other master has them"))?;
         let mut upload = store.write(set, INPUTS, &name, 0, Some(bytes))?;
-        read_download(&remote, &name, &mut |from| {
-            mutirao_transport::files::pass_on(io::Read::take(from, bytes), |piece| upload.append(piece))?
+        remote.read(&name, 0, |from| {
+            mutirao_files::pass_on(io::Read::take(from, bytes), |piece| upload.append(piece))?
         })?;
         upload.end().map(drop)
     };
@@ -139,7 +135,7 @@ fn fetch_set(store: &FileStore, set: &str, sources: Vec<Remote>) -> io::Result<(
 impl Reactor {
     /// The directory of an instance that has got its inputs, unless somebody has deleted it.
     pub(crate) fn directory_of(&self, fence: u64) -> Option<PathBuf> {
-        self.files.apps.copies.get(&fence).map(|copy| copy.path.clone()).filter(|path| path.exists())
+        self.files.apps.copies.get(&fence).map(Checkout::dir).filter(|path| path.exists())
     }
 
     /// Tries once to give an instance its directory, and then calls `then`. Dropping the sender of `stop` cuts that
@@ -153,7 +149,8 @@ impl Reactor {
         let set = launch.spec.input.clone().unwrap_or_default();
         let master = self.core.view().current_master().map(|(at, link)| (at.clone(), link));
         let remote = master.map(|(at, link)| Remote::of_node(at, self.tls_like(link), &set, launch.ticket.clone()));
-        let cache = Arc::clone(&self.files.cache);
+        let shared = Arc::clone(&self.files.shared);
+        self.files.is_used(self.scheduler.now);
         let path = self.files.scratch.join(nonce());
         let fetch = move || {
             let provide = |mut remote: Remote| {
@@ -164,15 +161,13 @@ impl Reactor {
                     let kind = if listing.partial.is_empty() { ErrorKind::NotFound } else { ErrorKind::ResourceBusy };
                     return Err(io::Error::new(kind, "its master lacks them; send them again with --update --input"));
                 }
-                cache.provide(&remote, &listing, None, Some(set), &path)
+                provide_plain(&shared, &remote, &listing, &set, &path)
             };
             let inputs = remote.ok_or_else(|| io::Error::other("the worker has no master")).and_then(provide);
             if inputs.is_err() {
-                // What remains is deleted when the node ends.
-                let _ = fs::remove_dir_all(&path);
                 let _ = stop.recv_timeout(PAUSE);
             }
-            Ok(Directory { path, inputs: inputs? })
+            inputs
         };
         let fence = launch.fence;
         self.scheduler.in_background(fetch, move |reactor, copy| {
@@ -185,14 +180,8 @@ impl Reactor {
     pub(super) fn remove_unused_copies(&mut self) {
         let is_unused = |fence: &u64| !self.core.view().keeper().is_some_and(|keeper| keeper.keeps(*fence));
         for fence in Vec::from_iter(self.files.apps.copies.keys().copied().filter(is_unused)) {
-            let Some(Directory { path, inputs }) = self.files.apps.copies.remove(&fence) else { continue };
-            let cache = Arc::clone(&self.files.cache);
-            let remove = move || {
-                cache.take_back(inputs, &path);
-                fs::remove_dir_all(&path)
-            };
-            // What remains is deleted when the node ends.
-            self.scheduler.in_background(remove, |_, _| {});
+            let copy = self.files.apps.copies.remove(&fence);
+            self.scheduler.in_background(move || Ok(drop(copy)), |_, _| {});
         }
     }
 }

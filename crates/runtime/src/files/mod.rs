@@ -1,166 +1,349 @@
-//! Moves the files of jobs. Each transfer has a connection and a thread of its own, so the event loop sees none of the
-//! bytes.
+//! Moves the files of jobs, with the crate `files`. Threads do that, on connections of their own, so the event loop sees
+//! none of the bytes, and no heartbeat, order or result waits behind them.
 //!
 //! ```text
-//!   mod      the master's part: orders, pushes to other masters, and deleting sets
-//!   server   serves one request for a file
-//!   claims   keeps a set from being deleted while it is uploaded for a new job
-//!   worker   fetches the inputs before a run, and delivers the outputs after it
-//!   after    gives a job the outputs of the jobs that it has waited for
-//!   cache    keeps the inputs of a batch on its worker
-//!   apps     keeps the inputs of apps on every master, and gives each instance a copy
+//!   mod       the state, and what orders say about files
+//!   passes    signed rights for workers and partners;  grants: what a request may do
+//!   links     a master serves the requests of a link;  relay: a lender passes them on
+//!   server    a master serves one request for plain files
+//!   folders   what a master has in its sets, in both forms;  disk: where objects are stored
+//!   copies    copies files to the master that has the copy of a job
+//!   sweep     deletes files;  claims: keeps a set from that while it is uploaded for a new job
+//!   worker    fetches the inputs before a run, and delivers the outputs after it
+//!   apps      keeps the inputs of apps on every master, and gives each instance a copy
 //! ```
 
-mod after;
 pub(crate) mod apps;
-mod cache;
 mod claims;
+mod copies;
+mod disk;
+mod folders;
+mod grants;
+mod links;
+pub(crate) mod passes;
+mod relay;
 mod server;
+mod sweep;
 mod worker;
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
-use std::{fs, io, mem};
 
-use mutirao_auth::{Rights, nonce};
-use mutirao_core::{CoreInput, FilePush};
+use mutirao_auth::{Secret, nonce};
+use mutirao_core::{CoreInput, FileNews, FilePush};
+use mutirao_files::after::Layout;
+use mutirao_files::link::{Pool, cut};
+use mutirao_files::local::remove_all;
+use mutirao_files::sets::Parcel;
+use mutirao_files::store::{Pin, Store};
+use mutirao_files::worker::Spares;
+use mutirao_files::{Object, Recent};
 use mutirao_os::wall_clock;
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::{Config, RunId};
-use mutirao_store::Seal;
+use mutirao_state_machine::{Config, LinkId, RunId};
 use mutirao_store::files::{FILES, FileStore, WORK};
-use mutirao_transport::files::{Remote, tree};
-use mutirao_wire::files::{FileOrder, INPUTS, OWNER, folder_of};
-use mutirao_wire::slots::SlotMessage;
+use mutirao_store::{Dir, Seal};
+use mutirao_transport::Certificates;
+use mutirao_wire::files::{FileOrder, INPUTS, attempt_of, folder_of, is_optional};
+use mutirao_wire::slots::{Side, SlotMessage};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Body, Durability, JobOrder, JobStatus, Role, ServiceName, SetName};
+use mutirao_wire::{Address, Attempt, Body, Durability, JobOrder, JobStatus, Role, ServerId, ServiceName};
+use passes::Pass;
 
 use super::Storage;
+use crate::event_loop::mailbox::Post;
 use crate::event_loop::reactor::Reactor;
 
 pub(crate) const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 pub(crate) const DEFAULT_CACHE_BYTES: u64 = 10 << 30;
 
-/// A set that no job uses is deleted after this time. Until then its upload can be resumed.
-const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
-
-/// How often such sets are searched for. Also how much longer than needed a ticket lasts, because clocks differ.
+/// How often abandoned sets are searched for. Also how much longer than needed a ticket lasts, because clocks differ.
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Released sets are collected for this long, because each sweep looks at all jobs with files.
 const SWEEP_PAUSE: Duration = Duration::from_secs(1);
 
-/// How often a worker looks for inputs that it has kept for too long.
-const TIDY_PAUSE: Duration = Duration::from_secs(60);
-
 const MAX_PUSHES: usize = 8;
+
+/// What the threads for files share.
+struct Shared {
+    store: Store,
+    /// The plain files of sets, and their holds.
+    sets: Arc<FileStore>,
+    post: Post,
+    /// How many links are being served.
+    links: AtomicUsize,
+    /// On a master, by root: all objects that it stands for.
+    closures: Recent<HashSet<Object>>,
+    parcels: Recent<Parcel>,
+    layouts: Recent<(Layout, Pin)>,
+    inherited: Recent<folders::Inherited>,
+    /// Lets one thread at a time put the same plain files into the store.
+    imports: Recent<()>,
+    /// On a worker.
+    trees: Recent<worker::Inputs>,
+    spares: Spares,
+}
+
+/// Lets the event loop compute something, and waits for it. If the node has stopped, the error is a cut.
+fn ask<T: Send + 'static>(post: &Post, question: impl FnOnce(&mut Reactor) -> T + Send + 'static) -> io::Result<T> {
+    let (tell, answer) = crossbeam_channel::bounded(1);
+    post.run_on_loop(move |reactor| drop(tell.send(question(reactor))));
+    answer.recv().map_err(|_| cut("the node has stopped"))
+}
+
+impl Shared {
+    fn ask<T: Send + 'static>(&self, question: impl FnOnce(&mut Reactor) -> T + Send + 'static) -> io::Result<T> {
+        ask(&self.post, question)
+    }
+
+    fn tell(&self, attempt: &Attempt, news: FileNews) {
+        let input = CoreInput::Files(Box::new(attempt.clone()), news);
+        self.post.run_on_loop(|reactor| reactor.pass_core_input(input));
+    }
+
+    fn forget_older_than(&self, age: Duration) {
+        self.closures.forget_older_than(age);
+        self.parcels.forget_older_than(age);
+        self.imports.forget_older_than(age);
+        self.trees.forget_older_than(age);
+        // These take longer to make again.
+        self.inherited.forget_older_than(30 * age);
+        self.layouts.forget_older_than(30 * age);
+    }
+
+    /// The most bytes of spare directories. Objects come first, because a transfer costs more than a copy.
+    fn room_for_spares(&self) -> io::Result<u64> {
+        Ok(self.store.left_of_limit()?.unwrap_or(0).min(self.store.room()))
+    }
+
+    fn trim_spares(&self) -> io::Result<()> {
+        self.room_for_spares().map(|bytes| self.spares.trim(bytes))
+    }
+}
 
 /// The state of all transfers of a node.
 pub(super) struct Files {
-    store: Arc<FileStore>,
-    /// Holds the files of runs, and the store of a master without a state directory. Deleted when the node ends.
+    shared: Arc<Shared>,
+    dir: Option<Dir>,
+    /// Holds the files of runs, and the store of a node without a state directory. Deleted when the node ends.
     scratch: PathBuf,
+    /// Tells this process from earlier ones.
+    process: String,
     serving: usize,
     pushing: usize,
     pub(super) pushes: VecDeque<FilePush>,
+    /// The links to the masters that this node calls for files.
+    pools: SortedMap<Address, Arc<Pool>>,
+    relays: relay::Relays,
     /// The sets that the next sweep deletes, unless they are in use then.
     pub(super) released: Vec<ServiceName>,
     claims: claims::Claims,
     sweep_at: Time,
     search_at: Time,
+    trim_at: Time,
+    is_trimming: bool,
     runs: SortedMap<RunId, worker::FileRun>,
-    cache: Arc<cache::Cache>,
-    tidy_at: Time,
+    prefetching: usize,
     pub(super) apps: apps::AppFiles,
 }
 
 impl Files {
-    pub(super) fn new(storage: &Storage, config: &Config) -> Files {
+    pub(super) fn new(storage: &Storage, config: &Config, post: &Post) -> Files {
         let temporary = || std::env::temp_dir().join(format!("mutirao-{}", nonce()));
         let scratch = storage.dir.as_ref().map_or_else(temporary, |dir| dir.join(WORK));
         // Commands run in other directories.
         let scratch = std::path::absolute(&scratch).unwrap_or(scratch);
         // A node that was killed has left it behind.
-        let _ = fs::remove_dir_all(&scratch);
+        let _ = remove_all(&scratch);
         let (dir, seal) = match &storage.dir {
             Some(dir) => (dir.join(FILES), dir.seal.clone()),
             None if storage.is_sealed => (scratch.join(FILES), Seal::temporary()),
             None => (scratch.join(FILES), Seal::default()),
         };
-        let max_bytes = storage.max_file_bytes;
+        let is_master = config.role == Role::Master;
+        let has_files = dir.exists();
+        // With jobs in memory, stored files may belong to a job log that this start has left alone.
+        let has_other_jobs = config.queue.durability == Durability::Memory
+            && storage.dir.as_ref().is_some_and(|dir| dir.join("jobs").exists());
+        let syncs = is_master && config.queue.durability == Durability::Fsync;
+        let sets = Arc::new(FileStore::new(dir.clone(), seal.clone(), storage.max_file_bytes, syncs));
+        let for_needs = (Arc::clone(&sets), post.clone());
+        let needs = move |sets: &mut HashSet<String>| match is_master {
+            true if has_other_jobs => Ok(()),
+            true => sweep::keep_needed(sets, &for_needs.0, &for_needs.1),
+            false => Ok(sets.clear()),
+        };
+        let disk = disk::StateDisk(FileStore::new(dir, seal, u64::MAX, syncs));
+        let shared = Shared {
+            store: Store::new(Box::new(disk), Box::new(needs), storage.max_cache_bytes),
+            sets,
+            post: post.clone(),
+            links: AtomicUsize::new(0),
+            closures: Recent::default(),
+            parcels: Recent::default(),
+            layouts: Recent::default(),
+            inherited: Recent::default(),
+            imports: Recent::default(),
+            trees: Recent::default(),
+            spares: Spares::default(),
+        };
         Files {
-            store: Arc::new(FileStore::new(dir, seal, max_bytes, config.queue.durability == Durability::Fsync)),
-            cache: Arc::new(cache::Cache::new(scratch.join("cache"), storage.max_cache_bytes)),
-            tidy_at: Time::ZERO,
-            apps: apps::AppFiles::default(),
+            shared: Arc::new(shared),
+            dir: storage.dir.clone(),
             scratch,
+            process: nonce(),
             serving: 0,
             pushing: 0,
             pushes: VecDeque::new(),
+            pools: SortedMap::new(),
+            relays: relay::Relays::default(),
             released: Vec::new(),
             claims: claims::Claims::default(),
-            sweep_at: if config.role == Role::Master { Time::ZERO } else { Time::FAR },
-            // With jobs in memory, stored sets may belong to a job log that this start has left alone.
-            search_at: match (&storage.dir, config.queue.durability) {
-                (Some(dir), Durability::Memory) if dir.join("jobs").exists() => Time::FAR,
-                (Some(dir), _) if dir.join(FILES).exists() => Time::ZERO,
-                _ => mutirao_os::now() + HOUR,
+            sweep_at: if is_master { Time::ZERO } else { Time::FAR },
+            search_at: match (has_other_jobs, has_files) {
+                (true, _) => Time::FAR,
+                (false, true) => Time::ZERO,
+                (false, false) => mutirao_os::now() + HOUR,
             },
+            trim_at: if has_files { Time::ZERO } else { Time::FAR },
+            is_trimming: false,
             runs: SortedMap::new(),
+            prefetching: 0,
+            apps: apps::AppFiles::default(),
         }
+    }
+
+    fn pool_to(&mut self, master: &Address) -> Arc<Pool> {
+        Arc::clone(self.pools.entry(master.clone()).or_default())
     }
 }
 
 impl Drop for Files {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.scratch);
+        self.shared.spares.trim(0);
+        let _ = remove_all(&self.scratch);
     }
 }
 
 impl Reactor {
-    /// Tells the worker that gets this order about the files of its job, if it has any.
+    /// Tells the worker or the lender that gets this message about the files of its job, if it has any.
     #[inline]
-    pub(super) fn add_files(&self, body: &mut Body) {
+    pub(super) fn add_files(&mut self, link: LinkId, body: &mut Body) {
         match body {
-            Body::Job(order) => self.file_order(order).into_iter().for_each(|it| it.wrap(Arc::make_mut(order))),
-            Body::Slots(message) => {
-                if let SlotMessage::Run { order, .. } = &mut **message
-                    && let Some(it) = self.file_order(order)
-                {
-                    it.wrap(order);
+            Body::Job(order) => match self.file_order(order, None) {
+                Some(files) => files.wrap(Arc::make_mut(order)),
+                None if FileOrder::may_be_in(&order.service, &order.params) => self.pass_guest_on(Arc::make_mut(order)),
+                None => {}
+            },
+            Body::Slots(message) => match &mut **message {
+                SlotMessage::Run { order, .. } => match self.file_order(order, Some(link)) {
+                    Some(files) => files.wrap(order),
+                    // Only a client can have written that.
+                    None => _ = FileOrder::change(order, |_| false),
+                },
+                SlotMessage::Hello(hello) if hello.side == Side::Lender => {
+                    hello.files = Some(Pass::Parking(link.0, self.files.process.clone()).sign(self.pass_key()));
                 }
-            }
+                // A neighbour gets a link for files before it needs one.
+                SlotMessage::Hello(_) => _ = self.pass_key(),
+                _ => {}
+            },
             _ => {}
         }
     }
 
-    fn file_order(&self, order: &JobOrder) -> Option<FileOrder> {
-        let (set, job) = self.core.view().files_of(&order.attempt.job_id, self.scheduler.now)?;
+    fn pass_key(&mut self) -> &Secret {
+        self.access.passes.get_or_insert_with(|| passes::new_key(self.files.dir.as_ref()))
+    }
+
+    /// `to_lender`: the link on which the order goes to a lender.
+    #[inline]
+    fn file_order(&mut self, order: &JobOrder, to_lender: Option<LinkId>) -> Option<FileOrder> {
+        let view = self.core.view();
+        let (set, job) = view.files_of(&order.attempt.job_id, self.scheduler.now)?;
         // This master may store the copy of a guest job, whose files come from its borrower all the same.
         if job.status != JobStatus::Running {
             return None;
         }
-        let folder = folder_of(&job);
-        let ticket = self.ticket(set, &folder, order.timeout);
-        let service = order.service.to_string();
-        let max_bytes = self.files.store.max_bytes;
-        let after = self.core.view().after_of(&job.job_id).is_some();
-        Some(FileOrder { set: set.to_string(), folder, service, max_bytes, ticket, master: None, after })
+        let mut files = FileOrder {
+            set: set.to_string(),
+            folder: folder_of(&job),
+            service: order.service.to_string(),
+            max_bytes: self.files.shared.sets.max_bytes,
+            after: view.after_of(&job.job_id).is_some(),
+            next: view.has_own_inputs(&job.job_id),
+            ..FileOrder::default()
+        };
+        let has_directory = files.after || !is_optional(&files.set);
+        if has_directory && !files.after {
+            let roots = self.files.shared.store.roots_at_once(&files.set, INPUTS);
+            files.roots = roots.map(|roots| roots.iter().map(ToString::to_string).collect());
+        }
+        let route = to_lender.and_then(|link| view.slots()?.routes_to_lenders().find(|route| route.link == link));
+        let lender = route.filter(|route| route.pass.is_some()).map(|route| route.partner.to_string());
+        if lender.is_some() {
+            self.files.relays.review_at = Time::ZERO;
+            if has_directory {
+                self.files.relays.note_job(self.scheduler.now);
+            }
+        }
+        let is_protected = self.access.authority.secret.is_some();
+        let key = self.pass_key();
+        let expires = (wall_clock() + order.timeout + HOUR).as_secs();
+        files.ticket = is_protected.then(|| key.ticket(&files.set, &files.folder, expires));
+        // The workers of a lender of an earlier release come here for plain files.
+        files.pass =
+            (to_lender.is_none() || lender.is_some()).then(|| Pass::Own(files.folder.clone(), lender).sign(key));
+        Some(files)
     }
 
-    fn ticket(&self, set: &SetName, folder: &str, time: Duration) -> Option<String> {
-        let expires = (wall_clock() + time + HOUR).as_secs();
-        self.access.authority.secret.as_ref().map(|secret| secret.ticket(set.as_str(), folder, expires))
+    /// Lets the worker of a guest exchange its files with this master. If the order is no guest's, what it says about
+    /// files is from a client, and is removed.
+    fn pass_guest_on(&mut self, order: &mut JobOrder) {
+        let attempt = order.attempt.clone();
+        let key = self.pass_key().clone();
+        let slots = self.core.view().slots();
+        let is_guest = |files: &FileOrder| {
+            let borrower = files.scope.as_deref().and_then(ServerId::new);
+            borrower.zip(slots).is_some_and(|(borrower, slots)| slots.is_guest_of(&borrower, &attempt))
+        };
+        let with_own_pass = |files: &mut FileOrder| {
+            let theirs = files.pass.take().filter(|_| attempt_of(&files.folder).as_ref() == Some(&attempt));
+            let both = theirs.zip(files.scope.clone());
+            files.pass = both.map(|(theirs, borrower)| Pass::Guest(files.folder.clone(), borrower, theirs).sign(&key));
+            is_guest(files)
+        };
+        if !FileOrder::change(order, with_own_pass) {
+            // Without a pass, the worker goes to the borrower itself.
+            FileOrder::change(order, |files| {
+                files.pass = None;
+                is_guest(files)
+            });
+        }
+    }
+
+    /// The certificates for a transfer, unless this link to the same master does without them.
+    fn tls_like(&mut self, link: Option<LinkId>) -> Option<Certificates> {
+        let slot = link.and_then(|link| self.sockets.connections.find(link));
+        let is_plain =
+            slot.and_then(|slot| self.sockets.connections.get(slot)).is_some_and(|it| !it.stream.is_encrypted());
+        self.access.certificates.clone().filter(|_| !is_plain)
     }
 
     /// Starts the pushes and deletions that the core has asked for. Called at the end of each turn.
     pub(super) fn serve_files(&mut self) {
         while self.files.pushing < MAX_PUSHES
-            && let Some(FilePush { set, to }) = self.files.pushes.pop_front()
+            && let Some(push) = self.files.pushes.pop_front()
         {
-            self.push_set(set, to);
+            self.push_set(push);
+        }
+        if self.files.relays.review_at <= self.scheduler.now {
+            self.review_relays();
         }
         if self.files.sweep_at <= self.scheduler.now {
             self.files.sweep_at = self.scheduler.now + SWEEP_PAUSE;
@@ -168,95 +351,8 @@ impl Reactor {
             self.sweep();
         }
         self.remove_unused_copies();
-        if self.files.tidy_at <= self.scheduler.now {
-            self.files.tidy_at = self.scheduler.now + TIDY_PAUSE;
-            self.tidy_cache();
+        if self.files.trim_at <= self.scheduler.now && !self.files.is_trimming {
+            self.trim();
         }
-    }
-
-    /// A set on another master, with a ticket for this folder.
-    fn on_master(&self, to: &Address, set: &SetName, folder: &str) -> Remote {
-        let is_open = to.socket().is_some_and(|socket| self.access.basic_rights(socket.ip(), false) == Rights::Open);
-        let tls = self.access.certificates.clone().filter(|own| own.has_authority() && !is_open);
-        Remote::of_node(to.clone(), tls, set.as_str(), self.ticket(set, folder, HOUR))
-    }
-
-    fn push_set(&mut self, set: SetName, to: Address) {
-        let remote = self.on_master(&to, &set, "*");
-        let store = Arc::clone(&self.files.store);
-        let id = set.to_string();
-        // The set of a batch may have the outputs of thousands of other jobs.
-        let jobs = self.core.view().jobs_to_push(&set, &to, self.scheduler.now);
-        let folders = Vec::from_iter([INPUTS, OWNER].map(String::from).into_iter().chain(jobs.iter().map(folder_of)));
-        let push = move || {
-            for folder in folders {
-                let files = store.list(&id, &folder)?.files;
-                if files.is_empty() {
-                    continue;
-                }
-                let remote = remote.in_folder(&folder);
-                let has = remote.list()?;
-                for (name, bytes) in &files {
-                    remote.upload_missing(&has, name, *bytes, &mut store.read(&id, &folder, name)?)?;
-                }
-            }
-            Ok(())
-        };
-        self.files.pushing += 1;
-        self.scheduler.in_background(push, move |reactor, result| {
-            reactor.files.pushing -= 1;
-            let push = Box::new(FilePush { set, to });
-            reactor.pass_core_input(CoreInput::FilesPushed(push, result.map_err(|error| error.to_string())));
-        });
-    }
-
-    /// Deletes the sets that were released or abandoned, except those that are in use or claimed. A hold protects a set
-    /// until it counts as abandoned. One sweep runs at a time.
-    fn sweep(&mut self) {
-        self.files.claims.expire(self.scheduler.now);
-        let released = mem::take(&mut self.files.released);
-        let searches = self.files.search_at <= self.scheduler.now;
-        if searches {
-            self.files.search_at = self.scheduler.now + HOUR;
-        } else if released.is_empty() {
-            return;
-        }
-        let store = Arc::clone(&self.files.store);
-        let next = mem::replace(&mut self.files.sweep_at, Time::FAR);
-        let find = move || {
-            let idle = if searches { store.idle_sets(ABANDONED_AFTER) } else { Vec::new() };
-            let released = released.iter().map(ToString::to_string).filter(|set| store.has(set));
-            Ok(released.map(|set| (set, false)).chain(idle.into_iter().map(|set| (set, true))).collect())
-        };
-        self.scheduler.in_background(find, move |reactor, found: io::Result<SortedMap<String, bool>>| {
-            let mut unused = found.unwrap_or_default();
-            let store = Arc::clone(&reactor.files.store);
-            if !unused.is_empty() {
-                reactor.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
-                unused.retain(|set, _| !reactor.may_serve_an_app(set));
-            }
-            let (deleting, deleted) = crossbeam_channel::bounded(0);
-            let Files { claims, released, .. } = &mut reactor.files;
-            unused.retain(|set, is_abandoned| {
-                let is_free = claims.begin_deleting(set, &deleted);
-                // The job of a claim may never come, so the next sweep looks again.
-                if !is_free && !*is_abandoned {
-                    released.extend(ServiceName::new(set));
-                }
-                is_free
-            });
-            let remove = move || {
-                let due = unused.iter().filter(|(set, is_abandoned)| **is_abandoned || !store.is_held(set));
-                for error in due.filter_map(|(set, _)| store.remove(set).err()) {
-                    log::warn!(target: super::LOG, "cannot delete files that no job uses: {error}");
-                }
-                drop(deleting);
-                Ok(())
-            };
-            reactor.scheduler.in_background(remove, move |reactor, _| {
-                reactor.files.claims.end_deleting();
-                reactor.files.sweep_at = next;
-            });
-        });
     }
 }

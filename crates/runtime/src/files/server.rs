@@ -1,59 +1,100 @@
-//! Serves one request for stored files or a backup on a thread, and then closes its connection.
+//! Takes a connection out of the event loop for a thread. That serves one request for plain files or for a backup, and then
+//! closes the connection; or it makes the connection a link.
 
-use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
+use std::collections::HashSet;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crossbeam_channel::RecvError;
+use mutirao_auth::{Rights, unauthorized};
+use mutirao_files::link::{ACCEPTED, Link, Pool};
+use mutirao_files::sets::Unpacker;
+use mutirao_files::sets::bundle::Bundle;
+use mutirao_files::{BUFFER, STALLED, pass_on};
 use mutirao_http::{Operation, Response, Transfer};
 use mutirao_http_framing::{BodyDecoder, Length};
 use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_store::files::{FileStore, Upload};
-use mutirao_transport::files::{BUFFER, STALLED, pass_on};
-use mutirao_transport::stream::Transport;
-use mutirao_wire::files::OWNER;
-use mutirao_wire::{ErrorCode, MAX_NAME_BYTES, ServiceName};
+use mutirao_transport::stream::{Stream, Transport};
+use mutirao_wire::files::{EXECUTABLES, INPUTS, OWNER, attempt_of};
+use mutirao_wire::{ErrorCode, Json, MAX_NAME_BYTES, ServiceName};
 use serde_json::json;
 use socket2::SockRef;
 
-use super::after::Bundle;
+use super::Shared;
+use super::disk::OBJECTS;
+use super::folders::{Place, PlainFolder, headers, read_from};
+use super::links::{self, MAX_SERVED};
+use super::passes::Pass;
 use crate::disk::backup::Source;
 use crate::event_loop::reactor::Reactor;
 use crate::limits::LINGER_BYTES;
 
-/// Requests that are served at a time. Each has a thread and one [`BUFFER`].
+/// Requests for plain files that are served at a time. Each has a thread and one [`BUFFER`].
 const MAX_SERVING: usize = 64;
+
+/// A connection that has left the event loop. It is read behind what had arrived before.
+struct Taken {
+    stream: Stream,
+    input: io::Cursor<Vec<u8>>,
+}
+
+impl Read for Taken {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.input.read(buffer)? {
+            0 => self.stream.read(buffer),
+            count => Ok(count),
+        }
+    }
+}
+
+impl Write for Taken {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.stream.flush()
+    }
+}
 
 impl Reactor {
     /// Takes a connection out of the event loop, and serves its request. `input`: what has arrived after the head.
     pub(crate) fn hand_over(&mut self, slot: usize, link: LinkId, transfer: Box<Transfer>, input: &[u8]) {
+        if let Operation::Link { rights, pass, ticket } = transfer.operation {
+            return match self.admit_link(pass.as_deref(), ticket.as_deref()) {
+                Ok(parking) => self.serve_link(slot, input, rights, parking),
+                Err(refusal) => self.http().respond(link, refusal),
+            };
+        }
         if self.files.serving >= MAX_SERVING {
             let detail = format!("this master transfers {MAX_SERVING} files already");
             return self.http().respond(link, Response::error(ErrorCode::Busy, detail));
         }
         let claimed = transfer.claims.then(|| transfer.set.clone());
-        let Some(mut connection) = self.detach(slot, "it transfers a file") else { return };
+        let Some(take) = self.take_connection(slot, input) else { return };
         let deleted = claimed.as_ref().and_then(|set| self.files.claims.begin(set));
-        let store = Arc::clone(&self.files.store);
-        let input = input.to_vec();
-        let mut earlier = Vec::new();
-        let taken = connection.out.flush(&mut earlier, &mut self.sockets.pool);
-        let mut stream = connection.stream;
-        let taken = taken.and(self.poller.registry().deregister(stream.socket()));
-        let backup = self.disk.backup_source(self.core.view().config());
+        let shared = Arc::clone(&self.files.shared);
+        let view = self.core.view();
+        let backup = self.disk.backup_source(view.config());
+        let now = self.scheduler.now;
+        let is_last = |job: &_| {
+            view.files_of(job, now).is_some_and(|(_, it)| mutirao_wire::files::folder_of(&it) == transfer.folder)
+        };
+        let result = attempt_of(&transfer.folder)
+            .filter(|it| is_last(&it.job_id))
+            .and_then(|it| view.result_of(&it.job_id, now));
         let released = ServiceName::new(&transfer.set).filter(|_| matches!(transfer.operation, Operation::Hold(false)));
         let serve = move || {
-            taken?;
-            let socket = SockRef::from(&*stream.socket());
-            socket.set_nonblocking(false)?;
-            socket.set_read_timeout(Some(STALLED))?;
-            socket.set_write_timeout(Some(STALLED))?;
-            stream.write_all(&earlier)?;
+            let mut taken = take()?;
             if let Some(deleted) = deleted {
                 let _: Result<(), RecvError> = deleted.recv();
             }
-            serve(&store, &backup, &transfer, &mut *stream, &input)
+            serve(&shared, &backup, &transfer, result, &mut taken)?;
+            close(&mut *taken.stream)
         };
         self.files.serving += 1;
         self.scheduler.in_background(serve, |reactor, result| {
@@ -67,25 +108,90 @@ impl Reactor {
             }
         });
     }
+
+    /// Returns what makes the connection a blocking one, on its thread.
+    fn take_connection(&mut self, slot: usize, input: &[u8]) -> Option<impl FnOnce() -> io::Result<Taken> + use<>> {
+        let mut connection = self.detach(slot, "it transfers files")?;
+        let input = io::Cursor::new(input.to_vec());
+        let mut earlier = Vec::new();
+        let taken = connection.out.flush(&mut earlier, &mut self.sockets.pool);
+        let mut stream = connection.stream;
+        let taken = taken.and(self.poller.registry().deregister(stream.socket()));
+        Some(move || {
+            taken?;
+            let socket = SockRef::from(&*stream.socket());
+            socket.set_nonblocking(false)?;
+            socket.set_read_timeout(Some(STALLED))?;
+            socket.set_write_timeout(Some(STALLED))?;
+            stream.write_all(&earlier)?;
+            Ok(Taken { stream, input })
+        })
+    }
+
+    /// Checks what the opener of a link has shown in place of a token. Returns the pool if the link is to be parked.
+    fn admit_link(&mut self, pass: Option<&str>, ticket: Option<&str>) -> Result<Option<Arc<Pool>>, Response> {
+        let wrong = || Response::from(unauthorized("the pass or the ticket is not from this master, or is too old"));
+        let secret = self.access.authority.secret.as_ref();
+        let is_right =
+            |ticket| secret.is_none_or(|secret| secret.admits(ticket, OBJECTS, "*", false, wall_clock().as_secs()));
+        if !ticket.is_none_or(is_right) {
+            return Err(wrong());
+        }
+        match pass.map(|pass| Pass::read(pass, self.access.passes.as_ref()).ok_or_else(wrong)).transpose()? {
+            Some(Pass::Parking(link, process)) => (process == self.files.process)
+                .then(|| self.parking(LinkId(link)))
+                .flatten()
+                .map(Some)
+                .ok_or_else(wrong),
+            _ if self.files.shared.links.load(Relaxed) >= MAX_SERVED => Err(Response::error(
+                ErrorCode::Busy,
+                format!("this master serves {MAX_SERVED} links for files already"),
+            )),
+            _ => Ok(None),
+        }
+    }
+
+    fn serve_link(&mut self, slot: usize, input: &[u8], rights: Rights, parking: Option<Arc<Pool>>) {
+        let Some(take) = self.take_connection(slot, input) else { return };
+        let shared = Arc::clone(&self.files.shared);
+        self.files.is_used(self.scheduler.now);
+        shared.links.fetch_add(1, Relaxed);
+        let serve = move || {
+            let mut taken = take()?;
+            taken.write_all(ACCEPTED).and_then(|()| taken.flush())?;
+            let link = Link::new(Box::new(taken));
+            match parking {
+                Some(pool) => Ok(pool.park(link)),
+                None => links::serve(&shared, link, &rights),
+            }
+        };
+        // A link ends when the other side closes it, so its error is no news.
+        self.scheduler.in_background(serve, |reactor, _| _ = reactor.files.shared.links.fetch_sub(1, Relaxed));
+    }
 }
 
+/// `result`: that of the job whose outputs are in the folder.
 fn serve(
-    store: &FileStore,
+    shared: &Shared,
     backup: &Source,
     transfer: &Transfer,
-    stream: &mut dyn Transport,
-    input: &[u8],
+    result: Option<Json>,
+    stream: &mut Taken,
 ) -> io::Result<()> {
     let Transfer { set, folder, name, .. } = transfer;
-    let mut content = None;
-    let mut bundle = None;
+    let store = &*shared.sets;
+    let respond = |stream: &mut Taken, response: io::Result<Response>| {
+        stream.write_all(&transfer.render(response.unwrap_or_else(|error| refusal(name, &error)), wall_clock()))
+    };
+    let plain = || shared.plain(Place { set: set.clone(), folder: folder.clone(), result });
     let response = match transfer.operation {
-        Operation::Backup => match backup.send(&mut &mut *stream)? {
+        Operation::Link { .. } => unreachable!("a link is served by itself"),
+        Operation::Backup => match backup.send(stream, || cached_files(shared))? {
             Some(refusal) => Ok(refusal),
-            None => return close(stream),
+            None => return Ok(()),
         },
-        Operation::List => store.list(set, folder).map(|mut listing| {
-            listing.executables = listing.files.remove(mutirao_wire::files::EXECUTABLES);
+        Operation::List => plain().map(|PlainFolder { mut listing, .. }| {
+            listing.executables = listing.files.remove(EXECUTABLES);
             let mut listing = json!(listing);
             if let Ok(owner) =
                 store.read(set, OWNER, OWNER).and_then(|file| io::read_to_string(file.take(MAX_NAME_BYTES as u64)))
@@ -96,35 +202,87 @@ fn serve(
         }),
         Operation::Delete => store.remove(set).map(|()| Response::json(&json!({"deleted": set}))),
         Operation::Hold(holds) => store.hold(set, holds).map(|()| Response::json(&json!({"held": holds}))),
-        Operation::Get { range, head_only } => store.read(set, folder, name).and_then(|mut file| {
-            let (response, from, bytes) = select(range, file.seek(SeekFrom::End(0))?);
-            file.seek(SeekFrom::Start(from))?;
-            content = (!head_only).then(|| file.take(bytes));
-            Ok(response)
-        }),
-        Operation::GetOutputs { range, ref predecessors } => Bundle::new(store, predecessors).map(|all| {
-            let (response, from, bytes) = select((range.0, None), all.bytes);
-            bundle = (bytes > 0).then_some((all, from));
-            response
-        }),
+        Operation::Get { range, head_only } => match plain() {
+            Err(error) => Err(error),
+            Ok(folder) => {
+                let opened = folder.open(name).and_then(|mut file| {
+                    let (response, from, bytes) = select(range, file.seek(SeekFrom::End(0))?);
+                    file.seek(SeekFrom::Start(from)).map(|_| (response, file.take(if head_only { 0 } else { bytes })))
+                });
+                let (response, content) = match opened {
+                    Ok(opened) => opened,
+                    Err(error) => return respond(stream, Err(error)),
+                };
+                respond(stream, Ok(response))?;
+                return pass_on(content, |piece| stream.write_all(piece))?;
+            }
+        },
+        Operation::GetOutputs { range, ref predecessors } => match bundle(shared, predecessors) {
+            Err(error) => Err(error),
+            Ok((bundle, folders)) => {
+                let (response, from, bytes) = select((range.0, None), bundle.bytes);
+                respond(stream, Ok(response))?;
+                let open = |job: usize, name: &str, from, take: &mut dyn FnMut(&mut dyn Read) -> io::Result<()>| {
+                    folders[job].as_ref().map_or(Ok(()), |folder| read_from(folder, name, from, take))
+                };
+                return if bytes > 0 { bundle.send(&open, from, stream) } else { Ok(()) };
+            }
+        },
         Operation::Put { body, from, total, expects_continue } => {
-            store.write(set, folder, name, from, total).and_then(|upload| {
-                transfer.owner.as_ref().map_or(Ok(()), |owner| record_owner(store, set, owner))?;
+            let response = begin_upload(shared, transfer, from, total).and_then(|upload| {
                 if expects_continue {
                     stream.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").and_then(|()| stream.flush())?;
                 }
-                receive(upload, body, input.chain(&mut *stream))
-            })
+                receive(upload, body, &mut *stream)
+            });
+            let attempt = attempt_of(folder);
+            shared.note_shortage(response.as_ref().err(), attempt.as_ref());
+            match response {
+                // A worker then keeps its outputs, and tries again.
+                Err(error) if error.kind() == ErrorKind::StorageFull && attempt.is_some() => {
+                    Err(io::Error::new(ErrorKind::ResourceBusy, error))
+                }
+                response => response,
+            }
         }
     };
-    stream.write_all(&transfer.render(response.unwrap_or_else(|error| refusal(name, &error)), wall_clock()))?;
-    if let Some(content) = content {
-        pass_on(content, |piece| stream.write_all(piece))??;
+    respond(stream, response)
+}
+
+/// The names in a backup of the files that no job needs.
+fn cached_files(shared: &Shared) -> HashSet<String> {
+    let cached = shared.store.cached_files().unwrap_or_default();
+    cached.iter().map(|file| shared.sets.name_in_backup(OBJECTS, &file.content, &file.scope)).collect()
+}
+
+/// The outputs of some predecessors as one file, and the folder of each.
+fn bundle<'a>(
+    shared: &'a Shared,
+    predecessors: &[mutirao_core::Predecessor],
+) -> io::Result<(Bundle, Vec<Option<PlainFolder<'a>>>)> {
+    let mut all = Vec::new();
+    let mut folders = Vec::new();
+    for (mut header, place) in headers(predecessors) {
+        let folder = place.map(|place| shared.plain(place)).transpose()?;
+        header.files = folder.as_ref().map(|folder| Unpacker::in_order(&folder.listing)).unwrap_or_default();
+        all.push(header);
+        folders.push(folder);
     }
-    if let Some((bundle, from)) = bundle {
-        bundle.send(store, from, &mut *stream)?;
+    Ok((Bundle::new(all)?, folders))
+}
+
+fn begin_upload<'a>(shared: &'a Shared, transfer: &Transfer, from: u64, total: Option<u64>) -> io::Result<Upload<'a>> {
+    let Transfer { set, folder, name, .. } = transfer;
+    if folder == INPUTS && shared.store.roots(set, folder)?.is_some() {
+        return Err(io::Error::new(ErrorKind::AlreadyExists, "this set was made over a link, and cannot change"));
     }
-    close(stream)
+    let write = || shared.sets.write(set, folder, name, from, total);
+    let upload = write().or_else(|error| match error.kind() {
+        ErrorKind::StorageFull => shared.store.trim(total.unwrap_or(0)).and_then(|()| write()),
+        _ => Err(error),
+    })?;
+    transfer.owner.as_ref().map_or(Ok(()), |owner| record_owner(&shared.sets, set, owner))?;
+    Ok(upload)
 }
 
 fn close(stream: &mut dyn Transport) -> io::Result<()> {
@@ -190,6 +348,7 @@ fn refusal(name: &str, error: &io::Error) -> Response {
     match error.kind() {
         ErrorKind::NotFound => Response::error(ErrorCode::NotFound, format!("there is no complete file `{name}`")),
         ErrorKind::FileTooLarge => Response::refusal(413, error.to_string()),
+        ErrorKind::AlreadyExists => Response::error(ErrorCode::WrongState, error.to_string()),
         ErrorKind::InvalidInput => Response::refusal(416, error.to_string()),
         ErrorKind::ResourceBusy => Response::error(ErrorCode::Busy, error.to_string()),
         ErrorKind::StorageFull => Response::refusal(507, error.to_string()),

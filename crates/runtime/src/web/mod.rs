@@ -181,6 +181,7 @@ impl HttpServer<'_> {
         let view = View {
             node: self.core.view(),
             authority: &self.access.authority,
+            passes: self.access.passes.as_ref(),
             now: self.scheduler.clock.last(),
             wall: wall_clock(),
         };

@@ -49,6 +49,7 @@ impl Relay<'_> {
         let view = View {
             node: self.core.view(),
             authority: &self.access.authority,
+            passes: self.access.passes.as_ref(),
             now: self.scheduler.now,
             wall: wall_clock(),
         };

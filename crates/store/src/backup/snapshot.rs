@@ -4,6 +4,7 @@
 //! as a crash would cut it. Everything that a log refers to is read after that cut: the files of jobs, the number of
 //! the start, and at last the keys.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::net::SocketAddr;
@@ -34,6 +35,7 @@ pub struct Snapshot {
     label: Label,
     /// Each file with its name and the number of bytes that count.
     logs: Vec<(String, File, u64)>,
+    cached: HashSet<String>,
 }
 
 impl Snapshot {
@@ -47,7 +49,12 @@ impl Snapshot {
         logs.extend(cut::<Group>(dir, 0)?);
         logs.extend(cut::<Values>(dir, 0)?);
         let label = Label { format: FORMAT, address, made: now.as_secs(), sealed: dir.seal.is_on(), has_jobs };
-        Ok(Snapshot { dir: dir.clone(), label, logs })
+        Ok(Snapshot { dir: dir.clone(), label, logs, cached: HashSet::new() })
+    }
+
+    /// Leaves out these files of jobs, which are only a cache.
+    pub fn without(self, cached: HashSet<String>) -> Snapshot {
+        Snapshot { cached, ..self }
     }
 
     /// Writes the backup. After an error it lacks its checksum.
@@ -59,7 +66,11 @@ impl Snapshot {
         }
         let mut others = names(&self.dir, HISTORY)?;
         for set in names(&self.dir, FILES)? {
-            others.extend(names(&self.dir, &set)?.into_iter().filter(|name| name.ends_with(".file")));
+            others.extend(
+                names(&self.dir, &set)?
+                    .into_iter()
+                    .filter(|name| name.ends_with(".file") && !self.cached.contains(name)),
+            );
         }
         others.extend(SMALL_FILES.into_iter().chain([IDENTITY]).map(str::to_owned));
         for name in others {

@@ -12,8 +12,8 @@ pub const MAX_DATAGRAM_BYTES: usize = 1399;
 /// With fewer free bytes a disk counts as full. The logs may still have room that they have reserved earlier.
 pub const FULL_BELOW: u64 = 1 << 20;
 
-/// With fewer free bytes a disk gets a warning.
-pub const LOW_BELOW: u64 = 64 << 20;
+/// With fewer free bytes a disk gets a warning. The files of jobs leave this much to the logs of the node.
+pub const LOW_BELOW: u64 = 128 << 20;
 
 words! {
     /// Whether a node gossips over UDP, or why not.
@@ -81,6 +81,10 @@ declare! {
         pub writes: bool = "WRITES",
         /// `FREE_BYTES` on the disk of its state. Left out if it stores nothing, or the system does not tell.
         pub free: Option<u64> = "FREE_BYTES",
+        /// `FILES_WAIT`: jobs wait because its disk has no room for their files.
+        pub files_wait: bool = "FILES_WAIT" as Sparse,
+        /// `WORKER_IS_FULL`: a worker hands jobs back because its disk has no room for their inputs.
+        pub worker_is_full: bool = "WORKER_IS_FULL" as Sparse,
     }
 
     /// A datagram that tests UDP. A request is padded with spaces.

@@ -34,6 +34,9 @@ pub struct After {
     /// master takes them from the token.
     #[doc(hidden)]
     pub methods: Option<Vec<String>>,
+    /// `TAKE`: at most 32 patterns. If there are any, the job gets only the files of its predecessors that they match.
+    #[doc(hidden)]
+    pub take: Vec<String>,
 }
 
 impl After {
@@ -43,7 +46,7 @@ impl After {
         let mut names = Vec::from_iter(names);
         names.sort();
         names.dedup();
-        (!names.is_empty()).then(|| Box::new(After { names, jobs: 0, methods: None }))
+        (!names.is_empty()).then(|| Box::new(After { names, jobs: 0, methods: None, take: Vec::new() }))
     }
 
     /// Reads the JSON of `AFTER`: one name, or a list of names. `None` if it is not [`After::FORM`].
@@ -61,7 +64,9 @@ impl After {
     #[doc(hidden)]
     pub fn size(&self) -> usize {
         let texts = self.names.iter().map(ServiceName::as_str).chain(self.methods.iter().flatten().map(String::as_str));
-        texts.map(|text| text.len() + 3).sum::<usize>() + 64
+        // Any character of a pattern may need an escape.
+        let take: usize = self.take.iter().map(|pattern| crate::Json::string(pattern).as_str().len() + 1).sum();
+        texts.map(|text| text.len() + 3).sum::<usize>() + take + 80
     }
 }
 
@@ -72,6 +77,10 @@ codec! {
             "AFTER",
             Schema::Optional(&Schema::Either(&[ServiceName::SCHEMA, Vec::<ServiceName>::SCHEMA])),
             "At most 32 ids of jobs and names of batches. The job is held until they have ended OK, and gets their outputs.",
+        ), field(
+            "TAKE",
+            Schema::Optional(&Vec::<String>::SCHEMA),
+            "At most 32 patterns. With `AFTER`, the job gets only the files of its predecessors that they match.",
         )]))
         read(parts, key) {
             let Some(mut after) = parts.read_value(key, After::FORM, After::read_names)?.and_then(After::of) else {
@@ -79,6 +88,8 @@ codec! {
             };
             after.jobs = maybe(parts, "AFTER_JOBS")?.unwrap_or_default();
             after.methods = maybe(parts, "AFTER_METHODS")?;
+            let patterns = |json: &str| Vec::<String>::read_json(json).filter(|all| all.len() <= MAX_AFTER);
+            after.take = parts.read_value("TAKE", "a list of at most 32 patterns", patterns)?.unwrap_or_default();
             Ok(Some(after))
         }
         write(after, key, object) {
@@ -86,6 +97,7 @@ codec! {
             let Some(after) = after else { return object };
             let object = object.texts(key, after.names.iter().map(ServiceName::as_str));
             let object = Sparse::write(&after.jobs, "AFTER_JOBS", object);
+            let object = <Sparse as Codec<Vec<String>>>::write(&after.take, "TAKE", object);
             <Plain as Codec<Option<Vec<String>>>>::write(&after.methods, "AFTER_METHODS", object)
         }
     }

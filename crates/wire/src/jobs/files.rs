@@ -1,14 +1,12 @@
-//! The files of jobs: their names, and how an order tells a worker about them. The bytes travel over HTTP.
+//! The files of jobs: their names, and how an order tells a worker about them. The crate `files` moves the bytes.
 //!
-//! A job names a *set*. A set has the folder [`INPUTS`], and a folder with the outputs of each attempt. A folder has
-//! only plain files. Directories travel in archives among them, whose names are [reserved](is_reserved).
+//! A job names a *set*. A set has the folder [`INPUTS`], and a folder with the outputs of each attempt.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
-use crate::{Address, JobId, JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName};
+use crate::{Attempt, JobId, JobOrder, JobView, Json, MAX_JSON_BYTES, ServiceName};
 
 /// The folder that clients upload to.
 pub const INPUTS: &str = "in";
@@ -30,6 +28,8 @@ pub const AFTER_VERSION_FILE: &str = ".mutirao-after-version";
 pub const STDIN_FILE: &str = "stdin";
 /// The input that takes the place of `PARAMS`.
 pub const PARAMS_FILE: &str = "params.json";
+/// An empty input that says that [`PARAMS_FILE`] has that meaning. The job does not get it.
+pub const PARAMS_MARK: &str = ".mutirao-params";
 /// The output of a service that has only one.
 pub const OUTPUT_FILE: &str = "output";
 /// The output that takes the place of a `RESULT` that is too long for a line.
@@ -40,7 +40,9 @@ pub const RESULT_IN_FILE: &str = r#"{"RESULT_FILE":"result.json"}"#;
 pub const LEFT_BEHIND_FIELD: &str = "FILES_LEFT_BEHIND";
 /// The output with the same text, for a result that cannot have the field.
 pub const LEFT_BEHIND_FILE: &str = "left-behind.txt";
-/// Most files in one folder. Each takes a request and a sync; an archive is better for more.
+/// The field in the `PARAMS` of a command that names the outputs without which it has failed.
+pub const OUTPUTS_FIELD: &str = "outputs";
+/// Most plain files in one folder. Each takes a request and a sync; an archive is better for more.
 pub const MAX_FILES: usize = 1000;
 /// Most files and directories in the archives of one folder.
 pub const MAX_TREE_ENTRIES: usize = 100_000;
@@ -77,6 +79,12 @@ pub fn is_optional(set: &str) -> bool {
     set.starts_with('_')
 }
 
+/// The set whose hold also keeps this one. The set of a job with inputs of its own is named like that of its batch,
+/// followed by `-` and more.
+pub fn parent_of(set: &str) -> Option<&str> {
+    set.rsplit_once('-').map(|(parent, _)| parent)
+}
+
 /// The folder for the outputs of the last attempt. It depends on the worker, because a master that has crashed may give
 /// the same number of an attempt to a second one.
 pub fn folder_of(job: &JobView) -> String {
@@ -84,9 +92,11 @@ pub fn folder_of(job: &JobView) -> String {
     format!("{}_{}_{worker:08x}", job.job_id, job.attempt)
 }
 
-/// The job of a folder from [`folder_of`].
-pub fn job_of(folder: &str) -> Option<JobId> {
-    JobId::new(folder.rsplitn(3, '_').nth(2)?)
+/// The attempt of a folder from [`folder_of`].
+pub fn attempt_of(folder: &str) -> Option<Attempt> {
+    let mut parts = folder.rsplitn(3, '_').skip(1);
+    let attempt = parts.next()?.parse().ok()?;
+    Some(Attempt { job_id: JobId::new(parts.next()?)?, attempt })
 }
 
 /// The content of a folder: names, and sizes in bytes.
@@ -108,7 +118,7 @@ pub struct Listing {
 }
 
 /// What a worker needs to know about the files of an attempt.
-#[derive(Deserialize, Serialize)]
+#[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub struct FileOrder {
     pub set: String,
@@ -117,7 +127,7 @@ pub struct FileOrder {
     pub service: String,
     /// The size of the largest file that the master takes.
     pub max_bytes: u64,
-    /// Gives access to the set on a protected master.
+    /// Gives access to the plain files of the set on a protected master.
     pub ticket: Option<String>,
     /// The address of the master that has the set, if that is not the master of the worker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -125,6 +135,19 @@ pub struct FileOrder {
     /// Whether the job gets the outputs of predecessors. It then has a directory even if its set is optional.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after: bool,
+    /// Lets the worker exchange the files of this attempt with its own master, over a link. Without it, it uses plain
+    /// files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pass: Option<String>,
+    /// The roots of the inputs, if the worker need not ask for them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roots: Option<Vec<String>>,
+    /// For a guest job: its borrower. The worker keeps the files of each apart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<String>,
+    /// Whether the next job of the batch may have other inputs, which the worker can fetch meanwhile.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub next: bool,
 }
 
 impl FileOrder {
@@ -144,18 +167,12 @@ impl FileOrder {
         }
     }
 
-    /// Names the master that has the files of an order, if it has any. Returns false if `PARAMS` has no room for that.
-    pub fn serve_from(order: &mut JobOrder, master: &Address) -> bool {
-        let Some((files, _)) = FileOrder::of(&order.service, &order.params) else { return true };
-        let files = FileOrder { master: Some(master.to_string()), ..files };
-        let Ok(mut others) = serde_json::from_str::<BTreeMap<String, &RawValue>>(order.params.as_str()) else {
-            return false;
-        };
-        others.remove(WRAPPER);
-        let own = serde_json::to_string(&files).expect("it has only texts and numbers");
-        let others = serde_json::to_string(&others).expect("it was read from JSON");
-        let separator = if others == "{}" { "" } else { "," };
-        let params = format!("{WRAPPED}{own}{separator}{}", &others[1..]);
+    /// Changes what an order says about its files, if it has any. `change` returns whether the order keeps them.
+    /// Returns false, and changes nothing, if `PARAMS` has no room for the change.
+    pub fn change(order: &mut JobOrder, change: impl FnOnce(&mut FileOrder) -> bool) -> bool {
+        let Some((mut files, rest)) = FileOrder::split(&order.service, &order.params) else { return true };
+        let own = serde_json::to_string(&change(&mut files).then_some(files)).expect("it has only texts and numbers");
+        let params = format!("{WRAPPED}{own}{rest}");
         let fits = params.len() <= MAX_JSON_BYTES;
         if fits {
             order.params = Json::trusted(params);
@@ -163,21 +180,52 @@ impl FileOrder {
         fits
     }
 
-    /// Reverses [`FileOrder::wrap`], and returns the parameters too. `None` for an order without files.
-    pub fn of(service: &ServiceName, params: &Json) -> Option<(FileOrder, Option<Json>)> {
-        if !matches!(service.as_str(), WRAPPER | "shell") || !params.as_str().starts_with(WRAPPED) {
-            return None;
-        }
-        let fields: BTreeMap<String, &RawValue> = serde_json::from_str(params.as_str()).ok()?;
-        let order: FileOrder = serde_json::from_str(fields.get(WRAPPER)?.get()).ok()?;
+    /// Whether an order looks as if it had files. It is much quicker than [`FileOrder::of`].
+    #[inline]
+    pub fn may_be_in(service: &ServiceName, params: &Json) -> bool {
+        params.as_str().starts_with(WRAPPED) && matches!(service.as_str(), WRAPPER | "shell")
+    }
+
+    /// The first member of the parameters, and the text behind it. A later member of the same name is the client's.
+    fn split<'p>(service: &ServiceName, params: &'p Json) -> Option<(FileOrder, &'p str)> {
+        let text = params.as_str().strip_prefix(WRAPPED).filter(|_| FileOrder::may_be_in(service, params))?;
+        let mut values = serde_json::Deserializer::from_str(text).into_iter::<FileOrder>();
+        let order = values.next()?.ok()?;
         // These go into the head of an HTTP request, and may come from another cluster.
         let is_word = |text: &String| text.bytes().all(|byte| byte.is_ascii_graphic());
-        if ServiceName::new(&order.set).is_none() || !is_word(&order.folder) || !order.ticket.iter().all(is_word) {
-            return None;
-        }
+        let are_words = [&order.folder].into_iter().chain(&order.ticket).chain(&order.pass).all(is_word);
+        (ServiceName::new(&order.set).is_some() && are_words).then(|| (order, &text[values.byte_offset()..]))
+    }
+
+    /// Reverses [`FileOrder::wrap`], and returns the parameters too. `None` for an order without files.
+    pub fn of(service: &ServiceName, params: &Json) -> Option<(FileOrder, Option<Json>)> {
+        let (order, _) = FileOrder::split(service, params)?;
         match service.as_str() {
-            WRAPPER => Some((order, fields.get("PARAMS").map(|inner| Json::trusted(inner.get())))),
+            WRAPPER => Some((order, params.member("PARAMS"))),
             _ => (order.service == "shell").then(|| (order, Some(params.clone()))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Body, decode};
+
+    #[test]
+    fn the_parameters_of_a_client_cannot_replace_what_the_master_says_about_the_files() {
+        let forged =
+            r#"{"with-files":{"SET":"_x","FOLDER":"x","SERVICE":"shell","MAX_BYTES":1,"PASS":"p"},"line":"ls"}"#;
+        let line = format!(
+            r#"{{"TASK":"JOB","JOB_ID":"j","ATTEMPT":1,"SERVICE":"shell","METHOD":"run","PARAMS":{forged},"TIMEOUT_MS":1}}"#
+        );
+        let Body::Job(order) = decode(line.as_bytes()).unwrap().body else { panic!("it is an order") };
+        let set_of = |order: &JobOrder| FileOrder::of(&order.service, &order.params).map(|(files, _)| files.set);
+        let mut wrapped = (*order).clone();
+        FileOrder { set: "_own".into(), service: "shell".into(), ..FileOrder::default() }.wrap(&mut wrapped);
+        assert_eq!(set_of(&wrapped).as_deref(), Some("_own"));
+        let mut without = (*order).clone();
+        assert!(FileOrder::change(&mut without, |_| false));
+        assert_eq!((set_of(&without), without.params.as_str()), (None, r#"{"with-files":null,"line":"ls"}"#));
     }
 }

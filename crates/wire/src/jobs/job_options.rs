@@ -39,7 +39,7 @@ declare! {
         /// as in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
         pub row: Option<Json> = "ROW" as Passed,
         /// `AFTER`: the jobs and batches that must end OK first, and whose outputs the job gets.
-        pub after: Option<Box<After>> = "AFTER" | "AFTER_JOBS" | "AFTER_METHODS" as Predecessors,
+        pub after: Option<Box<After>> = "AFTER" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as Predecessors,
         /// `OWNER`: who has submitted the job. For a caller with a token, the master sets it to the token's subject.
         pub owner: Option<String> = "OWNER" as Id,
     }

@@ -201,6 +201,9 @@ declare! {
         pub takes_progress: bool = "PROGRESS" as Sparse,
         /// `NEEDS`: whether the speaker understands the fields of that name.
         pub takes_needs: bool = "NEEDS" as Sparse,
+        /// `FILES`: the lender passes files on. A borrower that has opened the connection opens links for them with
+        /// this pass.
+        pub files: Option<String> = "FILES",
     }
 
     /// The jobs of one method that wait at the borrower.

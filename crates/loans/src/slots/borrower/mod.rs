@@ -19,7 +19,7 @@ use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerI
 use wants::{Asking, Bar};
 
 use super::links::Partner;
-use super::{Lane, Notice, Slots};
+use super::{FileRoute, Lane, Notice, Slots};
 
 /// An offered slot that needs a job now, or goes back.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -370,6 +370,12 @@ impl Slots {
             session.unused.push(Unused { worker, count: 1, needs: lane.needs });
             self.shortage.is_urgent = true;
         }
+    }
+
+    /// The lenders to which there is a link.
+    pub fn routes_to_lenders(&self) -> impl Iterator<Item = FileRoute<'_>> {
+        let lenders = self.borrowing.lenders.values();
+        lenders.filter_map(|it| Some(self.links.file_route(it.session.as_ref()?.link, &it.partner, it.running)))
     }
 
     /// Whether any job of this master runs on a borrowed slot.

@@ -20,7 +20,7 @@ use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, 
 pub use offers::Spare;
 
 use super::links::Partner;
-use super::{Lane, Notice, Slots};
+use super::{FileRoute, Lane, Notice, Slots};
 use mutirao_state_machine::unread::Unread;
 
 /// How long the result of a guest that was stopped may still arrive.
@@ -281,7 +281,11 @@ impl Slots {
     /// Starts a guest on a slot that is offered to its borrower, or hands it back.
     fn start(&mut self, id: &ServerId, worker: ServerId, mut order: JobOrder, needs: Needs, is_alone: bool, now: Time) {
         let borrower = self.lending.borrowers.get_mut(id).expect("it has just spoken");
-        let has_room = FileOrder::serve_from(&mut order, &borrower.partner.address);
+        let has_room = FileOrder::change(&mut order, |files| {
+            files.master = Some(borrower.partner.address.to_string());
+            files.scope = Some(id.to_string());
+            true
+        });
         let wrapped = FileOrder::of(&order.service, &order.params).and_then(|(it, _)| ServiceName::new(it.service));
         let method = Method { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
         use_want(&mut borrower.wants, &method, &needs);
@@ -316,6 +320,19 @@ impl Slots {
             .insert(key, Guest { borrower: id.clone(), is_command, begun: now, timeout: order.timeout, slots });
         self.unreserve(id, &worker, 1, &needs);
         self.links.out.notice(Notice::Start { worker, order, needs, is_alone });
+    }
+
+    /// The borrowers to which there is a link.
+    pub fn routes_to_borrowers(&self) -> impl Iterator<Item = FileRoute<'_>> {
+        let borrowers = self.lending.borrowers.values();
+        borrowers.filter_map(|it| Some(self.links.file_route(it.link?, &it.partner, it.running as usize)))
+    }
+
+    /// Whether an attempt of this borrower runs on any own worker.
+    pub fn is_guest_of(&self, borrower: &ServerId, attempt: &Attempt) -> bool {
+        let Some(known) = self.lending.borrowers.get(borrower) else { return false };
+        let guest_on = |worker: &ServerId| self.lending.guests.get(&(attempt.clone(), worker.clone()));
+        known.shares.keys().filter_map(guest_on).any(|guest| guest.borrower == *borrower)
     }
 
     /// Whether any result of a worker may belong to a guest.

@@ -128,6 +128,7 @@ pub(super) fn hello(master: usize) -> Hello {
         open: false,
         takes_progress: true,
         takes_needs: true,
+        files: None,
     }
 }
 

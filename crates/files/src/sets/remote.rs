@@ -4,13 +4,15 @@
 //! progress.
 
 use std::cell::{Cell, RefCell};
-use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
-use std::net::{TcpStream, ToSocketAddrs};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError, never};
 use mutirao_http_framing::Length;
+use mutirao_transport::Certificates;
+use mutirao_transport::blocking::Stream;
+use mutirao_transport::blocking::http::{self, Head};
 use mutirao_wire::Address;
 use mutirao_wire::files::{EXECUTABLES, Listing, is_file_name};
 use mutirao_wire::text::printable;
@@ -18,18 +20,9 @@ use mutirao_wire::time::Backoff;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use crate::Certificates;
-use crate::blocking::Stream;
-use crate::blocking::http::{self, Head};
-
-/// Bytes of a file that a transfer holds in memory.
-pub const BUFFER: usize = 128 * 1024;
-
-/// A connection that moves nothing for this long counts as cut.
-pub const STALLED: Duration = Duration::from_secs(30);
-
-/// How long a master may be unreachable. A restarted one is back within seconds.
-const AWAY: Duration = Duration::from_secs(60);
+use super::{Holding, Unpacker};
+use crate::store::Intake;
+use crate::{AWAY, BUFFER, STALLED, Tree, pass_on, stopped};
 
 /// More than the longest listing.
 const MAX_JSON_BYTES: u64 = 1 << 20;
@@ -195,6 +188,36 @@ impl Remote {
         })
     }
 
+    /// Lets `read` read a file from byte `from` on, while it is downloaded.
+    pub fn read<T>(
+        &self,
+        name: &str,
+        from: u64,
+        read: impl FnOnce(&mut dyn BufRead) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let (reader, mut writer) = io::pipe()?;
+        let remote = self.clone();
+        std::thread::scope(|scope| {
+            let download = move || remote.download(name, from, &mut writer);
+            let downloading = std::thread::Builder::new().spawn_scoped(scope, download)?;
+            let read = read(&mut BufReader::with_capacity(BUFFER, reader));
+            // When one side fails, the other one does too. The cause is reported.
+            match downloading.join().expect("downloading does not panic") {
+                Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error),
+                _ => read,
+            }
+        })
+    }
+
+    /// Downloads all files of a listing into a store, and returns their tree.
+    pub fn import(&self, listing: &Listing, holding: Holding, intake: &mut Intake<'_>) -> io::Result<Tree> {
+        let mut unpacker = Unpacker::new(holding);
+        for (name, size) in Unpacker::in_order(listing) {
+            self.read(&name, 0, |bytes| unpacker.add(&name, size, bytes, &mut |size, bytes| intake.add(size, bytes)))?;
+        }
+        Ok(unpacker.tree)
+    }
+
     /// Writes a response of unknown length to `out`, and returns its size. It cannot be resumed.
     pub fn stream(&self, what: &str, out: &mut dyn Write) -> io::Result<u64> {
         let mut link = self.persist(what, || {
@@ -248,20 +271,10 @@ impl Remote {
 
     /// Connects, and sends the head of a request for this file, or for the folder if `name` is empty.
     fn request(&self, method: &str, name: &str, fields: &str) -> io::Result<Link> {
-        let mut stream = Err(ErrorKind::AddrNotAvailable.into());
         let address = self.address.borrow().clone();
-        for socket in address.to_string().to_socket_addrs()? {
-            stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&socket, self.patience));
-        }
-        let stream = Stream::new(stream?, None);
-        stream.socket.set_nodelay(true)?;
-        let mut stream = stream.secure(self.certificates.as_ref(), &address.host, self.patience)?;
-        stream.socket.set_read_timeout(Some(STALLED))?;
-        stream.socket.set_write_timeout(Some(STALLED))?;
+        let (mut stream, host) = super::connect(&address, self.certificates.as_ref(), self.patience)?;
         let target = format!("{}/{}", self.path, utf8_percent_encode(name, NON_ALPHANUMERIC));
-        // A master accepts any IP address as its host, but only the names that it knows.
         let target = target.trim_end_matches('/');
-        let host = Address::of(stream.socket.peer_addr()?);
         stream.write_all(http::request(method, target, host, &((self.fields)() + fields)).as_bytes())?;
         stream.flush()?;
         Ok(BufReader::new(stream))
@@ -288,26 +301,10 @@ fn refusal(link: &mut Link, status: u16, length: u64) -> Fault {
         503 => Fault::Busy,
         404 => Fault::Final(io::Error::new(ErrorKind::NotFound, detail)),
         408 => Fault::Cut(io::Error::other(detail)),
+        507 if detail.contains("no room") => Fault::Final(io::Error::new(ErrorKind::StorageFull, detail)),
         413 => Fault::Final(io::Error::new(ErrorKind::FileTooLarge, detail)),
         _ => Fault::Final(io::Error::other(detail)),
     }
-}
-
-/// Passes all of `from` to `take`, in pieces. The outer error is that of reading, and includes an early end.
-pub fn pass_on<E>(
-    mut from: io::Take<impl Read>,
-    mut take: impl FnMut(&[u8]) -> Result<(), E>,
-) -> io::Result<Result<(), E>> {
-    let mut buffer = vec![0; BUFFER];
-    while from.limit() > 0 {
-        match from.read(&mut buffer).map(|count| (count > 0).then(|| take(&buffer[..count]))) {
-            Ok(None) => return Err(io::Error::other(format!("it ended {} bytes too early", from.limit()))),
-            Ok(Some(Err(error))) => return Ok(Err(error)),
-            Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(Ok(()))
 }
 
 fn body(link: &mut Link, length: u64) -> io::Result<Vec<u8>> {
@@ -317,8 +314,4 @@ fn body(link: &mut Link, length: u64) -> io::Result<Vec<u8>> {
 
 fn strange() -> Fault {
     Fault::Final(io::Error::other("its answer is not that of a master that stores files"))
-}
-
-fn stopped() -> io::Error {
-    io::Error::other("the job was stopped")
 }

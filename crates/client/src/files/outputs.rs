@@ -1,0 +1,265 @@
+//! The outputs of a job that has ended. Nothing is asked of its master until it is needed, and tiny outputs are in the
+//! result. If the master is lost, one with a copy takes its place.
+
+use std::cell::OnceCell;
+use std::collections::{HashMap, HashSet};
+use std::fs;
+use std::io::{self, ErrorKind, Seek, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use mutirao_files::attached::{self, Attached};
+pub use mutirao_files::link::Pool;
+use mutirao_files::link::{Peer, Request, Sink, cut};
+use mutirao_files::local::{Local, Origin, at, hash_file, make_link, make_place, takes_links};
+use mutirao_files::sets::{Holding, Remote, Unpacker};
+use mutirao_files::{FileEntry, MAX_ENTRIES, Name, Node, Object, Tree, listing};
+use mutirao_wire::files::is_reserved;
+use mutirao_wire::{Address, JobId, JobRef, Json};
+
+use super::saving::{Saver, Streaming};
+use super::{Meter, failed, open_link, remote, showing};
+use crate::connection::Connection;
+use crate::failover::Search;
+
+/// Where the bytes of the outputs are.
+enum Bytes {
+    InResult(Local),
+    InStore,
+    /// With the names of those that are still on the master, and those that were unpacked from archives. The former are
+    /// not named by their content.
+    Plain(Box<Remote>, HashMap<Object, String>, Local),
+}
+
+/// See the module.
+pub struct JobOutputs {
+    master: Connection,
+    job: JobId,
+    /// `null` if the job has none.
+    pub result: Json,
+    pool: Arc<Pool>,
+    found: OnceCell<io::Result<(Tree, Bytes)>>,
+}
+
+impl JobOutputs {
+    /// `master` has just answered about this job. `pool`: the links to it.
+    pub fn new(master: &Connection, job: &JobId, result: Option<&Json>, pool: Arc<Pool>) -> JobOutputs {
+        let result = result.cloned().unwrap_or_else(Json::null);
+        JobOutputs { master: master.another(), job: job.clone(), result, pool, found: OnceCell::new() }
+    }
+
+    fn with_peer<T>(
+        &self,
+        about: Request,
+        meter: &Meter,
+        work: impl FnOnce(&Peer<'_>) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let dial = |has_failed: bool| {
+            let mut master = self.master.another();
+            if has_failed {
+                master.move_to(&relocate(&self.master, &self.job).ok_or_else(|| cut("it does not answer"))?);
+            }
+            let mut link = open_link(&master)?;
+            link.is_reusable = master.address() == self.master.address();
+            Ok(link)
+        };
+        let about = Request { job_id: Some(self.job.to_string()), ..about };
+        let peer =
+            Peer { progress: &|bytes| meter.add(bytes), ..Peer::new(&self.pool, Some(&dial), about, &|| Ok(())) };
+        work(&peer).map_err(failed("the outputs", &self.master))
+    }
+
+    fn found(&self) -> io::Result<&(Tree, Bytes)> {
+        self.found.get_or_init(|| self.find()).as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))
+    }
+
+    fn find(&self) -> io::Result<(Tree, Bytes)> {
+        if let Some((tree, local)) = Attached::of(&self.result).map_or(Ok(None), Attached::outputs)? {
+            return Ok((tree, Bytes::InResult(local)));
+        }
+        let in_store = self.with_peer(Request::default(), &Meter::default(), |peer| {
+            let answer = peer.roots()?;
+            let tree =
+                answer.roots.first().map(|root| listing::read(*root, MAX_ENTRIES, &mut |level| peer.load(level)));
+            Ok(Some(tree.transpose()?.unwrap_or_default()).filter(|_| !answer.plain))
+        });
+        match in_store {
+            Ok(Some(tree)) => Ok((tree, Bytes::InStore)),
+            Err(error) if error.kind() != ErrorKind::Unsupported => Err(error),
+            _ => self.find_plain(),
+        }
+    }
+
+    fn find_plain(&self) -> io::Result<(Tree, Bytes)> {
+        let mut remote = remote(&self.master, format!("/results/{}", self.job));
+        let master = self.master.another();
+        let job = self.job.clone();
+        remote.relocate = Some(Arc::new(move || relocate(&master, &job)));
+        remote.is_known.set(true);
+        let listing = remote.list()?;
+        let mut unpacker = Unpacker::new(Holding::Outputs);
+        let mut names = HashMap::new();
+        let mut unpacked = Local::default();
+        let mut spool = None;
+        for (name, size) in Unpacker::in_order(&listing) {
+            if !is_reserved(&name) {
+                // A download is continued only if this is the same.
+                let identity = format!("{} {:?} {} {name}", self.job, listing.version, self.result);
+                let object = Object { size, ..Object::of(identity.as_bytes()) };
+                unpacker.add(&name, size, &mut io::empty(), &mut |_, _| Ok(object))?;
+                names.insert(object, name);
+                continue;
+            }
+            let file = spool.take().map_or_else(|| tempfile::tempfile().map(Arc::new), Ok)?;
+            let mut file = Arc::clone(spool.insert(file));
+            let mut keep = |size, bytes: &mut dyn io::Read| {
+                let start = file.stream_position()?;
+                io::copy(bytes, &mut file)?;
+                let object = Object { size, ..Object::of(&start.to_le_bytes()) };
+                unpacked.files.insert(object, Origin::Copy(Arc::clone(&file), start));
+                Ok(object)
+            };
+            showing(&remote, &name, size).read(&name, 0, |bytes| unpacker.add(&name, size, bytes, &mut keep))?;
+        }
+        Ok((unpacker.tree, Bytes::Plain(Box::new(remote), names, unpacked)))
+    }
+
+    /// All of them. Fails with `NotFound` if the job had no files, or its master has forgotten it.
+    pub fn tree(&self) -> io::Result<&Tree> {
+        self.found().map(|(tree, _)| tree)
+    }
+
+    /// The output with this plain name that is not the job's own file, such as all that it has printed on `stdout`.
+    pub fn ours(&self, plain: &str) -> io::Result<Option<FileEntry>> {
+        let tree = self.tree()?;
+        Ok(match attached::ours(tree, &self.result, plain).and_then(|name| tree.get(&name)) {
+            Some(Node::File(file)) => Some(*file),
+            _ => None,
+        })
+    }
+
+    /// Whether the job had this file of the user as an input, as far as its master can tell.
+    pub fn had_as_input(&self, path: &Path) -> bool {
+        let last = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let about = Request { input: hash_file(path).ok().map(|(content, _)| (last, content)), ..Request::default() };
+        self.with_peer(about, &Meter::default(), |peer| peer.roots()).is_ok_and(|answer| answer.is_input)
+    }
+
+    /// Whether the hashes of the outputs are those of their contents.
+    fn has_hashes(&self) -> io::Result<bool> {
+        self.found().map(|(_, bytes)| !matches!(bytes, Bytes::Plain(..)))
+    }
+
+    fn fetch(&self, sink: &mut dyn Sink, bytes: u64) -> io::Result<()> {
+        let (remote, local) = match &self.found()?.1 {
+            Bytes::InStore => {
+                let meter = Meter::default();
+                meter.begin("outputs", bytes);
+                return self.with_peer(Request::default(), &meter, |peer| peer.get(sink));
+            }
+            Bytes::InResult(local) => (None, local),
+            Bytes::Plain(remote, names, local) => (Some((remote, names)), local),
+        };
+        while let wanted = sink.wanted()?
+            && !wanted.is_empty()
+        {
+            for part @ (object, from) in wanted {
+                match remote.and_then(|(remote, names)| Some((remote, names.get(&object)?))) {
+                    Some((remote, name)) => {
+                        showing(remote, name, object.size).read(name, from, |bytes| sink.take(part, bytes))?
+                    }
+                    None => sink.take(part, &mut local.open(object, from)?)?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the content of one of them.
+    pub fn copy(&self, file: &FileEntry, out: &mut dyn Write) -> io::Result<()> {
+        let mut sink = Streaming::new(file.content, self.has_hashes()?, out);
+        self.fetch(&mut sink, 0)?;
+        sink.end()
+    }
+
+    /// Saves some of them under these paths. One that cannot be saved keeps no others back; the error names it.
+    pub fn save(&self, files: Vec<(PathBuf, FileEntry)>) -> io::Result<()> {
+        let bytes = files.iter().map(|(_, file)| file.content.size).sum();
+        let mut saver = Saver::new(files, self.has_hashes()?);
+        self.fetch(&mut saver, bytes).and(saver.end())
+    }
+
+    /// Saves all but `skipped` in the directory `within` of `dir`, which is created if there are any. Nothing is written
+    /// outside `dir`.
+    pub fn save_all(&self, dir: &Path, within: &Name, skipped: &[Name]) -> io::Result<()> {
+        let mut tree = self.tree()?.clone();
+        skipped.iter().for_each(|name| _ = tree.remove(name));
+        if tree.has_links() && !takes_links(dir) {
+            tree = tree.without_links()?;
+        }
+        self.save_entries(dir, tree.iter().map(|(name, node)| (within.join(name), node)))
+    }
+
+    /// Saves what is below one of its directories in `dir`. Links become copies, because they may lead out of it.
+    pub fn save_below(&self, name: &Name, dir: &Path) -> io::Result<()> {
+        fs::create_dir_all(dir).map_err(at(dir))?;
+        let tree = self.tree()?.without_links()?;
+        self.save_entries(dir, tree.below(name).map(|(below, node)| (below.within(name), node)))
+    }
+
+    fn save_entries<'t>(&self, dir: &Path, entries: impl Iterator<Item = (Name, &'t Node)>) -> io::Result<()> {
+        let mut outcome = Ok(());
+        let mut in_lower_case = HashSet::new();
+        // A name that differs from an earlier one only in case comes last, when the disk shows whether it tells them apart.
+        let (first, last): (Vec<_>, Vec<_>) =
+            entries.partition(|(name, _)| in_lower_case.insert(name.to_string().to_lowercase()));
+        for (round, is_doubtful) in
+            [(first, false)].into_iter().chain(last.into_iter().map(|entry| (vec![entry], true)))
+        {
+            let mut files = Vec::new();
+            for (name, node) in round {
+                let placed = match node {
+                    _ if is_doubtful && is_mistaken(dir, &name) => {
+                        Err(io::Error::other(format!("this disk cannot tell {name:?} from a name in another case")))
+                    }
+                    Node::Directory => make_place(dir, &name, true).map(drop),
+                    Node::File(file) => make_place(dir, &name, false).map(|path| files.push((path, *file))),
+                    Node::Link(text) => place_link(dir, &name, text),
+                };
+                outcome =
+                    outcome.and(placed.map_err(|error| io::Error::other(format!("an output is not saved: {error}"))));
+            }
+            outcome = outcome.and(self.save(files));
+        }
+        outcome
+    }
+}
+
+/// A master that is there and has the outputs of this job.
+fn relocate(master: &Connection, job: &JobId) -> Option<Address> {
+    let mut talk = master.another();
+    let is_there = match talk.masters().are_several() {
+        true => matches!(talk.find(&JobRef::Id(job.clone())), Search::Found(view) if view.status.is_ended()),
+        false => talk.connect().is_ok(),
+    };
+    is_there.then(|| talk.address().clone())
+}
+
+/// Whether the disk finds something under this name although it has no entry with exactly that name.
+fn is_mistaken(dir: &Path, name: &Name) -> bool {
+    let Ok(relative) = name.to_path() else { return false };
+    let is_listed = |path: &Path| {
+        let entries = fs::read_dir(dir.join(path.parent().unwrap_or(path))).into_iter().flatten().flatten();
+        entries.map(|entry| entry.file_name()).any(|listed| Some(&*listed) == path.file_name())
+    };
+    dir.join(&relative).is_file() && !relative.ancestors().take(name.depth()).all(is_listed)
+}
+
+/// Creates a link. It replaces only another link.
+fn place_link(dir: &Path, name: &Name, text: &[u8]) -> io::Result<()> {
+    let path = make_place(dir, &name.parent(), true)?.join(name.last().to_path()?);
+    if path.is_symlink() {
+        fs::remove_file(&path)?;
+    }
+    make_link(text, &path).map_err(at(&path))
+}

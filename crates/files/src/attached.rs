@@ -1,0 +1,152 @@
+//! What the result of a job says about its outputs.
+//!
+//! A command that has succeeded in a directory of its own has the member `mutirao.files` in its result. That counts the
+//! files which it has written, so a client need not ask. If they are tiny it also has them, and they cost no request
+//! and no sync of their own.
+//!
+//! Some outputs are not the job's files, but *ours*, such as what was too long for the result. Each has its plain name,
+//! such as `stdout`, unless the job has a file of that name. Then it is `.mutirao-stdout`.
+
+use std::io::{self, Read};
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use mutirao_wire::files::{LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
+use mutirao_wire::{Json, MAX_JSON_BYTES};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::listing::{self, Listings};
+use crate::local::Local;
+use crate::{Name, Object, Tree};
+
+const MEMBER: &str = "mutirao.files";
+
+/// The most bytes of outputs and their listing in a result. The master keeps results in memory.
+const MAX_BYTES: u64 = 1024;
+
+/// The plain names of our outputs.
+pub const OURS: [&str; 5] = [OUTPUT_FILE, RESULT_FILE, LEFT_BEHIND_FILE, "stdout", "stderr"];
+
+/// The member of a result.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub struct Attached {
+    /// The files that the job has written, without ours.
+    pub count: usize,
+    /// The listing of all outputs, if they are here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    listing: Option<String>,
+    /// The contents of the files, in Base64.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    contents: Vec<String>,
+}
+
+impl Attached {
+    /// The member of this result, if it has one.
+    pub fn of(result: &Json) -> Option<Attached> {
+        let member = result.as_str().contains(MEMBER).then(|| result.member(MEMBER))??;
+        serde_json::from_str(member.as_str()).ok()
+    }
+
+    /// Adds the member to the result of a command, if that has room. Returns whether all outputs are in it. `root` is
+    /// that of `tree`.
+    pub fn add(result: &mut Json, count: usize, tree: &Tree, root: Object, local: &Local) -> io::Result<bool> {
+        let mut member = Attached { count, listing: None, contents: Vec::new() };
+        if root.size.saturating_add(tree.bytes()) <= MAX_BYTES && local.listings.len() == 1 {
+            member.listing = Some(String::from_utf8_lossy(&local.listings[&root]).into_owned());
+            for (_, file) in tree.files().filter(|(_, file)| file.content.size > 0) {
+                let mut bytes = Vec::new();
+                local.open(file.content, 0)?.take(MAX_BYTES).read_to_end(&mut bytes)?;
+                file.content.check(Object::of(&bytes))?;
+                member.contents.push(BASE64_STANDARD.encode(bytes));
+            }
+        }
+        let Value::Object(mut fields) = result.value() else { return Ok(false) };
+        fields.insert(MEMBER.to_owned(), serde_json::to_value(&member)?);
+        let longer = Json::of(&Value::Object(fields));
+        let fits = longer.as_str().len() <= MAX_JSON_BYTES;
+        if fits {
+            *result = longer;
+        }
+        Ok(fits && member.listing.is_some())
+    }
+
+    /// The outputs and their bytes, if they are in the result.
+    pub fn outputs(self) -> io::Result<Option<(Tree, Local)>> {
+        let Some(listing) = self.listing.map(String::into_bytes) else { return Ok(None) };
+        let root = Object::of(&listing);
+        let decoded = self.contents.iter().filter_map(|text| BASE64_STANDARD.decode(text).ok());
+        let contents = Listings::from_iter(decoded.map(|bytes| (Object::of(&bytes), bytes)));
+        let listings = Listings::from([(root, listing)]);
+        let tree = listing::read(root, MAX_BYTES as usize, &mut |_| Ok(listings.clone()))?;
+        if tree.files().any(|(_, file)| file.content.size > 0 && !contents.contains_key(&file.content)) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the files in the result of the job are damaged"));
+        }
+        Ok(Some((tree, Local { contents, ..Local::default() })))
+    }
+}
+
+/// The name of one of our outputs if the job has a file with its plain name.
+pub fn aside(plain: &str) -> Name {
+    Name::parse(format!(".mutirao-{plain}")).expect("our names are valid")
+}
+
+/// Where our output with this plain name is among the outputs of a job that has this result.
+pub fn ours(tree: &Tree, result: &Json, plain: &str) -> Option<Name> {
+    let is_cut = |field| result.member(field).is_some_and(|count| count.as_str() != "0");
+    let is_expected = || match plain {
+        "stdout" => is_cut("STDOUT_LEFT_OUT"),
+        "stderr" => is_cut("STDERR_LEFT_OUT"),
+        RESULT_FILE => result.as_str() == RESULT_IN_FILE,
+        // The result of a command names what was left behind itself, unless it is nearly full.
+        LEFT_BEHIND_FILE => result.member("STDOUT").is_none() || result.as_str().len() > MAX_JSON_BYTES / 4 * 3,
+        _ => true,
+    };
+    let aside = Some(aside(plain)).filter(|name| tree.get(name).is_some());
+    aside.or_else(|| Name::parse(plain).filter(|_| tree.file(plain).is_some() && is_expected()))
+}
+
+/// Our outputs other than `output`, which stands for a file of the job.
+pub fn all_ours(tree: &Tree, result: &Json) -> Vec<Name> {
+    OURS.iter().filter(|plain| **plain != OUTPUT_FILE).filter_map(|plain| ours(tree, result, plain)).collect()
+}
+
+/// The output that `--output` means with this path: that of the path, or else the one that is named like its last part.
+/// `is_only`: no other output is wanted, so the job's file `output` will do too.
+pub fn wanted(tree: &Tree, result: &Json, path: &Name, is_only: bool) -> Option<Name> {
+    let named = [path.clone(), path.last()].into_iter().find(|name| tree.get(name).is_some());
+    named.or_else(|| ours(tree, result, OUTPUT_FILE).filter(|_| is_only)).and_then(|name| tree.resolve(&name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tree::tests::{name, tree};
+
+    #[test]
+    fn tiny_outputs_travel_in_the_result_and_others_are_only_counted() {
+        for (content, is_whole) in [("42".to_owned(), true), ("x".repeat(2000), false)] {
+            let outputs = tree(&format!("out/a={content} empty="));
+            let mut local = Local::default();
+            local.contents.insert(Object::of(content.as_bytes()), content.clone().into());
+            let root = listing::write(&outputs, &mut local.listings);
+            let mut result = Json::trusted(r#"{"EXIT":0,"mutirao.usage":[1,2]}"#);
+            assert_eq!(Attached::add(&mut result, 2, &outputs, root, &local).unwrap(), is_whole);
+            assert!(result.as_str().ends_with(r#""mutirao.usage":[1,2]}"#));
+            let attached = Attached::of(&result).unwrap();
+            assert_eq!(attached.count, 2);
+            assert_eq!(attached.outputs().unwrap().map(|(tree, _)| tree), is_whole.then_some(outputs));
+        }
+    }
+
+    #[test]
+    fn a_file_of_the_job_is_never_taken_for_one_of_ours() {
+        let cut = Json::trusted(r#"{"STDOUT":"end","STDOUT_LEFT_OUT":9}"#);
+        let whole = Json::trusted(r#"{"STDOUT":"all"}"#);
+        let own = tree("stdout=1 result.json=2 left-behind.txt=3");
+        assert_eq!(all_ours(&own, &whole), []);
+        assert_eq!(all_ours(&own, &cut), [name("stdout")]);
+        assert_eq!(all_ours(&tree("stdout=1 .mutirao-stdout=2"), &cut), [name(".mutirao-stdout")]);
+    }
+}

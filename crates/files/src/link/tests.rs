@@ -1,0 +1,187 @@
+//! A peer and a small master over loopback, with a connection that breaks.
+
+use std::net::{TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
+
+use super::*;
+use crate::local::Local;
+use crate::store::tests::{MemoryDisk, large};
+use crate::store::{Scope, Store};
+use crate::{FileEntry, LARGE, MAX_ENTRIES, Name, Node, Tree, listing};
+
+fn serve(store: Weak<Store>, mut link: Link) -> io::Result<()> {
+    loop {
+        let request = link.read_request()?;
+        let store = store.upgrade().ok_or(ErrorKind::NotFound)?;
+        if request.action == Action::Get {
+            match request.objects.first().filter(|_| request.verify).map_or(Ok(()), |(first, _)| store.verify(*first)) {
+                Ok(()) => link.answer_with(&request.objects, &mut store.reader())?,
+                Err(error) => link.answer(Err(error))?,
+            }
+            continue;
+        }
+        let mut intake = store.intake(Scope::of(""), &store.pin()?);
+        let mut put = || {
+            while let Some((object, from)) = link.next_object()? {
+                intake.receive(object, from, &mut link)?;
+            }
+            Ok(Answer { missing: intake.complete(&request.folders, 4 * LARGE)?, ..Answer::default() })
+        };
+        let answer = put();
+        intake.flush()?;
+        link.answer(answer)?;
+    }
+}
+
+/// A connection that breaks after some bytes in both directions together, and counts them.
+struct Breaking(TcpStream, u64, Arc<AtomicU64>);
+
+impl Breaking {
+    fn count(&mut self, count: usize) -> io::Result<usize> {
+        self.2.fetch_add(count as u64, SeqCst);
+        self.1 = self.1.checked_sub(count as u64).ok_or(ErrorKind::ConnectionReset)?;
+        Ok(count)
+    }
+}
+
+impl Read for Breaking {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let most = buffer.len().min(1000);
+        self.0.read(&mut buffer[..most]).and_then(|count| self.count(count))
+    }
+}
+
+impl Write for Breaking {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(&bytes[..bytes.len().min(1000)]).and_then(|count| self.count(count))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A master with a store, and the way to it.
+struct Master {
+    disk: MemoryDisk,
+    store: Arc<Store>,
+    pool: Pool,
+    moved: Arc<AtomicU64>,
+    /// After how many bytes each connection breaks.
+    lasts: u64,
+    serving: std::sync::Mutex<Option<std::thread::JoinHandle<io::Result<()>>>>,
+}
+
+impl Master {
+    fn new(lasts: u64) -> Master {
+        let disk = MemoryDisk::default();
+        let store = Arc::new(disk.store(u64::MAX));
+        Master { disk, store, pool: Pool::default(), moved: Arc::default(), lasts, serving: Default::default() }
+    }
+
+    /// Does something as a peer, and returns the result and the bytes that have moved.
+    fn ask<T>(&self, work: impl FnOnce(&Peer<'_>) -> T) -> (T, u64) {
+        let dial = |has_failed| {
+            let mut serving = self.serving.lock().unwrap();
+            // The master has noticed the cut before the next connection comes.
+            serving.take().filter(|_| has_failed || self.lasts < u64::MAX).map(std::thread::JoinHandle::join);
+            let listener = TcpListener::bind("127.0.0.1:0")?;
+            let near = TcpStream::connect(listener.local_addr()?)?;
+            let (far, _) = listener.accept()?;
+            [&near, &far].iter().try_for_each(|socket| socket.set_nodelay(true))?;
+            let store = Arc::downgrade(&self.store);
+            *serving = Some(std::thread::spawn(move || serve(store, Link::new(Box::new(far)))));
+            Ok(Link::new(Box::new(Breaking(near, self.lasts, Arc::clone(&self.moved)))))
+        };
+        let before = self.moved.load(SeqCst);
+        let done = work(&Peer::new(&self.pool, Some(&dial), Request::default(), &|| Ok(())));
+        (done, self.moved.load(SeqCst) - before)
+    }
+
+    fn upload(&self, set: &str, (tree, local): &mut (Tree, Local)) -> (io::Result<Object>, u64) {
+        let root = listing::write(tree, &mut local.listings);
+        let folder = Folder { set: set.into(), folder: "in".into(), roots: vec![root] };
+        self.ask(|peer| peer.put(vec![folder], &[root], &mut &*local, &|_| {}).map(|()| root))
+    }
+
+    fn download(&self, root: Object, into: &Store) -> (io::Result<Tree>, u64) {
+        self.ask(|peer| fetch(peer, root, into))
+    }
+}
+
+fn fetch(peer: &Peer<'_>, root: Object, into: &Store) -> io::Result<Tree> {
+    let tree = peer.fetch_tree(into, Scope::of(""), root, MAX_ENTRIES)?;
+    let objects = Vec::from_iter(tree.files().map(|(_, file)| file.content));
+    peer.fetch(into, Scope::of(""), &objects, &into.pin()?).map(|()| tree)
+}
+
+/// A script, two large files and forty small ones.
+fn project(script: &str) -> (Tree, Local) {
+    let small = (0..40).map(|number| (format!("data/{number}"), vec![number; 1000]));
+    let others = [("run".to_owned(), script.into()), ("data/a".to_owned(), large(1)), ("data/b".to_owned(), large(2))];
+    let (mut tree, mut local): (Tree, Local) = Default::default();
+    for (name, bytes) in small.chain(others) {
+        tree.insert(Name::parse(name).unwrap(), Node::File(FileEntry::plain(Object::of(&bytes)))).unwrap();
+        local.contents.insert(Object::of(&bytes), bytes);
+    }
+    (tree, local)
+}
+
+#[test]
+fn after_an_edit_only_the_edited_file_travels() {
+    let master = Master::new(u64::MAX);
+    let worker = MemoryDisk::default().store(u64::MAX);
+    for (script, most) in [("one", 5 * LARGE), ("two", 2000)] {
+        let (root, up) = master.upload(script, &mut project(script));
+        let (tree, down) = master.download(root.unwrap(), &worker);
+        assert!(tree.unwrap() == project(script).0 && up < most && down < most, "{up} and {down} bytes");
+    }
+}
+
+#[test]
+fn transfers_go_on_where_a_connection_has_broken() {
+    let master = Master::new(LARGE + 20_000);
+    let worker = MemoryDisk::default().store(u64::MAX);
+    let (root, up) = master.upload("set", &mut project("one"));
+    let (tree, down) = master.download(root.unwrap(), &worker);
+    assert!(tree.unwrap() == project("one").0 && up < 5 * LARGE && down < 5 * LARGE, "{up} and {down} bytes");
+    assert!(worker.reader().load(Object::of(&large(2))).unwrap() == large(2));
+}
+
+#[test]
+fn threads_that_want_the_same_files_fetch_them_once() {
+    let master = Master::new(u64::MAX);
+    let root = master.upload("set", &mut project("one")).0.unwrap();
+    let worker = MemoryDisk::default().store(u64::MAX);
+    let before = master.moved.load(SeqCst);
+    std::thread::scope(|scope| (0..6).for_each(|_| _ = scope.spawn(|| master.download(root, &worker).0.unwrap())));
+    assert!(master.moved.load(SeqCst) - before < 5 * LARGE);
+}
+
+#[test]
+fn a_file_that_has_changed_or_is_too_large_is_refused_and_no_folder_is_made() {
+    let master = Master::new(u64::MAX);
+    for changed in [b"two".to_vec(), b"o".to_vec()] {
+        let mut inputs = project("one");
+        inputs.1.contents.insert(Object::of(b"one"), changed);
+        assert!(master.upload("set", &mut inputs).0.is_err());
+    }
+    let (mut tree, local) = project("one");
+    let huge = FileEntry::plain(Object { size: 1 << 40, ..Object::of(b"") });
+    tree.insert(Name::parse("huge").unwrap(), Node::File(huge)).unwrap();
+    let (refused, moved) = master.upload("set", &mut (tree, local));
+    assert!(refused.unwrap_err().kind() == ErrorKind::FileTooLarge && moved < 2000);
+    assert_eq!(master.store.roots("set", "in").unwrap(), None);
+}
+
+#[test]
+fn a_file_that_is_damaged_on_the_master_is_refused_and_the_next_upload_repairs_it() {
+    let master = Master::new(u64::MAX);
+    let worker = MemoryDisk::default().store(u64::MAX);
+    let root = master.upload("set", &mut project("one")).0.unwrap();
+    master.disk.files.lock().unwrap().values_mut().find(|bytes| **bytes == large(1)).unwrap()[9] ^= 1;
+    assert_eq!(master.download(root, &worker).0.unwrap_err().kind(), ErrorKind::InvalidData);
+    master.upload("set", &mut project("one")).0.unwrap();
+    master.download(root, &worker).0.unwrap();
+}

@@ -1,0 +1,286 @@
+//! Files on the disk of this machine: how they are recognised, read, written and removed on each system.
+
+use std::collections::HashMap;
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::listing::Listings;
+use crate::{FileEntry, Name, Object, Source, refused};
+
+/// How often a file that changes meanwhile is read before it is refused.
+const READINGS: usize = 3;
+
+/// What is known about a file without reading it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Stamp {
+    pub size: u64,
+    /// The time of modification, in nanoseconds since 1970.
+    pub modified: i64,
+    /// The time of the last change, which no program can set. 0 where the system has none.
+    pub changed: i64,
+    /// The numbers of its device and its inode, or zeroes.
+    pub id: (u64, u64),
+    /// The nine bits of its permissions.
+    pub mode: u32,
+    /// The numbers of its user and its group, or zeroes.
+    pub owner: (u32, u32),
+}
+
+impl Stamp {
+    #[cfg(unix)]
+    pub fn of(metadata: &Metadata) -> Stamp {
+        use std::os::unix::fs::MetadataExt;
+        let nanoseconds = |seconds: i64, rest: i64| seconds.saturating_mul(1_000_000_000).saturating_add(rest);
+        Stamp {
+            size: metadata.len(),
+            modified: nanoseconds(metadata.mtime(), metadata.mtime_nsec()),
+            changed: nanoseconds(metadata.ctime(), metadata.ctime_nsec()),
+            id: (metadata.dev(), metadata.ino()),
+            mode: metadata.mode() & 0o777,
+            owner: (metadata.uid(), metadata.gid()),
+        }
+    }
+
+    #[cfg(not(unix))]
+    pub fn of(metadata: &Metadata) -> Stamp {
+        let modified = metadata.modified().map_or(0, nanoseconds_of);
+        Stamp { size: metadata.len(), modified, changed: 0, id: (0, 0), mode: 0o644, owner: (0, 0) }
+    }
+
+    /// The entry of a file with this stamp.
+    pub fn entry(&self, content: Object) -> FileEntry {
+        FileEntry { content, mode: self.mode, modified: Some(self.modified) }
+    }
+
+    /// How long the file could still change without getting another stamp, because the clock of a disk moves in steps.
+    /// Zero if any later change shows.
+    pub fn settles_in(&self) -> Duration {
+        // The coarsest disks count in steps of two seconds. All others follow the ticks of the kernel.
+        let step: i64 = if self.changed % 10_000_000 == 0 { 2_100_000_000 } else { 20_000_000 };
+        let left = self.changed.saturating_add(step).saturating_sub(nanoseconds_of(SystemTime::now()));
+        Duration::from_nanos(left.clamp(0, step).unsigned_abs())
+    }
+}
+
+/// A time in nanoseconds since 1970. Earlier times count as 0.
+pub fn nanoseconds_of(time: SystemTime) -> i64 {
+    time.duration_since(UNIX_EPOCH).map_or(0, |since| i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
+}
+
+/// Sets the time of modification. A disk that refuses the time keeps its own.
+pub fn set_modified(file: &File, nanoseconds: i64) {
+    let distance = Duration::from_nanos(nanoseconds.unsigned_abs());
+    let time = if nanoseconds < 0 { UNIX_EPOCH.checked_sub(distance) } else { UNIX_EPOCH.checked_add(distance) };
+    let _: Option<io::Result<()>> = time.map(|time| file.set_modified(time));
+}
+
+/// Reads a file whose content does not change meanwhile, and returns its name and its stamp.
+pub fn hash_file(path: &Path) -> io::Result<(Object, Stamp)> {
+    for _ in 0..READINGS {
+        let mut file = File::open(path)?;
+        let before = Stamp::of(&file.metadata()?);
+        let object = Object::of_reader(&mut file, before.size);
+        if Stamp::of(&file.metadata()?) == before {
+            return Ok((object?, before));
+        }
+    }
+    Err(refused("it keeps changing while it is read; wait until it is complete, or leave it out"))
+}
+
+/// Where the bytes of an object are on this machine.
+pub enum Origin {
+    /// A file, with its stamp at the time of hashing.
+    Path(PathBuf, Stamp),
+    /// A temporary file, and the position in it.
+    Copy(std::sync::Arc<File>, u64),
+}
+
+/// Objects on this machine that may have to be sent.
+#[derive(Default)]
+pub struct Local {
+    pub listings: Listings,
+    pub files: HashMap<Object, Origin>,
+    /// Objects in memory that are no listings.
+    pub contents: Listings,
+}
+
+impl Local {
+    /// A file that is not as it was when it was hashed.
+    pub fn changed(&self) -> Option<&Path> {
+        self.files.values().find_map(|origin| match origin {
+            Origin::Path(path, stamp) if path.metadata().ok().map(|it| Stamp::of(&it)) != Some(*stamp) => Some(&**path),
+            _ => None,
+        })
+    }
+
+    /// Reads an object from byte `from` on.
+    pub fn open(&self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
+        if let Some(bytes) = self.listings.get(&object).or_else(|| self.contents.get(&object)) {
+            return Ok(Box::new(bytes.get(from as usize..).unwrap_or_default()));
+        }
+        let (mut file, start) = match self.files.get(&object) {
+            Some(Origin::Path(path, _)) => (File::open(path).map_err(at(path))?, 0),
+            Some(Origin::Copy(file, start)) => (file.try_clone()?, *start),
+            None if object.size == 0 => return Ok(Box::new(io::empty())),
+            None => return Err(io::Error::other(format!("the master asks for {object}, which is none of the files"))),
+        };
+        file.seek(SeekFrom::Start(start + from))?;
+        Ok(Box::new(file))
+    }
+}
+
+impl Source for &Local {
+    fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
+        self.open(object, from)
+    }
+}
+
+/// The path with these bytes, which have `/` between their parts. `None` if the system would misread it.
+#[cfg(unix)]
+pub fn path_of(bytes: Vec<u8>) -> Option<PathBuf> {
+    Some(<std::ffi::OsString as std::os::unix::ffi::OsStringExt>::from_vec(bytes).into())
+}
+
+/// The path with these bytes, which have `/` between their parts. `None` if the system would misread it.
+#[cfg(not(unix))]
+pub fn path_of(bytes: Vec<u8>) -> Option<PathBuf> {
+    // Windows drops dots and spaces at the end of a part, so `.. ` would lead up.
+    let is_misread = |part: &str| part.contains([':', '\\']) || part.ends_with(['.', ' ']);
+    String::from_utf8(bytes).ok().filter(|text| !text.split('/').any(is_misread)).map(PathBuf::from)
+}
+
+/// Creates the directories above `name` in `root`, and `name` itself if it is one. Returns its path. Fails if a link or
+/// a special file is in the way, because that could lead anywhere.
+pub fn make_place(root: &Path, name: &Name, is_dir: bool) -> io::Result<PathBuf> {
+    let relative = name.to_path()?;
+    let mut path = root.to_owned();
+    let mut parts = relative.iter().peekable();
+    while let Some(part) = parts.next() {
+        path.push(part);
+        let is_dir = is_dir || parts.peek().is_some();
+        match path.symlink_metadata() {
+            Ok(found) if (is_dir && found.is_dir()) || (!is_dir && found.is_file()) => {}
+            Ok(found) => {
+                let expected = if is_dir { "a directory" } else { "a file" };
+                let what = if found.is_symlink() { "a link" } else { "something else" };
+                return Err(refused(format!("{path:?} is {what}; expected {expected}, or nothing")));
+            }
+            Err(_) if is_dir => fs::create_dir(&path).map_err(at(&path))?,
+            Err(_) => {}
+        }
+    }
+    Ok(path)
+}
+
+/// Creates a symbolic link. Fails where the disk or the system has none.
+#[cfg(unix)]
+pub fn make_link(text: &[u8], path: &Path) -> io::Result<()> {
+    std::os::unix::fs::symlink(<std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(text), path)
+}
+
+/// Creates a symbolic link. Fails where the disk or the system has none.
+#[cfg(not(unix))]
+pub fn make_link(_: &[u8], _: &Path) -> io::Result<()> {
+    Err(ErrorKind::Unsupported.into())
+}
+
+/// Whether links can be made in this directory.
+pub fn takes_links(dir: &Path) -> bool {
+    let probe = dir.join(format!(".{}.link", mutirao_auth::nonce()));
+    make_link(b"probe", &probe).and_then(|()| fs::remove_file(probe)).is_ok()
+}
+
+/// Sets the permissions of an open file. A disk without any keeps its own.
+#[cfg(unix)]
+pub fn set_mode(file: &File, mode: u32) {
+    let _: io::Result<()> = file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode));
+}
+
+/// This system has no such bits.
+#[cfg(not(unix))]
+pub fn set_mode(_: &File, _: u32) {}
+
+/// Deletes a file, a link, or a directory with everything in it, also where a job has taken the permissions away.
+/// Links are not followed. It is no error if nothing is there.
+pub fn remove_all(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {}
+        _ => return Ok(()),
+    }
+    fs::remove_dir_all(path).or_else(|_| {
+        path.parent().into_iter().for_each(unlock);
+        let mut dirs = vec![path.to_owned()];
+        while let Some(dir) = dirs.pop() {
+            if dir.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+                unlock(&dir);
+                dirs.extend(fs::read_dir(&dir).into_iter().flatten().flatten().map(|entry| entry.path()));
+            }
+        }
+        fs::remove_file(path).or_else(|_| fs::remove_dir_all(path))
+    })
+}
+
+/// Gives the owner of a directory all permissions.
+#[cfg(unix)]
+fn unlock(dir: &Path) {
+    use std::os::unix::fs::PermissionsExt;
+    if let Some(mode) = dir.metadata().ok().map(|it| it.permissions().mode()).filter(|mode| mode & 0o700 != 0o700) {
+        let _: io::Result<()> = fs::set_permissions(dir, fs::Permissions::from_mode(mode | 0o700));
+    }
+}
+
+/// On this system, the standard library deletes read-only files by itself.
+#[cfg(not(unix))]
+fn unlock(_: &Path) {}
+
+/// Whether stamps show every change below `dir`. In a tmpfs, writing through mapped memory can leave the times as they
+/// are. FAT, exFAT and many disks behind FUSE have no time that programs cannot set.
+#[cfg(target_os = "linux")]
+pub fn shows_changes(dir: &Path) -> bool {
+    const UNRELIABLE: [rustix::fs::FsWord; 4] = [0x0102_1994, 0x4d44, 0x2011_bab0, 0x6573_5546];
+    rustix::fs::statfs(dir).is_ok_and(|disk| !UNRELIABLE.contains(&disk.f_type))
+}
+
+/// Whether stamps show every change. Only Unix has a time that programs cannot set.
+#[cfg(not(target_os = "linux"))]
+pub fn shows_changes(_: &Path) -> bool {
+    cfg!(unix)
+}
+
+/// Whether the disk of `dir` is mounted so that no file on it can be executed.
+#[cfg(target_os = "linux")]
+pub fn forbids_programs(dir: &Path) -> bool {
+    rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_flag.contains(rustix::fs::StatVfsMountFlags::NOEXEC))
+}
+
+/// Other systems do not tell.
+#[cfg(not(target_os = "linux"))]
+pub fn forbids_programs(_: &Path) -> bool {
+    false
+}
+
+/// Puts the path in front of an error.
+pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+    use crate::tree::tests::name;
+
+    #[test]
+    fn nothing_is_placed_or_deleted_behind_a_link() {
+        let [root, outside] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        fs::write(outside.path().join("precious"), "").unwrap();
+        std::os::unix::fs::symlink(outside.path(), root.path().join("link")).unwrap();
+        let place = |path: &str| make_place(root.path(), &name(path), false);
+        assert!(place("link").is_err() && place("link/a/b").is_err());
+        assert!(place("a/b").unwrap().parent().unwrap().is_dir());
+        remove_all(root.path()).unwrap();
+        assert!(!root.path().exists());
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 1);
+    }
+}

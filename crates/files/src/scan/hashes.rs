@@ -1,0 +1,97 @@
+//! Remembers the hashes of the files of one input, so that the next command reads only those that have changed.
+//!
+//! Each input has a file of records: 32 bytes that stand for a path and its [`Stamp`], and the 32 bytes of the hash.
+//! It is only a cache, so errors are ignored.
+
+use std::collections::HashMap;
+use std::fs::{self, Metadata};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::local::{Stamp, shows_changes};
+use crate::{Name, Object};
+
+/// Inputs with fewer bytes and few files are hashed more quickly than their record is written.
+const WORTH_BYTES: u64 = 8 << 20;
+const WORTH_FILES: usize = 500;
+
+/// The record of an input that has not changed for this long is deleted.
+const KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
+
+type Hash = [u8; 32];
+
+#[derive(Default)]
+pub(super) struct Hashes {
+    file: Option<PathBuf>,
+    before: HashMap<Hash, Hash>,
+    /// The records of the files that exist now.
+    now: Vec<u8>,
+    bytes: u64,
+    has_news: bool,
+}
+
+impl Hashes {
+    /// `dir` holds the records of all inputs.
+    pub(super) fn open(dir: Option<&Path>, input: &Path, metadata: &Metadata) -> Hashes {
+        let is_worth_it = (metadata.is_dir() || metadata.len() >= WORTH_BYTES) && shows_changes(input);
+        let Some((dir, input)) = dir.filter(|_| is_worth_it).zip(std::path::absolute(input).ok()) else {
+            return Hashes::default();
+        };
+        let file = dir.join(&Object::of(input.as_os_str().as_encoded_bytes()).to_string()[..32]);
+        let stored = fs::read(&file).unwrap_or_default();
+        let (halves, _) = stored.as_chunks::<32>();
+        let before = halves.as_chunks::<2>().0.iter().map(|[key, hash]| (*key, *hash)).collect();
+        Hashes { file: Some(file), before, ..Hashes::default() }
+    }
+
+    /// The content of the file with this path and stamp, if it is known.
+    pub(super) fn get(&mut self, path: &Name, stamp: Stamp) -> Option<(Object, Stamp)> {
+        let key = self.file.as_ref().map(|_| key_of(path, stamp))?;
+        let content = Object { hash: *self.before.get(&key)?, size: stamp.size };
+        self.note(key, content);
+        Some((content, stamp))
+    }
+
+    pub(super) fn put(&mut self, path: &Name, stamp: Stamp, content: Object) {
+        self.has_news = true;
+        self.note(key_of(path, stamp), content);
+    }
+
+    fn note(&mut self, key: Hash, content: Object) {
+        self.now.extend_from_slice(&key);
+        self.now.extend_from_slice(&content.hash);
+        self.bytes += content.size;
+    }
+
+    pub(super) fn save(self) {
+        let is_worth_it = self.has_news && (self.bytes >= WORTH_BYTES || self.now.len() >= 64 * WORTH_FILES);
+        let Some((dir, file)) = self.file.as_deref().filter(|_| is_worth_it).and_then(|it| Some((it.parent()?, it)))
+        else {
+            return;
+        };
+        let write = || -> io::Result<()> {
+            mutirao_os::create_scratch_dir(dir)?;
+            let mut new = tempfile::NamedTempFile::new_in(dir)?;
+            new.write_all(&self.now)?;
+            new.persist(file)?;
+            // A sweep may have thousands of inputs, and each would look at the records of all others.
+            static TIDIED: std::sync::Once = std::sync::Once::new();
+            TIDIED.call_once(|| remove_old(dir));
+            Ok(())
+        };
+        let _: io::Result<()> = write();
+    }
+}
+
+fn remove_old(dir: &Path) {
+    let age = |entry: &fs::DirEntry| entry.metadata().ok()?.modified().ok()?.elapsed().ok();
+    for old in fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| age(entry) > Some(KEPT_FOR)) {
+        let _: io::Result<()> = fs::remove_file(old.path());
+    }
+}
+
+fn key_of(path: &Name, Stamp { size, modified, changed, id, .. }: Stamp) -> Hash {
+    let numbers = [size, modified as u64, changed as u64, id.0, id.1].map(u64::to_le_bytes);
+    Object::of(&[numbers.as_flattened(), &path.to_bytes()].concat()).hash
+}

@@ -1,0 +1,131 @@
+//! Decides what is left out of a directory that is an input: by patterns with the rules of `.gitignore`, and because
+//! the command itself writes there.
+
+use std::fs::{self, Metadata};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use ignore::Match;
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use mutirao_wire::text::to_utf8;
+
+use crate::local::{Stamp, at};
+use crate::{Name, refused};
+
+/// The file whose patterns hold for its directory and all below it.
+pub const IGNORE_FILE: &str = ".mutiraoignore";
+
+/// What a command leaves out of all its inputs.
+#[derive(Clone, Default)]
+pub struct Exclusions {
+    patterns: Option<Gitignore>,
+    /// Directories that the command fills, by their real paths.
+    directories: Vec<PathBuf>,
+    /// Files that the command writes, by the numbers of device and inode.
+    files: Vec<(u64, u64)>,
+}
+
+impl Exclusions {
+    /// Leaves out what these patterns match, the directory for the outputs of the command, and the files to which its
+    /// standard output and standard error are redirected. The error names a wrong pattern.
+    pub fn new(patterns: &[String], output_dir: Option<&Path>) -> io::Result<Exclusions> {
+        let given =
+            patterns.iter().map(|it| it.strip_prefix("./").map_or_else(|| it.clone(), |rest| format!("/{rest}")));
+        let patterns = (!patterns.is_empty()).then(|| matcher(given)).transpose()?;
+        let directories = output_dir.and_then(|dir| fs::canonicalize(dir).ok()).into_iter().collect();
+        Ok(Exclusions { patterns, directories, files: redirected() })
+    }
+}
+
+#[cfg(unix)]
+fn redirected() -> Vec<(u64, u64)> {
+    use std::os::fd::AsFd;
+    let streams = [io::stdout().as_fd().try_clone_to_owned(), io::stderr().as_fd().try_clone_to_owned()];
+    let found = streams.into_iter().filter_map(|stream| fs::File::from(stream.ok()?).metadata().ok());
+    found.filter(Metadata::is_file).map(|it| Stamp::of(&it).id).collect()
+}
+
+/// The standard library does not tell the identity of a file on this system.
+#[cfg(not(unix))]
+fn redirected() -> Vec<(u64, u64)> {
+    Vec::new()
+}
+
+fn matcher(lines: impl Iterator<Item = String>) -> io::Result<Gitignore> {
+    let mut builder = GitignoreBuilder::new(".");
+    for line in lines {
+        builder.add_line(None, &line).map_err(|error| refused(error.to_string()))?;
+    }
+    builder.build().map_err(|error| refused(error.to_string()))
+}
+
+/// The patterns that hold at some place in one input.
+pub(super) struct Ignoring<'a> {
+    exclusions: &'a Exclusions,
+    /// The path of the input from the current directory, or its last part if it is elsewhere.
+    typed: Name,
+    /// The files of patterns from the outside to the inside, each with the path of its directory.
+    files: Vec<(Name, Gitignore)>,
+}
+
+impl<'a> Ignoring<'a> {
+    /// Reads the files of patterns in `base`, and in the directories between it and the input.
+    pub(super) fn new(exclusions: &'a Exclusions, base: &Path, typed: &Path, is_dir: bool) -> io::Result<Ignoring<'a>> {
+        let inside = Name::of_path(typed);
+        let last = || typed.file_name().map(|last| Name::default().child(last)).unwrap_or_default();
+        let mut ignoring = Ignoring { exclusions, typed: inside.clone().unwrap_or_else(last), files: Vec::new() };
+        let mut above = Vec::new();
+        let mut dir = inside.filter(|_| is_dir).unwrap_or_default();
+        while !dir.is_empty() {
+            dir = dir.parent();
+            above.push(dir.clone());
+        }
+        for dir in above.into_iter().rev() {
+            ignoring.read(&base.join(dir.to_path()?), dir)?;
+        }
+        Ok(ignoring)
+    }
+
+    fn read(&mut self, path: &Path, dir: Name) -> io::Result<()> {
+        let file = path.join(IGNORE_FILE);
+        let text = match fs::read(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            text => to_utf8(text.map_err(at(&file))?),
+        };
+        let patterns = matcher(String::from_utf8_lossy(&text).lines().map(str::to_owned)).map_err(at(&file))?;
+        self.files.push((dir, patterns));
+        Ok(())
+    }
+
+    /// Reads the patterns of a directory. Pass the result to [`Ignoring::leave`] after its last entry.
+    pub(super) fn enter(&mut self, path: &Path, within: &Name) -> io::Result<usize> {
+        let level = self.files.len();
+        self.read(path, self.typed.join(within)).map(|()| level)
+    }
+
+    pub(super) fn leave(&mut self, level: usize) {
+        self.files.truncate(level);
+    }
+
+    /// Whether to leave out the entry that has the path `within` inside the input.
+    pub(super) fn leaves_out(&self, within: &Name, path: &Path, metadata: &Metadata) -> bool {
+        let Exclusions { patterns, directories, files } = self.exclusions;
+        let is_dir = metadata.is_dir();
+        let is_written = match is_dir {
+            true => !directories.is_empty() && fs::canonicalize(path).is_ok_and(|real| directories.contains(&real)),
+            false => files.contains(&Stamp::of(metadata).id),
+        };
+        if is_written || (patterns.is_none() && self.files.is_empty()) {
+            return is_written;
+        }
+        let verdict = |patterns: &Gitignore, name: &Name| match patterns.matched(name.to_path().ok()?, is_dir) {
+            Match::None => None,
+            found => Some(found.is_ignore()),
+        };
+        let name = self.typed.join(within);
+        // A pattern of the command may begin in the current directory, or in the input.
+        let of_command = patterns.as_ref().and_then(|it| verdict(it, &name).or_else(|| verdict(it, within)));
+        let of_files = || self.files.iter().rev().find_map(|(dir, patterns)| verdict(patterns, &name.within(dir)));
+        of_command.or_else(of_files).unwrap_or(false)
+    }
+}

@@ -1,0 +1,75 @@
+use std::os::unix::fs::symlink;
+
+use super::*;
+use crate::tree::tests::name;
+
+/// A directory with files such as `a/b=content` and links such as `a>target`.
+fn directory(words: &str) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    for word in words.split(' ') {
+        let (path, rest) = word.split_once(['=', '>']).unwrap();
+        let path = dir.path().join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        if word.contains('>') { symlink(rest, path) } else { fs::write(path, rest) }.unwrap();
+    }
+    dir
+}
+
+/// The files and links that a job would get.
+fn found(base: &Path, typed: &str, exclusions: &Exclusions) -> io::Result<String> {
+    let mut scan = Scan::default();
+    scan.add(Name::of_path(Path::new(typed)).unwrap(), base, Path::new(typed), exclusions)?;
+    let word = |(name, node): (&Name, &Node)| match node {
+        Node::Directory => None,
+        Node::File(_) => Some(name.to_string()),
+        Node::Link(text) => Some(format!("{name}>{}", String::from_utf8_lossy(text))),
+    };
+    Ok(Vec::from_iter(scan.tree.iter().filter_map(word)).join(" "))
+}
+
+#[test]
+fn links_inside_an_input_stay_and_others_are_followed() {
+    let dir = directory("in/lib/a=1 in/lib64>lib in/lib/up>../lib64/a in/.#a>ana@desk.7 in/out>../far far/b=2 far/c>b");
+    let expected = "in/.#a>ana@desk.7 in/lib/a in/lib/up>../lib64/a in/lib64>lib in/out/b in/out/c>b";
+    assert_eq!(found(dir.path(), "in", &Exclusions::default()).unwrap(), expected);
+    symlink("/nowhere", dir.path().join("far/lost")).unwrap();
+    assert!(found(dir.path(), "in", &Exclusions::default()).unwrap_err().to_string().contains("leads nowhere"));
+}
+
+#[test]
+fn patterns_follow_the_rules_of_gitignore_and_never_hide_the_input_itself() {
+    let dir =
+        directory("p/a.log=1 p/keep.log=1 p/build/x=1 p/src/build=1 p/src/y.tmp=1 p/z.tmp=1 p/out/r=1 p/.git/h=1");
+    // As Notepad saves it.
+    fs::write(dir.path().join(IGNORE_FILE), "\u{feff}*.log\r\n!keep.log\r\nbuild/\r\n.mutiraoignore\r\n").unwrap();
+    fs::write(dir.path().join("p/src").join(IGNORE_FILE), "/*.tmp\n").unwrap();
+    let exclusions = Exclusions::new(&[".git".to_owned()], Some(&dir.path().join("p/out"))).unwrap();
+    for typed in [".", "p"] {
+        assert_eq!(found(dir.path(), typed, &exclusions).unwrap(), "p/keep.log p/src/build p/z.tmp", "{typed}");
+    }
+    assert_eq!(found(dir.path(), "p/a.log", &exclusions).unwrap(), "p/a.log");
+    for pattern in ["p/src", "./p/src", "/src"] {
+        let exclusions = Exclusions::new(&[pattern.to_owned()], None).unwrap();
+        assert!(!found(dir.path(), "p", &exclusions).unwrap().contains("src"), "{pattern}");
+    }
+}
+
+#[test]
+fn a_remembered_hash_is_not_used_after_an_edit_that_keeps_the_size_and_the_time() {
+    let dir = directory("in/small=old");
+    let input = dir.path().join("in");
+    fs::write(input.join("large"), vec![0; 9 << 20]).unwrap();
+    let content = || {
+        let mut scan = Scan { hashes: Some(dir.path().join("hashes")), ..Scan::default() };
+        scan.add(Name::default(), &input, Path::new("."), &Exclusions::default()).unwrap();
+        scan.tree.get(&name("small")).cloned()
+    };
+    let before = content();
+    while crate::local::shows_changes(&input) && !dir.path().join("hashes").exists() {
+        assert_eq!(content(), before);
+    }
+    let time = input.join("small").metadata().unwrap().modified().unwrap();
+    fs::write(input.join("small"), "new").unwrap();
+    File::open(input.join("small")).unwrap().set_modified(time).unwrap();
+    assert!(matches!(content(), Some(Node::File(file)) if file.content == Object::of(b"new")));
+}

@@ -1,0 +1,160 @@
+//! Reads the plain files of a folder as a tree. A wrong archive gives an error of the kind `InvalidInput`.
+
+use std::cell::Cell;
+use std::io::{self, Read};
+
+use mutirao_sorted::{Order, SortedSet};
+use mutirao_wire::files::{EXECUTABLES, Listing, MAX_FILES, MAX_TREE_ENTRIES, PARAMS_FILE, PARAMS_MARK, is_archive};
+use tar::EntryType;
+
+use super::Holding;
+use super::pack::NO_TIME;
+use crate::attached::{OURS, aside};
+use crate::{FileEntry, Name, Node, Object, Tree, refused};
+
+/// The most bytes between the contents of two files in an archive. They are read into memory.
+const MAX_HEADER_BYTES: u64 = 64 << 10;
+
+/// Takes the content of a file with this size, and returns its name.
+pub type Keep<'a> = &'a mut dyn FnMut(u64, &mut dyn Read) -> io::Result<Object>;
+
+/// The tree of one folder while it is being read.
+pub struct Unpacker {
+    pub tree: Tree,
+    holding: Holding,
+    executables: SortedSet<String>,
+    /// The entries of all archives so far.
+    packed: usize,
+}
+
+impl Unpacker {
+    pub fn new(holding: Holding) -> Unpacker {
+        Unpacker { tree: Tree::default(), holding, executables: SortedSet::new(), packed: 0 }
+    }
+
+    /// The names and sizes of the files of a folder, in the order in which to add them.
+    pub fn in_order(listing: &Listing) -> Vec<(String, u64)> {
+        let mut files = Vec::from_iter(listing.files.clone());
+        files.order_by_key(|(name, _)| (name != EXECUTABLES, is_archive(name)));
+        files
+    }
+
+    /// Adds one of them. It need not read `bytes` to the end.
+    pub fn add(&mut self, name: &str, size: u64, bytes: &mut dyn Read, keep: Keep<'_>) -> io::Result<()> {
+        if name == EXECUTABLES {
+            // This has room for the longest names of all files.
+            let names = io::read_to_string(bytes.take(256 * MAX_FILES as u64))?;
+            self.executables.extend(names.lines().map(str::to_owned));
+            return Ok(());
+        }
+        if is_archive(name) {
+            return self.unpack(bytes, keep);
+        }
+        let path = |name: &str| Name::parse(name).ok_or_else(|| refused(format!("{name:?} is no name of a file")));
+        if name == PARAMS_FILE && self.holding == Holding::Inputs {
+            self.tree.insert(path(PARAMS_MARK)?, Node::File(FileEntry::plain(Object::of(&[]))))?;
+        }
+        let mode = if self.executables.contains(name) { 0o755 } else { 0o644 };
+        self.add_file(path(name)?, FileEntry { content: keep(size, bytes)?, mode, modified: None })
+    }
+
+    /// A later file replaces an earlier one, as with `tar x`, unless that is one of our outputs.
+    fn add_file(&mut self, name: Name, file: FileEntry) -> io::Result<()> {
+        if let Some(Node::File(earlier)) = self.tree.get(&name).cloned() {
+            self.tree.remove(&name);
+            if let Some(ours) = name.at_top().filter(|top| self.holding == Holding::Outputs && OURS.contains(top)) {
+                self.tree.insert(aside(ours), Node::File(earlier))?;
+            }
+        }
+        self.tree.insert(name, Node::File(file))
+    }
+
+    fn unpack(&mut self, from: &mut dyn Read, keep: Keep<'_>) -> io::Result<()> {
+        let allowed = Cell::new(MAX_HEADER_BYTES);
+        let mut archive = tar::Archive::new(Limited { from, allowed: &allowed });
+        for entry in archive.entries()? {
+            let mut entry = entry.map_err(wrong_archive)?;
+            allowed.set(entry.size().saturating_add(MAX_HEADER_BYTES));
+            self.packed += 1;
+            if self.packed > MAX_TREE_ENTRIES {
+                return Err(refused(format!("the archives hold more than {MAX_TREE_ENTRIES} files and directories")));
+            }
+            let path = entry.path().map_err(wrong_archive)?.into_owned();
+            let header = entry.header();
+            let mode = if header.mode().is_ok_and(|mode| mode & 0o100 != 0) { 0o755 } else { 0o644 };
+            let seconds = header.mtime().ok().filter(|seconds| ![0, NO_TIME].contains(seconds));
+            let modified = seconds.and_then(|seconds| i64::try_from(seconds).ok()?.checked_mul(1_000_000_000));
+            match (Name::of_path(&path), header.entry_type()) {
+                (_, EntryType::XGlobalHeader) => {}
+                (Some(name), EntryType::Directory) if name.is_empty() => {}
+                (Some(name), EntryType::Directory) => self.tree.insert(name, Node::Directory)?,
+                (Some(name), EntryType::Regular) if !name.is_empty() => {
+                    self.add_file(name, FileEntry { content: keep(entry.size(), &mut entry)?, mode, modified })?;
+                }
+                (Some(_), _) => {
+                    return Err(refused(format!("{path:?} in an archive is neither a file nor a directory")));
+                }
+                (None, _) => return Err(refused(format!("{path:?} in an archive leads out of its directory"))),
+            }
+            io::copy(&mut entry, &mut io::sink())?;
+            allowed.set(MAX_HEADER_BYTES);
+        }
+        Ok(())
+    }
+}
+
+/// The bytes of an archive. It fails when more are read than `allowed`, and at their end, which a complete archive
+/// announces earlier. So a file that is cut never passes for a short one.
+struct Limited<'a, R> {
+    from: R,
+    allowed: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for Limited<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.from.by_ref().take(self.allowed.get()).read(buffer)?;
+        if count == 0 && !buffer.is_empty() {
+            return Err(refused("an archive ends too early, or has a header that is too long"));
+        }
+        self.allowed.set(self.allowed.get() - count as u64);
+        Ok(count)
+    }
+}
+
+fn wrong_archive(error: io::Error) -> io::Error {
+    refused(format!("an archive cannot be read: {}", mutirao_wire::text::printable(&error.to_string())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An archive with one entry, whose name is not checked.
+    fn archive_with(name: &str, kind: EntryType, content: &[u8]) -> Vec<u8> {
+        let mut header = tar::Header::new_gnu();
+        header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
+        header.set_entry_type(kind);
+        header.set_size(content.len() as u64);
+        header.set_cksum();
+        let mut builder = tar::Builder::new(Vec::new());
+        builder.append(&header, content).unwrap();
+        builder.into_inner().unwrap()
+    }
+
+    fn unpacked(mut archive: &[u8]) -> io::Result<Tree> {
+        let mut unpacker = Unpacker::new(Holding::Inputs);
+        unpacker.unpack(&mut archive, &mut |size, from| Object::of_reader(from, size)).map(|()| unpacker.tree)
+    }
+
+    #[test]
+    fn archives_with_links_with_names_that_lead_out_or_without_an_end_are_refused() {
+        let good = archive_with("./a/b", EntryType::Regular, &[7; 2000]);
+        assert_eq!(unpacked(&good).unwrap().file("a/b").unwrap().content, Object::of(&[7; 2000]));
+        let names = ["../x", "a/../../x", "/x", "."].map(|name| archive_with(name, EntryType::Regular, b""));
+        let kinds = [EntryType::Symlink, EntryType::Link, EntryType::Fifo].map(|kind| archive_with("x", kind, b""));
+        let long = archive_with("x", EntryType::GNULongName, &[b'x'; 100_000]);
+        for wrong in names.into_iter().chain(kinds).chain([long, good[..1000].to_vec(), vec![b'x'; 2000]]) {
+            assert_eq!(unpacked(&wrong).unwrap_err().kind(), io::ErrorKind::InvalidInput);
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Deletes the files of a store that nothing needs, those first that were used longest ago.
+//!
+//! The cache may have the bytes of its limit, but never more than it leaves free on the disk. It also gives way at once
+//! when something new does not fit.
+//!
+//! No lock is held while the trim finds out what is needed. Whatever is used meanwhile is not deleted.
+
+use std::collections::HashSet;
+use std::io::{self, ErrorKind};
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use mutirao_sorted::Order;
+
+use super::index::FileId;
+use super::{FileName, Store};
+use crate::listing::Survey;
+
+/// What nobody has used for this long is deleted.
+const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The most objects and records in the cache, because each has an entry in memory.
+const MAX_CACHED_ENTRIES: usize = 500_000;
+
+/// A file that nothing needs.
+struct Unneeded {
+    used: u64,
+    id: FileId,
+    name: Arc<FileName>,
+    bytes: u64,
+    entries: usize,
+    is_old: bool,
+}
+
+impl Store {
+    /// The bytes that are free for files.
+    pub fn room(&self) -> u64 {
+        self.disk.room()
+    }
+
+    /// What the files of the store leave of the limit of the cache. `None` if they have more.
+    pub fn left_of_limit(&self) -> io::Result<Option<u64>> {
+        Ok(self.max_cache_bytes.checked_sub(self.index()?.bytes))
+    }
+
+    /// Fails with `StorageFull` unless the disk can take this many bytes. The cache gives way if necessary.
+    pub fn make_room(&self, bytes: u64) -> io::Result<()> {
+        if self.disk.room() < bytes {
+            self.trim(bytes)?;
+        }
+        match self.disk.room() {
+            room if room >= bytes => Ok(()),
+            room => {
+                let detail = format!("the disk has no room: {bytes} bytes are needed, and {room} are free for files");
+                Err(io::Error::new(ErrorKind::StorageFull, detail))
+            }
+        }
+    }
+
+    /// Brings the cache within its limits, and makes room for `wanted` more bytes if it can.
+    pub fn trim(&self, wanted: u64) -> io::Result<()> {
+        let _one_at_a_time = self.trimming.lock().unwrap_or_else(PoisonError::into_inner);
+        let room = self.disk.room();
+        let is_within = |bytes: u64, entries: usize, room: u64| {
+            bytes <= self.max_cache_bytes.min(room) && entries <= MAX_CACHED_ENTRIES && room >= wanted
+        };
+        let totals =
+            |files: &[Unneeded]| (files.iter().map(|it| it.bytes).sum(), files.iter().map(|it| it.entries).sum());
+        // Finding out what is needed reads all listings, so it is left out while everything would fit into the cache.
+        let all = self.files_except(&HashSet::new(), &HashSet::new())?;
+        let (bytes, entries) = totals(&all);
+        if is_within(bytes, entries, room) && !all.iter().any(|file| file.is_old) {
+            return Ok(());
+        }
+        let (begun, mut unneeded) = self.unneeded()?;
+        let (mut bytes, mut entries) = totals(&unneeded);
+        let mut room = room;
+        unneeded.order_by_key(|file| (!file.is_old, file.used, file.id));
+        for file in unneeded {
+            if is_within(bytes, entries, room) && !file.is_old {
+                break;
+            }
+            let mut index = self.index()?;
+            if index.files.get(&file.id).is_some_and(|it| it.used < begun) {
+                index.remove(file.id);
+                // Without the lock, the same object could arrive again before its old file is deleted.
+                self.disk.remove(&file.name)?;
+                room = room.saturating_add(file.bytes);
+            }
+            bytes -= file.bytes;
+            entries -= file.entries;
+        }
+        Ok(())
+    }
+
+    /// The files that are only a cache now.
+    pub fn cached_files(&self) -> io::Result<Vec<Arc<FileName>>> {
+        Ok(self.unneeded()?.1.into_iter().map(|file| file.name).collect())
+    }
+
+    /// The value of the clock at which the search has begun, and the files that nothing needed then.
+    fn unneeded(&self) -> io::Result<(u64, Vec<Unneeded>)> {
+        let mut index = self.index()?;
+        index.clock += 1;
+        let begun = index.clock;
+        let mut needed = HashSet::new();
+        for pin in index.pins.iter().filter_map(std::sync::Weak::upgrade) {
+            needed.extend(pin.lock().unwrap_or_else(PoisonError::into_inner).iter().copied());
+        }
+        let now = Instant::now();
+        let records =
+            index.records.iter().map(|((set, _), it)| (set.clone(), it.roots.clone(), it.file, it.fresh_until));
+        let records = Vec::from_iter(records);
+        drop(index);
+
+        let mut live = HashSet::from_iter(records.iter().map(|(set, ..)| set.clone()));
+        (self.needs)(&mut live)?;
+        let mut with_records = HashSet::new();
+        let mut survey = Survey::default();
+        let mut reader = self.reader();
+        for (_, roots, file, _) in
+            records.iter().filter(|(set, .., fresh_until)| now < *fresh_until || live.contains(set))
+        {
+            with_records.insert(*file);
+            for root in roots {
+                survey.add(*root, &mut |listing| match reader.load(listing) {
+                    Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => Ok(None),
+                    loaded => loaded.map(Some),
+                })?;
+            }
+        }
+        needed.extend(survey.objects);
+        Ok((begun, self.files_except(&needed, &with_records)?))
+    }
+
+    fn files_except(&self, objects: &HashSet<crate::Object>, files: &HashSet<FileId>) -> io::Result<Vec<Unneeded>> {
+        let index = self.index()?;
+        let mut found = Vec::new();
+        for (id, file) in index.files.iter().filter(|(id, _)| !files.contains(id)) {
+            let contents = &file.contents;
+            if objects.is_empty() || !contents.objects.iter().chain(&contents.known).any(|it| objects.contains(it)) {
+                found.push(Unneeded {
+                    used: file.used,
+                    id: *id,
+                    name: Arc::clone(&file.name),
+                    bytes: file.bytes,
+                    entries: contents.objects.len() + contents.known.len() + contents.folders.len(),
+                    is_old: file.used_at.elapsed().is_ok_and(|age| age > KEPT_FOR),
+                });
+            }
+        }
+        Ok(found)
+    }
+}

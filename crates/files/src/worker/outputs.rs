@@ -1,0 +1,134 @@
+//! Finds the outputs of a run: everything in its directory that is new, or has another content, time or mode.
+
+use std::fs::{self, Metadata};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::{Checkout, Placed, walk};
+use crate::attached::{OURS, aside};
+use crate::local::{Local, Origin, Stamp, hash_file};
+use crate::{MAX_ENTRIES, Name, Node, Tree, too_large};
+
+/// What a run has written.
+#[derive(Default)]
+pub struct Outputs {
+    pub tree: Tree,
+    /// Where the bytes are, as long as the [`Checkout`] exists.
+    pub local: Local,
+    /// The names of special files, of links that lead out, and of what is in a directory and cannot be sent. They do
+    /// not fail the job, because programs leave much in directories that nobody wants.
+    pub left_behind: Vec<String>,
+    /// Why files at the top cannot be sent. They fail the job.
+    pub refusals: Vec<String>,
+    /// The size of the largest file that the master takes.
+    max_bytes: u64,
+}
+
+impl Checkout {
+    /// Looks at everything in the directory.
+    pub fn outputs(&mut self, max_bytes: u64) -> io::Result<Outputs> {
+        let mut outputs = Outputs { max_bytes, ..Outputs::default() };
+        let dir = self.dir();
+        if !dir.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+            return Ok(outputs);
+        }
+        let mut changed: Vec<PathBuf> = Vec::new();
+        walk(&dir, &Name::default(), &mut |name, path, found| {
+            let placed = self.placed.get(name);
+            let is_doubtful = |it: &Placed| found.is_file() && (it.is_unsettled || !self.shows_changes);
+            let is_untouched = placed.is_some_and(|it| it.is_as_placed(found));
+            if is_untouched && !placed.is_some_and(is_doubtful) {
+                return Ok(found.is_dir());
+            }
+            let is_output = outputs.add(name, path, found, placed);
+            if (is_output || !is_untouched) && changed.last().is_none_or(|above| !path.starts_with(above)) {
+                changed.push(path.to_owned());
+            }
+            let is_entered = found.is_dir() && (!is_output || outputs.tree.get(name).is_some());
+            Ok(is_entered)
+        })?;
+        outputs.replace_loose_links(&dir);
+        let beside = fs::read_dir(&self.root)?.flatten().filter(|entry| entry.file_name() != super::FILES);
+        changed.extend(beside.map(|entry| entry.path()));
+        self.changed = self.is_intact().then_some(changed);
+        Ok(outputs)
+    }
+
+    /// Adds one of our outputs that is beside the directory, if it is there.
+    pub fn add_ours(&mut self, outputs: &mut Outputs, plain: &str) {
+        let path = self.root.join(plain);
+        let Ok(found) = path.symlink_metadata() else { return };
+        let name = Name::parse(plain).filter(|name| outputs.tree.get(name).is_none()).unwrap_or_else(|| aside(plain));
+        if found.is_file() {
+            outputs.add_file(&name, &path, &found, None);
+        }
+        self.changed.iter_mut().for_each(|changed| changed.push(path.clone()));
+    }
+}
+
+impl Outputs {
+    /// Adds an entry that may have been touched, unless it is still the input that was `placed` there. Returns whether
+    /// it is something else, also if that cannot be sent.
+    fn add(&mut self, name: &Name, path: &Path, found: &Metadata, placed: Option<&Placed>) -> bool {
+        let is_reserved = name.depth() == 1 && OURS.iter().any(|ours| aside(ours) == *name);
+        let node = match found.file_type() {
+            _ if is_reserved || self.tree.len() + OURS.len() >= MAX_ENTRIES => None,
+            kind if kind.is_file() => return self.add_file(name, path, found, placed),
+            kind if kind.is_dir() => can_enter(path).then_some(Node::Directory),
+            _ => fs::read_link(path).ok().map(|text| Node::Link(text.into_os_string().into_encoded_bytes())),
+        };
+        if node.is_some() && node.as_ref() == placed.map(|it| &it.node) {
+            return false;
+        }
+        if node.is_none_or(|node| self.tree.insert(name.clone(), node).is_err()) {
+            self.left_behind.push(format!("{name}{}", if found.is_dir() { "/" } else { "" }));
+        }
+        true
+    }
+
+    fn add_file(&mut self, name: &Name, path: &Path, found: &Metadata, placed: Option<&Placed>) -> bool {
+        let now = Stamp::of(found);
+        let before =
+            placed.filter(|it| (it.stamp.size, it.stamp.modified, it.stamp.mode) == (now.size, now.modified, now.mode));
+        let is_allowed = |size| if size > self.max_bytes { Err(too_large("it", self.max_bytes)) } else { Ok(()) };
+        let hashed = is_allowed(if before.is_some() { 0 } else { now.size }).and_then(|()| hash_file(path));
+        if let (Ok((content, _)), Some(Placed { node: Node::File(input), .. })) = (&hashed, before)
+            && input.content == *content
+        {
+            return false;
+        }
+        let added = hashed.and_then(|(content, stamp)| {
+            is_allowed(content.size)?;
+            self.local.files.insert(content, Origin::Path(path.to_owned(), stamp));
+            self.tree.insert(name.clone(), Node::File(stamp.entry(content)))
+        });
+        match added {
+            Err(error) if name.depth() == 1 => self.refusals.push(format!("the output {name:?} is lost: {error}")),
+            Err(_) => self.left_behind.push(name.to_string()),
+            Ok(()) => {}
+        }
+        true
+    }
+
+    /// A link whose target is no output would lead nowhere at the client. One that leads to a file in the directory
+    /// becomes a copy of that, and any other is left behind.
+    fn replace_loose_links(&mut self, dir: &Path) {
+        let is_loose =
+            |(name, node): &(&Name, &Node)| matches!(node, Node::Link(_)) && self.tree.resolve(name).is_none();
+        for name in Vec::from_iter(self.tree.iter().filter(is_loose).map(|(name, _)| name.clone())) {
+            self.tree.remove(&name);
+            let real = name.to_path().and_then(|path| fs::canonicalize(dir.join(path))).ok();
+            let real = real.filter(|real| fs::canonicalize(dir).is_ok_and(|dir| real.starts_with(dir)));
+            match real.and_then(|real| Some((real.metadata().ok().filter(Metadata::is_file)?, real))) {
+                Some((found, real)) => _ = self.add_file(&name, &real, &found, None),
+                None => self.left_behind.push(name.to_string()),
+            }
+        }
+    }
+}
+
+/// Whether a directory can be listed, and its entries can be reached.
+fn can_enter(dir: &Path) -> bool {
+    fs::read_dir(dir)
+        .is_ok_and(|mut entries| entries.next().is_none_or(|first| first.and_then(|it| it.metadata()).is_ok()))
+}

@@ -1,0 +1,61 @@
+//! Keeps the files of a [`Store`](mutirao_files::store::Store) in the state directory, as one set that no job can name.
+//! So they are sealed, converted and saved in backups like the files of all other sets.
+
+use std::io;
+use std::time::SystemTime;
+
+use mutirao_files::ReadSeek;
+use mutirao_files::store::{Disk, FileName, Writing};
+use mutirao_store::files::{FileStore, Upload};
+
+/// That set.
+pub(super) const OBJECTS: &str = "+store";
+
+pub(super) struct StateDisk(pub(super) FileStore);
+
+impl Disk for StateDisk {
+    fn list(&self) -> io::Result<Vec<(FileName, u64, SystemTime)>> {
+        let found = self.0.all(OBJECTS)?.into_iter();
+        Ok(found
+            .map(|it| {
+                (FileName { content: it.folder, scope: it.name, is_complete: it.is_complete }, it.bytes, it.written)
+            })
+            .collect())
+    }
+
+    fn read(&self, name: &FileName) -> io::Result<Box<dyn ReadSeek>> {
+        Ok(match name.is_complete {
+            true => Box::new(self.0.read(OBJECTS, &name.content, &name.scope)?),
+            false => Box::new(self.0.read_part(OBJECTS, &name.content, &name.scope)?),
+        })
+    }
+
+    fn write(&self, name: &FileName, from: u64, size: u64) -> io::Result<Box<dyn Writing + '_>> {
+        Ok(Box::new(Growing(self.0.write(OBJECTS, &name.content, &name.scope, from, Some(size))?)))
+    }
+
+    fn remove(&self, name: &FileName) -> io::Result<()> {
+        self.0.remove_file(OBJECTS, &name.content, &name.scope, name.is_complete)
+    }
+
+    fn room(&self) -> u64 {
+        self.0.room()
+    }
+}
+
+struct Growing<'a>(Upload<'a>);
+
+impl Writing for Growing<'_> {
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.append(bytes).map_err(as_full)
+    }
+
+    fn end(self: Box<Self>) -> io::Result<()> {
+        self.0.end().map(drop).map_err(as_full)
+    }
+}
+
+/// A quota is a full disk too.
+fn as_full(error: io::Error) -> io::Error {
+    if error.kind() == io::ErrorKind::QuotaExceeded { io::Error::new(io::ErrorKind::StorageFull, error) } else { error }
+}

@@ -1,0 +1,171 @@
+//! Decides on the event loop what a request on a link may do. Each request is decided anew, so a pass ends with its job
+//! and a token with its revocation.
+
+use std::io::{self, ErrorKind};
+
+use mutirao_auth::Rights;
+use mutirao_core::{CoreInput, FileNews};
+use mutirao_files::link::{Action, Request, cut};
+use mutirao_files::refused;
+use mutirao_files::store::{Folder, Scope};
+use mutirao_os::wall_clock;
+use mutirao_wire::files::{INPUTS, OF_APP, attempt_of, folder_of, is_optional};
+use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, Permission, ServerId, ServiceName};
+
+use super::folders::{Inheritance, Place};
+use super::passes::Pass;
+use super::relay::Upstream;
+use crate::event_loop::reactor::Reactor;
+
+/// What a request may do.
+pub(super) enum Grant {
+    /// Read the inputs of a job: those in this set, and what it gets from its predecessors. The attempt is the one that
+    /// waits for them.
+    Inputs(String, Option<Inheritance>, Option<Attempt>),
+    /// Read the outputs of a job. The scope is that of the reader.
+    Outputs(Place, Scope),
+    Write(Writing),
+    /// Have the borrower of a guest decide.
+    Relay(Upstream),
+}
+
+/// The right to record these folders.
+pub(super) struct Writing {
+    pub(super) scope: Scope,
+    pub(super) folders: Vec<Folder>,
+    pub(super) hold: Option<String>,
+    /// The attempt whose outputs they are.
+    pub(super) attempt: Option<Attempt>,
+}
+
+fn forbidden(detail: &str) -> io::Error {
+    io::Error::new(ErrorKind::PermissionDenied, detail)
+}
+
+fn as_error(error: ErrorAnswer) -> io::Error {
+    let kind = match error.code {
+        ErrorCode::NotFound => ErrorKind::NotFound,
+        ErrorCode::Unauthorized | ErrorCode::Forbidden => ErrorKind::PermissionDenied,
+        _ => ErrorKind::InvalidInput,
+    };
+    io::Error::new(kind, error.detail)
+}
+
+/// Clients that may see the same jobs may know of each other's files.
+fn scope_of(rights: &Rights) -> Scope {
+    match rights.user() {
+        Some(user) => Scope::of(&format!("user {}", user.name())),
+        None => Scope::of(&format!("clients {:?}", rights.method_patterns())),
+    }
+}
+
+impl Reactor {
+    /// `rights`: those with which the link was opened. If they are over, the link is cut, and its client shows a new token
+    /// on the next one.
+    pub(super) fn grant(&mut self, rights: &Rights, request: &Request) -> io::Result<Grant> {
+        if let Some(pass) = &request.pass {
+            return match Pass::read(pass, self.access.passes.as_ref()) {
+                Some(Pass::Own(folder, lender)) => self.grant_to_attempt(folder, lender, request),
+                Some(Pass::Guest(folder, borrower, pass)) => self.grant_to_guest(&folder, &borrower, pass),
+                _ => Err(forbidden("the pass is not from this master")),
+            };
+        }
+        self.access.authority.recheck(rights, wall_clock().as_secs()).map_err(|error| cut(error.detail))?;
+        if request.action == Action::Put {
+            return self.grant_writing(rights, request).map(Grant::Write);
+        }
+        if rights.user().is_none() {
+            rights.require(Permission::Read).map_err(as_error)?;
+        }
+        let job = request.job_id.as_deref().ok_or_else(|| refused("expected PASS or JOB_ID"))?;
+        let (set, folder) =
+            mutirao_http::outputs_of(self.core.view(), rights, job, self.scheduler.now).map_err(as_error)?;
+        Ok(Grant::Outputs(Place { set, folder, result: None }, scope_of(rights)))
+    }
+
+    fn grant_writing(&self, rights: &Rights, request: &Request) -> io::Result<Writing> {
+        let has_ticket = |set: &str| {
+            let both = request.ticket.as_ref().zip(self.access.authority.secret.as_ref());
+            both.is_some_and(|(ticket, secret)| secret.admits(ticket, set, "*", false, wall_clock().as_secs()))
+        };
+        let stored = |set: &str, is_copy: bool| {
+            let name = ServiceName::new(set).filter(|_| !set.starts_with(OF_APP) && (is_copy || !is_optional(set)));
+            let name =
+                name.ok_or_else(|| refused("expected a SET of 1 to 64 letters, digits, _ and -, without _ first"))?;
+            match rights.user() {
+                _ if is_copy && (rights.has_all_methods() || has_ticket(set)) => Ok(name),
+                _ if is_copy => return Err(forbidden("only masters may name a FOLDER")),
+                Some(user) => user.stored_set(set),
+                None => rights.require(Permission::Submit).map(|()| name),
+            }
+            .map(|name| name.to_string())
+            .map_err(as_error)
+        };
+        let mut folders = Vec::new();
+        for Folder { set, folder, roots } in &request.folders {
+            let is_copy = !folder.is_empty();
+            if roots.len() > 8 || (is_copy && ServiceName::new(folder).is_none()) {
+                return Err(refused("expected at most 8 ROOTS, and a FOLDER of letters, digits, _ and -"));
+            }
+            let folder = if is_copy { folder } else { INPUTS }.to_owned();
+            folders.push(Folder { set: stored(set, is_copy)?, folder, roots: roots.clone() });
+        }
+        if folders.is_empty() {
+            return Err(refused("expected FOLDERS"));
+        }
+        let hold = request.hold.as_deref().map(|set| stored(set, false)).transpose()?;
+        let is_copy = request.folders.iter().all(|it| !it.folder.is_empty());
+        Ok(Writing {
+            scope: if is_copy { Scope::of("masters") } else { scope_of(rights) },
+            folders,
+            hold,
+            attempt: None,
+        })
+    }
+
+    fn grant_to_attempt(&mut self, folder: String, lender: Option<String>, request: &Request) -> io::Result<Grant> {
+        let over = || forbidden("the job of this pass has ended");
+        let attempt = attempt_of(&folder).ok_or_else(over)?;
+        let (set, job) = self.core.view().files_of(&attempt.job_id, self.scheduler.now).ok_or_else(over)?;
+        // The master may have given up an attempt that has run out of time just before its worker sends what it has.
+        if job.status.is_ended() && (request.action != Action::Put || folder != folder_of(&job)) {
+            return Err(over());
+        }
+        if request.action == Action::Put {
+            let [Folder { roots, .. }] = &request.folders[..] else { return Err(refused("expected one of FOLDERS")) };
+            let folders = vec![Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() }];
+            let scope = Scope::of(&format!("workers {lender:?}"));
+            return Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt) }));
+        }
+        if !request.next {
+            return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(over);
+        }
+        if request.action == Action::Roots {
+            self.pass_core_input(CoreInput::Files(Box::new(attempt.clone()), FileNews::WantsNext));
+        }
+        let next = self.core.view().promised_after(&attempt.job_id).and_then(|next| self.inputs_of(&next, None));
+        next.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "no job waits for this worker"))
+    }
+
+    fn inputs_of(&self, job: &JobId, attempt: Option<Attempt>) -> Option<Grant> {
+        let view = self.core.view();
+        let (set, _) = view.files_of(job, self.scheduler.now)?;
+        let inheritance = match view.after_of(job) {
+            Some(after) => {
+                let tag = format!("{} {:?}", view.predecessors_tag(job)?, after.methods);
+                Some(Inheritance { job: job.clone(), tag, take: after.take.clone() })
+            }
+            None => None,
+        };
+        Some(Grant::Inputs(set.to_string(), inheritance, attempt))
+    }
+
+    fn grant_to_guest(&mut self, folder: &str, borrower: &str, pass: String) -> io::Result<Grant> {
+        let slots = self.core.view().slots();
+        let guest = attempt_of(folder).zip(ServerId::new(borrower));
+        let guest = guest.filter(|(attempt, id)| slots.is_some_and(|slots| slots.is_guest_of(id, attempt)));
+        let (_, borrower) = guest.ok_or_else(|| forbidden("the job of this pass does not run here any more"))?;
+        let away = || io::Error::new(ErrorKind::ResourceBusy, "the master of the job is not connected");
+        self.upstream(&borrower, pass).map(Grant::Relay).ok_or_else(away)
+    }
+}

@@ -1,0 +1,217 @@
+//! Serves the requests of one link for files, on a thread. The event loop decides for each what it may do; see `grants`.
+
+use std::cell::{Cell, RefCell};
+use std::io::{self, ErrorKind, Read};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use mutirao_auth::Rights;
+use mutirao_core::FileNews;
+use mutirao_files::link::{Action, Answer, Link, Request, is_cut};
+use mutirao_files::store::{Pin, Reader, Scope};
+use mutirao_files::{LARGE, MAX_ENTRIES, Object, Pulse, Pulsing, Source, refused};
+use mutirao_wire::Attempt;
+use mutirao_wire::files::INPUTS;
+
+use super::Shared;
+use super::folders::{Held, Inheritance, Inherited, Place};
+use super::grants::{Grant, Writing};
+
+/// The links that a master serves at a time. Each has a thread. From half as many on, none is kept open for later.
+pub(super) const MAX_SERVED: usize = 512;
+
+/// How often the core is told that outputs are still arriving.
+const TELL_EVERY: Duration = Duration::from_millis(500);
+
+/// What a link remembers between the rounds of one upload.
+#[derive(Default)]
+struct Upload {
+    /// Keeps what has arrived.
+    pin: Option<Pin>,
+    /// The set that this link has put on hold.
+    held: Option<String>,
+}
+
+/// Serves a link until it is closed or silent. `rights`: those of whoever has opened it.
+pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Result<()> {
+    let mut upload = Upload::default();
+    loop {
+        let request = link.read_request().map(Arc::new);
+        let granted = request.and_then(|request| {
+            let rights = rights.clone();
+            shared.ask(move |reactor| Ok((reactor.grant(&rights, &request)?, request)))?
+        });
+        let mut has_next_round = false;
+        match granted {
+            Err(error) => link.answer(Err(error))?,
+            Ok((Grant::Relay(upstream), request)) => has_next_round = upstream.serve(shared, &request, &mut link)?,
+            Ok((Grant::Write(writing), _)) => {
+                let answer = upload.receive(shared, &writing, &mut link);
+                has_next_round = answer.as_ref().is_ok_and(|answer| !answer.missing.is_empty());
+                upload.pin.take_if(|_| !has_next_round);
+                shared.note_shortage(answer.as_ref().err(), writing.attempt.as_ref());
+                link.answer(answer)?;
+            }
+            Ok((Grant::Inputs(set, inheritance, attempt), request)) => {
+                let found = with_beats(&mut link, |pulse| Offer::of_inputs(shared, &set, inheritance.as_ref(), pulse));
+                shared.note_shortage(found.as_ref().err(), attempt.as_ref());
+                read(shared, found, &request, &mut link).map(drop)?;
+            }
+            Ok((Grant::Outputs(place, scope), request)) => {
+                if read(shared, Offer::of_outputs(shared, &place, &request), &request, &mut link)? {
+                    // Without it, a result that becomes the input of the next job would be uploaded again.
+                    let _: io::Result<()> = adopt_large(shared, scope, &request);
+                }
+            }
+        }
+        if !has_next_round && shared.links.load(Relaxed) > MAX_SERVED / 2 {
+            return Ok(());
+        }
+    }
+}
+
+/// Does work that may take long, and keeps the other side of the link waiting meanwhile.
+pub(super) fn with_beats<T>(link: &mut Link, work: impl FnOnce(Pulse<'_>) -> T) -> T {
+    let link = RefCell::new(link);
+    work(&|| link.borrow_mut().beat())
+}
+
+impl Shared {
+    /// Gives an attempt time if it has to wait for room.
+    pub(super) fn note_shortage(&self, error: Option<&io::Error>, attempt: Option<&Attempt>) {
+        if let Some(attempt) = attempt.filter(|_| error.is_some_and(|error| error.kind() == ErrorKind::StorageFull)) {
+            self.tell(attempt, FileNews::AwaitsRoom);
+        }
+    }
+}
+
+impl Upload {
+    fn receive(&mut self, shared: &Shared, writing: &Writing, link: &mut Link) -> io::Result<Answer> {
+        if let Some(set) = writing.hold.as_ref().filter(|set| self.held.as_ref() != Some(set)) {
+            shared.sets.hold(set, true)?;
+            self.held = Some(set.clone());
+        }
+        for inputs in writing.folders.iter().filter(|it| it.folder == INPUTS) {
+            if shared.sets.has(&inputs.set) && !shared.sets.list(&inputs.set, INPUTS)?.files.is_empty() {
+                return Err(refused("the set has plain files already"));
+            }
+        }
+        let pin = self.pin.take().map_or_else(|| shared.store.pin(), Ok)?;
+        let mut intake = shared.store.intake(writing.scope, self.pin.insert(pin));
+        let tell_at = Cell::new(Instant::now() + TELL_EVERY);
+        let pulse = || {
+            if let Some(attempt) = writing.attempt.as_ref().filter(|_| tell_at.get() <= Instant::now()) {
+                tell_at.set(Instant::now() + TELL_EVERY);
+                shared.tell(attempt, FileNews::Delivers);
+            }
+            Ok(())
+        };
+        let mut receive = || {
+            while let Some((object, from)) = link.next_object()? {
+                intake.receive(object, from, &mut Pulsing(&mut *link, &pulse))?;
+            }
+            Ok(())
+        };
+        if let Err(error) = receive() {
+            // What has arrived is kept for the next try.
+            let _: io::Result<()> = intake.flush();
+            return Err(error);
+        }
+        let max_bytes = shared.sets.max_bytes;
+        let mut missing = intake.complete(&writing.folders, max_bytes)?;
+        if let Some(attempt) = writing.attempt.as_ref().filter(|_| !missing.is_empty()) {
+            shared.tell(attempt, FileNews::Delivers);
+            // An input that the job has copied or renamed need not come back.
+            let roots = shared.store.roots(&writing.folders[0].set, INPUTS)?.unwrap_or_default();
+            let inputs = shared.closures(&roots, &|| Ok(()))?;
+            let wanted = missing.iter().map(|(object, _)| *object);
+            let known = Vec::from_iter(wanted.filter(|object| inputs.iter().any(|all| all.contains(object))));
+            if !known.is_empty() {
+                intake.adopt(&known)?;
+                missing = intake.complete(&writing.folders, max_bytes)?;
+            }
+        }
+        Ok(Answer { missing, ..Answer::default() })
+    }
+}
+
+/// The trees that a request may read.
+struct Offer {
+    answer: Answer,
+    inherited: Option<Arc<Inherited>>,
+}
+
+impl Offer {
+    fn of_inputs(shared: &Shared, set: &str, inheritance: Option<&Inheritance>, pulse: Pulse<'_>) -> io::Result<Offer> {
+        let roots = shared.inputs(set, pulse)?;
+        let inherited = inheritance.map(|it| shared.inherited(it, pulse)).transpose()?;
+        Ok(Offer {
+            answer: Answer { roots, after: inherited.as_ref().map(|it| it.root), ..Answer::default() },
+            inherited,
+        })
+    }
+
+    fn of_outputs(shared: &Shared, place: &Place, request: &Request) -> io::Result<Offer> {
+        let mut answer = Answer::default();
+        match shared.held(place)? {
+            Held::Roots(roots) => answer.roots = roots,
+            Held::Plain(listing) => answer.plain = !listing.files.is_empty(),
+            Held::Attached(..) => {}
+        }
+        if let Some((last, content)) = &request.input {
+            let inputs = shared.store.tree(&shared.inputs(&place.set, &|| Ok(()))?, MAX_ENTRIES)?;
+            answer.is_input =
+                inputs.files().any(|(name, file)| file.content == *content && name.last().to_string() == *last);
+        }
+        Ok(Offer { answer, inherited: None })
+    }
+
+    /// Fails unless the request wants only objects of these trees, and the store has them.
+    fn check(&self, shared: &Shared, request: &Request, pulse: Pulse<'_>) -> io::Result<()> {
+        let closures = shared.closures(&self.answer.roots, pulse)?;
+        let is_in_memory = |object: &Object| self.inherited.as_ref().is_some_and(|it| it.listings.contains_key(object));
+        let stored = Vec::from_iter(request.objects.iter().map(|(object, _)| *object).filter(|it| !is_in_memory(it)));
+        let is_offered = |object: &Object| {
+            let is_inherited = || self.inherited.as_ref().is_some_and(|it| it.contents.contains(object));
+            object.size == 0 || closures.iter().any(|all| all.contains(object)) || is_inherited()
+        };
+        if !stored.iter().all(is_offered) || request.objects.iter().any(|(object, from)| *from > object.size) {
+            return Err(io::Error::new(ErrorKind::PermissionDenied, "an object is not among the files of this job"));
+        }
+        shared.store.check_presence(&stored)?;
+        stored.first().filter(|_| request.verify).map_or(Ok(()), |first| shared.store.verify(*first))
+    }
+}
+
+/// The objects of an [`Offer`].
+struct Offered<'a>(&'a Offer, Reader<'a>);
+
+impl Source for Offered<'_> {
+    fn read(&mut self, object: Object, from: u64) -> io::Result<Box<dyn Read + '_>> {
+        match self.0.inherited.as_ref().and_then(|it| it.listings.get(&object)) {
+            Some(listing) => Ok(Box::new(&listing[from as usize..])),
+            None => self.1.read(object, from),
+        }
+    }
+}
+
+/// Answers `ROOTS` or `GET`. Returns whether objects were sent.
+fn read(shared: &Shared, offer: io::Result<Offer>, request: &Request, link: &mut Link) -> io::Result<bool> {
+    let offer = match offer {
+        Ok(offer) if request.action == Action::Get => offer,
+        other => return link.answer(other.map(|offer| offer.answer)).map(|()| false),
+    };
+    match with_beats(link, |pulse| offer.check(shared, request, pulse)) {
+        Ok(()) => link.answer_with(&request.objects, &mut Offered(&offer, shared.store.reader())).map(|()| true),
+        Err(error) if is_cut(&error) => Err(error),
+        Err(error) => link.answer(Err(error)).map(|()| false),
+    }
+}
+
+fn adopt_large(shared: &Shared, scope: Scope, request: &Request) -> io::Result<()> {
+    let mut intake = shared.store.intake(scope, &shared.store.pin()?);
+    intake
+        .adopt(&Vec::from_iter(request.objects.iter().map(|(object, _)| *object).filter(|it| it.size >= 4 * LARGE)))?;
+    intake.flush()
+}

@@ -1,0 +1,132 @@
+//! Deletes the files that no job needs any more: the plain files of sets at once, and objects when they leave the cache.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{io, mem};
+
+use mutirao_sorted::SortedMap;
+use mutirao_store::files::FileStore;
+use mutirao_wire::ServiceName;
+use mutirao_wire::files::parent_of;
+use mutirao_wire::time::Time;
+
+use super::disk::OBJECTS;
+use super::{Files, HOUR, ask};
+use crate::event_loop::mailbox::Post;
+use crate::event_loop::reactor::Reactor;
+
+/// A set that no job uses is deleted after this time. Until then its upload can be resumed.
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+/// How often the cache is brought within its limits.
+const TRIM_PAUSE: Duration = Duration::from_secs(60);
+
+/// How soon that is done after files were released. The store keeps a new record for a little less.
+const TRIM_AFTER_RELEASE: Duration = Duration::from_secs(4);
+
+/// Keeps those of some sets that are on hold, or that a job names.
+pub(super) fn keep_needed(sets: &mut HashSet<String>, plain: &FileStore, post: &Post) -> io::Result<()> {
+    // Holds come first, because a client ends its hold only after its last job was accepted.
+    let names = HashSet::<&str>::from_iter(sets.iter().flat_map(|set| [Some(set.as_str()), parent_of(set)]).flatten());
+    let held = HashSet::<String>::from_iter(names.into_iter().filter(|set| plain.is_held(set)).map(str::to_owned));
+    let is_held = |set: &String| held.contains(set) || parent_of(set).is_some_and(|parent| held.contains(parent));
+    let mut unused = HashSet::<String>::from_iter(sets.iter().filter(|set| !is_held(set)).cloned());
+    let unused = ask(post, move |reactor| {
+        reactor.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
+        unused
+    })?;
+    sets.retain(|set| !unused.contains(set));
+    Ok(())
+}
+
+impl Reactor {
+    /// Deletes the sets that were released or abandoned, except those that are in use or claimed. A hold protects a set
+    /// until it counts as abandoned. One sweep runs at a time.
+    pub(super) fn sweep(&mut self) {
+        self.files.claims.expire(self.scheduler.now);
+        let released = Vec::from_iter(mem::take(&mut self.files.released).iter().map(ToString::to_string));
+        let searches = self.files.search_at <= self.scheduler.now;
+        if searches {
+            self.files.search_at = self.scheduler.now + HOUR;
+        } else if released.is_empty() {
+            return;
+        }
+        let shared = Arc::clone(&self.files.shared);
+        let next = mem::replace(&mut self.files.sweep_at, Time::FAR);
+        let find = move || {
+            let has_records = shared.store.release(&released).unwrap_or(false);
+            let idle = if searches { shared.sets.idle_sets(ABANDONED_AFTER) } else { Vec::new() };
+            let idle = idle.into_iter().filter(|set| set != OBJECTS).map(|set| (set, true));
+            let released = released.into_iter().filter(|set| shared.sets.has(set)).map(|set| (set, false));
+            Ok((released.chain(idle).collect(), has_records))
+        };
+        self.scheduler.in_background(find, move |reactor, found: io::Result<(SortedMap<String, bool>, bool)>| {
+            let (mut unused, has_records) = found.unwrap_or_default();
+            if has_records {
+                reactor.files.trim_soon(reactor.scheduler.now + TRIM_AFTER_RELEASE);
+            }
+            let shared = Arc::clone(&reactor.files.shared);
+            if !unused.is_empty() {
+                reactor.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
+                unused.retain(|set, _| !reactor.may_serve_an_app(set));
+            }
+            let (deleting, deleted) = crossbeam_channel::bounded(0);
+            let Files { claims, released, .. } = &mut reactor.files;
+            unused.retain(|set, is_abandoned| {
+                let is_free = claims.begin_deleting(set, &deleted);
+                // The job of a claim may never come, so the next sweep looks again.
+                if !is_free && !*is_abandoned {
+                    released.extend(ServiceName::new(set));
+                }
+                is_free
+            });
+            let remove = move || {
+                let due = unused.iter().filter(|(set, is_abandoned)| **is_abandoned || !shared.sets.is_held(set));
+                for error in due.filter_map(|(set, _)| shared.sets.remove(set).err()) {
+                    log::warn!(target: crate::LOG, "cannot delete files that no job uses: {error}");
+                }
+                drop(deleting);
+                Ok(())
+            };
+            reactor.scheduler.in_background(remove, move |reactor, _| {
+                reactor.files.claims.end_deleting();
+                reactor.files.sweep_at = next;
+            });
+        });
+    }
+
+    /// Brings the cache within its limits, and forgets what was kept in memory for transfers that are over.
+    pub(super) fn trim(&mut self) {
+        self.files.trim_at = Time::FAR;
+        self.files.is_trimming = true;
+        self.files.pools.values().for_each(|pool| pool.tidy());
+        let shared = Arc::clone(&self.files.shared);
+        let trim = move || {
+            let begun = Instant::now();
+            shared.forget_older_than(TRIM_AFTER_RELEASE / 2);
+            shared.store.trim(0).and_then(|()| shared.trim_spares()).map(|()| begun.elapsed())
+        };
+        self.scheduler.in_background(trim, |reactor, took| {
+            if let Err(error) = &took {
+                log::warn!(target: crate::LOG, "cannot delete files from the cache: {error}");
+            }
+            // With very many files, a trim must not take much of the time.
+            let now = reactor.scheduler.now;
+            reactor.files.trim_at =
+                reactor.files.trim_at.min(now + TRIM_PAUSE).max(now + took.unwrap_or(TRIM_PAUSE / 20) * 20);
+            reactor.files.is_trimming = false;
+        });
+    }
+}
+
+impl Files {
+    /// Says that the store is in use. It is trimmed from then on.
+    pub(super) fn is_used(&mut self, now: Time) {
+        self.trim_soon(now + TRIM_PAUSE);
+    }
+
+    fn trim_soon(&mut self, at: Time) {
+        self.trim_at = self.trim_at.min(at);
+    }
+}

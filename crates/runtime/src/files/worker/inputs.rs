@@ -1,0 +1,249 @@
+//! Gets the inputs of a run into the store of its worker, and from there into its directory. Everything blocks.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::RecvTimeoutError;
+use mutirao_files::after::{DIRECTORY, MAX_SELECTED};
+use mutirao_files::link::{Answer, Peer, Request};
+use mutirao_files::local::make_place;
+use mutirao_files::sets::{Holding, Remote, bundle};
+use mutirao_files::store::{Folder, Pin, Scope};
+use mutirao_files::worker::Checkout;
+use mutirao_files::{MAX_ENTRIES, Name, Node, Object, Pulse, Tree, refused};
+use mutirao_service::Workspace;
+use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, Listing, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_optional};
+use mutirao_wire::{Json, MAX_LINE_BYTES};
+
+use super::Supply;
+use crate::files::Shared;
+use crate::files::folders::check_inputs;
+
+/// A longer file of parameters is not read into memory. The service gets only its path.
+const MAX_READ_PARAMS: u64 = 16 << 20;
+
+/// How long a job runs before its worker asks for the next one. By then all free slots have got jobs of their own.
+const PREFETCH_AFTER: Duration = Duration::from_millis(50);
+
+/// What a run finds in its directory.
+pub(in crate::files) struct Inputs {
+    tree: Tree,
+    /// The contents of its files.
+    objects: Vec<Object>,
+    /// The file that is its standard input.
+    input: Option<Name>,
+    /// Whether `params.json` takes the place of `PARAMS`.
+    gives_params: bool,
+}
+
+impl Inputs {
+    /// `after`: what it gets from its predecessors.
+    fn new(mut tree: Tree, after: Option<&Tree>) -> io::Result<Inputs> {
+        let name = |text| Name::parse(text).expect("our names are valid");
+        let gives_params = tree.remove(&name(PARAMS_MARK)).is_some();
+        let mut at_top = tree.iter().filter(|(it, _)| it.depth() == 1 && it.at_top() != Some(PARAMS_FILE));
+        let only = at_top.next().filter(|_| at_top.next().is_none()).map(|(only, _)| only.clone());
+        let input =
+            [Some(name(STDIN_FILE)), only].into_iter().flatten().find(|it| matches!(tree.get(it), Some(Node::File(_))));
+        drop(at_top);
+        if let Some(after) = after {
+            if tree.get(&name(DIRECTORY)).is_some_and(|node| *node != Node::Directory) {
+                return Err(refused(format!(
+                    "an input is named `{DIRECTORY}`, like the directory for the predecessors"
+                )));
+            }
+            tree.underlay(after);
+        }
+        let objects = tree.files().map(|(_, file)| file.content).collect();
+        Ok(Inputs { tree, objects, input, gives_params })
+    }
+}
+
+/// A directory that is ready for its run.
+pub(super) struct Provided {
+    pub(super) checkout: Checkout,
+    /// The parameters, if they are among the inputs.
+    pub(super) params: Option<Json>,
+    /// How long it has waited for the master to have room. That time is not the job's.
+    pub(super) waited: Duration,
+}
+
+/// Puts the inputs into the workspace, and makes the directories above the `expected` outputs.
+pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Name]) -> io::Result<Provided> {
+    let root = &workspace.root;
+    let mut waited = Duration::ZERO;
+    let (inputs, checkout) = match supply.order.pass {
+        Some(_) => supply.with_peer(|peer| {
+            let told = supply.order.roots.as_ref().and_then(|all| all.iter().map(|root| Object::parse(root)).collect());
+            let begun = Instant::now();
+            let peer = Peer { waits_for_room: true, ..peer };
+            let roots = told.map_or_else(|| peer.roots(), |roots| Ok(Answer { roots, ..Answer::default() }))?;
+            waited = begun.elapsed();
+            let peer = Peer { waits_for_room: false, ..peer };
+            check_out(&supply.shared, root, peer.pulse, |pin| fetch(supply, &peer, &roots, pin))
+        })?,
+        None => provide_from_older(supply, root)?,
+    };
+    let dir = checkout.dir();
+    for parent in expected.iter().map(Name::parent) {
+        // If an input is in the way, the command will say so.
+        let _: io::Result<_> = make_place(&dir, &parent, true);
+    }
+    let mut params = None;
+    if inputs.gives_params && inputs.tree.file(PARAMS_FILE).is_some_and(|file| file.content.size <= MAX_READ_PARAMS) {
+        let text = fs::read(dir.join(PARAMS_FILE))?;
+        let json = serde_json::from_slice::<&serde_json::value::RawValue>(&text);
+        params =
+            Some(Json::compact(json.map_err(|error| refused(format!("{PARAMS_FILE} is not JSON: {error}")))?.get()));
+    }
+    workspace.set_inputs(inputs.input.as_ref().map(Name::to_path).transpose()?.as_deref());
+    Ok(Provided { checkout, params, waited })
+}
+
+/// Makes `root` the directory of a run. `fetch` gets all objects into the store, and adds them to the pin.
+fn check_out(
+    shared: &Shared,
+    root: &Path,
+    pulse: Pulse<'_>,
+    fetch: impl Fn(&Pin) -> io::Result<Arc<Inputs>>,
+) -> io::Result<(Arc<Inputs>, Checkout)> {
+    let pin = shared.store.pin()?;
+    let attempt = || {
+        let inputs = fetch(&pin)?;
+        shared.spares.provide(&inputs.tree, &shared.store, root, pulse).map(|checkout| (inputs, checkout))
+    };
+    attempt().or_else(|error| match error.kind() {
+        // Somebody has changed the store, for example a program that cleans the temporary directory.
+        ErrorKind::InvalidData => attempt(),
+        ErrorKind::StorageFull => {
+            shared.spares.trim(0);
+            attempt()
+        }
+        _ => Err(error),
+    })
+}
+
+fn fetch(supply: &Supply, peer: &Peer<'_>, Answer { roots, after, .. }: &Answer, pin: &Pin) -> io::Result<Arc<Inputs>> {
+    let Supply { shared, scope, .. } = supply;
+    let tree_of = |root: Object, most| {
+        let read = || {
+            let tree = peer.fetch_tree(&shared.store, *scope, root, most)?;
+            Ok(Inputs { tree, objects: Vec::new(), input: None, gives_params: false })
+        };
+        shared.trees.get(&format!("{scope:?} {root}"), peer.pulse, read)
+    };
+    let inputs = shared.trees.get(&format!("{scope:?} {roots:?} {after:?}"), peer.pulse, || {
+        // The first root is usually shared by the jobs of a batch, so it is not read again for each.
+        let mut tree = match &roots[..] {
+            [] => Tree::default(),
+            [only] if after.is_none() => peer.fetch_tree(&shared.store, *scope, *only, MAX_ENTRIES)?,
+            [first, ..] => tree_of(*first, MAX_ENTRIES)?.tree.clone(),
+        };
+        for root in roots.iter().skip(1) {
+            tree.underlay(&peer.fetch_tree(&shared.store, *scope, *root, MAX_ENTRIES)?);
+        }
+        Inputs::new(tree, after.map(|root| tree_of(root, MAX_SELECTED)).transpose()?.as_ref().map(|it| &it.tree))
+    })?;
+    peer.fetch(&shared.store, *scope, &inputs.objects, pin).map(|()| inputs)
+}
+
+/// Fetches the inputs of the job that this worker will probably get next, and keeps them until the run is over.
+pub(super) fn prefetch(supply: &Supply) -> io::Result<()> {
+    let is_running_after = |time| supply.stop.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
+    supply.with_peer(|peer| {
+        // It goes on when the run ends, because that is when the inputs are needed.
+        let about = Request { next: true, ..peer.about.clone() };
+        let peer = Peer { about, patience: Duration::ZERO, pulse: &|| Ok(()), ..peer };
+        let mut pause = PREFETCH_AFTER;
+        while is_running_after(pause) {
+            match peer.roots() {
+                // The client may still be submitting.
+                Err(error) if error.kind() == ErrorKind::NotFound => pause = (pause * 3).min(Duration::from_secs(60)),
+                roots => return fetch(supply, &peer, &roots?, &supply.shared.store.pin()?).map(drop),
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Each run asks for the list of plain files, so the master decides anew whether it may read them.
+fn provide_from_older(supply: &Supply, root: &Path) -> io::Result<(Arc<Inputs>, Checkout)> {
+    let Supply { order, .. } = supply;
+    let remote = supply.remote();
+    let mut listing = Listing { version: Some(String::new()), ..Listing::default() };
+    if !is_optional(&order.set) {
+        listing = remote.list()?;
+        check_inputs(&listing)?;
+    }
+    let after = order.after.then(|| remote.in_folder(&order.folder));
+    let mut inherited = io::Cursor::new(vec![0; MAX_LINE_BYTES].into_boxed_slice());
+    after.as_ref().map_or(Ok(()), |folder| folder.download(AFTER_VERSION_FILE, 0, &mut inherited))?;
+    let inherited = Object::of(&inherited.get_ref()[..inherited.position() as usize]);
+    // The name of a set includes that of its user.
+    let set = if is_optional(&order.set) { "_" } else { &order.set };
+    let version = listing.version.clone().unwrap_or_else(mutirao_auth::nonce);
+    let plain = Plain { remote: &remote, listing: &listing, after: after.as_ref(), holding: Holding::Inputs };
+    plain.provide(&supply.shared, supply.scope, &format!("{set} {version} {inherited}"), root)
+}
+
+/// Makes `root` the directory of an instance, with the inputs of its app in this set.
+pub(in crate::files) fn provide_plain(
+    shared: &Shared,
+    remote: &Remote,
+    listing: &Listing,
+    set: &str,
+    root: &Path,
+) -> io::Result<Checkout> {
+    let plain = Plain { remote, listing, after: None, holding: Holding::App };
+    plain.provide(shared, Scope::of("apps"), set, root).map(|(_, checkout)| checkout)
+}
+
+/// Inputs that a master serves as plain files.
+struct Plain<'a> {
+    remote: &'a Remote,
+    listing: &'a Listing,
+    /// The folder of a run that also gets the outputs of its predecessors.
+    after: Option<&'a Remote>,
+    holding: Holding,
+}
+
+impl Plain<'_> {
+    /// They are downloaded unless the store has them under this name.
+    fn provide(&self, shared: &Shared, scope: Scope, name: &str, root: &Path) -> io::Result<(Arc<Inputs>, Checkout)> {
+        let Shared { store, imports, .. } = shared;
+        let pulse = &|| self.remote.pause(Duration::ZERO);
+        let name = &format!("{scope:?} {name}");
+        let read = |roots: &[Object], pin: &Pin| {
+            let inputs = shared.trees.get(name, pulse, || {
+                let after = roots.get(1).map(|root| store.tree(&[*root], MAX_SELECTED)).transpose()?;
+                Inputs::new(store.tree(&roots[..1], MAX_ENTRIES)?, after.as_ref())
+            })?;
+            pin.add(&inputs.objects);
+            store.check_presence(&inputs.objects).map(|()| inputs)
+        };
+        let fetch = |pin: &Pin| {
+            imports.alone(name, pulse, || {
+                if let Some(Ok(inputs)) = store.roots(name, "")?.map(|roots| read(&roots, pin)) {
+                    return Ok(inputs);
+                }
+                let mut intake = store.intake(scope, pin);
+                store.make_room(self.listing.files.values().copied().fold(0, u64::saturating_add))?;
+                let tree = self.remote.import(self.listing, self.holding, &mut intake)?;
+                let mut roots = vec![intake.add_tree(&tree)?];
+                if let Some(folder) = self.after {
+                    let mut layout = folder.read(AFTER_FILE, 0, |bytes| bundle::read(bytes, &mut intake))?;
+                    layout.finish(store, &mut intake, pulse)?;
+                    roots.push(intake.add_tree(&layout.select(&[])?)?);
+                }
+                intake.record(&[Folder { set: name.clone(), folder: String::new(), roots: roots.clone() }])?;
+                // No job will come that names this record.
+                store.release(std::slice::from_ref(name))?;
+                read(&roots, pin)
+            })
+        };
+        check_out(shared, root, pulse, fetch)
+    }
+}

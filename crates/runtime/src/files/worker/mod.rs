@@ -1,0 +1,277 @@
+//! A run with files: fetch the inputs, run the service, deliver the outputs. The core learns of the end only after that,
+//! so the files of a job that has ended are durable.
+
+mod inputs;
+mod outputs;
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
+pub(super) use inputs::{Inputs, provide_plain};
+use mutirao_auth::nonce;
+use mutirao_files::link::{Link, Peer, Pool, Request};
+use mutirao_files::sets::Remote;
+use mutirao_files::store::Scope;
+use mutirao_files::worker::Checkout;
+use mutirao_files::{Name, STALLED, is_passing, stopped};
+use mutirao_service::{Failure, Workspace};
+use mutirao_state_machine::refusals::DISK_IS_FULL;
+use mutirao_state_machine::{Input, Outcome, Run, RunId};
+use mutirao_transport::Certificates;
+use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, is_optional};
+use mutirao_wire::slots::FILES_OUT_OF_REACH;
+use mutirao_wire::{Address, Json, ServiceName};
+
+use super::Shared;
+use crate::event_loop::reactor::Reactor;
+
+/// How long a worker tries to connect to the borrower of a guest job. Behind a firewall, nothing ever answers.
+const REACH_BORROWER_WITHIN: Duration = Duration::from_secs(3);
+
+/// How long a job stays with a worker whose disk is full, before it goes back. Its master may give it to the same one.
+const FULL_PAUSE: Duration = Duration::from_secs(2);
+
+/// The most threads that fetch the inputs of later jobs.
+const MAX_PREFETCHING: usize = 64;
+
+/// Where the files of one attempt are.
+struct Supply {
+    shared: Arc<Shared>,
+    order: FileOrder,
+    /// Its own master. For a guest job without a pass: the borrower.
+    master: Address,
+    tls: Option<Certificates>,
+    pool: Arc<Pool>,
+    /// No job gets a file of another master, or of another borrower, by naming its hash.
+    scope: Scope,
+    /// Is closed when the run is over or not wanted any more.
+    stop: Receiver<()>,
+}
+
+impl Supply {
+    fn is_guest(&self) -> bool {
+        self.order.master.is_some()
+    }
+
+    fn go_on(&self) -> io::Result<()> {
+        if self.stop.try_recv() == Err(TryRecvError::Disconnected) { Err(stopped()) } else { Ok(()) }
+    }
+
+    /// Does some work with the master that has given the pass.
+    fn with_peer<T>(&self, work: impl FnOnce(Peer<'_>) -> io::Result<T>) -> io::Result<T> {
+        let pass = self.order.pass.as_deref().unwrap_or_default();
+        let dial = |_| Link::open(&self.master, self.tls.as_ref(), STALLED, &format!("File-Pass: {pass}\r\n"));
+        let about = Request { pass: self.order.pass.clone(), ..Request::default() };
+        work(Peer::new(&self.pool, Some(&dial), about, &|| self.go_on()))
+    }
+
+    /// The plain files of the set, at a master of an earlier release or behind a lender of one.
+    fn remote(&self) -> Remote {
+        let mut remote =
+            Remote::of_node(self.master.clone(), self.tls.clone(), &self.order.set, self.order.ticket.clone());
+        remote.stop = self.stop.clone();
+        // A borrower that this worker has never reached may be out of its reach, and is not waited for.
+        remote.is_known = (!self.is_guest()).into();
+        if self.is_guest() {
+            remote.patience = REACH_BORROWER_WITHIN;
+        }
+        remote
+    }
+
+    /// The outcome of a run that cannot get its inputs. A guest job goes back to its master, whose own workers may be
+    /// able to run it.
+    fn failure(&self, error: &io::Error) -> Outcome {
+        let detail = match error.kind() {
+            ErrorKind::StorageFull => format!("{DISK_IS_FULL}: {error}"),
+            _ if self.is_guest() && (is_passing(error) || self.order.pass.is_none()) => {
+                format!("{FILES_OUT_OF_REACH}: {error}")
+            }
+            _ => return failure(error),
+        };
+        Outcome::Failed { detail, result: None, retry: true }
+    }
+}
+
+pub(super) struct FileRun {
+    supply: Arc<Supply>,
+    workspace: Arc<Workspace>,
+    /// `None` until the inputs have arrived, and for a run without a directory.
+    checkout: Option<Checkout>,
+    /// The paths of the outputs without which a command has failed.
+    expected: Vec<Name>,
+    /// Dropped to stop the transfers.
+    wanted: Option<Sender<()>>,
+}
+
+impl Reactor {
+    /// Starts a run that has files. Returns any other.
+    pub(crate) fn start_with_files(&mut self, run: Run) -> Option<Run> {
+        let Some((order, params)) = run.attempt.as_ref().and_then(|_| FileOrder::of(&run.service, &run.params)) else {
+            return Some(run);
+        };
+        let (Some(service), Some((own, link))) = (ServiceName::new(&order.service), self.core.view().current_master())
+        else {
+            return Some(run);
+        };
+        let id = run.run;
+        let Some(params) = params else {
+            let detail = format!("PARAMS is too long for a job with files; upload it as {PARAMS_FILE}");
+            self.core.defer(Input::Finished { run: id, outcome: Failure::refused(detail).into() });
+            return None;
+        };
+        let borrower = order.master.as_deref().filter(|_| order.pass.is_none()).and_then(|it| borrower_at(it, own));
+        let master = borrower.unwrap_or_else(|| own.clone());
+        let has_directory = order.after || !is_optional(&order.set);
+        let workspace = Arc::new(Workspace::new(self.files.scratch.join(nonce()), order.max_bytes));
+        let (wanted, stop) = bounded(0);
+        let supply = Arc::new(Supply {
+            shared: Arc::clone(&self.files.shared),
+            scope: Scope::of(&format!("{master} {:?}", order.scope)),
+            pool: self.files.pool_to(&master),
+            tls: self.tls_like(link),
+            order,
+            master,
+            stop,
+        });
+        let expected =
+            if has_directory && service.as_str() == "shell" { outputs::expected(&params) } else { Vec::new() };
+        let entry = FileRun {
+            supply: Arc::clone(&supply),
+            workspace: Arc::clone(&workspace),
+            checkout: None,
+            expected: expected.clone(),
+            wanted: Some(wanted),
+        };
+        self.files.runs.insert(id, entry);
+        let run = Run { service, params, ..run };
+        if !has_directory {
+            self.run_with_files(run, None);
+            return None;
+        }
+        let begun = self.scheduler.now;
+        self.files.is_used(begun);
+        let fetch = move || {
+            Ok(inputs::provide(&supply, &workspace, &expected).map_err(|error| {
+                if error.kind() == ErrorKind::StorageFull {
+                    let _ = supply.stop.recv_timeout(FULL_PAUSE);
+                }
+                supply.failure(&error)
+            }))
+        };
+        self.scheduler.in_background(fetch, move |reactor, fetched| {
+            match fetched.unwrap_or_else(|it| Err(failure(&it))) {
+                Ok(inputs::Provided { checkout, params, waited }) => {
+                    let timeout = run.timeout.saturating_sub(reactor.scheduler.now.since(begun).saturating_sub(waited));
+                    reactor
+                        .run_with_files(Run { params: params.unwrap_or(run.params), timeout, ..run }, Some(checkout));
+                }
+                Err(outcome) => reactor.end_with_files(id, outcome),
+            }
+        });
+        None
+    }
+
+    fn run_with_files(&mut self, run: Run, checkout: Option<Checkout>) {
+        let Some(entry) = self.files.runs.get_mut(&run.run) else { return };
+        entry.checkout = checkout;
+        let id = run.run;
+        let services = self.work.services.as_ref().filter(|_| entry.wanted.is_some());
+        if !services.is_some_and(|services| services.run_in(run, Arc::clone(&entry.workspace))) {
+            return self.end_with_files(id, Failure::broken("this worker cannot give files to its services").into());
+        }
+        if entry.supply.order.next && entry.supply.order.pass.is_some() && self.files.prefetching < MAX_PREFETCHING {
+            let supply = Arc::clone(&entry.supply);
+            self.files.prefetching += 1;
+            // Whatever it fails to fetch, the next job fetches itself.
+            self.scheduler
+                .in_background(move || inputs::prefetch(&supply), |reactor, _| reactor.files.prefetching -= 1);
+        }
+    }
+
+    pub(crate) fn stop_transfers(&mut self, run: RunId) {
+        self.files.runs.entry(run).and_modify(|entry| entry.wanted = None);
+    }
+
+    /// Takes the end of a run that may have outputs. Returns any other input.
+    pub(crate) fn keep_outputs(&mut self, input: Input) -> Option<Input> {
+        let Input::Finished { run, outcome } = input else { return Some(input) };
+        if self.files.runs.get(&run).is_some_and(|entry| entry.workspace.is_used()) {
+            self.end_with_files(run, outcome);
+            return None;
+        }
+        self.files.runs.remove(&run);
+        Some(Input::Finished { run, outcome })
+    }
+
+    fn end_with_files(&mut self, run: RunId, mut outcome: Outcome) {
+        let Some(entry) = self.files.runs.get_mut(&run) else { return };
+        let supply = Arc::clone(&entry.supply);
+        let workspace = Arc::clone(&entry.workspace);
+        let mut checkout = entry.checkout.take().unwrap_or_else(|| Checkout::of(&workspace.root));
+        let expected = std::mem::take(&mut entry.expected);
+        let delivers = entry.wanted.is_some() && workspace.is_used();
+        let step = move || {
+            if delivers
+                && let Err(error) = outputs::deliver(&supply, &workspace, &mut checkout, &expected, &mut outcome)
+            {
+                log::warn!(target: crate::LOG, "outputs of a job are lost or missing: {error}");
+                if supply.is_guest() && is_passing(&error) {
+                    outcome = supply.failure(&io::Error::other(error));
+                } else if workspace.files().is_some() {
+                    // A command that only printed too much is not repeated. Its result says what was left out.
+                    outcome = with_lost_outputs(outcome, &error);
+                }
+            }
+            // Should this fail, the directory is deleted like any that cannot be a spare.
+            let _: io::Result<()> = put_away(&supply, checkout);
+            Ok(outcome)
+        };
+        self.scheduler.in_background(step, move |reactor, outcome| {
+            reactor.files.runs.remove(&run);
+            let outcome = outcome.unwrap_or_else(|error| failure(&error));
+            if let Some(input) = reactor.work.run_output.admit(Input::Finished { run, outcome }) {
+                reactor.pass_input(input);
+            }
+        });
+    }
+}
+
+/// Keeps the directory of a run as a spare if another job may want it, and the cache within its limit.
+fn put_away(Supply { shared, order, .. }: &Supply, checkout: Checkout) -> io::Result<()> {
+    if shared.store.left_of_limit()?.is_none() {
+        shared.store.trim(0)?;
+    }
+    if !order.set.ends_with(FOR_ONE_JOB) {
+        shared.spares.take_back(checkout, shared.room_for_spares()?);
+    }
+    Ok(())
+}
+
+/// Where this worker finds the master of a guest job. A loopback address is meant as the owner sees it.
+fn borrower_at(address: &str, owner: &Address) -> Option<Address> {
+    let address: Address = address.parse().ok()?;
+    let is_at_owner = address.is_loopback() && !owner.is_loopback();
+    Some(if is_at_owner { Address { host: owner.host.clone(), ..address } } else { address })
+}
+
+fn failure(error: &io::Error) -> Outcome {
+    Outcome::Failed { detail: error.to_string(), result: None, retry: is_passing(error) }
+}
+
+/// The outcome of a run of which some outputs are lost. It keeps what the run has printed.
+fn with_lost_outputs(outcome: Outcome, error: &io::Error) -> Outcome {
+    match outcome {
+        Outcome::Ok(result) => {
+            // Clients end with the exit code of a command, which must not be 0 now.
+            let mut result = result.value();
+            let is_of_command = result.as_object_mut().and_then(|fields| fields.remove("EXIT")).is_some();
+            let result = is_of_command.then(|| Json::of(&result));
+            Outcome::Failed { detail: error.to_string(), result, retry: is_passing(error) }
+        }
+        Outcome::Failed { detail, result, retry } => {
+            Outcome::Failed { detail: format!("{detail}; {error}"), result, retry }
+        }
+    }
+}

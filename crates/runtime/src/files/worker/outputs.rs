@@ -1,0 +1,185 @@
+//! Delivers what a run has written to the master of its job. Everything blocks.
+//!
+//! The outputs stay on the worker while the master is away or has no room, for as long as the run is wanted.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use mutirao_files::attached::{self, Attached};
+use mutirao_files::link::Peer;
+use mutirao_files::local::forbids_programs;
+use mutirao_files::sets::{Holding, Parcel};
+use mutirao_files::store::Folder;
+use mutirao_files::worker::{Checkout, Outputs};
+use mutirao_files::{Name, Node, is_passing, listing, refused};
+use mutirao_service::Workspace;
+use mutirao_state_machine::Outcome;
+use mutirao_wire::files::{
+    FILE_NAME, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, OUTPUTS_FIELD, RESULT_FILE, RESULT_IN_FILE,
+};
+use mutirao_wire::{Json, MAX_JSON_BYTES, Stream};
+use serde_json::Value;
+
+use super::Supply;
+
+/// Outputs of this many bytes are sent without asking which of them are missing. That saves a round trip.
+const SENT_AT_ONCE: u64 = 64 << 10;
+
+/// The outputs that the parameters of a command name.
+pub(super) fn expected(params: &Json) -> Vec<Name> {
+    let member = params.as_str().contains(OUTPUTS_FIELD).then(|| params.member(OUTPUTS_FIELD)).flatten();
+    let paths: Vec<String> = member.and_then(|paths| serde_json::from_str(paths.as_str()).ok()).unwrap_or_default();
+    paths.iter().filter_map(|path| listing::unescape(path)).collect()
+}
+
+/// Delivers the files that are new or changed, and what is too long for the result. A file that is refused or missing
+/// does not keep the others back; the error names it.
+pub(super) fn deliver(
+    supply: &Supply,
+    workspace: &Workspace,
+    checkout: &mut Checkout,
+    expected: &[Name],
+    outcome: &mut Outcome,
+) -> io::Result<()> {
+    explain_noexec(checkout, outcome);
+    let mut outputs = checkout.outputs(supply.order.max_bytes)?;
+    checkout.add_ours(&mut outputs, OUTPUT_FILE);
+    let count = outputs.tree.iter().filter(|(_, node)| **node != Node::Directory).count();
+    if let Outcome::Ok(result) = outcome {
+        let missing = expected.iter().filter(|path| !is_there(path, expected.len() == 1, checkout, &outputs, result));
+        let missing = Vec::from_iter(missing.map(|path| format!("the command has not written its output {path:?}")));
+        outputs.refusals.extend(missing);
+        if result.as_str().len() > MAX_JSON_BYTES {
+            fs::write(workspace.root.join(RESULT_FILE), format!("{result}\n"))?;
+            *result = Json::trusted(RESULT_IN_FILE);
+        }
+    }
+    let archive_bytes = match supply.order.pass {
+        None if workspace.files().is_some() => Some(leave_unfit(supply, &mut outputs)?),
+        None => Some(None),
+        Some(_) => None,
+    };
+    if !outputs.left_behind.is_empty() {
+        name_left_behind(&outputs.left_behind, workspace, outcome)?;
+    }
+    for name in [RESULT_FILE, LEFT_BEHIND_FILE, Stream::Out.as_str(), Stream::Err.as_str()] {
+        checkout.add_ours(&mut outputs, name);
+    }
+    let is_command = supply.order.service == "shell" && workspace.files().is_some() && outputs.refusals.is_empty();
+    match (archive_bytes, outcome) {
+        (Some(archive_bytes), _) => send_plain(supply, &mut outputs, archive_bytes)?,
+        (None, Outcome::Ok(result)) if is_command => send(supply, &mut outputs, Some((result, count)))?,
+        (None, _) => send(supply, &mut outputs, None)?,
+    }
+    if outputs.refusals.is_empty() { Ok(()) } else { Err(refused(some_of(&outputs.refusals, "; "))) }
+}
+
+/// Whether an expected output was written, or is an input that the command had no need to change.
+fn is_there(name: &Name, is_only: bool, checkout: &Checkout, outputs: &Outputs, result: &Json) -> bool {
+    let is_input = || name.to_path().is_ok_and(|path| checkout.dir().join(path).is_file());
+    attached::wanted(&outputs.tree, result, name, is_only).is_some() || is_input()
+}
+
+/// The system says only "Permission denied" when a program is on a disk that forbids programs.
+fn explain_noexec(checkout: &Checkout, outcome: &mut Outcome) {
+    let is_denied = |text: &str| text.contains("ermission denied") || text.contains("exit status 126");
+    if let Outcome::Failed { detail, result, .. } = outcome
+        && (is_denied(detail) || result.as_ref().is_some_and(|result| is_denied(result.as_str())))
+        && forbids_programs(&checkout.dir())
+    {
+        *detail += "; the state directory of the worker is on a disk that is mounted noexec, so no input can be \
+                    executed there; start the worker with another --data-dir";
+    }
+}
+
+/// `command`: the result of a command that has succeeded, and the number of its own files.
+fn send(
+    supply: &Supply,
+    Outputs { tree, local, .. }: &mut Outputs,
+    command: Option<(&mut Json, usize)>,
+) -> io::Result<()> {
+    let root = listing::write(tree, &mut local.listings);
+    let is_attached = command.map_or(Ok(false), |(result, count)| Attached::add(result, count, tree, root, local))?;
+    if is_attached || tree.is_empty() {
+        return Ok(());
+    }
+    let mut first = vec![root];
+    if tree.bytes() <= SENT_AT_ONCE {
+        first.extend(local.listings.keys().chain(local.files.keys()).filter(|object| **object != root));
+    }
+    let folder = Folder { roots: vec![root], ..Folder::default() };
+    let put = |peer: Peer<'_>| {
+        Peer { patience: Duration::MAX, waits_for_room: true, ..peer }.put(vec![folder], &first, &mut &*local, &|_| {})
+    };
+    supply.with_peer(put)
+}
+
+/// Removes the outputs that a master of an earlier release cannot take. Returns the size of its largest archive.
+fn leave_unfit(supply: &Supply, outputs: &mut Outputs) -> io::Result<Option<u64>> {
+    if !Parcel::of(&outputs.tree, Holding::Outputs, None).map(|it| it.has_tree || it.has_executables)? {
+        return Ok(None);
+    }
+    let archive_bytes = supply.remote().in_folder(&supply.order.folder).list()?.max_bytes;
+    outputs.tree = outputs.tree.without_links()?;
+    for name in Parcel::of(&outputs.tree, Holding::Outputs, archive_bytes)?.unfit {
+        let is_empty = outputs.tree.below(&name).next().is_none();
+        match outputs.tree.remove(&name) {
+            Some(Node::File(_)) if name.depth() == 1 && archive_bytes.is_none() => {
+                outputs.refusals.push(format!("the job wrote {name:?}; expected {FILE_NAME}, and fewer files"));
+            }
+            Some(Node::Directory) if is_empty => {}
+            Some(Node::Directory) => outputs.left_behind.push(format!("{name}/")),
+            Some(_) => outputs.left_behind.push(name.to_string()),
+            None => {}
+        }
+    }
+    Ok(archive_bytes)
+}
+
+fn send_plain(supply: &Supply, outputs: &mut Outputs, archive_bytes: Option<u64>) -> io::Result<()> {
+    let remote = supply.remote().in_folder(&supply.order.folder);
+    // A file of the job that is named like one of ours needs an archive.
+    let has_two_of_a_name = attached::OURS.iter().any(|plain| outputs.tree.get(&attached::aside(plain)).is_some());
+    let archive_bytes = if has_two_of_a_name { remote.list()?.max_bytes } else { archive_bytes };
+    let parcel = Parcel::of(&outputs.tree, Holding::Outputs, archive_bytes)?;
+    outputs
+        .refusals
+        .extend(parcel.unfit.iter().map(|name| format!("the output {name:?} is lost: the master is too old for it")));
+    for (name, file) in &parcel.files {
+        loop {
+            match remote.upload(name, &mut file.open(&outputs.local), false) {
+                Err(error) if error.kind() == ErrorKind::StorageFull => remote.pause(Duration::from_secs(1))?,
+                Err(error) if is_passing(&error) => return Err(error),
+                Err(error) => break outputs.refusals.push(format!("the output {name:?} is lost: {error}")),
+                Ok(()) => break,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Names what is left behind in the result of a command. The result of another service is not ours to change, and that
+/// of a command may be full, so then the names go into a file.
+fn name_left_behind(names: &[String], workspace: &Workspace, outcome: &mut Outcome) -> io::Result<()> {
+    let names = some_of(&Vec::from_iter(names.iter().map(|name| format!("{name:?}"))), ", ");
+    if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = outcome
+        && let Value::Object(mut fields) = result.value()
+        && fields.contains_key("STDOUT")
+    {
+        fields.insert(LEFT_BEHIND_FIELD.to_owned(), names.as_str().into());
+        let longer = Json::of(&Value::Object(fields));
+        if longer.as_str().len() <= MAX_JSON_BYTES {
+            *result = longer;
+            return Ok(());
+        }
+    }
+    fs::write(workspace.root.join(LEFT_BEHIND_FILE), names + "\n")
+}
+
+/// Joins the first ten texts, and counts the others.
+fn some_of(texts: &[String], separator: &str) -> String {
+    let (first, others) = texts.split_at(texts.len().min(10));
+    let first = first.join(separator);
+    if others.is_empty() { first } else { format!("{first} and {} more", others.len()) }
+}

@@ -1,0 +1,156 @@
+//! The options of `node each` for files, and what their placeholders make of them for each job.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::path::{Component, Path, PathBuf};
+
+use clap::Args;
+use mutirao_batch::inputs::{Input, Inputs, PathTemplate};
+use mutirao_client::files::inputs::{self as files, Exclusions, Naming};
+use mutirao_files::after::Pattern;
+use mutirao_files::{Object, listing};
+
+use crate::cli::submit::files::{ExcludeArgs, name_in_job};
+use crate::cli::submit::job_args::check_patterns;
+
+/// The options of `node each` for files.
+#[derive(Args, Debug)]
+pub(super) struct FileArgs {
+    /// Send this file or directory with the jobs, which then run in directories of their own; with a placeholder such as
+    /// {}, each job gets its own; can be repeated
+    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
+    input: Vec<PathBuf>,
+
+    #[command(flatten)]
+    exclude: ExcludeArgs,
+
+    /// Save the file or directory that each job writes at this path, such as {.}.png; a job that has not written it has
+    /// failed; can be repeated
+    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with_all = ["workdir", "detach"])]
+    output: Vec<PathBuf>,
+}
+
+impl FileArgs {
+    /// Whether each job runs in a directory of its own because of them.
+    pub(super) fn are_given(&self) -> bool {
+        !self.input.is_empty() || !self.output.is_empty()
+    }
+
+    /// `take`: the patterns of `--take`. `output_dir`: that of `--output-dir`.
+    pub(super) fn plan(&self, inputs: &Inputs, take: &[String], output_dir: Option<&Path>) -> Result<Plan, String> {
+        let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
+        let mut plan = Plan {
+            shared: Vec::new(),
+            inputs: Vec::new(),
+            outputs: self.output.iter().map(|path| template(path)).collect(),
+            take: take.iter().map(|pattern| inputs.path(pattern.as_bytes())).collect(),
+            exclusions: self.exclude.exclusions(output_dir)?,
+            targets: HashMap::new(),
+        };
+        for path in &self.input {
+            // A file may have braces in its name, but one that is named `{}` is the remains of a mistake.
+            let is_literal = path.exists() && !path.to_string_lossy().contains("{}");
+            match template(path) {
+                _ if is_literal => plan.shared.push(path.clone()),
+                fixed if fixed.is_fixed() => plan.shared.extend(fixed.fill(0, &[], as_it_is).into_iter().map(path_of)),
+                own => plan.inputs.push(own),
+            }
+        }
+        Ok(plan)
+    }
+}
+
+/// The files of a batch.
+pub(super) struct Plan {
+    /// The inputs of all jobs.
+    shared: Vec<PathBuf>,
+    inputs: Vec<PathTemplate>,
+    outputs: Vec<PathTemplate>,
+    take: Vec<PathTemplate>,
+    exclusions: Exclusions,
+    /// The hashes of the paths of all outputs so far, each with the number of its input.
+    targets: HashMap<u128, u64>,
+}
+
+/// The files of one job.
+pub(super) struct JobFiles {
+    /// `None` if it has only those of all jobs.
+    pub(super) inputs: Option<files::Inputs>,
+    /// The paths at which its outputs are saved.
+    pub(super) outputs: Vec<Vec<u8>>,
+    pub(super) take: Vec<String>,
+    /// Whether an output replaces one of its own inputs.
+    pub(super) is_in_place: bool,
+}
+
+impl Plan {
+    pub(super) fn shared_inputs(&self) -> Result<files::Inputs, String> {
+        files::Inputs::for_many(&self.shared, Naming::AsTyped, &self.exclusions)
+    }
+
+    fn outputs_of(&self, input: &Input) -> Vec<Vec<u8>> {
+        self.outputs.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).collect()
+    }
+
+    /// The outputs that a command must write, as `PARAMS` names them.
+    pub(super) fn expected(&self, input: &Input) -> Result<Vec<String>, String> {
+        let expected = |path: PathBuf| match name_in_job(&path) {
+            name if name.is_empty() || path.as_os_str() == "-" => {
+                Err(format!("--output {}: expected the path of a file; --output-dir saves all files", path.display()))
+            }
+            name => Ok(listing::escape(&name)),
+        };
+        self.outputs_of(input).into_iter().map(path_of).map(expected).collect()
+    }
+
+    /// Finds the files of the job for an input. Call it once for each.
+    pub(super) fn files_of(&mut self, input: &Input) -> Result<JobFiles, String> {
+        let Input { number, values, .. } = input;
+        let outputs = self.outputs_of(input);
+        for path in outputs.iter().cloned().map(path_of) {
+            let parts = PathBuf::from_iter(path.components().filter(|part| *part != Component::CurDir));
+            let hash = Object::of(parts.as_os_str().as_encoded_bytes()).hash;
+            let key = u128::from_le_bytes(*hash.first_chunk().expect("a hash has 32 bytes"));
+            if let Some(other) = self.targets.insert(key, *number).filter(|other| other != number) {
+                let advice = "expected a placeholder that differs for each job, such as {#}";
+                return Err(format!("--output {} is also that of input {other}; {advice}", path.display()));
+            }
+        }
+        let paths =
+            Vec::from_iter(self.inputs.iter().flat_map(|path| path.fill(*number, values, as_it_is)).map(path_of));
+        let inputs = (!paths.is_empty())
+            .then(|| files::Inputs::for_many(&paths, Naming::AsTyped, &self.exclusions))
+            .transpose()?;
+        let is_in_place =
+            inputs.as_ref().is_some_and(|inputs| outputs.iter().any(|path| inputs.has(&path_of(path.clone()))));
+        let take = self.take.iter().flat_map(|pattern| pattern.fill(*number, values, as_text));
+        let take = Vec::from_iter(take.map(|pattern| String::from_utf8_lossy(&pattern).into_owned()));
+        check_patterns(&take).map(|()| JobFiles { inputs, outputs, take, is_in_place })
+    }
+}
+
+fn as_it_is(path: &mut Vec<u8>, value: &[u8]) {
+    path.extend_from_slice(value);
+}
+
+/// Adds a value to a pattern, so that it matches only itself. A pattern is text, so `?` stands for a byte that is not.
+fn as_text(pattern: &mut Vec<u8>, value: &[u8]) {
+    for chunk in value.utf8_chunks() {
+        for byte in chunk.valid().bytes() {
+            pattern.extend(Pattern::SPECIAL.as_bytes().contains(&byte).then_some(b'\\'));
+            pattern.push(byte);
+        }
+        pattern.extend(chunk.invalid().iter().map(|_| b'?'));
+    }
+}
+
+/// The path with these bytes.
+pub(super) fn path_of(bytes: Vec<u8>) -> PathBuf {
+    #[cfg(unix)]
+    let text: &OsStr = std::os::unix::ffi::OsStrExt::from_bytes(&bytes);
+    #[cfg(not(unix))]
+    let text = String::from_utf8_lossy(&bytes);
+    #[cfg(not(unix))]
+    let text = OsStr::new(&*text);
+    PathBuf::from(text)
+}
