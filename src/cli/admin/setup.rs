@@ -7,8 +7,10 @@
 //! ```
 //!
 //! It only adds files. With `--renew`, those that it can make again move to `DIR/replaced-N` first; the secret, the CA
-//! and the configurations are never among them.
+//! and the configurations are never among them. Authorities that were added to a machine's `ca.pem` stay in it, and the
+//! report names every other file whose changes are lost.
 
+use std::cell::RefCell;
 use std::fs::{self, DirBuilder};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,6 +25,8 @@ use mutirao_transport::Certificates;
 use mutirao_transport::tls::server_name;
 use mutirao_wire::{Address, Host, Iso8601, literal};
 use rcgen::KeyPair;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 
 use super::cert::{self, Authority, Outcome, write_new};
 use crate::cli::credentials::read_token;
@@ -126,7 +130,8 @@ impl SetupArgs {
         let unused = (1..).map(|number| dir.join(format!("replaced-{number}"))).find(|path| !path.exists());
         let replaced = unused.filter(|_| self.renew);
         let has_ipv6 = machines.values().any(|machine| machine.address.socket().is_some_and(|it| it.is_ipv6()));
-        let cluster = Cluster { dir, replaced, secret, authority, masters, has_ipv6, days: self.days };
+        let notes = RefCell::default();
+        let cluster = Cluster { dir, replaced, secret, authority, masters, has_ipv6, days: self.days, notes };
         let mut report = String::new();
         let mut expires = Duration::MAX;
         for (index, (name, machine)) in machines.iter().enumerate() {
@@ -191,6 +196,8 @@ struct Cluster {
     masters: Vec<Address>,
     has_ipv6: bool,
     days: u32,
+    /// Lines for the report about what `--renew` has kept or replaced.
+    notes: RefCell<String>,
 }
 
 impl Cluster {
@@ -207,7 +214,7 @@ impl Cluster {
         let mut expires = Duration::MAX;
         for (role, folder) in ROLES.iter().filter(|(role, _)| machine.roles.contains(role)) {
             let folder = file(folder);
-            self.put(&folder.join("ca.pem"), &read(&self.dir.join("ca.pem"))?)?;
+            self.put_authorities(&folder.join("ca.pem"))?;
             match role {
                 Role::Master => {
                     self.put(&folder.join("secret"), &read(&self.dir.join("secret"))?)?;
@@ -230,6 +237,26 @@ impl Cluster {
         Ok(expires)
     }
 
+    /// Writes the authorities of the cluster, followed by those that only this file has, such as a neighbour's.
+    fn put_authorities(&self, file: &Path) -> Outcome<()> {
+        let common = self.dir.join("ca.pem");
+        let path = self.dir.join(file);
+        let mut text = read(&common)?;
+        if self.replaced.is_some() && path.exists() {
+            let known = certificates(&text);
+            let present = certificates(&String::from_utf8_lossy(&fs::read(&path)?));
+            let added: Vec<_> = present.iter().filter(|(der, _)| known.iter().all(|(it, _)| it != der)).collect();
+            for (_, pem) in &added {
+                text = format!("{}\n{pem}\n", text.trim_end());
+            }
+            if !added.is_empty() {
+                *self.notes.borrow_mut() +=
+                    &format!("{} still trusts authorities that are not in {}.\n", word(&path), word(&common));
+            }
+        }
+        self.renew(file, &text).map(drop)
+    }
+
     /// Returns when the certificate in the folder or the CA expires.
     fn put_certificate(&self, folder: &Path, host: &str) -> Outcome<Duration> {
         let files = ["cert.pem", "cert.key"].map(|file| folder.join(file));
@@ -239,8 +266,8 @@ impl Cluster {
         }
         let key = KeyPair::generate()?;
         let hosts = [host.to_owned()];
-        self.put(&files[0], &cert::sign(&self.authority, &key, host, &cert::names_of_master(&hosts), self.days)?)?;
-        self.put(&files[1], &key.serialize_pem())?;
+        self.renew(&files[0], &cert::sign(&self.authority, &key, host, &cert::names_of_master(&hosts), self.days)?)?;
+        self.renew(&files[1], &key.serialize_pem())?;
         let stored = Certificates::files().identity(self.dir.join(&files[0]), self.dir.join(&files[1]));
         let lifetimes = stored.authority(self.dir.join("ca.pem")).load()?.lifetimes();
         Ok(Duration::from_secs(lifetimes.iter().map(|lifetime| lifetime.expires).min().unwrap_or_default()))
@@ -251,7 +278,7 @@ impl Cluster {
         let ttl = Duration::from_secs(86_400) * self.days;
         let request = literal!(TokenRequest { subject: Some(format!("{host:.64}")), ttl, ..TokenRequest::new(role) });
         let file = folder.join("token");
-        self.put(&file, &format!("{}\n", self.secret.issue(&request)?.expose()))?;
+        self.renew(&file, &format!("{}\n", self.secret.issue(&request)?.expose()))?;
         let (_, claims) = read_token("the token", &self.dir.join(file)).map_err(|error| error.0)?;
         Ok(Duration::from_secs(claims.expires))
     }
@@ -311,9 +338,17 @@ tls-client-auth = "optional"
             word(&self.dir.join("ca.pem"))
         );
         self.put(Path::new("admin.env"), &variables)?;
+        let mut notes = self.notes.take();
+        if let Some(replaced) = self.replaced.as_ref().filter(|replaced| replaced.exists()) {
+            notes += &format!(
+                "All tokens and certificates are new, also any that you had put there yourself.\n\
+                 The previous files are in {}.\n\n",
+                word(replaced)
+            );
+        }
         let program = ProgramName::typed();
         Ok(format!(
-            "To use the cluster from here:\n  . {}\n  {program} member ls\n\n\
+            "{notes}To use the cluster from here:\n  . {}\n  {program} member ls\n\n\
              The first token or certificate expires at {}. Before that:\n  {program} admin setup {dir} --renew\n\n\
              Keep {dir} private, and keep a copy: it has the secret and the key of the CA.",
             word(&self.dir.join("admin.env")),
@@ -341,17 +376,29 @@ tls-client-auth = "optional"
         ))
     }
 
-    /// Like [`Cluster::add`], but with `--renew` a file with another content is moved away first.
+    /// Like [`Cluster::renew`], for a file that seldom changes. The report names it if it is replaced, because somebody
+    /// may have edited it.
     fn put(&self, file: &Path, text: &str) -> Outcome<()> {
+        if self.renew(file, text)? {
+            let path = word(&self.dir.join(file));
+            *self.notes.borrow_mut() += &format!("{path} is replaced. If you had edited it, edit it again.\n");
+        }
+        Ok(())
+    }
+
+    /// Like [`Cluster::add`], but with `--renew` a file with another content is moved away first. Returns whether it
+    /// was.
+    fn renew(&self, file: &Path, text: &str) -> Outcome<bool> {
         let path = self.dir.join(file);
-        if let Some(replaced) = &self.replaced
-            && fs::read(&path).is_ok_and(|present| present != text.as_bytes())
-        {
+        let differs = || fs::read(&path).is_ok_and(|present| present != text.as_bytes());
+        let replaced = self.replaced.as_ref().filter(|_| differs());
+        if let Some(replaced) = replaced {
             let kept = replaced.join(file);
             create_private_dir(kept.parent().unwrap_or(replaced))?;
             fs::rename(&path, kept).map_err(|error| format!("cannot move {}: {error}", path.display()))?;
         }
-        self.add(file, text)
+        self.add(file, text)?;
+        Ok(replaced.is_some())
     }
 
     /// Writes a private file under the directory of the cluster, unless it exists.
@@ -363,6 +410,15 @@ tls-client-auth = "optional"
         }
         Ok(())
     }
+}
+
+/// The certificates in a PEM file, each decoded and as text. Anything else in it is left out.
+fn certificates(text: &str) -> Vec<(CertificateDer<'static>, String)> {
+    let decode = |piece: &str| {
+        let pem = &piece[piece.rfind("-----BEGIN CERTIFICATE-----")?..];
+        Some((CertificateDer::from_pem_slice(pem.as_bytes()).ok()?, pem.to_owned()))
+    };
+    text.split_inclusive("-----END CERTIFICATE-----").filter_map(decode).collect()
 }
 
 fn worker_config(host: &str, masters: &[Address]) -> String {
