@@ -47,6 +47,7 @@ pub(super) fn add(state: &mut State, surveys: &[(String, &Findings)]) {
             missed_voters.extend(missing.into_iter().map(|(key, _)| key));
         }
         own.extend(disk(master, findings).map(|concern| (Kind::Disk, key.clone(), concern)));
+        own.extend(full_worker(master, findings).map(|concern| (Kind::Worker, key.clone(), concern)));
         for lifetime in findings.credentials.iter().filter(|it| it.urgency(state.now) >= Urgency::Soon) {
             let subject = format!("{} {}", lifetime.kind.as_str(), lifetime.holder);
             own.push((Kind::Credential, subject, expiry(lifetime, state.now)));
@@ -94,12 +95,21 @@ fn disk(master: &Master, findings: &Findings) -> Option<Concern> {
     let (what, remedy) = match disk.free {
         Some(..FULL_BELOW) => ("is full".to_owned(), "Free some space, then check"),
         _ if !disk.writes => ("fails or hangs, so it takes no jobs".to_owned(), "See why"),
-        Some(free @ ..LOW_BELOW) => (format!("has only {} free", bytes_text(free)), "Free some space, then check"),
+        _ if disk.files_wait => ("has no room for files, so jobs wait".to_owned(), "Free some space, then check"),
+        Some(free @ ..LOW_BELOW) => {
+            (format!("has only {} free, so it takes no files", bytes_text(free)), "Free some space, then check")
+        }
         _ => return None,
     };
     let text = format!("The disk of {} {what}", master.name);
-    let urgent = !disk.writes || disk.free.is_some_and(|free| free < FULL_BELOW);
+    let urgent = !disk.writes || disk.files_wait || disk.free.is_some_and(|free| free < FULL_BELOW);
     Some(Concern { urgent, ..concern(text, remedy, "doctor".into(), String::new()) })
+}
+
+fn full_worker(master: &Master, findings: &Findings) -> Option<Concern> {
+    findings.disk.as_ref().filter(|disk| disk.worker_is_full)?;
+    let text = format!("A worker of {} hands jobs back, because its disk is full", master.name);
+    Some(concern(text, "Free some space there, then check", "doctor".into(), String::new()))
 }
 
 fn expiry(lifetime: &Lifetime, now: u64) -> Concern {

@@ -174,6 +174,18 @@ fn each_trouble_is_one_sentence_with_its_command_and_the_most_pressing_is_first(
 }
 
 #[test]
+fn disks_without_room_for_files_are_concerns() {
+    let cluster = &mut Cluster::of(json!({
+        "a": {"DISK": {"WRITES": true, "FREE_BYTES": 1 << 30, "FILES_WAIT": true, "WORKER_IS_FULL": true}},
+    }));
+    let expected = [
+        "The disk of a has no room for files, so jobs wait | doctor",
+        "A worker of a hands jobs back, because its disk is full | doctor",
+    ];
+    assert_eq!(cluster.concerns(), expected);
+}
+
+#[test]
 fn an_election_is_no_concern_and_without_a_majority_the_group_is_not_asked_for_apps() {
     let cluster = &mut Cluster::of(json!({"a": {"ELECT": group(false)}}));
     assert_eq!(cluster.concerns(), [""; 0], "all masters are hot");

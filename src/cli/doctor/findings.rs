@@ -157,10 +157,19 @@ pub(super) fn disk(disk: &DiskAnswer) -> Option<Finding> {
             "the disk refuses to write, or is very slow",
             "see `node job ls --summary` and its log for the error, then free space or repair the disk",
         ),
-        Some(free) if free < LOW_BELOW => warning(format!("only {} MiB are free", free >> 20), make_room),
+        _ if disk.files_wait => problem("jobs wait, because the disk has no room for their files", make_room),
+        Some(free) if free < LOW_BELOW => {
+            warning(format!("only {} MiB are free, so it takes no files of jobs", free >> 20), make_room)
+        }
         Some(_) => ok("it has room, and no write fails"),
         None => return None,
     })
+}
+
+/// `None` unless a worker of this master has no room.
+pub(super) fn disks_of_workers(disk: &DiskAnswer) -> Option<Finding> {
+    let solution = "free space on that worker, which `node why JOB` names; it goes on by itself";
+    disk.worker_is_full.then(|| problem("a worker hands jobs back, because its disk is full", solution))
 }
 
 /// A finding for each credential that must be renewed, or else one for the next that expires. `now`: seconds since
@@ -243,9 +252,25 @@ mod tests {
         assert_eq!(told.try_iter().map(|it| it.solution).collect::<Vec<_>>(), [out_of_reach().solution]);
     }
 
+    const ROOMY: DiskAnswer =
+        DiskAnswer { writes: true, free: Some(1 << 40), files_wait: false, worker_is_full: false };
+
+    #[test]
+    fn jobs_that_wait_for_room_are_a_problem_on_a_master_and_on_a_worker() {
+        let low = DiskAnswer { free: Some(100 << 20), ..ROOMY };
+        assert_eq!(disk(&low).unwrap().detail, "only 100 MiB are free, so it takes no files of jobs");
+        for answer in [low, ROOMY] {
+            assert!(disks_of_workers(&answer).is_none());
+            let waiting = disk(&DiskAnswer { files_wait: true, ..answer }).unwrap();
+            assert!(waiting.level == Level::Problem && waiting.detail.starts_with("jobs wait"));
+        }
+        let worker = disks_of_workers(&DiskAnswer { worker_is_full: true, ..ROOMY }).unwrap();
+        assert!(worker.level == Level::Problem && worker.solution.unwrap().contains("node why JOB"));
+    }
+
     #[test]
     fn a_disk_is_a_problem_when_it_is_full_or_refuses_to_write() {
-        let level = |writes, free| disk(&DiskAnswer { writes, free }).map(|finding| finding.level);
+        let level = |writes, free| disk(&DiskAnswer { writes, free, ..ROOMY }).map(|finding| finding.level);
         let broken = [level(true, Some(0)), level(false, Some(1 << 40)), level(false, None)];
         assert_eq!(broken, [Some(Level::Problem); 3]);
         assert_eq!([level(true, Some(5 << 20)), level(true, Some(1 << 40))], [Some(Level::Warning), Some(Level::Ok)]);

@@ -141,9 +141,8 @@ impl Doctor {
     fn check_disk(&self, at: &Address) {
         let question = Body::Disk(Box::new(DiskQuery { disk: true }));
         let answer = ask::ask(&mut self.connect_without_token(at), question, Duration::ZERO);
-        if let Ok((_, disk)) = answer.and_then(|answer| answer.read::<DiskAnswer>(at))
-            && let Some(finding) = findings::disk(&disk)
-        {
+        let Ok((_, disk)) = answer.and_then(|answer| answer.read::<DiskAnswer>(at)) else { return };
+        for finding in findings::disk(&disk).into_iter().chain(findings::disks_of_workers(&disk)) {
             self.report(at, "disk", finding);
         }
     }
