@@ -83,6 +83,8 @@ pub fn main() -> ExitCode {
 
 fn run_command() -> u8 {
     mutirao_service::use_guards();
+    #[cfg(unix)]
+    survive_the_file_size_limit();
     let called = ProgramName::called();
     let cli = match parse(called, env::args_os()) {
         Ok(cli) => cli,
@@ -101,6 +103,17 @@ fn run_command() -> u8 {
         mutirao_service::tree::adopt_orphans();
     }
     command.run(called)
+}
+
+/// Lets a write beyond `ulimit -f` fail with an error instead of ending the process. The signal gets a handler, because
+/// children would inherit that it is ignored.
+#[cfg(unix)]
+fn survive_the_file_size_limit() {
+    use signal_hook::consts::SIGXFSZ;
+    if !mutirao_os::is_ignored(SIGXFSZ) {
+        // Without the handler, everything below the limit still works.
+        let _: std::io::Result<_> = signal_hook::flag::register(SIGXFSZ, std::sync::Arc::default());
+    }
 }
 
 /// Prints help, the version or a usage error from the parser.
@@ -224,7 +237,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 77);
+        assert_eq!(count, 78);
     }
 
     #[test]

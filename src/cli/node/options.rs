@@ -208,6 +208,7 @@ impl Options {
             security: literal!(Security {
                 no_udp: args.no_udp == Some(true),
                 max_file_bytes: args.max_file_bytes.map(|bytes| bytes.0),
+                max_cache_bytes: args.max_cache_bytes.map(|bytes| bytes.0),
                 copies: args.copies,
                 ..security
             }),
@@ -460,6 +461,11 @@ mod tests {
             keep_for: Duration::from_secs(3600),
         };
         assert_eq!(queue, expected);
+    }
+
+    #[test]
+    fn a_master_has_a_limit_for_its_cache_of_files() {
+        assert_eq!(resolve("--max-cache-bytes 2M").unwrap().security.max_cache_bytes, Some(2 << 20));
     }
 
     #[test]

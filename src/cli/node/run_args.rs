@@ -196,6 +196,10 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
     pub(crate) max_file_bytes: Option<Bytes>,
 
+    /// Maximum size of the files that no job needs, and that are kept so that they need not travel again [default: 10G]
+    #[arg(long, value_name = "BYTES", help_heading = "Jobs")]
+    pub(crate) max_cache_bytes: Option<Bytes>,
+
     /// Maximum number of attempts for a job that does not set its own limit [default: 3]
     #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = option_types::parse_count)]
     pub(crate) attempts: Option<u32>,
@@ -389,7 +393,7 @@ impl RunArgs {
             cpu_threshold, durability, copies, max_jobs, max_bytes, max_file_bytes, attempts, job_timeout, retry_pause, keep_results,
             keep_for, services, allow_exec, discovery, supervisor, supervisor_ca, supervisor_name, log_level, output, config, no_udp,
             collector, mqtt, mqtt_password_file, mqtt_ca, mqtt_cert, mqtt_key, mqtt_topic, mqtt_discovery, mqtt_method,
-            mqtt_switches, mqtt_forget, neighbour
+            mqtt_switches, mqtt_forget, neighbour, max_cache_bytes
         }
     }
 }

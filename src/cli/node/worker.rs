@@ -47,7 +47,7 @@ pub(crate) struct WorkerArgs {
     #[serde(deserialize_with = "path::toml")]
     services: Option<PathBuf>,
 
-    /// Maximum size of the inputs that are kept for later jobs of the same batch [default: 10G]
+    /// Maximum size of the files that no job needs, and that are kept so that they need not travel again [default: 10G]
     #[arg(long, value_name = "BYTES", help_heading = "Work")]
     max_cache_bytes: Option<Bytes>,
 
@@ -215,6 +215,7 @@ impl WorkerArgs {
             fresh: self.fresh,
             ephemeral: self.ephemeral,
             services: self.services,
+            max_cache_bytes: self.max_cache_bytes,
             allow_exec: self.allow_exec,
             log_level: self.log_level,
             output: self.output,
@@ -224,7 +225,6 @@ impl WorkerArgs {
         let mut options = Options::resolve(args, Some(worker))?;
         options.setup.protocols.fallback = DEFAULT_NODE.parse().ok().filter(|_| is_unguided);
         options.setup.config.commands_for_anybody = exec_from_anybody;
-        options.setup.security.max_cache_bytes = self.max_cache_bytes.map(|bytes| bytes.0);
         options.setup.protocols.stock =
             stock(&self.has.unwrap_or_default()).map_err(|why| OptionError(format!("--has: {why}")))?;
         if let Some(Span(work)) = self.work {
