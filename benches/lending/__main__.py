@@ -21,8 +21,11 @@ import sys
 from contextlib import ExitStack, closing
 from importlib.util import find_spec
 
+sys.path.append(os.path.join(os.path.dirname(__file__), "../support"))
+
+from harness import can_isolate
 from system import Timing
-from trial import Trial, can_isolate
+from trial import Trial
 from workloads import WORKLOADS, Workload
 
 SYSTEMS = ["mutirao", "hyperqueue", "dask"]

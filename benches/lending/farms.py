@@ -1,44 +1,18 @@
 """The program of this project: masters with their own workers, each a process that listens on 127.0.0.1."""
 
 import json
-import os
-import random
 import socket
-import subprocess
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from system import PATIENCE, Timing, until
+from harness import PATIENCE, free_ports, spawn, until
+from system import Timing
 from workloads import Burst, Workload
 
 Message = dict[str, Any]
-
-
-def free_ports(count: int) -> list[int]:
-    """Ports below the range that the system hands out by itself, free for TCP and UDP."""
-    found = []
-    for port in random.sample(range(15000, 30000), 200):
-        try:
-            with socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
-                tcp.bind(("127.0.0.1", port))
-                udp.bind(("127.0.0.1", port))
-        except OSError:
-            continue
-        found.append(port)
-        if len(found) == count:
-            return found
-    raise RuntimeError("too few ports are free")
-
-
-def spawn(node: str, name: str, *arguments: str) -> subprocess.Popen[bytes]:
-    environment = {key: value for key, value in os.environ.items() if not key.startswith("NODE_")}
-    environment.update(HOME=os.getcwd(), XDG_STATE_HOME=os.getcwd())
-    with open(f"{name}.log", "w") as log:
-        command = [node, *arguments, "--name", name]
-        return subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
 
 class Master:

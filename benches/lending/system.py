@@ -1,14 +1,9 @@
 """What the benchmark needs from each system that it measures."""
 
-import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
 from workloads import Burst
-
-# Time limit for a start, and for the jobs of a stage, in seconds.
-PATIENCE = 120
 
 
 @dataclass(frozen=True)
@@ -31,11 +26,3 @@ class System(Protocol):
 
     def timing(self, stage: int) -> Timing:
         """The times of a stage that has ended. They do not depend on how soon `wait` has noticed that."""
-
-
-def until(what: str, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        if time.monotonic() > deadline:
-            raise RuntimeError(f"gave up waiting until {what}")
-        time.sleep(0.05)

@@ -11,14 +11,10 @@ When its input closes, the trial kills its process group. So nothing is left eve
 """
 
 import contextlib
-import fcntl
-import functools
 import json
 import os
 import queue
 import signal
-import socket
-import struct
 import subprocess
 import sys
 import tempfile
@@ -28,21 +24,13 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+sys.path.append(os.path.join(os.path.dirname(__file__), "../support"))
+
 from farms import Farms
+from harness import ISOLATE, can_isolate, set_up_loopback
 from system import System, Timing
 from workloads import WORKLOADS, Workload
 from yardsticks import Dask, HyperQueue
-
-# Runs a command with a network that has only loopback. All processes that it starts end with it.
-ISOLATE = ["unshare", "--map-root-user", "--net", "--uts", "--pid", "--mount-proc", "--fork", "--kill-child"]
-
-
-@functools.cache
-def can_isolate() -> bool:
-    try:
-        return subprocess.run([*ISOLATE, "true"], stderr=subprocess.DEVNULL).returncode == 0
-    except OSError:
-        return False
 
 
 class Trial:
@@ -94,15 +82,6 @@ class Trial:
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.communicate()
         self.directory.cleanup()
-
-
-def set_up_loopback() -> None:
-    """In a new network namespace, loopback is down. HyperQueue's workers find their server by the host name."""
-    set_flags = 0x8914
-    up = 1
-    with socket.socket() as any_socket:
-        fcntl.ioctl(any_socket, set_flags, struct.pack("16sH22x", b"lo", up))
-    socket.sethostname("localhost")
 
 
 def start(order: dict[str, Any], load: Workload) -> System:

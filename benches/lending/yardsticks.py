@@ -11,7 +11,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from system import PATIENCE, Timing, until
+from harness import PATIENCE, until
+from system import Timing
 from workloads import Burst, Workload
 
 # The stage of the jobs that run before the clock starts.
