@@ -14,6 +14,8 @@ RULES = [
     ("/(jobs|records)$", "expected the JOB_ID of a job of this master"),
     ("/tasks/members", "CONFIRM must be the GROUP_ID"),
     ("/tasks/publish", "bytes have come on this connection"),
+    # It needs a change of the protocol, which OpenAPI cannot describe.
+    ("GET /store", "expected mutirao-files"),
     # They depend on another field.
     ("/tasks/publish", "is there too|`DELETE` takes no"),
     ("POST", "appears twice in the body"),  # In another letter case.

@@ -45,6 +45,8 @@ struct Note {
     /// The response with status 200: its [`shape`] as JSON, and its other media types.
     answer: Option<Value>,
     media: Vec<String>,
+    /// The protocol to which the connection changes. The response then has the status 101 instead.
+    upgrade: Option<String>,
     redirects: bool,
     /// Statuses beyond those that every route has.
     errors: Vec<u16>,
@@ -250,7 +252,10 @@ impl Builder<'_> {
         let mut all: Map<_, _> = errors.map(|status| (status.to_string(), reference("responses", status))).collect();
         let texts = note.media.iter().map(|media| (media.as_str(), json!({})));
         let content: Value = texts.chain(note.answer.iter().map(|it| (JSON, json!({"schema": shape(it)})))).collect();
-        all.insert("200".into(), json!({"description": "Success.", "content": content}));
+        match &note.upgrade {
+            Some(protocol) => all.insert("101".into(), json!({"description": format!("`{protocol}` follows.")})),
+            None => all.insert("200".into(), json!({"description": "Success.", "content": content})),
+        };
         if note.redirects {
             let redirect = response("Send the request to the node in `Location`.", &json!({"type": "object"}));
             all.insert("307".into(), with_location(redirect));
@@ -313,8 +318,9 @@ mod tests {
     fn every_route_and_every_task_is_described() {
         let paths = &document(false)["paths"];
         for Route { method, path, .. } in ROUTES.iter().filter(|route| route.path != TASK_PATH) {
-            let content = paths[path][method.to_lowercase()]["responses"]["200"]["content"].as_object();
-            assert!(content.is_some_and(|it| !it.is_empty()), "describe {method} {path} in openapi/notes.toml");
+            let responses = &paths[path][method.to_lowercase()]["responses"];
+            let has_content = responses["200"]["content"].as_object().is_some_and(|it| !it.is_empty());
+            assert!(has_content || responses["101"].is_object(), "describe {method} {path} in openapi/notes.toml");
         }
         for task in http_tasks() {
             assert_eq!(paths[format!("/tasks/{}", task.name.to_lowercase())]["post"]["x-task"], task.name);
