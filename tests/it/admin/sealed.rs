@@ -154,8 +154,10 @@ fn no_plain_text_is_stored_after_a_conversion_and_all_data_comes_back() {
     fs::write(vault.dir().join("course.json"), book).unwrap();
     fs::write(vault.dir().join("dialects.json"), r#"{"format":1,"dialects":{"127.0.0.1:1":"seed"}}"#).unwrap();
     fs::write(vault.dir().join("favours.json"), r#"{"format":1,"peers":{}}"#).unwrap();
-    let all =
-        ["boot", "course", "dialects", "favours", "files", "group", "history", "identity", "jobs", "revoked", "values"];
+    let all = [
+        "boot", "course", "dialects", "favours", "files", "group", "history", "identity", "jobs", "passes", "revoked",
+        "values",
+    ];
     assert_eq!((vault.readable(), vault.worker_is_readable()), (all.map(String::from).into(), true));
     fs::write(vault.dir().join(".course.json.tmp"), book).unwrap();
 
@@ -246,7 +248,8 @@ fn a_wrong_key_differs_from_damage_and_neither_changes_anything() {
     let node = vault.start(KEY);
     vault.check("a", 1 << 20);
     for (path, mut bytes) in stored(&dir.join("files")) {
-        bytes[1000] ^= 1;
+        let at = 1000.min(bytes.len() - 1);
+        bytes[at] ^= 1;
         fs::write(path, bytes).unwrap();
     }
     let reply = vault.http(&format!("GET /files/{MARK}-a/{MARK}-a"), &[], "");

@@ -99,3 +99,14 @@ fn secrets_go_only_where_they_are_needed_and_later_runs_keep_them() {
     fs::remove_file(dir.join("secret")).unwrap();
     site.fails("setup c lab-5", 1, "secret is missing");
 }
+
+#[test]
+fn a_renewal_keeps_an_authority_that_was_added_on_one_machine() {
+    let site = Site::new();
+    site.ok("setup c lab-1");
+    let file = site.path("c/mutirao-lab-1/worker/ca.pem");
+    let both = [&file, &site.path("certs/ca.pem")].map(|path| fs::read_to_string(path).unwrap()).concat();
+    fs::write(&file, &both).unwrap();
+    site.ok("setup c --renew");
+    assert_eq!(fs::read_to_string(file).unwrap(), both);
+}

@@ -22,7 +22,8 @@ fn names(list: &Value, pointer: &str) -> Vec<String> {
 }
 
 fn with_token(node: &NodeProcess, token: &str, what: &str, body: &str) -> Message {
-    request(node.port, what, &[&format!("Authorization: Bearer {token}")], body)
+    // On a busy machine a worker is hot, and would send a call on that has not been redirected often enough.
+    request(node.port, what, &[&format!("Authorization: Bearer {token}"), "X-Redirect-Count: 3"], body)
 }
 
 #[test]

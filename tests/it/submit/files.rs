@@ -137,7 +137,7 @@ fn services_get_paths_and_long_parameters_and_give_long_results() {
 
 #[test]
 fn plain_http_uploads_resumes_and_downloads_until_the_job_is_forgotten() {
-    let master = Master::start(&["--keep-results", "1", "--max-file-bytes", "1000000G"]);
+    let master = Master::start(&["--keep-results", "1", "--max-file-bytes", "1000000G", "--max-cache-bytes", "0"]);
     let _worker = worker(&master, "w", &["--allow-exec"]);
     let port = master.node.port;
     let run = |set| {
@@ -243,7 +243,8 @@ fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
     let front = Relay::to(&master);
     let back = Relay::to(&master);
     let bytes = noise(&site, "in", BIG);
-    let mut client = site.spawn(&format!("submit --to {} --key k shell --input in -- cat", front.address));
+    // An output that equals an input would not travel.
+    let mut client = site.spawn(&format!("submit --to {} --key k shell --input in -- tail -c +2", front.address));
     wait_for_half(master.directory());
     master.crash();
     assert!(client.wait().0.success() && front.has_resumed(0));
@@ -251,6 +252,7 @@ fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
     let start = || site.spawn(&format!("worker --master {} --name w --port 0 --allow-exec", back.address));
     let mut first = start();
     wait_until("half a download", || back.passed[1].load(SeqCst) >= BIG / 2);
+    wait_for_half(&site.path("state"));
     first.kill();
     let _second = start();
     wait_for_half(master.directory());
@@ -258,7 +260,7 @@ fn killing_the_master_or_the_worker_during_a_transfer_loses_nothing() {
     wait_until("the end of the job", || master.count("OK") == 1);
     master.crash();
     site.ok(&format!("result --to {} --key k --save out", master.address()));
-    assert!(read(&site, "out") == bytes && back.has_resumed(0));
+    assert!(read(&site, "out") == bytes[1..] && back.has_resumed(0) && back.has_resumed(1));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io;
+use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -88,9 +88,9 @@ fn inputs_that_cannot_be_sent_are_named_before_a_job_exists() {
     let site = Site::new();
     let master = Master::start(&["--max-file-bytes", "1M"]);
     write(&site, "large/file", vec![0; 2 << 20]);
-    ["loop/a", "dangling/a", "other/loop"].iter().for_each(|name| write(&site, name, "x"));
+    ["loop/a", "dangling/a", "other/loop"].iter().for_each(|name| write(&site, name, name));
     symlink("../loop", site.path("loop/self")).unwrap();
-    symlink("absent", site.path("dangling/link")).unwrap();
+    symlink("../absent", site.path("dangling/link")).unwrap();
     for (inputs, expected) in [
         ("large", "--max-file-bytes"),
         ("loop", "loop/self: this link leads to a directory that contains it"),
@@ -125,8 +125,11 @@ fn a_shared_set_reaches_a_worker_once_and_no_job_changes_it_for_the_next() {
     let downloaded = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&downloaded);
     let relay = Server::forwarding(free_port(), master.node.port, move |way, mut source, mut sink| {
-        let bytes = io::copy(&mut source, &mut sink).unwrap_or(0);
-        counter.fetch_add(if way == 1 { bytes } else { 0 }, SeqCst);
+        let mut buffer = [0; 65536];
+        while let Ok(count @ 1..) = source.read(&mut buffer) {
+            counter.fetch_add(if way == 1 { count as u64 } else { 0 }, SeqCst);
+            let _ = sink.write_all(&buffer[..count]);
+        }
         let _ = sink.shutdown(Shutdown::Write);
     });
     let content = "x".repeat(500_000);
@@ -139,8 +142,7 @@ fn a_shared_set_reaches_a_worker_once_and_no_job_changes_it_for_the_next() {
         let ended = master.result(job["JOB_ID"].as_str().unwrap());
         assert_eq!(ended["RESULT"]["STDOUT"].as_str().map(str::trim), Some("500000"), "{ended}");
     }
-    wait_until("the relay to count the download", || downloaded.load(SeqCst) >= 500_000);
-    assert!(downloaded.load(SeqCst) < 1_000_000);
+    assert!((500_000..1_000_000).contains(&downloaded.load(SeqCst)));
 }
 
 #[test]

@@ -95,7 +95,7 @@ mod tests {
     fn a_disk_that_stays_at_a_limit_is_logged_once() {
         let mut warns_below = LOW_BELOW;
         let faults =
-            [200, 63, 65, 63, 0, 2, 0, 200, 0].map(|mib| judge_disk(mib << 20, &mut warns_below).unwrap_or(""));
+            [400, 127, 129, 127, 0, 2, 0, 400, 0].map(|mib| judge_disk(mib << 20, &mut warns_below).unwrap_or(""));
         assert_eq!(faults, ["", "nearly full", "", "", "full", "", "", "", "full"]);
     }
 
