@@ -3,14 +3,17 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
 use crate::support::keys::sign;
 use crate::support::ports::free_port;
 use crate::support::process::Process;
+use crate::support::server::Server;
 use crate::support::site::{Site, says};
-use crate::support::{DEADLINE, NodeProcess, wait_for, wait_until};
+use crate::support::wait::wait_within;
+use crate::support::{DEADLINE, NodeProcess, wait_for, wait_until, watch};
 
 const SECRET: &str = "--secret-file secret";
 const TLS: &str = "--tls-ca certs/ca.pem --tls-cert certs/localhost.pem --tls-key certs/localhost.key";
@@ -45,6 +48,21 @@ impl Lab {
         self.issue(token);
         let option = format!("--neighbour {},token-file={}{parts}", self.master.address(), self.file("beta.token"));
         Lab::start(Site::new(), "beta", access, &option)
+    }
+
+    /// Starts beta behind a firewall that lets no HTTP through, until this lab has a file `open`.
+    fn invite_without_files(&self) -> Lab {
+        self.issue("--method shell.*");
+        let open = self.site.path("open");
+        let filter = Server::forwarding(free_port(), self.master.port, move |_, mut source, mut sink| {
+            let mut first = [0];
+            if source.peek(&mut first).is_ok() && (first != *b"G" || open.exists()) {
+                let _ = std::io::copy(&mut source, &mut sink);
+            }
+            let _ = sink.shutdown(std::net::Shutdown::Both);
+        });
+        let option = format!("--neighbour {},token-file={}", filter.forever().address(), self.file("beta.token"));
+        Lab::start(Site::new(), "beta", SECRET, &option)
     }
 
     fn issue(&self, options: &str) {
@@ -91,9 +109,12 @@ impl Lab {
         wait_until(&format!("{count} jobs run"), || self.ask("jobs")["RUNNING"] == count);
     }
 
+    fn why(&self, job: &str) -> String {
+        self.ok("why", job).split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
     fn wait_why(&self, job: &str, words: &str) {
-        let said = || self.ok("why", job).split_whitespace().collect::<Vec<_>>().join(" ");
-        wait_until(words, || said().contains(words));
+        wait_until(words, || self.why(job).contains(words));
     }
 }
 
@@ -235,13 +256,44 @@ fn tls_works_between_different_authorities_and_on_one_side_only() {
 
 #[test]
 #[cfg(unix)]
-fn a_job_whose_files_are_out_of_reach_waits_for_a_worker_at_home() {
+fn files_and_long_output_pass_the_lender_if_its_workers_cannot_call_the_borrower() {
     let alpha = Lab::alpha(SECRET);
     let beta = alpha.invite("--method shell.*", &format!("{SECRET} {TLS}"), ",ca=none");
     let _guest_worker = alpha.worker();
+    let text = "abroad\n".repeat(9000);
+    fs::write(beta.site.path("input"), &text).unwrap();
+    assert!(beta.ok("submit", "--wait=60 --attempts 1 --input input shell.run -- sort input input") == text.repeat(2));
+}
+
+#[test]
+fn a_guest_gets_its_inputs_from_a_borrower_that_restarts_meanwhile() {
+    let alpha = Lab::alpha(SECRET);
+    let mut beta = alpha.invite_without_files();
+    let _guest_worker = alpha.worker();
+    fs::write(beta.site.path("input"), "abroad").unwrap();
+    let job = beta.submit("--input input shell.run -- cat input");
+    says(&alpha.master.process, "WORKER_LENT");
+    // Each fault lasts long enough for the lender to act on it.
+    let fault = || watch(Duration::from_millis(500), || alpha.master.assert_healthy());
+    fault();
+    beta.master.process.kill();
+    fault();
+    fs::write(alpha.site.path("open"), "").unwrap();
+    beta.restart();
+    assert!(beta.ok("result", &format!("{job} --wait=30")).contains("abroad"));
+}
+
+#[test]
+fn a_job_whose_files_are_out_of_reach_waits_for_a_worker_at_home() {
+    let alpha = Lab::alpha(SECRET);
+    let beta = alpha.invite_without_files();
+    let _guest_worker = alpha.worker();
     fs::write(beta.site.path("input"), "at home").unwrap();
     let job = beta.submit("--attempts 1 --input input shell.run -- cat input");
-    beta.wait_why(&job, "cannot exchange files");
+    // The lender tries for nearly as long as a usual wait lasts.
+    wait_within(3 * DEADLINE, "the job to come back", || {
+        beta.why(&job).contains("cannot exchange files").then_some(())
+    });
     let _worker = beta.worker();
     assert!(beta.ok("result", &format!("{job} --wait")).contains("at home"));
 }

@@ -110,7 +110,10 @@ impl Reactor {
         let relays = &mut self.files.relays;
         relays.review_at = self.scheduler.now + REVIEW_EVERY;
         let Some(slots) = self.core.view().slots().filter(|_| self.access.passes.is_some()) else { return };
-        relays.pools.retain(|borrower, _| slots.routes_to_borrowers().any(|route| route.partner == borrower));
+        // A request that still waits at a pool must get the links that its borrower parks when it is back.
+        relays.pools.retain(|borrower, pool| {
+            Arc::strong_count(pool) > 1 || slots.routes_to_borrowers().any(|route| route.partner == borrower)
+        });
         let most = if self.scheduler.now < relays.busy_until { MAX_LINKS } else { 1 };
         let mut wanted = SortedMap::new();
         for route in slots.routes_to_lenders() {
