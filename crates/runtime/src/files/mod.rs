@@ -87,6 +87,8 @@ struct Shared {
     /// On a worker.
     trees: Recent<worker::Inputs>,
     spares: Spares,
+    /// A sealed worker keeps no spares, because they are plain text.
+    is_sealed: bool,
 }
 
 /// Lets the event loop compute something, and waits for it. If the node has stopped, the error is a cut.
@@ -118,6 +120,9 @@ impl Shared {
 
     /// The most bytes of spare directories. Objects come first, because a transfer costs more than a copy.
     fn room_for_spares(&self) -> io::Result<u64> {
+        if self.is_sealed {
+            return Ok(0);
+        }
         Ok(self.store.left_of_limit()?.unwrap_or(0).min(self.store.room()))
     }
 
@@ -176,7 +181,10 @@ impl Files {
         let needs = move |sets: &mut HashSet<String>| match is_master {
             true if has_other_jobs => Ok(()),
             true => sweep::keep_needed(sets, &for_needs.0, &for_needs.1),
-            false => Ok(sets.clear()),
+            false => {
+                sets.clear();
+                Ok(())
+            }
         };
         let disk = disk::StateDisk(FileStore::new(dir, seal, u64::MAX, syncs));
         let shared = Shared {
@@ -191,6 +199,7 @@ impl Files {
             imports: Recent::default(),
             trees: Recent::default(),
             spares: Spares::default(),
+            is_sealed: storage.is_sealed,
         };
         Files {
             shared: Arc::new(shared),
