@@ -25,6 +25,9 @@ use crate::connection::Connection;
 /// How often a command tells the master that it still submits jobs with a set. The master waits for 24 hours.
 const RENEW_HOLD: Duration = Duration::from_secs(3600);
 
+/// The pause before a master that had no room is asked again.
+const FULL_PAUSE: Duration = Duration::from_secs(1);
+
 /// Inputs of this many bytes are sent without asking whether they are missing. That saves a round trip.
 const SENT_AT_ONCE: u64 = 16 << 10;
 
@@ -150,9 +153,24 @@ impl Sharing {
         self.unsent.len() >= 256 || self.unsent.iter().map(|(_, own)| own.bytes()).sum::<u64>() >= LARGE
     }
 
-    /// Uploads the inputs that were added.
+    /// Uploads the inputs that were added. It waits while the master has no room, as a batch does at a full queue.
     pub fn flush(&mut self) -> io::Result<()> {
         let mut unsent = std::mem::take(&mut self.unsent);
+        let mut has_told = false;
+        loop {
+            match self.send(&mut unsent) {
+                Err(error) if error.kind() == ErrorKind::StorageFull => {
+                    if !std::mem::replace(&mut has_told, true) {
+                        note(&format!("{error}; waiting until there is room"));
+                    }
+                    thread::sleep(FULL_PAUSE);
+                }
+                sent => return sent,
+            }
+        }
+    }
+
+    fn send(&mut self, unsent: &mut [(String, Inputs)]) -> io::Result<()> {
         if self.older.is_some() {
             return unsent.iter().try_for_each(|(set, own)| {
                 let mut tree = self.shared.scan.tree.clone();
