@@ -407,7 +407,9 @@ fn job_options(fields: &Fields, defaults: &JobOptions) -> Result<JobOptions, Str
     }
     if let Some(value) = fields.0.get("AFTER") {
         let wrong = || format!("`AFTER` is {}; expected {}", quote(value.get(), 40), After::FORM);
+        let take = options.after.take().map(|after| after.take).unwrap_or_default();
         options.after = After::of(After::read_names(value.get()).ok_or_else(wrong)?);
+        options.after.iter_mut().for_each(|after| after.take.clone_from(&take));
     }
     Ok(options)
 }

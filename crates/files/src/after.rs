@@ -138,8 +138,8 @@ impl Layout {
         intake.flush()
     }
 
-    /// What a job with these patterns gets; without any, everything. Fails if a pattern matches nothing.
-    pub fn select(&self, take: &[String]) -> io::Result<Tree> {
+    /// The paths that these patterns match; without any, all. Fails if a pattern matches nothing.
+    fn choose(&self, take: &[String]) -> io::Result<Vec<(&Name, &Vec<Written>)>> {
         let mut chosen = if take.is_empty() { Vec::from_iter(&self.written) } else { Vec::new() };
         for pattern in take {
             let before = chosen.len();
@@ -148,6 +148,25 @@ impl Layout {
                 return Err(refused(format!("--take {pattern:?} matches no file that the predecessors have written")));
             }
         }
+        Ok(chosen)
+    }
+
+    /// For a worker that knows no patterns: what they match of each predecessor, and what that has printed.
+    pub fn select_by_job(&self, take: &[String]) -> io::Result<Vec<Tree>> {
+        let mut trees = vec![Tree::default(); self.jobs.len()];
+        for (name, writers) in self.choose(take)? {
+            writers.iter().try_for_each(|it| trees[it.job].insert(name.clone(), it.node.clone()))?;
+        }
+        for (name, writers) in &self.written {
+            let mut ours = writers.iter().filter(|it| it.is_ours);
+            ours.try_for_each(|it| trees[it.job].insert(name.clone(), it.node.clone()))?;
+        }
+        Ok(trees)
+    }
+
+    /// What a job with these patterns gets; without any, everything. Fails if a pattern matches nothing.
+    pub fn select(&self, take: &[String]) -> io::Result<Tree> {
+        let chosen = self.choose(take)?;
         let mut tree = self.summaries.clone();
         for (name, writers) in &chosen {
             for written in writers.iter() {
@@ -296,6 +315,7 @@ mod tests {
             assert_eq!(paths(&take(pattern).unwrap(), false), top, "{pattern}");
         }
         assert_eq!(paths(&take("same").unwrap(), true), "after/b/1/same after/b/2/same");
+        assert_eq!(layout.select_by_job(&["out".to_owned()]).unwrap(), [tree("out/x.csv=1"), tree("stdout=long")]);
         for wrong in ["x.csv", "*.png", "../a", "a[", "/same"] {
             assert_eq!(take(wrong).unwrap_err().kind(), io::ErrorKind::InvalidInput, "{wrong}");
         }

@@ -140,8 +140,9 @@ fn of_predecessors(context: &Context<'_>, set: &SetName, folder: &str) -> Handle
     let job = job.ok_or_else(unknown)?;
     let (after, tag) = node.after_of(&job).zip(node.predecessors_tag(&job)).ok_or_else(unknown)?;
     if context.argument(1) == AFTER_VERSION_FILE {
-        // A worker must not reuse what it has got for a submitter with other rights.
-        let version = format!("{tag} {}", after.methods.as_ref().map_or_else(String::new, |all| all.join(" ")));
+        // A worker must not reuse what it has got for a submitter with other rights, or for other patterns.
+        let methods = after.methods.as_ref().map_or_else(String::new, |all| all.join(" "));
+        let version = format!("{tag} {methods} {:?}", after.take);
         return respond(Response::new("text/plain", version.into_bytes()));
     }
     let predecessors = predecessors_of(node, &job, now)?;

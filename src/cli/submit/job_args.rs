@@ -75,6 +75,9 @@ impl JobSettings {
         if !self.after.is_empty() {
             to.to = super::after::home_of(to, &self.after)?;
         }
+        if !self.take.is_empty() && mutirao_client::files::has_only_plain_files(&to.open_at(&to.to)) {
+            return Err(format!("{} runs an earlier release, which would ignore --take; nothing was submitted", to.to));
+        }
         Ok(())
     }
 

@@ -93,6 +93,19 @@ fn open_link(master: &Connection) -> io::Result<Link> {
     Link::open(master.address(), master.credentials.certificates.as_ref(), master.patience, &authorization(master)())
 }
 
+/// Whether the master is of a release that has only plain files. False if it cannot be asked.
+pub fn has_only_plain_files(master: &Connection) -> bool {
+    open_link(master).and_then(|mut link| link.confirm()).is_err_and(|error| error.kind() == io::ErrorKind::Unsupported)
+}
+
+/// The size of the largest file that the master takes. `None` if it does not tell.
+pub fn max_file_bytes(master: &Connection) -> Option<u64> {
+    let mut master = master.another();
+    master.connect().ok()?;
+    // Every list has the limit, also that of a set that does not exist.
+    remote(&master, format!("/files/{}", mutirao_auth::nonce())).list().ok()?.max_bytes
+}
+
 /// Says which transfer has failed, and at which master.
 fn failed(what: &str, master: &Connection) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot transfer {what} (master {}): {error}", master.address()))

@@ -17,10 +17,13 @@ const MAX_HEADER_BYTES: u64 = 2 << 20;
 /// Gives a plain file of the predecessor with this index, from this byte on.
 pub type Open<'a> = &'a dyn Fn(usize, &str, u64, &mut dyn FnMut(&mut dyn Read) -> io::Result<()>) -> io::Result<()>;
 
+/// The names of files, each with its size in bytes.
+type Sizes = Vec<(String, u64)>;
+
 /// A bundle that is ready to be sent.
 pub struct Bundle {
-    /// For each predecessor its header, and the names and sizes of its files.
-    jobs: Vec<(Vec<u8>, Vec<(String, u64)>)>,
+    /// For each predecessor its header and its files.
+    jobs: Vec<(Vec<u8>, Sizes)>,
     /// The size of the whole in bytes.
     pub bytes: u64,
 }

@@ -114,9 +114,8 @@ impl Shared {
     }
 
     pub(super) fn plain(&self, place: Place) -> io::Result<PlainFolder<'_>> {
-        // An archive that is put together here may be larger than the files that the master takes.
         let max_bytes = self.sets.max_bytes;
-        let pack = |tree: &Tree| Parcel::of(tree, place.holding(), Some(max_bytes.saturating_add(8192)));
+        let pack = |tree: &Tree| self.pack(tree, place.holding());
         let (parcel, version) = match self.held(&place)? {
             Held::Plain(listing) => return Ok(PlainFolder { shared: self, place, listing, parcel: None }),
             Held::Attached(tree, local) => ((Arc::new(pack(&tree)?), Some(local)), place.folder.clone()),
@@ -126,15 +125,28 @@ impl Shared {
                 ((parcel, None), Object::of(key.as_bytes()).to_string()[..32].to_owned())
             }
         };
-        if !parcel.0.unfit.is_empty() {
-            return Err(io::Error::new(
-                ErrorKind::FileTooLarge,
-                "these files are too many for the routes of plain files",
-            ));
-        }
         let version = Some(version).filter(|_| !parcel.0.files.is_empty());
         let listing = Listing { version, max_bytes: Some(max_bytes), ..parcel.0.listing() };
         Ok(PlainFolder { shared: self, place, listing, parcel: Some(parcel) })
+    }
+
+    fn pack(&self, tree: &Tree, holding: Holding) -> io::Result<Parcel> {
+        // An archive that is put together here may be larger than the files that the master takes.
+        let parcel = Parcel::of(tree, holding, Some(self.sets.max_bytes.saturating_add(8192)))?;
+        let detail = "these files are too many for the routes of plain files";
+        if parcel.unfit.is_empty() { Ok(parcel) } else { Err(io::Error::new(ErrorKind::FileTooLarge, detail)) }
+    }
+
+    /// A part of a folder as plain files. Its objects are in the store.
+    pub(super) fn plain_part(&self, place: Place, part: &Tree) -> io::Result<PlainFolder<'_>> {
+        let parcel = Arc::new(self.pack(part, place.holding())?);
+        Ok(PlainFolder { shared: self, place, listing: parcel.listing(), parcel: Some((parcel, None)) })
+    }
+
+    /// What a job takes of each predecessor, in the order of [`headers`]. The pin keeps that in the store.
+    pub(super) fn taken(&self, Inheritance { job, tag, take }: &Inheritance) -> io::Result<(Vec<Tree>, Pin)> {
+        let layout = self.layouts.get(tag, &|| Ok(()), || self.lay_out(job.clone(), &|| Ok(())))?;
+        Ok((layout.0.select_by_job(take)?, layout.1.clone()))
     }
 
     /// The roots of the inputs of a job with this set.

@@ -147,7 +147,7 @@ impl Reactor {
         next.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "no job waits for this worker"))
     }
 
-    fn inputs_of(&self, job: &JobId, attempt: Option<Attempt>) -> Option<Grant> {
+    pub(super) fn inputs_of(&self, job: &JobId, attempt: Option<Attempt>) -> Option<Grant> {
         let view = self.core.view();
         let (set, _) = view.files_of(job, self.scheduler.now)?;
         let inheritance = match view.after_of(job) {

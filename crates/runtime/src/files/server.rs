@@ -12,6 +12,7 @@ use mutirao_auth::{Rights, unauthorized};
 use mutirao_files::link::{ACCEPTED, Link, Pool};
 use mutirao_files::sets::Unpacker;
 use mutirao_files::sets::bundle::Bundle;
+use mutirao_files::store::Pin;
 use mutirao_files::{BUFFER, STALLED, pass_on};
 use mutirao_http::{Operation, Response, Transfer};
 use mutirao_http_framing::{BodyDecoder, Length};
@@ -27,6 +28,7 @@ use socket2::SockRef;
 use super::Shared;
 use super::disk::OBJECTS;
 use super::folders::{Place, PlainFolder, headers, read_from};
+use super::grants::Grant;
 use super::links::{self, MAX_SERVED};
 use super::passes::Pass;
 use crate::disk::backup::Source;
@@ -161,9 +163,10 @@ impl Reactor {
             taken.write_all(ACCEPTED).and_then(|()| taken.flush())?;
             let link = Link::new(Box::new(taken));
             match parking {
-                Some(pool) => Ok(pool.park(link)),
-                None => links::serve(&shared, link, &rights),
+                Some(pool) => pool.park(link),
+                None => links::serve(&shared, link, &rights)?,
             }
+            Ok(())
         };
         // A link ends when the other side closes it, so its error is no news.
         self.scheduler.in_background(serve, |reactor, _| _ = reactor.files.shared.links.fetch_sub(1, Relaxed));
@@ -217,9 +220,12 @@ fn serve(
                 return pass_on(content, |piece| stream.write_all(piece))?;
             }
         },
-        Operation::GetOutputs { range, ref predecessors } => match bundle(shared, predecessors) {
+        Operation::GetOutputs { range, ref predecessors } => match bundle(shared, folder, predecessors) {
+            Err(error) if error.kind() == ErrorKind::InvalidInput => {
+                Ok(Response::error(ErrorCode::WrongState, error.to_string()))
+            }
             Err(error) => Err(error),
-            Ok((bundle, folders)) => {
+            Ok((bundle, folders, _pin)) => {
                 let (response, from, bytes) = select((range.0, None), bundle.bytes);
                 respond(stream, Ok(response))?;
                 let open = |job: usize, name: &str, from, take: &mut dyn FnMut(&mut dyn Read) -> io::Result<()>| {
@@ -255,20 +261,36 @@ fn cached_files(shared: &Shared) -> HashSet<String> {
     cached.iter().map(|file| shared.sets.name_in_backup(OBJECTS, &file.content, &file.scope)).collect()
 }
 
-/// The outputs of some predecessors as one file, and the folder of each.
+/// The outputs of some predecessors as one file, the folder of each, and what keeps them in the store. `folder`: that of
+/// the attempt that gets them.
 fn bundle<'a>(
     shared: &'a Shared,
+    folder: &str,
     predecessors: &[mutirao_core::Predecessor],
-) -> io::Result<(Bundle, Vec<Option<PlainFolder<'a>>>)> {
+) -> io::Result<(Bundle, Vec<Option<PlainFolder<'a>>>, Option<Pin>)> {
+    let attempt = attempt_of(folder).ok_or(ErrorKind::NotFound)?;
+    // Whoever asks for a bundle does not apply `TAKE`.
+    let (parts, pin) = match shared.ask(move |reactor| reactor.inputs_of(&attempt.job_id, None))? {
+        Some(Grant::Inputs(_, Some(inheritance), _)) if !inheritance.take.is_empty() => {
+            Some(shared.taken(&inheritance)?)
+        }
+        _ => None,
+    }
+    .unzip();
+    let mut parts = parts.into_iter().flatten();
     let mut all = Vec::new();
     let mut folders = Vec::new();
     for (mut header, place) in headers(predecessors) {
-        let folder = place.map(|place| shared.plain(place)).transpose()?;
+        let folder = match (place, parts.next()) {
+            (Some(place), Some(part)) => Some(shared.plain_part(place, &part)?),
+            (Some(place), None) => Some(shared.plain(place)?),
+            (None, _) => None,
+        };
         header.files = folder.as_ref().map(|folder| Unpacker::in_order(&folder.listing)).unwrap_or_default();
         all.push(header);
         folders.push(folder);
     }
-    Ok((Bundle::new(all)?, folders))
+    Ok((Bundle::new(all)?, folders, pin))
 }
 
 fn begin_upload<'a>(shared: &'a Shared, transfer: &Transfer, from: u64, total: Option<u64>) -> io::Result<Upload<'a>> {
