@@ -141,6 +141,7 @@ impl Search<'_> {
 
     fn hash(&mut self, path: &Path, within: &Name, metadata: &Metadata) -> io::Result<(Object, Stamp)> {
         let before = Stamp::of(metadata);
+        self.ignoring.check_size(before.size)?;
         let is_settled = before.settles_in().is_zero();
         let (content, stamp) = hash_file(path)?;
         if is_settled && stamp == before {

@@ -194,7 +194,7 @@ fn save_named(outputs: &JobOutputs, paths: &[PathBuf]) -> io::Result<()> {
                 path.parent().map_or(Ok(()), fs::create_dir_all).map_err(at(path))?;
                 outputs.save(vec![(path.clone(), *file)])
             }
-            Some((name, _)) => outputs.save_below(name, path),
+            Some((name, _)) => files::save_directory(outputs, name, path),
             // The worker has found it among the inputs, unchanged. One of an earlier release does not look.
             None if Attached::of(&outputs.result).is_some() && Name::of_path(path).is_some() && path.exists() => Ok(()),
             None => Err(at(path)(io::Error::other("the job has not written this output"))),

@@ -6,9 +6,10 @@ use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
 use mutirao_batch::inputs::{Input, Inputs, PathTemplate};
+use mutirao_client::connection::Connection;
 use mutirao_client::files::inputs::{self as files, Exclusions, Naming};
 use mutirao_files::after::Pattern;
-use mutirao_files::{Object, listing};
+use mutirao_files::{Name, Object, listing};
 
 use crate::cli::submit::files::{ExcludeArgs, name_in_job};
 use crate::cli::submit::job_args::check_patterns;
@@ -37,15 +38,22 @@ impl FileArgs {
     }
 
     /// `take`: the patterns of `--take`. `output_dir`: that of `--output-dir`.
-    pub(super) fn plan(&self, inputs: &Inputs, take: &[String], output_dir: Option<&Path>) -> Result<Plan, String> {
+    pub(super) fn plan(
+        &self,
+        master: Connection,
+        inputs: &Inputs,
+        take: &[String],
+        output_dir: Option<&Path>,
+    ) -> Result<Plan, String> {
         let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
         let mut plan = Plan {
             shared: Vec::new(),
             inputs: Vec::new(),
             outputs: self.output.iter().map(|path| template(path)).collect(),
             take: take.iter().map(|pattern| inputs.path(pattern.as_bytes())).collect(),
-            exclusions: self.exclude.exclusions(output_dir)?,
+            exclusions: self.exclude.exclusions(master, output_dir)?,
             targets: HashMap::new(),
+            has_warned: false,
         };
         for path in &self.input {
             // A file may have braces in its name, but one that is named `{}` is the remains of a mistake.
@@ -70,6 +78,7 @@ pub(super) struct Plan {
     exclusions: Exclusions,
     /// The hashes of the paths of all outputs so far, each with the number of its input.
     targets: HashMap<u128, u64>,
+    has_warned: bool,
 }
 
 /// The files of one job.
@@ -88,6 +97,10 @@ impl Plan {
         files::Inputs::for_many(&self.shared, Naming::AsTyped, &self.exclusions)
     }
 
+    fn inputs_of(&self, input: &Input) -> Vec<PathBuf> {
+        self.inputs.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).map(path_of).collect()
+    }
+
     fn outputs_of(&self, input: &Input) -> Vec<Vec<u8>> {
         self.outputs.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).collect()
     }
@@ -103,6 +116,30 @@ impl Plan {
         self.outputs_of(input).into_iter().map(path_of).map(expected).collect()
     }
 
+    /// Those of them that it may find up to date, as a formatter or `make` does: what `--input` names too, and `{}`. Any
+    /// other output that is among the inputs is left from an earlier run.
+    pub(super) fn in_place(&self, input: &Input) -> Vec<String> {
+        let is_named = |output: &Name| {
+            let value = if let [only] = &input.values[..] { Some(path_of(only.clone())) } else { None };
+            self.inputs_of(input).iter().chain(&self.shared).chain(&value).any(|path| name_in_job(path) == *output)
+        };
+        let outputs = self.outputs_of(input).into_iter().map(|path| name_in_job(&path_of(path)));
+        outputs.filter(is_named).map(|name| listing::escape(&name)).collect()
+    }
+
+    /// Warns once if a command has the path of a file that its job has under another name.
+    fn warn_if_elsewhere(&mut self, path: &Path, line: &str) {
+        if !self.has_warned && Name::of_path(path).is_none() && line.contains(&*path.to_string_lossy()) {
+            self.has_warned = true;
+            eprintln!(
+                "warning: in the directory of its job, {} is {:?}; write {{/}} and {{/.}} in the command, or give paths \
+                 below the current directory",
+                path.display(),
+                name_in_job(path)
+            );
+        }
+    }
+
     /// Finds the files of the job for an input. Call it once for each.
     pub(super) fn files_of(&mut self, input: &Input) -> Result<JobFiles, String> {
         let Input { number, values, .. } = input;
@@ -116,8 +153,10 @@ impl Plan {
                 return Err(format!("--output {} is also that of input {other}; {advice}", path.display()));
             }
         }
-        let paths =
-            Vec::from_iter(self.inputs.iter().flat_map(|path| path.fill(*number, values, as_it_is)).map(path_of));
+        let paths = self.inputs_of(input);
+        for path in paths.iter().cloned().chain(outputs.iter().cloned().map(path_of)) {
+            self.warn_if_elsewhere(&path, &input.line);
+        }
         let inputs = (!paths.is_empty())
             .then(|| files::Inputs::for_many(&paths, Naming::AsTyped, &self.exclusions))
             .transpose()?;

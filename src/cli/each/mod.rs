@@ -30,7 +30,7 @@ use mutirao_batch::submitter::{Job, Submitter, Verdict};
 use mutirao_cli_support::interrupts::is_interrupted;
 use mutirao_client::files::upload::Sharing;
 use mutirao_client::waiting::nobody_offers;
-use mutirao_wire::files::OUTPUTS_FIELD;
+use mutirao_wire::files::{IN_PLACE_FIELD, OUTPUTS_FIELD};
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, BatchName, Body, JobId, JobOptions, Json, MAX_JSON_BYTES, Submit};
 use serde_json::json;
@@ -258,7 +258,7 @@ impl EachArgs {
     /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.
     fn open(&self) -> Result<(Inputs, Option<usize>, Plan), String> {
         let inputs = self.inputs.open(self.shell())?;
-        let plan = self.files.plan(&inputs, &self.job.take, self.results.as_deref())?;
+        let plan = self.files.plan(self.request.to.open(), &inputs, &self.job.take, self.results.as_deref())?;
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
         if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
             return Ok((Box::new(inputs), total, plan));
@@ -302,6 +302,10 @@ impl EachArgs {
         let expected = plan.expected(input).map_err(|what| format!("input {}: {what}", input.number))?;
         if !expected.is_empty() {
             params[OUTPUTS_FIELD] = expected.into();
+        }
+        let in_place = plan.in_place(input);
+        if !in_place.is_empty() {
+            params[IN_PLACE_FIELD] = in_place.into();
         }
         submit.params = Json::of(&params);
         let length = submit.params.as_str().len();

@@ -4,7 +4,7 @@
 use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -12,7 +12,7 @@ use mutirao_client::ask::{AskError, Reply};
 use mutirao_client::connection::Connection;
 use mutirao_client::files::inputs::{Exclusions, Inputs, Naming};
 use mutirao_client::files::outputs::JobOutputs;
-use mutirao_client::files::{WATCHER, Watcher, is_dash, replace};
+use mutirao_client::files::{WATCHER, Watcher, is_dash, max_file_bytes, replace};
 use mutirao_files::attached::{all_ours, wanted};
 use mutirao_files::local::at;
 use mutirao_files::{Name, Node};
@@ -46,8 +46,12 @@ pub(crate) struct ExcludeArgs {
 
 impl ExcludeArgs {
     /// `output_dir`: where the command saves outputs.
-    pub(crate) fn exclusions(&self, output_dir: Option<&Path>) -> Result<Exclusions, String> {
-        Exclusions::new(&self.exclude, output_dir).map_err(|error| format!("--exclude: {error}"))
+    pub(crate) fn exclusions(&self, master: Connection, output_dir: Option<&Path>) -> Result<Exclusions, String> {
+        let mut exclusions =
+            Exclusions::new(&self.exclude, output_dir).map_err(|error| format!("--exclude: {error}"))?;
+        let limit = LazyLock::new(move || max_file_bytes(&master).unwrap_or(u64::MAX));
+        exclusions.max_bytes = Some(Arc::new(move || *limit));
+        Ok(exclusions)
     }
 }
 
@@ -98,7 +102,8 @@ impl FileArgs {
         options: &mut JobOptions,
     ) -> io::Result<Vec<PathBuf>> {
         self.saving().check()?;
-        let exclusions = self.exclude.exclusions(self.output_dir.as_deref()).map_err(io::Error::other)?;
+        let exclusions =
+            self.exclude.exclusions(master.another(), self.output_dir.as_deref()).map_err(io::Error::other)?;
         let mut inputs = Inputs::find(&self.input, Naming::LastPart, &exclusions)?;
         // On some disks every file is executable, and `sh job.sh` has always worked on older workers.
         inputs.is_mode_optional = !params.as_str().contains("./");
@@ -253,6 +258,16 @@ pub(crate) fn save_own(outputs: &JobOutputs, dir: &Path, within: &Name) -> io::R
     skipped.retain(|name| name.at_top() != Some(LEFT_BEHIND_FILE));
     outputs.save_all(dir, within, &skipped)?;
     left_behind(outputs).map_or(Ok(()), |text| Err(io::Error::other(text)))
+}
+
+/// Saves a directory that a job has written. Fails afterwards if something of it may have stayed on the worker.
+pub(crate) fn save_directory(outputs: &JobOutputs, name: &Name, path: &Path) -> io::Result<()> {
+    outputs.save_below(name, path)?;
+    // The text has the first names in quotes, and only counts the others.
+    let mut start = format!("{:?}", format!("{name}/"));
+    start.pop();
+    let lost = left_behind(outputs).filter(|text| text.contains(&start) || !text.ends_with('"'));
+    lost.map_or(Ok(()), |text| Err(io::Error::other(text)))
 }
 
 /// Says what a job has created that its worker cannot deliver, if there is anything.

@@ -82,7 +82,8 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
         if file.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(file).map_err(unread)?) };
     let defaults = |target: &_| args.job.defaults(target);
     let env = &args.job.env;
-    let mut files = Inputs::for_many(&args.files.input, Naming::LastPart, &args.files.exclude.exclusions(None)?)?;
+    let exclusions = args.files.exclude.exclusions(args.to.open(), None)?;
+    let mut files = Inputs::for_many(&args.files.input, Naming::LastPart, &exclusions)?;
     let mut options = args.job.options();
     let mut text = Copying::new(Decoder::new(source));
     let settings = Settings { run: &new_key(), defaults: &defaults, options: &options, env };

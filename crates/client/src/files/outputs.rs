@@ -11,7 +11,7 @@ use std::sync::Arc;
 use mutirao_files::attached::{self, Attached};
 pub use mutirao_files::link::Pool;
 use mutirao_files::link::{Peer, Request, Sink, cut};
-use mutirao_files::local::{Local, Origin, at, hash_file, make_link, make_place, takes_links};
+use mutirao_files::local::{Local, Origin, at, make_link, make_place, takes_links};
 use mutirao_files::sets::{Holding, Remote, Unpacker};
 use mutirao_files::{FileEntry, MAX_ENTRIES, Name, Node, Object, Tree, listing};
 use mutirao_wire::files::is_reserved;
@@ -138,11 +138,12 @@ impl JobOutputs {
         })
     }
 
-    /// Whether the job had this file of the user as an input, as far as its master can tell.
+    /// Whether this file of the user may have been an input of the job. Only its name counts, because it may have been
+    /// edited since.
     pub fn had_as_input(&self, path: &Path) -> bool {
         let last = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let about = Request { input: hash_file(path).ok().map(|(content, _)| (last, content)), ..Request::default() };
-        self.with_peer(about, &Meter::default(), |peer| peer.roots()).is_ok_and(|answer| answer.is_input)
+        let about = Request { input: Some(last), ..Request::default() };
+        self.with_peer(about, &Meter::default(), |peer| peer.roots()).map_or(true, |answer| answer.is_input)
     }
 
     /// Whether the hashes of the outputs are those of their contents.

@@ -78,9 +78,9 @@ pub struct Request {
     /// Without a pass: the job whose outputs are wanted.
     #[serde(skip_serializing_if = "is_default")]
     pub job_id: Option<String>,
-    /// With `JOB_ID`: asks whether the job had an input with this last part of the path and this content.
+    /// With `JOB_ID`: asks whether the job had an input with this last part of the path.
     #[serde(skip_serializing_if = "is_default")]
-    pub input: Option<(String, Object)>,
+    pub input: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub objects: Vec<Part>,
     /// The last copy of the first object was wrong, so the sender should check its own.

@@ -4,16 +4,20 @@
 use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use mutirao_wire::text::to_utf8;
 
 use crate::local::{Stamp, at};
-use crate::{Name, refused};
+use crate::{Name, refused, too_large};
 
 /// The file whose patterns hold for its directory and all below it.
 pub const IGNORE_FILE: &str = ".mutiraoignore";
+
+/// From this size in bytes, asking the master for its limit costs little beside the hash of a file.
+const SLOW_TO_HASH: u64 = 256 << 20;
 
 /// What a command leaves out of all its inputs.
 #[derive(Clone, Default)]
@@ -23,6 +27,8 @@ pub struct Exclusions {
     directories: Vec<PathBuf>,
     /// Files that the command writes, by the numbers of device and inode.
     files: Vec<(u64, u64)>,
+    /// Tells the size of the largest file that the master takes. It is asked only before a file whose hash takes long.
+    pub max_bytes: Option<Arc<dyn Fn() -> u64 + Send + Sync>>,
 }
 
 impl Exclusions {
@@ -33,7 +39,7 @@ impl Exclusions {
             patterns.iter().map(|it| it.strip_prefix("./").map_or_else(|| it.clone(), |rest| format!("/{rest}")));
         let patterns = (!patterns.is_empty()).then(|| matcher(given)).transpose()?;
         let directories = output_dir.and_then(|dir| fs::canonicalize(dir).ok()).into_iter().collect();
-        Ok(Exclusions { patterns, directories, files: redirected() })
+        Ok(Exclusions { patterns, directories, files: redirected(), max_bytes: None })
     }
 }
 
@@ -107,9 +113,15 @@ impl<'a> Ignoring<'a> {
         self.files.truncate(level);
     }
 
+    /// Fails if a file of this size would be read for a long time, only to be refused.
+    pub(super) fn check_size(&self, size: u64) -> io::Result<()> {
+        let limit = self.exclusions.max_bytes.as_ref().filter(|_| size >= SLOW_TO_HASH).map(|ask| ask());
+        limit.filter(|limit| size > *limit).map_or(Ok(()), |limit| Err(too_large("it", limit)))
+    }
+
     /// Whether to leave out the entry that has the path `within` inside the input.
     pub(super) fn leaves_out(&self, within: &Name, path: &Path, metadata: &Metadata) -> bool {
-        let Exclusions { patterns, directories, files } = self.exclusions;
+        let Exclusions { patterns, directories, files, .. } = self.exclusions;
         let is_dir = metadata.is_dir();
         let is_written = match is_dir {
             true => !directories.is_empty() && fs::canonicalize(path).is_ok_and(|real| directories.contains(&real)),

@@ -54,6 +54,24 @@ impl Checkout {
         Ok(outputs)
     }
 
+    /// Whether an input has this name, and something is still there.
+    pub fn has_input(&self, name: &Name) -> bool {
+        self.placed.contains_key(name) && name.to_path().is_ok_and(|path| self.dir().join(path).exists())
+    }
+
+    /// Waits until every later write to an input shows in its stamp.
+    pub fn settle(&self) {
+        let newest = self.placed.values().map(|it| it.stamp).max_by_key(|stamp| stamp.changed);
+        std::thread::sleep(newest.map(|stamp| stamp.settles_in()).unwrap_or_default());
+    }
+
+    /// Whether the run has written at or below this name, even if nothing is different. It needs [`Checkout::settle`]
+    /// before the run, and [`Checkout::outputs`] after it.
+    pub fn is_touched(&self, name: &Name) -> bool {
+        let path = name.to_path().map(|path| self.dir().join(path));
+        path.is_ok_and(|path| self.changed.iter().flatten().any(|changed| changed.starts_with(&path)))
+    }
+
     /// Adds one of our outputs that is beside the directory, if it is there.
     pub fn add_ours(&mut self, outputs: &mut Outputs, plain: &str) {
         let path = self.root.join(plain);

@@ -181,7 +181,11 @@ impl Reactor {
         let is_unused = |fence: &u64| !self.core.view().keeper().is_some_and(|keeper| keeper.keeps(*fence));
         for fence in Vec::from_iter(self.files.apps.copies.keys().copied().filter(is_unused)) {
             let copy = self.files.apps.copies.remove(&fence);
-            self.scheduler.in_background(move || Ok(drop(copy)), |_, _| {});
+            let remove = move || {
+                drop(copy);
+                Ok(())
+            };
+            self.scheduler.in_background(remove, |_, _| {});
         }
     }
 }

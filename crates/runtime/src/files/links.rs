@@ -107,8 +107,17 @@ impl Upload {
             }
             Ok(())
         };
+        let max_bytes = shared.sets.max_bytes;
         let mut receive = || {
+            let mut asked_for = None;
             while let Some((object, from)) = link.next_object()? {
+                if object.size > max_bytes {
+                    // Only a listing may be larger than a file, and the folders tell which objects are listings.
+                    let missing = asked_for.take().map_or_else(|| intake.complete(&writing.folders, max_bytes), Ok)?;
+                    if !asked_for.insert(missing).iter().any(|(listing, _)| *listing == object) {
+                        continue;
+                    }
+                }
                 intake.receive(object, from, &mut Pulsing(&mut *link, &pulse))?;
             }
             Ok(())
@@ -118,7 +127,6 @@ impl Upload {
             let _: io::Result<()> = intake.flush();
             return Err(error);
         }
-        let max_bytes = shared.sets.max_bytes;
         let mut missing = intake.complete(&writing.folders, max_bytes)?;
         if let Some(attempt) = writing.attempt.as_ref().filter(|_| !missing.is_empty()) {
             shared.tell(attempt, FileNews::Delivers);
@@ -159,10 +167,9 @@ impl Offer {
             Held::Plain(listing) => answer.plain = !listing.files.is_empty(),
             Held::Attached(..) => {}
         }
-        if let Some((last, content)) = &request.input {
+        if let Some(last) = &request.input {
             let inputs = shared.store.tree(&shared.inputs(&place.set, &|| Ok(()))?, MAX_ENTRIES)?;
-            answer.is_input =
-                inputs.files().any(|(name, file)| file.content == *content && name.last().to_string() == *last);
+            answer.is_input = inputs.files().any(|(name, _)| name.last().to_string() == *last);
         }
         Ok(Offer { answer, inherited: None })
     }

@@ -42,6 +42,8 @@ pub const LEFT_BEHIND_FIELD: &str = "FILES_LEFT_BEHIND";
 pub const LEFT_BEHIND_FILE: &str = "left-behind.txt";
 /// The field in the `PARAMS` of a command that names the outputs without which it has failed.
 pub const OUTPUTS_FIELD: &str = "outputs";
+/// The field beside it that names those of them which may also be inputs that the command leaves as they are.
+pub const IN_PLACE_FIELD: &str = "in_place";
 /// Most plain files in one folder. Each takes a request and a sync; an archive is better for more.
 pub const MAX_FILES: usize = 1000;
 /// Most files and directories in the archives of one folder.

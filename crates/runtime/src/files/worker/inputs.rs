@@ -19,6 +19,7 @@ use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, Listing, PARAMS_FILE, 
 use mutirao_wire::{Json, MAX_LINE_BYTES};
 
 use super::Supply;
+use super::outputs::Expected;
 use crate::files::Shared;
 use crate::files::folders::check_inputs;
 
@@ -72,7 +73,7 @@ pub(super) struct Provided {
 }
 
 /// Puts the inputs into the workspace, and makes the directories above the `expected` outputs.
-pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Name]) -> io::Result<Provided> {
+pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expected]) -> io::Result<Provided> {
     let root = &workspace.root;
     let mut waited = Duration::ZERO;
     let (inputs, checkout) = match supply.order.pass {
@@ -88,7 +89,10 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Name])
         None => provide_from_older(supply, root)?,
     };
     let dir = checkout.dir();
-    for parent in expected.iter().map(Name::parent) {
+    if expected.iter().any(|it| !it.is_in_place && checkout.has_input(&it.name)) {
+        checkout.settle();
+    }
+    for parent in expected.iter().map(|it| it.name.parent()) {
         // If an input is in the way, the command will say so.
         let _: io::Result<_> = make_place(&dir, &parent, true);
     }

@@ -15,7 +15,7 @@ use mutirao_files::link::{Link, Peer, Pool, Request};
 use mutirao_files::sets::Remote;
 use mutirao_files::store::Scope;
 use mutirao_files::worker::Checkout;
-use mutirao_files::{Name, STALLED, is_passing, stopped};
+use mutirao_files::{STALLED, is_passing, stopped};
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, Outcome, Run, RunId};
@@ -100,7 +100,7 @@ pub(super) struct FileRun {
     /// `None` until the inputs have arrived, and for a run without a directory.
     checkout: Option<Checkout>,
     /// The paths of the outputs without which a command has failed.
-    expected: Vec<Name>,
+    expected: Vec<outputs::Expected>,
     /// Dropped to stop the transfers.
     wanted: Option<Sender<()>>,
 }

@@ -16,7 +16,8 @@ use mutirao_files::{Name, Node, is_passing, listing, refused};
 use mutirao_service::Workspace;
 use mutirao_state_machine::Outcome;
 use mutirao_wire::files::{
-    FILE_NAME, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, OUTPUTS_FIELD, RESULT_FILE, RESULT_IN_FILE,
+    FILE_NAME, IN_PLACE_FIELD, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, OUTPUTS_FIELD, RESULT_FILE,
+    RESULT_IN_FILE,
 };
 use mutirao_wire::{Json, MAX_JSON_BYTES, Stream};
 use serde_json::Value;
@@ -26,11 +27,23 @@ use super::Supply;
 /// Outputs of this many bytes are sent without asking which of them are missing. That saves a round trip.
 const SENT_AT_ONCE: u64 = 64 << 10;
 
+/// An output without which a command has failed.
+#[derive(Clone)]
+pub(super) struct Expected {
+    pub(super) name: Name,
+    /// Whether an input of that name will do, although the command has not touched it.
+    pub(super) is_in_place: bool,
+}
+
 /// The outputs that the parameters of a command name.
-pub(super) fn expected(params: &Json) -> Vec<Name> {
-    let member = params.as_str().contains(OUTPUTS_FIELD).then(|| params.member(OUTPUTS_FIELD)).flatten();
-    let paths: Vec<String> = member.and_then(|paths| serde_json::from_str(paths.as_str()).ok()).unwrap_or_default();
-    paths.iter().filter_map(|path| listing::unescape(path)).collect()
+pub(super) fn expected(params: &Json) -> Vec<Expected> {
+    let names = |field: &str| {
+        let member = params.as_str().contains(field).then(|| params.member(field)).flatten();
+        let paths: Vec<String> = member.and_then(|paths| serde_json::from_str(paths.as_str()).ok()).unwrap_or_default();
+        Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)))
+    };
+    let in_place = names(IN_PLACE_FIELD);
+    names(OUTPUTS_FIELD).into_iter().map(|name| Expected { is_in_place: in_place.contains(&name), name }).collect()
 }
 
 /// Delivers the files that are new or changed, and what is too long for the result. A file that is refused or missing
@@ -39,7 +52,7 @@ pub(super) fn deliver(
     supply: &Supply,
     workspace: &Workspace,
     checkout: &mut Checkout,
-    expected: &[Name],
+    expected: &[Expected],
     outcome: &mut Outcome,
 ) -> io::Result<()> {
     explain_noexec(checkout, outcome);
@@ -47,8 +60,8 @@ pub(super) fn deliver(
     checkout.add_ours(&mut outputs, OUTPUT_FILE);
     let count = outputs.tree.iter().filter(|(_, node)| **node != Node::Directory).count();
     if let Outcome::Ok(result) = outcome {
-        let missing = expected.iter().filter(|path| !is_there(path, expected.len() == 1, checkout, &outputs, result));
-        let missing = Vec::from_iter(missing.map(|path| format!("the command has not written its output {path:?}")));
+        let missing = expected.iter().filter(|it| !is_there(it, expected.len() == 1, checkout, &outputs, result));
+        let missing = Vec::from_iter(missing.map(|it| format!("the command has not written its output {:?}", it.name)));
         outputs.refusals.extend(missing);
         if result.as_str().len() > MAX_JSON_BYTES {
             fs::write(workspace.root.join(RESULT_FILE), format!("{result}\n"))?;
@@ -76,8 +89,10 @@ pub(super) fn deliver(
 }
 
 /// Whether an expected output was written, or is an input that the command had no need to change.
-fn is_there(name: &Name, is_only: bool, checkout: &Checkout, outputs: &Outputs, result: &Json) -> bool {
-    let is_input = || name.to_path().is_ok_and(|path| checkout.dir().join(path).is_file());
+fn is_there(expected: &Expected, is_only: bool, checkout: &Checkout, outputs: &Outputs, result: &Json) -> bool {
+    let Expected { name, is_in_place } = expected;
+    // An input that was written again with the same content and time is not among the outputs.
+    let is_input = || checkout.has_input(name) && (*is_in_place || checkout.is_touched(name));
     attached::wanted(&outputs.tree, result, name, is_only).is_some() || is_input()
 }
 
