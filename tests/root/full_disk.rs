@@ -1,15 +1,23 @@
-//! A master whose disk is full.
+//! Masters and workers whose disks are full, or forbid programs.
+
+use std::fs;
 
 use serde_json::json;
 
-/// A file system of 1 MiB, mounted for one test.
+use crate::support::farm::Master;
+use crate::support::ports::free_port;
+use crate::support::process::{Process, exits, succeeds};
+use crate::support::site::{Site, says};
+use crate::support::wait_until;
+
+/// A file system in memory, mounted for one test.
 struct Small(tempfile::TempDir);
 
 impl Small {
-    fn mount() -> Small {
+    fn mount(options: &str) -> Small {
         let directory = tempfile::tempdir().unwrap();
         let mounted = std::process::Command::new("mount")
-            .args(["-t", "tmpfs", "-o", "size=1m", "tmpfs"])
+            .args(["-t", "tmpfs", "-o", options, "tmpfs"])
             .arg(directory.path())
             .status()
             .expect("mount starts");
@@ -27,9 +35,9 @@ impl Drop for Small {
 #[test]
 #[ignore = "needs root, to mount a tmpfs"]
 fn a_full_disk_refuses_with_retry_and_loses_nothing() {
-    let small = Small::mount();
+    let small = Small::mount("size=1m");
     let data = small.0.path().to_str().unwrap().to_owned();
-    let port = crate::support::ports::free_port();
+    let port = free_port();
     let start = || crate::support::NodeProcess::start_on(port, &["--name", "alpha", "--data-dir", &data]);
     let mut node = start();
     let mut accepted = Vec::new();
@@ -54,4 +62,56 @@ fn a_full_disk_refuses_with_retry_and_loses_nothing() {
         let answer = node.ask(&json!({"TASK": "RESULT", "KEY": key}).to_string());
         assert_eq!(answer["STATUS"], "QUEUED", "{key} was lost: {answer}");
     }
+}
+
+#[test]
+#[ignore = "needs root, to mount a tmpfs"]
+fn a_batch_with_files_waits_for_room_at_each_step_and_no_job_runs_twice() {
+    let site = Site::new();
+    // Files leave 128 MiB free.
+    let [of_master, of_worker] = ["size=140m"; 2].map(Small::mount);
+    let fill = |disk: &Small| fs::write(disk.0.path().join("other"), vec![0; 16 << 20]).unwrap();
+    let free = |disk: &Small| fs::remove_file(disk.0.path().join("other")).unwrap();
+    let master = Master::run(free_port(), of_master.0.path(), &[]);
+    let to = master.address();
+    let doctor_says = |text: &str| {
+        let report = || site.command(&format!("doctor {to}")).output().unwrap().stdout;
+        wait_until(text, || String::from_utf8_lossy(&report()).contains(text));
+    };
+    let _worker = site.spawn(&format!("worker --master {to} --allow-exec --data-dir {}", of_worker.0.path().display()));
+
+    fill(&of_worker);
+    let lines = r#"seq 50000 > a; seq 60000 > b
+        wait_for() { for try in $(seq 1200); do test -e $1 || sleep 0.05; done; }
+        (echo a; wait_for more; echo b) | node each --attempts 1 --input {} --output {}.out \
+            "echo {} >> $SITE/ran; until test -e $SITE/go; do sleep 0.05; done; tac {} > {}.out""#;
+    let mut client = Process::spawn(site.shell(lines).env("NODE_TO", &to));
+    doctor_says("a worker hands jobs back");
+    free(&of_worker);
+    wait_until("the first job to run", || site.path("ran").exists());
+
+    fill(&of_master);
+    succeeds(&mut site.shell("touch go more"));
+    doctor_says("jobs wait, because the disk has no room");
+    says(&client, "waiting until there is room");
+    free(&of_master);
+    assert!(client.wait().0.success());
+    assert_eq!(succeeds(&mut site.shell("tac a | cmp - a.out; tac b | cmp - b.out; cat ran")), "a\nb\n");
+}
+
+#[test]
+#[ignore = "needs root, to mount a tmpfs"]
+fn a_worker_without_root_explains_noexec_and_removes_read_only_directories() {
+    let site = Site::new();
+    let disk = Small::mount("size=140m,noexec");
+    let master = Master::start(&[]);
+    // Without its capabilities, root is bound by permissions like anybody else.
+    let worker = format!("worker --master {} --allow-exec --data-dir {}", master.address(), disk.0.path().display());
+    let _worker =
+        Process::spawn(&mut site.shell(&format!("exec setpriv --bounding-set=-all --inh-caps=-all \"$0\" {worker}")));
+    let lines =
+        "echo true > run; chmod +x run; node each --input run 'mkdir d; touch d/left; chmod a-w d; ./{}' ::: run";
+    let (_, errors) = exits(1, site.shell(lines).env("NODE_TO", master.address()));
+    assert!(errors.contains("mounted noexec"), "{errors}");
+    assert!(crate::support::files::files(disk.0.path()).iter().all(|path| !path.ends_with("left")));
 }

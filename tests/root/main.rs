@@ -10,6 +10,7 @@ mod histories;
 mod history;
 mod labs;
 mod loan_cuts;
+mod nat;
 #[path = "../support/mod.rs"]
 mod support;
 mod year;

@@ -57,8 +57,14 @@ pub(crate) struct Switch {
 
 /// How a lab uses the cores of this machine.
 enum Cores {
-    Shared { _guard: RwLockReadGuard<'static, ()> },
-    Alone { _guard: RwLockWriteGuard<'static, ()> },
+    Shared {
+        _guard: RwLockReadGuard<'static, ()>,
+    },
+    Alone {
+        _guard: RwLockWriteGuard<'static, ()>,
+    },
+    /// Another switch of the same test has the guard. A second one could wait for ever behind a test that wants all cores.
+    OfOther,
 }
 
 static CORES: RwLock<()> = RwLock::new(());
@@ -74,6 +80,11 @@ pub(crate) fn machines(count: usize) -> (Switch, Vec<Machine>) {
 /// Like [`machines`], while no other switch exists. Hundreds of processes would starve the nodes of other tests.
 pub(crate) fn machines_alone(count: usize) -> (Switch, Vec<Machine>) {
     lab(count, Cores::Alone { _guard: CORES.write().unwrap_or_else(PoisonError::into_inner) })
+}
+
+/// Like [`machines`], for two switches that are not joined.
+pub(crate) fn two_labs([first, second]: [usize; 2]) -> [(Switch, Vec<Machine>); 2] {
+    [machines(first), lab(second, Cores::OfOther)]
 }
 
 fn lab(count: usize, cores: Cores) -> (Switch, Vec<Machine>) {
@@ -143,6 +154,29 @@ impl Machine {
     pub(crate) fn on_input(&self, rule: &str) {
         let chain = format!("type filter hook input priority 0\niifname != \"{CABLE}\" accept\n{rule}");
         self.nft(&format!("table inet faults {{\nchain input {{\n{chain}\n}}\n}}\n"));
+    }
+
+    /// Makes it the router of a lab, with a second cable to `outside`. Only `caller` may open connections through it, and
+    /// only to the port of a node there. They seem to come from the router, and `outside` has no route into the lab.
+    pub(crate) fn translate(&self, caller: &Machine, outside: &Machine) {
+        self.ip(&["link", "add", "wan", "type", "veth", "peer", "name", "wan", "netns", &outside.name]);
+        for (machine, address) in [(self, "192.0.2.1/24"), (outside, "192.0.2.2/24")] {
+            machine.ip(&["address", "add", address, "dev", "wan"]);
+            machine.ip(&["link", "set", "wan", "up"]);
+        }
+        self.ip(&["route", "add", "default", "via", "192.0.2.2"]);
+        caller.ip(&["route", "add", "default", "via", &self.ip]);
+        self.within(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")).expect("root may turn on forwarding");
+        let allowed = format!("ip saddr {} ip daddr {} tcp dport {PORT}", caller.ip, outside.ip);
+        self.nft(&format!(
+            "table ip router {{
+                chain input {{ type filter hook input priority 0; policy drop; }}
+                chain forward {{
+                    type filter hook forward priority 0; policy drop; ct state established accept; {allowed} accept
+                }}
+                chain out {{ type nat hook postrouting priority 100; oifname wan masquerade; }}
+            }}\n"
+        ));
     }
 
     /// Takes the rule away.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use super::ports::free_port;
-use super::process::{Process, command, succeeds};
+use super::process::{PROGRAM, Process, command, succeeds};
 use super::{NodeProcess, wait_for, wait_until};
 
 /// A directory in which commands run. It has the file `secret`, and the directory `certs`.
@@ -27,6 +27,15 @@ impl Site {
         let mut command = command(line.split_whitespace());
         command.current_dir(self.0.path()).env("XDG_STATE_HOME", self.path("state"));
         command
+    }
+
+    /// Lines for the shell, which ends at the first failure. `node` is the program under test, and `$SITE` this directory.
+    pub(crate) fn shell(&self, lines: &str) -> Command {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", &format!("node() {{ \"$0\" \"$@\"; }}\n{lines}"), PROGRAM]).current_dir(self.0.path());
+        shell.env_clear().envs(std::env::vars_os().filter(|(key, _)| key == "PATH"));
+        shell.env("XDG_STATE_HOME", self.path("state")).env("SITE", self.0.path());
+        shell
     }
 
     pub(crate) fn ok(&self, line: &str) -> String {

@@ -10,4 +10,8 @@ mod job_file;
 #[cfg(unix)]
 mod needs;
 #[cfg(unix)]
+mod own_files;
+#[cfg(unix)]
+mod store;
+#[cfg(unix)]
 mod trees;

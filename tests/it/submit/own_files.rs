@@ -1,0 +1,117 @@
+//! The files that each job has for itself, and the files of the user that its outputs may replace.
+
+use std::process::Command;
+
+use crate::support::farm::{Master, worker};
+use crate::support::process::{Process, exits, succeeds};
+use crate::support::site::Site;
+
+/// A user's directory, with a master and a worker.
+struct Desk {
+    _worker: Process,
+    master: Master,
+    site: Site,
+}
+
+impl Desk {
+    fn new() -> Desk {
+        let master = Master::start(&[]);
+        Desk { _worker: worker(&master, "w", &["--allow-exec"]), master, site: Site::new() }
+    }
+
+    fn shell(&self, lines: &str) -> Command {
+        let mut shell = self.site.shell(&format!("mkdir -p desk; cd desk; {lines}"));
+        shell.env("NODE_TO", self.master.address());
+        shell
+    }
+
+    #[track_caller]
+    fn ok(&self, lines: &str) -> String {
+        succeeds(&mut self.shell(lines))
+    }
+
+    #[track_caller]
+    fn says(&self, lines: &str, code: i32, expected: &str) {
+        let (_, errors) = exits(code, &mut self.shell(lines));
+        assert!(errors.contains(expected), "{lines}: {errors}");
+    }
+}
+
+#[test]
+fn each_job_gets_only_its_own_files_and_its_outputs_arrive_in_place() {
+    let desk = Desk::new();
+    desk.ok("mkdir in; echo 1 > in/a.txt; echo 2 > 'in/b c.txt'");
+    desk.ok("node each --batch b --input {} --output out/{/.} 'cat in/* > out/{/.}' ::: in/*");
+    assert_eq!(desk.ok("cat out/a 'out/b c'"), "1\n2\n");
+    // gzip refuses a file that has a second name.
+    assert_eq!(desk.ok("node each --after b --take out/{} 'gzip out/{} && ls out' ::: a"), "a.gz\n");
+    let job = r#"{"SERVICE":"shell","PARAMS":{"line":"ls out"},"AFTER":"b"}"#;
+    assert!(
+        desk.ok(&format!("echo '{job}' | node submit --file - --wait --after b --take out/a")).contains(r#""a\n""#)
+    );
+    desk.says("node each --after b --take {} cat ::: typo", 1, "matches no file");
+    desk.says("node each --input {} gzip ::: in/a.txt", 0, "--output-dir DIR");
+    desk.says("node each --input {} true ::: $PWD/in/a.txt", 0, "write {/}");
+}
+
+#[test]
+fn an_output_of_an_earlier_run_does_not_count_as_written() {
+    let desk = Desk::new();
+    desk.ok("echo 1 > a");
+    for _ in 0..2 {
+        desk.says("node each --input . --output {}.out true ::: a", 1, "NOK: the command has not written");
+        desk.ok("node each --input . --output {}.out 'cp -p {} {}.out' ::: a");
+    }
+    desk.ok("node each --input . --output {} true ::: a; node each --input {}.out --output {}.out true ::: a");
+    desk.says("node each --input {} --output {} rm ::: a", 1, "has not written");
+    assert_eq!(desk.ok("cat a a.out"), "1\n1\n");
+}
+
+#[test]
+fn an_output_that_cannot_arrive_is_named_and_keeps_no_other_back() {
+    let desk = Desk::new();
+    desk.says("node each --output {} 'mkdir {}; echo 1 > {}/a; mkfifo {}/pipe' ::: d", 1, "\"d/pipe\"");
+    desk.ok("node each --output {} 'mkdir {}; echo 2 > {}/a; mkfifo pipe' ::: e");
+    desk.says("mkdir -p f/a; node submit --output-dir f shell.run -- sh -c 'echo 3 | tee a b'", 1, "f/a");
+    assert_eq!(desk.ok("cat d/a e/a f/b"), "1\n2\n3\n");
+}
+
+#[test]
+fn a_file_of_the_user_is_replaced_only_by_what_was_meant_and_keeps_its_mode() {
+    let desk = Desk::new();
+    desk.ok("echo good > model; chmod 600 model");
+    for rest in ["-- sh -c 'echo bad | tee log'", "-- true", "--key k --input model -- echo bad"] {
+        desk.says(&format!("node submit --output model shell.run {rest}"), 1, "the file is unchanged");
+    }
+    desk.says("echo edited >> model; node job show --key k --output model", 1, "the file is unchanged");
+    assert_eq!(desk.ok("cat model"), "good\nedited\n");
+    for (line, content) in [("echo 1 > model", "1\n"), ("echo 2 > output", "2\n"), ("echo 3", "3\n")] {
+        desk.ok(&format!("node submit --key {} --output model shell.run -- sh -c '{line}'", content.trim()));
+        assert_eq!(desk.ok("cat model; find model ! -perm 600"), content);
+    }
+    assert_eq!(desk.ok("echo old > model; node job show --key 3 --output model; cat model"), "3\n");
+}
+
+#[test]
+fn our_names_and_variables_give_way_to_those_of_the_user() {
+    let desk = Desk::new();
+    assert_eq!(
+        desk.ok("echo 7 > params.json; node submit --wait --input params.json shell.run -- cat params.json"),
+        "7\n"
+    );
+    assert_eq!(
+        desk.ok("echo 1 > a; node each --input a --env OUTPUT=mine 'echo $OUTPUT; cat {} -' ::: a"),
+        "mine\n1\n"
+    );
+    let printed = desk.ok("node each --output {} 'echo 1 > {}; seq 9000' ::: stdout output result.json");
+    assert_eq!(printed.lines().count(), 27_000);
+    assert_eq!(desk.ok("cat stdout output result.json"), "1\n1\n1\n");
+}
+
+#[test]
+fn times_travel_both_ways_and_what_the_command_writes_is_no_input() {
+    let desk = Desk::new();
+    desk.ok("touch -t 200101010000 old; mkdir out; touch out/a skipped");
+    desk.ok("node each --input . --exclude 'sk*' --output-dir out --output copy 'ls; cp -p {} copy' ::: old > log");
+    assert_eq!(desk.ok("cat out/*/stdout; find copy -newer old"), "old\n");
+}
