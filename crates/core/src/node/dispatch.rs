@@ -192,7 +192,9 @@ impl Jobs<'_> {
         if let Outcome::Failed { detail, retry: true, .. } = &outcome
             && is_refusal(detail)
         {
-            self.queue.lost(&attempt, Loss::HandedBack, detail, now);
+            // A full disk is never the fault of the job, however often it comes back.
+            let loss = if detail.starts_with(DISK_IS_FULL) { Loss::TakenAway } else { Loss::HandedBack };
+            self.queue.lost(&attempt, loss, detail, now);
             // Until that is stored, a restart could count the attempt.
             changed = self.queue.number(&attempt.job_id);
         }

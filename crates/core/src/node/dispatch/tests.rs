@@ -132,3 +132,17 @@ fn queues_of_large_and_of_small_jobs_share_the_slots() {
         assert!((8..=13).contains(&large), "{started:?}");
     }
 }
+
+#[test]
+fn a_worker_with_a_full_disk_uses_up_no_attempt() {
+    let mut bench = Bench::with_gpu(1);
+    bench.submit("job", json!({"ATTEMPTS": 1}));
+    for _ in 0..300 {
+        let (_, attempt) = bench.running.remove(0);
+        let mut report = json!({"STATUS": "NOK", "TASK": "JOB", "WORKER_UUID": "w", "RETRY": true});
+        report["DETAIL"] = super::DISK_IS_FULL.into();
+        report["JOB_ID"] = attempt.job_id.as_str().into();
+        report["ATTEMPT"] = attempt.attempt.into();
+        assert_eq!(bench.says(WORKER, &report), ["job"], "after attempt {}", attempt.attempt);
+    }
+}
