@@ -37,6 +37,10 @@ use crate::{Object, ReadSeek, Source, Tree};
 pub const BATCH_OBJECTS: usize = 8192;
 const BATCH_BYTES: u64 = 64 << 20;
 
+/// The size and the number of the listings that are kept in memory for the orders of jobs.
+const SHORT_LISTING: u64 = 512;
+const MAX_SHORT_LISTINGS: usize = 4096;
+
 /// How long a thread waits for objects that another one fetches, before it looks whether it is still wanted.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -121,6 +125,7 @@ pub struct Store {
     /// Signals the end of a [`Claim`].
     released: Condvar,
     trimming: Mutex<()>,
+    short_listings: Mutex<Listings>,
 }
 
 /// The locked index.
@@ -150,6 +155,7 @@ impl Store {
             index: Mutex::default(),
             released: Condvar::new(),
             trimming: Mutex::new(()),
+            short_listings: Mutex::default(),
         }
     }
 
@@ -213,6 +219,21 @@ impl Store {
     /// Like [`Store::roots`], but it never waits. `None` may also mean that the store is busy.
     pub fn roots_at_once(&self, set: &str, folder: &str) -> Option<Vec<Object>> {
         self.index.try_lock().ok()?.as_mut()?.roots(set, folder)
+    }
+
+    /// Keeps a listing in memory for a while, if it is short.
+    pub fn remember_listing(&self, root: Object) {
+        let Some(Ok(bytes)) = (root.size <= SHORT_LISTING).then(|| self.reader().load(root)) else { return };
+        let mut all = self.short_listings.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() >= MAX_SHORT_LISTINGS {
+            all.clear();
+        }
+        all.insert(root, bytes);
+    }
+
+    /// A listing that was remembered. It never waits for the disk.
+    pub fn listing_at_once(&self, root: Object) -> Option<String> {
+        String::from_utf8(self.short_listings.lock().ok()?.get(&root)?.clone()).ok()
     }
 
     /// Says that the jobs which these sets were made for have come and gone. Returns whether the store has any of them.

@@ -140,6 +140,8 @@ impl Upload {
                 missing = intake.complete(&writing.folders, max_bytes)?;
             }
         }
+        let inputs = writing.folders.iter().filter(|it| it.folder == INPUTS && missing.is_empty());
+        inputs.filter_map(|it| it.roots.last()).for_each(|root| shared.store.remember_listing(*root));
         Ok(Answer { missing, ..Answer::default() })
     }
 }

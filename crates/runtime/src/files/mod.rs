@@ -291,6 +291,9 @@ impl Reactor {
         let has_directory = files.after || !is_optional(&files.set);
         if has_directory && !files.after {
             let roots = self.files.shared.store.roots_at_once(&files.set, INPUTS);
+            if to_lender.is_some() && order.params.as_str().len() < mutirao_wire::MAX_JSON_BYTES / 2 {
+                files.listing = roots.as_ref().and_then(|all| self.files.shared.store.listing_at_once(*all.last()?));
+            }
             files.roots = roots.map(|roots| roots.iter().map(ToString::to_string).collect());
         }
         let route = to_lender.and_then(|link| view.slots()?.routes_to_lenders().find(|route| route.link == link));

@@ -144,6 +144,9 @@ pub struct FileOrder {
     /// The roots of the inputs, if the worker need not ask for them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub roots: Option<Vec<String>>,
+    /// The listing of the last root, if it is short. That saves the worker a round trip.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listing: Option<String>,
     /// For a guest job: its borrower. The worker keeps the files of each apart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,

@@ -132,6 +132,11 @@ fn check_out(
 
 fn fetch(supply: &Supply, peer: &Peer<'_>, Answer { roots, after, .. }: &Answer, pin: &Pin) -> io::Result<Arc<Inputs>> {
     let Supply { shared, scope, .. } = supply;
+    if let Some(listing) = &supply.order.listing {
+        let mut intake = shared.store.intake(*scope, pin);
+        intake.add(listing.len() as u64, &mut listing.as_bytes())?;
+        intake.flush()?;
+    }
     let tree_of = |root: Object, most| {
         let read = || {
             let tree = peer.fetch_tree(&shared.store, *scope, root, most)?;
