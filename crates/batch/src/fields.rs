@@ -92,6 +92,11 @@ pub fn keeping_output(submit: &Submit, mut options: JobOptions) -> JobOptions {
     options
 }
 
+/// Reads the path of a checkpoint.
+pub fn parse_checkpoint(text: &str) -> Result<String, String> {
+    mutirao_wire::checkpoint::parse_path(text).ok_or_else(|| format!("expected {}", mutirao_wire::checkpoint::PATH))
+}
+
 /// `FILES` for a command whose output is to be kept, however long it is.
 pub fn for_long_output() -> ServiceName {
     ServiceName::new(format!("_{}", nonce())).expect("it has 33 letters and digits")

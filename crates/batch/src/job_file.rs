@@ -395,6 +395,12 @@ fn job_options(fields: &Fields, defaults: &JobOptions) -> Result<JobOptions, Str
     options.retry_on_exit = fields.read("RETRY_ON_EXIT", "true or false")?.unwrap_or(options.retry_on_exit);
     options.copies = fields.number("COPIES", 1, 2)?.or(options.copies);
     options.local = fields.read("LOCAL", "true or false")?.unwrap_or(options.local);
+    if let Some(path) = fields.text("CHECKPOINT")? {
+        options.checkpoint =
+            Some(crate::fields::parse_checkpoint(&path).map_err(|why| format!("`CHECKPOINT`: {why}"))?);
+    }
+    let stop_within = fields.number("STOP_WITHIN_MS", 100, 3_600_000)?;
+    options.stop_within = stop_within.map(Duration::from_millis).or(options.stop_within);
     if let Some(slots) = fields.number("SLOTS", 1, mutirao_wire::MAX_SLOTS.into())? {
         options.needs = options.needs.with_slots(slots);
     }
@@ -415,7 +421,7 @@ fn job_options(fields: &Fields, defaults: &JobOptions) -> Result<JobOptions, Str
 }
 
 /// The fields that a job may have. Unknown ones are refused, because a misspelt `PARAMS` would start the wrong work.
-const FIELDS: [&str; 18] = [
+const FIELDS: [&str; 20] = [
     "SERVICE",
     "METHOD",
     "PARAMS",
@@ -432,6 +438,8 @@ const FIELDS: [&str; 18] = [
     "MEMORY",
     "NEEDS",
     "AFTER",
+    "CHECKPOINT",
+    "STOP_WITHIN_MS",
     "KEY",
     "TASK",
 ];

@@ -126,6 +126,8 @@ struct Link {
     opened: Instant,
     /// The peer has said that it obeys the newer options of jobs.
     is_newer: bool,
+    /// The same for checkpoints, which came later.
+    has_checkpoints: bool,
 }
 
 impl Connection {
@@ -369,8 +371,15 @@ impl Connection {
             _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), wait),
             _ => ConnectionError::Connect(address.clone(), error),
         })?;
-        self.link =
-            Some(Link { stream, buffer: Vec::new(), start: 0, answers: 0, opened: Instant::now(), is_newer: false });
+        self.link = Some(Link {
+            stream,
+            buffer: Vec::new(),
+            start: 0,
+            answers: 0,
+            opened: Instant::now(),
+            is_newer: false,
+            has_checkpoints: false,
+        });
         Ok(())
     }
 }

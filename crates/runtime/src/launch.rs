@@ -81,6 +81,8 @@ pub struct Protocols {
     pub stock: mutirao_wire::needs::Stock,
     /// The master that a worker calls when nobody answers its discovery.
     pub fallback: Option<Address>,
+    /// The longest time that a job may take to stop on a worker. `None` for the default.
+    pub max_stop_within: Option<std::time::Duration>,
 }
 
 impl Protocols {

@@ -17,7 +17,7 @@ use super::program::Programs;
 use super::running::{Running, Why};
 use super::runs::Runs;
 use super::shell::Shell;
-use super::{Context, ExecutorConfig, Failure, Report, STOP_GRACE, Service, Workspace, within_limits};
+use super::{Context, ExecutorConfig, Failure, Report, Service, Workspace, within_limits};
 
 /// Executes runs for the core. Dropping it ends all runs immediately.
 pub struct Executor {
@@ -193,10 +193,10 @@ impl Executor {
         self.runs.counts.cache.counts()
     }
 
-    /// Asks a run to stop, and forces it after two seconds. Its end is still reported. Unknown and ended runs are
-    /// ignored.
+    /// Asks a run to stop, and forces it after two seconds, or after the time that its job has asked for. Its end is
+    /// still reported. Unknown and ended runs are ignored.
     pub fn stop(&self, run: RunId) {
-        self.runs.stop(run, Why::Stopped, STOP_GRACE);
+        self.runs.stop(run, Why::Stopped, self.runs.time_to_stop(run));
     }
 
     /// Acknowledges the output of a run up to this byte, so that the run may print more.

@@ -3,11 +3,16 @@
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use mutirao_wire::Stream;
+use mutirao_wire::checkpoint::time_to_stop;
 use mutirao_wire::files::OUTPUT_FILE;
+
+use super::STOP_GRACE;
+use super::checkpoint::Checkpoint;
 
 /// Where a service finds and leaves the files of a job. All paths are absolute.
 #[derive(Clone, Debug)]
@@ -39,12 +44,34 @@ pub struct Workspace {
     pub(super) max_bytes: u64,
     files: OnceLock<JobFiles>,
     has_spilled: AtomicBool,
+    #[doc(hidden)]
+    pub checkpoint: Option<Arc<Checkpoint>>,
+    /// The time between TERM and KILL, and the time from the request to stop until KILL.
+    pub(super) grace: Duration,
+    pub(super) time_to_stop: Duration,
 }
 
 impl Workspace {
     #[doc(hidden)]
     pub fn new(root: PathBuf, max_bytes: u64) -> Workspace {
-        Workspace { root, max_bytes, files: OnceLock::new(), has_spilled: AtomicBool::new(false) }
+        Workspace {
+            root,
+            max_bytes,
+            files: OnceLock::new(),
+            has_spilled: AtomicBool::new(false),
+            checkpoint: None,
+            grace: STOP_GRACE,
+            time_to_stop: STOP_GRACE,
+        }
+    }
+
+    /// Gives a command the time after TERM that it has `asked` for, within the `limit` of this worker for a whole stop.
+    /// `checkpoint` is a path in [`JobFiles::dir`].
+    #[doc(hidden)]
+    pub fn set_stop(&mut self, asked: Duration, limit: Duration, checkpoint: Option<PathBuf>) {
+        self.grace = asked.min(limit);
+        self.time_to_stop = time_to_stop(asked, checkpoint.is_some()).min(limit);
+        self.checkpoint = checkpoint.map(|path| Arc::new(Checkpoint::new(self.dir(), path)));
     }
 
     #[doc(hidden)]
@@ -55,6 +82,7 @@ impl Workspace {
     /// Notes that the inputs have arrived. `input`: the name of [`JobFiles::input`].
     #[doc(hidden)]
     pub fn set_inputs(&self, input: Option<&Path>) {
+        self.checkpoint.iter().for_each(|checkpoint| checkpoint.begin());
         let dir = self.dir();
         // The output of one job may be the input of the next, and must not be overwritten while it is read.
         let is_taken = dir.join(OUTPUT_FILE).symlink_metadata().is_ok();

@@ -23,6 +23,7 @@
 mod allotment;
 mod builtin;
 mod cache;
+pub mod checkpoint;
 mod context;
 mod executor;
 mod files;

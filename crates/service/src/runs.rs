@@ -166,6 +166,12 @@ impl Runs {
         self.pool.end();
     }
 
+    /// How long a run may take to stop.
+    pub(super) fn time_to_stop(&self, run: RunId) -> Duration {
+        let state = self.state();
+        state.runs.get(&run).and_then(|entry| entry.running.workspace.as_ref()).map_or(STOP_GRACE, |it| it.time_to_stop)
+    }
+
     /// Asks a run to stop, and forces it after `grace`.
     pub(super) fn stop(&self, run: RunId, why: Why, grace: Duration) {
         let now = Instant::now();
@@ -213,7 +219,7 @@ impl Runs {
             drop(state);
             match entry {
                 Some((running, true)) => self.give_up(&running),
-                Some((_, false)) => self.stop(run, Why::TimedOut, STOP_GRACE),
+                Some((_, false)) => self.stop(run, Why::TimedOut, self.time_to_stop(run)),
                 None => {}
             }
             state = self.state();

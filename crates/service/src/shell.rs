@@ -213,18 +213,27 @@ fn execute(command: &Command, file: Option<File>, input: Option<&str>, outputs: 
     let (stdout, stdout_writer) = io::pipe()?;
     let (stderr, stderr_writer) = io::pipe()?;
     let memory = outputs.context.memory_limit();
+    let workspace = outputs.context.0.workspace.as_ref();
+    let grace = workspace.map_or(STOP_GRACE, |it| it.grace);
+    let checkpoint = workspace.and_then(|it| it.checkpoint.clone());
     // When a worker dies, the next attempt may begin at once, and must not find this one still at work.
-    let rules =
-        Rules { grace_without_owner: Duration::ZERO, is_measured: true, memory, ..Rules::with_grace(STOP_GRACE) };
+    let rules = Rules { grace_without_owner: Duration::ZERO, is_measured: true, memory, ..Rules::with_grace(grace) };
     let (tree, ending) = Tree::spawn(command, [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())], rules)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
+    let to_spare = checkpoint.clone().inspect(|checkpoint| checkpoint.started(&tree));
     let running = Arc::downgrade(&outputs.context.0);
     outputs.context.0.on_stop(move || {
         let kill_at = running.upgrade().and_then(|running| running.kill_at());
-        to_stop.stop(kill_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now())));
+        let limit = kill_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
+        match to_spare {
+            Some(checkpoint) => checkpoint.begin_to_stop(to_stop, grace, limit),
+            None => to_stop.stop(limit),
+        }
     });
-    ending.follow(input, [stdout, stderr], |printed| outputs.take(printed))
+    let end = ending.follow(input, [stdout, stderr], |printed| outputs.take(printed))?;
+    checkpoint.inspect(|checkpoint| checkpoint.ended(&end));
+    Ok(end)
 }
 
 /// What a command has printed on its two streams.
@@ -366,12 +375,12 @@ pub(super) fn said(status: ExitStatus) -> String {
 }
 
 #[cfg(unix)]
-fn signal_of(status: ExitStatus) -> Option<i32> {
+pub(super) fn signal_of(status: ExitStatus) -> Option<i32> {
     std::os::unix::process::ExitStatusExt::signal(&status)
 }
 
 #[cfg(not(unix))]
-fn signal_of(_: ExitStatus) -> Option<i32> {
+pub(super) fn signal_of(_: ExitStatus) -> Option<i32> {
     None
 }
 

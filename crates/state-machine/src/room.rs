@@ -32,13 +32,19 @@ impl<'a> Room<'a> {
 
     /// The free memory and named amounts, if the worker tells what it has.
     pub fn stock(&self) -> Option<Stock> {
-        Some(Stock { memory: self.memory, named: self.stock?.named.reduced_to(&self.named) })
+        let stock = self.stock?;
+        Some(Stock { memory: self.memory, named: stock.named.reduced_to(&self.named), checkpoints: stock.checkpoints })
     }
 
     /// For each name that is needed, its place in the stock and how many the job takes. `None`: the worker lacks it.
     pub fn demands<'n>(&self, needs: &'n Needs) -> impl Iterator<Item = Option<(usize, u32)>> + use<'a, 'n> {
         let stocked = self.stock.map_or(&[][..], |stock| stock.named.all());
+        let has_checkpoints = self.stock.is_some_and(|stock| stock.checkpoints);
         needs.named().iter().map(move |(name, count)| {
+            if name.as_str() == mutirao_wire::checkpoint::NEED {
+                // It takes nothing, so any place will do.
+                return has_checkpoints.then_some((0, 0));
+            }
             let at = stocked.iter().position(|(it, _)| it == name)?;
             Some((at, count.unwrap_or(stocked[at].1.is_some().into())))
         })
@@ -115,6 +121,17 @@ mod tests {
 
     fn named(text: &str) -> Needs {
         Needs::default().with_named([text]).unwrap()
+    }
+
+    #[test]
+    fn a_job_with_a_checkpoint_takes_one_slot_of_a_worker_that_knows_them() {
+        let needs = Needs::default().with_checkpoints().unwrap();
+        let older = stock(1, &["gpu=1"]);
+        let newer = Stock { checkpoints: true, ..older.clone() };
+        assert!(!needs.is_large() && !Room::new(1, None).fits(&needs) && !Room::new(1, Some(&older)).fits(&needs));
+        let mut room = Room::new(2, Some(&newer));
+        room.take(&needs);
+        assert!(room.fits(&needs) && room.stock() == Some(newer.clone()));
     }
 
     #[test]

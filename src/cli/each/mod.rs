@@ -65,7 +65,7 @@ pub(crate) struct EachArgs {
     results: Option<PathBuf>,
 
     /// Directory in which the commands run; . is the worker's own [default: the current directory]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", conflicts_with = "checkpoint")]
     workdir: Option<String>,
 
     /// The shell of the workers [default: sh, but cmd on Windows if the master is on the same machine]
@@ -159,9 +159,11 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     };
     let mut options = args.job.options();
     let version = shared.root();
+    // A run that an earlier release has begun must still find its record.
+    let settings = format!("{options:?}").replace(", checkpoint: None, stop_within: None", "");
     // Later inputs are not known yet. Each is compared with the record when it arrives.
     let record =
-        submitting::record(&args.request.to, format!("each {first:?} {options:?} {version}").as_bytes(), args.again);
+        submitting::record(&args.request.to, format!("each {first:?} {settings} {version}").as_bytes(), args.again);
     let unnamed = parse_name(&format!("each-{}", record.run.get(..8).unwrap_or_default()))?;
     let batch = options.batch.get_or_insert(unnamed).clone();
     let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total.unwrap_or_default()) };
@@ -194,7 +196,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
         keeps_order: args.keep_order,
         halt: args.halt,
         total: total.unwrap_or_default(),
-        has_files: options.files.is_some(),
+        has_files: options.files.is_some() || options.checkpoint.is_some(),
         news: tell,
         tells: most_open.is_some(),
     };
@@ -282,6 +284,7 @@ impl EachArgs {
     /// here, and otherwise from the worker's own.
     fn directory(&self) -> Result<Option<String>, &'static str> {
         let here = match self.workdir.as_deref() {
+            None if self.job.checkpoint.is_some() => return Ok(None),
             None if self.files.are_given() || self.job.options().after.is_some() => return Ok(None),
             None => env::current_dir(),
             Some(dir) if dir != "." && Path::new(dir).is_dir() => std::path::absolute(dir),

@@ -38,7 +38,7 @@ pub(crate) struct ResultArgs {
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
     save: Vec<PathBuf>,
 
-    /// Save all files that the job has written in this directory
+    /// Save all files that the job has written in this directory; before its end, its newest checkpoint
     #[arg(long, value_name = "DIR", value_parser = crate::cli::path::parser())]
     save_dir: Option<PathBuf>,
 

@@ -65,6 +65,10 @@ pub(crate) struct WorkerArgs {
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
     grace: Option<Span>,
 
+    /// The longest time that a job with --stop-within or --checkpoint gets to stop, whatever it asks for [default: 60]
+    #[arg(long, value_name = "SECONDS", help_heading = "Work")]
+    max_stop_within: Option<Span>,
+
     /// Human-readable name; the worker also finds its state by this name [default: the first eight characters of the
     /// id]
     #[arg(long, value_name = "NAME", help_heading = "Identity and state")]
@@ -165,7 +169,7 @@ impl WorkerArgs {
         each! {
             master, slots, has, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
             discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work,
-            max_cache_bytes
+            max_cache_bytes, max_stop_within
         }
     }
 
@@ -224,6 +228,7 @@ impl WorkerArgs {
         };
         let mut options = Options::resolve(args, Some(worker))?;
         options.setup.protocols.fallback = DEFAULT_NODE.parse().ok().filter(|_| is_unguided);
+        options.setup.protocols.max_stop_within = self.max_stop_within.map(|span| span.0);
         options.setup.config.commands_for_anybody = exec_from_anybody;
         options.setup.protocols.stock =
             stock(&self.has.unwrap_or_default()).map_err(|why| OptionError(format!("--has: {why}")))?;
@@ -305,7 +310,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 41);
+        assert_eq!(count, 42);
     }
 
     #[test]

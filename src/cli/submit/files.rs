@@ -145,6 +145,10 @@ impl Saving<'_> {
     ) -> CommandOutput {
         let job = match outcome.as_ref().map(|reply| &reply.message.body) {
             Ok(Body::JobAnswer(answer)) if answer.job.status.is_ended() => answer.job.clone(),
+            Ok(Body::JobAnswer(answer)) if self.inputs.is_none() => {
+                let saved = self.save_checkpoint(master, &answer.job);
+                return conclude(outcome, streamed).with_faults(saved.err().map(|error| error.to_string()));
+            }
             _ => return conclude(outcome, streamed),
         };
         let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
@@ -179,6 +183,18 @@ impl Saving<'_> {
             if prints { copy_result(&outputs, &mut io::stdout()) } else { Ok(()) }
         });
         shown.with_faults(done.err().filter(|error| error.kind() != ErrorKind::BrokenPipe).map(|it| it.to_string()))
+    }
+
+    /// Saves the newest checkpoint of a job that has not ended.
+    fn save_checkpoint(&self, master: &Connection, job: &JobView) -> io::Result<()> {
+        let Some(dir) = self.dir else { return Ok(()) };
+        let outputs = JobOutputs::new(master, &job.job_id, None, Arc::default());
+        match outputs.tree() {
+            Ok(tree) if tree.is_empty() => eprintln!("note: the job has saved no checkpoint yet"),
+            Ok(_) => self.check().and_then(|()| outputs.save_all(dir, &Name::default(), &[]))?,
+            Err(error) => eprintln!("note: nothing is saved: {error}"),
+        }
+        Ok(())
     }
 
     /// Returns whether the result, or the standard output of a command, was saved in place of a file.

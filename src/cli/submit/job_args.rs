@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_batch::fields::{parse_batch, parse_env, parse_name};
+use mutirao_batch::fields::{parse_batch, parse_checkpoint, parse_env, parse_name};
 use mutirao_cli_support::option_types::Span;
 use mutirao_wire::{
     After, BatchName, DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY,
@@ -35,6 +35,16 @@ pub(crate) struct JobSettings {
     /// Also use the attempts when the work itself fails, as with an exit code other than 0
     #[arg(long)]
     retry_on_exit: bool,
+
+    /// Save this file or directory of a command when an attempt is stopped, and at least every ten minutes; the next
+    /// attempt finds it. The command then runs in a directory of its own
+    #[arg(long, value_name = "PATH", value_parser = parse_checkpoint)]
+    pub(crate) checkpoint: Option<String>,
+
+    /// How long a command may take to end after SIGTERM, up to the worker's --max-stop-within [default: 2, or 10 with
+    /// --checkpoint]
+    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(100), Duration::from_secs(3600), "100 ms to 1 h"))]
+    stop_within: Option<Span>,
 
     /// Add the jobs to this batch, to follow, retry and collect them with `node batch`
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
@@ -109,6 +119,8 @@ impl JobSettings {
             retry_on_exit: self.retry_on_exit,
             copies: self.copies,
             local: self.local,
+            checkpoint: self.checkpoint.clone(),
+            stop_within: self.stop_within.map(|span| span.0),
             after,
             needs: self.needs.0.clone(),
             ..JobOptions::default()

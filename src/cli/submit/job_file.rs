@@ -66,7 +66,8 @@ fn check(text: impl Read, settings: &Settings<'_>, skip_bad: bool) -> io::Result
                 if kinds.len() < MAX_SERVICES && kinds.insert(kind) {
                     survey.firsts.push(job.about.place);
                 }
-                survey.newer_option = survey.newer_option.or(job.newer_option);
+                let newest = job.newer_option.filter(|option| *option == mutirao_wire::checkpoint::OPTIONS);
+                survey.newer_option = newest.or(survey.newer_option).or(job.newer_option);
                 survey.total += 1;
             }
             Err((line, what)) => survey.bad.add(line, what),

@@ -49,7 +49,7 @@ pub(crate) struct SubmitArgs {
 
     /// Submit one job for each line of this file, - for standard input: {"SERVICE":..,"METHOD":..,"PARAMS":..}, and
     /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS,
-    /// MEMORY, NEEDS and AFTER to override the options.
+    /// MEMORY, NEEDS, AFTER, CHECKPOINT and STOP_WITHIN_MS to override the options.
     /// All lines are checked before the first job is sent
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "key", "follow"])]
     pub(crate) file: Option<PathBuf>,

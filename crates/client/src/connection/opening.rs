@@ -9,12 +9,18 @@ use std::time::Instant;
 
 use mutirao_auth::{Challenge, Side, marked_nonce, unauthorized, unsigned};
 use mutirao_wire as wire;
-use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token};
+use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token, checkpoint};
 
 use super::{Connection, ConnectionError};
 use crate::ask::{is_denial, refusal};
 
 const OTHER_SECRET: &str = "the token was made with a secret that it does not have";
+
+impl super::Link {
+    fn obeys(&self, option: &str) -> bool {
+        if option == checkpoint::OPTIONS { self.has_checkpoints } else { self.is_newer }
+    }
+}
 
 impl Connection {
     /// Connects unless there is an open connection. Afterwards [`Connection::address`] is the master that was chosen.
@@ -33,10 +39,8 @@ impl Connection {
     /// An open connection that was not checked is closed, so no answer must be outstanding.
     pub fn require(&mut self, newer_option: Option<&'static str>) -> Result<(), ConnectionError> {
         self.newer_option = newer_option;
-        if newer_option.is_none() {
-            return Ok(());
-        }
-        self.link.take_if(|link| !link.is_newer);
+        let Some(option) = newer_option else { return Ok(()) };
+        self.link.take_if(|link| !link.obeys(option));
         self.connect()
     }
 
@@ -57,7 +61,7 @@ impl Connection {
         let opened = self.log_in(true).inspect_err(|_| self.hang_up());
         self.masters.reached(&self.address, opened.is_ok());
         let opened = opened.and_then(|()| match self.newer_option {
-            Some(option) if self.link.take_if(|link| !link.is_newer).is_some() => {
+            Some(option) if self.link.take_if(|link| !link.obeys(option)).is_some() => {
                 Err(ConnectionError::OlderMaster(self.address.clone(), option))
             }
             _ => Ok(()),
@@ -108,6 +112,7 @@ impl Connection {
                 let is_newer = hello.dialects.iter().any(|word| word == NEWER_JOBS);
                 if let Some(link) = &mut self.link {
                     link.is_newer = is_newer;
+                    link.has_checkpoints = hello.dialects.iter().any(|word| word == checkpoint::MARK);
                 }
                 self.masters.greeted(&self.address, &hello)
             }

@@ -1,5 +1,7 @@
 //! The outputs of a job that has ended. Nothing is asked of its master until it is needed, and tiny outputs are in the
 //! result. If the master is lost, one with a copy takes its place.
+//!
+//! Unless a job is OK, its newest checkpoint is among them, also before it has ended.
 
 use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
@@ -78,10 +80,15 @@ impl JobOutputs {
             return Ok((tree, Bytes::InResult(local)));
         }
         let in_store = self.with_peer(Request::default(), &Meter::default(), |peer| {
-            let answer = peer.roots()?;
-            let tree =
-                answer.roots.first().map(|root| listing::read(*root, MAX_ENTRIES, &mut |level| peer.load(level)));
-            Ok(Some(tree.transpose()?.unwrap_or_default()).filter(|_| !answer.plain))
+            let answer = peer.newest_roots()?;
+            let read = |root: &Object| listing::read(*root, MAX_ENTRIES, &mut |level| peer.load(level));
+            let mut tree = answer.roots.first().map(read).transpose()?.unwrap_or_default();
+            if let Some(mut checkpoint) = answer.checkpoint.as_ref().map(read).transpose()? {
+                // What a failed attempt has left in its place may be half-written.
+                checkpoint.underlay(&tree);
+                tree = checkpoint;
+            }
+            Ok(Some(tree).filter(|_| !answer.plain))
         });
         match in_store {
             Ok(Some(tree)) => Ok((tree, Bytes::InStore)),

@@ -22,6 +22,10 @@ pub enum FileNews {
     AwaitsRoom,
     /// Its worker wants to fetch the inputs of the next job. [`super::CoreView::promised_after`] then names that.
     WantsNext,
+    /// It waits until an earlier attempt has saved its checkpoint.
+    AwaitsCheckpoint,
+    /// It has saved a checkpoint.
+    SavedCheckpoint,
 }
 
 /// Work that the event loop has not taken yet, and what it has told.
@@ -51,7 +55,9 @@ impl Jobs<'_> {
         match news {
             FileNews::WantsNext => return self.files.promises.make(self.queue, attempt, now),
             FileNews::AwaitsRoom => self.files.full_until = now + FULL_FOR,
-            FileNews::Delivers => {}
+            FileNews::AwaitsCheckpoint => return self.queue.ordered(attempt, now),
+            FileNews::SavedCheckpoint => return self.queue.checkpoint_saved(&attempt.job_id),
+            FileNews::Delivers => self.slots.iter_mut().for_each(|slots| slots.keep_lenders(now)),
         }
         self.queue.prolong(attempt, now);
     }

@@ -333,6 +333,12 @@ impl<'a> CoreView<'a> {
         Some((queue.options_of(number)?.files.as_ref()?, queue.shown(number, now, false)?))
     }
 
+    /// The options of a job, if it has any.
+    pub fn job_options(self, job: &JobId) -> Option<&'a mutirao_wire::JobOptions> {
+        let queue = &self.node().queue;
+        queue.options_of(queue.number(job)?)
+    }
+
     /// The result of a job that is OK, which may have its outputs.
     pub fn result_of(self, job: &JobId, now: Time) -> Option<mutirao_wire::Json> {
         let queue = &self.node().queue;

@@ -94,6 +94,15 @@ pub struct Request {
     /// The ticket of a master that copies folders to another one.
     #[serde(skip_serializing_if = "is_default")]
     pub ticket: Option<String>,
+    /// With `PUT` and a pass: it is about checkpoints, and says whether the attempt may save any from now on.
+    #[serde(skip_serializing_if = "is_default")]
+    pub saving: Option<bool>,
+    /// With `SAVING`: the folder is the checkpoint with this number.
+    #[serde(skip_serializing_if = "is_default")]
+    pub checkpoint: Option<u32>,
+    /// With `SAVING`: why a checkpoint was not saved.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unsaved: Option<String>,
 }
 
 /// The first line of an answer.
@@ -110,6 +119,12 @@ pub struct Answer {
     /// The root of what the job gets from its predecessors.
     #[serde(skip_serializing_if = "is_default")]
     pub after: Option<Object>,
+    /// The root of the newest checkpoint of the job.
+    #[serde(skip_serializing_if = "is_default")]
+    pub checkpoint: Option<Object>,
+    /// A newer checkpoint may be on its way, so ask again.
+    #[serde(skip_serializing_if = "is_default")]
+    pub wait: bool,
     /// The outputs are plain files, which only `/results` serves.
     #[serde(skip_serializing_if = "is_default")]
     pub plain: bool,

@@ -99,6 +99,19 @@ impl<'a> Peer<'a> {
         })
     }
 
+    /// Asks for the roots until no newer checkpoint is on its way. The link is free in between, because that may need it.
+    pub fn newest_roots(&self) -> io::Result<Answer> {
+        let mut pauses = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
+        loop {
+            let answer = self.roots()?;
+            if !answer.wait {
+                return Ok(answer);
+            }
+            (self.pulse)()?;
+            std::thread::sleep(pauses.fail());
+        }
+    }
+
     /// Fetches objects until the sink wants no more.
     pub fn get(&self, sink: &mut dyn Sink) -> io::Result<()> {
         let mut doubted = None;

@@ -100,6 +100,8 @@ pub(super) struct Index {
     parts: HashMap<(Scope, Object), FileId>,
     /// By set and folder.
     pub(super) records: BTreeMap<(String, String), Record>,
+    /// The records of checkpoints that newer ones have replaced since the last trim.
+    pub(super) outdated: Vec<Record>,
     /// The objects that threads are fetching.
     pub(super) claimed: HashSet<(Scope, Object)>,
     pub(super) pins: Vec<Weak<Mutex<HashSet<Object>>>>,
@@ -163,6 +165,7 @@ impl Index {
         for Folder { set, folder, roots } in &contents.folders {
             let record = Record { roots: roots.clone(), file: id, written: now, fresh_until: now + FRESH_FOR };
             self.records.insert((set.clone(), folder.clone()), record);
+            self.outdate_checkpoints(set, folder);
         }
         let file = StoredFile { name: Arc::new(name), scope, bytes, contents, used: id, used_at: SystemTime::now() };
         self.files.insert(id, file);

@@ -12,9 +12,10 @@
 //! ```text
 //!   index    which file has what, and the format of packs
 //!   intake   checks and stores what arrives
-//!   trim     deletes from the cache
+//!   trim     deletes from the cache;  checkpoints: keeps only the newest of each job
 //! ```
 
+mod checkpoints;
 mod index;
 mod intake;
 #[cfg(test)]

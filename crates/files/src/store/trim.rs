@@ -60,6 +60,7 @@ impl Store {
     /// Brings the cache within its limits, and makes room for `wanted` more bytes if it can.
     pub fn trim(&self, wanted: u64) -> io::Result<()> {
         let _one_at_a_time = self.trimming.lock().unwrap_or_else(PoisonError::into_inner);
+        self.expire_checkpoints()?;
         let room = self.disk.room();
         let is_within = |bytes: u64, entries: usize, room: u64| {
             bytes <= self.max_cache_bytes.min(room) && entries <= MAX_CACHED_ENTRIES && room >= wanted

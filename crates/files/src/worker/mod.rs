@@ -187,6 +187,11 @@ impl Checkout {
         self.root.join(FILES)
     }
 
+    /// Lets what is at this path count as written by the run.
+    pub fn count_as_output(&mut self, path: &Name) {
+        self.placed.retain(|name, _| name != path && !name.is_below(path));
+    }
+
     fn move_to(mut self, root: &Path) -> io::Result<Checkout> {
         fs::rename(&self.root, root)?;
         self.root = root.to_owned();

@@ -73,7 +73,11 @@ impl Copies {
             }
             let Some(mut copy) = queue.copy_of(number, shared.lacks_spec, self.now) else { continue };
             copy.from_backup = self.jobs[&number].primary.as_ref() == Some(id);
-            let has_files = |set: &&SetName| copy.status.is_ended() || shared.lacks_spec && !is_optional(set.as_str());
+            let has_files = |set: &&SetName| {
+                copy.status.is_ended()
+                    || queue.has_checkpoint(number)
+                    || shared.lacks_spec && !is_optional(set.as_str())
+            };
             let files = queue.options_of(number).and_then(|options| options.files.as_ref()).filter(has_files);
             if let Some(set) = files.filter(|_| shared.stage != Stage::Pushed) {
                 if !is_confirmed {

@@ -120,6 +120,7 @@ impl Queue {
         // A copy may arrive before those of its predecessors.
         if let Some(rare) = rare.as_mut().filter(|rare| rare.stored.original.is_none()) {
             self.prepare_after(&submit, &mut rare.stored.options)?;
+            self.prepare_checkpoint(&submit, &mut rare.stored.options)?;
         }
         let options = rare.as_ref().map(|rare| &rare.stored.options);
         let has_after = options.is_some_and(|options| options.after.is_some());

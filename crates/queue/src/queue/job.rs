@@ -427,7 +427,7 @@ impl Job {
     /// Lets the running attempt begin now, with this much time on top of its limit. Returns when it is overdue.
     #[inline]
     pub(super) fn set_clock(&mut self, now: Moment, extra: Duration) -> Moment {
-        let due = now.after(self.timeout()).after(MARGIN + extra);
+        let due = now.after(self.timeout()).after(MARGIN + extra + self.time_to_stop());
         if let State::Running(run) = &mut self.state {
             run.begun = now;
             run.due = due;

@@ -23,6 +23,7 @@
 //! may go to its worker, and as ended only once that end is stored. Until then it keeps the status that it had.
 
 mod after;
+mod checkpoints;
 mod copies;
 mod counts;
 mod disk;

@@ -54,6 +54,7 @@ pub(super) fn startup(
         if stock.memory == 0 {
             stock.memory = mutirao_service::usable_memory();
         }
+        stock.checkpoints = true;
         startup.stock(stock);
         startup.fallback(protocols.fallback.take());
     }

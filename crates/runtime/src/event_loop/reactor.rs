@@ -63,7 +63,7 @@ impl Reactor {
         let mut scheduler = Scheduler::new(poller.mailbox.post.clone());
         let logins = take(&mut protocols.neighbour_logins);
         let access = AccessControl::new(security.clone(), logins, storage.dir.clone(), settings.config.role)?;
-        let files = Files::new(&storage, &settings.config, &scheduler.post);
+        let files = Files::new(&storage, &settings.config, protocols.max_stop_within, &scheduler.post);
 
         let mut startup = driver::startup(&mut settings, &storage, &mut protocols, launcher.is_some())?;
         startup.protected(access.authority.is_protected());
@@ -171,6 +171,9 @@ impl Reactor {
             self.observers.show_registry(watcher, self.core.view(), self.scheduler.now);
         }
         self.poller.end_turn(&mut self.scheduler);
+        if self.shutdown.is_flushing() && self.files.are_being_saved() {
+            return Ok(None);
+        }
         Ok(self.shutdown.ended(&mut self.sockets, buffer, self.scheduler.now))
     }
 

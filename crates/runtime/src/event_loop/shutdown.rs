@@ -106,6 +106,8 @@ impl Shutdown {
                     return None;
                 }
             }
+            // A worker may have stayed longer for its checkpoints.
+            Stage::Flushing(_) if sockets.have_written_all() => {}
             Stage::Told(_) | Stage::Flushing(_) => {
                 log::warn!(target: crate::LOG, "stopped before all output was written, because some connections did not accept it in time");
             }

@@ -13,6 +13,7 @@ use mutirao_files::store::Folder;
 use mutirao_os::wall_clock;
 use mutirao_transport::Certificates;
 use mutirao_wire::Address;
+use mutirao_wire::checkpoint::series_of;
 use mutirao_wire::files::{OWNER, folder_of};
 
 use super::disk::OBJECTS;
@@ -60,8 +61,10 @@ impl Reactor {
         let view = self.core.view();
         let now = self.scheduler.now;
         let mut places = vec![Place::inputs(set), Place { folder: OWNER.to_owned(), ..Place::inputs(set) }];
+        let mut series = Vec::new();
         // The set of a batch may have the outputs of thousands of other jobs.
         for job in view.jobs_to_push(&push.set, &push.to, now) {
+            series.extend(self.status_with_checkpoint(&job.job_id).map(|_| series_of(&job.job_id)));
             places.push(Place {
                 set: set.to_owned(),
                 folder: folder_of(&job),
@@ -71,7 +74,7 @@ impl Reactor {
         let shared = Arc::clone(&self.files.shared);
         self.files.pushing += 1;
         self.scheduler.in_background(
-            move || backup.push(&shared, places),
+            move || backup.push(&shared, places, &series),
             move |reactor, result| {
                 reactor.files.pushing -= 1;
                 reactor
@@ -82,8 +85,12 @@ impl Reactor {
 }
 
 impl Backup {
-    fn push(&self, shared: &Shared, places: Vec<Place>) -> io::Result<()> {
+    /// `series`: those of checkpoints in the same set. A master of an earlier release gets none.
+    fn push(&self, shared: &Shared, places: Vec<Place>, series: &[String]) -> io::Result<()> {
         let mut folders = Vec::new();
+        for series in series {
+            folders.extend(shared.store.checkpoints(&places[0].set, series)?.into_iter().next());
+        }
         // These need to be sent as plain files only to a master of an earlier release.
         let mut others = Vec::new();
         for place in places {

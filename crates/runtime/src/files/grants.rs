@@ -22,8 +22,12 @@ pub(super) enum Grant {
     /// Read the inputs of a job: those in this set, and what it gets from its predecessors. The attempt is the one that
     /// waits for them.
     Inputs(String, Option<Inheritance>, Option<Attempt>),
-    /// Read the outputs of a job. The scope is that of the reader.
-    Outputs(Place, Scope),
+    /// Read the outputs of a job. The scope is that of the reader. With an id, also the checkpoints of that job.
+    Outputs(Place, Scope, Option<JobId>),
+    /// Get an answer that says only whether to ask again.
+    Nothing {
+        wait: bool,
+    },
     Write(Writing),
     /// Have the borrower of a guest decide.
     Relay(Upstream),
@@ -66,7 +70,7 @@ impl Reactor {
         if let Some(pass) = &request.pass {
             return match Pass::read(pass, self.access.passes.as_ref()) {
                 Some(Pass::Own(folder, lender)) => self.grant_to_attempt(folder, lender, request),
-                Some(Pass::Guest(folder, borrower, pass)) => self.grant_to_guest(&folder, &borrower, pass),
+                Some(Pass::Guest(folder, borrower, pass)) => self.grant_to_guest(&folder, &borrower, pass, request),
                 _ => Err(forbidden("the pass is not from this master")),
             };
         }
@@ -78,9 +82,23 @@ impl Reactor {
             rights.require(Permission::Read).map_err(as_error)?;
         }
         let job = request.job_id.as_deref().ok_or_else(|| refused("expected PASS or JOB_ID"))?;
-        let (set, folder) =
-            mutirao_http::outputs_of(self.core.view(), rights, job, self.scheduler.now).map_err(as_error)?;
-        Ok(Grant::Outputs(Place { set, folder, result: None }, scope_of(rights)))
+        let view = self.core.view();
+        let resumable = JobId::new(job).filter(|job| self.status_with_checkpoint(job).is_some());
+        let (set, folder) = match (mutirao_http::outputs_of(view, rights, job, self.scheduler.now), &resumable) {
+            // The caller has the rights, but the job has not ended, so it has nothing but its checkpoint.
+            (Err(error), Some(job)) if error.code == ErrorCode::WrongState => {
+                let (set, _) = view.files_of(job, self.scheduler.now).ok_or_else(|| as_error(error))?;
+                (set.to_string(), "none".to_owned())
+            }
+            (Ok(_), Some(job))
+                if request.action == Action::Roots
+                    && self.awaits_checkpoint(&Attempt { job_id: job.clone(), attempt: u32::MAX }) =>
+            {
+                return Ok(Grant::Nothing { wait: true });
+            }
+            (found, _) => found.map_err(as_error)?,
+        };
+        Ok(Grant::Outputs(Place { set, folder, result: None }, scope_of(rights), resumable))
     }
 
     fn grant_writing(&self, rights: &Rights, request: &Request) -> io::Result<Writing> {
@@ -127,6 +145,9 @@ impl Reactor {
         let over = || forbidden("the job of this pass has ended");
         let attempt = attempt_of(&folder).ok_or_else(over)?;
         let (set, job) = self.core.view().files_of(&attempt.job_id, self.scheduler.now).ok_or_else(over)?;
+        if request.action == Action::Put && request.saving.is_some() {
+            return self.grant_saving(set.to_string(), attempt, lender, request);
+        }
         // The master may have given up an attempt that has run out of time just before its worker sends what it has.
         if job.status.is_ended() && (request.action != Action::Put || folder != folder_of(&job)) {
             return Err(over());
@@ -138,6 +159,9 @@ impl Reactor {
             return Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt) }));
         }
         if !request.next {
+            if request.action == Action::Roots && self.awaits_checkpoint(&attempt) {
+                return Ok(Grant::Nothing { wait: true });
+            }
             return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(over);
         }
         if request.action == Action::Roots {
@@ -160,10 +184,13 @@ impl Reactor {
         Some(Grant::Inputs(set.to_string(), inheritance, attempt))
     }
 
-    fn grant_to_guest(&mut self, folder: &str, borrower: &str, pass: String) -> io::Result<Grant> {
+    fn grant_to_guest(&mut self, folder: &str, borrower: &str, pass: String, request: &Request) -> io::Result<Grant> {
         let slots = self.core.view().slots();
         let guest = attempt_of(folder).zip(ServerId::new(borrower));
-        let guest = guest.filter(|(attempt, id)| slots.is_some_and(|slots| slots.is_guest_of(id, attempt)));
+        // A guest saves its checkpoint after it was stopped. That is only passed on, and its borrower decides.
+        let is_saving = request.action == Action::Put && request.saving.is_some();
+        let guest =
+            guest.filter(|(attempt, id)| is_saving || slots.is_some_and(|slots| slots.is_guest_of(id, attempt)));
         let (_, borrower) = guest.ok_or_else(|| forbidden("the job of this pass does not run here any more"))?;
         let away = || io::Error::new(ErrorKind::ResourceBusy, "the master of the job is not connected");
         self.upstream(&borrower, pass).map(Grant::Relay).ok_or_else(away)

@@ -11,8 +11,8 @@ use mutirao_core::FileNews;
 use mutirao_files::link::{Action, Answer, Link, Request, is_cut};
 use mutirao_files::store::{Pin, Reader, Scope};
 use mutirao_files::{LARGE, MAX_ENTRIES, Object, Pulse, Pulsing, Source, refused};
-use mutirao_wire::Attempt;
 use mutirao_wire::files::INPUTS;
+use mutirao_wire::{Attempt, JobId};
 
 use super::Shared;
 use super::folders::{Held, Inheritance, Inherited, Place};
@@ -46,20 +46,28 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
         match granted {
             Err(error) => link.answer(Err(error))?,
             Ok((Grant::Relay(upstream), request)) => has_next_round = upstream.serve(shared, &request, &mut link)?,
-            Ok((Grant::Write(writing), _)) => {
+            Ok((Grant::Nothing { wait }, _)) => link.answer(Ok(Answer { wait, ..Answer::default() }))?,
+            Ok((Grant::Write(writing), request)) => {
                 let answer = upload.receive(shared, &writing, &mut link);
                 has_next_round = answer.as_ref().is_ok_and(|answer| !answer.missing.is_empty());
                 upload.pin.take_if(|_| !has_next_round);
+                if request.checkpoint.is_some() && answer.is_ok() && !has_next_round {
+                    writing.attempt.iter().for_each(|attempt| shared.tell(attempt, FileNews::SavedCheckpoint));
+                }
                 shared.note_shortage(answer.as_ref().err(), writing.attempt.as_ref());
                 link.answer(answer)?;
             }
             Ok((Grant::Inputs(set, inheritance, attempt), request)) => {
                 let found = with_beats(&mut link, |pulse| Offer::of_inputs(shared, &set, inheritance.as_ref(), pulse));
+                let found =
+                    found.and_then(|it| it.with_checkpoints(shared, &set, attempt.as_ref().map(|it| &it.job_id)));
                 shared.note_shortage(found.as_ref().err(), attempt.as_ref());
                 read(shared, found, &request, &mut link).map(drop)?;
             }
-            Ok((Grant::Outputs(place, scope), request)) => {
-                if read(shared, Offer::of_outputs(shared, &place, &request), &request, &mut link)? {
+            Ok((Grant::Outputs(place, scope, job), request)) => {
+                let found = Offer::of_outputs(shared, &place, &request);
+                let found = found.and_then(|it| it.with_checkpoints(shared, &place.set, job.as_ref()));
+                if read(shared, found, &request, &mut link)? {
                     // Without it, a result that becomes the input of the next job would be uploaded again.
                     let _: io::Result<()> = adopt_large(shared, scope, &request);
                 }
@@ -148,6 +156,8 @@ impl Upload {
 struct Offer {
     answer: Answer,
     inherited: Option<Arc<Inherited>>,
+    /// The answer names the first. A reader may have begun with another.
+    checkpoints: Vec<Object>,
 }
 
 impl Offer {
@@ -157,6 +167,7 @@ impl Offer {
         Ok(Offer {
             answer: Answer { roots, after: inherited.as_ref().map(|it| it.root), ..Answer::default() },
             inherited,
+            checkpoints: Vec::new(),
         })
     }
 
@@ -171,12 +182,18 @@ impl Offer {
             let inputs = shared.store.tree(&shared.inputs(&place.set, &|| Ok(()))?, MAX_ENTRIES)?;
             answer.is_input = inputs.files().any(|(name, _)| name.last().to_string() == *last);
         }
-        Ok(Offer { answer, inherited: None })
+        Ok(Offer { answer, inherited: None, checkpoints: Vec::new() })
+    }
+
+    fn with_checkpoints(mut self, shared: &Shared, set: &str, job: Option<&JobId>) -> io::Result<Offer> {
+        self.checkpoints = job.map_or(Ok(Vec::new()), |job| shared.checkpoints(set, job))?;
+        self.answer.checkpoint = self.checkpoints.first().copied();
+        Ok(self)
     }
 
     /// Fails unless the request wants only objects of these trees, and the store has them.
     fn check(&self, shared: &Shared, request: &Request, pulse: Pulse<'_>) -> io::Result<()> {
-        let closures = shared.closures(&self.answer.roots, pulse)?;
+        let closures = shared.closures(&[&self.answer.roots[..], &self.checkpoints].concat(), pulse)?;
         let is_in_memory = |object: &Object| self.inherited.as_ref().is_some_and(|it| it.listings.contains_key(object));
         let stored = Vec::from_iter(request.objects.iter().map(|(object, _)| *object).filter(|it| !is_in_memory(it)));
         let is_offered = |object: &Object| {

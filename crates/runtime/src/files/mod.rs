@@ -8,12 +8,14 @@
 //!   server    a master serves one request for plain files
 //!   folders   what a master has in its sets, in both forms;  disk: where objects are stored
 //!   copies    copies files to the master that has the copy of a job
+//!   checkpoints   a master takes them, and lets an attempt wait for that of the one before
 //!   sweep     deletes files;  claims: keeps a set from that while it is uploaded for a new job
 //!   worker    fetches the inputs before a run, and delivers the outputs after it
 //!   apps      keeps the inputs of apps on every master, and gives each instance a copy
 //! ```
 
 pub(crate) mod apps;
+mod checkpoints;
 mod claims;
 mod copies;
 mod disk;
@@ -48,7 +50,7 @@ use mutirao_state_machine::{Config, LinkId, RunId};
 use mutirao_store::files::{FILES, FileStore, WORK};
 use mutirao_store::{Dir, Seal};
 use mutirao_transport::Certificates;
-use mutirao_wire::files::{FileOrder, INPUTS, attempt_of, folder_of, is_optional};
+use mutirao_wire::files::{FileOrder, INPUTS, attempt_of, folder_of};
 use mutirao_wire::slots::{Side, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, Body, Durability, JobOrder, JobStatus, Role, ServerId, ServiceName};
@@ -60,6 +62,7 @@ use crate::event_loop::reactor::Reactor;
 
 pub(crate) const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 pub(crate) const DEFAULT_CACHE_BYTES: u64 = 10 << 30;
+const DEFAULT_MAX_STOP_WITHIN: Duration = Duration::from_secs(60);
 
 /// How often abandoned sets are searched for. Also how much longer than needed a ticket lasts, because clocks differ.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -104,8 +107,11 @@ impl Shared {
     }
 
     fn tell(&self, attempt: &Attempt, news: FileNews) {
-        let input = CoreInput::Files(Box::new(attempt.clone()), news);
-        self.post.run_on_loop(|reactor| reactor.pass_core_input(input));
+        let attempt = Box::new(attempt.clone());
+        self.post.run_on_loop(move |reactor| {
+            reactor.files.savers.sends(&attempt, reactor.scheduler.now);
+            reactor.pass_core_input(CoreInput::Files(attempt, news));
+        });
     }
 
     fn forget_older_than(&self, age: Duration) {
@@ -154,11 +160,15 @@ pub(super) struct Files {
     is_trimming: bool,
     runs: SortedMap<RunId, worker::FileRun>,
     prefetching: usize,
+    savers: checkpoints::Savers,
+    /// On a worker: how many runs may still save a checkpoint.
+    saving: usize,
+    max_stop_within: Duration,
     pub(super) apps: apps::AppFiles,
 }
 
 impl Files {
-    pub(super) fn new(storage: &Storage, config: &Config, post: &Post) -> Files {
+    pub(super) fn new(storage: &Storage, config: &Config, max_stop_within: Option<Duration>, post: &Post) -> Files {
         let temporary = || std::env::temp_dir().join(format!("mutirao-{}", nonce()));
         let scratch = storage.dir.as_ref().map_or_else(temporary, |dir| dir.join(WORK));
         // Commands run in other directories.
@@ -223,6 +233,9 @@ impl Files {
             is_trimming: false,
             runs: SortedMap::new(),
             prefetching: 0,
+            savers: checkpoints::Savers::default(),
+            saving: 0,
+            max_stop_within: max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN),
             apps: apps::AppFiles::default(),
         }
     }
@@ -279,6 +292,7 @@ impl Reactor {
         if job.status != JobStatus::Running {
             return None;
         }
+        let options = view.job_options(&job.job_id)?;
         let mut files = FileOrder {
             set: set.to_string(),
             folder: folder_of(&job),
@@ -286,10 +300,14 @@ impl Reactor {
             max_bytes: self.files.shared.sets.max_bytes,
             after: view.after_of(&job.job_id).is_some(),
             next: view.has_own_inputs(&job.job_id),
+            checkpoint: options.checkpoint.clone(),
+            stop_within_ms: options.time_after_term().map(|time| time.as_millis() as u64),
             ..FileOrder::default()
         };
-        let has_directory = files.after || !is_optional(&files.set);
-        if has_directory && !files.after {
+        let has_directory = files.has_directory();
+        if files.checkpoint.is_some() {
+            self.files.savers.ordered(&order.attempt);
+        } else if has_directory && !files.after {
             let roots = self.files.shared.store.roots_at_once(&files.set, INPUTS);
             files.roots = roots.map(|roots| roots.iter().map(ToString::to_string).collect());
         }

@@ -117,8 +117,9 @@ impl Reactor {
         let most = if self.scheduler.now < relays.busy_until { MAX_LINKS } else { 1 };
         let mut wanted = SortedMap::new();
         for route in slots.routes_to_lenders() {
+            let running = route.running.max(self.files.savers.behind(route.partner.as_str()));
             // A neighbour always has one, because opening it may take several slow round trips.
-            let count = route.running.min(most).max(route.is_neighbour.into());
+            let count = running.min(most).max(route.is_neighbour.into());
             if let Some((address, pass)) = route.called.zip(route.pass).filter(|_| count > 0) {
                 wanted.insert(route.link, (count, address.clone(), pass.to_owned()));
             }

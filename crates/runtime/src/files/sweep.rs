@@ -100,6 +100,7 @@ impl Reactor {
     pub(super) fn trim(&mut self) {
         self.files.trim_at = Time::FAR;
         self.files.is_trimming = true;
+        self.forget_savers();
         self.files.pools.values().for_each(|pool| pool.tidy());
         let shared = Arc::clone(&self.files.shared);
         let trim = move || {

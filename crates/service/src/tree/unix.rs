@@ -179,6 +179,19 @@ impl Tree {
         if state.socket.is_some() { state.members.ids() } else { Vec::new() }
     }
 
+    /// Suspends its processes, or lets them go on. A stop lets them go on too. Needs Linux.
+    pub fn suspend(&self, is_suspended: bool) {
+        let state = self.shared.state();
+        if state.socket.is_some() {
+            state.members.signal(&[if is_suspended { Signal::STOP } else { Signal::CONT }]);
+        }
+    }
+
+    /// Whether every process has ended.
+    pub fn has_ended(&self) -> bool {
+        self.shared.state().socket.is_none()
+    }
+
     /// Waits until every process has ended, but at most for `time`.
     pub fn wait(&self, time: Duration) {
         drop(self.shared.ended.wait_timeout_while(self.shared.state(), time, |state| state.socket.is_some()));

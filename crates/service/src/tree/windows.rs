@@ -147,6 +147,14 @@ impl Tree {
 
     /// Returns at once, because Windows kills the processes without a grace time.
     pub fn wait(&self, _time: Duration) {}
+
+    /// Does nothing on Windows.
+    pub fn suspend(&self, _is_suspended: bool) {}
+
+    /// Only the [`Ending`] knows that on Windows.
+    pub fn has_ended(&self) -> bool {
+        false
+    }
 }
 
 /// Gives `to` the arguments of `from`. The line in `cmd ... /C LINE` is passed as it is, because `cmd.exe` does not

@@ -150,15 +150,26 @@ pub struct FileOrder {
     /// Whether the next job of the batch may have other inputs, which the worker can fetch meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub next: bool,
+    /// The path of the checkpoint. The job then has a directory even if its set is optional.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<String>,
+    /// The time between SIGTERM and SIGKILL that the job asks for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_within_ms: Option<u64>,
 }
 
 impl FileOrder {
+    /// Whether the job runs in a directory of its own.
+    pub fn has_directory(&self) -> bool {
+        !is_optional(&self.set) || self.after || self.checkpoint.is_some()
+    }
+
     /// Puts this into the `PARAMS` of an order. If both are too long, an optional set is left out. With any other set
     /// the parameters are, and the worker reports that.
     pub fn wrap(&self, order: &mut JobOrder) {
         let own = WRAPPED.to_owned() + &serde_json::to_string(self).expect("it has only texts and numbers");
         let fitting = |text: String| Json::new(&*text).filter(|_| text.len() <= MAX_JSON_BYTES);
-        if !is_optional(&self.set) || self.after {
+        if self.has_directory() {
             order.service = ServiceName::new(WRAPPER).expect("it is a valid name");
             let params = fitting(format!("{own},\"PARAMS\":{}}}", order.params));
             order.params = params.unwrap_or_else(|| Json::trusted(own + "}"));

@@ -42,6 +42,11 @@ declare! {
         pub after: Option<Box<After>> = "AFTER" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as Predecessors,
         /// `OWNER`: who has submitted the job. For a caller with a token, the master sets it to the token's subject.
         pub owner: Option<String> = "OWNER" as Id,
+        /// `CHECKPOINT`: a file or directory in the directory of a command, which is saved for its next attempt.
+        pub checkpoint: Option<String> = "CHECKPOINT" as super::checkpoint::Inside,
+        /// `STOP_WITHIN_MS`: the time between SIGTERM and SIGKILL, as far as the worker allows it. Default 2 s, and
+        /// 10 s with `CHECKPOINT`.
+        pub stop_within: Option<Duration> = "STOP_WITHIN_MS" as Within<100, 3_600_000>,
     }
 
     /// `SUBMIT` with options.

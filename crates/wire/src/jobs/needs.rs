@@ -6,6 +6,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::checkpoint;
 use crate::declaration::codecs::{Offers, Within};
 use crate::declaration::declare::{Codec, Declared, Flat, Plain, Sparse, Value, codec, declare};
 use crate::declaration::parts::{Fault, Parts};
@@ -102,13 +103,15 @@ declare! {
         pub named: Amounts<MAX_NEEDED> = "NEEDS" as Listed,
     }
 
-    /// What a worker has beside its slots. A worker that reports it understands all options of jobs.
+    /// What a worker has beside its slots. A worker that reports it understands the newer options of jobs.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
     pub struct Stock {
         /// `MEMORY` in bytes.
         pub memory: u64 = "MEMORY",
         /// `NAMED`: what else it has.
         pub named: Amounts<MAX_STOCKED> = "NAMED" as Listed,
+        /// `CHECKPOINTS`: it obeys `CHECKPOINT` and `STOP_WITHIN_MS`.
+        pub checkpoints: bool = "CHECKPOINTS" as Sparse,
     }
 
     /// `{"TASK":"NEEDS",...}`: what the `JOB` that follows on this link takes of the worker. Nobody answers.
@@ -164,6 +167,17 @@ impl Needs {
         Ok(Needs::of(NeedsFields { named, ..self.fields() }))
     }
 
+    /// The same with [`checkpoint::NEED`]. `None` if it has too many names for that.
+    #[doc(hidden)]
+    pub fn with_checkpoints(&self) -> Option<Needs> {
+        let mut fields = self.fields();
+        (self.has_checkpoints() || fields.named.add(checkpoint::NEED).is_ok()).then(|| Needs::of(fields))
+    }
+
+    fn has_checkpoints(&self) -> bool {
+        self.named().iter().any(|(name, _)| name.as_str() == checkpoint::NEED)
+    }
+
     /// How many slots the job takes.
     #[inline]
     pub fn slots(&self) -> u32 {
@@ -191,7 +205,11 @@ impl Needs {
     #[doc(hidden)]
     #[inline]
     pub fn is_large(&self) -> bool {
-        self.0.as_deref().is_some_and(|fields| *fields != NeedsFields::default())
+        self.0.as_deref().is_some_and(|fields| {
+            fields.slots.is_some()
+                || fields.memory.is_some()
+                || self.named().len() > usize::from(self.has_checkpoints())
+        })
     }
 
     /// All that a job needs. One with any newer option needs a worker that reports a [`Stock`].
@@ -199,7 +217,13 @@ impl Needs {
     #[inline]
     pub fn of_job(submit: &Submit, options: Option<&JobOptions>) -> Needs {
         let is_newer = match options {
-            Some(options) if options.needs.is_large() => return options.needs.clone(),
+            // An earlier release has stored the copy of this job without its options, so it must not run here.
+            Some(options) if options.needs.has_checkpoints() && options.time_after_term().is_none() => {
+                return Needs::default().with_named(["a-master-that-knows-its-checkpoint"]).expect("it is a name");
+            }
+            Some(options) if options.needs.is_large() || options.needs.has_checkpoints() => {
+                return options.needs.clone();
+            }
             Some(options) => options.newer_option(submit).is_some(),
             None => JobOptions::default().newer_option(submit).is_some(),
         };

@@ -9,6 +9,10 @@ impl JobOptions {
     /// none.
     #[doc(hidden)]
     pub fn newer_option(&self, submit: &Submit) -> Option<&'static str> {
+        // These come first, because version 0.2.0 does not know them either.
+        if self.time_after_term().is_some() {
+            return Some(super::checkpoint::OPTIONS);
+        }
         if self.needs.is_large() {
             return Some("a need for slots, memory or named amounts");
         }

@@ -175,6 +175,7 @@ impl JobRecord {
             length(&it.params)
                 + length(&it.options.row)
                 + it.options.after.as_ref().map_or(0, |after| after.size())
+                + it.options.checkpoint.as_ref().map_or(0, |path| 2 * path.len())
                 + length(&it.view.result)
                 + it.view.reason.as_ref().map_or(0, |text| 6 * text.len())
         };

@@ -264,6 +264,11 @@ impl Slots {
         wants
     }
 
+    /// Keeps the links to lenders open, because an attempt that was stopped may be sending its checkpoint through one.
+    pub fn keep_lenders(&mut self, now: Time) {
+        self.borrowing.lenders.values_mut().filter_map(|it| it.session.as_mut()).for_each(|it| it.needed = now);
+    }
+
     pub(in crate::slots) fn settle_borrowing(&mut self, is_stored: &dyn Fn(&Attempt) -> bool, now: Time) {
         let may_tell = std::mem::take(&mut self.borrowing.asking.may_tell);
         let mut speaking = Vec::new();

@@ -61,6 +61,27 @@ impl Inputs {
         let objects = tree.files().map(|(_, file)| file.content).collect();
         Ok(Inputs { tree, objects, input, gives_params })
     }
+
+    /// Fetches a checkpoint, and puts it in the place of the inputs at `path`. Another lab may have made it, so whatever
+    /// it has elsewhere is left out.
+    fn with_checkpoint(
+        &self,
+        Supply { shared, scope, .. }: &Supply,
+        peer: &Peer<'_>,
+        path: &Name,
+        root: Object,
+        pin: &Pin,
+    ) -> io::Result<Arc<Inputs>> {
+        let saved = peer.fetch_tree(&shared.store, *scope, root, MAX_ENTRIES)?;
+        let mut tree = self.tree.clone();
+        tree.remove(path);
+        for (name, node) in saved.iter().filter(|(name, _)| *name == path || name.is_below(path)) {
+            tree.insert(name.clone(), node.clone())?;
+        }
+        let objects = Vec::from_iter(tree.files().map(|(_, file)| file.content));
+        peer.fetch(&shared.store, *scope, &objects, pin)?;
+        Ok(Arc::new(Inputs { tree, objects, input: self.input.clone(), gives_params: self.gives_params }))
+    }
 }
 
 /// A directory that is ready for its run.
@@ -68,7 +89,7 @@ pub(super) struct Provided {
     pub(super) checkout: Checkout,
     /// The parameters, if they are among the inputs.
     pub(super) params: Option<Json>,
-    /// How long it has waited for the master to have room. That time is not the job's.
+    /// How long it has waited for the master to have room, or for a checkpoint. That time is not the job's.
     pub(super) waited: Duration,
 }
 
@@ -81,18 +102,27 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
             let told = supply.order.roots.as_ref().and_then(|all| all.iter().map(|root| Object::parse(root)).collect());
             let begun = Instant::now();
             let peer = Peer { waits_for_room: true, ..peer };
-            let roots = told.map_or_else(|| peer.roots(), |roots| Ok(Answer { roots, ..Answer::default() }))?;
+            let roots = told.map_or_else(|| peer.newest_roots(), |roots| Ok(Answer { roots, ..Answer::default() }))?;
             waited = begun.elapsed();
             let peer = Peer { waits_for_room: false, ..peer };
-            check_out(&supply.shared, root, peer.pulse, |pin| fetch(supply, &peer, &roots, pin))
+            let Some((path, saved)) = supply.checkpoint().zip(roots.checkpoint) else {
+                return check_out(&supply.shared, root, peer.pulse, |pin| fetch(supply, &peer, &roots, pin));
+            };
+            let resume =
+                |pin: &Pin| fetch(supply, &peer, &roots, pin)?.with_checkpoint(supply, &peer, &path, saved, pin);
+            let (inputs, mut checkout) = check_out(&supply.shared, root, peer.pulse, resume)?;
+            // The outputs of a job must not depend on which attempt has written them.
+            checkout.count_as_output(&path);
+            Ok((inputs, checkout))
         })?,
+        None if supply.order.checkpoint.is_some() => return Err(io::Error::other("its checkpoint cannot get here")),
         None => provide_from_older(supply, root)?,
     };
     let dir = checkout.dir();
     if expected.iter().any(|it| !it.is_in_place && checkout.has_input(&it.name)) {
         checkout.settle();
     }
-    for parent in expected.iter().map(|it| it.name.parent()) {
+    for parent in expected.iter().map(|it| &it.name).chain(&supply.checkpoint()).map(Name::parent) {
         // If an input is in the way, the command will say so.
         let _: io::Result<_> = make_place(&dir, &parent, true);
     }

@@ -1,6 +1,7 @@
 //! A run with files: fetch the inputs, run the service, deliver the outputs. The core learns of the end only after that,
 //! so the files of a job that has ended are durable.
 
+mod checkpoint;
 mod inputs;
 mod outputs;
 
@@ -15,12 +16,12 @@ use mutirao_files::link::{Link, Peer, Pool, Request};
 use mutirao_files::sets::Remote;
 use mutirao_files::store::Scope;
 use mutirao_files::worker::Checkout;
-use mutirao_files::{STALLED, is_passing, stopped};
+use mutirao_files::{Name, STALLED, is_passing, stopped};
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
-use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, is_optional};
+use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE};
 use mutirao_wire::slots::FILES_OUT_OF_REACH;
 use mutirao_wire::{Address, Json, ServiceName};
 
@@ -103,6 +104,7 @@ pub(super) struct FileRun {
     expected: Vec<outputs::Expected>,
     /// Dropped to stop the transfers.
     wanted: Option<Sender<()>>,
+    saving: Option<checkpoint::Saving>,
 }
 
 impl Reactor {
@@ -123,8 +125,13 @@ impl Reactor {
         };
         let borrower = order.master.as_deref().filter(|_| order.pass.is_none()).and_then(|it| borrower_at(it, own));
         let master = borrower.unwrap_or_else(|| own.clone());
-        let has_directory = order.after || !is_optional(&order.set);
-        let workspace = Arc::new(Workspace::new(self.files.scratch.join(nonce()), order.max_bytes));
+        let has_directory = order.has_directory();
+        let mut workspace = Workspace::new(self.files.scratch.join(nonce()), order.max_bytes);
+        if let Some(asked) = order.stop_within_ms.map(Duration::from_millis) {
+            let checkpoint = order.checkpoint.as_ref().and_then(|path| Name::parse(path)?.to_path().ok());
+            workspace.set_stop(asked, self.files.max_stop_within, checkpoint);
+        }
+        let workspace = Arc::new(workspace);
         let (wanted, stop) = bounded(0);
         let supply = Arc::new(Supply {
             shared: Arc::clone(&self.files.shared),
@@ -143,6 +150,7 @@ impl Reactor {
             checkout: None,
             expected: expected.clone(),
             wanted: Some(wanted),
+            saving: None,
         };
         self.files.runs.insert(id, entry);
         let run = Run { service, params, ..run };
@@ -188,6 +196,7 @@ impl Reactor {
             self.scheduler
                 .in_background(move || inputs::prefetch(&supply), |reactor, _| reactor.files.prefetching -= 1);
         }
+        self.keep_checkpoint(id);
     }
 
     pub(crate) fn stop_transfers(&mut self, run: RunId) {
@@ -212,7 +221,11 @@ impl Reactor {
         let mut checkout = entry.checkout.take().unwrap_or_else(|| Checkout::of(&workspace.root));
         let expected = std::mem::take(&mut entry.expected);
         let delivers = entry.wanted.is_some() && workspace.is_used();
+        let saving = entry.saving.take();
         let step = move || {
+            if let Some(saving) = saving {
+                saving.finish(&supply, &mut outcome);
+            }
             if delivers
                 && let Err(error) = outputs::deliver(&supply, &workspace, &mut checkout, &expected, &mut outcome)
             {

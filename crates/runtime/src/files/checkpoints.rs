@@ -1,0 +1,179 @@
+//! A master takes the checkpoints of its jobs, and hands them over from one attempt to the next.
+//!
+//! The queue starts the next attempt as soon as one is stopped. That one asks for its inputs, and is told to wait until
+//! the earlier one has said that it saves nothing more, or has fallen silent.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use mutirao_core::{CoreInput, FileNews};
+use mutirao_files::link::Request;
+use mutirao_files::store::{Folder, Scope};
+use mutirao_files::{Object, refused};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::checkpoint::{folder_of, series_of};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Attempt, JobId, JobStatus, quote};
+
+use super::Shared;
+use super::grants::{Grant, Writing};
+use crate::event_loop::reactor::Reactor;
+
+/// How long a silent attempt is waited for. One that is stopping speaks every second.
+const SILENCE: Duration = Duration::from_secs(10);
+
+/// How long one that keeps speaking is waited for, beyond the time that its command has after SIGTERM.
+const MAX_WAIT: Duration = Duration::from_secs(600);
+
+/// The latest attempt of a job whose command has begun.
+#[derive(Default)]
+struct Saver {
+    /// 0 if it is not known.
+    attempt: u32,
+    lender: Option<String>,
+    is_done: bool,
+    heard: Time,
+    awaited_since: Option<Time>,
+}
+
+/// Who may still save a checkpoint, by job.
+#[derive(Default)]
+pub(super) struct Savers(SortedMap<JobId, Saver>);
+
+impl Savers {
+    /// An attempt is ordered. If it is not the first and nothing is known, one from before a restart may be saving.
+    pub(super) fn ordered(&mut self, attempt: &Attempt) {
+        self.0.entry(attempt.job_id.clone()).or_insert(Saver { is_done: attempt.attempt == 1, ..Saver::default() });
+    }
+
+    fn says(&mut self, attempt: &Attempt, lender: Option<String>, is_done: bool, now: Time) {
+        let saver = self.0.entry(attempt.job_id.clone()).or_default();
+        if saver.attempt < attempt.attempt {
+            *saver = Saver { attempt: attempt.attempt, lender, ..Saver::default() };
+        }
+        if saver.attempt == attempt.attempt {
+            saver.is_done |= is_done;
+            saver.heard = now;
+        }
+    }
+
+    /// Files of an attempt are arriving. Others behind the same lender may be waiting for its link.
+    pub(super) fn sends(&mut self, attempt: &Attempt, now: Time) {
+        let Some(lender) = self.0.get(&attempt.job_id).and_then(|saver| saver.lender.clone()) else { return };
+        self.0.values_mut().filter(|it| it.lender.as_ref() == Some(&lender)).for_each(|it| it.heard = now);
+    }
+
+    /// Whether an attempt before this one may be about to save.
+    fn must_wait(&mut self, job: &JobId, attempt: u32, after_term: Duration, now: Time) -> bool {
+        let Some(saver) = self.0.get_mut(job).filter(|it| it.attempt < attempt && !it.is_done) else { return false };
+        let since = *saver.awaited_since.get_or_insert(now);
+        saver.is_done = saver.heard.max(since) + SILENCE <= now || since + after_term + MAX_WAIT <= now;
+        !saver.is_done
+    }
+
+    /// How many may save through this lender.
+    pub(super) fn behind(&self, lender: &str) -> usize {
+        self.0.values().filter(|it| !it.is_done && it.lender.as_deref() == Some(lender)).count()
+    }
+}
+
+impl Shared {
+    /// The roots of the checkpoints of a job, the newest first.
+    pub(super) fn checkpoints(&self, set: &str, job: &JobId) -> io::Result<Vec<Object>> {
+        Ok(self.store.checkpoints(set, &series_of(job))?.into_iter().flat_map(|folder| folder.roots).collect())
+    }
+}
+
+impl Reactor {
+    /// The status of a job that has a checkpoint and may still use it.
+    pub(super) fn status_with_checkpoint(&self, job: &JobId) -> Option<JobStatus> {
+        let view = self.core.view();
+        view.job_options(job)?.checkpoint.as_ref()?;
+        Some(view.files_of(job, self.scheduler.now)?.1.status).filter(|status| *status != JobStatus::Ok)
+    }
+
+    /// Whether the checkpoint that this attempt would get now may not be the newest. The wait is not its time.
+    pub(super) fn awaits_checkpoint(&mut self, attempt: &Attempt) -> bool {
+        let after_term = self.core.view().job_options(&attempt.job_id).and_then(|options| options.time_after_term());
+        let savers = &mut self.files.savers;
+        let waits =
+            after_term.is_some_and(|time| savers.must_wait(&attempt.job_id, attempt.attempt, time, self.scheduler.now));
+        if waits {
+            self.pass_core_input(CoreInput::Files(Box::new(attempt.clone()), FileNews::AwaitsCheckpoint));
+        }
+        waits
+    }
+
+    /// Decides about a `PUT` with `SAVING`. Its attempt may have been given up, and its job may have failed.
+    pub(super) fn grant_saving(
+        &mut self,
+        set: String,
+        attempt: Attempt,
+        lender: Option<String>,
+        request: &Request,
+    ) -> io::Result<Grant> {
+        let job = &attempt.job_id;
+        if self.status_with_checkpoint(job).is_none() {
+            return Err(io::Error::new(ErrorKind::PermissionDenied, "the job of this pass needs no checkpoint"));
+        }
+        let scope = Scope::of(&format!("workers {lender:?}"));
+        self.files.savers.says(&attempt, lender, request.saving == Some(false), self.scheduler.now);
+        self.pass_core_input(CoreInput::Files(Box::new(attempt.clone()), FileNews::Delivers));
+        if let Some(why) = &request.unsaved {
+            let why = mutirao_wire::text::one_line(&quote(why, 300));
+            log::warn!(target: crate::LOG, "attempt {} of job {job} has not saved its checkpoint: {why}", attempt.attempt);
+        }
+        let folders = match (request.checkpoint, &request.folders[..]) {
+            (None, []) => return Ok(Grant::Nothing { wait: false }),
+            (Some(number), [Folder { roots, .. }]) if roots.len() == 1 => {
+                vec![Folder { set, folder: folder_of(job, attempt.attempt, number), roots: roots.clone() }]
+            }
+            _ => return Err(refused("expected CHECKPOINT with one of FOLDERS and one of ROOTS, or neither")),
+        };
+        Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt) }))
+    }
+
+    /// Forgets the jobs that will not run again.
+    pub(super) fn forget_savers(&mut self) {
+        let mut savers = std::mem::take(&mut self.files.savers);
+        savers.0.retain(|job, _| self.status_with_checkpoint(job).is_some());
+        self.files.savers = savers;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn attempt(attempt: u32) -> Attempt {
+        Attempt { job_id: JobId::new("a-1-1").unwrap(), attempt }
+    }
+
+    fn waits(savers: &mut Savers, nth: u32, at: Duration) -> bool {
+        savers.ordered(&attempt(nth));
+        savers.must_wait(&attempt(nth).job_id, nth, Duration::ZERO, Time::ZERO + at)
+    }
+
+    #[test]
+    fn a_checkpoint_is_awaited_until_the_attempt_that_has_run_last_is_done() {
+        let mut savers = Savers::default();
+        assert!(!waits(&mut savers, 1, Duration::ZERO) && !waits(&mut savers, 2, Duration::ZERO));
+        savers.says(&attempt(2), None, false, Time::ZERO);
+        savers.says(&attempt(1), None, true, Time::ZERO);
+        assert!(waits(&mut savers, 3, MAX_WAIT) && waits(&mut savers, 4, MAX_WAIT));
+        savers.says(&attempt(2), None, true, Time::ZERO + MAX_WAIT);
+        savers.says(&attempt(2), None, false, Time::ZERO + MAX_WAIT);
+        assert!(!waits(&mut savers, 4, MAX_WAIT));
+    }
+
+    #[test]
+    fn the_wait_for_a_checkpoint_ends_after_silence_and_has_a_limit() {
+        let mut savers = Savers::default();
+        assert!(waits(&mut savers, 2, Duration::ZERO), "after a restart, the first attempt is not known");
+        assert!(!waits(&mut savers, 2, SILENCE));
+        for (at, expected) in [(SILENCE, true), (MAX_WAIT, true), (MAX_WAIT + SILENCE, false)] {
+            savers.says(&attempt(2), None, false, Time::ZERO + at);
+            assert_eq!(waits(&mut savers, 3, at), expected);
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Finds out when the checkpoint of a command is whole, and makes copies of it that can be sent at leisure.
+//!
+//! While the command runs, a checkpoint counts as whole if no process of it has a file open for writing, and nothing has
+//! changed for a moment. SIGTERM is sent at such a time. The processes are suspended for that last look, so none can
+//! begin to write in between. What they write afterwards counts if they end by themselves.
+//!
+//! Only Linux shows open files. Everything blocks.
+
+use std::fs::{self, File, FileType};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+use mutirao_sorted::Order;
+
+use super::shell::signal_of;
+use super::tree::{End, Tree, small_thread};
+
+/// How long nothing must have changed. A program closes one file of a checkpoint before it opens the next.
+const QUIET: Duration = Duration::from_secs(1);
+
+/// The time between two looks during a stop. The clock of a disk moves on within it, and a signal arrives.
+const STEP: Duration = Duration::from_millis(20);
+
+/// Within this time, the end of a command that has died is known.
+const END_SHOWS: Duration = Duration::from_millis(250);
+
+/// A checkpoint of up to this size is copied before SIGTERM, in case the command is killed while it writes the next.
+const MAX_RESERVE_BYTES: u64 = 64 << 20;
+
+const TERM: i32 = 15;
+
+/// A file, directory or link, as far as it is known without reading it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Entry {
+    path: PathBuf,
+    kind: FileType,
+    bytes: u64,
+    modified: SystemTime,
+    changed: SystemTime,
+}
+
+/// The checkpoint at one time. It begins with its top, and is empty if there is none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Version(Vec<Entry>);
+
+impl Version {
+    fn is_quiet_for(&self, time: Duration) -> bool {
+        self.0.iter().all(|entry| entry.changed.elapsed().unwrap_or_else(|ahead| ahead.duration()) >= time)
+    }
+
+    /// Whether it has no file.
+    pub fn is_empty(&self) -> bool {
+        !self.0.iter().any(|entry| entry.kind.is_file())
+    }
+
+    /// Puts it at the path `to`. `may_link`: nothing writes its files any more.
+    pub fn copy(&self, to: &Path, may_link: bool) -> io::Result<()> {
+        to.parent().map_or(Ok(()), mutirao_os::create_scratch_dir)?;
+        for Entry { path, kind, modified, .. } in &self.0 {
+            let mut copy = to.to_owned();
+            copy.extend(path.strip_prefix(&self.0[0].path).map_err(io::Error::other)?);
+            if kind.is_dir() {
+                fs::create_dir(copy)?;
+            } else if kind.is_symlink() {
+                #[cfg(unix)]
+                std::os::unix::fs::symlink(fs::read_link(path)?, copy)?;
+            } else if kind.is_file() && !(may_link && fs::hard_link(path, &copy).is_ok()) {
+                let mut original = File::open(path)?;
+                let mut copy = File::create_new(copy)?;
+                io::copy(&mut original, &mut copy)?;
+                // Some disks keep neither.
+                let _: io::Result<()> =
+                    copy.set_modified(*modified).and(copy.set_permissions(original.metadata()?.permissions()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The checkpoint of one run.
+#[derive(Debug)]
+pub struct Checkpoint {
+    /// The directory of the job.
+    dir: PathBuf,
+    /// Its path in there.
+    path: PathBuf,
+    /// Where the copy from before SIGTERM goes.
+    reserve: PathBuf,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The processes of the command, until they have ended.
+    tree: Weak<Tree>,
+    is_stopping: bool,
+    /// What the command has found.
+    first: Version,
+    /// The last version that was seen whole, and the last that was seen open for writing.
+    whole: Version,
+    open: Version,
+    has_reserve: bool,
+    /// Whether the programs of the command had handlers for SIGTERM at the last look.
+    handles_term: bool,
+    end: Option<End>,
+}
+
+impl Checkpoint {
+    pub(super) fn new(dir: PathBuf, path: PathBuf) -> Checkpoint {
+        Checkpoint { reserve: dir.with_file_name("checkpoint"), dir, path, state: Mutex::default() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What is there now. The path itself may be a link to the newest of several checkpoints.
+    fn version(&self) -> io::Result<Version> {
+        match self.dir.join(&self.path).canonicalize() {
+            Ok(top) if top.starts_with(self.dir.canonicalize()?) => version_at(top),
+            Ok(_) => Err(io::Error::other("it is a link that leads out of the directory of the job")),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Version::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Notes what the command will find, which need not be saved.
+    pub(super) fn begin(&self) {
+        self.state().first = self.version().unwrap_or_default();
+    }
+
+    pub(super) fn started(&self, tree: &Arc<Tree>) {
+        self.state().tree = Arc::downgrade(tree);
+    }
+
+    pub(super) fn ended(&self, end: &End) {
+        self.state().end = Some(end.clone());
+    }
+
+    /// What is there now, if it is not open for writing and has not changed for the time `quiet`.
+    fn look(&self, tree: &Tree, quiet: Duration) -> Option<Version> {
+        let version = self.version().ok()?;
+        let is_quiet = version.is_quiet_for(quiet);
+        if version.0.first().is_some_and(|top| tree.members().into_iter().any(|id| writes_below(id, &top.path))) {
+            self.state().open = version;
+            return None;
+        }
+        is_quiet.then_some(version)
+    }
+
+    /// If the checkpoint of the running command is whole, calls `take` with it, or with an empty one if the command has
+    /// written none. Returns the result if nothing has changed meanwhile.
+    ///
+    /// `overdue`: how long a copy has been wanted. The longer, the shorter a pause will do.
+    pub fn while_whole<T>(&self, overdue: Duration, take: impl FnOnce(&Version) -> T) -> Option<T> {
+        let tree = self.state().tree.upgrade()?;
+        let handlers = Vec::from_iter(tree.members().into_iter().filter_map(handles_term));
+        if !handlers.is_empty() {
+            self.state().handles_term = !handlers.contains(&false);
+        }
+        let version = self.look(&tree, QUIET.saturating_sub(overdue / 30).max(STEP))?;
+        let is_new = version != self.state().first;
+        let nothing = Version::default();
+        let taken = take(if is_new { &version } else { &nothing });
+        self.version().ok().filter(|now| *now == version)?;
+        // The files of a process that has just been killed are closed too.
+        tree.wait(END_SHOWS);
+        let mut state = self.state();
+        if state.is_stopping || state.end.is_some() || tree.has_ended() {
+            return None;
+        }
+        state.whole = version;
+        Some(taken)
+    }
+
+    /// Sends SIGTERM when nothing is being written, or when half of `limit` is over. SIGKILL follows after `grace`, and
+    /// within `limit`. It returns at once.
+    pub(super) fn begin_to_stop(self: Arc<Self>, tree: Arc<Tree>, grace: Duration, limit: Duration) {
+        let to_stop = Arc::clone(&tree);
+        if limit.is_zero() || small_thread("stop", move || self.stop(&to_stop, grace, limit)).is_err() {
+            tree.stop(Duration::ZERO);
+        }
+    }
+
+    fn stop(&self, tree: &Tree, grace: Duration, limit: Duration) {
+        self.state().is_stopping = true;
+        let begun = Instant::now();
+        let suspended_look = |quiet| {
+            tree.suspend(true);
+            tree.wait(STEP);
+            self.look(tree, quiet).filter(|_| !tree.has_ended())
+        };
+        while !tree.has_ended() {
+            let is_late = begun.elapsed() >= limit / 2;
+            // A command that writes all the time is stopped in one of its longer pauses.
+            let quiet = QUIET.mul_f32((limit / 4).saturating_sub(begun.elapsed()).div_duration_f32(limit / 4 + STEP));
+            if is_late || self.look(tree, quiet).is_some() {
+                match suspended_look(quiet) {
+                    Some(version) => {
+                        self.keep_reserve(version);
+                        break;
+                    }
+                    None if is_late => break,
+                    None => tree.suspend(false),
+                }
+            }
+            std::thread::sleep(STEP);
+        }
+        let grace = grace.min(limit.saturating_sub(begun.elapsed()));
+        // This also lets the processes go on.
+        tree.stop(grace + END_SHOWS);
+        tree.wait(grace);
+        if let Some(version) = suspended_look(QUIET) {
+            self.state().whole = version;
+        }
+        tree.stop(Duration::ZERO);
+    }
+
+    fn keep_reserve(&self, version: Version) {
+        let is_small = version.0.iter().map(|entry| entry.bytes.max(64 << 10)).sum::<u64>() <= MAX_RESERVE_BYTES;
+        let mut state = self.state();
+        state.has_reserve =
+            is_small && !version.is_empty() && version != state.first && version.copy(&self.reserve, false).is_ok();
+        state.whole = version;
+    }
+
+    /// The newest whole checkpoint of a command that has ended. It is empty if the command has written none.
+    pub fn last(&self) -> io::Result<Version> {
+        let version = self.version()?;
+        let state = self.state();
+        let is_whole = |end: &End| {
+            let has_succeeded = !end.stopped && end.status.is_some_and(|status| status.success());
+            version == state.whole || (is_orderly(end, state.handles_term) && (has_succeeded || version != state.open))
+        };
+        match &state.end {
+            _ if version == state.first && !state.has_reserve => Ok(Version::default()),
+            Some(end) if is_whole(end) => Ok(version),
+            _ if state.has_reserve => version_at(self.reserve.clone()),
+            _ => Err(io::Error::other("the command may have been writing it when it ended")),
+        }
+    }
+}
+
+/// Whether the processes of a command have had the chance to finish what they were writing.
+fn is_orderly(end: &End, handles_term: bool) -> bool {
+    let Some(status) = end.status.filter(|_| !end.killed) else { return false };
+    // A shell reports the signal that has ended its child by adding 128.
+    let of_child = status.code().filter(|code| (129..160).contains(code)).map(|code| code - 128);
+    signal_of(status).or(of_child).is_none_or(|signal| signal == TERM && (end.stopped || handles_term))
+}
+
+fn version_at(top: PathBuf) -> io::Result<Version> {
+    let mut entries = Vec::new();
+    let mut paths = vec![top];
+    while let Some(path) = paths.pop() {
+        let found = path.symlink_metadata()?;
+        if found.is_dir() {
+            fs::read_dir(&path)?.try_for_each(|entry| entry.map(|entry| paths.push(entry.path())))?;
+        }
+        let modified = found.modified()?;
+        #[cfg(unix)]
+        let changed = {
+            use std::os::unix::fs::MetadataExt;
+            SystemTime::UNIX_EPOCH + Duration::new(found.ctime().unsigned_abs(), found.ctime_nsec() as u32)
+        };
+        #[cfg(not(unix))]
+        let changed = modified;
+        entries.push(Entry { path, kind: found.file_type(), bytes: found.len(), modified, changed });
+    }
+    entries.order_by(|one, other| one.path.cmp(&other.path));
+    Ok(Version(entries))
+}
+
+/// Whether a process has this file open for writing, or one in this directory.
+fn writes_below(process: i32, top: &Path) -> bool {
+    fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten().any(|descriptor| {
+        // The permissions of the link say how the file was opened.
+        fs::read_link(descriptor.path()).is_ok_and(|file| file.starts_with(top))
+            && !descriptor.metadata().is_ok_and(|link| link.permissions().readonly())
+    })
+}
+
+/// Whether a process has a handler for SIGTERM. `None` for one that only waits, such as the shell around a program.
+fn handles_term(process: i32) -> Option<bool> {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+    let has_handler = u64::from_str_radix(field("SigCgt:")?, 16).ok()? & (1 << (TERM - 1)) != 0;
+    (has_handler || !matches!(field("Name:")?, "sh" | "dash" | "bash" | "sleep")).then_some(has_handler)
+}
