@@ -16,3 +16,5 @@ mod slot_kills;
 mod start_orders;
 #[path = "../support/mod.rs"]
 mod support;
+#[cfg(target_os = "linux")]
+mod training;

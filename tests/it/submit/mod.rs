@@ -2,6 +2,8 @@
 
 #[cfg(unix)]
 mod after;
+#[cfg(target_os = "linux")]
+mod checkpoint;
 #[cfg(unix)]
 mod failover;
 #[cfg(unix)]

@@ -1,0 +1,200 @@
+//! `--checkpoint` and `--stop-within`: what a command has written reaches its next attempt, if it is whole.
+
+use std::fs;
+
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::support::farm::{Master, worker};
+use crate::support::process::{exits, succeeds};
+use crate::support::site::Site;
+use crate::support::slots::Pair;
+use crate::support::web::post;
+use crate::support::{wait_for, wait_until};
+
+const EXEC: [&str; 3] = ["--allow-exec", "--grace", "0"];
+
+/// Shows that the command has got this far, and runs until it is stopped.
+const STAY: &str = "touch $SITE/ready; while :; do sleep 1; done";
+
+/// Ends a command that finds a checkpoint, and prints that.
+const RESUME: &str = "test -e state && exec cat state";
+
+/// Submits a line for the shell, and returns the id of its job.
+fn submit(site: &Site, master: &Master, options: &str, line: &str) -> String {
+    let env = format!("--env SITE={}", site.path("").display());
+    let mut command = site.command(&format!("submit --to {} {env} {options} shell.run -- sh -c", master.address()));
+    succeeds(command.arg(line)).split_whitespace().next().unwrap().to_owned()
+}
+
+fn wait_file(site: &Site, name: &str) {
+    wait_until(name, || site.path(name).exists());
+}
+
+fn printed(master: &Master, job: &str) -> String {
+    let ended = master.result(job);
+    assert_eq!(ended["STATUS"], "OK", "{ended}");
+    ended["RESULT"]["STDOUT"].as_str().unwrap().to_owned()
+}
+
+/// The file `state`, as `job show` saves it.
+fn fetched(site: &Site, master: &Master, job: &str) -> Option<String> {
+    site.command(&format!("job show --to {} {job} --output-dir out", master.address())).output().unwrap();
+    fs::read_to_string(site.path("out/state")).ok()
+}
+
+/// What the next attempt finds after the worker of this line has got SIGTERM.
+fn found_after_stop(options: &str, line: &str) -> String {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let mut first = worker(&master, "first", &EXEC);
+    let job = submit(&site, &master, &format!("--checkpoint state {options}"), &format!("{RESUME}; {line}"));
+    wait_file(&site, "ready");
+    let _second = worker(&master, "second", &EXEC);
+    first.signal(Signal::TERM);
+    assert!(first.wait().0.success());
+    printed(&master, &job)
+}
+
+#[test]
+fn a_worker_that_stops_and_the_next_attempt_both_wait_for_a_slow_checkpoint() {
+    assert_eq!(
+        found_after_stop("", &format!("trap 'sleep 4; echo new > state; exit' TERM; echo old > state; {STAY}")),
+        "new\n"
+    );
+}
+
+#[test]
+fn sigterm_waits_for_the_end_of_a_write() {
+    let line = format!("(echo one; touch $SITE/ready; sleep 3; echo two) > state; {STAY}");
+    assert_eq!(found_after_stop("", &line), "one\ntwo\n");
+}
+
+#[test]
+fn a_command_that_is_killed_while_it_writes_leaves_the_checkpoint_from_before_sigterm() {
+    let line = format!("trap 'exec > state; echo half; sleep 100' TERM; echo whole > state; {STAY}");
+    assert_eq!(found_after_stop("--stop-within 2", &line), "whole\n");
+}
+
+#[test]
+fn a_failure_saves_a_checkpoint_and_neither_a_crash_nor_a_timeout_saves_half_of_one() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &["--allow-exec", "--slots", "2"]);
+    let jobs = ["kill -9 $$", "sleep 100"].map(|end| {
+        let line = format!(
+            "case $ATTEMPT in 1) echo whole > state; exit 1;; 2) exec > state; echo half; {end};; *) cat state;; esac"
+        );
+        submit(&site, &master, "--checkpoint state --retry-on-exit --attempts 3 --timeout 4 --stop-within 1", &line)
+    });
+    assert_eq!(jobs.map(|job| printed(&master, &job)), ["whole\n"; 2]);
+}
+
+#[test]
+fn a_directory_outlasts_a_timeout_takes_the_place_of_an_input_and_is_an_output() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &EXEC);
+    fs::create_dir(site.path("run")).unwrap();
+    fs::write(site.path("run/seed"), "7").unwrap();
+    let line = "test -e run/seed || exec ls run; mv run/seed run/best; ln -s best run/last; sleep 100";
+    let job = submit(&site, &master, "--input run --checkpoint ./run/ --timeout 3", line);
+    assert_eq!(printed(&master, &job), "best\nlast\n");
+    site.ok(&format!("job show --to {} {job} --output-dir out", master.address()));
+    assert_eq!(fs::read_to_string(site.path("out/run/last")).unwrap(), "7");
+}
+
+#[test]
+fn the_checkpoint_of_a_running_job_can_be_fetched_and_a_cancel_saves_the_last() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &EXEC);
+    let line = format!("trap 'sleep 1; echo last > state; exit' TERM; echo first > state; {STAY}");
+    let job = submit(&site, &master, "--checkpoint state", &line);
+    assert_eq!(wait_for("a checkpoint", || fetched(&site, &master, &job)), "first\n");
+    master.ask(&json!({"TASK": "CANCEL", "JOB_ID": job}));
+    assert_eq!(fetched(&site, &master, &job).unwrap(), "last\n");
+}
+
+#[test]
+fn a_recalled_guest_goes_on_at_home() {
+    let site = Site::new();
+    let pair = Pair::start(1, &["--grace", "0.2"]);
+    let line = format!("{RESUME}; trap 'sleep 2; echo away > state; exit' TERM; {STAY}");
+    let job = submit(&site, &pair.alpha, "--checkpoint state --attempts 1", &line);
+    wait_file(&site, "ready");
+    let _home = worker(&pair.alpha, "home", &EXEC);
+    submit(&site, &pair.beta, "--local", "sleep 100");
+    assert_eq!(printed(&pair.alpha, &job), "away\n");
+}
+
+#[test]
+fn a_checkpoint_is_in_a_backup_and_a_retry_finds_it() {
+    let site = Site::new();
+    let mut master = Master::start(&[]);
+    let _worker = worker(&master, "w", &EXEC);
+    let line = format!("{RESUME}; echo saved > state; false");
+    let job = json!({"SERVICE": "shell", "PARAMS": {"line": line}, "CHECKPOINT": "state"});
+    let failed = post(master.node.port, "/jobs?wait=20s", &job).json();
+    assert_eq!(failed["STATUS"], "NOK");
+    site.ok(&format!("admin backup --to {} saved.tar", master.address()));
+    master.node.process.kill();
+    site.ok(&format!("admin restore saved.tar --data-dir {}", master.directory().display()));
+    master.crash();
+    master.wait_worker("w", "IDLE");
+    let job = failed["JOB_ID"].as_str().unwrap();
+    site.ok(&format!("job retry --to {} {job}", master.address()));
+    assert_eq!(printed(&master, job), "saved\n");
+}
+
+#[test]
+fn the_master_with_the_copy_of_a_job_goes_on_from_its_checkpoint() {
+    let quick = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
+    let first = Master::start(&quick);
+    let second = Master::start(&[&quick[..], &["--name", "beta", "--peer", &first.address()]].concat());
+    let lost = worker(&first, "lost", &EXEC);
+    let params = json!({"line": format!("{RESUME}; echo copied > state; sleep 100")});
+    let request = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "CHECKPOINT": "state", "COPIES": 2});
+    let job = wait_for("a second master", || first.ask(&request)["JOB_ID"].as_str().map(str::to_owned));
+    let has_record = |file| String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).contains("_checkpoint-");
+    wait_until("its copy", || crate::support::files::files(&second.state("files")).into_iter().any(has_record));
+    drop((first, lost));
+    wait_until("the takeover", || second.count("QUEUED") == 1);
+    let _worker = crate::support::slots::worker_in(&second.directory, &second, "w", "1");
+    assert_eq!(printed(&second, &job), "copied\n");
+}
+
+#[test]
+fn each_job_of_a_batch_has_its_own_checkpoint() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &EXEC);
+    let mut each = site.command(&format!("each --to {} -k --checkpoint state --retry-on-exit", master.address()));
+    assert_eq!(succeeds(each.args([&format!("{RESUME}; echo {{}} > state; false"), ":::", "a", "b"])), "a\nb\n");
+    assert!(!site.path("state").is_file());
+}
+
+#[test]
+fn a_command_gets_its_time_to_stop_up_to_the_limit_of_the_owner() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let mut worker = worker(&master, "w", &[&EXEC[..], &["--max-stop-within", "8"]].concat());
+    submit(&site, &master, "--stop-within 1h", &format!("trap 'sleep 3; touch $SITE/late' TERM; {STAY}"));
+    wait_file(&site, "ready");
+    worker.signal(Signal::TERM);
+    assert!(worker.wait().0.success() && site.path("late").exists());
+}
+
+#[test]
+fn a_checkpoint_that_cannot_work_is_refused_or_named() {
+    let site = Site::new();
+    let master = Master::start(&["--max-file-bytes", "1M"]);
+    let submit = format!("submit --to {} --checkpoint", master.address());
+    site.fails(&format!("{submit} ../state shell.run -- true"), 2, "inside the directory of the job");
+    site.fails(&format!("{submit} state sleep.run"), 1, "shell.run");
+    site.fails(&format!(r#"{submit} state shell.run {{"line":"true","dir":"/"}}"#), 1, "directory of its own");
+    let _worker = worker(&master, "w", &EXEC);
+    let mut large = site.command(&format!("{submit} state --wait --json shell.run -- sh -c"));
+    let (out, _) = exits(1, large.arg("mkdir state; head -c 2000000 /dev/zero > state/large; false"));
+    assert!(out.contains("checkpoint is not saved") && out.contains("--max-file-bytes"), "{out}");
+}
