@@ -116,6 +116,8 @@ pub struct Reader<R> {
     is_lost: bool,
     /// The batches of the jobs so far, but only the first [`MAX_AFTER`].
     pub batches: SortedSet<BatchName>,
+    /// The first command that sets no time limit.
+    pub first_without_limit: Option<Place>,
 }
 
 impl<R: Read> Reader<R> {
@@ -132,6 +134,7 @@ impl<R: Read> Reader<R> {
             is_in_long_line: false,
             is_lost: false,
             batches: SortedSet::new(),
+            first_without_limit: None,
         }
     }
 
@@ -148,6 +151,9 @@ impl<R: Read> Reader<R> {
             let options = job_options(&fields, settings.options)?;
             if self.batches.len() < MAX_AFTER {
                 self.batches.extend(options.batch.clone());
+            }
+            if submit.timeout.is_none() && submit.service.as_str() == "shell" {
+                self.first_without_limit.get_or_insert(place);
             }
             let kind = (submit.service.clone(), options.needs.clone());
             let about = Awaited { place, key: submit.key.clone() };

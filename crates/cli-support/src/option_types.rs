@@ -58,6 +58,21 @@ impl fmt::Display for Span {
     }
 }
 
+/// The time limit of an attempt: a [`Span`], or `none` for the longest limit that nodes accept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JobTimeout(pub Span);
+
+impl FromStr for JobTimeout {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<JobTimeout, String> {
+        if text.eq_ignore_ascii_case("none") {
+            return Ok(JobTimeout(Span(mutirao_wire::MAX_JOB_TIME)));
+        }
+        text.parse().map(JobTimeout).map_err(|expected| format!("{expected}, or none"))
+    }
+}
+
 /// A percentage from 0 to 100, rounded to one decimal: `70`, `62.5`, `70%`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Percent(pub Permille);
@@ -440,6 +455,7 @@ macro_rules! from_toml_value {
     };
 }
 from_toml_value!(Span, "seconds, or a string such as \"500ms\"", Span::from_seconds, |_| None);
+from_toml_value!(JobTimeout, "seconds or a string", |number| Span::from_seconds(number).map(JobTimeout), |_| None);
 from_toml_value!(GroupLabel, "a group", |number: f64| number.to_string().parse::<GroupLabel>(), |_| None);
 from_toml_value!(Bytes, "bytes, or a string such as \"512M\"", Bytes::from_number, |_| None);
 from_toml_value!(Percent, "a percentage from 0 to 100", Percent::from_number, |_| None);

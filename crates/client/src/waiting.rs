@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use mutirao_wire::text::printable;
 use mutirao_wire::{
-    Address, Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobTask, JobView, MAX_WAIT, Message,
-    RequestId, ResultQuery, WAITS_FOR_OTHERS, WAITS_FOR_RETRY, Watch,
+    Address, Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRecord, JobRef, JobStatus, JobTask, JobView, MAX_WAIT,
+    Message, RecordsAnswer, RecordsQuery, RequestId, ResultQuery, WAITS_FOR_OTHERS, WAITS_FOR_RETRY, Watch,
 };
 
 use super::ask::{AskError, Conversation, PAUSES, Reply, accept, ask, unexpected};
 use super::connection::ConnectionError;
 use super::failover::{Next, Search, Submission, is_standby};
 use super::masters::AWAY;
-use super::question::Answer;
+use super::question::{Answer, question};
 
 /// If the job has not started after this time, the user is told why.
 const TOLD_AFTER: Duration = Duration::from_secs(2);
@@ -26,6 +26,14 @@ const REASON: &str = "reason";
 pub fn nobody_offers(talk: &mut dyn Conversation, job: &JobId) -> Option<String> {
     let reply = ask(talk, status_query(JobRef::Id(job.clone()), None), Duration::ZERO).ok()?;
     no_worker_note(&JobAnswer::of(reply.message.body)?.job)
+}
+
+/// The record of a job, in the form that `query` asks for. `None` if the master does not give it.
+pub fn record_of(talk: &mut dyn Conversation, job: &JobId, mut query: RecordsQuery) -> Option<JobRecord> {
+    query.job_id = Some(job.clone());
+    let (_, page) = question::<RecordsAnswer>(talk, Body::Records(Box::new(query)), Duration::ZERO).ok()?;
+    // An older master ignores `JOB_ID`.
+    page.jobs.into_iter().find(|record| record.view.job_id == *job)
 }
 
 /// A query for the state of a job, without its output. The node may delay the answer by `wait` until the job ends.
@@ -45,6 +53,9 @@ fn no_worker_note(job: &JobView) -> Option<String> {
         .then(|| format!("{}; the job is kept until one comes", printable(why)))
 }
 
+/// Takes the id of an accepted job, and the master that has it.
+pub type OnAccepted<'a> = dyn FnMut(&JobId, &Address) + 'a;
+
 /// Settings for waiting.
 pub struct Waiting<'a> {
     /// Time limit; `None` waits until the job has ended.
@@ -54,7 +65,7 @@ pub struct Waiting<'a> {
     /// Receives the output of the job.
     pub print: &'a mut dyn FnMut(&JobOutput),
     /// Called once with the id of a submitted job when the job is accepted.
-    pub told: Option<&'a mut dyn FnMut(&JobId)>,
+    pub told: Option<&'a mut OnAccepted<'a>>,
     /// Pauses for this time.
     pub pause: &'a mut dyn FnMut(Duration),
     /// Tells the user why the job has not started yet.
@@ -113,7 +124,7 @@ impl Waiting<'_> {
                     Some(job) => follow(talk, &job, &error, &mut seen),
                     None => match submission.after(talk, &error) {
                         Next::Accepted(job) => {
-                            self.accepted(&job, &mut seen);
+                            self.accepted(&job, talk.address(), &mut seen);
                             Some(asked.clone())
                         }
                         Next::Repeat if away < AWAY && !self.is_over() => Some(asked.clone()),
@@ -143,9 +154,9 @@ impl Waiting<'_> {
     }
 
     /// Notes that a master has the job.
-    fn accepted(&mut self, job: &JobView, seen: &mut Seen) {
+    fn accepted(&mut self, job: &JobView, master: &Address, seen: &mut Seen) {
         if let Some(told) = self.told.take() {
-            told(&job.job_id);
+            told(&job.job_id, master);
         }
         seen.job = Some(job.job_id.clone());
         seen.last = Some(job.clone());
@@ -202,7 +213,7 @@ impl Waiting<'_> {
                 None => talk.receive(Some(deadline))?,
             };
             if let Body::JobAnswer(answer) = &reply.message.body {
-                self.accepted(&answer.job, seen);
+                self.accepted(&answer.job, talk.address(), seen);
                 seen.is_back = true;
             }
             if reply.message.id.as_ref().is_some_and(|id| id.as_str() == REASON) {
@@ -319,7 +330,7 @@ mod tests {
     #[test]
     fn the_id_is_reported_even_if_the_end_of_the_job_is_the_first_answer() {
         let mut ids = Vec::new();
-        let mut told = |id: &JobId| ids.push(id.clone());
+        let mut told = |id: &JobId, _: &Address| ids.push(id.clone());
         let mut waiting = Waiting {
             until: None,
             output: Watch::No,
@@ -400,8 +411,8 @@ mod tests {
             let mut script = Script::new("a:1", [Act::Say(beside), printed("x"), answer(JobStatus::Ok)]);
             let seen = std::cell::RefCell::new(String::new());
             let mut print = |output: &JobOutput| seen.borrow_mut().push_str(str::from_utf8(&output.data).unwrap());
-            let mut told = |id: &JobId| *seen.borrow_mut() += &format!("told {id}, ");
-            let told = Some(&mut told as &mut dyn FnMut(&JobId));
+            let mut told = |id: &JobId, _: &Address| *seen.borrow_mut() += &format!("told {id}, ");
+            let told = Some(&mut told as &mut OnAccepted<'_>);
             let pause = &mut |_| ();
             let mut waiting =
                 Waiting { until: None, output: Watch::Bytes, print: &mut print, told, pause, tell: |_| {} };

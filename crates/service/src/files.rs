@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use mutirao_wire::Stream;
 use mutirao_wire::files::OUTPUT_FILE;
@@ -37,6 +38,9 @@ pub struct Workspace {
     pub root: PathBuf,
     /// The size of the largest file that the master takes.
     pub(super) max_bytes: u64,
+    /// How much of the time limit the inputs have taken to arrive.
+    #[doc(hidden)]
+    pub time_spent: OnceLock<Duration>,
     files: OnceLock<JobFiles>,
     has_spilled: AtomicBool,
 }
@@ -44,7 +48,13 @@ pub struct Workspace {
 impl Workspace {
     #[doc(hidden)]
     pub fn new(root: PathBuf, max_bytes: u64) -> Workspace {
-        Workspace { root, max_bytes, files: OnceLock::new(), has_spilled: AtomicBool::new(false) }
+        Workspace {
+            root,
+            max_bytes,
+            time_spent: OnceLock::new(),
+            files: OnceLock::new(),
+            has_spilled: AtomicBool::new(false),
+        }
     }
 
     #[doc(hidden)]

@@ -87,8 +87,8 @@ pub(super) struct Running {
     pub(super) allotment: Option<Arc<mutirao_wire::needs::Allotment>>,
     /// Time at which the run must stop.
     pub(super) deadline: Instant,
-    /// Time limit of the run.
-    pub(super) timeout: Duration,
+    /// The time limit of its service, if that ends before its own.
+    service_limit: Option<Duration>,
     pub(super) counts: Arc<Counts>,
     /// Whether it serves the call of another service.
     pub(super) is_inner: bool,
@@ -137,16 +137,18 @@ impl State {
 impl Running {
     /// Creates a run whose time starts immediately. `most` is the time limit of its service.
     pub(super) fn new(run: Run, workspace: Option<Arc<Workspace>>, most: Option<Duration>, runs: &Runs) -> Running {
-        let timeout = most.map_or(run.timeout, |most| most.min(run.timeout));
+        let spent = workspace.as_ref().and_then(|workspace| workspace.time_spent.get().copied());
+        let left = run.timeout.saturating_sub(spent.unwrap_or_default());
+        let service_limit = most.filter(|most| *most < left);
         let counts = Arc::clone(&runs.counts);
         let report = Arc::clone(&runs.report);
-        let deadline = Instant::now() + timeout;
+        let deadline = Instant::now() + service_limit.unwrap_or(left);
         Running {
             allotment: runs.take_allotment(run.run),
             run,
             workspace,
             deadline,
-            timeout,
+            service_limit,
             counts,
             is_inner: false,
             pool: runs.pool.clone(),
@@ -407,7 +409,12 @@ impl Running {
     /// The failure of a stopped run.
     pub(super) fn stopped(&self, why: Why) -> Failure {
         Failure::broken(match why {
-            Why::TimedOut => format!("no result within {}; stopped", spoken(self.timeout)),
+            Why::TimedOut => {
+                let limit = spoken(self.service_limit.unwrap_or(self.run.timeout));
+                let is_of_job = self.service_limit.is_none() && self.run.attempt.is_some();
+                let option = if is_of_job { " (--job-timeout)" } else { "" };
+                format!("no result within {limit}{option}; stopped")
+            }
             Why::Stopped => "stopped before it had a result".to_owned(),
         })
     }

@@ -39,7 +39,7 @@ use uuid::Uuid;
 use super::batch::collect::Collector;
 use super::job::change::change_many;
 use super::submit::after::OpenBatches;
-use super::submit::job_args::JobSettings;
+use super::submit::job_args::{JobSettings, note_time_limit};
 use super::submit::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
@@ -455,6 +455,9 @@ impl Flow<'_> {
             eprintln!("batch {}", self.batch);
             if let Some(note) = nobody_offers(&mut self.args.request.to.open(), &id) {
                 eprintln!("note: {note}");
+            }
+            if self.args.job.timeout.is_none() {
+                note_time_limit(&mut self.submitter.exchange.client.another(), &id);
             }
             if self.args.detach {
                 self.code = self

@@ -287,7 +287,7 @@ fn queue(args: &RunArgs) -> Result<QueueConfig, OptionError> {
         max_jobs: args.max_jobs.unwrap_or(default.max_jobs),
         max_bytes: args.max_bytes.map_or(default.max_bytes, |bytes| bytes.0),
         attempts: args.attempts.unwrap_or(default.attempts),
-        job_timeout: span(args.job_timeout, default.job_timeout),
+        job_timeout: span(args.job_timeout.map(|limit| limit.0), default.job_timeout),
         retry_pause: span(args.retry_pause, default.retry_pause),
         keep_results: args.keep_results.unwrap_or(default.keep_results),
         keep_for: span(args.keep_for, default.keep_for),

@@ -204,9 +204,9 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "COUNT", help_heading = "Jobs", value_parser = option_types::parse_count)]
     pub(crate) attempts: Option<u32>,
 
-    /// Time limit of one attempt for a job that does not set its own [default: 10m]
+    /// Time limit of one attempt for a job that does not set its own, or none [default: 10m]
     #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]
-    pub(crate) job_timeout: Option<Span>,
+    pub(crate) job_timeout: Option<option_types::JobTimeout>,
 
     /// Pause after the first failed attempt; doubled after each further one, up to 5m [default: 1]
     #[arg(long, value_name = "SECONDS", help_heading = "Jobs")]

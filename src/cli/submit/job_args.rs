@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::fields::{parse_batch, parse_env, parse_name};
-use mutirao_cli_support::option_types::Span;
+use mutirao_cli_support::option_types::{JobTimeout, Span};
+use mutirao_client::ask::Conversation;
+use mutirao_client::waiting::record_of;
+use mutirao_wire::time::exact_text;
 use mutirao_wire::{
-    After, BatchName, DEFAULT_PRIORITY, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY,
-    QueueName, ServiceName, Submit, literal,
+    After, BatchName, DEFAULT_PRIORITY, JobId, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY,
+    QueueName, RecordsQuery, ServiceName, Submit, literal,
 };
 
 use super::work::Target;
@@ -24,9 +27,9 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::ZERO, MAX_DELAY, "0 to 30 days"))]
     delay: Option<Span>,
 
-    /// Time limit of one attempt [default: the master's --job-timeout]
-    #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(1), MAX_JOB_TIME, "1 ms to 365 days"))]
-    timeout: Option<Span>,
+    /// Time limit of one attempt, or none [default: the master's --job-timeout]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
+    pub(crate) timeout: Option<Span>,
 
     /// Maximum number of attempts [default: the master's --attempts]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ATTEMPTS)))]
@@ -111,6 +114,23 @@ impl JobSettings {
             ..JobOptions::default()
         })
     }
+}
+
+fn parse_timeout(text: &str) -> Result<Span, String> {
+    let JobTimeout(span) = text.parse()?;
+    let is_valid = (Duration::from_millis(1)..=MAX_JOB_TIME).contains(&span.0);
+    if is_valid { Ok(span) } else { Err(format!("{span}: expected 1 ms to 365 days, or none")) }
+}
+
+/// Tells the user which time limit the master has given to a command that was submitted without one.
+pub(crate) fn note_time_limit(master: &mut dyn Conversation, job: &JobId) {
+    let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
+    let limit = match record_of(master, job, short).and_then(|record| record.timeout) {
+        Some(limit) if limit >= MAX_JOB_TIME => return,
+        Some(limit) => exact_text(limit.as_millis() as u64),
+        None => "the master's default, normally 10 min".to_owned(),
+    };
+    eprintln!("note: the time limit of a command is {limit}; --job-timeout sets another, or none");
 }
 
 /// Checks the patterns of `--take` for one job.

@@ -28,6 +28,7 @@ use mutirao_wire::{BatchName, Json, MAX_SERVICES};
 
 use super::SubmitArgs;
 use super::after::OpenBatches;
+use super::job_args::note_time_limit;
 use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
 use super::work::WaitLimit;
 use crate::cli::exit;
@@ -180,6 +181,9 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
                             && let Some(note) = nobody_offers(&mut args.to.open(), &id)
                         {
                             bar.suspend(|| eprintln!("line {}: {note}", job.place));
+                        }
+                        if reader.first_without_limit == Some(job.place) {
+                            bar.suspend(|| note_time_limit(&mut submitter.exchange.client.another(), &id));
                         }
                         awaited.extend(args.wait.map(|_| (id, job)));
                         continue;

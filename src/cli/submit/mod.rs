@@ -16,7 +16,7 @@ use clap::Args;
 use mutirao_batch::fields::{add_env, keeping_output, new_key, parse_key};
 use mutirao_client::ask::{self, AskError, Conversation, Reply, follow};
 use mutirao_client::failover::go_to_key;
-use mutirao_client::waiting::{Waiting, nobody_offers};
+use mutirao_client::waiting::{OnAccepted, Waiting, nobody_offers};
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch};
 
 use super::job::job_output::OutputWriter;
@@ -25,7 +25,7 @@ use crate::cli::node::option_source::{time_after_wait, typed};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
 use files::FileArgs;
-use job_args::JobSettings;
+use job_args::{JobSettings, note_time_limit};
 use work::{Target, WaitLimit, command_params, parse_json};
 
 /// Options of `node submit`.
@@ -156,8 +156,14 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
     };
     let mut printed = OutputWriter::of_new_job(options.retry_on_exit);
     let mut print = |output: &JobOutput| printed.write(output);
-    // Standard output is reserved for the result.
-    let mut told = |id: &JobId| eprintln!("job {id}");
+    let lacks_limit = args.is_shell() && submit.timeout.is_none();
+    let mut told = |id: &JobId, master: &Address| {
+        // Standard output is reserved for the result.
+        eprintln!("job {id}");
+        if lacks_limit {
+            note_time_limit(&mut args.to.open_at(master), id);
+        }
+    };
     let sent = send(args, (&submit, &options), &mut master, &mut open, &mut print, Some(&mut told), &mut sleep);
     let outcome = sent.map(|(other, reply)| {
         if let Some(other) = other {
@@ -166,9 +172,13 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
         // With `--wait`, this is reported while waiting.
         if args.time_limit().is_none()
             && let Body::JobAnswer(answer) = &reply.message.body
-            && let Some(note) = nobody_offers(&mut master, &answer.job.job_id)
         {
-            eprintln!("note: {note}");
+            if let Some(note) = nobody_offers(&mut master, &answer.job.job_id) {
+                eprintln!("note: {note}");
+            }
+            if lacks_limit {
+                note_time_limit(&mut master, &answer.job.job_id);
+            }
         }
         reply
     });
@@ -222,7 +232,7 @@ fn send(
     master: &mut dyn Conversation,
     open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
     print: &mut dyn FnMut(&JobOutput),
-    mut told: Option<&mut dyn FnMut(&JobId)>,
+    mut told: Option<&mut OnAccepted<'_>>,
     pause: &mut dyn FnMut(Duration),
 ) -> Result<(Option<Box<dyn Conversation>>, Reply), AskError> {
     let until = args.time_limit().map(|wait| wait.map(|wait| Instant::now() + wait));
@@ -232,7 +242,7 @@ fn send(
         };
         // Output that may be saved as a file is fetched afterwards.
         let output = if args.is_shell() && !args.files.saving().is_wanted() { Watch::Bytes } else { Watch::No };
-        let told = told.as_mut().map(|told| &mut **told as &mut dyn FnMut(&JobId));
+        let told = told.as_mut().map(|told| &mut **told as &mut OnAccepted<'_>);
         let mut waiting = Waiting { until, output, print, told, pause, tell: |text| eprintln!("{text}") };
         let wait = Some(waiting.wait());
         waiting.run(talk, Body::submit(Submit { hops, wait, output, ..submit.clone() }, options.clone()))

@@ -175,7 +175,10 @@ fn a_run_ends_at_its_time_out_and_when_it_is_stopped() {
     let slow = bench.begin("sleep.run", json!(600_000), ms(150));
     let counting = bench.begin("primes.count", json!(10_000_000_000u64), ms(150));
     for run in [slow, counting] {
-        assert_eq!(failed(bench.end_of(run)), ("no result within 150 ms; stopped".to_owned(), None, true));
+        assert_eq!(
+            failed(bench.end_of(run)),
+            ("no result within 150 ms (--job-timeout); stopped".to_owned(), None, true)
+        );
     }
     assert!(started.elapsed() >= ms(150));
     let run = bench.begin("sleep.run", json!(600_000), DEADLINE);
@@ -192,7 +195,11 @@ fn work_that_hears_nothing_is_given_up_and_does_not_hold_others() {
     let deaf = bench.begin("odd.deaf", json!(1), DEADLINE);
     let next = bench.begin("sleep.run", json!(1), DEADLINE);
     let late = bench.begin("sleep.run", json!(1), ms(60));
-    assert_eq!(failed(bench.end_of(late)).0, "no result within 60 ms; stopped", "no thread was free for it");
+    assert_eq!(
+        failed(bench.end_of(late)).0,
+        "no result within 60 ms (--job-timeout); stopped",
+        "no thread was free for it"
+    );
     bench.executor().stop(deaf);
     assert_eq!(failed(bench.end_of(deaf)).0, "stopped before it had a result");
     assert_eq!(bench.end_of(next), Outcome::Ok(Json::new("{\"ms\":1}").unwrap()));

@@ -147,7 +147,7 @@ fn requests_wait_for_a_slow_start_and_for_their_turn() {
     let bench = Bench::programs(&[("s.toml", &manifest("s", "")), ("run.sh", &slow)]);
     let early: Vec<RunId> = (0..20).map(|_| bench.begin("s.run", json!(1), DEADLINE)).collect();
     let hurried = bench.begin("s.run", json!(1), ms(50));
-    assert_eq!(failed(bench.end_of(hurried)).0, "no result within 50 ms; stopped");
+    assert_eq!(failed(bench.end_of(hurried)).0, "no result within 50 ms (--job-timeout); stopped");
     assert!(early.iter().all(|run| bench.ended(*run).is_none()));
     bench.put("go", "");
     for run in early {
@@ -211,7 +211,10 @@ fn a_request_that_hangs_costs_its_process_and_nothing_more() {
     let bench = Bench::programs(&[("h.toml", &manifest("h", "")), ("run.sh", &hang)]);
     assert_eq!(bench.ok("h.run", json!(1)), json!(1));
     let hanging = bench.begin("h.ping", json!(1), ms(300));
-    assert_eq!(failed(bench.end_of(hanging)), ("no result within 300 ms; stopped".to_owned(), None, true));
+    assert_eq!(
+        failed(bench.end_of(hanging)),
+        ("no result within 300 ms (--job-timeout); stopped".to_owned(), None, true)
+    );
     for _ in 0..3 {
         let stopped = bench.begin("h.ping", json!(1), DEADLINE);
         bench.executor().stop(stopped);
@@ -233,7 +236,7 @@ fn a_stop_does_not_harm_the_other_requests_of_a_process() {
     assert_eq!(bench.ended(other), None);
     // A time-out does: the process may hang.
     let late = bench.begin("s.ping", json!(1), ms(700));
-    assert_eq!(failed(bench.end_of(late)).0, "no result within 700 ms; stopped");
+    assert_eq!(failed(bench.end_of(late)).0, "no result within 700 ms (--job-timeout); stopped");
     failed(bench.end_of(other));
     assert_eq!(bench.ok("s.run", json!(1)), json!(1));
     assert_eq!(bench.lines("pids").len(), 2);

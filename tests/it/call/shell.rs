@@ -122,7 +122,7 @@ fn who_ignores_the_request_to_stop_is_killed() {
 fn a_command_ends_at_its_time_out() {
     let bench = Bench::shell();
     let run = bench.begin("shell.run", json!({"line": "sleep 1000"}), ms(200));
-    assert_eq!(failed(bench.end_of(run)).0, "no result within 200 ms; stopped");
+    assert_eq!(failed(bench.end_of(run)).0, "no result within 200 ms (--job-timeout); stopped");
 }
 
 #[test]

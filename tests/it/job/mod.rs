@@ -3,3 +3,4 @@
 mod attempts;
 mod copies;
 mod farm;
+mod long;

@@ -35,7 +35,9 @@ impl Queue {
         }
         let names = names_of(&service, &method);
         let options = stored.as_ref().map(|it| &it.options);
-        let submit = Submit { timeout: Some(timeout), ..Submit::new(service, method, params) };
+        // The master's default keeps a job from no worker, however long it is.
+        let own_timeout = Some(timeout).filter(|timeout| *timeout != self.config.job_timeout);
+        let submit = Submit { timeout: own_timeout, ..Submit::new(service, method, params) };
         let needs = Needs::of_job(&submit, options);
         let Submit { service, method, params, .. } = submit;
         let pair = self.take_pair(service, method, options, needs);

@@ -83,6 +83,7 @@ impl Queue {
                 params: job.params.clone(),
                 key: job.key.as_deref().map(str::to_owned),
                 priority: job.priority.into(),
+                timeout: Some(job.timeout()),
                 // The id of the files gives access to them.
                 options: literal!(JobOptions { files: None, ..job.options().cloned().unwrap_or_default() }),
                 worker_name: view.worker.as_ref().and_then(name_of).map(str::to_owned),

@@ -607,7 +607,7 @@ impl StateMachine for Queue {
             let timeout = job.timeout();
             match &job.state {
                 State::Running(run) => {
-                    let reason = format!("no answer within {} s", Seconds(timeout));
+                    let reason = format!("no answer within {} s (--job-timeout)", Seconds(timeout));
                     let attempt = Attempt { job_id: self.id(number), attempt: nth };
                     let worker = run.worker.clone();
                     self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.clone() });

@@ -521,8 +521,8 @@ fn an_attempt_whose_time_is_up_is_unwanted_and_its_late_result_still_wins() {
     harness.pass(SECOND * 6 - Duration::from_micros(1));
     assert_eq!(harness.status(number), JobStatus::Running, "a second more, for the report");
     harness.pass(Duration::from_micros(1));
-    assert_eq!(unwanted(&harness.effects()), [(1, "W1", "no answer within 5.0 s")]);
-    assert_eq!(harness.reason(number), "attempt 2 of 3 in 1.0 s: no answer within 5.0 s");
+    assert_eq!(unwanted(&harness.effects()), [(1, "W1", "no answer within 5.0 s (--job-timeout)")]);
+    assert_eq!(harness.reason(number), "attempt 2 of 3 in 1.0 s: no answer within 5.0 s (--job-timeout)");
     assert!(!harness.queue.claim(&first.attempt, &worker("W1"), harness.now), "its time is up");
     harness.pass(SECOND);
     let second = harness.start(number, "W2");

@@ -57,6 +57,8 @@ declare! {
         pub key: Option<String> = "KEY",
         /// `PRIORITY`.
         pub priority: u32 = "PRIORITY",
+        /// `TIMEOUT_MS`: the time limit of one attempt. Older masters leave it out.
+        pub timeout: Option<Duration> = "TIMEOUT_MS",
         /// Its options.
         pub options: JobOptions = "" as Flat,
         /// `WORKER_NAME`, if it is known.

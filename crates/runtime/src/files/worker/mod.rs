@@ -163,9 +163,13 @@ impl Reactor {
         self.scheduler.in_background(fetch, move |reactor, fetched| {
             match fetched.unwrap_or_else(|it| Err(failure(&it))) {
                 Ok(inputs::Provided { checkout, params, waited }) => {
-                    let timeout = run.timeout.saturating_sub(reactor.scheduler.now.since(begun).saturating_sub(waited));
-                    reactor
-                        .run_with_files(Run { params: params.unwrap_or(run.params), timeout, ..run }, Some(checkout));
+                    if let Some(entry) = reactor.files.runs.get(&id) {
+                        entry
+                            .workspace
+                            .time_spent
+                            .get_or_init(|| reactor.scheduler.now.since(begun).saturating_sub(waited));
+                    }
+                    reactor.run_with_files(Run { params: params.unwrap_or(run.params), ..run }, Some(checkout));
                 }
                 Err(outcome) => reactor.end_with_files(id, outcome),
             }
