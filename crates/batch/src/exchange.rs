@@ -10,6 +10,7 @@ use mutirao_client::ask::{AskError, decode, refusal};
 use mutirao_client::connection::{Connection, ConnectionError, WATCH_EVERY};
 use mutirao_client::failover::Check;
 use mutirao_client::masters::Masters;
+use mutirao_client::silence::Silence;
 use mutirao_wire::{Address, Body, ErrorCode, RequestId};
 
 use crate::pipeline::{Pipeline, WINDOW};
@@ -39,6 +40,7 @@ pub struct Exchange {
     is_trickling: bool,
     /// When the master last said something, or was seen to be alive.
     heard: Instant,
+    silence: Silence,
     /// Whether the last requests have failed because the master is away.
     pub(crate) is_away: bool,
     /// Time within which an answer is due; `None` if it may take hours.
@@ -60,6 +62,7 @@ impl Exchange {
             may_gather: false,
             is_trickling: false,
             heard: Instant::now(),
+            silence: Silence::new(|line| eprintln!("{line}")),
             is_away: false,
             patience: Some(master.patience),
             connected: false,
@@ -76,6 +79,8 @@ impl Exchange {
         exchange.client = client.showing(credentials::current()).among(master.masters());
         // Jobs that end soon must not wait behind others.
         exchange.jobs.small_window = WINDOW;
+        // With a probe on top of a whole window, the master would stop reading.
+        exchange.jobs.reserved = 1;
         exchange
     }
 
@@ -196,7 +201,7 @@ impl Exchange {
         Ok(answers)
     }
 
-    /// Fails if the master has gone without closing the connection.
+    /// Fails if the master has gone without closing the connection, or the connection is dead.
     fn watch(&mut self) -> Result<(), ConnectionError> {
         if self.heard.elapsed() < WATCH_EVERY {
             return Ok(());
@@ -204,9 +209,10 @@ impl Exchange {
         let state = self.client.check();
         self.heard = Instant::now();
         match state {
-            Check::Alive => Ok(()),
-            Check::Silent if !self.masters().are_several() => Ok(()),
-            Check::Silent | Check::Restarted => Err(ConnectionError::Closed(self.address().clone())),
+            Check::Alive => self.silence.master_is_back(),
+            Check::Silent if !self.masters().are_several() => self.silence.of_master(self.client.address()),
+            Check::Silent | Check::CutOff => return Err(ConnectionError::Closed(self.address().clone())),
         }
+        Ok(())
     }
 }

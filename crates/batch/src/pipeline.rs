@@ -52,6 +52,8 @@ pub struct Pipeline {
     window: usize,
     /// Size of the window after a pause.
     pub small_window: usize,
+    /// How much of the window stays free for other requests on the connection.
+    pub(crate) reserved: usize,
     /// Whether a pause is due before the next job is sent, and the length of the next pause.
     paused: bool,
     pauses: Backoff,
@@ -104,7 +106,7 @@ impl Pipeline {
         if self.paused {
             return Vec::new();
         }
-        let room = self.window.saturating_sub(self.in_flight.len());
+        let room = self.window.saturating_sub(self.in_flight.len() + self.reserved);
         let mut taken: Vec<usize> = std::iter::from_fn(|| self.again.pop_first()).take(room).collect();
         let end = self.total.min(self.next + room - taken.len());
         taken.extend(self.next..end);

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use mutirao_cli_support::exit;
 use mutirao_client::ask::{AskError, line, refusal};
+use mutirao_client::connection::WATCH_EVERY;
 use mutirao_client::question::question;
+use mutirao_client::silence::news_of_stuck;
 use mutirao_client::waiting::status_query;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::text::printable;
@@ -28,7 +30,7 @@ use crate::shelf::Source;
 /// How long jobs that the current master does not know wait behind those that it has.
 const STAY: Duration = Duration::from_secs(3);
 
-/// If no job ends for this long, the master is asked whether a failed predecessor is the reason.
+/// If no job ends for this long, the master is asked for the reason.
 const EXPLAINED_AFTER: Duration = Duration::from_secs(2);
 
 /// The pause before the next master is asked for jobs that are still missing.
@@ -243,24 +245,28 @@ pub fn results<T>(
     }
 }
 
-/// Tells the user when no job ends because a predecessor has failed.
+/// Tells the user when no job ends because a predecessor has failed, or no worker can run them.
 struct Silence {
     /// When a job last ended, or the master was asked why none does.
     since: Instant,
-    /// A job that was found to wait for no other one, and need not be asked about again.
+    /// A job that was found to wait for no other one, and is asked about less often.
     free: Option<JobId>,
     told: Option<String>,
 }
 
 impl Silence {
     fn explain(&mut self, exchange: &Exchange, job: &JobId) {
-        if self.since.elapsed() < EXPLAINED_AFTER || self.free.as_ref() == Some(job) {
+        let pause = if self.free.as_ref() == Some(job) { WATCH_EVERY } else { EXPLAINED_AFTER };
+        if self.since.elapsed() < pause {
             return;
         }
         let query = status_query(JobRef::Id(job.clone()), None);
         let answer = question::<JobAnswer>(&mut exchange.client.another(), query, Duration::ZERO);
         self.since = Instant::now();
         let Ok((_, answer)) = answer else { return };
+        if let Some(line) = news_of_stuck(&answer.job, exchange.masters()) {
+            eprintln!("{line}");
+        }
         let reason = answer.job.reason.unwrap_or_default();
         if reason.starts_with(WAITS_FOR_RETRY) {
             if self.told.as_ref() != Some(&reason) {

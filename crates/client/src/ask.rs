@@ -15,6 +15,7 @@ use mutirao_wire::{
 use super::connection::{Connection, ConnectionError};
 use super::failover::{Next, Search, Submission};
 use super::masters::AWAY;
+use super::silence::Silence;
 
 /// First and longest pause before a master that was away is tried again.
 pub(crate) const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
@@ -215,8 +216,10 @@ pub trait Conversation {
     fn is_acquainted(&self) -> bool {
         false
     }
+    /// Notes that the user knows this reason for a wait.
+    fn note_told(&self, _reason: &str) {}
     /// Reads the next line of a wait for this job, and meanwhile watches the node.
-    fn attend(&mut self, _job: &JobRef, deadline: Instant) -> Result<Reply, AskError> {
+    fn attend(&mut self, _job: &JobRef, deadline: Instant, _silence: &mut Silence) -> Result<Reply, AskError> {
         self.receive(Some(deadline))
     }
     /// Looks for a job at all masters of the cluster, and goes on with the one that has it.
@@ -258,8 +261,12 @@ impl Conversation for Connection {
         self.masters().have_answered()
     }
 
-    fn attend(&mut self, job: &JobRef, deadline: Instant) -> Result<Reply, AskError> {
-        Connection::attend(self, job, deadline)
+    fn note_told(&self, reason: &str) {
+        self.masters().note_told(reason);
+    }
+
+    fn attend(&mut self, job: &JobRef, deadline: Instant, silence: &mut Silence) -> Result<Reply, AskError> {
+        Connection::attend(self, job, deadline, silence)
     }
 
     fn find(&mut self, job: &JobRef) -> Search {

@@ -39,6 +39,9 @@ const TOLD_AFTER: Duration = Duration::from_secs(2);
 /// How often a client that waits for jobs checks that their master is still there.
 pub const WATCH_EVERY: Duration = Duration::from_secs(5);
 
+/// The `ID` of a request that only tests the connection. Callers never see its answer.
+const PROBE: &str = "probe";
+
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -126,6 +129,10 @@ struct Link {
     opened: Instant,
     /// The peer has said that it obeys the newer options of jobs.
     is_newer: bool,
+    /// Whether the answer to a probe is still to come.
+    is_probed: bool,
+    /// Since when the peer answers on new connections, while nothing arrives on this one.
+    doubted_since: Option<Instant>,
 }
 
 impl Connection {
@@ -198,6 +205,20 @@ impl Connection {
     /// How long the connection has been open.
     pub(crate) fn age(&self) -> Duration {
         self.link.as_ref().map_or(Duration::ZERO, |link| link.opened.elapsed())
+    }
+
+    /// Tests a quiet connection, which a firewall or a change of address can end without a word to either side. Returns
+    /// for how long it has ignored a probe although the peer `answers_others`. Read from it between two calls.
+    pub(crate) fn probe(&mut self, answers_others: bool) -> Result<Duration, ConnectionError> {
+        let Some(link) = &mut self.link else { return Err(ConnectionError::Closed(self.address.clone())) };
+        if !answers_others {
+            link.doubted_since = None;
+        } else if std::mem::replace(&mut link.is_probed, true) {
+            return Ok(link.doubted_since.get_or_insert_with(Instant::now).elapsed());
+        } else {
+            self.write(format!("{{\"TASK\":\"HELLO\",\"ID\":\"{PROBE}\"}}\n").as_bytes())?;
+        }
+        Ok(Duration::ZERO)
     }
 
     /// The patience as a timeout for the operating system, which rejects zero.
@@ -311,8 +332,9 @@ impl Connection {
             if let Some(at) = memchr::memchr(b'\n', &pending[searched..]) {
                 let end = searched + at;
                 let line = link.take_line(end);
-                // Skip blank lines.
-                if !line.is_empty() {
+                if link.is_probed && answers_probe(&line) {
+                    link.is_probed = false;
+                } else if !line.is_empty() {
                     return text(line, &address).map(Some);
                 }
                 searched = 0;
@@ -369,10 +391,22 @@ impl Connection {
             _ if is_timeout(&error) => ConnectionError::NoAnswer(address.clone(), wait),
             _ => ConnectionError::Connect(address.clone(), error),
         })?;
-        self.link =
-            Some(Link { stream, buffer: Vec::new(), start: 0, answers: 0, opened: Instant::now(), is_newer: false });
+        self.link = Some(Link {
+            stream,
+            buffer: Vec::new(),
+            start: 0,
+            answers: 0,
+            opened: Instant::now(),
+            is_newer: false,
+            is_probed: false,
+            doubted_since: None,
+        });
         Ok(())
     }
+}
+
+fn answers_probe(line: &[u8]) -> bool {
+    wire::decode(line).is_ok_and(|message| message.id.is_some_and(|id| id.as_str() == PROBE))
 }
 
 fn error_in(line: &str) -> Option<Box<ErrorAnswer>> {
@@ -396,6 +430,7 @@ impl Link {
         self.stream.socket.set_read_timeout(pause.map(|pause| pause.max(SHORTEST)))?;
         let mut chunk = [0; 16 * 1024];
         let count = self.stream.read(&mut chunk)?;
+        self.doubted_since = None;
         self.buffer.extend_from_slice(&chunk[..count]);
         Ok(count)
     }
@@ -554,5 +589,22 @@ mod tests {
 
         let nowhere: Address = "no-such-host.invalid:1".parse().unwrap();
         assert!(matches!(client(&nowhere).ask("x"), Err(ConnectionError::UnknownHost(..))));
+    }
+
+    #[test]
+    fn a_probe_is_doubted_only_while_the_peer_answers_others_and_its_answer_is_hidden() {
+        let address = peer(|mut stream| {
+            assert_eq!(stream.by_ref().lines().take(2).count(), 2);
+            stream.get_mut().write_all(b"{\"TASK\":\"HELLO\",\"ID\":\"probe\"}\nanswer\n").unwrap();
+        });
+        let mut client = client(&address);
+        client.connect().unwrap();
+        let is_doubted = |client: &Connection| client.link.as_ref().unwrap().doubted_since.is_some();
+        for (answers_others, expected) in [(true, false), (true, true), (false, false), (true, true)] {
+            client.probe(answers_others).unwrap();
+            assert_eq!(is_doubted(&client), expected);
+        }
+        assert_eq!(client.ask("x").unwrap(), "answer");
+        assert!(!is_doubted(&client));
     }
 }

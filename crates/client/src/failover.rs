@@ -12,6 +12,7 @@ use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobOptions, JobRef, JobS
 use super::ask::{AskError, Conversation, Reply, ask, decode, may_repeat};
 use super::connection::{Connection, ConnectionError, WATCH_EVERY};
 use super::question::question;
+use super::silence::Silence;
 use super::waiting::status_query;
 
 /// How often a client that waits at a copy looks whether the master of the job is back.
@@ -20,6 +21,10 @@ const LOOK_BACK_EVERY: Duration = Duration::from_secs(1);
 /// How often a client checks its master if there are others. It must reach the copy before that takes the job over,
 /// because only attempts that are watched from their start send their output.
 const WATCH_CLOSELY_EVERY: Duration = Duration::from_secs(2);
+
+/// A connection is dead if it ignores a probe for this long while new ones work. With the pauses between the checks,
+/// that is noticed within 25 s.
+const DEAD_AFTER: Duration = Duration::from_secs(8);
 
 /// The pause before a request is repeated.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -46,20 +51,21 @@ pub enum Check {
     Alive,
     /// It does not answer on a new connection either.
     Silent,
-    /// It has started after the connection was opened. A power cut closes no connection.
-    Restarted,
+    /// It is there, but the connection is dead. Neither a power cut nor a firewall closes one.
+    CutOff,
 }
 
 impl Connection {
     /// Finds out why nothing arrives on the open connection, and learns the other masters anew.
-    pub fn check(&self) -> Check {
+    pub fn check(&mut self) -> Check {
         let age = self.age();
-        match self.learn() {
+        let state = match self.learn() {
             // The clocks of two machines do not run at exactly the same speed.
-            Ok(uptime) if uptime < age.mul_f32(0.99) => Check::Restarted,
+            Ok(uptime) if uptime < age.mul_f32(0.99) => return Check::CutOff,
             Err(error) if error.is_away() => Check::Silent,
             _ => Check::Alive,
-        }
+        };
+        if self.probe(state == Check::Alive).is_ok_and(|ignored| ignored < DEAD_AFTER) { state } else { Check::CutOff }
     }
 
     /// Asks all masters for a job, and goes on with the one that has it. One that runs it is preferred to one with a
@@ -99,7 +105,7 @@ impl Connection {
 
     /// Reads the next line of a wait for `job`. If the job is better followed elsewhere, it fails as if the connection
     /// were lost.
-    pub(crate) fn attend(&mut self, job: &JobRef, deadline: Instant) -> Result<Reply, AskError> {
+    pub(crate) fn attend(&mut self, job: &JobRef, deadline: Instant, silence: &mut Silence) -> Result<Reply, AskError> {
         let own = self.address().clone();
         loop {
             self.look_around();
@@ -116,7 +122,11 @@ impl Connection {
                         self.find_without(job, (state == Check::Silent).then_some(&own));
                     }
                     // A silent master keeps the connection unless another one has the job, because it may only be slow.
-                    if state != Check::Restarted && *self.address() == own {
+                    if state != Check::CutOff && *self.address() == own {
+                        match state {
+                            Check::Silent => silence.of_master(&own),
+                            _ => silence.of_job(self, job),
+                        }
                         continue;
                     }
                 }

@@ -23,6 +23,7 @@ mod lock;
 pub mod masters;
 pub mod question;
 pub mod scripted;
+pub mod silence;
 mod values;
 pub mod waiting;
 

@@ -27,6 +27,9 @@ const GLANCE: Duration = Duration::from_secs(3);
 /// The most masters that are remembered. Each is asked on a thread of its own.
 const MAX_MASTERS: usize = 64;
 
+/// The most reasons for a wait that are remembered.
+const MAX_TOLD: usize = 32;
+
 /// Parses one or more addresses, separated by commas or spaces. The result is never empty.
 pub fn parse_addresses(text: &str) -> Result<Vec<Address>, AddressError> {
     let words: Vec<&str> = text.split([',', ' ']).filter(|word| !word.is_empty()).collect();
@@ -47,6 +50,8 @@ struct Known {
     is_protected: bool,
     /// When a master was last asked for the others.
     asked: Option<Instant>,
+    /// The latest reasons for a wait that the user was told, without their numbers.
+    told: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -199,6 +204,18 @@ impl Masters {
         addresses.filter(|address| !denied.contains(address)).cloned().collect()
     }
 
+    /// Notes that the user knows this reason for a wait. Returns whether it is new in more than its numbers.
+    pub(crate) fn note_told(&self, reason: &str) -> bool {
+        let words = reason.replace(|letter: char| letter.is_ascii_digit(), "");
+        let told = &mut self.known().told;
+        let is_new = !told.contains(&words);
+        if is_new {
+            told.insert(0, words);
+            told.truncate(MAX_TOLD);
+        }
+        is_new
+    }
+
     /// Whether no master was asked for the others within this time.
     pub(crate) fn are_older_than(&self, age: Duration) -> bool {
         self.known().asked.is_none_or(|at| at.elapsed() >= age)
@@ -270,7 +287,7 @@ impl Connection {
         })
     }
 
-    fn glance_at(&self, address: &Address) -> Connection {
+    pub(crate) fn glance_at(&self, address: &Address) -> Connection {
         let mut talk = self.another();
         talk.move_to(address);
         talk.newer_option = None;

@@ -14,6 +14,7 @@ use super::connection::ConnectionError;
 use super::failover::{Next, Search, Submission, is_standby};
 use super::masters::AWAY;
 use super::question::{Answer, question};
+use super::silence::Silence;
 
 /// If the job has not started after this time, the user is told why.
 const TOLD_AFTER: Duration = Duration::from_secs(2);
@@ -25,7 +26,10 @@ const REASON: &str = "reason";
 /// or if the master does not answer.
 pub fn nobody_offers(talk: &mut dyn Conversation, job: &JobId) -> Option<String> {
     let reply = ask(talk, status_query(JobRef::Id(job.clone()), None), Duration::ZERO).ok()?;
-    no_worker_note(&JobAnswer::of(reply.message.body)?.job)
+    let job = JobAnswer::of(reply.message.body)?.job;
+    let note = no_worker_note(&job)?;
+    talk.note_told(job.reason.as_deref()?);
+    Some(note)
 }
 
 /// The record of a job, in the form that `query` asks for. `None` if the master does not give it.
@@ -207,12 +211,17 @@ impl Waiting<'_> {
         let deadline = Instant::now() + wait.unwrap_or_default() + talk.patience();
         let mut told_reason = false;
         let mut last_reason = None;
+        let mut silence = Silence::new(self.tell);
         loop {
             let reply = match &job {
-                Some(job) => talk.attend(job, deadline)?,
+                Some(job) => talk.attend(job, deadline, &mut silence)?,
                 None => talk.receive(Some(deadline))?,
             };
             if let Body::JobAnswer(answer) = &reply.message.body {
+                // The late answer of an earlier wait must not decide which job is asked for on the next connection.
+                if reply.message.id.is_some() && matches!(&job, Some(JobRef::Id(id)) if *id != answer.job.job_id) {
+                    continue;
+                }
                 self.accepted(&answer.job, talk.address(), seen);
                 seen.is_back = true;
             }
@@ -226,6 +235,7 @@ impl Waiting<'_> {
                     let is_failure = reason.starts_with(WAITS_FOR_RETRY);
                     let before = last_reason.replace(reason.clone());
                     if before.is_none_or(|before| is_failure && before != *reason) {
+                        talk.note_told(reason);
                         (self.tell)(&format!("job {} {}", answer.job.job_id, printable(reason)));
                     }
                     if is_failure || reason.starts_with(WAITS_FOR_OTHERS) {
@@ -248,6 +258,7 @@ impl Waiting<'_> {
                 Body::JobAnswer(answer) if beside.is_some() && answer.task == JobTask::Result => {
                     if let Some(note) = no_worker_note(&answer.job) {
                         told_reason = true;
+                        talk.note_told(answer.job.reason.as_deref().unwrap_or_default());
                         (self.tell)(&format!("note: {note}"));
                     }
                 }

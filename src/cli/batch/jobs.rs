@@ -8,11 +8,12 @@ use std::time::Duration;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
-use mutirao_client::question::{Told, all_pages};
+use mutirao_client::question::{Told, all_pages, question};
+use mutirao_client::silence::news_of_stuck;
 
 use mutirao_wire::{
-    Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, NamesQuery, RecordsQuery,
-    ServiceName, literal,
+    Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, NamesQuery, RecordsAnswer,
+    RecordsQuery, ServiceName, literal,
 };
 
 use crate::cli::everywhere::{Gathered, Part, gather};
@@ -65,6 +66,15 @@ pub(crate) fn records(
         part.answer.retain(|job| furthest[&job.view.job_id].1 == nth);
     }
     Ok(all)
+}
+
+/// A line about a job of the batch that no worker can run, unless the user knows its reason already.
+pub(super) fn news_of_queued(talk: &Connection, name: &ServiceName) -> Option<String> {
+    let batch = Some(name.clone());
+    let status = Some(JobStatus::Queued);
+    let query = Box::new(literal!(RecordsQuery { batch, status, newest: Some(1), ..RecordsQuery::default() }));
+    let pages = talk.survey(|talk| question::<RecordsAnswer>(talk, Body::Records(query.clone()), Duration::ZERO));
+    pages.into_iter().find_map(|(_, page)| news_of_stuck(&page.ok()?.1.jobs.first()?.view, talk.masters()))
 }
 
 /// Merges lists by the age of their entries, and keeps the order within each. Sorting would not, because the pages of a

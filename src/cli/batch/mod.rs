@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use mutirao_batch::fields::parse_name;
+use mutirao_client::connection::WATCH_EVERY;
 use mutirao_client::masters::AWAY;
 use mutirao_client::question::Told;
 use mutirao_sorted::Order;
@@ -178,6 +179,7 @@ impl Batch {
         // The most jobs that the batch has had. Those that are missing are at a master that is away, or forgotten.
         let mut most = 0;
         let mut told_failure = None;
+        let mut explained = began;
         let (lines, batch): Told<BatchView> = loop {
             let asked = Instant::now();
             let is_over = until.is_some_and(|until| until <= asked);
@@ -194,6 +196,14 @@ impl Batch {
                         break (lines, batch.ok_or_else(|| self.unknown())?);
                     }
                     bar.set_message(batch.as_ref().map(progress).unwrap_or_default());
+                    if batch.as_ref().is_none_or(|batch| batch.counts.running > 0 || batch.counts.queued == 0) {
+                        explained = asked;
+                    } else if explained.elapsed() >= WATCH_EVERY {
+                        explained = asked;
+                        if let Some(line) = jobs::news_of_queued(&talk, &self.name) {
+                            bar.suspend(|| eprintln!("{line}"));
+                        }
+                    }
                     let failure = batch.and_then(|batch| batch.held).filter(|why| why.starts_with(WAITS_FOR_RETRY));
                     if let Some(why) = failure.as_ref().filter(|_| failure != told_failure) {
                         bar.suspend(|| eprintln!("batch {} {}", self.name, printable(why)));

@@ -1,12 +1,18 @@
 //! Jobs that take long, and what their clients say meanwhile.
 
-use std::fs;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, thread};
 
+use rustix::process::Signal;
 use serde_json::json;
 
 use crate::support::farm::{Master, worker};
-use crate::support::process::exits;
+use crate::support::process::{Process, command, exits};
 use crate::support::site::Site;
+use crate::support::wait::{DEADLINE, wait_within};
 use crate::support::wait_until;
 
 fn client(master: &Master, line: &str) -> std::process::Command {
@@ -49,4 +55,72 @@ fn the_reason_of_a_timeout_has_the_option_and_the_whole_limit_although_inputs_to
     let (_, said) = exits(1, &mut client(&master, line));
     // On a busy machine the master gives the attempt up first, and writes its times with a decimal.
     assert!(said.replace("1.0 s", "1 s").contains("within 1 s (--job-timeout)"), "{said}");
+}
+
+/// Passes connections on to a master. The first one on which a client waits then loses all that comes back.
+fn forgetful_firewall(master: String) -> String {
+    fn pump(from: &TcpStream, to: &TcpStream, passes: impl Fn(&[u8]) -> bool + Send + 'static) {
+        let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().unwrap());
+        thread::spawn(move || {
+            let mut bytes = [0; 4096];
+            while let Ok(count @ 1..) = from.read(&mut bytes)
+                && (!passes(&bytes[..count]) || to.write_all(&bytes[..count]).is_ok())
+            {}
+            to.shutdown(Shutdown::Write)
+        });
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let has_struck = Arc::new(AtomicBool::new(false));
+    thread::spawn(move || {
+        for near in listener.incoming().flatten() {
+            let far = TcpStream::connect(&master).unwrap();
+            let has_struck = Arc::clone(&has_struck);
+            let is_dead = Arc::new(AtomicBool::new(false));
+            let dies = Arc::clone(&is_dead);
+            pump(&far, &near, move |_| !is_dead.load(Ordering::SeqCst));
+            pump(&near, &far, move |bytes| {
+                if String::from_utf8_lossy(bytes).contains("WAIT_MS") && !has_struck.swap(true, Ordering::SeqCst) {
+                    dies.store(true, Ordering::SeqCst);
+                }
+                true
+            });
+        }
+    });
+    address
+}
+
+#[test]
+#[ignore = "slow: takes 10 s or more"]
+fn waiting_clients_replace_a_connection_that_has_died_without_a_word() {
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &["--allow-exec"]);
+    let start =
+        |line: &str| Process::spawn(command(line.split(' ')).env("NODE_TO", forgetful_firewall(master.address())));
+    for mut client in ["submit --wait shell -- echo done", "each echo ::: done"].map(start) {
+        assert!(wait_within(3 * DEADLINE, "the client to end", || client.ended()).success());
+        wait_until("its output", || client.stdout.lines() == ["done"]);
+    }
+    assert_eq!(master.count("OK"), 2);
+}
+
+#[test]
+#[ignore = "slow: takes 10 s or more"]
+fn waiting_clients_say_that_the_last_worker_has_left_and_that_the_master_is_silent() {
+    let master = Master::start(&[]);
+    let worker = worker(&master, "w", &["--allow-exec", "--slots", "2", "--grace", "0.1"]);
+    let start = |line| Process::spawn(&mut client(&master, line));
+    let submit = start("submit --wait shell -- sleep 1000");
+    let each = start("each --batch b sleep ::: 1000");
+    wait_until("both jobs to run", || master.count("RUNNING") == 2);
+    let batch = Process::spawn(&mut master.node.command("batch show b --wait"));
+    worker.signal(Signal::TERM);
+    for client in [&submit, &each, &batch] {
+        wait_until("the reason", || client.stderr.text().contains("no worker offers"));
+    }
+    master.node.process.signal(Signal::STOP);
+    for client in [&submit, &each] {
+        wait_within(3 * DEADLINE, "the note", || client.stderr.text().find("does not answer"));
+        assert_eq!(client.stderr.text().matches("no worker offers").count(), 1);
+    }
 }
