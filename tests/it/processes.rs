@@ -6,7 +6,7 @@ use std::process::Command;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{Master, worker, worker_command};
 use crate::support::process::{Process, exits, succeeds};
 use crate::support::site::Site;
 use crate::support::{wait_for, wait_until};
@@ -108,6 +108,22 @@ fn nothing_of_a_job_outlives_its_killed_worker() {
     let processes = [farm.line_of("first"), farm.line_of("saver")];
     farm.worker.kill();
     processes.iter().for_each(|id| wait_gone(id));
+}
+
+#[test]
+fn term_for_a_worker_and_its_job_hands_the_job_back_in_any_order() {
+    for line in [
+        "kill $WORKER $PPID $$",
+        "trap '' TERM; (while kill -0 $$; do sleep 0.01; done; kill $WORKER) & trap - TERM; kill $$",
+        "trap 'exit 0' TERM; kill $PPID $WORKER $$",
+    ] {
+        let mut farm = Farm::start();
+        let line = format!("[ $ATTEMPT = 1 ] || exec echo finished; WORKER={}; {line}", farm.worker.id());
+        let job = succeeds(&mut farm.command("submit shell.run --attempts 1", &line));
+        farm.worker.wait();
+        let _next = Process::spawn(&mut worker_command(&farm.master.address(), "next", &["--allow-exec"]));
+        assert_eq!(farm.stdout_of(job.split(' ').next().unwrap()), "finished\n", "{line}");
+    }
 }
 
 #[test]

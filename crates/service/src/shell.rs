@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mutirao_state_machine::refusals::is_terminated;
 use mutirao_wire::files::STDIN_FILE;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::{MAX_JSON_BYTES, ServiceOffer, Stream};
@@ -30,6 +31,9 @@ const KEPT: usize = 16 * 1024;
 /// that the reports of a job need at most 10 kB a second.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(50);
 const PROGRESS_PAUSE_PER_BYTE: Duration = Duration::from_micros(100);
+
+/// How long the end of a job by SIGTERM is held back. If the signal reaches the worker meanwhile, it hands the job back.
+const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
 
 /// `shell.run {"command":["prog","arg",..]}` or `{"line":"a line for the shell"}`. Optional fields: `env` (an object of
 /// strings, added to this node's environment), `dir` (working directory) and `stdin` (a string; default: empty input).
@@ -199,6 +203,9 @@ fn run(command: &Command, input: Option<&str>, context: &Context) -> Result<Valu
         (Some(status), None) if status.success() => return Ok(result),
         (Some(status), None) => Failure::refused(said(status)),
     };
+    if is_terminated(&failure.detail) && context.attempt().is_some() {
+        context.0.wait(SHUTDOWN_SPREADS);
+    }
     Err(failure.with(result))
 }
 

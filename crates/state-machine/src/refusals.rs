@@ -21,3 +21,8 @@ pub fn is_refusal(detail: &str) -> bool {
         || detail.ends_with(SLOTS_BUSY)
         || detail.ends_with(UNACKNOWLEDGED)
 }
+
+/// Whether this is the `DETAIL` of a process that SIGTERM has ended, or of a shell that reports such an end.
+pub fn is_terminated(detail: &str) -> bool {
+    matches!(detail.split(';').next(), Some("ended by signal 15" | "exit status 143"))
+}

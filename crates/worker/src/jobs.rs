@@ -225,6 +225,10 @@ impl Jobs {
         Ended::Nothing
     }
 
+    pub(super) fn is_job(&self, run: RunId) -> bool {
+        self.runs.contains_key(&run)
+    }
+
     /// The attempt of this run, if it belongs to a job or a call.
     pub(super) fn attempt_of(&self, run: RunId) -> Option<&Attempt> {
         self.runs.get(&run).or_else(|| self.calls.get(&run).and_then(|call| call.attempt.as_ref()))

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::refusals::{DRAINING, is_terminated};
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after};
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, Outcome, Output, RunId, StateMachine, WorkerConfig};
@@ -326,7 +327,14 @@ impl Worker {
     }
 
     /// A run has ended.
-    pub fn finished(&mut self, run: RunId, outcome: Outcome, now: Time) {
+    pub fn finished(&mut self, run: RunId, mut outcome: Outcome, now: Time) {
+        // A shutdown signals the jobs together with their worker. The master takes this for a hand-back.
+        if self.is_draining()
+            && matches!(&outcome, Outcome::Failed { detail, .. } if is_terminated(detail))
+            && self.jobs.is_job(run)
+        {
+            outcome = Outcome::Failed { detail: DRAINING.to_owned(), result: None, retry: true };
+        }
         match self.jobs.finished(run, outcome) {
             Ended::Job(status) => {
                 if let Some(link) = self.native_link() {

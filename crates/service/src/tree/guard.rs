@@ -18,7 +18,7 @@ use super::deadlines::{Deadlines, Step};
 use super::link::{Link, Order, Report, Start};
 use super::members::{self, Members};
 use super::meter::Meter;
-use super::this_process::{TIED, myself};
+use super::this_process::{TIED, myself, take_term};
 use super::{Rules, children};
 
 /// How long processes may outlive the first one before they count as left behind. The reader of a pipe needs a moment.
@@ -81,6 +81,7 @@ impl Guard {
 
     /// Starts a tree, and returns when it has ended.
     fn keep(&mut self, start: Start) {
+        take_term();
         let mut tree = match self.start(start) {
             Ok(tree) => tree,
             Err(error) => return self.report(&Report::Failed { code: error.raw_os_error(), text: error.to_string() }),
@@ -286,7 +287,9 @@ impl Kept {
     }
 
     fn first_ended(&mut self, status: Option<i32>) {
-        self.status = status;
+        // A command may answer a shutdown with any exit code, even with 0, although its work is not done.
+        let is_cut_short = self.rules.is_measured && take_term();
+        self.status = if is_cut_short { Some(Signal::TERM.as_raw()) } else { status };
         self.first_ends = None;
         if let Some(first) = self.members.first.take() {
             children::forget(first.as_raw_nonzero().get().unsigned_abs());

@@ -6,8 +6,8 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{self, Command};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::{env, io};
 
 use mutirao_os::is_ignored;
@@ -24,6 +24,14 @@ pub(super) const TIED: &str = "__guard-exec";
 
 /// Whether this program understands those arguments.
 static USES_GUARDS: AtomicBool = AtomicBool::new(false);
+
+/// Set when this process, as a guard, gets SIGTERM.
+static GOT_TERM: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
+
+/// Whether this guard has got SIGTERM since the last call. Only somebody who signals all processes finds a guard.
+pub(super) fn take_term() -> bool {
+    GOT_TERM.swap(false, Ordering::SeqCst)
+}
 
 pub(super) fn use_guards() {
     USES_GUARDS.store(true, Ordering::Relaxed);
@@ -63,7 +71,7 @@ fn prepare() -> io::Result<UnixStream> {
     let unused = Arc::<AtomicBool>::default();
     for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2] {
         if !is_ignored(signal) {
-            signal_hook::flag::register(signal, Arc::clone(&unused))?;
+            signal_hook::flag::register(signal, Arc::clone(if signal == SIGTERM { &*GOT_TERM } else { &unused }))?;
         }
     }
     #[cfg(target_os = "linux")]
