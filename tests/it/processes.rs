@@ -198,7 +198,7 @@ fn each_record_has_the_cpu_time_and_peak_memory_of_its_own_command_across_a_rest
     farm.master.crash();
     assert_eq!(usage_of(&farm, &large), (large_cpu, large_memory));
     let list = farm.master.node.ok("jobs --list");
-    assert!(list.contains("CPU     MEMORY") && list.contains(" MiB"), "{list}");
+    assert!(list.contains("CPU     MEMORY") && list.contains("≥ ") && list.contains(" MiB"), "{list}");
 }
 
 #[cfg(target_os = "linux")]
@@ -210,4 +210,18 @@ fn processes_that_together_exceed_the_memory_of_their_job_are_killed() {
     let (printed, said) = exits(1, &mut farm.command("submit --wait --memory 100M shell.run", &many));
     assert_eq!(printed, "begun\n");
     assert!(said.contains("of memory, because it has asked for only 100.0 MiB"), "{said}");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "needs python3"]
+fn a_child_that_has_not_started_its_program_does_not_double_the_memory() {
+    let farm = Farm::start();
+    // Opening the pipe holds the child up between `vfork` and `exec`.
+    let script = r#"import os
+data = bytes([1]) * (60 << 20)
+os.system("mkfifo slow; (sleep 1; : > slow) &")
+os.posix_spawnp("true", ["true"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, "slow", os.O_RDONLY, 0)])"#;
+    let line = format!("cd {}; python3 -c '{script}'", farm.site.path("").display());
+    succeeds(&mut farm.command("submit --wait --memory 100M shell.run", &line));
 }

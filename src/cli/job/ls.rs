@@ -320,7 +320,7 @@ const TITLES: [&str; 15] = [
 
 /// Widths of all columns but the last. They are fixed because each page is printed as it arrives. A longer cell shifts
 /// the rest of its line.
-const WIDTHS: [usize; 14] = [16, 9, 14, 7, 6, 8, 10, 8, 6, 9, 4, 8, 8, 24];
+const WIDTHS: [usize; 14] = [16, 9, 14, 7, 6, 8, 10, 8, 6, 11, 4, 8, 8, 24];
 
 /// The columns that are shown only if a job of the first page has a value for them.
 const OPTIONAL: [usize; 4] = [8, 9, 11, 12];
@@ -348,7 +348,7 @@ fn cells(job: &JobView, record: Option<&JobRecord>, master: &str) -> Cells {
         record.and_then(|it| it.started).map(|ago| age_text(ago) + " ago").unwrap_or_default(),
         record.and_then(|it| it.duration).map(age_text).unwrap_or_default(),
         record.and_then(|it| it.cpu).map(age_text).unwrap_or_default(),
-        record.and_then(|it| it.peak_memory).map(bytes_text).unwrap_or_default(),
+        record.and_then(|it| it.peak_memory).map(|peak| format!("≥ {}", bytes_text(peak))).unwrap_or_default(),
         record.and_then(|it| it.exit).map(|code| code.to_string()).unwrap_or_default(),
         record.and_then(|it| it.options.owner.clone()).unwrap_or_default(),
         master.to_owned(),

@@ -48,7 +48,7 @@ async function oneJob(id) {
       facts({
         batch: batchLink(job), queue: job.QUEUE, master: masterName(job.master), worker: job.WORKER_NAME, owner: job.OWNER,
         submitted: ago(job.AGE_MS), started: ago(job.STARTED_MS), took: span(job.DURATION_MS), attempt: job.ATTEMPT || '',
-        'exit code': job.EXIT, 'CPU time': span(job.CPU_MS), 'peak memory': bytes(job.PEAK_MEMORY), key: job.KEY,
+        'exit code': job.EXIT, 'CPU time': span(job.CPU_MS), 'peak memory': job.PEAK_MEMORY && `at least ${bytes(job.PEAK_MEMORY)}`, key: job.KEY,
       }),
       job.PAST && h('p.muted', {}, prose(job.PAST))),
     panel('output', 'Output', '', output(job)),

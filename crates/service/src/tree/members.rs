@@ -18,6 +18,9 @@ const MARK: &str = "MUTIRAO_RUN";
 /// The most processes that a report names.
 const NAMED: usize = 10;
 
+/// The flag `PF_FORKNOEXEC` in `/proc/ID/stat`.
+const FORKED: u64 = 0x40;
+
 /// A process according to `/proc`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
@@ -30,6 +33,8 @@ struct Entry {
     is_zombie: bool,
     /// The pages that it has in memory, including those of files and those that it shares.
     resident: u64,
+    /// Whether it still runs the program of its parent.
+    is_forked: bool,
 }
 
 /// What identifies the processes of a tree.
@@ -85,8 +90,9 @@ impl Members {
             return bound;
         }
         let exact = |id: i32| own_share(&fs::read_to_string(format!("/proc/{id}/smaps_rollup")).ok()?);
+        let owners = found.iter().filter(|(id, entry)| !(entry.is_forked && uses_memory_of(entry.parent, **id)));
         // A process that has changed its user hides the exact figure.
-        found.keys().map(|id| exact(*id).or_else(|| Some(resident(&read(*id)?))).unwrap_or(0)).sum()
+        owners.map(|(id, _)| exact(*id).or_else(|| Some(resident(&read(*id)?))).unwrap_or(0)).sum()
     }
 
     /// `counts` gets the system's answer to the question whether a signal could be sent.
@@ -202,7 +208,16 @@ fn parse(stat: &[u8]) -> Option<Entry> {
         group: fields.get(2)?.parse().ok()?,
         started: fields.get(19)?.parse().ok()?,
         resident: fields.get(21)?.parse().ok()?,
+        is_forked: fields.get(6)?.parse::<u64>().ok()? & FORKED != 0,
     })
+}
+
+/// Whether a child runs in the very memory of its parent, as it does between `vfork` and the start of its program. The
+/// system then shows all of that memory for both. A copy made by `fork` has another number of pages.
+fn uses_memory_of(parent: i32, child: i32) -> bool {
+    // Other threads of the parent may change the number meanwhile.
+    let [before, own, after] = [parent, child, parent].map(|id| read(id).map(|entry| entry.resident));
+    (before.min(after)..=before.max(after)).contains(&own)
 }
 
 /// Reads the share of a process in memory that belongs to no file from `/proc/ID/smaps_rollup`, in bytes.
@@ -236,6 +251,7 @@ mod tests {
             started: 12345,
             is_zombie: false,
             resident: 20,
+            is_forked: false,
         };
         for name in ["sh", "a) Z 1 1", "((", "x y"] {
             assert_eq!(parse(format!("42 ({name}) {tail}").as_bytes()), Some(expected(name)));

@@ -17,6 +17,9 @@ use super::members::Members;
 /// The time until the first look, and the shortest between two. A command that ends earlier costs no look.
 const SOON: Duration = Duration::from_millis(20);
 
+/// The time between two looks at a tree that is far from its limit, if they are cheap.
+const USUALLY: Duration = Duration::from_millis(250);
+
 /// The longest time between two looks.
 const SELDOM: Duration = Duration::from_secs(5);
 
@@ -26,6 +29,13 @@ const FILL_RATE: u64 = 2 << 30;
 
 /// Looks take at most this part of the time. Those at many processes, or at much memory, are slow.
 const COST_DIVISOR: u32 = 20;
+
+/// The same for a tree that is far from its limit.
+const USUAL_COST_DIVISOR: u32 = 100;
+
+/// How many further looks must confirm that a tree is above its limit. Its processes are read one after the other, so
+/// shared pages can count several times while some of them end.
+const CONFIRMATIONS: usize = 2;
 
 /// The system's peak is that of the largest process that a guard has ever started, and each begins as large as the
 /// guard. Up to this many bytes it is therefore only an upper bound. After a larger peak, the guard is replaced.
@@ -46,20 +56,28 @@ impl Meter {
     /// Begins to measure a tree that may have `limit` bytes of memory.
     pub(super) fn new(limit: Option<u64>, is_process: bool) -> Meter {
         let begun = now();
-        Meter { before: of_children().filter(|_| is_process), limit, begun, peak: 0, next_look: begun + SOON }
+        Meter {
+            before: used_by(UsageWho::RUSAGE_CHILDREN).filter(|_| is_process),
+            limit,
+            begun,
+            peak: 0,
+            next_look: begun + SOON,
+        }
     }
 
     /// Looks at the memory of the tree, and plans the next look.
     pub(super) fn look(&mut self, members: &Members) {
         let looked_at = now();
-        let memory = members.memory_if_above(self.peak);
+        let cpu_before = own_cpu();
+        let memory = confirmed(self.limit, || members.memory_if_above(self.peak));
+        // On a busy machine most of the time is spent waiting for a core.
+        let cost = now().since(looked_at).min(own_cpu().saturating_sub(cpu_before));
         self.peak = self.peak.max(memory);
-        let mut pause = (looked_at.since(self.begun) / 2).min(SELDOM);
+        let mut pause = (looked_at.since(self.begun) / 2).min((cost * USUAL_COST_DIVISOR).clamp(USUALLY, SELDOM));
         if let Some(limit) = self.limit {
             let room = limit.saturating_sub(memory);
             pause = pause.min(Duration::from_millis(room / (FILL_RATE / 1000)));
         }
-        let cost = now().since(looked_at);
         self.next_look = looked_at + pause.max(SOON).max((cost * COST_DIVISOR).min(SELDOM));
     }
 
@@ -71,7 +89,7 @@ impl Meter {
     /// What the tree has used, once all its processes are collected.
     pub(super) fn usage(&self) -> Option<Usage> {
         let before = self.before?;
-        let after = of_children()?;
+        let after = used_by(UsageWho::RUSAGE_CHILDREN)?;
         let is_look_better = after.peak_memory <= NEGLIGIBLE && self.peak > 0;
         let peak_memory = if is_look_better { self.peak } else { after.peak_memory.max(self.peak) };
         Some(Usage { cpu: after.cpu.saturating_sub(before.cpu), peak_memory })
@@ -83,11 +101,39 @@ pub(super) fn leaves_guard_usable(usage: Usage) -> bool {
     usage.peak_memory <= NEGLIGIBLE
 }
 
-/// What all collected children of this process have used.
-fn of_children() -> Option<Usage> {
-    let counted = getrusage(UsageWho::RUSAGE_CHILDREN).ok()?;
+/// What `look` finds. It is above the limit only if several looks in a row agree.
+fn confirmed(limit: Option<u64>, mut look: impl FnMut() -> u64) -> u64 {
+    let mut memory = look();
+    for _ in 0..CONFIRMATIONS {
+        if limit.is_some_and(|limit| memory > limit) {
+            memory = look();
+        }
+    }
+    memory
+}
+
+fn own_cpu() -> Duration {
+    used_by(UsageWho::RUSAGE_SELF).unwrap_or_default().cpu
+}
+
+/// What this process has used, or all children that it has collected.
+fn used_by(who: UsageWho) -> Option<Usage> {
+    let counted = getrusage(who).ok()?;
     let micros = u64::try_from((counted.user_time() + counted.system_time()).num_microseconds()).ok()?;
     let unit = if cfg!(target_vendor = "apple") { 1 } else { 1024 };
     let peak_memory = u64::try_from(counted.max_rss()).ok()?.saturating_mul(unit);
     Some(Usage { cpu: Duration::from_micros(micros), peak_memory })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_excess_is_looked_at_again_and_only_a_lasting_one_counts() {
+        for (looks, expected) in [(&[100][..], 100), (&[180, 90], 90), (&[101, 102, 103], 103)] {
+            let mut looks = looks.iter();
+            assert_eq!(confirmed(Some(100), || *looks.next().unwrap()), expected);
+        }
+    }
 }

@@ -71,7 +71,7 @@ declare! {
         pub exit: Option<u32> = "EXIT",
         /// `CPU_MS`: the CPU time of a command's processes in the attempt that has ended the job.
         pub cpu: Option<Duration> = "CPU_MS",
-        /// `PEAK_MEMORY`: the most memory that they had at one time, in bytes.
+        /// `PEAK_MEMORY`: the most memory that they were seen to have at one time, in bytes. It is a lower bound.
         pub peak_memory: Option<u64> = "PEAK_MEMORY",
         /// `PAST`: how long and why the job waited, and why an earlier attempt failed.
         pub past: Option<String> = "PAST" as Sentence<600>,
