@@ -83,6 +83,8 @@ pub fn main() -> ExitCode {
 
 fn run_command() -> u8 {
     mutirao_service::use_guards();
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    mutirao_service::arenas::restart_if_limited();
     #[cfg(unix)]
     survive_the_file_size_limit();
     let called = ProgramName::called();

@@ -225,3 +225,19 @@ os.posix_spawnp("true", ["true"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, "sl
     let line = format!("cd {}; python3 -c '{script}'", farm.site.path("").display());
     succeeds(&mut farm.command("submit --wait --memory 100M shell.run", &line));
 }
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[test]
+fn a_worker_with_a_small_address_space_fills_all_its_slots() {
+    let master = Master::start(&[]);
+    let plain = worker_command(&master.address(), "w", &["--allow-exec", "--slots", "32"]);
+    let mut limited = Command::new("sh");
+    limited.args(["-c", "ulimit -v 1000000; exec \"$@\"", "sh"]).arg(plain.get_program()).args(plain.get_args());
+    let _worker = Process::spawn(limited.env_remove("MALLOC_ARENA_MAX"));
+    let site = Site::new();
+    let line = format!("echo x$MALLOC_ARENA_MAX >> {}; exec sleep 1000", site.path("starts").display());
+    for _ in 0..32 {
+        master.submit("shell", json!({ "line": line }));
+    }
+    wait_until("all to start", || fs::read_to_string(site.path("starts")).is_ok_and(|it| it == "x\n".repeat(32)));
+}

@@ -21,6 +21,7 @@
 //! started with. [`tree`] ends it together with its descendants, also after a `kill -9` of the node.
 
 mod allotment;
+pub mod arenas;
 mod builtin;
 mod cache;
 mod context;
@@ -212,6 +213,7 @@ fn child_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL").env_remove("NODE_MQTT_PASSWORD");
     command.env_remove("P2P_REDIS_URL").env_remove("P2P_JWT_SECRET");
+    arenas::restore_for(&mut command);
     command
 }
 
