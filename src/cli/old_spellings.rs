@@ -52,7 +52,7 @@ pub(super) const SPELLINGS: &[Spelling] = &[
     row("submit", "submit").with(&[Renamed("timeout", "job-timeout"), Renamed("follow", "redirect")]),
     row("each", "each").with(&[Renamed("timeout", "job-timeout"), Renamed("results", OUTPUT_DIR)]),
     row("jobs", "job ls --local --as-before").with(&[Always("list")]),
-    row("result", "job show").with(&[
+    row("result", "job show --as-before").with(&[
         Renamed("output", "follow"),
         Renamed("save", "output"),
         Renamed("save-dir", OUTPUT_DIR),
@@ -278,7 +278,10 @@ mod tests {
     #[test]
     fn old_options_mean_what_their_new_names_mean() {
         for (old, new) in [
-            ("result a-1-1 --wait --output --save x --save-dir d", "job show a-1-1 --wait -f -o x --output-dir d"),
+            (
+                "result a-1-1 --wait --output --save x --save-dir d",
+                "job show a-1-1 --as-before --wait -f -o x --output-dir d",
+            ),
             ("submit x --timeout 5 --follow --patience 1", "submit x --job-timeout 5 --redirect --patience 1"),
             ("run x --copies 2 --patience 1 -- true", "app run x --instances 2 --timeout 1 -- true"),
             ("run x --copies 2 --patience 1 -- true", "app run x --copies 2 --patience 1 -- true"),

@@ -2,6 +2,9 @@
 //!
 //! A lost master must not show in the output. So a gap is filled from the result of the job, if that reaches back far
 //! enough, and what a further attempt prints is left out for as long as it repeats what was written before.
+//!
+//! An attempt that nobody watched when it began sends no pieces of output. It is followed through its reports, each of
+//! which has the end of what it has printed so far.
 
 use std::io::{self, Write};
 
@@ -16,6 +19,9 @@ const MOST_HELD: usize = 64 << 10;
 /// The most output of each stream that is remembered, to compare a further attempt with.
 const MOST_REMEMBERED: usize = 32 << 20;
 
+/// More than any command prints. Sums of such numbers from the network cannot overflow.
+const MOST_DROPPED: u64 = 1 << 53;
+
 const STREAMS: [Stream; 2] = [Stream::Out, Stream::Err];
 
 /// Maximum size of the output of a job that a worker of version 0.1 sends. The limit also applies to any worker with a
@@ -27,6 +33,8 @@ const MOST_OF_OLD_WORKERS: u64 = 4 << 20;
 struct Lane {
     /// How many bytes of the current attempt were taken.
     taken: u64,
+    /// How many others were passed over, because no report had them.
+    passed: u64,
     /// The beginning of what was written since the last attempt that differed, and the length of all of it.
     written: Vec<u8>,
     length: u64,
@@ -62,8 +70,12 @@ impl Lane {
 /// Tracks the received output of a job.
 #[derive(Debug, Default)]
 pub(crate) struct OutputWriter {
-    /// Whether output before the first received piece is ignored.
+    /// Whether output before the first received piece may be missing.
     late: bool,
+    /// Whether reports are expected, which fill the gap before that piece.
+    has_reports: bool,
+    /// Whether pieces of this attempt are being written. A report must not overtake them.
+    is_streamed: bool,
     /// Whether bytes of this attempt were skipped, so that the positions in its streams are not known.
     has_skipped: bool,
     /// Whether the user has asked for further attempts, so that their output is no fault.
@@ -79,6 +91,8 @@ pub(crate) struct OutputWriter {
     held: Vec<JobOutput>,
     /// Number of bytes that did not arrive.
     missing: u64,
+    /// Bytes that no report had, and of which the user has not been told.
+    untold: u64,
     /// The last earlier attempt with output, and the size of that output.
     earlier: Option<(u32, u64)>,
     /// Whether the output of an earlier attempt stands before that of the current one.
@@ -93,6 +107,11 @@ impl OutputWriter {
     /// For a job that may already have printed something.
     pub(crate) fn from_now_on() -> OutputWriter {
         OutputWriter { late: true, ..OutputWriter::default() }
+    }
+
+    /// Like [`OutputWriter::from_now_on`], for a caller that also passes on the reports of the job.
+    pub(crate) fn with_reports() -> OutputWriter {
+        OutputWriter { has_reports: true, ..OutputWriter::from_now_on() }
     }
 
     /// For a new job. `retries`: it has `--retry-on-exit`.
@@ -111,14 +130,25 @@ impl OutputWriter {
         self.flush();
     }
 
+    /// Writes what is new in a report of this attempt.
+    pub(crate) fn write_report(&mut self, attempt: u32, report: &Json) {
+        self.catch_up(attempt, report);
+        self.flush();
+    }
+
     /// Writes what is left, and returns all problems with the output. `reply` is the final answer about the job.
     pub(crate) fn finish(&mut self, reply: Option<&Reply>) -> Vec<String> {
         self.complete(reply);
+        self.has_reports = false;
         self.flush();
         self.faults()
     }
 
     fn flush(&mut self) {
+        if self.untold > 0 {
+            // Like the output itself, this may go to a closed pipe.
+            let _: io::Result<()> = writeln!(io::stderr(), "[{} bytes are left out]", std::mem::take(&mut self.untold));
+        }
         let [out, err] = self.lanes.each_mut().map(|lane| std::mem::take(&mut lane.due));
         let written = io::stdout().write_all(&out).and_then(|()| io::stdout().flush());
         match written.and(io::stderr().write_all(&err)) {
@@ -136,7 +166,7 @@ impl OutputWriter {
             self.unplaced += output.data.len() as u64;
             return self.take(output.stream, &output.data);
         };
-        if std::mem::take(&mut self.late) {
+        if !self.has_reports && std::mem::take(&mut self.late) {
             self.next = at;
             self.has_skipped = at > 0;
         }
@@ -146,6 +176,32 @@ impl OutputWriter {
         self.held.push(output.clone());
         if self.held.iter().map(|piece| piece.data.len()).sum::<usize>() > MOST_HELD {
             self.give_up_gap();
+        }
+    }
+
+    /// Takes what a report has beyond the written output, and then the pieces that follow it.
+    fn catch_up(&mut self, attempt: u32, report: &Json) {
+        if !self.has_reports || attempt < self.attempt {
+            return;
+        }
+        self.begin(attempt);
+        if (self.is_streamed && self.held.is_empty()) || self.has_skipped || self.unplaced > 0 {
+            return;
+        }
+        for (nth, stream) in STREAMS.into_iter().enumerate() {
+            let Some((end, _)) = command_output::stream(report, stream) else { return };
+            let dropped = command_output::dropped(report, stream).min(MOST_DROPPED);
+            let position = self.lanes[nth].taken + self.lanes[nth].passed;
+            let gap = dropped.saturating_sub(position);
+            let new = usize::try_from(position + gap - dropped).ok().and_then(|at| end.get(at..)).unwrap_or_default();
+            self.lanes[nth].passed += gap;
+            self.missing += gap;
+            self.untold += gap;
+            self.next += gap + new.len() as u64;
+            self.take(stream, new);
+        }
+        for piece in std::mem::take(&mut self.held).iter() {
+            self.receive(piece);
         }
     }
 
@@ -161,6 +217,7 @@ impl OutputWriter {
         }
         for lane in &mut self.lanes {
             lane.taken = 0;
+            lane.passed = 0;
             if self.retries {
                 lane.begin_anew();
             }
@@ -169,6 +226,7 @@ impl OutputWriter {
         self.next = 0;
         self.unplaced = 0;
         self.has_skipped = false;
+        self.is_streamed = false;
     }
 
     /// Takes the new part of a piece, and counts what is missing before it.
@@ -176,6 +234,11 @@ impl OutputWriter {
         let at = output.at.unwrap_or(self.next);
         let known = usize::try_from(self.next.saturating_sub(at)).unwrap_or(usize::MAX);
         self.missing += at.saturating_sub(self.next);
+        if std::mem::take(&mut self.late) {
+            self.untold += at.saturating_sub(self.next);
+            self.missing = 0;
+        }
+        self.is_streamed = true;
         self.has_skipped |= at > self.next;
         self.next = self.next.max(at.saturating_add(output.data.len() as u64));
         self.take(output.stream, output.data.get(known..).unwrap_or_default());
@@ -196,7 +259,8 @@ impl OutputWriter {
     fn fill(&mut self, result: &Json) {
         let rest = |nth: usize| {
             let (end, _) = command_output::stream(result, STREAMS[nth])?;
-            let skip = self.lanes[nth].taken.checked_sub(command_output::dropped(result, STREAMS[nth]))?;
+            let position = self.lanes[nth].taken + self.lanes[nth].passed;
+            let skip = position.checked_sub(command_output::dropped(result, STREAMS[nth]))?;
             Some(end.get(usize::try_from(skip).ok()?..)?.to_vec())
         };
         let Some((out, err)) = rest(0).zip(rest(1)).filter(|_| !self.has_skipped && self.unplaced == 0) else { return };
@@ -216,6 +280,7 @@ impl OutputWriter {
             return self.give_up_gap();
         };
         self.begin(answer.job.attempt);
+        self.catch_up(answer.job.attempt, result);
         self.fill(result);
         self.give_up_gap();
         self.missing += printed.saturating_sub(self.next.max(self.unplaced));
@@ -332,5 +397,28 @@ mod tests {
             shown(OutputWriter::default(), &[piece(1, None, "ab")], 1, 5).1,
             "3 bytes of the output are missing"
         );
+    }
+
+    fn report(dropped: u64, end: &str) -> Json {
+        Json::of(&serde_json::json!({"STDOUT": end, "STDOUT_LEFT_OUT": dropped, "STDERR": ""}))
+    }
+
+    #[test]
+    fn reports_are_written_once_and_their_gaps_are_counted() {
+        let mut printed = OutputWriter::with_reports();
+        for (dropped, end) in [(0, "ab"), (1, "bcd"), (0, "ab"), (6, "gh")] {
+            printed.catch_up(1, &report(dropped, end));
+        }
+        let expected = ("abcdghi".to_owned(), "2 bytes of the output are missing".to_owned());
+        assert_eq!(ended(printed, &[], 1, report(7, "hi").as_str()), expected);
+    }
+
+    #[test]
+    fn a_report_leads_up_to_the_first_piece_and_overtakes_no_later_one() {
+        let mut printed = OutputWriter::with_reports();
+        printed.receive(&piece(1, 3, "de"));
+        printed.catch_up(1, &report(1, "bcd"));
+        printed.catch_up(1, &report(7, "h"));
+        assert_eq!(shown(printed, &[piece(1, 5, "fgh")], 1, 8), ("bcdefgh".to_owned(), String::new()));
     }
 }

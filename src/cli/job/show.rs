@@ -1,20 +1,27 @@
 //! `node job show`: shows the status or result of a job.
 
 use std::path::PathBuf;
-use std::thread::sleep;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_client::ask::{AskError, Conversation, Reply};
-use mutirao_client::failover::ask_about;
-use mutirao_client::waiting::{Waiting, status_query};
-use mutirao_wire::{JobAnswer, JobOutput, Watch};
+use mutirao_client::connection::Connection;
+use mutirao_client::failover::{ask_about, is_standby};
+use mutirao_client::waiting::{Waiting, record_of, status_query};
+use mutirao_wire::{JobAnswer, JobOutput, JobRef, JobStatus, RecordsQuery, Watch, literal};
 
 use super::job_output::OutputWriter;
+use crate::cli::exit;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
 use crate::cli::submit::files::Saving;
 use crate::cli::submit::work::{JobArgs, WaitLimit, runs_command};
+
+/// How often a followed job is asked for its report: while it runs, and otherwise.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+const LOOK_SELDOM: Duration = Duration::from_secs(2);
 
 /// Options of `node job show`.
 #[derive(Args, Debug)]
@@ -30,9 +37,13 @@ pub(crate) struct ResultArgs {
           default_missing_value = WaitLimit::FOR_EVER)]
     wait: Option<WaitLimit>,
 
-    /// While waiting, print the output of the job from now on
-    #[arg(long, requires = "wait")]
+    /// Print the output of the job until it ends; `job show` begins with what it has printed so far
+    #[arg(long)]
     output: bool,
+
+    /// Print only the output from now on, as the old spelling does
+    #[arg(long, hide = true)]
+    as_before: bool,
 
     /// Save the job's file of this name; a new file can also get its only output; - for standard output; can be repeated
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
@@ -49,13 +60,67 @@ pub(crate) struct ResultArgs {
 
 /// Prints the result of the job, or its status.
 pub(crate) fn run(args: &ResultArgs) -> u8 {
-    let mut printed = OutputWriter::from_now_on();
+    if args.as_before && args.output && args.wait.is_none() {
+        return exit::error(exit::USAGE, "--output needs --wait");
+    }
+    let printed = Arc::new(Mutex::new(OutputWriter::from_now_on()));
     let mut master = args.to.open();
-    let outcome = ask_for(args, &mut master, &mut |output| printed.write(output), &mut sleep);
+    if args.output && !args.as_before {
+        follow_reports(&mut master, &args.job.job(), &printed);
+    }
+    let outcome = ask_for(args, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
+    let mut printed = lock(&printed);
     let faults = printed.finish(outcome.as_ref().ok());
     let saving = Saving { files: &args.save, dir: args.save_dir.as_deref(), inputs: None };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
     saving.conclude(&master, outcome, args.json, printed.any(), rest).with_faults(faults).print()
+}
+
+fn lock(printed: &Mutex<OutputWriter>) -> MutexGuard<'_, OutputWriter> {
+    printed.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Writes what a command has printed so far, and then its further reports for as long as `printed` exists. Errors are
+/// left to the wait for the job, which meets them too.
+fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<OutputWriter>>) {
+    let reply = ask_about(master, job, &status_query(job.clone(), None));
+    let Ok((_, JobAnswer { job, .. })) = reply.and_then(|reply| reply.read(master.address())) else { return };
+    if job.status.is_ended() {
+        return;
+    }
+    let query = literal!(RecordsQuery { output: true, ..RecordsQuery::default() });
+    // Masters that show no time limit show no reports either.
+    let first = record_of(master, &job.job_id, query.clone()).filter(|it| it.timeout.is_some());
+    let Some(first) = first.filter(|it| runs_command(&it.view) && !it.result_omitted) else {
+        if job.status == JobStatus::Running {
+            eprintln!(
+                "note: the output of this attempt can be followed only if somebody has watched it from its start"
+            );
+        }
+        return;
+    };
+    *lock(printed) = OutputWriter::with_reports();
+    if let Some(report) = &first.view.result {
+        lock(printed).write_report(first.view.attempt, report);
+    }
+    let printed = Arc::downgrade(printed);
+    let mut talk = master.another();
+    thread::spawn(move || {
+        while let Some(printed) = printed.upgrade() {
+            let view = record_of(&mut talk, &job.job_id, query.clone()).map(|record| record.view);
+            if view.as_ref().is_none_or(is_standby) {
+                talk.find(&JobRef::Id(job.job_id.clone()));
+            }
+            let Some(view) = view.filter(|view| view.status == JobStatus::Running) else {
+                sleep(LOOK_SELDOM);
+                continue;
+            };
+            if let Some(report) = &view.result {
+                lock(&printed).write_report(view.attempt, report);
+            }
+            sleep(LOOK_EVERY);
+        }
+    });
 }
 
 fn ask_for(
@@ -65,7 +130,8 @@ fn ask_for(
     pause: &mut dyn FnMut(Duration),
 ) -> Result<Reply, AskError> {
     let job = args.job.job();
-    let Some(wait) = args.wait else { return ask_about(talk, &job, &status_query(job.clone(), None)) };
+    let wait = args.wait.or(args.output.then_some(WaitLimit(None)));
+    let Some(wait) = wait else { return ask_about(talk, &job, &status_query(job.clone(), None)) };
     let until = wait.0.map(|wait| Instant::now() + wait);
     let output = if args.output { Watch::Bytes } else { Watch::No };
     let mut waiting = Waiting { until, output, print, told: None, pause, tell: |text| eprintln!("{text}") };
@@ -77,7 +143,14 @@ fn conclude(args: &ResultArgs, outcome: Result<Reply, AskError>, streamed: bool)
         Ok(read) => read,
         Err(error) => return CommandOutput::error(error),
     };
-    command_output::job(&answer, &line, Form::here(args.json), runs_command(&answer.job), streamed)
+    let show = |is_command| command_output::job(&answer, &line, Form::here(args.json), is_command, streamed);
+    let shown = show(runs_command(&answer.job));
+    let has_output = answer.job.result.as_ref().is_some_and(|result| result.member("STDOUT").is_some());
+    if args.output && !args.as_before && has_output {
+        // Followed output is not printed once more as JSON.
+        return CommandOutput { code: shown.code, ..show(true) };
+    }
+    shown
 }
 
 #[cfg(test)]
@@ -89,7 +162,6 @@ mod tests {
     };
 
     use super::*;
-    use crate::cli::exit;
     use crate::cli::output::command_output::tests::job;
 
     #[derive(Parser, Debug)]
@@ -122,7 +194,8 @@ mod tests {
         assert!(matches!(told(&["a-1-1"]), JobRef::Id(id) if id.as_str() == "a-1-1"));
         assert!(matches!(told(&["--key", "k 1"]), JobRef::Key(key) if key == "k 1"));
         assert!(parsed(&[]).is_err() && parsed(&["a-1-1", "--key", "k"]).is_err() && parsed(&["a b"]).is_err());
-        assert!(parsed(&["a-1-1", "--output"]).is_err(), "output is of waiting");
+        let old = parsed(&["a-1-1", "--output", "--as-before"]).unwrap();
+        assert_eq!(super::run(&old), exit::USAGE, "output is of waiting");
     }
 
     #[test]

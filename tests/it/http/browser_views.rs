@@ -189,3 +189,17 @@ fn a_token_with_few_rights_gets_reasons_and_can_be_replaced() {
     browser.sees("#logs", "printed nothing yet");
     browser.assert_quiet(&master.address(), &["status of 403", "favicon.ico", NO_LEADER]);
 }
+
+#[test]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+fn the_output_of_a_running_job_grows() {
+    let browser = Browser::start();
+    let pair = crate::support::slots::Pair::start(1, &[]);
+    let line = "echo first; until [ -e gate.open ]; do sleep 0.05; done; echo second; sleep 1000";
+    let job = submit_in_batch(&pair.alpha, "long", line);
+    open(&browser, &pair.beta.address());
+    visit(&browser, &format!("#/jobs/{job}"));
+    browser.sees("#output", "first");
+    pair.open("gate");
+    browser.sees("#output", "second");
+}

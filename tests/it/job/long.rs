@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::support::farm::{Master, worker};
 use crate::support::process::{Process, command, exits};
 use crate::support::site::Site;
+use crate::support::slots::Pair;
 use crate::support::wait::{DEADLINE, wait_within};
 use crate::support::wait_until;
 
@@ -122,5 +123,24 @@ fn waiting_clients_say_that_the_last_worker_has_left_and_that_the_master_is_sile
     for client in [&submit, &each] {
         wait_within(3 * DEADLINE, "the note", || client.stderr.text().find("does not answer"));
         assert_eq!(client.stderr.text().matches("no worker offers").count(), 1);
+    }
+}
+
+#[test]
+fn a_running_command_is_followed_from_its_first_line_at_home_and_on_a_borrowed_slot() {
+    let pair = Pair::start(1, &[]);
+    for (name, master) in [("own", &pair.beta), ("guest", &pair.alpha)] {
+        let step = format!("echo $n; echo {name} >> starts; until [ -e {name}$n.open ]; do sleep 0.05; done");
+        let job = master.submit("shell", json!({"line": format!("for n in 1 2; do {step}; done; echo 3; exit 7")}));
+        pair.wait_starts(name, 1);
+        let mut follower = Process::spawn(&mut master.node.command(&format!("job show {job} --follow")));
+        wait_until("the earlier output", || follower.stdout.lines() == ["1"]);
+        let (old, _) = exits(6, &mut master.node.command(&format!("result {job} --wait=0.1 --output")));
+        assert!(old.starts_with(&job), "the old spelling prints nothing earlier: {old}");
+        pair.open(&format!("{name}1"));
+        wait_until("the next line", || follower.stdout.lines() == ["1", "2"]);
+        pair.open(&format!("{name}2"));
+        assert_eq!(follower.wait().0.code(), Some(1));
+        wait_until("the last line", || follower.stdout.lines() == ["1", "2", "3"]);
     }
 }

@@ -19,13 +19,13 @@ addAskingView('jobs', async visit => {
 });
 
 /**
- * The record of a job with its whole result, or nothing.
+ * The record of a job with its whole result or its output so far, or nothing.
  * @param {string} JOB_ID
  * @param {import('./parts.js').Master} master
  */
 async function recordAt(JOB_ID, master) {
   /** @type {Fields[]} */
-  const jobs = (await ask({ TASK: 'RECORDS', JOB_ID }, master)).JOBS;
+  const jobs = (await ask({ TASK: 'RECORDS', JOB_ID, OUTPUT: true }, master)).JOBS;
   const job = jobs.find(found => found.JOB_ID === JOB_ID);
   // An older master ignores JOB_ID and lists its first jobs.
   const needsResult = job ? job.RESULT_OMITTED : jobs.length > 0;
@@ -51,15 +51,15 @@ async function oneJob(id) {
         'exit code': job.EXIT, 'CPU time': span(job.CPU_MS), 'peak memory': job.PEAK_MEMORY && `at least ${bytes(job.PEAK_MEMORY)}`, key: job.KEY,
       }),
       job.PAST && h('p.muted', {}, prose(job.PAST))),
-    panel('output', 'Output', '', output(job)),
+    panel('output', isOpen(job) ? 'Output so far' : 'Output', '', output(job)),
   ];
 }
 
 /** @param {Fields} job */
 function output(job) {
   const { RESULT } = job;
-  const command = h('code', {}, `${commandLine('job show', job.master)} ${quote(job.JOB_ID)} --wait --follow`);
-  if (isOpen(job)) return h('div.hint', {}, h('p', {}, 'The output appears here when the job has ended. This shows it as it is printed:'), command);
+  const command = h('code', {}, `${commandLine('job show', job.master)} ${quote(job.JOB_ID)} --follow`);
+  if (isOpen(job) && RESULT === undefined) return h('div.hint', {}, h('p', {}, 'There is no output to show yet. This follows it in a terminal:'), command);
   if (RESULT === undefined) {
     const isHidden = job.SERVICE && job.PARAMS === undefined;
     return h('p.empty', {}, isHidden ? `There is none, or you may not read it here. That needs a token for ${job.SERVICE}.${job.METHOD}.` : 'There is none.');

@@ -113,7 +113,8 @@ pub(super) struct Rare {
     /// Of an ended job: why the attempt before the last one failed.
     earlier: Option<Box<str>>,
     /// Of an open job: what it has printed so far, as a result. It is not stored.
-    pub(super) progress: Option<Json>,
+    /// It comes with the number of its attempt.
+    pub(super) progress: Option<(u32, Json)>,
 }
 
 impl Rare {
@@ -269,7 +270,7 @@ impl Job {
             }
             _ => 0,
         };
-        let progress = |rare: &Rare| rare.progress.as_ref().map_or(0, |result| result.as_str().len());
+        let progress = |rare: &Rare| rare.progress.as_ref().map_or(0, |(_, result)| result.as_str().len());
         let rare = self.rare.as_ref().map_or(0, |rare| size_of::<Rare>() + text(&rare.earlier) + progress(rare));
         let row = self.options().and_then(|options| options.row.as_ref()).map_or(0, |row| row.as_str().len());
         let key = self.key.as_ref().map_or(0, |key| key.len());
@@ -447,7 +448,7 @@ impl Job {
         if matches!(end.status, JobStatus::Ok | JobStatus::Cancelled) {
             self.params.take_if(|params| params.as_str().len() > KEPT_PARAMS);
         }
-        let progress = self.rare.as_mut().and_then(|rare| rare.progress.take());
+        let progress = self.rare.as_mut().and_then(|rare| rare.progress.take()).map(|(_, result)| result);
         if progress.is_some() {
             self.rare.take_if(|rare| **rare == Rare::default());
         }

@@ -95,6 +95,9 @@ impl Queue {
                 past: self.past(number, now),
                 view,
             });
+            if let Some(printed) = job.printed().filter(|_| query.output) {
+                record.view.result = Some(printed.clone());
+            }
             if query.newest.is_some() {
                 record.result_omitted = record.view.result.take_if(|it| it.as_str().len() > SHORT_RESULT).is_some();
             }

@@ -4,15 +4,23 @@ use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{JobStatus, Json, MAX_JSON_BYTES, Progress};
 
-use super::job::State;
+use super::job::{Job, State};
 use super::state_machine::Queue;
+
+impl Job {
+    /// What the running attempt has printed so far.
+    pub(super) fn printed(&self) -> Option<&Json> {
+        let (attempt, result) = self.rare.as_ref()?.progress.as_ref()?;
+        (self.running()?.0 == *attempt).then_some(result)
+    }
+}
 
 impl Queue {
     /// Takes what the latest attempt has printed. The last report of a stopped attempt arrives after the job has ended,
     /// and replaces its result.
     pub fn progress(&mut self, Progress { attempt, result }: Progress, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
-        let is_meant = |job: &&super::job::Job| job.attempt == attempt.attempt && job.attempt > 0;
+        let is_meant = |job: &&Job| job.attempt == attempt.attempt && job.attempt > 0;
         let Some(job) = self.table.get(number).filter(is_meant) else { return };
         match &job.state {
             _ if result.as_str().len() > MAX_JSON_BYTES => {}
@@ -33,8 +41,8 @@ impl Queue {
 
     /// Remembers the result, if any, of an attempt that has not ended the job.
     pub(super) fn keep_progress(&mut self, number: JobNumber, result: Option<Json>) {
-        if result.is_some() {
-            self.table.change(number, |job| job.rare.get_or_insert_default().progress = result);
+        if let Some(result) = result {
+            self.table.change(number, |job| job.rare.get_or_insert_default().progress = Some((job.attempt, result)));
         }
     }
 }

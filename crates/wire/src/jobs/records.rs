@@ -40,6 +40,8 @@ declare! {
         pub job_id: Option<JobId> = "JOB_ID",
         /// `NEWEST`: at most this many jobs, 1 to 100, newest first, and without results of more than 2 KiB.
         pub newest: Option<u32> = "NEWEST" as Within<1, { JOBS_PAGE as u64 }>,
+        /// `OUTPUT`: the `RESULT` of a running command is the end of what its attempt has printed so far.
+        pub output: bool = "OUTPUT" as Sparse,
     }
 
     /// Everything that a master knows about a job.
