@@ -742,6 +742,15 @@ pub fn quote(text: &str, most: usize) -> String {
     text.chars().filter(|c| !steers(*c)).take(most).collect()
 }
 
+/// Like [`quote`], but leaves out the middle, because an error ends with its cause.
+pub fn abridge(text: &str, most: usize) -> String {
+    let mut letters: Vec<char> = text.chars().filter(|c| !steers(*c)).collect();
+    if letters.len() > most {
+        letters.splice(most.saturating_sub(1) / 2..letters.len() - most / 2, ['…']);
+    }
+    letters.into_iter().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -21,7 +21,7 @@ use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_wire::needs::Allotment;
 use mutirao_wire::{
     Attempt, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName, StatusAck,
-    Watch, WorkerStatus,
+    Watch, WorkerStatus, abridge,
 };
 
 use super::bookings::Bookings;
@@ -405,7 +405,7 @@ impl Jobs {
             }
             Outcome::Ok(result) => (true, Some(result), None, false),
             Outcome::Failed { detail, result, retry } => {
-                let detail = detail.chars().take(MAX_DETAIL).collect();
+                let detail = if detail.chars().count() > MAX_DETAIL { abridge(&detail, MAX_DETAIL) } else { detail };
                 (false, result.filter(|json| !too_long(json)), Some(detail), retry)
             }
         };

@@ -34,6 +34,7 @@ fn a_single_job_runs_on_the_free_slot_of_a_busy_worker_next_door() {
         pair.open(name);
         assert_eq!(pair.alpha.result(job)["STATUS"], "OK");
         assert_eq!(record(&pair.alpha, job)["WORKER_NAME"], "b1");
+        wait_why(&pair.alpha, job, "on worker b1");
     }
     assert_eq!(pair.beta.count("OK"), 0, "a job has one home");
 }

@@ -85,7 +85,7 @@ subjects! {
         /// Answers WHY.
         Explainer as explainer {
             reads: own, comm, load, registry, queue, copies, farm, worker, group, loans, slots, gossip, cluster, drains,
-                maintenance;
+                maintenance, history;
             uses: directory, duties, members, waits;
         }
         /// All known nodes, whether heartbeats or gossip tell of them.

@@ -139,7 +139,7 @@ impl Explainer<'_> {
         }
     }
 
-    /// Replaces the ids of masters in a sentence by their names.
+    /// Replaces the ids of masters and workers in a sentence by their names.
     fn with_names(&self, mut sentence: String, now: Time) -> String {
         for entry in self.registry.view(now) {
             if let (Some(id), Some(name)) = (&entry.server_id, &entry.name)
@@ -148,7 +148,13 @@ impl Explainer<'_> {
                 sentence = sentence.replace(id.as_str(), name);
             }
         }
-        sentence
+        let is_gap = |letter: char| !letter.is_alphanumeric() && letter != '-';
+        let named = |part: &str| {
+            let word = part.trim_end_matches(is_gap);
+            let id = Some(word).filter(|word| word.len() >= LONG_ID).and_then(ServerId::new);
+            [id.and_then(|id| self.history.known_name(&id)).unwrap_or(word), &part[word.len()..]].concat()
+        };
+        sentence.split_inclusive(is_gap).map(named).collect()
     }
 
     fn why_job(&self, job: &JobRef, now: Time) -> Result<String, String> {

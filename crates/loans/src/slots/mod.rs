@@ -44,6 +44,7 @@ mod borrower;
 mod config;
 mod lender;
 mod links;
+mod refusals;
 mod shortage;
 mod state_machine;
 #[cfg(test)]

@@ -7,7 +7,7 @@ use mutirao_state_machine::{JobEnd, StoredState};
 use mutirao_wire::time::{Backoff, Seconds, Time, micros};
 use mutirao_wire::usage::Usage;
 use mutirao_wire::{
-    After, JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, quote,
+    After, JobId, JobOptions, JobStatus, JobView, Json, MAX_QUOTE, ServerId, ServiceName, StoredOptions, abridge,
 };
 
 use super::copies::Numbers;
@@ -458,7 +458,7 @@ impl Job {
         if let State::Running(run) = &self.state {
             end.set_took(micros(now.since(run.begun)) / 1000);
             if let Some(why) = &self.why {
-                self.rare.get_or_insert_default().earlier = Some(quote(why, MAX_QUOTE).into());
+                self.rare.get_or_insert_default().earlier = Some(abridge(why, 2 * MAX_QUOTE).into());
             }
         }
         self.why = why;

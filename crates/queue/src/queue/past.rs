@@ -32,10 +32,12 @@ pub enum Cause {
     Delay = 5,
     Elsewhere = 6,
     After = 7,
+    /// The attempt had begun earlier, and its worker has brought it back.
+    Resumed = 8,
 }
 
 impl Cause {
-    pub(super) const ALL: [Cause; 8] = [
+    pub(super) const ALL: [Cause; 9] = [
         Cause::Unknown,
         Cause::Busy,
         Cause::NoWorker,
@@ -44,6 +46,7 @@ impl Cause {
         Cause::Delay,
         Cause::Elsewhere,
         Cause::After,
+        Cause::Resumed,
     ];
 }
 
@@ -94,6 +97,11 @@ impl Queue {
             return None;
         }
         let because = match job.cause {
+            Cause::Resumed => {
+                return Some(format!("its worker came back with it {} s after it was submitted", Seconds(waited)));
+            }
+            // Earlier attempts have taken a part of the time.
+            _ if job.attempt > 1 => String::new(),
             Cause::Unknown => String::new(),
             Cause::Busy => format!(", as all workers that offer `{service}` were busy"),
             Cause::NoWorker => format!(", as no worker offered `{service}`"),
@@ -108,6 +116,7 @@ impl Queue {
         let ran = if job.running().is_none() { format!(", and ran for {} s", Seconds(took)) } else { String::new() };
         let earlier =
             job.earlier_failure().map(|why| format!("; the attempt before failed: {why}")).unwrap_or_default();
-        Some(format!("it started after {} s{because}{ran}{earlier}", Seconds(waited)))
+        let what = if job.attempt > 1 { "this attempt" } else { "it" };
+        Some(format!("{what} started after {} s{because}{ran}{earlier}", Seconds(waited)))
     }
 }

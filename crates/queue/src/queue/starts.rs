@@ -93,7 +93,7 @@ impl Queue {
         let unused = self.first_unused_attempt(number, job);
         let (due, pair, attempt, params, timeout, record) = self.table.change(number, |job| {
             let cause = self.names.stall(job.pair).end(job.since, Moment::at(now));
-            if Moment::at(now).since(job.since) >= NO_WAIT {
+            if Moment::at(now).since(job.since) >= NO_WAIT || job.cause == super::past::Cause::Resumed {
                 job.cause = cause;
             }
             if job.attempt < unused {

@@ -286,6 +286,7 @@ impl Queue {
         self.withdraw(number);
         let due = self.table.change(number, |job| {
             job.record = Record::Stored;
+            job.cause = super::past::Cause::Resumed;
             job.run(nth, worker, Moment::at(now))
         });
         due.map(|due| self.agenda.insert((due, number)));
@@ -491,7 +492,8 @@ impl Queue {
             let skipped = self.first_unused_attempt(number, job).next_multiple_of(job.attempts);
             let counted = job.counted(nth).saturating_sub(skipped).max(1);
             let attempts = if counted == 1 { "1 attempt".to_owned() } else { format!("{counted} attempts") };
-            let blame = if lost {
+            // One lost worker says nothing about the job.
+            let blame = if lost && job.losses > 0 {
                 "its worker went down while it ran nothing else, so the job may have killed it: "
             } else {
                 ""

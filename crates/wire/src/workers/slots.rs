@@ -160,7 +160,7 @@ declare! {
             workers: Vec<Offered> = "WORKERS" as OrDefault,
             /// `WHOLE`: it has workers that it lends only whole, to a master that sends `request_help`.
             whole: bool = "WHOLE" as Sparse,
-            /// `REFUSAL`: why it lends no slots to this borrower, or not for all jobs, as one clause.
+            /// `REFUSAL`: why it lends no slots to this borrower, or not for all jobs, with a clause for each reason.
             refusal: Option<String> = "REFUSAL" as Sentence<REASON_BYTES>,
         } = "OFFER",
         /// The lender has this attempt from an earlier connection. All `HOLD` come before the first `OFFER`.

@@ -15,7 +15,7 @@ use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::slots::{Ended, Ending, Method, Offered, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, quote};
+use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, abridge, quote};
 use wants::{Asking, Bar};
 
 use super::links::Partner;
@@ -160,7 +160,7 @@ impl Slots {
                 self.finish_listing(id, now);
                 if let Some(session) = self.borrowing.session(id) {
                     session.has_whole_workers = whole;
-                    session.refusal = refusal.map(|text| quote(&text, 2 * MAX_QUOTE));
+                    session.refusal = refusal.map(|text| quote(&text, super::refusals::MAX_LENGTH));
                 }
                 for slots in workers {
                     self.offered(id, slots);
@@ -274,7 +274,7 @@ impl Slots {
         if ending == Ending::Unfit || seems_broken {
             self.bar(id, (&worker, &name), lane, (ending, &detail), now);
         }
-        let detail_quoted = || quote(&detail, 2 * MAX_QUOTE);
+        let detail_quoted = || abridge(&detail, 2 * MAX_QUOTE);
         let notice = match ending {
             Ending::Ok => Notice::Finished { worker, attempt, outcome: Outcome::Ok(result.unwrap_or_else(Json::null)) },
             Ending::Nok => Notice::Finished { worker, attempt, outcome: Outcome::Failed { detail, result, retry } },

@@ -3,6 +3,7 @@
 use mutirao_wire::{ServerId, ServiceName};
 
 use super::Lender;
+use crate::slots::refusals::concerning;
 use crate::slots::{Lane, Slots};
 
 /// Maximum number of masters that one sentence names.
@@ -20,7 +21,7 @@ impl Slots {
                 clauses.push(format!("{name} is too old for the options of this job"));
             } else if !self.may_go_to(id, lane) {
                 clauses.push(format!("the neighbour {name} may not get jobs of `{}`", lane.method));
-            } else if let Some(refusal) = &session.refusal {
+            } else if let Some(refusal) = session.refusal.as_ref().and_then(|all| concerning(all, lane)) {
                 clauses.push(format!("{name} {refusal}"));
             } else if let Some(bar) = self.borrowing.bars.get(&(id.clone(), lane.clone())) {
                 clauses.push(format!("at {name}, {}", bar.reason));

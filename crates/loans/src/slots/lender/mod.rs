@@ -76,7 +76,7 @@ struct Borrower {
     /// How many slots it has got for each of the needs that it wants, so that they take turns.
     dealt: SortedMap<Needs, u64>,
     /// Needs that it wants, but that no worker here could meet.
-    unmet: Option<Needs>,
+    unmet: Vec<Needs>,
     /// When its offers are withdrawn if it says nothing.
     offers_end: Time,
     /// It has let offers end, and gets no more until it speaks.
@@ -174,7 +174,7 @@ impl Slots {
             running: 0,
             further_slots: 0,
             dealt: SortedMap::new(),
-            unmet: None,
+            unmet: Vec::new(),
             offers_end: now,
             is_silent: false,
             results: VecDeque::new(),

@@ -14,7 +14,7 @@ use mutirao_wire::{Needs, ServerId, ServiceOffer};
 
 use super::{Borrower, MAX_UNCONFIRMED};
 use crate::slots::links::Links;
-use crate::slots::{Notice, Rule, Slots};
+use crate::slots::{Notice, Rule, Slots, refusals};
 use crate::whole::Lend;
 
 /// Offers are withdrawn if their borrower says nothing for this long, so that it cannot block the owner's workers.
@@ -178,8 +178,8 @@ impl Slots {
     /// worker, or else any, would start such a job if it ran nothing else.
     pub fn review_wants(&mut self, could_take: &dyn Fn(Option<&ServerId>, &Want) -> bool) {
         for borrower in self.lending.borrowers.values_mut() {
-            let unmet = borrower.wants.iter().find(|want| !want.needs.is_plain() && !could_take(None, want));
-            borrower.unmet = unmet.map(|want| want.needs.clone());
+            let unmet = borrower.wants.iter().filter(|want| !want.needs.is_plain() && !could_take(None, want));
+            borrower.unmet = unmet.map(|want| want.needs.clone()).collect();
         }
         self.lending.holds.retain(|Hold { borrower, needs, worker }| {
             let mut wants = self.lending.borrowers.get(borrower).into_iter().flat_map(|borrower| &borrower.wants);
@@ -256,25 +256,28 @@ impl Slots {
 
     /// What a borrower wants but may not run here, as a sentence without its subject.
     fn forbidden(&self, borrower: &Borrower) -> Option<String> {
-        let Some(Want { method, .. }) = borrower.wants.iter().find(|it| !borrower.may_run(&it.method, &self.links.own))
-        else {
-            match &borrower.unmet {
-                Some(needs) if needs.is_large() => return Some(format!("has no worker for a job that needs {needs}")),
-                Some(_) => return Some("has no worker that is new enough for the options of a job".to_owned()),
-                None => {}
+        let grant = borrower.partner.grant.as_ref();
+        let mut clauses = Vec::new();
+        let mut wanted: u64 = 0;
+        for Want { method, count, needs, .. } in &borrower.wants {
+            let clause = if grant.is_some_and(|grant| !grant.may_run(method)) {
+                refusals::of_method(method)
+            } else if !borrower.may_run(method, &self.links.own) {
+                refusals::NO_COMMANDS.to_owned()
+            } else if borrower.unmet.contains(needs) {
+                refusals::of_needs(needs)
+            } else {
+                wanted = wanted.saturating_add(count.saturating_mul(needs.slots().into()));
+                continue;
+            };
+            if !clauses.contains(&clause) {
+                clauses.push(clause);
             }
-            let most = borrower.partner.grant.as_ref()?.slots?;
-            let wanted = borrower
-                .wants
-                .iter()
-                .fold(0, |sum: u64, want| sum.saturating_add(want.count.saturating_mul(want.needs.slots().into())));
-            let is_limited = wanted > u64::from(most.saturating_sub(borrower.running));
-            return is_limited.then(|| format!("limits this neighbour (slots={most})"));
-        };
-        Some(match &borrower.partner.grant {
-            Some(grant) if !grant.may_run(method) => format!("does not allow `{method}` to this neighbour"),
-            _ => "runs no commands for a master that anybody can reach".to_owned(),
-        })
+        }
+        let limit =
+            grant.and_then(|it| it.slots).filter(|most| wanted > u64::from(most.saturating_sub(borrower.running)));
+        clauses.extend(limit.map(|most| format!("limits this neighbour (slots={most})")));
+        (!clauses.is_empty()).then(|| clauses.join(refusals::AND))
     }
 
     /// Deals the free slots one at a time, and reserves them. Returns the offers by borrower.

@@ -395,6 +395,18 @@ fn no_command_runs_for_a_master_that_anybody_can_reach() {
     assert_eq!((&world.masters[0].jobs[0].state, running(&world, 0, 1)), (&State::Waiting, 1));
     let why = world.masters[0].slots.why_no_slot(&lane("shell", None));
     assert_eq!(why, ["m1 runs no commands for a master that anybody can reach"]);
+    assert!(!world.masters[0].slots.why_no_slot(&sleep()).concat().contains("commands"));
+}
+
+#[test]
+fn each_job_is_told_the_refusal_that_concerns_it() {
+    use super::refusals::{AND, concerning, of_method, of_needs};
+    let needing = |name| Lane { needs: mutirao_wire::Needs::default().with_named([name]).unwrap(), ..sleep() };
+    let lanes = [lane("primes", None), needing("gpu"), needing("licence"), sleep()];
+    let clauses = [of_method(&lanes[0].method), of_needs(&lanes[1].needs), of_needs(&lanes[2].needs), "limits".into()];
+    for (lane, clause) in lanes.iter().zip(&clauses) {
+        assert_eq!(concerning(&clauses.join(AND), lane), Some(clause.as_str()));
+    }
 }
 
 #[test]

@@ -19,3 +19,33 @@ fn only_the_output_of_the_running_attempt_is_shown_and_only_on_request() {
     harness.start(number, "W2");
     assert_eq!(shown(&harness, true), None);
 }
+
+#[test]
+fn time_in_which_a_job_ran_is_not_told_as_a_wait_and_a_long_error_keeps_its_cause() {
+    let mut harness = Harness::memory();
+    let number = harness.submit(job("shell"));
+    harness.queue.note_stalls(|_, _| crate::queue::past::Cause::Busy, harness.now);
+    harness.pass(SECOND);
+    let first = harness.start(number, "W1").attempt;
+    let past = |harness: &Harness| harness.queue.past(number, harness.now).unwrap();
+    assert_eq!(past(&harness), "it started after 1.0 s, as all workers that offer `shell` were busy");
+    harness.pass(85 * SECOND);
+    harness.queue.lost(&first, Loss::Alone, "silent", harness.now);
+    assert!(harness.queue.claim(&first, &worker("W1"), harness.now));
+    assert_eq!(past(&harness), "its worker came back with it 86.0 s after it was submitted");
+    harness.queue.lost(&first, Loss::TakenAway, &format!("cannot get {}: no route", "ç".repeat(500)), harness.now);
+    let second = harness.start(number, "W2").attempt;
+    harness.finish(&second, "W2", done());
+    let past = past(&harness);
+    assert!(past.starts_with("this attempt started after 86.0 s, and ran") && past.ends_with("ç: no route"), "{past}");
+    assert!(past.contains("cannot get ç") && past.contains('…'), "{past}");
+}
+
+#[test]
+fn a_job_is_not_blamed_for_one_lost_worker() {
+    let mut harness = Harness::memory();
+    let number = harness.submit(Submit { attempts: Some(1), ..job("shell") });
+    let attempt = harness.start(number, "W1").attempt;
+    harness.queue.lost(&attempt, Loss::Alone, "worker W1: no message for 10.0 s", harness.now);
+    assert_eq!(harness.reason(number), "1 attempt failed; the last: worker W1: no message for 10.0 s");
+}
