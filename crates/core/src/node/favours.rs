@@ -44,7 +44,7 @@ impl Accountant<'_> {
 
     /// Answers with a page of the account.
     pub(super) fn totals(&mut self, reply: &Reply, after: Option<&ServerId>, now: Time) {
-        let mut rest = self.slots.iter().flat_map(|slots| slots.account().totals(after, now));
+        let mut rest = self.slots.iter().flat_map(|slots| slots.account().by_master(after, now));
         let totals = rest.by_ref().take(LOANS_PAGE).collect();
         let more = rest.next().is_some();
         let answer = TotalsAnswer { server_id: self.own.identity.server_id.clone(), totals, more };

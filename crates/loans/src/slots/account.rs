@@ -135,6 +135,27 @@ impl Account {
         })
     }
 
+    /// Like [`Account::totals`], with one entry for each master. A neighbour has a row for each address and token with
+    /// which it was met. These stay apart, so that nobody gains a rank by claiming the id of another.
+    pub fn by_master(&self, after: Option<&ServerId>, now: Time) -> Vec<Favours> {
+        let mut entries: Vec<Favours> = Vec::new();
+        let mut places = SortedMap::new();
+        for row in self.totals(None, now) {
+            let tag = row.peer.tag().rsplit('/').next().unwrap_or_default();
+            let place = *places.entry(format!("{tag}/{}", row.name)).or_insert(entries.len());
+            let Some(entry) = entries.get_mut(place) else {
+                entries.push(row);
+                continue;
+            };
+            entry.lent = (entry.lent + row.lent).min(MAX_TOTAL);
+            entry.borrowed = (entry.borrowed + row.borrowed).min(MAX_TOTAL);
+            entry.lent_slots += row.lent_slots;
+            entry.borrowed_slots += row.borrowed_slots;
+        }
+        entries.retain(|entry| Some(&entry.peer) > after);
+        entries
+    }
+
     /// Whether the totals differ from those of the last [`Account::save`], or are growing.
     #[inline]
     pub fn is_unsaved(&self) -> bool {
@@ -240,5 +261,17 @@ mod tests {
         account.change(Side::Lender, (&id("new"), "new"), 1, at(0));
         assert_eq!(["0", "1", "2", "new"].map(|it| account.rows.contains_key(&id(it))), [false, true, false, true]);
         assert_eq!((account.rows.len(), account.borrowed_from(&id("1"), at(9))), (MAX_PARTNERS, MAX_TOTAL));
+    }
+
+    #[test]
+    fn a_master_has_one_entry_for_all_its_addresses() {
+        let mut account = Account::default();
+        for peer in ["a:1/3fa9c1d2", "b:1/77777777", "c:1/3fa9c1d2"] {
+            account.change(Side::Lender, (&id(peer), "beta"), 1, at(0));
+        }
+        let lent = |after: Option<ServerId>| {
+            Vec::from_iter(account.by_master(after.as_ref(), at(5)).iter().map(|it| it.lent.as_secs()))
+        };
+        assert_eq!((lent(None), lent(Some(id("a:1/3fa9c1d2")))), (vec![10, 5], vec![5]));
     }
 }

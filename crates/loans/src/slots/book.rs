@@ -26,7 +26,9 @@ struct Loan {
     worker_name: String,
     /// How many slots its jobs take now.
     slots: u32,
-    /// How many have succeeded.
+    /// How many of these the account leaves out, because the lender is out of reach.
+    uncounted: u32,
+    /// How many jobs have succeeded.
     done: u64,
     since: Time,
     /// When the last job ended.
@@ -80,6 +82,7 @@ impl Book {
             partner_name: partner.1.to_owned(),
             worker_name: worker_name.to_owned(),
             slots,
+            uncounted: 0,
             done: 0,
             since: now,
             used: now,
@@ -108,12 +111,25 @@ impl Book {
         now: Time,
     ) {
         let Some(loan) = self.loans.get_mut(&(side, partner.clone(), worker.clone())) else { return };
-        self.account.change(side, (partner, &loan.partner_name), -slots.cast_signed(), now);
+        let counted = slots.saturating_sub(loan.uncounted);
+        self.account.change(side, (partner, &loan.partner_name), -counted.cast_signed(), now);
+        loan.uncounted -= slots - counted;
         loan.slots -= slots;
         loan.done += u64::from(is_ok);
         loan.used = now;
         if loan.slots == 0 {
             self.due.get_or_insert(now + LINGER);
+        }
+    }
+
+    /// The slots of a lender count only while there is a link to it. Without one, its jobs may have been stopped.
+    pub(super) fn lender_is_linked(&mut self, lender: &ServerId, is_linked: bool, now: Time) {
+        let its = self.loans.iter_mut().filter(|((side, it, _), _)| *side == Side::Borrower && it == lender);
+        for (_, loan) in its {
+            let uncounted = if is_linked { 0 } else { loan.slots };
+            let change = loan.uncounted.cast_signed() - uncounted.cast_signed();
+            self.account.change(Side::Borrower, (lender, &loan.partner_name), change, now);
+            loan.uncounted = uncounted;
         }
     }
 
@@ -190,5 +206,23 @@ impl Book {
     /// How many slots are in use on one side.
     pub(super) fn slots(&self, side: Side) -> usize {
         self.loans.iter().filter(|((it, ..), _)| *it == side).map(|(_, loan)| loan.slots as usize).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn borrowed_slots_do_not_count_while_their_lender_is_out_of_reach() {
+        let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
+        let [lender, worker] = ["B", "w"].map(|id| ServerId::new(id).unwrap());
+        let mut book = Book::default();
+        book.begin(Side::Borrower, (&lender, "beta"), (&worker, "w"), 2, &mut Outbox::default(), at(0));
+        book.lender_is_linked(&lender, false, at(3));
+        book.end(Side::Borrower, &lender, &worker, 1, false, at(13));
+        book.lender_is_linked(&lender, true, at(20));
+        book.end(Side::Borrower, &lender, &worker, 1, true, at(21));
+        assert_eq!(book.account.borrowed_from(&lender, at(99)), Duration::from_secs(2 * 3 + 1));
     }
 }

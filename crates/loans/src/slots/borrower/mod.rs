@@ -117,6 +117,7 @@ impl Borrowing {
 impl Slots {
     pub(super) fn lender_linked(&mut self, link: LinkId, partner: Partner, now: Time) {
         let id = partner.id.clone();
+        self.book.lender_is_linked(&id, true, now);
         let before = self.borrowing.lenders.remove(&id);
         let session = Session {
             link,
@@ -143,6 +144,7 @@ impl Slots {
         if self.borrowing.link_of(id) != Some(link) {
             return;
         }
+        self.book.lender_is_linked(id, false, now);
         self.borrowing.offers.retain(|offer| offer.lender != *id);
         let lender = self.borrowing.lenders.get_mut(id).expect("it has a link");
         lender.session = None;
