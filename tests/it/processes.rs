@@ -6,7 +6,7 @@ use std::process::Command;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{Master, worker, worker_command};
 use crate::support::process::{Process, exits, succeeds};
 use crate::support::site::Site;
 use crate::support::{wait_for, wait_until};
@@ -111,6 +111,22 @@ fn nothing_of_a_job_outlives_its_killed_worker() {
 }
 
 #[test]
+fn term_for_a_worker_and_its_job_hands_the_job_back_in_any_order() {
+    for line in [
+        "kill $WORKER $PPID $$",
+        "trap '' TERM; (while kill -0 $$; do sleep 0.01; done; kill $WORKER) & trap - TERM; kill $$",
+        "trap 'exit 0' TERM; kill $PPID $WORKER $$",
+    ] {
+        let mut farm = Farm::start();
+        let line = format!("[ $ATTEMPT = 1 ] || exec echo finished; WORKER={}; {line}", farm.worker.id());
+        let job = succeeds(&mut farm.command("submit shell.run --attempts 1", &line));
+        farm.worker.wait();
+        let _next = Process::spawn(&mut worker_command(&farm.master.address(), "next", &["--allow-exec"]));
+        assert_eq!(farm.stdout_of(job.split(' ').next().unwrap()), "finished\n", "{line}");
+    }
+}
+
+#[test]
 fn commands_share_a_guard_and_its_death_ends_only_its_command() {
     let farm = Farm::start();
     let guard = || farm.stdout_of(&farm.submit("printf $PPID")).as_str().unwrap().to_owned();
@@ -183,7 +199,7 @@ fn each_record_has_the_cpu_time_and_peak_memory_of_its_own_command_across_a_rest
     farm.master.crash();
     assert_eq!(usage_of(&farm, &large), (large_cpu, large_memory));
     let list = farm.master.node.ok("jobs --list");
-    assert!(list.contains("CPU     MEMORY") && list.contains(" MiB"), "{list}");
+    assert!(list.contains("CPU     MEMORY") && list.contains("≥ ") && list.contains(" MiB"), "{list}");
 }
 
 #[cfg(target_os = "linux")]
@@ -195,4 +211,34 @@ fn processes_that_together_exceed_the_memory_of_their_job_are_killed() {
     let (printed, said) = exits(1, &mut farm.command("submit --wait --memory 100M shell.run", &many));
     assert_eq!(printed, "begun\n");
     assert!(said.contains("of memory, because it has asked for only 100.0 MiB"), "{said}");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "needs python3"]
+fn a_child_that_has_not_started_its_program_does_not_double_the_memory() {
+    let farm = Farm::start();
+    // Opening the pipe holds the child up between `vfork` and `exec`.
+    let script = r#"import os
+data = bytes([1]) * (60 << 20)
+os.system("mkfifo slow; (sleep 1; : > slow) &")
+os.posix_spawnp("true", ["true"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, "slow", os.O_RDONLY, 0)])"#;
+    let line = format!("cd {}; python3 -c '{script}'", farm.site.path("").display());
+    succeeds(&mut farm.command("submit --wait --memory 100M shell.run", &line));
+}
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[test]
+fn a_worker_with_a_small_address_space_fills_all_its_slots() {
+    let master = Master::start(&[]);
+    let plain = worker_command(&master.address(), "w", &["--allow-exec", "--slots", "32"]);
+    let mut limited = Command::new("sh");
+    limited.args(["-c", "ulimit -v 1000000; exec \"$@\"", "sh"]).arg(plain.get_program()).args(plain.get_args());
+    let _worker = Process::spawn(limited.env_remove("MALLOC_ARENA_MAX"));
+    let site = Site::new();
+    let line = format!("echo x$MALLOC_ARENA_MAX >> {}; exec sleep 1000", site.path("starts").display());
+    for _ in 0..32 {
+        master.submit("shell", json!({ "line": line }));
+    }
+    wait_until("all to start", || fs::read_to_string(site.path("starts")).is_ok_and(|it| it == "x\n".repeat(32)));
 }

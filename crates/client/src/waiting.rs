@@ -5,15 +5,16 @@ use std::time::{Duration, Instant};
 
 use mutirao_wire::text::printable;
 use mutirao_wire::{
-    Address, Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRef, JobStatus, JobTask, JobView, MAX_WAIT, Message,
-    RequestId, ResultQuery, WAITS_FOR_OTHERS, WAITS_FOR_RETRY, Watch,
+    Address, Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRecord, JobRef, JobStatus, JobTask, JobView, MAX_WAIT,
+    Message, RecordsAnswer, RecordsQuery, RequestId, ResultQuery, WAITS_FOR_OTHERS, WAITS_FOR_RETRY, Watch,
 };
 
 use super::ask::{AskError, Conversation, PAUSES, Reply, accept, ask, unexpected};
 use super::connection::ConnectionError;
 use super::failover::{Next, Search, Submission, is_standby};
 use super::masters::AWAY;
-use super::question::Answer;
+use super::question::{Answer, question};
+use super::silence::Silence;
 
 /// If the job has not started after this time, the user is told why.
 const TOLD_AFTER: Duration = Duration::from_secs(2);
@@ -25,7 +26,18 @@ const REASON: &str = "reason";
 /// or if the master does not answer.
 pub fn nobody_offers(talk: &mut dyn Conversation, job: &JobId) -> Option<String> {
     let reply = ask(talk, status_query(JobRef::Id(job.clone()), None), Duration::ZERO).ok()?;
-    no_worker_note(&JobAnswer::of(reply.message.body)?.job)
+    let job = JobAnswer::of(reply.message.body)?.job;
+    let note = no_worker_note(&job)?;
+    talk.note_told(job.reason.as_deref()?);
+    Some(note)
+}
+
+/// The record of a job, in the form that `query` asks for. `None` if the master does not give it.
+pub fn record_of(talk: &mut dyn Conversation, job: &JobId, mut query: RecordsQuery) -> Option<JobRecord> {
+    query.job_id = Some(job.clone());
+    let (_, page) = question::<RecordsAnswer>(talk, Body::Records(Box::new(query)), Duration::ZERO).ok()?;
+    // An older master ignores `JOB_ID`.
+    page.jobs.into_iter().find(|record| record.view.job_id == *job)
 }
 
 /// A query for the state of a job, without its output. The node may delay the answer by `wait` until the job ends.
@@ -45,6 +57,9 @@ fn no_worker_note(job: &JobView) -> Option<String> {
         .then(|| format!("{}; the job is kept until one comes", printable(why)))
 }
 
+/// Takes the id of an accepted job, and the master that has it.
+pub type OnAccepted<'a> = dyn FnMut(&JobId, &Address) + 'a;
+
 /// Settings for waiting.
 pub struct Waiting<'a> {
     /// Time limit; `None` waits until the job has ended.
@@ -54,7 +69,7 @@ pub struct Waiting<'a> {
     /// Receives the output of the job.
     pub print: &'a mut dyn FnMut(&JobOutput),
     /// Called once with the id of a submitted job when the job is accepted.
-    pub told: Option<&'a mut dyn FnMut(&JobId)>,
+    pub told: Option<&'a mut OnAccepted<'a>>,
     /// Pauses for this time.
     pub pause: &'a mut dyn FnMut(Duration),
     /// Tells the user why the job has not started yet.
@@ -113,7 +128,7 @@ impl Waiting<'_> {
                     Some(job) => follow(talk, &job, &error, &mut seen),
                     None => match submission.after(talk, &error) {
                         Next::Accepted(job) => {
-                            self.accepted(&job, &mut seen);
+                            self.accepted(&job, talk.address(), &mut seen);
                             Some(asked.clone())
                         }
                         Next::Repeat if away < AWAY && !self.is_over() => Some(asked.clone()),
@@ -143,9 +158,9 @@ impl Waiting<'_> {
     }
 
     /// Notes that a master has the job.
-    fn accepted(&mut self, job: &JobView, seen: &mut Seen) {
+    fn accepted(&mut self, job: &JobView, master: &Address, seen: &mut Seen) {
         if let Some(told) = self.told.take() {
-            told(&job.job_id);
+            told(&job.job_id, master);
         }
         seen.job = Some(job.job_id.clone());
         seen.last = Some(job.clone());
@@ -196,13 +211,18 @@ impl Waiting<'_> {
         let deadline = Instant::now() + wait.unwrap_or_default() + talk.patience();
         let mut told_reason = false;
         let mut last_reason = None;
+        let mut silence = Silence::new(self.tell);
         loop {
             let reply = match &job {
-                Some(job) => talk.attend(job, deadline)?,
+                Some(job) => talk.attend(job, deadline, &mut silence)?,
                 None => talk.receive(Some(deadline))?,
             };
             if let Body::JobAnswer(answer) = &reply.message.body {
-                self.accepted(&answer.job, seen);
+                // The late answer of an earlier wait must not decide which job is asked for on the next connection.
+                if reply.message.id.is_some() && matches!(&job, Some(JobRef::Id(id)) if *id != answer.job.job_id) {
+                    continue;
+                }
+                self.accepted(&answer.job, talk.address(), seen);
                 seen.is_back = true;
             }
             if reply.message.id.as_ref().is_some_and(|id| id.as_str() == REASON) {
@@ -215,6 +235,7 @@ impl Waiting<'_> {
                     let is_failure = reason.starts_with(WAITS_FOR_RETRY);
                     let before = last_reason.replace(reason.clone());
                     if before.is_none_or(|before| is_failure && before != *reason) {
+                        talk.note_told(reason);
                         (self.tell)(&format!("job {} {}", answer.job.job_id, printable(reason)));
                     }
                     if is_failure || reason.starts_with(WAITS_FOR_OTHERS) {
@@ -237,6 +258,7 @@ impl Waiting<'_> {
                 Body::JobAnswer(answer) if beside.is_some() && answer.task == JobTask::Result => {
                     if let Some(note) = no_worker_note(&answer.job) {
                         told_reason = true;
+                        talk.note_told(answer.job.reason.as_deref().unwrap_or_default());
                         (self.tell)(&format!("note: {note}"));
                     }
                 }
@@ -319,7 +341,7 @@ mod tests {
     #[test]
     fn the_id_is_reported_even_if_the_end_of_the_job_is_the_first_answer() {
         let mut ids = Vec::new();
-        let mut told = |id: &JobId| ids.push(id.clone());
+        let mut told = |id: &JobId, _: &Address| ids.push(id.clone());
         let mut waiting = Waiting {
             until: None,
             output: Watch::No,
@@ -400,8 +422,8 @@ mod tests {
             let mut script = Script::new("a:1", [Act::Say(beside), printed("x"), answer(JobStatus::Ok)]);
             let seen = std::cell::RefCell::new(String::new());
             let mut print = |output: &JobOutput| seen.borrow_mut().push_str(str::from_utf8(&output.data).unwrap());
-            let mut told = |id: &JobId| *seen.borrow_mut() += &format!("told {id}, ");
-            let told = Some(&mut told as &mut dyn FnMut(&JobId));
+            let mut told = |id: &JobId, _: &Address| *seen.borrow_mut() += &format!("told {id}, ");
+            let told = Some(&mut told as &mut OnAccepted<'_>);
             let pause = &mut |_| ();
             let mut waiting =
                 Waiting { until: None, output: Watch::Bytes, print: &mut print, told, pause, tell: |_| {} };

@@ -42,6 +42,9 @@ pub struct Workspace {
     pub root: PathBuf,
     /// The size of the largest file that the master takes.
     pub(super) max_bytes: u64,
+    /// How much of the time limit the inputs have taken to arrive.
+    #[doc(hidden)]
+    pub time_spent: OnceLock<Duration>,
     files: OnceLock<JobFiles>,
     has_spilled: AtomicBool,
     #[doc(hidden)]
@@ -57,6 +60,7 @@ impl Workspace {
         Workspace {
             root,
             max_bytes,
+            time_spent: OnceLock::new(),
             files: OnceLock::new(),
             has_spilled: AtomicBool::new(false),
             checkpoint: None,

@@ -21,7 +21,7 @@ use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_wire::needs::Allotment;
 use mutirao_wire::{
     Attempt, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName, StatusAck,
-    Watch, WorkerStatus,
+    Watch, WorkerStatus, abridge,
 };
 
 use super::bookings::Bookings;
@@ -225,6 +225,10 @@ impl Jobs {
         Ended::Nothing
     }
 
+    pub(super) fn is_job(&self, run: RunId) -> bool {
+        self.runs.contains_key(&run)
+    }
+
     /// The attempt of this run, if it belongs to a job or a call.
     pub(super) fn attempt_of(&self, run: RunId) -> Option<&Attempt> {
         self.runs.get(&run).or_else(|| self.calls.get(&run).and_then(|call| call.attempt.as_ref()))
@@ -401,7 +405,7 @@ impl Jobs {
             }
             Outcome::Ok(result) => (true, Some(result), None, false),
             Outcome::Failed { detail, result, retry } => {
-                let detail = detail.chars().take(MAX_DETAIL).collect();
+                let detail = if detail.chars().count() > MAX_DETAIL { abridge(&detail, MAX_DETAIL) } else { detail };
                 (false, result.filter(|json| !too_long(json)), Some(detail), retry)
             }
         };

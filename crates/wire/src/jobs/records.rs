@@ -40,6 +40,8 @@ declare! {
         pub job_id: Option<JobId> = "JOB_ID",
         /// `NEWEST`: at most this many jobs, 1 to 100, newest first, and without results of more than 2 KiB.
         pub newest: Option<u32> = "NEWEST" as Within<1, { JOBS_PAGE as u64 }>,
+        /// `OUTPUT`: the `RESULT` of a running command is the end of what its attempt has printed so far.
+        pub output: bool = "OUTPUT" as Sparse,
     }
 
     /// Everything that a master knows about a job.
@@ -57,6 +59,8 @@ declare! {
         pub key: Option<String> = "KEY",
         /// `PRIORITY`.
         pub priority: u32 = "PRIORITY",
+        /// `TIMEOUT_MS`: the time limit of one attempt. Older masters leave it out.
+        pub timeout: Option<Duration> = "TIMEOUT_MS",
         /// Its options.
         pub options: JobOptions = "" as Flat,
         /// `WORKER_NAME`, if it is known.
@@ -69,7 +73,7 @@ declare! {
         pub exit: Option<u32> = "EXIT",
         /// `CPU_MS`: the CPU time of a command's processes in the attempt that has ended the job.
         pub cpu: Option<Duration> = "CPU_MS",
-        /// `PEAK_MEMORY`: the most memory that they had at one time, in bytes.
+        /// `PEAK_MEMORY`: the most memory that they were seen to have at one time, in bytes. It is a lower bound.
         pub peak_memory: Option<u64> = "PEAK_MEMORY",
         /// `PAST`: how long and why the job waited, and why an earlier attempt failed.
         pub past: Option<String> = "PAST" as Sentence<600>,
