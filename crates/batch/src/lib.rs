@@ -12,6 +12,7 @@
 //! ```
 
 pub mod exchange;
+mod failing;
 pub mod fields;
 pub mod inputs;
 pub mod job_file;

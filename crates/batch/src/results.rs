@@ -134,6 +134,7 @@ pub fn results<T>(
     let mut held = Vec::<usize>::new();
     let mut arrived = Instant::now();
     let mut late_failures = 0;
+    let mut failing = crate::failing::Failing::default();
     let mut told_away = Vec::new();
     let mut silence = Silence { since: Instant::now(), free: None, told: None };
     loop {
@@ -142,6 +143,7 @@ pub fn results<T>(
             let Some(job) = jobs.next(asked.is_empty()).map_err(ResultsError::Jobs)? else { break };
             asked.insert(exchange.jobs.add(), job);
         }
+        failing.tell(&exchange.client, asked.is_empty());
         if asked.is_empty() {
             return Ok(tally);
         }
@@ -170,6 +172,7 @@ pub fn results<T>(
                         status if status.is_ended() => tally.failed += 1,
                         _ => tally.unfinished += 1,
                     }
+                    failing.note(&answer.job);
                     ended = answer.job.status.is_ended();
                     (answer.job.status.as_str(), Some(&answer.job), answer.job.reason.as_deref())
                 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
+use mutirao_wire::FailingAnswer;
 use mutirao_wire::apps::{AppChanged, AppLines, AppsAnswer};
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer};
 use mutirao_wire::shared::{Entry, KeyPage, Published};
@@ -31,7 +32,7 @@ macro_rules! answers {
     )*};
 }
 answers! {
-    DiskAnswer: DiskAnswer, MembersAnswer: MembersAnswer,
+    DiskAnswer: DiskAnswer, FailingAnswer: FailingAnswer, MembersAnswer: MembersAnswer,
     DoctorAnswer: DoctorAnswer, AppsAnswer: FleetAnswer, AppChanged: FleetChanged, AppLines: FleetLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,

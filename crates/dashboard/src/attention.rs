@@ -7,7 +7,7 @@ use mutirao_wire::doctor::{FULL_BELOW, LOW_BELOW};
 use mutirao_wire::expiry::{CredentialKind, Lifetime, Urgency};
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{ElectAnswer, JobView, quote};
+use mutirao_wire::{ElectAnswer, FailingWorker, JobView, quote};
 
 use super::survey::Findings;
 use super::{Concern, LOST, Master, State, key_of};
@@ -47,7 +47,7 @@ pub(super) fn add(state: &mut State, surveys: &[(String, &Findings)]) {
             missed_voters.extend(missing.into_iter().map(|(key, _)| key));
         }
         own.extend(disk(master, findings).map(|concern| (Kind::Disk, key.clone(), concern)));
-        own.extend(full_worker(master, findings).map(|concern| (Kind::Worker, key.clone(), concern)));
+        own.extend(findings.failing.iter().map(|it| (Kind::Worker, key_of(it.worker.as_str()), failing(it))));
         for lifetime in findings.credentials.iter().filter(|it| it.urgency(state.now) >= Urgency::Soon) {
             let subject = format!("{} {}", lifetime.kind.as_str(), lifetime.holder);
             own.push((Kind::Credential, subject, expiry(lifetime, state.now)));
@@ -106,10 +106,9 @@ fn disk(master: &Master, findings: &Findings) -> Option<Concern> {
     Some(Concern { urgent, ..concern(text, remedy, "doctor".into(), String::new()) })
 }
 
-fn full_worker(master: &Master, findings: &Findings) -> Option<Concern> {
-    findings.disk.as_ref().filter(|disk| disk.worker_is_full)?;
-    let text = format!("A worker of {} hands jobs back, because its disk is full", master.name);
-    Some(concern(text, "Free some space there, then check", "doctor".into(), String::new()))
+fn failing(FailingWorker { name, reason, .. }: &FailingWorker) -> Concern {
+    let text = format!("Worker {}", quote(reason.trim_start_matches("worker "), 500));
+    concern(text, "Repair it, then", about("member", "resume", name), String::new())
 }
 
 fn expiry(lifetime: &Lifetime, now: u64) -> Concern {

@@ -14,8 +14,8 @@ use mutirao_wire::doctor::{DiskAnswer, DiskQuery};
 use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
 use mutirao_wire::shared::{KeyPage, Keys, RUN_PREFIX, Read, SCHEDULE_PREFIX, Version};
 use mutirao_wire::{
-    BatchView, Body, DRAIN_PREFIX, ElectAnswer, ErrorCode, JobStatus, JobView, JobsQuery, NamesQuery, QueueView,
-    ServiceName, StatsAnswer, literal,
+    BatchView, Body, DRAIN_PREFIX, ElectAnswer, ErrorCode, FailingQuery, FailingWorker, JobStatus, JobView, JobsQuery,
+    NamesQuery, QueueView, ServiceName, StatsAnswer, literal,
 };
 use serde_json::Value;
 
@@ -42,6 +42,7 @@ pub(super) struct Findings {
     pub(super) stuck: Vec<JobView>,
     pub(super) group: Option<ElectAnswer>,
     pub(super) disk: Option<DiskAnswer>,
+    pub(super) failing: Vec<FailingWorker>,
     pub(super) credentials: Vec<Lifetime>,
     /// As they were last told. They cannot be asked for without a majority.
     pub(super) apps: Option<Vec<AppView>>,
@@ -75,6 +76,7 @@ impl Survey {
             Body::Batches(Box::default()),
             Body::Queues(Box::default()),
             Body::Stats,
+            Body::Failing(Box::new(FailingQuery { failing: true })),
             Body::Disk(Box::new(DiskQuery { disk: true })),
             Body::Expiry(Box::new(ExpiryQuery { expiry: true, own: Vec::new() })),
         ]);
@@ -123,7 +125,8 @@ impl Survey {
                 let last = append(&mut found.queues, page.queues, page.more);
                 self.requests.extend(last.map(|last| Body::Queues(after(&last.name))));
             }
-            (_, Body::StatsAnswer(stats)) => self.requests.extend(probes(*stats)),
+            (_, Body::FailingAnswer(answer)) => found.failing = answer.workers,
+            (Body::Stats, Body::StatsAnswer(stats)) => self.requests.extend(probes(*stats)),
             (_, Body::JobsAnswer(page)) => found.stuck.extend(page.jobs.into_iter().flatten().find(is_stuck)),
             (_, Body::DiskAnswer(disk)) => found.disk = Some(*disk),
             (_, Body::ExpiryAnswer(answer)) => found.credentials = answer.credentials,

@@ -41,6 +41,7 @@ impl Cluster {
                 json!({"SCORE": 0, "HOT": true, "CAPACITY": 9, "RELEASE": 5, "HOLD_MS": 0, "CPU_THRESHOLD": 0})
             }
             Body::Workers { .. } => json!({"WORKERS": own["WORKERS"].as_array().unwrap_or(&Vec::new())}),
+            Body::Failing(_) if own["FAILING"].is_object() => own["FAILING"].clone(),
             Body::Disk(_) => own["DISK"].clone(),
             Body::Expiry(_) => own["EXPIRY"].clone(),
             Body::Keys(query) => {
@@ -174,13 +175,16 @@ fn each_trouble_is_one_sentence_with_its_command_and_the_most_pressing_is_first(
 }
 
 #[test]
-fn disks_without_room_for_files_are_concerns() {
+fn a_disk_without_room_for_files_and_a_failing_worker_are_concerns() {
     let cluster = &mut Cluster::of(json!({
-        "a": {"DISK": {"WRITES": true, "FREE_BYTES": 1 << 30, "FILES_WAIT": true, "WORKER_IS_FULL": true}},
+        "a": {
+            "DISK": {"WRITES": true, "FREE_BYTES": 1 << 30, "FILES_WAIT": true},
+            "FAILING": {"WORKERS": [{"WORKER_UUID": "w", "NAME": "desk", "REASON": "worker desk failed 3 jobs: no ink"}]},
+        },
     }));
     let expected = [
         "The disk of a has no room for files, so jobs wait | doctor",
-        "A worker of a hands jobs back, because its disk is full | doctor",
+        "Worker desk failed 3 jobs: no ink | member resume desk",
     ];
     assert_eq!(cluster.concerns(), expected);
 }

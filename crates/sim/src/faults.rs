@@ -210,6 +210,10 @@ impl World {
 
     /// Ends a node that was told to stop. Its last messages are delivered before its sockets close.
     pub(super) fn leave(&mut self, host: Host) -> Check {
+        let machine = &mut self.machines[host];
+        if machine.guests.is_some() {
+            machine.guests = machine.node().map(|node| node.kept_guests());
+        }
         for conn in self.context.network.conns_of(host) {
             self.context.close(host, conn);
         }

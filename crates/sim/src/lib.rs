@@ -25,7 +25,7 @@
 //! `membership`, `values` and `drains`. So do lent `slots`, which also have some worlds of loans to themselves.
 //! Half of those add `needs`.
 //! Only `gossip` runs that one machine without a node, to measure large clusters. `scale` measures lending with whole
-//! nodes.
+//! nodes, and `help` compares a batch among broken helpers with the same batch alone.
 //!
 //! The same seed gives the same run: [`Report::trace`] is a hash of everything that every node did.
 
@@ -43,6 +43,8 @@ mod executor;
 mod faults;
 mod foreign;
 pub mod gossip;
+#[cfg(test)]
+mod help;
 mod host;
 mod jobs;
 mod loans;

@@ -76,6 +76,8 @@ pub(super) struct Machine {
     /// The stored book of generation 2026/2, and the one that is being written.
     pub(super) book: Book,
     pub(super) next_book: Option<Book>,
+    /// The guest jobs that a master has stored at its last stop. `None`: it stores none, and hands them back instead.
+    pub(super) guests: Option<Vec<mutirao_wire::slots::KeptGuest>>,
     pub(super) executor: Executor,
     /// The processes of apps, by the life in which they were started and their number.
     pub(super) instances: SortedMap<(u64, u64), crate::apps::Instance>,
@@ -102,6 +104,7 @@ impl Machine {
             lineage: Lineage::default(),
             book: Book::default(),
             next_book: None,
+            guests: None,
             executor: Executor::default(),
             instances: SortedMap::new(),
             stops_in: 0,
@@ -175,7 +178,7 @@ impl Machine {
     }
 
     /// Creates the node of this machine, restored from its disk.
-    fn node_from_disk(&self, host: Host, context: &mut Context) -> Result<Core, String> {
+    fn node_from_disk(&mut self, host: Host, context: &mut Context) -> Result<Core, String> {
         let Context { plan, dice, now, .. } = context;
         let at = |hosts: &[Host]| -> Vec<Address> { hosts.iter().map(|host| Address::of(address(*host))).collect() };
         let mut config = Config {
@@ -231,6 +234,13 @@ impl Machine {
         if let Some(slots) = plan.slots.config(host) {
             startup.slots(slots);
         }
+        if let Some(guests) = &mut self.guests {
+            startup.guests(std::mem::take(guests));
+        }
+        // Simulated machines that run commands trust each other, like nodes with a secret.
+        if plan.kind == super::Kind::Fleet || plan.slots.services.values().any(|it| it.contains(&"shell")) {
+            startup.protected(true);
+        }
         if let Some(agreement) = agreement {
             let mut entropy = [0; 32];
             entropy.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&dice.next().to_be_bytes()));
@@ -238,8 +248,6 @@ impl Machine {
             startup.snapshot_every(agreement.snapshot_every);
         }
         if plan.kind == super::Kind::Fleet {
-            // Simulated machines trust each other, like nodes with a secret.
-            startup.protected(true);
             let number = |life: u64| (host as u64) << 32 | life;
             // A third of the workers have no state directory, and so know no earlier start.
             let follows =

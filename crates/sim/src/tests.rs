@@ -262,3 +262,14 @@ fn a_job_that_never_gets_its_turn_is_noticed() {
     let recovery = Duration::from_secs(60);
     assert_noticed("has what it needs", |seed| Plan { tamper: Some(enlarge), recovery, ..labs_with_needs(seed) });
 }
+
+/// So many seeds from 0, or only that of `MUTIRAO_SIM_SEED`.
+pub(crate) fn seeds(count: u64) -> std::ops::RangeInclusive<u64> {
+    match std::env::var("MUTIRAO_SIM_SEED") {
+        Ok(text) => {
+            let seed = text.parse().expect("MUTIRAO_SIM_SEED is a number");
+            seed..=seed
+        }
+        Err(_) => 0..=count - 1,
+    }
+}

@@ -61,6 +61,8 @@ pub(super) struct World {
     pub(super) machines: Vec<Machine>,
     /// Collects the observations for a scenario.
     pub(super) watched: Option<Vec<(Host, Observation)>>,
+    /// Collects the orders to start and stop runs, for a driver that plays the executors itself.
+    pub(super) run_orders: Option<Vec<(Host, Output)>>,
     done: bool,
 }
 
@@ -69,7 +71,7 @@ impl World {
         let mut context = Context::new(plan);
         let Context { plan, dice, .. } = &mut context;
         let machines = (0..plan.programs.len()).map(|host| Machine::new(host, plan, dice)).collect();
-        World { context, machines, watched: None, done: false }
+        World { context, machines, watched: None, run_orders: None, done: false }
     }
 
     /// Schedules the first steps.
@@ -252,6 +254,10 @@ impl World {
 
     fn perform_basic(&mut self, host: Host, request: Output) -> Check {
         self.context.note(&request);
+        if let (Some(orders), Output::Start(_) | Output::StopRun { .. }) = (&mut self.run_orders, &request) {
+            orders.push((host, request));
+            return Ok(());
+        }
         match request {
             Output::Write { write, .. } if self.context.plan.jobs.count == 0 => {
                 Err(format!("master {host} has no jobs, but requests {write:?}"))

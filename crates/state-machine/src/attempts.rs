@@ -1,5 +1,7 @@
 //! What the queue, the farm and the slots tell each other about the start and the loss of an attempt.
 
+use mutirao_wire::ServerId;
+
 /// What the order for an attempt waits for before it may go to its worker. The default waits for nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Gate {
@@ -22,6 +24,10 @@ impl Gate {
 pub enum Loss {
     /// Its worker was needed elsewhere, or never got the order. The attempt does not count.
     TakenAway,
+    /// The owner of its borrowed slot has stopped it for a job of its own. The attempt does not count.
+    Recalled,
+    /// The lender of its slot is gone, or has come back without it. The attempt does not count.
+    Vanished,
     /// Its worker has refused it, or has stopped it and said goodbye. The attempt does not count, unless that has
     /// happened so often that the job must be the cause.
     HandedBack,
@@ -47,4 +53,41 @@ pub enum Process {
     New,
     /// It last worked for another master, and may have been restarted before that.
     Moved,
+}
+
+/// Which workers a job may use, after what has happened to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Reach {
+    /// All that are not avoided for such jobs.
+    Anywhere,
+    /// A worker could not start it. It skips those that could not start any such job of late.
+    Unstarted,
+    /// It has failed. Only a worker will do that can show whether the job was to blame.
+    Undecided,
+    /// It was lost or recalled too often, and stays on workers of its own master.
+    Home,
+}
+
+impl Reach {
+    /// In the order of this enum.
+    pub const ALL: [Reach; 4] = [Reach::Anywhere, Reach::Unstarted, Reach::Undecided, Reach::Home];
+}
+
+/// Knows on which workers some jobs have failed.
+pub trait Admission: std::fmt::Debug {
+    /// Whether a job with this reach may start on a worker.
+    fn admits(&self, reach: Reach, worker: &ServerId, is_borrowed: bool) -> bool;
+}
+
+/// The workers that may get the jobs of one lane.
+#[derive(Clone, Copy, Debug)]
+pub struct Filter<'a> {
+    pub admission: &'a dyn Admission,
+    pub reach: Reach,
+}
+
+impl Filter<'_> {
+    pub fn admits(&self, worker: &ServerId, is_borrowed: bool) -> bool {
+        self.admission.admits(self.reach, worker, is_borrowed)
+    }
 }

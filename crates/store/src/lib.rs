@@ -13,6 +13,7 @@
 //!       revoked.json                          tokens that are no longer accepted
 //!       peers.json                            which master has answered at each address of `--peer`
 //!       favours.json                          slot time lent to and borrowed from each other master
+//!       guests.json                           the jobs of other masters that go on through a restart
 //!       reserve                               disk space kept for a start on a full disk
 //!       converting/                           the copy that a conversion makes; see `seal`
 //!       replaced-N/, former/                  what a restore has replaced; see `backup`
@@ -40,6 +41,7 @@ mod error;
 pub mod favours;
 pub mod files;
 pub mod group;
+pub mod guests;
 pub mod history;
 mod identity;
 pub mod jobs;

@@ -152,6 +152,12 @@ cloned_once! {
         Stats,
         /// `STATS` / `OK`: these figures.
         StatsAnswer(Box<StatsAnswer>),
+        /// `STATS` with `FAILING`: on which workers do jobs fail? The receiver answers [`Body::FailingAnswer`].
+        #[doc(hidden)]
+        Failing(Box<crate::FailingQuery>),
+        /// `STATS` / `OK`: these workers. Nobody answers.
+        #[doc(hidden)]
+        FailingAnswer(Box<crate::FailingAnswer>),
         /// `TIMELINE`: when did attempts run, and where? A master answers [`Body::TimelineAnswer`].
         #[doc(hidden)]
         Timeline(Box<crate::timeline::TimelineQuery>),
@@ -520,7 +526,9 @@ tasks! {
         tell QueuesAnswer(answer);
     }
     "STATS" Typed {
+        ask Failing(query if "FAILING") needs Read;
         ask Stats {} needs Read;
+        tell FailingAnswer(answer) if "WORKERS";
         tell StatsAnswer(answer);
     }
     "TIMELINE" Typed {

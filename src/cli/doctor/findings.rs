@@ -172,6 +172,11 @@ pub(super) fn disks_of_workers(disk: &DiskAnswer) -> Option<Finding> {
     disk.worker_is_full.then(|| problem("a worker hands jobs back, because its disk is full", solution))
 }
 
+/// A worker on which jobs fail, as its master describes it.
+pub(super) fn failing(reason: String) -> Finding {
+    warning(reason, "repair that machine; `node member resume NAME` then tries it again at once")
+}
+
 /// A finding for each credential that must be renewed, or else one for the next that expires. `now`: seconds since
 /// 1970.
 pub(super) fn expiry(lifetimes: &[Lifetime], now: u64) -> Vec<Finding> {

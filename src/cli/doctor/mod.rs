@@ -152,11 +152,7 @@ impl Doctor {
     /// to tell.
     fn check_expiry(&self, named: &Address, peer: Option<&NodeEntry>) {
         let at = peer.map_or(named, |peer| &peer.address);
-        let id =
-            peer.and_then(|peer| peer.server_id.as_ref()).map(|id| utf8_percent_encode(id.as_str(), NON_ALPHANUMERIC));
-        let target = format!("/tasks/doctor?expiry=true{}", id.map(|id| format!("&at={id}")).unwrap_or_default());
-        let mut talk = Connection::new(named.clone(), self.wait).showing(credentials::current());
-        let line = talk.post::<Value>(&target, &json!({})).ok().map(|answer| answer.to_string()).or_else(|| {
+        let line = self.ask_through(named, peer, "doctor?expiry=true").or_else(|| {
             let is_in_reach = !at.is_loopback() || named.is_loopback();
             is_in_reach.then(|| self.connect_without_token(at).ask(r#"{"TASK":"DOCTOR","EXPIRY":true}"#).ok())?
         });
@@ -164,6 +160,25 @@ impl Doctor {
             let found = findings::expiry(&answer.credentials, wall_clock().as_secs());
             for finding in found.into_iter().filter(|it| peer.is_none() || it.level != Level::Ok) {
                 self.report(at, "expiry", finding);
+            }
+        }
+    }
+
+    /// Asks the node `named` with the user's token, or lets it pass the question on to its `peer`. Returns the answer.
+    fn ask_through(&self, named: &Address, peer: Option<&NodeEntry>, question: &str) -> Option<String> {
+        let id =
+            peer.and_then(|peer| peer.server_id.as_ref()).map(|id| utf8_percent_encode(id.as_str(), NON_ALPHANUMERIC));
+        let target = format!("/tasks/{question}{}", id.map(|id| format!("&at={id}")).unwrap_or_default());
+        let mut talk = Connection::new(named.clone(), self.wait).showing(credentials::current());
+        talk.post::<Value>(&target, &json!({})).ok().map(|answer| answer.to_string())
+    }
+
+    /// Reports the workers on which the jobs of the master `named` fail, or those of its `peer`.
+    fn check_workers(&self, named: &Address, peer: Option<&NodeEntry>) {
+        let answer = self.ask_through(named, peer, "stats?failing=true").map(|line| decode(line.as_bytes()));
+        if let Some(Ok(Message { body: Body::FailingAnswer(answer), .. })) = answer {
+            for worker in answer.workers {
+                self.report(peer.map_or(named, |peer| &peer.address), "workers", findings::failing(worker.reason));
             }
         }
     }
@@ -195,7 +210,10 @@ impl Doctor {
         let asked = alive.take(if sample == 0 { 0 } else { MAX_PASSED_ON }).cloned();
         for peer in asked.map(Some).chain([None]) {
             let at = at.clone();
-            self.spawn(move |doctor| doctor.check_expiry(&at, peer.as_ref()));
+            self.spawn(move |doctor| {
+                doctor.check_expiry(&at, peer.as_ref());
+                doctor.check_workers(&at, peer.as_ref());
+            });
         }
         for peer in peers.into_iter().take(sample) {
             let node = node.clone();

@@ -10,7 +10,9 @@ use mutirao_client::connection::Connection;
 use mutirao_client::question::{Told, farm, question};
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text::printable;
-use mutirao_wire::{Address, Body, Control, ControlAction, ControlAnswer, LoanState, ServerId};
+use mutirao_wire::{
+    Address, Body, Control, ControlAction, ControlAnswer, FailingAnswer, FailingQuery, LoanState, ServerId,
+};
 
 use crate::cli::everywhere::{Scope, gather};
 use crate::cli::node_args::{Named, RequestArgs, ToArgs};
@@ -50,7 +52,7 @@ pub(crate) enum ControlCommand {
               default_missing_value = WaitLimit::FOR_EVER)]
         wait: Option<WaitLimit>,
     },
-    /// Put a drained worker or master back into service
+    /// Put a drained worker or master back into service, or try a worker again on which jobs have failed
     #[command(mut_arg("worker", |arg| arg.value_name("WORKER|MASTER")))]
     Resume(ControlArgs),
     /// `loan end`.
@@ -76,6 +78,7 @@ pub(crate) fn run(command: ControlCommand) -> u8 {
         ControlCommand::Release(args) => (ControlAction::Release, args, None),
     };
     let mut to = request.to;
+    let retried = (action == ControlAction::Resume && !scope.local).then(|| try_again(&to, &worker)).flatten();
     if !scope.local {
         match locate(&to, action, &worker) {
             Ok(Some((master, id))) => {
@@ -86,13 +89,24 @@ pub(crate) fn run(command: ControlCommand) -> u8 {
             Err(error) => return exit::error(exit::FAILURE, error),
         }
     }
-    let mut outcome = ask(&mut to.open(), action, &worker);
+    let mut outcome = ask(&mut to.open(), action, &worker).or_else(|error| retried.ok_or(error));
     if let Some(WaitLimit(limit)) = wait {
         outcome = outcome.and_then(|(_, answer)| await_safety(&to, answer, limit));
     }
     let is_late = wait.is_some() && outcome.as_ref().is_ok_and(|(_, answer)| !answer.safe);
     let shown = CommandOutput::answer(outcome, Form::here(request.json), |answer| printable(&answer.detail));
     CommandOutput { code: if is_late { exit::UNFINISHED } else { shown.code }, ..shown }.print()
+}
+
+/// Resumes a worker at each master whose jobs have failed there, because each judges it by itself. Returns one answer.
+fn try_again(to: &ToArgs, word: &ServerId) -> Option<Told<ControlAnswer>> {
+    let resume = |talk: &mut Connection| {
+        let query = Body::Failing(Box::new(FailingQuery { failing: true }));
+        let (_, failing) = question::<FailingAnswer>(talk, query, Duration::ZERO)?;
+        let named = failing.workers.iter().find(|it| it.is_called(word.as_str()));
+        named.map(|it| ask(talk, ControlAction::Resume, &it.worker)).transpose()
+    };
+    gather(&to.join().ok()?, resume).ok()?.found.into_iter().find_map(|part| part.answer)
 }
 
 /// Finds the worker that a word means, and the master to ask about it. `None` if it is no worker of a master that

@@ -76,7 +76,7 @@ fn a_job_whose_program_or_directory_is_only_at_home_does_not_fail_next_door() {
         let job = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "ATTEMPTS": 1, "BATCH": format!("b{batch}")});
         jobs.push(pair.alpha.ask(&job)["JOB_ID"].as_str().unwrap().to_owned());
     }
-    jobs.iter().for_each(|job| wait_why(&pair.alpha, job, "b1 gets no more such jobs"));
+    jobs.iter().for_each(|job| wait_why(&pair.alpha, job, "worker b1 of beta could not start 1 job of batch"));
     let _own = worker_in(&home, &pair.alpha, "a1", "1");
     let attempts: Vec<Value> =
         jobs.iter().map(|job| pair.alpha.result(job)).map(|it| json!([it["STATUS"], it["ATTEMPT"]])).collect();
@@ -173,10 +173,52 @@ fn an_owner_whose_worker_is_lent_whole_says_to_whom() {
 }
 
 #[test]
-fn an_owner_that_stops_hands_its_guest_jobs_back_at_once() {
-    let pair = Pair::start(1, &["--timeout", "600"]);
-    let job = pair.gated(&pair.alpha, "guest");
-    pair.wait_starts("guest", 1);
+fn guest_jobs_go_on_through_an_orderly_restart_of_either_master() {
+    let mut pair = Pair::start(2, &["--timeout", "600"]);
+    let names = ["ends-meanwhile", "ends-later"];
+    let jobs = names.map(|name| pair.gated(&pair.alpha, name));
+    names.iter().for_each(|name| pair.wait_starts(name, 1));
+    pair.alpha.node.process.signal(Signal::TERM);
+    pair.alpha.node.process.wait();
+    pair.alpha.crash();
+    wait_until("alpha to find its jobs", || pair.alpha.ask(&json!({"TASK": "LOANS"}))["BORROWED"] == 1);
     pair.beta.node.process.signal(Signal::TERM);
-    wait_why(&pair.alpha, &job, "which does not count: the owner of the worker stops");
+    pair.beta.node.process.wait();
+    pair.open("ends-meanwhile");
+    pair.beta.crash();
+    for (name, job) in names.iter().zip(&jobs) {
+        pair.open(name);
+        assert_eq!((&pair.alpha.result(job)["STATUS"], pair.starts(name)), (&json!("OK"), 1), "{name}");
+    }
+}
+
+#[test]
+fn a_job_that_was_recalled_twice_waits_for_its_own_farm_or_else_pauses() {
+    for (has_home, reason) in [(true, "it stays on workers of this master"), (false, "it was recalled 2 times")] {
+        let pair = Pair::start(1, &["--grace", "0.1"]);
+        let _own = has_home.then(|| {
+            let own = worker_in(&pair.place, &pair.alpha, "a1", "1");
+            pair.alpha.ask(&json!({"TASK": "SUBMIT", "SERVICE": "sleep", "PARAMS": {"ms": 600_000}, "LOCAL": true}));
+            pair.alpha.wait_worker("a1", "BUSY");
+            own
+        });
+        let guest = pair.gated(&pair.alpha, "guest");
+        for nth in 1..=2 {
+            pair.wait_starts("guest", nth);
+            pair.beta.result(&pair.beta.submit("sleep", json!({"ms": 1})));
+        }
+        wait_why(&pair.alpha, &guest, reason);
+    }
+}
+
+#[test]
+fn a_job_with_which_three_lenders_have_vanished_is_buried_if_it_cannot_run_at_home() {
+    let mut pair = Pair::start(1, &[]);
+    let guest = pair.gated(&pair.alpha, "guest");
+    for nth in 1..=3 {
+        pair.wait_starts("guest", nth);
+        pair.beta.crash();
+    }
+    wait_why(&pair.alpha, &guest, "3 lenders have vanished while they ran it");
+    assert_eq!(pair.alpha.result(&guest)["STATUS"], "BURIED");
 }

@@ -40,6 +40,13 @@ impl Operator<'_> {
     /// Serves CONTROL. Only the check of this master itself is left to the caller, because that needs its next steps
     /// of retiring first: pass what is returned to [`Operator::answer_check`].
     pub(super) fn control(&mut self, reply: &Reply, control: &Control, now: Time) -> Option<Check> {
+        if control.action == ControlAction::Resume
+            && let Some(answer) = self.try_again(&control.worker, now).filter(|it| !self.farm.is_drained(&it.worker))
+        {
+            self.comm.decisions.note(answer.worker.to_string(), answer.detail.clone(), now);
+            self.comm.answer_control(reply, Box::new(answer), None);
+            return None;
+        }
         let (id, target) = self.find_target(control, now).map_err(|error| self.comm.reply_error(reply, error)).ok()?;
         let (mark, address) = match target {
             Target::Worker => (self.mark_of_worker(&id), None),
@@ -92,6 +99,19 @@ impl Operator<'_> {
             _ => self.comm.answer_control(reply, answer, None),
         }
         None
+    }
+
+    /// Forgets the failures of the own and borrowed workers with this id, short id or name. `None`: they have none.
+    fn try_again(&mut self, word: &ServerId, now: Time) -> Option<ControlAnswer> {
+        let failing = self.queue.failing_workers(now).chain(self.farm.quarantined());
+        let mut named = Vec::from_iter(failing.filter(|it| it.is_called(word.as_str())));
+        for it in &named {
+            self.queue.resume_worker(&it.worker);
+            self.farm.end_quarantine(&it.worker);
+        }
+        let resumed = named.pop()?;
+        let detail = format!("{} is resumed: it gets the jobs again that have failed there", resumed.name);
+        Some(ControlAnswer { worker: resumed.worker, detail, safe: false, address: None })
     }
 
     /// Says whether a node can be switched off. `what` is a sentence on that without its subject.

@@ -10,7 +10,7 @@ use mutirao_loans::slots::{Lane, Rule};
 use mutirao_queue::queue;
 use mutirao_queue::queue::{Cause, Finish, Pair, Queue};
 use mutirao_sorted::SortedMap;
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::{Gate, Loss, Reach};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::refusals::{DISK_IS_FULL, is_refusal};
 use mutirao_state_machine::{JobNumber, Outcome};
@@ -33,7 +33,13 @@ pub(super) struct Assignments {
 #[inline]
 pub(super) fn demand_of(queue: &Queue, pair: Pair) -> Demand<'_> {
     let (service, method) = queue.method_of(pair);
-    Demand { service, method, needs: queue.needs_of(pair), is_local: queue.group_of(pair).1 }
+    Demand {
+        service,
+        method,
+        needs: queue.needs_of(pair),
+        is_local: queue.group_of(pair).1,
+        filter: queue.filter_of(pair),
+    }
 }
 
 #[inline]
@@ -60,30 +66,29 @@ impl Jobs<'_> {
             let (number, worker) = match again {
                 Some(found) => found,
                 None => {
-                    let Some((number, worker)) = self.choose() else { break };
+                    let Some((number, worker)) = self.choose() else {
+                        let Some((number, worker)) = self.take_over(now) else { break };
+                        self.start_on(number, worker, now);
+                        row = None;
+                        continue;
+                    };
                     // Only for jobs that take one slot each does the number of free slots say how many fit.
                     let is_simple =
                         !self.queue.is_shared() && !self.farm.has_holds() && self.queue.large_heads().is_empty();
                     row =
-                        self.queue.pair_of(number).filter(|_| is_simple).map(|(pair, service, method)| {
-                            (pair, worker, self.farm.in_a_row(worker, service, method) - 1)
-                        });
+                        self.queue.pair_of(number).filter(|it| is_simple && self.queue.filter_of(it.0).is_none()).map(
+                            |(pair, service, method)| (pair, worker, self.farm.in_a_row(worker, service, method) - 1),
+                        );
                     (number, worker)
                 }
             };
             let Some(id) = self.farm.id_of(worker) else { break };
-            let number = self.files.promises.choose(self.queue, number, id, now);
-            let Some(mut order) = self.queue.start(number, id, now) else { break };
-            order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
-            let order = Arc::new(order);
-            let gate = self.queue.gate(number);
-            let Some(Demand { needs, .. }) = demand_of_job(self.queue, number) else { break };
-            if !gate.is_open() || needs.is_large() {
-                self.farm.assign_later(worker, &order, needs, gate, now);
-                row.take_if(|_| gate.is_alone);
-            } else if let Some(link) = self.farm.assign(worker, &order, now) {
-                self.comm.send(link, Message::plain(Body::Job(order)));
-            }
+            let overdue =
+                self.queue.overdue_before(number, id, now).filter(|_| self.farm.is_borrowed(id) == Some(false));
+            overdue.iter().for_each(|held| self.queue.take_back(*held, now));
+            let number = overdue.unwrap_or_else(|| self.files.promises.choose(self.queue, number, id, now));
+            let Some(gate) = self.start_on(number, worker, now) else { break };
+            row.take_if(|_| gate.is_alone);
         }
         let registry = self.registry;
         let loans = &*self.loans;
@@ -99,8 +104,27 @@ impl Jobs<'_> {
         };
         self.queue.note_stalls(cause_of, now);
         if let Some(slots) = self.slots.as_deref_mut() {
-            slots.dispatched(self.queue.waiting_lanes() > 0);
+            slots.dispatched(self.queue.waiting_lanes() > 0 || !self.queue.fetching_jobs().is_empty());
         }
+    }
+
+    /// Starts a waiting job on a worker that has room for it. Returns what its order waits for.
+    #[inline]
+    fn start_on(&mut self, number: JobNumber, worker: WorkerKey, now: Time) -> Option<Gate> {
+        let id = self.farm.id_of(worker)?;
+        let mut order = self.queue.start(number, id, now)?;
+        order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
+        let order = Arc::new(order);
+        let gate = self.queue.gate(number);
+        let (pair, ..) = self.queue.pair_of(number)?;
+        self.queue.placed(pair, id, || self.farm.is_borrowed(id) == Some(true));
+        let needs = self.queue.needs_of(pair);
+        if !gate.is_open() || needs.is_large() {
+            self.farm.assign_later(worker, &order, needs, gate, now);
+        } else if let Some(link) = self.farm.assign(worker, &order, now) {
+            self.comm.send(link, Message::plain(Body::Job(order)));
+        }
+        Some(gate)
     }
 
     #[inline]
@@ -175,9 +199,6 @@ impl Jobs<'_> {
             return self.comm.unanswered(&reply);
         }
         let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, now) else { return };
-        if matches!(&outcome, Outcome::Failed { detail, .. } if detail.starts_with(DISK_IS_FULL)) {
-            self.files.worker_is_full(now);
-        }
         if let Some(slots) =
             self.slots.as_deref_mut().filter(|it| it.has_guests() && it.is_guest(&ack.worker, &attempt))
         {
@@ -190,13 +211,16 @@ impl Jobs<'_> {
         }
         let mut changed = None;
         if let Outcome::Failed { detail, retry: true, .. } = &outcome
-            && is_refusal(detail)
+            && (is_refusal(detail) || detail.starts_with(DISK_IS_FULL))
         {
-            self.queue.lost(&attempt, Loss::HandedBack, detail, now);
+            match is_refusal(detail) {
+                true => self.queue.lost(&attempt, Loss::HandedBack, detail, now),
+                false => self.unfit(&attempt, &ack.worker, detail, now),
+            }
             // Until that is stored, a restart could count the attempt.
             changed = self.queue.number(&attempt.job_id);
         }
-        if let Finish::Recorded(number) = self.queue.finish(&attempt, &ack.worker, outcome, now) {
+        if let Finish::Recorded(number) = self.finish(&attempt, &ack.worker, outcome, now) {
             changed = Some(number);
         }
         match changed {
@@ -220,9 +244,10 @@ impl Waits<'_> {
     pub(super) fn why_queued(&self, number: JobNumber) -> Option<String> {
         let ahead = self.queue.ahead_of(number)?;
         let (_, service, method) = self.queue.pair_of(number)?;
-        let mut clauses = vec![self.why_no_room(number).unwrap_or_else(|| self.why_waits(service, method, ahead))];
+        let special = self.why_kept_away(number).or_else(|| self.why_no_room(number));
+        let mut clauses = vec![special.unwrap_or_else(|| self.why_waits(service, method, ahead))];
         clauses.extend(self.why_no_help(&lane_of_job(self.queue, number)?));
-        Some(self.queue.explain_share(number, clauses.join("; ")))
+        Some(self.queue.explain_share(number, clauses.join("; ")) + &self.failing_workers(number))
     }
 
     /// Why a job waits, if that is because of its needs or those of another job.
@@ -265,6 +290,11 @@ impl Waits<'_> {
         let service = &lane.method.service;
         let mut others = offering(self.registry, service);
         let mut clauses = Vec::from_iter(self.why_guests(lane));
+        if Pair::new(lane.number).reach() == Reach::Home {
+            clauses
+                .push("it stays on workers of this master, because its attempts elsewhere were cut short".to_owned());
+            return clauses;
+        }
         if lane.is_local {
             clauses.extend((!others.is_empty()).then(|| "it is local, so no other master is asked".to_owned()));
             return clauses;
@@ -285,11 +315,12 @@ impl Waits<'_> {
     /// Says for `why` how many of this master's slots could run these jobs, but are lent.
     fn why_guests(&self, lane: &Lane) -> Option<String> {
         let slots = self.slots.as_deref()?;
-        let lent = match slots.guests_on(&|worker| self.farm.could_take(Some(worker), &demand_of_lane(lane))) {
-            0 => return None,
-            1 => "1 slot is lent".to_owned(),
-            more => format!("{more} slots are lent"),
-        };
+        let lent =
+            match slots.guests_on(&|worker| self.farm.could_take(Some(worker), &demand_of_lane(self.queue, lane))) {
+                0 => return None,
+                1 => "1 slot is lent".to_owned(),
+                more => format!("{more} slots are lent"),
+            };
         let grace = Seconds(slots.policy().grace);
         Some(format!("{lent}, and a guest job is stopped for a job that has waited {grace} s"))
     }

@@ -19,6 +19,8 @@ const STORE_AFTER: Duration = Duration::from_secs(5);
 pub(super) struct Bookkeeping {
     /// Whether the event loop stores the account.
     pub(super) is_durable: bool,
+    /// Whether it also stores the guest jobs when the node stops.
+    pub(super) keeps_guests: bool,
     /// Whether a loan of a whole worker may have begun or ended since they were counted.
     pub(super) must_count: bool,
     /// Totals that the event loop has not taken yet.

@@ -22,6 +22,8 @@ pub enum FileNews {
     AwaitsRoom,
     /// Its worker wants to fetch the inputs of the next job. [`super::CoreView::promised_after`] then names that.
     WantsNext,
+    /// Its inputs have arrived late, and its worker asks whether to start it. [`super::CoreView::runs`] then says so.
+    Starts,
 }
 
 /// Work that the event loop has not taken yet, and what it has told.
@@ -30,9 +32,8 @@ pub(super) struct FileWork {
     released: Vec<ServiceName>,
     pushes: Vec<(ServiceName, Address)>,
     pub(super) promises: Promises,
-    /// Until when the disk of this master counts as too full for files, and that of some worker.
+    /// Until when the disk of this master counts as too full for files.
     full_until: Time,
-    worker_full_until: Time,
 }
 
 /// Whether only native workers run this service.
@@ -50,6 +51,7 @@ impl Jobs<'_> {
     pub(super) fn file_news(&mut self, attempt: &Attempt, news: FileNews, now: Time) {
         match news {
             FileNews::WantsNext => return self.files.promises.make(self.queue, attempt, now),
+            FileNews::Starts => return self.queue.has_fetched(attempt),
             FileNews::AwaitsRoom => self.files.full_until = now + FULL_FOR,
             FileNews::Delivers => {}
         }
@@ -58,14 +60,9 @@ impl Jobs<'_> {
 }
 
 impl FileWork {
-    /// A worker has handed a job back because its disk is full.
-    pub(super) fn worker_is_full(&mut self, now: Time) {
-        self.worker_full_until = now + FULL_FOR;
-    }
-
-    /// Whether jobs wait for room on the disk of this master, and on that of a worker.
-    pub(super) fn shortages(&self, now: Time) -> (bool, bool) {
-        (now < self.full_until, now < self.worker_full_until)
+    /// Whether jobs wait for room on the disk of this master.
+    pub(super) fn awaits_room(&self, now: Time) -> bool {
+        now < self.full_until
     }
 
     /// Has a set deleted, unless it is still in use then.

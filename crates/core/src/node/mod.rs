@@ -46,6 +46,7 @@ mod overview;
 mod own;
 mod owners;
 mod ownership;
+mod places;
 mod prefetch;
 mod progress;
 mod readers;
@@ -475,7 +476,9 @@ impl Node {
             return;
         }
         self.comm.event(EventKind::Stopping, None, None, "this node stops".to_owned());
-        if let Some(slots) = &mut self.slots {
+        // A drained master is switched off for longer than its borrowers would wait.
+        let keeps_guests = self.bookkeeping.keeps_guests && !self.drains.has_master(&self.own.identity.server_id);
+        if let Some(slots) = self.slots.as_mut().filter(|_| !keeps_guests) {
             slots.dismiss(None, "the owner of the worker stops", self.own.now);
         }
         let links: Vec<LinkId> = self.registry.native_links().chain(self.comm.links.native()).collect();
@@ -511,6 +514,7 @@ impl Node {
             self.assignments.may_assign |= self.queue.open_gates(now);
             self.jobs().dispatch(now);
             self.jobs().share_slots(now);
+            self.jobs().review_places(now);
             self.sharing().trade_slots(now);
             self.farm.end_of_input(now);
             if !self.carry_out_effects(now) {

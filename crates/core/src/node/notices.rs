@@ -78,6 +78,10 @@ impl Node {
             }
             Notice::Claim { worker, attempt } => {
                 let id = self.farm.id_of(worker).cloned();
+                let guest = self.slots.as_deref_mut().zip(id.as_ref());
+                if let Some(needs) = guest.and_then(|(slots, id)| slots.claim_guest(id, &attempt)) {
+                    return self.farm.keep_guest(worker, &attempt, &needs);
+                }
                 let kept = id.is_some_and(|id| self.queue.claim(&attempt, &id, now));
                 let pair = self.queue.number(&attempt.job_id).and_then(|number| self.queue.pair_of(number));
                 self.farm.claimed(worker, &attempt, kept);
@@ -113,6 +117,9 @@ impl Node {
         // A guest that has registered first tells its slots only now.
         self.bookkeeping.must_count |= self.farm.has_guests();
         self.assignments.may_assign |= self.queue.returned(worker, process, now);
+        if let Some(slots) = &mut self.slots {
+            slots.stop_awaiting(Some(worker), now);
+        }
     }
 
     pub(super) fn on_worker(&mut self, notice: mutirao_worker::Notice, now: Time) {

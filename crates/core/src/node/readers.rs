@@ -87,7 +87,8 @@ impl Jobs<'_> {
     pub(super) fn progress(&mut self, link: LinkId, progress: Progress, now: Time) {
         let Some(worker) = self.farm.worker_on(link) else { return };
         if !self.slots.as_deref_mut().is_some_and(|slots| slots.guest_progressed(worker, &progress, now)) {
-            self.queue.progress(progress, now);
+            let is_borrowed = self.farm.is_borrowed(worker) == Some(true);
+            self.note_progress(progress, is_borrowed, now);
         }
     }
 

@@ -179,7 +179,8 @@ impl Node {
             // Only the event loop knows the credentials, so it fills in the answer.
             Body::Expiry(query) if query.expiry => self.comm.reply(&reply, Body::ExpiryAnswer(Box::default())),
             Body::Doctor | Body::Disk(_) | Body::Expiry(_) => self.figures().doctor(&reply),
-            Body::Stats => self.figures().stats(&reply, now),
+            Body::Failing(query) if query.failing => self.figures().failing(&reply, now),
+            Body::Stats | Body::Failing(_) => self.figures().stats(&reply, now),
             Body::Call(call) => self.caller().call(reply, *call, now),
             Body::Broadcast(broadcast) => self.caller().broadcast(reply, &broadcast, now),
             Body::InnerCall(call) => self.caller().inner_call(reply, *call, now),
@@ -247,7 +248,7 @@ impl Node {
             Body::InnerCall(_) => is_worker().or_else(stops),
             Body::Control(_) | Body::Broadcast(_) => stops().or_else(is_worker),
             Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Queues(_) | Body::Timeline(_) => is_worker(),
-            Body::Workers { .. } | Body::Stats | Body::History(_) | Body::Totals(_) => is_worker(),
+            Body::Workers { .. } | Body::Stats | Body::Failing(_) | Body::History(_) | Body::Totals(_) => is_worker(),
             Body::Call(_) | Body::Gossip(_) => stops(),
             _ => None,
         }

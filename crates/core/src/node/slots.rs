@@ -6,7 +6,7 @@
 use mutirao_farm::farm::Demand;
 use mutirao_loans::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
 use mutirao_queue::queue::{Pair, Queue};
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::{Filter, Loss};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::slots::{Method, SlotMessage, Want};
@@ -15,25 +15,60 @@ use mutirao_wire::{
     Address, Body, ErrorAnswer, ErrorCode, MAX_QUOTE, NodeEntry, Role, ServerId, ServiceName, Status, Watch, quote,
 };
 
+use super::dispatch::demand_of;
 use super::subjects::{Jobs, Sharing};
 use super::work::not_a_master;
 
 const TASK: &str = "SLOTS";
 
 /// The lane of a pair, as the slots name it.
-fn lane_of(queue: &Queue, pair: Pair) -> Lane {
+pub(super) fn lane_of(queue: &Queue, pair: Pair) -> Lane {
     let (service, method) = queue.method_of(pair);
-    let (name, is_local) = queue.group_of(pair);
+    let (_, is_local) = queue.group_of(pair);
     let method = Method { service: service.clone(), method: method.clone() };
-    Lane { method, queue: name.cloned(), is_local, needs: queue.needs_of(pair).clone() }
+    Lane { method, number: pair.index() as u32, is_local, needs: queue.needs_of(pair).clone() }
 }
 
-pub(super) fn demand_of_lane(lane: &Lane) -> Demand<'_> {
-    Demand { service: &lane.method.service, method: &lane.method.method, needs: &lane.needs, is_local: lane.is_local }
+/// What the jobs of a lane ask of a worker. The lane must have jobs.
+pub(super) fn demand_of_lane<'q>(queue: &'q Queue, lane: &Lane) -> Demand<'q> {
+    demand_of(queue, Pair::new(lane.number))
 }
 
 pub(super) fn lane_of_job(queue: &Queue, number: JobNumber) -> Option<Lane> {
     Some(lane_of(queue, queue.pair_of(number)?.0))
+}
+
+/// Whether a job may use an offered slot of its method.
+fn fits(queue: &Queue, slots: &Slots, offer: &Offer, number: JobNumber) -> bool {
+    queue.pair_of(number).is_some_and(|(pair, ..)| {
+        let is_admitted = queue.filter_of(pair).is_none_or(|filter| filter.admits(offer.worker(), true));
+        is_admitted && slots.fits(offer, &lane_of(queue, pair))
+    })
+}
+
+/// Takes back a job that waits for its files at a slower helper, for an offered slot.
+fn take_over_for(queue: &mut Queue, slots: &Slots, offer: &Offer, now: Time) -> Option<(JobNumber, Lane)> {
+    let number = queue.fetching_jobs().into_iter().find(|number| {
+        lane_of_job(queue, *number)
+            .is_some_and(|lane| offer.methods().contains(&lane.method) && slots.fits(offer, &lane))
+            && queue.may_take_over(*number, offer.worker(), true, now)
+    })?;
+    queue.take_back(number, now);
+    Some((number, lane_of_job(queue, number)?))
+}
+
+/// Adds the jobs that a quicker helper could take over to those that wait for a slot.
+fn add_takeovers(waiting: &mut Vec<Waiting>, queue: &mut Queue, slots: &Slots, now: Time) {
+    for number in queue.fetching_jobs().into_iter().filter(|number| queue.fetches_away(*number)) {
+        let Some(lane) = lane_of_job(queue, number).filter(|lane| waiting.iter().all(|it| it.lane != *lane)) else {
+            continue;
+        };
+        let (takers, except): (Vec<_>, Vec<_>) =
+            slots.offered_workers().cloned().partition(|worker| queue.may_take_over(number, worker, true, now));
+        if !takers.is_empty() {
+            waiting.push(Waiting { lane, count: 1, since: Time::ZERO, is_slow: true, except });
+        }
+    }
 }
 
 /// The next job for an offered slot.
@@ -41,7 +76,7 @@ fn job_for(queue: &mut Queue, slots: &Slots, offer: &Offer) -> Option<(JobNumber
     let mut ready = Vec::new();
     for Method { service, method } in offer.methods() {
         let heads = queue.heads_of(service).filter(|(it, ..)| *it == method);
-        let fitting = heads.filter(|(.., number)| lane_of_job(queue, *number).is_some_and(|it| slots.fits(offer, &it)));
+        let fitting = heads.filter(|(.., number)| fits(queue, slots, offer, *number));
         ready.extend(fitting.map(|(_, urgency, number)| (urgency, (number, ()))));
     }
     let (number, ()) = match queue.is_shared() {
@@ -60,11 +95,13 @@ impl Jobs<'_> {
             let job = job_for(self.queue, slots, offer);
             let job =
                 job.map(|(first, lane)| (self.files.promises.choose(self.queue, first, offer.worker(), now), lane));
+            let job = job.or_else(|| take_over_for(self.queue, slots, offer, now));
             let started =
                 job.and_then(|(number, lane)| Some((number, lane, self.queue.start(number, offer.worker(), now)?)));
             match started {
                 Some((number, lane, mut order)) => {
                     order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
+                    self.queue.placed(Pair::new(lane.number), offer.worker(), || true);
                     self.queue.goes_to_lender(number);
                     slots.run(lane, order, self.queue.gate(number), now);
                 }
@@ -76,11 +113,19 @@ impl Jobs<'_> {
             let waiting = lanes.map(|(pair, count, since)| {
                 let lane = lane_of(self.queue, pair);
                 let is_slow = self.farm.is_slow(&lane.method.service, &lane.method.method);
-                Waiting { lane, count, since, is_slow }
+                let avoided = |filter: Filter<'_>| {
+                    slots.offered_workers().filter(|it| !filter.admits(it, true)).cloned().collect()
+                };
+                let except = self.queue.filter_of(pair).map(avoided).unwrap_or_default();
+                Waiting { lane, count, since, is_slow, except }
             });
-            slots.waiting(waiting.collect(), now);
-            let stopped = slots
-                .make_room(&|worker, guest, lane| self.farm.is_in_the_way(worker, guest, &demand_of_lane(lane)), now);
+            let mut waiting = waiting.collect();
+            add_takeovers(&mut waiting, self.queue, slots, now);
+            slots.waiting(waiting, now);
+            let stopped = slots.make_room(
+                &|worker, guest, lane| self.farm.is_in_the_way(worker, guest, &demand_of_lane(self.queue, lane)),
+                now,
+            );
             if let Some((worker, lane)) = stopped {
                 let is_of_lane = |number: &JobNumber| lane_of_job(self.queue, *number).as_ref() == Some(&lane);
                 if let Some(number) = self.queue.large_heads().into_iter().find(is_of_lane) {
@@ -114,10 +159,14 @@ impl Jobs<'_> {
                 let lane = lane.filter(may_go_on).filter(|_| self.queue.claim(&attempt, &worker, now));
                 slots.claimed(&lender, (worker, &name), attempt, lane, now);
             }
-            Notice::Finished { worker, attempt, outcome } => _ = self.queue.finish(&attempt, &worker, outcome, now),
-            Notice::Lost { attempt, reason, loss } => self.queue.lost(&attempt, loss, &reason, now),
+            Notice::Finished { worker, attempt, outcome } => _ = self.finish(&attempt, &worker, outcome, now),
+            Notice::Unfit { worker, attempt, detail } => self.unfit(&attempt, &worker, &detail, now),
+            Notice::Lost { attempt, reason, loss } => {
+                let others = self.others(&attempt);
+                self.queue.lost_away(&attempt, loss, &reason, &others, now);
+            }
             Notice::Printed(link, output) => return self.printed(link, &output),
-            Notice::Progress(progress) => return self.queue.progress(progress, now),
+            Notice::Progress(progress) => return self.note_progress(progress, true, now),
             Notice::Named { worker, name } => {
                 let is_here = |id: &ServerId| self.farm.is_borrowed(id).is_some() || slots.has_loan(id);
                 self.history.learn_name(&worker, &name, is_here);
@@ -164,8 +213,10 @@ impl Sharing<'_> {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         self.farm.settle_loose();
         slots.review_wants(&|worker, Want { method, needs, .. }| {
-            self.farm
-                .could_take(worker, &Demand { service: &method.service, method: &method.method, needs, is_local: true })
+            self.farm.could_take(
+                worker,
+                &Demand { service: &method.service, method: &method.method, needs, is_local: true, filter: None },
+            )
         });
         let has_room = |method: &Method| self.farm.pick(&method.service, &method.method).is_some();
         let may_offer = !is_retiring && self.farm.kinds_with_room() > 0 && slots.wanted().any(has_room);

@@ -19,7 +19,7 @@ use mutirao_wire::favours::Favours;
 use mutirao_wire::gossip::{Bits, Profile};
 use mutirao_wire::needs::Stock;
 use mutirao_wire::shared::Entry;
-use mutirao_wire::slots::{Hello, Side};
+use mutirao_wire::slots::{Hello, KeptGuest, Side};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, MAX_NAME_BYTES, OPEN_PREFIX, Role, ServiceName};
 
@@ -48,6 +48,7 @@ pub struct Startup {
     loans: Option<(LoanConfig, u32, u64)>,
     slots: Option<SlotConfig>,
     favours: Option<Vec<Favours>>,
+    guests: Option<Vec<KeptGuest>>,
     occupants: Vec<(Address, Occupant)>,
     course: Option<(course::Settings, Option<Book>, u64)>,
 }
@@ -80,6 +81,7 @@ impl Startup {
             loans: None,
             slots: None,
             favours: None,
+            guests: None,
             occupants: Vec::new(),
             course: None,
         })
@@ -166,6 +168,12 @@ impl Startup {
         self.slots = Some(settings);
     }
 
+    /// Makes a master that has [`Startup::slots`] continue with these guest jobs, and leave its guests running when it
+    /// stops. The caller then stores what `CoreView::kept_guests` returns.
+    pub fn guests(&mut self, stored: Vec<KeptGuest>) {
+        self.guests = Some(stored);
+    }
+
     /// Makes a master that has [`Startup::slots`] continue with this account of favours, and have it stored.
     pub fn favours(&mut self, stored: Vec<Favours>) {
         self.favours = Some(stored);
@@ -227,6 +235,10 @@ impl Startup {
         if let (Some(slots), Some(stored)) = (&mut node.slots, self.favours) {
             *slots.account_mut() = Account::restored(stored);
             node.bookkeeping.is_durable = true;
+        }
+        if let (Some(slots), Some(stored)) = (&mut node.slots, self.guests) {
+            slots.restore_guests(stored, now);
+            node.bookkeeping.keeps_guests = true;
         }
         if let Some((settings, book, seed)) = self.course {
             node.start_course(settings, book, seed, wall, now);

@@ -5,13 +5,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_queue::queue::{Queue, ServiceCounts};
+use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, UdpState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, Dialect, ElectAnswer, HelloAnswer, JobStatus, LedgerAnswer, MAX_LINE_BYTES, NEWER_JOBS, ServerId,
-    ServiceStats, StatsAnswer, WorkersAnswer, WorkersReport,
+    Body, Dialect, ElectAnswer, FailingAnswer, HelloAnswer, JobStatus, LedgerAnswer, MAX_LINE_BYTES, NEWER_JOBS,
+    ServerId, ServiceStats, StatsAnswer, WorkersAnswer, WorkersReport,
 };
 
 use super::subjects::Figures;
@@ -33,6 +34,9 @@ pub struct Statistics<'a> {
     /// `None` if this node takes no part in agreement.
     pub group: Option<(ElectAnswer, LedgerAnswer)>,
 }
+
+/// The most failing workers in one answer.
+const MAX_FAILING: usize = 20;
 
 /// Seconds for which the throughput is kept.
 const THROUGHPUT_SECONDS: usize = 300;
@@ -81,6 +85,14 @@ impl Figures<'_> {
         self.comm.reply(reply, Body::StatsAnswer(Box::new(answer)));
     }
 
+    /// Answers STATS with `FAILING`. Each worker is named once.
+    pub(super) fn failing(&mut self, reply: &Reply, now: Time) {
+        let all = self.queue.failing_workers(now).chain(self.farm.quarantined());
+        let by_worker: SortedMap<_, _> = all.map(|it| (it.worker.clone(), it)).collect();
+        let workers = by_worker.into_values().take(MAX_FAILING).collect();
+        self.comm.reply(reply, Body::FailingAnswer(Box::new(FailingAnswer { workers })));
+    }
+
     /// Answers DOCTOR. The event loop adds the clock and the secrets, and why it has no UDP socket.
     pub(super) fn doctor(&mut self, reply: &Reply) {
         let gossip = self.gossip.as_ref().filter(|gossip| gossip.members().live() > 1);
@@ -99,7 +111,8 @@ impl Figures<'_> {
     pub(super) fn disk(&mut self, reply: &Reply, now: Time) {
         let ledger_fails = self.group.as_ref().is_some_and(|group| group.is_disk_failing());
         let writes = !ledger_fails && self.queue.disk_trouble(now).is_none();
-        let (files_wait, worker_is_full) = self.files.shortages(now);
+        let files_wait = self.files.awaits_room(now);
+        let worker_is_full = self.queue.has_full_worker(now);
         self.comm
             .reply(reply, Body::DiskAnswer(Box::new(DiskAnswer { writes, free: None, files_wait, worker_is_full })));
     }

@@ -99,7 +99,7 @@ subjects! {
         }
         /// Why jobs wait.
         Waits as waits {
-            reads: load, registry, queue, farm, loans, slots;
+            reads: own, load, registry, queue, farm, loans, slots;
         }
     }
 
@@ -176,8 +176,9 @@ subjects! {
         }
         /// Drains, resumes and stops workers and masters.
         Operator as operator {
-            reads: own, registry, queue, copies, gossip, cluster;
-            changes: comm, farm, group, loans, slots, values, orphan_check, handover, value_clients, drains, maintenance;
+            reads: own, registry, copies, gossip, cluster;
+            changes: comm, queue, farm, group, loans, slots, values, orphan_check, handover, value_clients, drains,
+                maintenance;
             uses: availability, directory, duties, members, roster;
         }
         /// Looks after guests whose owner is gone or drained.

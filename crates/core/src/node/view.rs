@@ -321,6 +321,19 @@ impl<'a> CoreView<'a> {
         queue.startable().map(|(pair, _, since)| (queue.method_of(pair).0, queue.group_of(pair).1, since))
     }
 
+    /// What a master that has stopped must store of its guest jobs.
+    pub fn kept_guests(self) -> Vec<mutirao_wire::slots::KeptGuest> {
+        let node = self.node();
+        node.slots.as_deref().map(|slots| slots.kept_guests(node.own.now)).unwrap_or_default()
+    }
+
+    /// Whether this attempt is the one that its job runs.
+    pub fn runs(self, attempt: &mutirao_wire::Attempt) -> bool {
+        let queue = &self.node().queue;
+        let running = queue.number(&attempt.job_id).and_then(|number| queue.running_at(number));
+        running.is_some_and(|(nth, _)| nth == attempt.attempt)
+    }
+
     /// All jobs with attempts that do not count, with the number of these attempts.
     pub fn all_spared(self) -> impl Iterator<Item = (JobId, u32)> {
         self.node().queue.all_spared()

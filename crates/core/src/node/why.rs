@@ -179,7 +179,9 @@ impl Explainer<'_> {
             JobStatus::Ok => format!("it ended OK at attempt {attempt}{worker}{past}"),
             status => format!("{} at attempt {attempt}{worker}: {reason}{past}", status.as_str()),
         };
-        Ok(why + &copies.unwrap_or_default())
+        // The reason of a waiting job has named them.
+        let failing = if self.queue.is_queued(number) { String::new() } else { self.waits().failing_workers(number) };
+        Ok(why + &copies.unwrap_or_default() + &failing)
     }
 
     /// Finds the id of a worker by its id or name: a worker of the farm, or this node itself.
@@ -196,7 +198,9 @@ impl Explainer<'_> {
         if let Some(machine) = self.worker.as_ref().filter(|_| *worker == self.own.identity.server_id) {
             return Ok(machine.why(now));
         }
-        let here = self.farm.reason_of(worker, now);
+        let failing = self.queue.failing_workers(now).filter(|it| it.is_called(worker.as_str()));
+        let here = self.farm.reason_of(worker, now).into_iter().chain(failing.take(3).map(|it| it.reason));
+        let here = here.reduce(|first, second| format!("{first}; {second}"));
         let lent = self.why_slots(worker, now).or_else(|| self.why_whole(worker, now));
         match (here, lent) {
             (Some(here), Some(lent)) => Ok(format!("{here}; {lent}")),

@@ -109,6 +109,15 @@ impl Farm {
         true
     }
 
+    /// Answers a [`Notice::Claim`](super::Notice::Claim) of such an attempt, which goes on after a restart of this master.
+    pub fn keep_guest(&mut self, key: super::WorkerKey, attempt: &Attempt, needs: &Needs) {
+        self.claimed(key, attempt, true);
+        self.book(key, attempt, needs);
+        if let Some(running) = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(attempt)) {
+            running.is_guest = true;
+        }
+    }
+
     /// Stops such an attempt. Unlike [`Farm::unwanted`], this is no failure of the worker.
     pub fn stop_guest(&mut self, worker: &ServerId, attempt: &Attempt, reason: String, now: Time) {
         self.advance(now);

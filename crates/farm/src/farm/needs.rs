@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::{Filter, Loss};
 use mutirao_state_machine::room::Room;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::needs::{JobNeeds, Stock};
@@ -30,6 +30,8 @@ pub struct Demand<'a> {
     pub needs: &'a Needs,
     /// Only workers that belong to this master will do.
     pub is_local: bool,
+    /// Keeps the jobs from workers on which they fail.
+    pub filter: Option<Filter<'a>>,
 }
 
 /// The room that is kept for a job.
@@ -93,9 +95,16 @@ impl Worker {
 
     /// Whether it would start such a job if it ran nothing else.
     fn could_take(&self, demand: &Demand<'_>) -> bool {
+        self.link.is_some() && self.is_admitted(demand) && self.suits(demand)
+    }
+
+    fn is_admitted(&self, demand: &Demand<'_>) -> bool {
+        let is_borrowed = self.owner.is_some();
+        !(demand.is_local && is_borrowed) && demand.filter.is_none_or(|filter| filter.admits(&self.id, is_borrowed))
+    }
+
+    fn suits(&self, demand: &Demand<'_>) -> bool {
         self.takes_jobs()
-            && self.link.is_some()
-            && !(demand.is_local && self.owner.is_some())
             && self.whole().fits(demand.needs)
             && self.services.iter().any(|offer| offer.name == *demand.service && offer.has(demand.method))
     }
@@ -112,7 +121,7 @@ impl Farm {
         overtakes: impl Fn(JobNumber) -> bool,
     ) -> Option<WorkerKey> {
         let best = self.pick(demand.service, demand.method)?;
-        if demand.needs.is_plain() && !demand.is_local && self.holds.is_empty() {
+        if demand.needs.is_plain() && !demand.is_local && demand.filter.is_none() && self.holds.is_empty() {
             return Some(best);
         }
         let fits = |key: &WorkerKey| {
@@ -120,7 +129,7 @@ impl Farm {
             let mut room = worker.room();
             let earlier = self.holds.iter().take_while(|hold| hold.job != job);
             earlier.filter(|hold| hold.worker == *key && !overtakes(hold.job)).for_each(|hold| room.hold(&hold.needs));
-            room.fits(demand.needs) && !(demand.is_local && worker.owner.is_some())
+            room.fits(demand.needs) && worker.is_admitted(demand)
         };
         Some(best).filter(fits).or_else(|| self.index.idle(demand.service, demand.method).find(fits))
     }
@@ -221,6 +230,12 @@ impl Farm {
             Some(id) => self.get(id).is_some_and(|worker| worker.could_take(demand)),
             None => self.workers.values().any(|worker| worker.could_take(demand)),
         }
+    }
+
+    /// The workers that are in service and have what such jobs need, each with whether it is borrowed. They may be
+    /// busy, avoided, or away for a moment.
+    pub fn suitable(&self, demand: &Demand<'_>) -> impl Iterator<Item = (&ServerId, bool)> {
+        self.workers.values().filter(|worker| worker.suits(demand)).map(|worker| (&worker.id, worker.owner.is_some()))
     }
 
     /// Whether borrowing whole workers may help such jobs. Those that are borrowed show it, or else the own ones.

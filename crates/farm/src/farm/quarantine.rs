@@ -1,5 +1,7 @@
-//! Quarantine: stops giving jobs to a worker that fails fast while others succeed. Such a worker is idle most of the
-//! time, so it would get, and spoil, most of the queue.
+//! Quarantine: stops giving jobs to a worker of the classroom that fails fast while others succeed. Such a worker is idle
+//! most of the time, so it would get, and spoil, most of the queue.
+//!
+//! It has only one service, so no other work is stopped. The queue avoids all other workers for the work that fails.
 //!
 //! ```text
 //!   3 failures of a service in a row, each within 1 s of its start,      first time: 10 s without work
@@ -12,9 +14,11 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::time::Time;
-use mutirao_wire::{MAX_SERVICES, ServiceName};
+use mutirao_wire::{FailingWorker, MAX_SERVICES, ServerId, ServiceName};
 
 use super::WorkerKey;
+use super::state_machine::Farm;
+use super::worker::Worker;
 
 /// How many failures of one service in a row lead to quarantine.
 const FAILURES: u32 = 3;
@@ -50,6 +54,36 @@ pub(super) struct Quarantine {
     pub(super) until: Time,
     /// One sentence with the reason and the length.
     pub(super) reason: String,
+}
+
+impl Worker {
+    /// Whether it is foreign, or offers a single service that runs no commands.
+    pub(super) fn has_one_purpose(&self) -> bool {
+        self.foreign().is_some() || matches!(&self.services[..], [only] if only.name.as_str() != "shell")
+    }
+}
+
+impl Farm {
+    /// Whether the failures of this worker lead to quarantine.
+    pub fn may_quarantine(&self, worker: &ServerId) -> bool {
+        self.get(worker).is_some_and(Worker::has_one_purpose)
+    }
+
+    /// The workers that are in quarantine.
+    pub fn quarantined(&self) -> impl Iterator<Item = FailingWorker> {
+        self.workers.values().filter_map(|worker| {
+            let reason = format!("worker {} {}", worker.name, worker.conduct.quarantine()?.reason);
+            Some(FailingWorker { worker: worker.id.clone(), name: worker.name.clone(), reason })
+        })
+    }
+
+    /// Ends the quarantine of a worker. Returns whether it was in one.
+    pub fn end_quarantine(&mut self, worker: &ServerId) -> bool {
+        let Some(key) = self.key_of(worker) else { return false };
+        let conduct = self.workers.get_mut(&key).map(|worker| std::mem::take(&mut worker.conduct));
+        self.settle(key);
+        conduct.is_some_and(|conduct| conduct.quarantine.is_some())
+    }
 }
 
 impl Conduct {

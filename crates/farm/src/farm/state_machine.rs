@@ -465,7 +465,9 @@ impl Farm {
             }
             Outcome::Failed { retry, .. } => {
                 worker.failed += u64::from(!running.unwanted);
-                let Some(service) = service.filter(|_| *retry) else { return };
+                let Some(service) = service.filter(|_| *retry && !running.is_guest && worker.has_one_purpose()) else {
+                    return;
+                };
                 let proved = self.successes.by_another(service, key, now);
                 let begun = worker.conduct.failed(service, now.since(running.begun), proved, now);
                 let Some(quarantine) = begun else { return };

@@ -58,6 +58,8 @@ pub enum Action {
     Get,
     /// To store the objects that follow, and to record folders once nothing of them is missing.
     Put,
+    /// Whether an attempt may start whose worker has reported that it waits for inputs.
+    Start,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

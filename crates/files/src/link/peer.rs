@@ -92,7 +92,16 @@ impl<'a> Peer<'a> {
 
     /// Asks for the roots.
     pub fn roots(&self) -> io::Result<Answer> {
-        let request = Request { action: Action::Roots, ..self.about.clone() };
+        self.ask(Action::Roots)
+    }
+
+    /// Fails unless the attempt of the pass may start.
+    pub fn start(&self) -> io::Result<Answer> {
+        self.ask(Action::Start)
+    }
+
+    fn ask(&self, action: Action) -> io::Result<Answer> {
+        let request = Request { action, ..self.about.clone() };
         self.persist(|link, _| {
             link.send(&request).and_then(|()| link.end())?;
             link.read_answer(self.pulse).and_then(|answer| link.skip_rest().map(|()| answer))

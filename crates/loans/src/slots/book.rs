@@ -140,10 +140,15 @@ impl Book {
         self.due = self.loans.values().filter(|loan| loan.slots == 0).map(|loan| loan.used + LINGER).min();
     }
 
-    /// The name of a borrowed worker, and whether one of its jobs has succeeded on this loan.
-    pub(super) fn borrowed(&self, partner: &ServerId, worker: &ServerId) -> Option<(&str, bool)> {
-        let loan = self.loans.get(&(Side::Borrower, partner.clone(), worker.clone()))?;
-        Some((&loan.worker_name, loan.done > 0))
+    /// Stops counting slots as a favour, or counts them again. They must count when their job ends.
+    pub(super) fn count(&mut self, side: Side, partner: &ServerId, slots: u32, counts: bool, now: Time) {
+        let change = if counts { slots.cast_signed() } else { -slots.cast_signed() };
+        self.account.change(side, (partner, partner.as_str()), change, now);
+    }
+
+    /// The name of a borrowed worker.
+    pub(super) fn borrowed(&self, partner: &ServerId, worker: &ServerId) -> Option<&str> {
+        Some(&self.loans.get(&(Side::Borrower, partner.clone(), worker.clone()))?.worker_name)
     }
 
     /// Whether a worker is in any loan.
@@ -157,10 +162,10 @@ impl Book {
         found.map(|((.., worker), _)| worker)
     }
 
-    /// A borrowed worker and its owner, for display.
-    pub(super) fn describe(&self, worker: &ServerId) -> Option<String> {
+    /// The names of a borrowed worker and of its owner.
+    pub(super) fn names_of(&self, worker: &ServerId) -> Option<(&str, &str)> {
         let (_, loan) = self.loans.iter().find(|((side, _, it), _)| *side == Side::Borrower && it == worker)?;
-        Some(format!("{}, borrowed from {}", loan.worker_name, loan.partner_name))
+        Some((&loan.worker_name, &loan.partner_name))
     }
 
     /// The loans on which jobs run.

@@ -26,6 +26,7 @@
 //! - **Nobody polls.** A lender remembers what is wanted until the borrower changes it.
 //! - **A cut link loses nothing.** Guests go on and results are kept. On the next link the lender lists what it has,
 //!   and the borrower queues the rest again. Without a link for the timeout, both give up. Such attempts do not count.
+//! - **An orderly restart is like a cut link.** A lender stores its guests when it stops.
 //!
 //! # What the node must do
 //!
@@ -58,16 +59,15 @@ use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::slots::Method;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, JobOutput, Needs, OutputTaken, QueueName, ServerId};
+use mutirao_wire::{Attempt, JobOrder, JobOutput, Needs, OutputTaken, ServerId};
 pub use state_machine::Slots;
 
-/// Jobs that wait together: those of one method and equal needs in one queue.
-/// A batch has a queue of its own unless it names one.
+/// Jobs that wait together. They have one method and equal needs, and may use the same workers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Lane {
     pub method: Method,
-    /// `None` stands for the default queue.
-    pub queue: Option<QueueName>,
+    /// Tells it from other lanes, as long as it has jobs.
+    pub number: u32,
     /// Its jobs run only on workers of this master.
     pub is_local: bool,
     pub needs: Needs,
@@ -83,6 +83,8 @@ pub struct Waiting {
     pub since: Time,
     /// Such jobs have been slow here, or no worker here can run them.
     pub is_slow: bool,
+    /// Those of [`Slots::offered_workers`] that must not get them.
+    pub except: Vec<ServerId>,
 }
 
 /// What [`Slots`] tells the rest of the node.
@@ -101,6 +103,8 @@ pub enum Notice {
     Claim { lender: ServerId, worker: ServerId, name: String, attempt: Attempt },
     /// An attempt on a borrowed slot has ended.
     Finished { worker: ServerId, attempt: Attempt, outcome: Outcome },
+    /// A borrowed worker lacks what an attempt needs.
+    Unfit { worker: ServerId, attempt: Attempt, detail: String },
     /// An attempt on a borrowed slot has no result.
     Lost { attempt: Attempt, reason: String, loss: Loss },
     /// An attempt on a borrowed slot has printed something. Confirm it with TAKEN on this link.

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
+use mutirao_wire::ServerId;
 use mutirao_wire::time::Time;
 
 use super::{Lane, Waiting};
@@ -34,6 +35,7 @@ struct Watched {
     /// The highest count since it was first seen.
     peak: u64,
     is_slow: bool,
+    except: Vec<ServerId>,
     /// It stays short until it is empty.
     is_short: bool,
 }
@@ -79,12 +81,21 @@ impl Shortage {
     /// Takes all lanes with waiting jobs.
     pub(super) fn look(&mut self, all: Vec<Waiting>, grace: Duration, now: Time) {
         let mut before = std::mem::take(&mut self.lanes);
-        for Waiting { lane, count, since, is_slow } in all {
-            let new = Watched { first_seen: now, since: now, count, peak: count, is_slow, is_short: false };
+        for Waiting { lane, count, since, is_slow, except } in all {
+            let new = Watched {
+                first_seen: now,
+                since: now,
+                count,
+                peak: count,
+                is_slow,
+                except: Vec::new(),
+                is_short: false,
+            };
             let mut watched = before.remove(&lane).unwrap_or(new);
             watched.since = since.max(watched.first_seen);
             watched.count = count;
             watched.is_slow = is_slow;
+            watched.except = except;
             watched.peak = watched.peak.max(count);
             watched.is_short |= watched.short_at() <= now || now < self.warm_until;
             self.lanes.insert(lane, watched);
@@ -96,9 +107,9 @@ impl Shortage {
         self.is_urgent = false;
     }
 
-    /// Whether jobs of this lane wait.
-    pub(super) fn has(&self, lane: &Lane) -> bool {
-        self.lanes.contains_key(lane)
+    /// The workers that must not get the jobs of a lane.
+    pub(super) fn except(&self, lane: &Lane) -> &[ServerId] {
+        self.lanes.get(lane).map_or(&[], |it| &it.except)
     }
 
     /// The lanes for which slots are borrowed, each with the number of its jobs.

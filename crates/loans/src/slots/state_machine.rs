@@ -211,7 +211,12 @@ impl Slots {
 
     /// A borrowed worker and its owner, for display.
     pub fn describe(&self, worker: &ServerId) -> Option<String> {
-        self.book.describe(worker)
+        self.names_of(worker).map(|(name, owner)| format!("{name}, borrowed from {owner}"))
+    }
+
+    /// The names of a borrowed worker and of its owner.
+    pub fn names_of(&self, worker: &ServerId) -> Option<(&str, &str)> {
+        self.book.names_of(worker)
     }
 
     pub fn account(&self) -> &Account {

@@ -3,6 +3,7 @@
 //! Clients choose the names of services. So only the first [`MAX_SERVICES`] names get counts of their own, which they
 //! keep until the node stops. All later ones are counted together.
 
+use mutirao_state_machine::attempts::Reach;
 use mutirao_wire::{JobOptions, JobStatus, Needs, ServiceName};
 
 use super::names::Pair;
@@ -71,7 +72,9 @@ impl Queue {
     ) -> Pair {
         let pair = self.names.take(service, method, options, needs);
         if self.names.is_used_once(pair) {
-            self.table.by_service.assign(pair, self.names.service(pair));
+            for reach in Reach::ALL {
+                self.table.by_service.assign(pair.work().pair(reach), self.names.service(pair));
+            }
         }
         pair
     }

@@ -154,6 +154,7 @@ impl Queue {
         if let Some(key) = &key {
             self.keys.insert(key.clone(), number);
         }
+        self.names.places_mut(pair).expect_job(now);
         self.open_lane(pair);
         let accepted = Moment::at(now);
         let since = accepted.after(delay);

@@ -15,6 +15,7 @@ use super::moment::Moment;
 use super::names::Pair;
 use super::past::Cause;
 use super::retention::Shelf;
+use super::setbacks::Setbacks;
 use super::starts::Record;
 
 /// Extra time that the master waits after the timeout of a job. The worker enforces the timeout itself, and its report
@@ -114,11 +115,12 @@ pub(super) struct Rare {
     earlier: Option<Box<str>>,
     /// Of an open job: what it has printed so far, as a result. It is not stored.
     pub(super) progress: Option<Json>,
+    pub(super) setbacks: Option<Box<Setbacks>>,
 }
 
 impl Rare {
     pub(super) fn new(stored: StoredOptions) -> Box<Rare> {
-        Box::new(Rare { stored, earlier: None, progress: None })
+        Box::new(Rare { stored, ..Rare::default() })
     }
 }
 
@@ -448,7 +450,8 @@ impl Job {
             self.params.take_if(|params| params.as_str().len() > KEPT_PARAMS);
         }
         let progress = self.rare.as_mut().and_then(|rare| rare.progress.take());
-        if progress.is_some() {
+        let setbacks = self.rare.as_mut().and_then(|rare| rare.setbacks.take());
+        if progress.is_some() || setbacks.is_some() {
             self.rare.take_if(|rare| **rare == Rare::default());
         }
         if matches!(end.status, JobStatus::Cancelled | JobStatus::Buried) {

@@ -40,14 +40,17 @@ mod model;
 mod moment;
 mod names;
 mod past;
+mod places;
 mod progress;
 mod retention;
+mod setbacks;
 mod shares;
 mod spans;
 mod starts;
 mod state_machine;
 mod subtotals;
 mod table;
+mod takeovers;
 #[cfg(test)]
 mod tests;
 mod views;
@@ -61,6 +64,8 @@ use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
 pub use names::Pair;
 pub use past::Cause;
+pub use places::Site;
+pub use setbacks::Others;
 pub use state_machine::Queue;
 
 /// The result of a submission that was not refused at once.

@@ -1,65 +1,115 @@
 //! The services and methods of jobs. Each pair of names is stored only once, under a small number.
-//! Each named queue has pairs of its own, and so lanes of its own. So have the jobs that must stay on own workers, and
-//! those with equal needs.
+//!
+//! Jobs are one kind of *work* if they also have the same queue, batch, user and needs, and are all local or all not.
+//! A kind of work has a pair, and so a lane, for each [`Reach`] of its jobs.
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{JobOptions, Needs, QueueName, ServiceName};
+use mutirao_state_machine::attempts::Reach;
+use mutirao_wire::{BatchName, JobOptions, Needs, QueueName, ServiceName};
 
 use super::past::Stall;
+use super::places::Places;
 
 /// The number of a service and method. It is reused when no job has this pair any more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Pair(u32);
 
+/// The number of a kind of work. It is reused like that of a pair.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct WorkId(u32);
+
+const REACHES: u32 = Reach::ALL.len() as u32;
+
 impl Pair {
     /// Its index in a table of all pairs.
-    pub(super) const fn index(self) -> usize {
+    pub const fn index(self) -> usize {
         self.0 as usize
     }
 
-    #[cfg(test)]
-    pub(super) const fn new(index: u32) -> Pair {
+    /// The inverse of [`Pair::index`].
+    pub const fn new(index: u32) -> Pair {
         Pair(index)
+    }
+
+    #[inline]
+    pub(super) const fn work(self) -> WorkId {
+        WorkId(self.0 / REACHES)
+    }
+
+    /// Which workers its jobs may use.
+    #[inline]
+    pub const fn reach(self) -> Reach {
+        Reach::ALL[(self.0 % REACHES) as usize]
     }
 }
 
-/// What tells the pairs of one service apart: the method, the queue, whether the jobs are local, and their needs.
-type Within = (ServiceName, Option<ServiceName>, bool, Needs);
+impl WorkId {
+    #[inline]
+    pub(super) const fn pair(self, reach: Reach) -> Pair {
+        Pair(self.0 * REACHES + reach as u32)
+    }
+}
+
+/// What tells the kinds of work of one service apart.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Kind {
+    method: ServiceName,
+    queue: Option<QueueName>,
+    batch: Option<BatchName>,
+    owner: Option<String>,
+    is_local: bool,
+    needs: Needs,
+}
+
+impl Kind {
+    fn new(method: ServiceName, options: Option<&JobOptions>, needs: Needs) -> Kind {
+        Kind {
+            method,
+            queue: options.and_then(JobOptions::named_queue).cloned(),
+            batch: options.and_then(|options| options.batch.clone()),
+            owner: options.and_then(|options| options.owner.clone()),
+            is_local: options.is_some_and(|options| options.local),
+            needs,
+        }
+    }
+}
 
 /// The names that jobs have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Names {
-    /// The entries by pair. An entry without uses is free.
+    /// The entries by work. An entry without uses is free.
     entries: Vec<Entry>,
-    free: Vec<Pair>,
-    /// The pairs of each service.
-    pairs: SortedMap<ServiceName, SortedMap<Within, Pair>>,
-    /// The pair that was taken last.
-    last: Pair,
-    /// How many pairs have large needs.
+    free: Vec<WorkId>,
+    /// The kinds of work of each service.
+    works: SortedMap<ServiceName, SortedMap<Kind, WorkId>>,
+    /// The one that was taken last.
+    last: WorkId,
+    /// How many of them have large needs.
     large: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Entry {
     service: ServiceName,
-    method: ServiceName,
-    queue: Option<QueueName>,
-    is_local: bool,
-    needs: Needs,
+    kind: Kind,
     stall: Stall,
+    places: Places,
     /// How many jobs have it.
     uses: u64,
 }
 
-/// The named queue of a job with these options, and whether it is local.
-#[inline]
-fn group(options: Option<&JobOptions>) -> (Option<&ServiceName>, bool) {
-    options.map_or((None, false), |options| (options.named_queue(), options.local))
-}
-
 impl Names {
-    /// The pair of these names, if any job has it.
+    #[inline]
+    fn entry(&self, pair: Pair) -> &Entry {
+        &self.entries[pair.work().0 as usize]
+    }
+
+    #[inline]
+    fn entry_mut(&mut self, pair: Pair) -> &mut Entry {
+        &mut self.entries[pair.work().0 as usize]
+    }
+
+    /// The pair for a new job with these names, if any job has them.
     pub(super) fn find(
         &self,
         service: &ServiceName,
@@ -67,8 +117,8 @@ impl Names {
         options: Option<&JobOptions>,
         needs: &Needs,
     ) -> Option<Pair> {
-        let (queue, is_local) = group(options);
-        self.pairs.get(service)?.get(&(method.clone(), queue.cloned(), is_local, needs.clone())).copied()
+        let work = self.works.get(service)?.get(&Kind::new(method.clone(), options, needs.clone()))?;
+        Some(work.pair(Reach::Anywhere))
     }
 
     /// The pair of these names, for another job.
@@ -80,116 +130,93 @@ impl Names {
         options: Option<&JobOptions>,
         needs: Needs,
     ) -> Pair {
+        let kind = Kind::new(method, options, needs);
         // Jobs of one kind often come in rows.
-        if let Some(entry) = self.entries.get_mut(self.last.index())
-            && entry.uses > 0
-            && entry.service == service
-            && entry.method == method
-            && (entry.queue.as_ref(), entry.is_local) == group(options)
-            && entry.needs == needs
-        {
-            entry.uses += 1;
-            return self.last;
+        let last = self.entries.get(self.last.0 as usize);
+        if !last.is_some_and(|entry| entry.uses > 0 && entry.service == service && entry.kind == kind) {
+            self.last = self.find_or_add(service, kind);
         }
-        let pair = self.take_other(service, method, options, needs);
-        self.last = pair;
-        pair
+        self.entries[self.last.0 as usize].uses += 1;
+        self.last.pair(Reach::Anywhere)
     }
 
-    fn take_other(
-        &mut self,
-        service: ServiceName,
-        method: ServiceName,
-        options: Option<&JobOptions>,
-        needs: Needs,
-    ) -> Pair {
-        if let Some(pair) = self.find(&service, &method, options, &needs) {
-            self.entries[pair.index()].uses += 1;
-            return pair;
+    fn find_or_add(&mut self, service: ServiceName, kind: Kind) -> WorkId {
+        if let Some(work) = self.works.get(&service).and_then(|kinds| kinds.get(&kind)) {
+            return *work;
         }
-        let (queue, is_local) = group(options);
-        let entry = Entry {
-            service: service.clone(),
-            method: method.clone(),
-            queue: queue.cloned(),
-            is_local,
-            needs: needs.clone(),
-            stall: Stall::default(),
-            uses: 1,
-        };
-        let pair = match self.free.pop() {
-            Some(pair) => {
-                self.entries[pair.index()] = entry;
-                pair
+        let places = Places::new(kind.batch.is_some());
+        let entry = Entry { service: service.clone(), kind: kind.clone(), stall: Stall::default(), places, uses: 0 };
+        let work = match self.free.pop() {
+            Some(work) => {
+                self.entries[work.0 as usize] = entry;
+                work
             }
             None => {
                 self.entries.push(entry);
-                Pair(
-                    u32::try_from(self.entries.len() - 1)
-                        .expect("four thousand million pairs of jobs fit in no memory"),
-                )
+                WorkId(u32::try_from(self.entries.len() - 1).expect("so many kinds of jobs fit in no memory"))
             }
         };
-        self.large += usize::from(needs.is_large());
-        self.pairs.entry(service).or_default().insert((method, queue.cloned(), is_local, needs), pair);
-        pair
+        self.large += usize::from(kind.needs.is_large());
+        self.works.entry(service).or_default().insert(kind, work);
+        work
     }
 
     /// A job does not need the pair any more.
     pub(super) fn give_back(&mut self, pair: Pair) {
-        let entry = &mut self.entries[pair.index()];
+        let entry = &mut self.entries[pair.work().0 as usize];
         entry.uses -= 1;
         if entry.uses > 0 {
             return;
         }
-        self.large -= usize::from(entry.needs.is_large());
-        if let Some(methods) = self.pairs.get_mut(&entry.service) {
-            methods.remove(&(entry.method.clone(), entry.queue.take(), entry.is_local, entry.needs.clone()));
-            if methods.is_empty() {
-                self.pairs.remove(&entry.service);
+        entry.places = Places::default();
+        self.large -= usize::from(entry.kind.needs.is_large());
+        if let Some(kinds) = self.works.get_mut(&entry.service) {
+            kinds.remove(&entry.kind);
+            if kinds.is_empty() {
+                self.works.remove(&entry.service);
             }
         }
-        self.free.push(pair);
-        if self.pairs.is_empty() {
+        self.free.push(pair.work());
+        if self.works.is_empty() {
             *self = Names::default();
         }
     }
 
-    /// Whether exactly one job has this pair.
+    /// Whether exactly one job has the work of this pair.
     #[inline]
     pub(super) fn is_used_once(&self, pair: Pair) -> bool {
-        self.entries[pair.index()].uses == 1
+        self.entry(pair).uses == 1
     }
 
     /// Whether any job has this service.
     pub(super) fn has_service(&self, service: &ServiceName) -> bool {
-        self.pairs.contains_key(service)
+        self.works.contains_key(service)
     }
 
     /// The service of a pair that is in use.
     pub(super) fn service(&self, pair: Pair) -> &ServiceName {
-        &self.entries[pair.index()].service
+        &self.entry(pair).service
     }
 
     /// The method of a pair that is in use.
     pub(super) fn method(&self, pair: Pair) -> &ServiceName {
-        &self.entries[pair.index()].method
+        &self.entry(pair).kind.method
     }
 
     /// The named queue of a pair that is in use.
     pub(super) fn queue(&self, pair: Pair) -> Option<&ServiceName> {
-        self.entries[pair.index()].queue.as_ref()
+        self.entry(pair).kind.queue.as_ref()
     }
 
     /// Whether the jobs of a pair that is in use must stay on own workers.
     pub(super) fn is_local(&self, pair: Pair) -> bool {
-        self.entries[pair.index()].is_local
+        self.entry(pair).kind.is_local || pair.reach() == Reach::Home
     }
 
     /// What the jobs of a pair that is in use need.
     #[inline]
     pub(super) fn needs(&self, pair: Pair) -> &Needs {
-        &self.entries[pair.index()].needs
+        &self.entry(pair).kind.needs
     }
 
     /// Whether any job has large needs.
@@ -200,12 +227,39 @@ impl Names {
 
     /// What has held up the jobs of a pair that is in use.
     pub(super) fn stall(&mut self, pair: Pair) -> &mut Stall {
-        &mut self.entries[pair.index()].stall
+        &mut self.entry_mut(pair).stall
+    }
+
+    /// How the work of a pair that is in use has fared.
+    #[inline]
+    pub(super) fn places(&self, pair: Pair) -> &Places {
+        &self.entry(pair).places
+    }
+
+    #[inline]
+    pub(super) fn places_mut(&mut self, pair: Pair) -> &mut Places {
+        &mut self.entry_mut(pair).places
+    }
+
+    /// Whether any job of this work has not ended. The work need not be in use.
+    pub(super) fn is_open(&self, work: WorkId) -> bool {
+        self.entries.get(work.0 as usize).is_some_and(|entry| entry.places.open > 0)
+    }
+
+    /// A pair of each kind of work that has failed on some worker.
+    pub(super) fn with_failures(&self) -> impl Iterator<Item = Pair> {
+        let failed = (0..).zip(&self.entries).filter(|(_, entry)| entry.places.has_failures);
+        failed.map(|(work, _)| WorkId(work).pair(Reach::Anywhere))
     }
 
     /// The names for display: `service.method`.
     pub(super) fn task(&self, pair: Pair) -> String {
         format!("{}.{}", self.service(pair), self.method(pair))
+    }
+
+    /// The work of a pair for display: its batch, or else its names.
+    pub(super) fn describe(&self, pair: Pair) -> String {
+        self.entry(pair).kind.batch.as_ref().map_or_else(|| self.task(pair), |batch| format!("batch {batch}"))
     }
 
     /// The sum of all uses.
@@ -215,13 +269,14 @@ impl Names {
 
     /// Panics if the tables contradict each other.
     pub(super) fn check_invariants(&self) {
-        let listed = self.pairs.values().map(SortedMap::len).sum::<usize>();
-        assert_eq!(listed + self.free.len(), self.entries.len(), "each pair is in use or free");
-        for (service, methods) in &self.pairs {
-            assert!(!methods.is_empty(), "empty services are dropped");
-            for ((method, ..), pair) in methods {
-                let entry = &self.entries[pair.index()];
-                assert!((&entry.service, &entry.method) == (service, method) && entry.uses > 0);
+        let listed = self.works.values().map(SortedMap::len).sum::<usize>();
+        assert_eq!(listed + self.free.len(), self.entries.len(), "each entry is in use or free");
+        for (service, kinds) in &self.works {
+            assert!(!kinds.is_empty(), "empty services are dropped");
+            for (kind, work) in kinds {
+                let entry = &self.entries[work.0 as usize];
+                assert!((&entry.service, &entry.kind) == (service, kind) && entry.uses > 0);
+                assert!(entry.places.open <= entry.uses);
             }
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::attempts::{Loss, Reach};
 use mutirao_state_machine::ring_set::{RingSet, earlier};
 use mutirao_state_machine::{JobNumber, LogLevel, Outbox, Outcome, QueueConfig, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
@@ -45,6 +45,8 @@ pub(super) enum Failure<'a> {
     Lost { is_shared: bool },
     /// Its worker was taken away. That is not the job's fault, so the attempt does not count.
     TakenAway,
+    /// It has failed, but its worker may be to blame, so it does not count.
+    OfPlace,
 }
 
 /// The job queue of a master.
@@ -69,6 +71,8 @@ pub struct Queue {
     pub(super) shares: super::shares::Shares,
     pub(super) ends: super::ends::Ends,
     pub(super) earlier: super::spans::Earlier,
+    pub(super) reviews: super::setbacks::Reviews,
+    pub(super) fetching: super::takeovers::Fetching,
     pub(super) out: Outbox<Notice>,
     /// How many jobs were removed since the start: those that were OK, and those that were NOK or BURIED.
     pub(super) forgotten: (u64, u64),
@@ -98,6 +102,8 @@ impl Queue {
             shares: Default::default(),
             ends: Default::default(),
             earlier: Default::default(),
+            reviews: Default::default(),
+            fetching: Default::default(),
             out: Outbox::default(),
             forgotten: (0, 0),
             mute: false,
@@ -227,11 +233,13 @@ impl Queue {
         if !self.lanes.has_room(Some(job.pair)) {
             return full(format!("the queue is full: jobs of {MAX_LANES} methods wait or run, which is the limit"));
         }
-        let pair = job.pair;
+        let pair = job.pair.work().pair(Reach::Anywhere);
         self.note_span(number, AttemptState::Failed, now);
         self.withdraw(number);
+        self.names.places_mut(pair).expect_job(now);
         self.open_lane(pair);
         self.table.change(number, |job| {
+            job.pair = pair;
             job.state = State::Queued;
             job.since = Moment::at(now);
             job.untold = false;
@@ -332,8 +340,14 @@ impl Queue {
         let end = End::new(status, Some(worker.clone()), result);
         let unwanted = (!job.is_run_by(nth, worker)).then_some("another attempt has finished the job");
         let begun = job.attempt.max(nth);
+        let pair = job.pair;
+        let took = job.last_run(Moment::at(now)).map(|(_, took)| took).unwrap_or_default();
+        let decides = status == JobStatus::Ok && self.names.places_mut(pair).succeeded(worker, took, now);
         self.ids.remember(number, attempt.job_id.clone());
         self.end(number, end, begun, reason, unwanted, now);
+        if decides {
+            self.blame_jobs(pair.work(), std::slice::from_ref(worker), now);
+        }
         Finish::Recorded(number)
     }
 
@@ -345,7 +359,7 @@ impl Queue {
         let Some(job) = self.table.get(number).filter(runs) else { return };
         let failure = match loss {
             Loss::HandedBack if job.spared >= MAX_HANDED_BACK => Failure::Overdue,
-            Loss::HandedBack | Loss::TakenAway => Failure::TakenAway,
+            Loss::HandedBack | Loss::TakenAway | Loss::Recalled | Loss::Vanished => Failure::TakenAway,
             Loss::Shared | Loss::Alone => Failure::Lost { is_shared: loss == Loss::Shared },
         };
         self.fail(number, attempt.attempt, failure, reason.to_owned(), now);
@@ -382,6 +396,9 @@ impl Queue {
         }
         if let Some(job) = self.table.get(number) {
             enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, job);
+            if job.pair.reach() != Reach::Anywhere {
+                self.reviews.ask_for(job.pair.work());
+            }
         }
     }
 
@@ -407,10 +424,17 @@ impl Queue {
     #[inline]
     pub(super) fn open_lane(&mut self, pair: Pair) {
         self.lanes.open(pair, self.names.service(pair), self.names.method(pair));
+        let places = self.names.places_mut(pair);
+        places.open += 1;
+        // Pauses end only in a review, and work without jobs has none.
+        if places.has_failures && places.open == 1 {
+            self.reviews.ask_for(pair.work());
+        }
     }
 
     #[inline]
     pub(super) fn close_lane(&mut self, pair: Pair) {
+        self.names.places_mut(pair).open -= 1;
         self.lanes.close(pair, self.names.service(pair));
     }
 
@@ -455,13 +479,14 @@ impl Queue {
     /// Handles the failure of attempt `nth`: the job is tried again, at once or after a pause, or it is buried.
     pub(super) fn fail(&mut self, number: JobNumber, nth: u32, failure: Failure<'_>, why: String, now: Time) {
         let state = match failure {
-            Failure::Reported(_) | Failure::Overdue => AttemptState::Failed,
+            Failure::Reported(_) | Failure::Overdue | Failure::OfPlace => AttemptState::Failed,
             Failure::Lost { .. } => AttemptState::Lost,
             Failure::TakenAway => AttemptState::Recalled,
         };
         self.note_span(number, state, now);
         let Some(job) = self.table.get(number) else { return };
-        let taken = failure == Failure::TakenAway;
+        let taken = matches!(failure, Failure::TakenAway | Failure::OfPlace);
+        let is_repetition = job.pair.reach() == Reach::Undecided;
         let limit = job.limit();
         // Only an attempt that has run alone shows that the job is to blame.
         let is_spared = taken || nth >= limit && failure == Failure::Lost { is_shared: true };
@@ -509,7 +534,7 @@ impl Queue {
             }
             job.losses = match failure {
                 Failure::Lost { .. } => job.losses.saturating_add(1),
-                Failure::Reported(_) => 0,
+                Failure::Reported(_) | Failure::OfPlace => 0,
                 Failure::Overdue | Failure::TakenAway => job.losses,
             };
             job.why = Some(clipped(why));
@@ -523,6 +548,9 @@ impl Queue {
             }
         });
         self.admit(number);
+        if is_repetition {
+            self.set_reach(number, Reach::Anywhere);
+        }
         self.save(number, now);
     }
 
@@ -594,7 +622,8 @@ impl StateMachine for Queue {
     fn deadline(&self) -> Option<Time> {
         let agenda = self.agenda.first().map(|(due, _)| due.time());
         let retention = self.retention.deadline(&self.config, self.kept_bytes());
-        earlier(earlier(agenda, retention), earlier(self.disk.deadline(), self.notes_due()))
+        let disk = earlier(self.disk.deadline(), self.notes_due());
+        earlier(earlier(agenda, retention), earlier(disk, self.reviews.due))
     }
 
     fn tick(&mut self, now: Time) {
@@ -606,6 +635,7 @@ impl StateMachine for Queue {
             let nth = job.attempt;
             let timeout = job.timeout();
             match &job.state {
+                State::Running(_) if self.fetches_away(number) => self.take_back(number, now),
                 State::Running(run) => {
                     let reason = format!("no answer within {} s", Seconds(timeout));
                     let attempt = Attempt { job_id: self.id(number), attempt: nth };
@@ -623,6 +653,7 @@ impl StateMachine for Queue {
                 }
             }
         }
+        self.reviews.is_wanted |= self.reviews.due.take_if(|due| *due <= now).is_some();
         self.forget_old(now);
         self.flush(now);
         self.note_runs(now);

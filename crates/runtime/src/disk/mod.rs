@@ -74,6 +74,9 @@ impl Disk {
         if let Some(account) = account {
             startup.favours(account);
         }
+        if let Some(dir) = master_dir {
+            startup.guests(mutirao_store::guests::take(dir));
+        }
         let (peers, occupants) = master_dir.map(PeersStore::open).unzip();
         startup.occupants(occupants.unwrap_or_default());
         Ok(Disk {
@@ -206,6 +209,9 @@ impl Disk {
     pub(crate) fn store_rest(&mut self, node: CoreView<'_>) {
         if let Some(saver) = &mut self.history {
             saver.save(node.history());
+        }
+        if let Some(Err(error)) = self.dir.as_ref().map(|dir| mutirao_store::guests::save(dir, &node.kept_guests())) {
+            log::warn!(target: crate::LOG, "the jobs of other masters that run here will start again: {error}");
         }
         if node.has_unsaved_favours() {
             self.store_favours(node.favours());

@@ -337,6 +337,7 @@ impl Reactor {
                 TimerOwner::Dial(key) => self.dial(|dialer, context| dialer.expired(key as usize, context)),
                 TimerOwner::Acceptor => self.accept(),
                 TimerOwner::Polls => self.tend_servers(),
+                TimerOwner::Inputs => self.report_slow_inputs(),
                 TimerOwner::Flush => self.disk.flush_is_due(),
                 // The end of the turn checks the time.
                 TimerOwner::Stop | TimerOwner::History | TimerOwner::Registry => {}

@@ -20,6 +20,8 @@ pub(crate) enum TimerOwner {
     History,
     /// The writes of jobs that were gathered.
     Flush,
+    /// The runs whose inputs are slow to arrive.
+    Inputs,
     /// The deadline for stopping.
     Stop,
 }

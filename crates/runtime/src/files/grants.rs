@@ -25,6 +25,8 @@ pub(super) enum Grant {
     /// Read the outputs of a job. The scope is that of the reader.
     Outputs(Place, Scope),
     Write(Writing),
+    /// Start its attempt.
+    Start,
     /// Have the borrower of a guest decide.
     Relay(Upstream),
 }
@@ -136,6 +138,12 @@ impl Reactor {
             let folders = vec![Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() }];
             let scope = Scope::of(&format!("workers {lender:?}"));
             return Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt) }));
+        }
+        if request.action == Action::Start {
+            self.pass_core_input(CoreInput::Files(Box::new(attempt.clone()), FileNews::Starts));
+            // After a restart the attempt may not be claimed yet. If it was taken back, its worker is told to stop.
+            let not_now = || io::Error::new(ErrorKind::ResourceBusy, "the job does not run this attempt");
+            return self.core.view().runs(&attempt).then_some(Grant::Start).ok_or_else(not_now);
         }
         if !request.next {
             return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(over);

@@ -45,6 +45,7 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
         let mut has_next_round = false;
         match granted {
             Err(error) => link.answer(Err(error))?,
+            Ok((Grant::Start, _)) => link.answer(Ok(Answer::default()))?,
             Ok((Grant::Relay(upstream), request)) => has_next_round = upstream.serve(shared, &request, &mut link)?,
             Ok((Grant::Write(writing), _)) => {
                 let answer = upload.receive(shared, &writing, &mut link);

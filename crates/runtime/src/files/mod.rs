@@ -149,6 +149,8 @@ pub(super) struct Files {
     is_trimming: bool,
     runs: SortedMap<RunId, worker::FileRun>,
     prefetching: usize,
+    /// When the runs that wait for inputs are looked at.
+    look_at: Time,
     pub(super) apps: apps::AppFiles,
 }
 
@@ -214,6 +216,7 @@ impl Files {
             is_trimming: false,
             runs: SortedMap::new(),
             prefetching: 0,
+            look_at: Time::FAR,
             apps: apps::AppFiles::default(),
         }
     }

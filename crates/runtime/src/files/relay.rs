@@ -194,6 +194,10 @@ impl Upstream {
                 let answer = ask(worker, &|peer| peer.roots());
                 worker.answer(answer).map(|()| false)
             }
+            Action::Start => {
+                let answer = ask(worker, &|peer| peer.start());
+                worker.answer(answer).map(|()| false)
+            }
             Action::Get => {
                 let objects = Vec::from_iter(request.objects.iter().map(|(object, _)| *object));
                 let pin = shared.store.pin();

@@ -3,17 +3,7 @@ use mutirao_wire::ServiceName;
 use mutirao_wire::gossip::{Bits, Packet, State};
 
 use super::*;
-
-/// So many seeds from 0, or only that of `MUTIRAO_SIM_SEED`.
-fn seeds(count: u64) -> std::ops::RangeInclusive<u64> {
-    match std::env::var("MUTIRAO_SIM_SEED") {
-        Ok(text) => {
-            let seed = text.parse().expect("MUTIRAO_SIM_SEED is a number");
-            seed..=seed
-        }
-        Err(_) => 0..=count - 1,
-    }
-}
+use crate::tests::seeds;
 
 fn holds<T>(seed: u64, result: Result<T, String>) -> T {
     result.unwrap_or_else(|broken| panic!("seed {seed}: {broken}"))

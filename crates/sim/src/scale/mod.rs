@@ -33,7 +33,7 @@ use super::slots::SlotPlan;
 use super::world::World;
 
 /// When the cluster has formed and the first job may come.
-const BEGIN: Time = Time::from_micros(20_000_000);
+pub(super) const BEGIN: Time = Time::from_micros(20_000_000);
 
 /// All jobs must have ended this long after that.
 const LONGEST: Duration = Duration::from_secs(600);
@@ -92,7 +92,7 @@ pub(super) fn master_id(host: Host) -> String {
     format!("lab-{host:04}")
 }
 
-fn plan(size: Size, jobs: Arc<[Job]>, seed: u64) -> Plan {
+pub(super) fn plan(size: Size, jobs: Arc<[Job]>, seed: u64) -> Plan {
     // Each calls the first, and knows the others by gossip.
     let mut programs = vec![Program::Master { peers: Vec::new() }];
     programs.resize(size.masters, Program::Master { peers: vec![0] });

@@ -25,8 +25,16 @@ use crate::{
 /// The directory of the converted copy.
 const STAGE: &str = "converting";
 
-pub(crate) const SMALL_FILES: [&str; 7] =
-    [jobs::BOOT, dialects::DIALECTS, revocations::FILE, course::FILE, favours::FILE, peers::FILE, crate::passes::FILE];
+pub(crate) const SMALL_FILES: [&str; 8] = [
+    jobs::BOOT,
+    dialects::DIALECTS,
+    revocations::FILE,
+    course::FILE,
+    favours::FILE,
+    peers::FILE,
+    crate::passes::FILE,
+    crate::guests::FILE,
+];
 
 pub(crate) const DIRECTORIES: [&str; 5] = [group::GROUP, jobs::JOBS, values::VALUES, history::HISTORY, files::FILES];
 

@@ -42,6 +42,10 @@ pub const LEFT_BEHIND_FIELD: &str = "FILES_LEFT_BEHIND";
 pub const LEFT_BEHIND_FILE: &str = "left-behind.txt";
 /// The field in the `PARAMS` of a command that names the outputs without which it has failed.
 pub const OUTPUTS_FIELD: &str = "outputs";
+/// The `RESULT` of a `PROGRESS` with which a worker says that it waits for inputs, and will ask before it starts.
+pub const FETCHING: &str = r#"{"mutirao.fetching":true}"#;
+/// The same when they have arrived.
+pub const FETCHED: &str = r#"{"mutirao.fetching":false}"#;
 /// Most plain files in one folder. Each takes a request and a sync; an archive is better for more.
 pub const MAX_FILES: usize = 1000;
 /// Most files and directories in the archives of one folder.
@@ -57,6 +61,11 @@ const WRAPPED: &str = r#"{"with-files":"#;
 pub fn is_file_name(name: &str) -> bool {
     let is_special = |letter: char| letter.is_control() || "/\\".contains(letter) || (cfg!(windows) && letter == ':');
     name.len() <= 180 && !matches!(name, "" | "." | "..") && !name.contains(is_special)
+}
+
+/// Whether a worker waits for inputs, if that is what this message is about.
+pub fn is_fetching(progress: &crate::Progress) -> Option<bool> {
+    [FETCHED, FETCHING].iter().position(|text| progress.result.as_str() == *text).map(|at| at == 1)
 }
 
 /// The name of an archive of a folder. They are counted from 1.

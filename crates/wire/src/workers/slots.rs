@@ -45,6 +45,9 @@ pub const FEATURES: &str = "features";
 /// How the failure of a job begins if its worker cannot exchange its files with the borrower.
 pub const FILES_OUT_OF_REACH: &str = "the worker cannot exchange files with the master of the job";
 
+/// How the `DETAIL` of a job begins that its lender has stopped for a job of its own.
+pub const RECALLED: &str = "it was stopped for a job of the owner";
+
 /// The most bytes of a sentence in these messages.
 const REASON_BYTES: usize = 2048;
 
@@ -101,6 +104,20 @@ words! {
         Returned = "RETURNED",
         /// The worker lacks what the job needs. The attempt does not count, and the worker gets no more such jobs.
         Unfit = "UNFIT",
+    }
+}
+
+impl KeptGuest {
+    /// It as JSON.
+    pub fn to_text(&self) -> String {
+        let mut out = Vec::new();
+        self.write_json(&mut out);
+        String::from_utf8_lossy(&out).into_owned()
+    }
+
+    /// The inverse of [`KeptGuest::to_text`].
+    pub fn parse(text: &str) -> Option<KeptGuest> {
+        KeptGuest::read_json(text)
     }
 }
 
@@ -243,6 +260,31 @@ declare! {
         pub count: u32 = "COUNT",
         /// `NEEDS`, as in the offer.
         pub needs: Needs = "NEEDS" as Nested,
+    }
+
+    /// A guest job, as its lender stores it during an orderly restart. It is never sent.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct KeptGuest {
+        /// `BORROWER`: its id, which for a neighbour begins with the name of its grant.
+        pub borrower: ServerId = "BORROWER",
+        /// `BORROWER_NAME`.
+        pub borrower_name: String = "BORROWER_NAME",
+        /// `ADDRESS` of the borrower.
+        pub address: crate::Address = "ADDRESS",
+        /// `WORKER_UUID`.
+        pub worker: ServerId = "WORKER_UUID",
+        /// `NAME` of the worker.
+        pub name: String = "NAME",
+        /// `JOB_ID` and `ATTEMPT`.
+        pub attempt: Attempt = "" as Flat,
+        /// `NEEDS` of the job.
+        pub needs: Needs = "NEEDS" as Nested,
+        /// `COMMAND`: whether its service is `shell`.
+        pub is_command: bool = "COMMAND" as Sparse,
+        /// `TIMEOUT_MS`: what is left of its time.
+        pub timeout: Duration = "TIMEOUT_MS",
+        /// `ENDED`: its end, if the borrower has not confirmed that.
+        pub ended: Option<Ended> = "ENDED",
     }
 
     /// `SLOTS` `ENDED`.

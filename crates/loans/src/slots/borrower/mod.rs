@@ -1,7 +1,7 @@
 //! The borrower's side: the attempts of this master that run on slots of others.
 //!
-//! Each such attempt ends in exactly one [`Notice::Finished`] or [`Notice::Lost`], unless the node has called
-//! [`Slots::unwanted`] before. `wants` decides what the lenders are asked for, and `why` explains it.
+//! Each such attempt ends in exactly one [`Notice::Finished`], [`Notice::Unfit`] or [`Notice::Lost`], unless the node
+//! has called [`Slots::unwanted`] before. `wants` decides what the lenders are asked for, and `why` explains it.
 
 mod wants;
 mod why;
@@ -12,11 +12,12 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::{Gate, Loss};
 use mutirao_state_machine::worker_timing::lost_after;
-use mutirao_state_machine::{LinkId, Outcome};
-use mutirao_wire::slots::{Ended, Ending, Method, Offered, Side, SlotMessage, Unused, Want};
+use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
+use mutirao_wire::files::is_fetching;
+use mutirao_wire::slots::{Ended, Ending, Method, Offered, RECALLED, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, quote};
-use wants::{Asking, Bar};
+use wants::Asking;
 
 use super::links::Partner;
 use super::{FileRoute, Lane, Notice, Slots};
@@ -45,6 +46,8 @@ struct Borrowed {
     lender: ServerId,
     worker: ServerId,
     lane: Lane,
+    /// It waits for its files, which is no favour.
+    is_fetching: bool,
     /// Its RUN, while that waits until the number of the attempt is stored, and the link on which the slot was offered.
     unsent: Option<Box<(LinkId, JobOrder, Gate)>>,
 }
@@ -77,6 +80,8 @@ struct Session {
     confirmed: u64,
     /// When a slot was last wanted or in use.
     needed: Time,
+    /// The workers that it has offered.
+    workers: SortedSet<ServerId>,
     has_whole_workers: bool,
     refusal: Option<String>,
 }
@@ -86,8 +91,8 @@ pub(super) struct Borrowing {
     lenders: SortedMap<ServerId, Lender>,
     running: SortedMap<Attempt, Borrowed>,
     offers: VecDeque<Offer>,
-    /// Workers that get no jobs of a lane, by lender and lane.
-    bars: SortedMap<(ServerId, Lane), Bar>,
+    /// Workers that an operator has released. They get no jobs until this time.
+    released: SortedMap<ServerId, Time>,
     asking: Asking,
 }
 
@@ -127,6 +132,7 @@ impl Slots {
             stored: 0,
             confirmed: 0,
             needed: now,
+            workers: SortedSet::new(),
             has_whole_workers: false,
             refusal: None,
         };
@@ -168,7 +174,12 @@ impl Slots {
             }
             SlotMessage::Ended(ended) => self.ended(id, ended, now),
             SlotMessage::Progress(progress) => {
-                if self.borrowing.running.get(&progress.attempt).is_some_and(|it| it.lender == *id) {
+                if let Some(borrowed) = self.borrowing.running.get_mut(&progress.attempt).filter(|it| it.lender == *id)
+                {
+                    let waits = is_fetching(&progress) == Some(true);
+                    if std::mem::replace(&mut borrowed.is_fetching, waits) != waits {
+                        self.book.count(Side::Borrower, id, borrowed.lane.needs.slots(), !waits, now);
+                    }
                     self.links.out.notice(Notice::Progress(progress));
                 }
             }
@@ -209,7 +220,12 @@ impl Slots {
         if let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.as_mut()) {
             listed.insert(attempt.clone());
         }
-        self.begin(attempt, Borrowed { lender: id.clone(), worker: worker.0, lane, unsent: None }, worker.1, now);
+        self.begin(
+            attempt,
+            Borrowed { lender: id.clone(), worker: worker.0, lane, is_fetching: false, unsent: None },
+            worker.1,
+            now,
+        );
     }
 
     /// Whether jobs of this lane may run on slots of this lender.
@@ -237,13 +253,20 @@ impl Slots {
         let reason = format!("it ran on a slot of {}, which {why}, so it does not count", lender.partner.name);
         let lost = self.borrowing.running.iter().filter(|(attempt, it)| it.lender == *id && !except.contains(*attempt));
         for attempt in lost.map(|(attempt, _)| attempt.clone()).collect::<Vec<_>>() {
-            self.end(&attempt, false, now);
-            self.links.out.notice(Notice::Lost { attempt, reason: reason.clone(), loss: Loss::TakenAway });
+            let was_sent = self.end(&attempt, false, now).is_some_and(|it| it.unsent.is_none());
+            let loss = if was_sent { Loss::Vanished } else { Loss::TakenAway };
+            self.links.out.notice(Notice::Lost { attempt, reason: reason.clone(), loss });
         }
     }
 
     fn offered(&mut self, id: &ServerId, mut slots: Offered) {
         slots.count = slots.count.min(MAX_SLOTS);
+        if let Some(session) = self.borrowing.session(id).filter(|it| !it.workers.contains(&slots.worker)) {
+            if session.workers.len() >= MAX_WORKERS {
+                session.workers.clear();
+            }
+            session.workers.insert(slots.worker.clone());
+        }
         if slots.count > 0 {
             self.borrowing.offers.push_back(Offer { lender: id.clone(), slots });
         }
@@ -256,8 +279,7 @@ impl Slots {
             session.unstored.push_back(attempt.clone());
         }
         let owner = lender.partner.name.clone();
-        let (name, has_succeeded) = self.book.borrowed(id, &worker).unwrap_or((worker.short(), false));
-        let name = name.to_owned();
+        let name = self.book.borrowed(id, &worker).unwrap_or(worker.short()).to_owned();
         if !methods.is_empty() {
             self.offered(
                 id,
@@ -267,13 +289,8 @@ impl Slots {
         if self.borrowing.running.get(&attempt).is_none_or(|it| it.lender != *id || it.worker != worker) {
             return;
         }
-        let Some(Borrowed { lane, .. }) = self.end(&attempt, ending == Ending::Ok, now) else { return };
+        self.end(&attempt, ending == Ending::Ok, now);
         let detail = detail.unwrap_or_default();
-        // A worker whose service is broken would otherwise use up the attempts of one job after the other.
-        let seems_broken = ending == Ending::Nok && retry && !has_succeeded;
-        if ending == Ending::Unfit || seems_broken {
-            self.bar(id, (&worker, &name), lane, (ending, &detail), now);
-        }
         let detail_quoted = || quote(&detail, 2 * MAX_QUOTE);
         let notice = match ending {
             Ending::Ok => Notice::Finished { worker, attempt, outcome: Outcome::Ok(result.unwrap_or_else(Json::null)) },
@@ -283,9 +300,11 @@ impl Slots {
                 reason: format!("{name} of {owner} is lost: {}", detail_quoted()),
                 loss: if retry { Loss::Shared } else { Loss::Alone },
             },
-            Ending::Returned | Ending::Unfit => {
+            Ending::Unfit => Notice::Unfit { worker, attempt, detail },
+            Ending::Returned => {
                 let reason = format!("{name} of {owner} handed it back, which does not count: {}", detail_quoted());
-                Notice::Lost { attempt, reason, loss: Loss::TakenAway }
+                let loss = if detail.starts_with(RECALLED) { Loss::Recalled } else { Loss::TakenAway };
+                Notice::Lost { attempt, reason, loss }
             }
         };
         self.links.out.notice(notice);
@@ -299,10 +318,9 @@ impl Slots {
 
     /// Whether a job of this lane may run on an offered slot.
     pub fn fits(&self, offer: &Offer, lane: &Lane) -> bool {
-        let bar = self.borrowing.bars.get(&(offer.lender.clone(), lane.clone()));
         lane.needs == offer.slots.needs
             && self.may_go_to(&offer.lender, lane)
-            && bar.is_none_or(|bar| !bar.has(offer.worker()))
+            && !self.borrowing.released.contains_key(offer.worker())
     }
 
     /// Uses the next offered slot for an attempt that the queue has started on its worker. If the gate says that the
@@ -321,7 +339,7 @@ impl Slots {
         let link = self.borrowing.link_of(&id).expect("offers end with their link");
         let attempt = order.attempt.clone();
         let unsent = Some(Box::new((link, order, gate)));
-        self.begin(attempt.clone(), Borrowed { lender: id, worker, lane, unsent }, &name, now);
+        self.begin(attempt.clone(), Borrowed { lender: id, worker, lane, is_fetching: false, unsent }, &name, now);
         if !gate.is_unstored {
             self.stored(&attempt, now);
         }
@@ -362,7 +380,7 @@ impl Slots {
 
     /// Stops an attempt that nobody waits for any more. Does nothing unless it runs on a borrowed slot.
     pub fn unwanted(&mut self, attempt: &Attempt, reason: &str, now: Time) {
-        let Some(Borrowed { lender, worker, unsent, lane }) = self.end(attempt, false, now) else { return };
+        let Some(Borrowed { lender, worker, unsent, lane, .. }) = self.end(attempt, false, now) else { return };
         let Some(unsent) = unsent else {
             return self.say_stop(&lender, worker, attempt.clone(), reason.to_owned(), now);
         };
@@ -370,6 +388,11 @@ impl Slots {
             session.unused.push(Unused { worker, count: 1, needs: lane.needs });
             self.shortage.is_urgent = true;
         }
+    }
+
+    /// Whether any lender that is connected may get the jobs of a lane.
+    pub fn has_lender_for(&self, lane: &Lane) -> bool {
+        self.borrowing.lenders.keys().any(|id| self.may_go_to(id, lane))
     }
 
     /// The lenders to which there is a link.
@@ -404,6 +427,9 @@ impl Slots {
     fn end(&mut self, attempt: &Attempt, is_ok: bool, now: Time) -> Option<Borrowed> {
         let borrowed = self.borrowing.running.remove(attempt)?;
         self.borrowing.lenders.get_mut(&borrowed.lender).expect("a lender with attempts is kept").running -= 1;
+        if borrowed.is_fetching {
+            self.book.count(Side::Borrower, &borrowed.lender, borrowed.lane.needs.slots(), true, now);
+        }
         self.book.end(Side::Borrower, &borrowed.lender, &borrowed.worker, borrowed.lane.needs.slots(), is_ok, now);
         self.shortage.warm(now);
         self.is_unsettled = true;
@@ -420,6 +446,7 @@ impl Slots {
                 None => _ = self.borrowing.lenders.remove(&id),
             }
         }
-        self.lift_bars(now);
+        self.borrowing.asking.may_tell |= self.borrowing.released.values().any(|until| *until <= now);
+        self.borrowing.released.retain(|_, until| *until > now);
     }
 }

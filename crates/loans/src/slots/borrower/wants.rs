@@ -13,14 +13,12 @@ use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
-use mutirao_wire::slots::{
-    Ending, MAX_EXCEPTED, MAX_UNUSED, MAX_WANTS, MAX_WITH_NEEDS, Method, Side, SlotMessage, Want,
-};
+use mutirao_wire::slots::{MAX_EXCEPTED, MAX_UNUSED, MAX_WANTS, MAX_WITH_NEEDS, Method, Side, SlotMessage, Want};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, Attempt, MAX_QUOTE, Needs, ServerId, quote};
+use mutirao_wire::{Address, Attempt, Needs, ServerId};
 
 use crate::slots::links::{IDLE_FOR, Partner};
-use crate::slots::{Candidate, Lane, Rule, Slots, Waiting};
+use crate::slots::{Candidate, Rule, Slots, Waiting};
 
 const WIDEN_EVERY: Duration = Duration::from_millis(10);
 
@@ -41,41 +39,11 @@ const ASK_AGAIN: Duration = Duration::from_millis(250);
 const SLOTS_PER_MASTER: u64 = 4;
 const FIRST_BREADTH: usize = 2;
 
-/// How long a worker gets no jobs of a lane. For a batch or a named queue, the time starts again while its jobs wait.
-const BARRED_FOR: Duration = Duration::from_secs(60);
-
-/// Maximum number of bars. If there are more, the one that ends first is lifted.
-const MAX_BARS: usize = 4096;
+/// How long a borrowed worker gets no jobs after an operator has released it.
+const RELEASED_FOR: Duration = Duration::from_secs(60);
 
 /// A lender is told after this many results, even if nothing else is to be said, so that it can forget them.
 const CONFIRM_EVERY: u64 = 256;
-
-/// Workers of one lender that get no jobs of one lane.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Bar {
-    /// Each has its own term, so that the failures of others do not keep it barred. Never empty.
-    workers: SortedMap<ServerId, Term>,
-    /// Why the last of them was barred, as one sentence.
-    pub(super) reason: String,
-}
-
-/// How long one worker is barred.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Term {
-    until: Time,
-    is_renewed: bool,
-}
-
-impl Bar {
-    pub(super) fn has(&self, worker: &ServerId) -> bool {
-        self.workers.contains_key(worker)
-    }
-
-    /// When the first term ends.
-    fn until(&self) -> Option<Time> {
-        self.workers.values().map(|term| term.until).min()
-    }
-}
 
 /// Whom this master asks during the current shortage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -123,7 +91,6 @@ impl Slots {
     /// Takes all lanes whose jobs have no free slot here.
     pub fn waiting(&mut self, all: Vec<Waiting>, now: Time) {
         self.shortage.look(all, self.policy.grace, now);
-        self.renew_bars(now);
         let jobs: u64 = self.shortage.short().map(|(_, count)| count).sum();
         let asking = &mut self.borrowing.asking;
         let had_asked_enough = asking.has_asked_enough();
@@ -182,52 +149,18 @@ impl Slots {
         self.policy.rule == Rule::Slots && session.is_some_and(|session| !session.has_whole_workers)
     }
 
-    /// Stops sending jobs of this lane to a borrowed worker, for at least [`BARRED_FOR`].
-    pub(super) fn bar(&mut self, id: &ServerId, worker: (&ServerId, &str), lane: Lane, why: (Ending, &str), now: Time) {
-        let bars = &mut self.borrowing.bars;
-        if bars.len() >= MAX_BARS
-            && let Some(first) = bars.iter().min_by_key(|(_, bar)| bar.until()).map(|(key, _)| key.clone())
-        {
-            bars.remove(&first);
-        }
-        let (ending, detail) = why;
-        let is_renewed = ending == Ending::Unfit && lane.queue.is_some();
-        let reason = format!("{} gets no more such jobs: {}", worker.1, quote(detail, MAX_QUOTE));
-        self.links.out.decision(worker.0, reason.clone());
-        let bar = bars.entry((id.clone(), lane)).or_default();
-        bar.workers.insert(worker.0.clone(), Term { until: now + BARRED_FOR, is_renewed });
-        bar.reason = reason;
-    }
-
-    /// Gives a borrowed worker no more jobs of the lanes that it runs. Returns whether it runs any.
+    /// Gives a borrowed worker no more jobs for a while, if it runs any. Returns whether it does.
     pub(in crate::slots) fn spare_worker(&mut self, worker: &ServerId, now: Time) -> bool {
-        let running = self.borrowing.running.values().filter(|it| it.worker == *worker);
-        let lanes: SortedSet<(ServerId, Lane)> = running.map(|it| (it.lender.clone(), it.lane.clone())).collect();
-        let has_any = !lanes.is_empty();
-        for (id, lane) in lanes {
-            let name = self.book.borrowed(&id, worker).map_or(worker.short(), |(name, _)| name).to_owned();
-            self.bar(&id, (worker, &name), lane, (Ending::Returned, "an operator has released it"), now);
+        let runs_any = self.borrowing.running.values().any(|it| it.worker == *worker);
+        if runs_any {
+            self.borrowing.released.insert(worker.clone(), now + RELEASED_FOR);
         }
-        has_any
+        runs_any
     }
 
-    fn renew_bars(&mut self, now: Time) {
-        for ((_, lane), bar) in &mut self.borrowing.bars {
-            for term in bar.workers.values_mut().filter(|term| term.is_renewed && self.shortage.has(lane)) {
-                term.until = now + BARRED_FOR;
-            }
-        }
-    }
-
-    pub(super) fn lift_bars(&mut self, now: Time) {
-        if self.borrowing.bars.values().filter_map(Bar::until).any(|until| until <= now) {
-            self.renew_bars(now);
-            self.borrowing.bars.retain(|_, bar| {
-                bar.workers.retain(|_, term| term.until > now);
-                !bar.workers.is_empty()
-            });
-            self.borrowing.asking.may_tell = true;
-        }
+    /// The workers that lenders have offered on their current links.
+    pub fn offered_workers(&self) -> impl Iterator<Item = &ServerId> {
+        self.borrowing.lenders.values().flat_map(|lender| &lender.session).flat_map(|session| session.workers.iter())
     }
 
     /// What this master wants from a lender.
@@ -241,15 +174,17 @@ impl Slots {
         if !is_asked {
             return Vec::new();
         }
+        let session = self.borrowing.lenders[&partner.id].session.as_ref();
         let mut by_method: SortedMap<(&Method, &Needs), Want> = SortedMap::new();
         for (lane, count) in self.shortage.short().filter(|(lane, _)| self.may_go_to(&partner.id, lane)) {
-            let barred = self.borrowing.bars.get(&(partner.id.clone(), lane.clone()));
-            let except = barred.into_iter().flat_map(|bar| bar.workers.keys()).cloned().collect();
-            let new = Want { method: lane.method.clone(), count: 0, except, needs: lane.needs.clone() };
+            let unwanted = self.shortage.except(lane).iter().chain(self.borrowing.released.keys());
+            let except =
+                Vec::from_iter(unwanted.filter(|it| session.is_some_and(|own| own.workers.contains(*it))).cloned());
+            let new = Want { method: lane.method.clone(), count: 0, except: except.clone(), needs: lane.needs.clone() };
             let want = by_method.entry((&lane.method, &lane.needs)).or_insert(new);
             want.count += count;
             // A worker that may run one of the lanes is still wanted.
-            want.except.retain(|worker| barred.is_some_and(|bar| bar.has(worker)));
+            want.except.retain(|worker| except.contains(worker));
         }
         let mut wants: Vec<Want> = by_method.into_values().collect();
         wants.order_by_key(|want| std::cmp::Reverse(want.count));
@@ -308,11 +243,11 @@ impl Slots {
         let wants = self.wants_of(&self.borrowing.lenders[id].partner, link);
         let session = self.borrowing.session(id).expect("it has a link");
         let covers = |told: &Want, want: &Want| {
-            let bars_no_more = told.except.iter().all(|worker| want.except.contains(worker));
+            let excepts_no_more = told.except.iter().all(|worker| want.except.contains(worker));
             told.method == want.method
                 && told.needs == want.needs
                 && want.count <= told.count.saturating_mul(2)
-                && bars_no_more
+                && excepts_no_more
         };
         // The lender may keep room for a large job, so it must learn when none waits any more.
         let is_outdated = |told: &Want| told.needs.is_large() && wants.iter().all(|want| want.needs != told.needs);
@@ -349,7 +284,7 @@ impl Slots {
             };
             [lender.give_up_at, next]
         });
-        let bars = self.borrowing.bars.values().filter_map(Bar::until);
-        lenders.flatten().chain(bars).chain(self.borrowing.asking.due).min()
+        let released = self.borrowing.released.values().copied();
+        lenders.flatten().chain(released).chain(self.borrowing.asking.due).min()
     }
 }

@@ -22,8 +22,8 @@ impl Slots {
                 clauses.push(format!("the neighbour {name} may not get jobs of `{}`", lane.method));
             } else if let Some(refusal) = &session.refusal {
                 clauses.push(format!("{name} {refusal}"));
-            } else if let Some(bar) = self.borrowing.bars.get(&(id.clone(), lane.clone())) {
-                clauses.push(format!("at {name}, {}", bar.reason));
+            } else if self.borrowing.released.keys().any(|worker| session.workers.contains(worker)) {
+                clauses.push(format!("an operator has released a worker of {name}"));
             } else if session.told.iter().any(|want| want.method == lane.method && want.needs == lane.needs) {
                 asked.push(name.as_str());
             }

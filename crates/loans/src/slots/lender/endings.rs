@@ -1,7 +1,7 @@
 //! What the result of a guest means for its borrower: a failure of the job, or only of this worker.
 
 use mutirao_state_machine::Outcome;
-use mutirao_state_machine::refusals::is_refusal;
+use mutirao_state_machine::refusals::{DISK_IS_FULL, is_refusal, last_error};
 use mutirao_wire::Json;
 use mutirao_wire::slots::{Ended, Ending, FILES_OUT_OF_REACH};
 
@@ -26,8 +26,8 @@ pub(super) fn of_outcome(key: GuestKey, outcome: Outcome, is_command: bool, is_e
     let cannot_run = is_command && result.as_ref().map_or(is_early, has_shell_refused);
     if is_refusal(&detail) {
         without_result(key, Ending::Returned, &detail)
-    } else if cannot_run || detail.starts_with(FILES_OUT_OF_REACH) {
-        without_result(key, Ending::Unfit, &detail)
+    } else if cannot_run || detail.starts_with(FILES_OUT_OF_REACH) || detail.starts_with(DISK_IS_FULL) {
+        without_result(key, Ending::Unfit, &last_error(&detail, result.as_ref()))
     } else {
         Ended { result, retry, ..without_result(key, Ending::Nok, &detail) }
     }

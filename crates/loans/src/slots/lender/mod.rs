@@ -5,6 +5,7 @@
 
 mod endings;
 mod offers;
+mod restart;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
-use mutirao_wire::files::FileOrder;
-use mutirao_wire::slots::{Ended, Ending, MAX_WANTS, Method, Side, SlotMessage, Unused, Want};
+use mutirao_wire::files::{FileOrder, is_fetching};
+use mutirao_wire::slots::{Ended, Ending, MAX_WANTS, Method, RECALLED, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
 pub use offers::Spare;
@@ -38,7 +39,11 @@ struct Guest {
     is_command: bool,
     begun: Time,
     timeout: Duration,
-    slots: u32,
+    needs: Needs,
+    /// It waits for its files, which is no favour.
+    is_fetching: bool,
+    /// It is from before a restart of this master, and its worker has not come back yet.
+    is_awaited: bool,
 }
 
 /// The jobs for which one borrower has room on one worker.
@@ -116,6 +121,8 @@ pub(super) struct Lending {
     /// When the next cool-down ends.
     warms_at: Option<Time>,
     turns: u64,
+    /// When the awaited guests are given up.
+    awaited_until: Option<Time>,
 }
 
 /// Counts a job off what is wanted.
@@ -136,7 +143,11 @@ impl Lending {
     pub(super) fn deadline(&self) -> Option<Time> {
         let borrowers =
             self.borrowers.values().flat_map(|it| [it.give_up_at, (it.offered > 0).then_some(it.offers_end)]);
-        borrowers.chain([self.forget_at, self.warms_at]).flatten().chain(self.released.values().copied()).min()
+        borrowers
+            .chain([self.forget_at, self.warms_at, self.awaited_until])
+            .flatten()
+            .chain(self.released.values().copied())
+            .min()
     }
 
     pub(super) fn excuse(&mut self, lost: Duration) {
@@ -148,7 +159,7 @@ impl Lending {
 
     /// `booked`: the number of slots according to the book.
     pub(super) fn check_invariants(&self, booked: usize) {
-        assert_eq!(self.guests.values().map(|guest| guest.slots as usize).sum::<usize>(), booked);
+        assert_eq!(self.guests.values().map(|guest| guest.needs.slots() as usize).sum::<usize>(), booked);
         assert_eq!(self.borrowers.values().map(|it| it.running as usize).sum::<usize>(), self.guests.len());
         assert_eq!(self.borrowers.values().map(|it| it.offered).sum::<u32>(), self.reserved.values().sum::<u32>());
         for borrower in self.borrowers.values() {
@@ -164,28 +175,7 @@ impl Slots {
     /// Tells a borrower on a new link what this master has of it.
     pub(super) fn borrower_linked(&mut self, link: LinkId, partner: Partner, now: Time) {
         let id = partner.id.clone();
-        let borrower = self.lending.borrowers.entry(id.clone()).or_insert_with(|| Borrower {
-            partner: partner.clone(),
-            link: None,
-            give_up_at: None,
-            wants: Vec::new(),
-            shares: SortedMap::new(),
-            offered: 0,
-            running: 0,
-            further_slots: 0,
-            dealt: SortedMap::new(),
-            unmet: None,
-            offers_end: now,
-            is_silent: false,
-            results: VecDeque::new(),
-            sent: 0,
-            confirmed: 0,
-            unread: Unread::default(),
-            served: 0,
-            has_run: false,
-            cools_until: now,
-            told: None,
-        });
+        let borrower = self.lending.borrowers.entry(id.clone()).or_insert_with(|| Borrower::new(partner.clone(), now));
         borrower.partner = partner;
         borrower.link = Some(link);
         borrower.give_up_at = None;
@@ -307,19 +297,33 @@ impl Slots {
             borrower.results.push_back((endings::without_result(key, ending, why), name));
             return self.unreserve(id, &worker, 1, &needs);
         }
-        borrower.shares.get_mut(&worker).expect("the slot is offered").running += 1;
-        borrower.running += 1;
-        borrower.has_run = true;
-        let slots = needs.slots();
-        borrower.further_slots += slots - 1;
-        self.book.begin(Side::Lender, (id, &borrower.partner.name), (&worker, &name), slots, &mut self.links.out, now);
-        let is_command = method.service.as_str() == "shell";
-        self.lending.stopped.remove(&key);
-        self.lending
-            .guests
-            .insert(key, Guest { borrower: id.clone(), is_command, begun: now, timeout: order.timeout, slots });
+        let guest = Guest {
+            borrower: id.clone(),
+            is_command: method.service.as_str() == "shell",
+            begun: now,
+            timeout: order.timeout,
+            needs: needs.clone(),
+            is_fetching: false,
+            is_awaited: false,
+        };
+        self.add_guest(key, guest, name, now);
         self.unreserve(id, &worker, 1, &needs);
         self.links.out.notice(Notice::Start { worker, order, needs, is_alone });
+    }
+
+    fn add_guest(&mut self, key: GuestKey, guest: Guest, worker_name: String, now: Time) {
+        let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("only a known borrower has guests");
+        let slots = guest.needs.slots();
+        let partner = (&guest.borrower, borrower.partner.name.as_str());
+        self.book.begin(Side::Lender, partner, (&key.1, &worker_name), slots, &mut self.links.out, now);
+        let share = borrower.shares.entry(key.1.clone()).or_default();
+        share.worker_name = worker_name;
+        share.running += 1;
+        borrower.running += 1;
+        borrower.has_run = true;
+        borrower.further_slots += slots - 1;
+        self.lending.stopped.remove(&key);
+        self.lending.guests.insert(key, guest);
     }
 
     /// The borrowers to which there is a link.
@@ -378,7 +382,13 @@ impl Slots {
 
     /// An own worker has said what a job has printed so far. Returns whether that job is a guest.
     pub fn guest_progressed(&mut self, worker: &ServerId, progress: &mutirao_wire::Progress, now: Time) -> bool {
-        let Some(guest) = self.lending.guests.get(&(progress.attempt.clone(), worker.clone())) else { return false };
+        let Some(guest) = self.lending.guests.get_mut(&(progress.attempt.clone(), worker.clone())) else {
+            return false;
+        };
+        let waits = is_fetching(progress) == Some(true);
+        if std::mem::replace(&mut guest.is_fetching, waits) != waits {
+            self.book.count(Side::Lender, &guest.borrower, guest.needs.slots(), !waits, now);
+        }
         let borrower = self.lending.borrowers.get(&guest.borrower).filter(|it| it.partner.takes_progress);
         if let Some(link) = borrower.and_then(|borrower| borrower.link) {
             self.links.send(link, SlotMessage::Progress(progress.clone()), now);
@@ -399,7 +409,7 @@ impl Slots {
             guests.max_by_key(|(_, guest)| guest.begun).map(|(key, _)| (key.clone(), lane.clone(), waited))
         });
         let (key, lane, waited) = in_the_way?;
-        let reason = format!("it was stopped for a job of the owner, which had waited {} s", Seconds(waited));
+        let reason = format!("{RECALLED}, which had waited {} s", Seconds(waited));
         let (attempt, worker) = &key;
         let borrower = &self.lending.borrowers[&self.lending.guests[&key].borrower].partner.name;
         let detail = format!("job {} of {borrower} goes back: {reason}", attempt.job_id);
@@ -437,12 +447,15 @@ impl Slots {
         let Some(guest) = self.lending.guests.remove(key) else { return };
         let (attempt, worker) = key;
         let is_ok = ended.as_ref().is_some_and(|ended| ended.ending == Ending::Ok);
-        self.book.end(Side::Lender, &guest.borrower, worker, guest.slots, is_ok, now);
+        if guest.is_fetching {
+            self.book.count(Side::Lender, &guest.borrower, guest.needs.slots(), true, now);
+        }
+        self.book.end(Side::Lender, &guest.borrower, worker, guest.needs.slots(), is_ok, now);
         let borrower = self.lending.borrowers.get_mut(&guest.borrower).expect("a borrower with guests is kept");
         let share = borrower.shares.get_mut(worker).expect("a guest has its share");
         share.running -= 1;
         borrower.running -= 1;
-        borrower.further_slots -= guest.slots - 1;
+        borrower.further_slots -= guest.needs.slots() - 1;
         match ended {
             Some(ended) => borrower.results.push_back((ended, share.worker_name.clone())),
             None => borrower.unread.forget(attempt),
@@ -475,6 +488,9 @@ impl Slots {
             self.lending.may_lend = true;
             self.dismiss(Some(&worker), "an operator has released the worker", now);
         }
+        if self.lending.awaited_until.take_if(|until| *until <= now).is_some() {
+            self.stop_awaiting(None, now);
+        }
         if is_due(self.lending.forget_at) {
             self.lending.stopped.retain(|_, until| *until > now);
             self.lending.forget_at = self.lending.stopped.values().max().copied();
@@ -484,6 +500,31 @@ impl Slots {
 }
 
 impl Borrower {
+    fn new(partner: Partner, now: Time) -> Borrower {
+        Borrower {
+            partner,
+            link: None,
+            give_up_at: None,
+            wants: Vec::new(),
+            shares: SortedMap::new(),
+            offered: 0,
+            running: 0,
+            further_slots: 0,
+            dealt: SortedMap::new(),
+            unmet: None,
+            offers_end: now,
+            is_silent: false,
+            results: VecDeque::new(),
+            sent: 0,
+            confirmed: 0,
+            unread: Unread::default(),
+            served: 0,
+            has_run: false,
+            cools_until: now,
+            told: None,
+        }
+    }
+
     /// Forgets the results that it has stored. `received` counts from the start of the link.
     fn confirm(&mut self, received: u64) {
         while self.confirmed < received && self.sent > 0 {

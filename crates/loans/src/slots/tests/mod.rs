@@ -21,7 +21,7 @@ fn ok() -> Outcome {
 }
 
 fn sleep() -> Lane {
-    lane("sleep", None)
+    lane("sleep", 0)
 }
 
 fn exit(code: u32) -> Outcome {
@@ -156,7 +156,7 @@ fn no_guest_is_stopped_if_another_master_has_a_slot_or_the_worker_could_not_run_
     world.submit(0, &sleep(), 1);
     world.run(MOMENT);
     world.submit(1, &sleep(), 1);
-    world.submit(1, &lane("render", None), 1);
+    world.submit(1, &lane("render", 0), 1);
     world.run(30 * SECOND);
     assert_eq!((running(&world, 0, 1), running(&world, 1, 2), waiting(&world, 1)), (1, 1, 1));
 }
@@ -229,31 +229,29 @@ fn among_equals_the_master_that_has_lent_more_wins() {
 #[test]
 fn a_worker_that_lacks_the_program_gets_no_more_of_that_batch() {
     let mut world = World::new(&[&[], &[1]]);
-    world.submit(0, &lane("shell", Some("photos")), 3);
+    world.submit(0, &lane("shell", 1), 3);
     world.run(MOMENT);
     world.finish(1, 0, 0, exit(127));
     world.run(200 * SECOND);
     assert_eq!((waiting(&world, 0), world.masters[0].jobs[0].counted), (3, 0));
     assert!(world.sent < 30, "{} messages", world.sent);
-    let why = world.masters[0].slots.why_no_slot(&lane("shell", Some("photos")));
-    assert_eq!(why, ["at m1, m1-w0 gets no more such jobs: exit code 127"]);
-    world.submit(0, &lane("shell", Some("films")), 1);
+    assert_eq!(world.masters[0].jobs[0].reason, "exit code 127");
+    world.submit(0, &lane("shell", 2), 1);
     world.run(MOMENT);
     assert_eq!(world.masters[0].jobs[3].state, State::Running(id("m1-w0")));
 }
 
 #[test]
-fn a_worker_that_has_failed_is_tried_again_although_others_fail_later() {
-    let failure = || Outcome::Failed { detail: "no database".to_owned(), result: None, retry: true };
+fn a_worker_is_asked_for_again_as_soon_as_it_is_no_longer_avoided() {
     let mut world = World::new(&[&[], &[1, 1]]);
-    world.submit(0, &sleep(), 5);
+    world.submit(0, &lane("shell", 0), 5);
     world.run(MOMENT);
-    world.finish(1, 0, 0, failure());
-    world.run(40 * SECOND);
-    world.finish(1, 1, 0, failure());
+    world.finish(1, 0, 0, exit(127));
+    world.finish(1, 1, 0, exit(127));
     world.run(SECOND);
     assert_eq!(running(&world, 0, 1), 0);
-    world.run(20 * SECOND);
+    world.masters[0].avoided.remove(0);
+    world.run(SECOND);
     let workers = &world.masters[1].workers;
     assert_eq!((workers[0].running.len(), workers[1].running.len()), (1, 0));
 }
@@ -262,7 +260,7 @@ fn a_worker_that_has_failed_is_tried_again_although_others_fail_later() {
 fn other_failures_of_a_guest_are_those_of_its_job() {
     for (service, outcome) in [("shell", exit(1)), ("sleep", exit(127))] {
         let mut world = World::new(&[&[], &[1]]);
-        world.submit(0, &lane(service, None), 2);
+        world.submit(0, &lane(service, 0), 2);
         world.run(MOMENT);
         world.finish(1, 0, 0, outcome);
         world.run(MOMENT);
@@ -389,11 +387,11 @@ fn a_frozen_borrower_cannot_keep_offered_slots() {
 fn no_command_runs_for_a_master_that_anybody_can_reach() {
     let mut world = World::new(&[&[], &[2]]);
     world.masters[0].slots = Slots::new(Hello { open: true, ..hello(0) }, policy(), &[]);
-    world.submit(0, &lane("shell", None), 1);
+    world.submit(0, &lane("shell", 0), 1);
     world.submit(0, &sleep(), 1);
     world.run(SECOND);
     assert_eq!((&world.masters[0].jobs[0].state, running(&world, 0, 1)), (&State::Waiting, 1));
-    let why = world.masters[0].slots.why_no_slot(&lane("shell", None));
+    let why = world.masters[0].slots.why_no_slot(&lane("shell", 0));
     assert_eq!(why, ["m1 runs no commands for a master that anybody can reach"]);
 }
 
@@ -404,7 +402,7 @@ fn a_grant_allows_commands_only_by_name() {
         slots: None,
         methods: methods.iter().map(|it| (*it).into()).collect(),
     };
-    let method = |service| -> Method { lane(service, None).method };
+    let method = |service| -> Method { lane(service, 0).method };
     assert!(grant(&[]).may_run(&method("sleep")) && grant(&["sl*"]).may_run(&method("sleep")));
     assert!(!grant(&["text.*"]).may_run(&method("sleep")) && !grant(&["text.*"]).may_see(&method("sleep")));
     assert!(!grant(&[]).may_run(&method("shell")) && !grant(&["*"]).may_run(&method("shell")));

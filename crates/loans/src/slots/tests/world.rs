@@ -25,9 +25,9 @@ pub(super) fn address(master: usize) -> Address {
     format!("127.0.0.1:{}", 9100 + master).parse().unwrap()
 }
 
-pub(super) fn lane(service: &str, queue: Option<&str>) -> Lane {
+pub(super) fn lane(service: &str, number: u32) -> Lane {
     let method = Method { service: ServiceName::new(service).unwrap(), method: ServiceName::run() };
-    Lane { method, queue: queue.and_then(ServiceName::new), is_local: false, needs: mutirao_wire::Needs::default() }
+    Lane { method, number, is_local: false, needs: mutirao_wire::Needs::default() }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -73,6 +73,8 @@ impl Worker {
 pub(super) struct Master {
     pub(super) slots: Slots,
     pub(super) jobs: Vec<Job>,
+    /// Borrowed workers that have turned out to be unfit for a lane.
+    pub(super) avoided: Vec<(Lane, ServerId)>,
     pub(super) workers: Vec<Worker>,
     /// It neither reads nor ticks.
     pub(super) is_frozen: bool,
@@ -147,6 +149,7 @@ impl World {
             Master {
                 slots: Slots::new(hello(master), policy(), &[]),
                 jobs: Vec::new(),
+                avoided: Vec::new(),
                 workers: farm.iter().enumerate().map(worker).collect(),
                 is_frozen: false,
                 is_slow: false,
@@ -390,6 +393,7 @@ impl Master {
                 job.state == State::Waiting
                     && offer.methods().contains(&job.lane.method)
                     && self.slots.fits(offer, &job.lane)
+                    && !self.avoided.contains(&(job.lane.clone(), offer.worker().clone()))
             };
             match self.jobs.iter_mut().find(fits) {
                 Some(job) => {
@@ -428,7 +432,17 @@ impl Master {
         for job in self.jobs.iter().filter(|job| job.state == State::Waiting) {
             match all.iter_mut().find(|it| it.lane == job.lane) {
                 Some(waiting) => waiting.count += 1,
-                None => all.push(Waiting { lane: job.lane.clone(), count: 1, since: job.since, is_slow: self.is_slow }),
+                None => {
+                    let avoided = self.avoided.iter().filter(|(lane, _)| *lane == job.lane);
+                    let except = avoided.map(|(_, worker)| worker.clone()).collect();
+                    all.push(Waiting {
+                        lane: job.lane.clone(),
+                        count: 1,
+                        since: job.since,
+                        is_slow: self.is_slow,
+                        except,
+                    });
+                }
             }
         }
         all
@@ -453,6 +467,11 @@ impl Master {
                 self.slots.claimed(&lender, (worker, &name), attempt, lane, now);
             }
             Notice::Finished { worker, attempt, outcome } => self.end(&attempt, worker, &outcome),
+            Notice::Unfit { worker, attempt, detail } => {
+                let lane = self.running(&attempt).lane.clone();
+                self.avoided.push((lane, worker));
+                self.queue_again(&attempt, detail, false);
+            }
             Notice::Lost { attempt, reason, loss } => self.queue_again(&attempt, reason, loss == Loss::Alone),
             Notice::Taken { .. } | Notice::Printed(..) | Notice::Progress(_) | Notice::Named { .. } => {}
         }

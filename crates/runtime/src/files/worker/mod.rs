@@ -3,6 +3,7 @@
 
 mod inputs;
 mod outputs;
+mod slow;
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -30,7 +31,8 @@ use crate::event_loop::reactor::Reactor;
 /// How long a worker tries to connect to the borrower of a guest job. Behind a firewall, nothing ever answers.
 const REACH_BORROWER_WITHIN: Duration = Duration::from_secs(3);
 
-/// How long a job stays with a worker whose disk is full, before it goes back. Its master may give it to the same one.
+/// How long a job stays with a worker whose disk is full, before it goes back to a master of an earlier release.
+/// That may give it to the same worker again at once.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
 
 /// The most threads that fetch the inputs of later jobs.
@@ -48,6 +50,7 @@ struct Supply {
     scope: Scope,
     /// Is closed when the run is over or not wanted any more.
     stop: Receiver<()>,
+    wait: slow::Wait,
 }
 
 impl Supply {
@@ -134,6 +137,7 @@ impl Reactor {
             order,
             master,
             stop,
+            wait: slow::Wait::default(),
         });
         let expected =
             if has_directory && service.as_str() == "shell" { outputs::expected(&params) } else { Vec::new() };
@@ -147,14 +151,17 @@ impl Reactor {
         self.files.runs.insert(id, entry);
         let run = Run { service, params, ..run };
         if !has_directory {
+            supply.wait.end();
             self.run_with_files(run, None);
             return None;
         }
         let begun = self.scheduler.now;
         self.files.is_used(begun);
+        self.watch_inputs();
         let fetch = move || {
-            Ok(inputs::provide(&supply, &workspace, &expected).map_err(|error| {
-                if error.kind() == ErrorKind::StorageFull {
+            let provided = inputs::provide(&supply, &workspace, &expected);
+            Ok(provided.and_then(|provided| supply.ask_to_start().map(|()| provided)).map_err(|error| {
+                if error.kind() == ErrorKind::StorageFull && supply.order.pass.is_none() {
                     let _ = supply.stop.recv_timeout(FULL_PAUSE);
                 }
                 supply.failure(&error)

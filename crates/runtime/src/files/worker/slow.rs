@@ -1,0 +1,92 @@
+//! A run whose inputs are slow to arrive. Its worker tells the master of the job, which may then give the job to another
+//! worker. In return this one asks before it starts. A run with quick inputs costs no message.
+
+use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
+use std::time::Duration;
+
+use mutirao_core::CoreInput;
+use mutirao_wire::files::{FETCHED, FETCHING, attempt_of};
+use mutirao_wire::time::Time;
+use mutirao_wire::{Json, Progress};
+
+use super::Supply;
+use crate::event_loop::reactor::Reactor;
+use crate::event_loop::timers::TimerOwner;
+
+/// The time between two looks at the runs. One that waits at two looks in a row is slow. It is reported at each further
+/// look, because a report is lost with its connection.
+const LOOK_EVERY: Duration = Duration::from_millis(400);
+
+const SEEN: u8 = 1;
+const REPORTED: u8 = 2;
+const ARRIVED: u8 = 3;
+
+/// How far the wait of a run has come. The event loop and the thread that fetches both change it.
+#[derive(Default)]
+pub(super) struct Wait(AtomicU8);
+
+impl Wait {
+    /// Ends the wait. Returns whether the master may have heard of it.
+    pub(super) fn end(&self) -> bool {
+        self.0.swap(ARRIVED, SeqCst) == REPORTED
+    }
+
+    /// Returns whether to report the wait. `None` if it has ended.
+    fn look(&self) -> Option<bool> {
+        let next = |state| (state != ARRIVED).then(|| REPORTED.min(state + 1));
+        self.0.fetch_update(SeqCst, SeqCst, next).ok().map(|before| before >= SEEN)
+    }
+}
+
+impl Supply {
+    fn progress(&self, text: &str) -> Option<CoreInput> {
+        let attempt = attempt_of(&self.order.folder)?;
+        Some(CoreInput::Progress(Box::new(Progress { attempt, result: Json::trusted(text) })))
+    }
+
+    /// Call it when the inputs are there. Fails if the job has gone to another worker meanwhile.
+    pub(super) fn ask_to_start(&self) -> std::io::Result<()> {
+        if let Some(input) = self.wait.end().then(|| self.progress(FETCHED)).flatten() {
+            self.with_peer(|peer| peer.start())?;
+            self.shared.post.run_on_loop(|reactor| reactor.pass_core_input(input));
+        }
+        Ok(())
+    }
+}
+
+impl Reactor {
+    /// Has the runs looked at soon, because one waits for inputs.
+    pub(super) fn watch_inputs(&mut self) {
+        if self.files.look_at == Time::FAR {
+            self.files.look_at = self.scheduler.now + LOOK_EVERY;
+            self.scheduler.timers.arm(self.files.look_at, TimerOwner::Inputs);
+        }
+    }
+
+    pub(crate) fn report_slow_inputs(&mut self) {
+        self.files.look_at = Time::FAR;
+        // A master of an earlier release gives no pass, and takes no job back.
+        let supplies = self.files.runs.values().map(|run| &run.supply).filter(|supply| supply.order.pass.is_some());
+        let waiting = supplies.filter_map(|supply| Some(supply.wait.look()?.then(|| supply.progress(FETCHING))));
+        for report in Vec::from_iter(waiting) {
+            self.watch_inputs();
+            if let Some(input) = report.flatten() {
+                self.pass_core_input(input);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_worker_asks_exactly_if_it_has_reported_and_reports_nothing_afterwards() {
+        for looks in 0..4 {
+            let wait = Wait::default();
+            let reports = (0..looks).filter(|_| wait.look() == Some(true)).count();
+            assert_eq!((reports > 0, wait.end(), wait.look()), (looks > 1, looks > 1, None));
+        }
+    }
+}

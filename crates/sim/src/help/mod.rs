@@ -1,0 +1,115 @@
+//! The law of help: **a batch that succeeds on its own farm also succeeds with any helpers, and takes at most 1.1 times
+//! as long plus 2 s.**
+//!
+//! A seed gives a batch of commands, a farm, and up to five helpers with a [`Flaw`] each. The batch runs twice on whole
+//! nodes with the default settings: as local jobs, and with help. If a helper is interrupted while it has a command that
+//! does not wait for files, the time for noticing that and for repeating the command is added to the limit.
+
+mod trial;
+
+use std::time::Duration;
+
+use trial::Trial;
+
+use crate::dice::Dice;
+use crate::scale::Size;
+use crate::tests::seeds;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The longest time until a borrower gives up a job whose lender or worker is silent.
+const NOTICED_WITHIN: Duration = Duration::from_secs(12);
+
+/// What is wrong with the workers of a helper all the time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Flaw {
+    None,
+    /// Each command exits at once with this code.
+    LacksSoftware(u8),
+    FullDisk,
+    /// The inputs of each job take this long.
+    SlowLink(Duration),
+}
+
+/// What happens to a helper during the batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mishap {
+    /// The connections of its master break.
+    Drops,
+    /// It hears nothing of the borrower for this long.
+    Cut(Duration),
+    /// Its master stops in order, and is back within two seconds.
+    Restarts,
+    /// All its machines lose power for this long.
+    Vanishes(Duration),
+}
+
+#[derive(Debug)]
+struct Case {
+    seed: u64,
+    size: Size,
+    /// How long each command takes.
+    jobs: Vec<Duration>,
+    /// By master. The first master has the batch.
+    flaws: Vec<Flaw>,
+    /// Each with its time after the submission, and its master.
+    mishaps: Vec<(Duration, usize, Mishap)>,
+}
+
+impl Case {
+    fn draw(seed: u64) -> Case {
+        let dice = &mut Dice::new(seed);
+        let size = Size { masters: 2 + dice.pick(5), workers: 1 + dice.pick(2), slots: dice.one_of(&[1, 2, 4]) };
+        let own_slots = size.workers * size.slots as usize;
+        let usual = dice.one_of(&[SECOND / 10, SECOND, SECOND * 5]);
+        let count = 1 + dice.pick(own_slots * 10);
+        let jobs = Vec::from_iter((0..count).map(|_| dice.duration(usual / 2, usual * 3 / 2)));
+        let mut flaws = vec![Flaw::None];
+        let mut mishaps = Vec::new();
+        for master in 1..size.masters {
+            let lacks = Flaw::LacksSoftware(dice.one_of(&[1, 127]));
+            let [slow, slower] = [3, 300].map(|most| Flaw::SlowLink(dice.duration(SECOND / 10, SECOND * most)));
+            flaws.push(dice.one_of(&[Flaw::None, lacks, lacks, Flaw::FullDisk, slow, slower]));
+            if dice.chance(30) {
+                let long = dice.duration(SECOND, SECOND * 60);
+                let mishap = dice.one_of(&[Mishap::Drops, Mishap::Cut(long), Mishap::Restarts, Mishap::Vanishes(long)]);
+                let times = if mishap == Mishap::Drops { 5 } else { 1 };
+                let latest = usual * count.div_ceil(own_slots) as u32;
+                mishaps.extend((0..times).map(|_| (dice.duration(Duration::ZERO, latest), master, mishap)));
+            }
+        }
+        Case { seed, size, jobs, flaws, mishaps }
+    }
+
+    /// Returns whether help has made the batch quicker.
+    fn check(&self) -> Result<bool, String> {
+        let alone = Trial::run(self, true)?.took;
+        let helped = Trial::run(self, false)?;
+        let longest = self.jobs.iter().copied().max().unwrap_or_default();
+        let excused = helped.interrupted.map_or(alone, |at| alone.max(at + NOTICED_WITHIN + longest) + longest);
+        if helped.took > excused.mul_f64(1.1) + SECOND * 2 {
+            return Err(format!("the batch took {alone:?} alone, and with help: {helped:?}"));
+        }
+        let loses_nothing = self.mishaps.iter().all(|(.., it)| matches!(it, Mishap::Drops | Mishap::Restarts));
+        if loses_nothing && helped.starts != self.jobs.len() {
+            return Err(format!("{} commands were started {} times", self.jobs.len(), helped.starts));
+        }
+        Ok(helped.took < alone.mul_f64(0.9))
+    }
+}
+
+/// Takes `MUTIRAO_SIM_SEED`.
+#[test]
+fn help_never_hurts() {
+    let count = std::env::var("MUTIRAO_SIM_SEEDS").map_or(60, |text| text.parse().expect("a number of seeds"));
+    let mut quicker = Vec::new();
+    let mut broken = Vec::new();
+    for case in seeds(count).map(Case::draw) {
+        match case.check() {
+            Ok(is_quicker) => quicker.push(is_quicker),
+            Err(what) => broken.push(format!("MUTIRAO_SIM_SEED={}: {what}\n  {case:.2?}", case.seed)),
+        }
+    }
+    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    assert!(quicker.iter().filter(|it| **it).count() >= quicker.len() / 4, "the helpers have hardly helped");
+}
