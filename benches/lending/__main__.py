@@ -10,6 +10,9 @@ also runs on HyperQueue and Dask, as one pool with the same slots. All jobs slee
 In the rows "owner", a master gets jobs while its slots are lent to jobs of 5 s. Only its jobs are measured, and the
 ideal is its own farm, had it lent nothing. A pool has no owners, so HyperQueue and Dask skip these rows.
 
+In the rows "helper", 64 commands of 1 s with an input of 4 MB run on one farm, and then with a neighbour that is
+imperfect in some way. The ratio is time with help / time alone.
+
 Exit code: 0; 1 if a ratio of mutirao is above --most; 2 if something could not be measured.
 """
 
@@ -18,11 +21,13 @@ import os
 import shutil
 import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from importlib.util import find_spec
 
 sys.path.append(os.path.join(os.path.dirname(__file__), "../support"))
 
+import helpers
 from harness import can_isolate
 from system import Timing
 from trial import Trial
@@ -53,8 +58,10 @@ def parse_arguments() -> argparse.Namespace:
     if arguments.side_by_side < 1:
         parser.error("--side-by-side: expected 1 or more")
     arguments.loads = [load for load in WORKLOADS if any(text in load.title() for text in arguments.only or [""])]
-    if not arguments.loads:
-        parser.error("--only: no row has such a title; they are:\n" + "\n".join(load.title() for load in WORKLOADS))
+    arguments.kinds = [it for it in helpers.KINDS if any(text in f"helper {it}" for text in arguments.only or [""])]
+    if not arguments.loads and not arguments.kinds:
+        titles = [load.title() for load in WORKLOADS] + [f"helper {kind}" for kind in helpers.KINDS]
+        parser.error("--only: no row has such a title; they are:\n" + "\n".join(titles))
     node = shutil.which(arguments.node)
     if not node and "mutirao" in arguments.systems:
         parser.error(f"{arguments.node} is not a program; give its path with --node or NODE")
@@ -115,6 +122,25 @@ def report(load: Workload, systems: list[str], results: Results, most: float) ->
     return code
 
 
+def report_helpers(arguments: argparse.Namespace) -> int:
+    """Measures and prints the rows of helpers, and returns their exit code."""
+    if not can_isolate():
+        print("the rows of helpers are left out: `unshare` cannot give them a network and a disk of their own")
+        return 0
+    code = 0
+    print_row("", "alone", ["with help"], "")
+    with ThreadPoolExecutor(arguments.side_by_side) as pool:
+        for kind, result in pool.map(lambda kind: (kind, helpers.measure(arguments.node, kind)), arguments.kinds):
+            if isinstance(result, str):
+                print(f"helper {kind} was not measured: {result}", file=sys.stderr)
+                code = 2
+                continue
+            alone, helped = result
+            print_row(f"helper {kind}", f"{alone:.1f} s", [f"{helped / alone:.3f}"], "")
+            code = max(code, int(helped / alone > arguments.most))
+    return code
+
+
 def main() -> int:
     arguments = parse_arguments()
     systems = []
@@ -126,7 +152,8 @@ def main() -> int:
     if not systems:
         return 2
     code = 0
-    print_row("workload", "ideal", systems, "first borrowed")
+    if arguments.loads:
+        print_row("workload", "ideal", systems, "first borrowed")
     for first in range(0, len(arguments.loads), arguments.side_by_side):
         loads = arguments.loads[first : first + arguments.side_by_side]
         results: Results = {}
@@ -134,6 +161,8 @@ def main() -> int:
             results |= run_side_by_side(loads, together, arguments.node, arguments.options)
         for load in loads:
             code = max(code, report(load, systems, results, arguments.most))
+    if arguments.kinds and "mutirao" in systems:
+        code = max(code, report_helpers(arguments))
     return code
 
 

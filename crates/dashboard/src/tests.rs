@@ -179,6 +179,7 @@ fn a_disk_without_room_for_files_and_a_failing_worker_are_concerns() {
     let cluster = &mut Cluster::of(json!({
         "a": {
             "DISK": {"WRITES": true, "FREE_BYTES": 1 << 30, "FILES_WAIT": true},
+            "STATS": {"ENDED": [], "SERVICES": []},
             "FAILING": {"WORKERS": [{"WORKER_UUID": "w", "NAME": "desk", "REASON": "worker desk failed 3 jobs: no ink"}]},
         },
     }));

@@ -37,7 +37,7 @@ impl Lab {
     fn new(workers: u64, end_of: fn(u64, &str) -> End) -> Lab {
         let queue = QueueConfig { durability: Durability::Memory, ..QueueConfig::default() };
         let hour = Duration::from_secs(3600);
-        let config = Config { queue, timeout: hour, forget: hour * 2, ..Config::default() };
+        let config = Config { queue, timeout: hour, forget: hour * 2, forget_owner: hour * 2, ..Config::default() };
         let identity = Identity { server_id: ServerId::new("master").unwrap(), name: "m".to_owned() };
         let node = Node::new(config, identity, 1, Time::ZERO).unwrap();
         let mut lab = Lab { node, now: Time::ZERO, end_of, reports: Vec::new(), starts: Vec::new(), submitted: 0 };

@@ -1,6 +1,7 @@
 """Masters and workers on 127.0.0.1, and the commands that a user gives them. State is in the current directory."""
 
 import itertools
+import signal
 import subprocess
 from pathlib import Path
 
@@ -50,8 +51,8 @@ class Lab:
         return f"--neighbour=127.0.0.1:{port},token-file={token},method=shell.*,{tls}"
 
     def start(self, workers: int, slots: int, *options: str) -> "Lab":
-        master = ["master", f"--port={self.port}", *self.credentials("localhost"), *options]
-        self.processes.append(spawn(self.node, self.name, *master))
+        self.master = ["master", f"--port={self.port}", *self.credentials("localhost"), *options]
+        self.processes.append(spawn(self.node, self.name, *self.master))
         until(f"{self.name} answers", lambda: self.has_workers(0))
         worker = ["worker", f"--master=127.0.0.1:{self.port}", "--port=0", f"--slots={slots}", "--allow-exec"]
         for number in range(workers):
@@ -66,6 +67,16 @@ class Lab:
         command = self.begin("workers")
         lines = command.communicate(timeout=LONGEST)[0].splitlines()
         return command.returncode == 0 and sum("shell" in line for line in lines) == count
+
+    def restart_master(self) -> None:
+        self.processes[0].terminate()
+        self.processes[0].wait()
+        self.processes[0] = spawn(self.node, self.name, *self.master)
+
+    def freeze(self) -> None:
+        """To others it looks like a power cut, because no connection is closed."""
+        for process in self.processes:
+            process.send_signal(signal.SIGSTOP)
 
     def stop(self) -> None:
         for process in self.processes:

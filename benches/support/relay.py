@@ -1,7 +1,7 @@
 """The line between two labs: a TCP relay on loopback that counts bytes and delays them.
 
 Bytes take half a round trip in each direction, and a new connection carries none during the round trip of its
-handshake. Loss, a limit of bandwidth and TCP's slow start are not modelled.
+handshake. Loss and TCP's slow start are not modelled.
 """
 
 import contextlib
@@ -17,7 +17,10 @@ MAX_PIECES = 256
 
 
 class Relay:
-    def __init__(self, to_port: int, round_trip: float) -> None:
+    def __init__(self, to_port: int, round_trip: float, rate: float = float("inf")) -> None:
+        """`rate`: bytes in a second, for each direction of each connection."""
+        self.rate = rate
+        self.callers: list[socket.socket] = []
         self.to_port = to_port
         self.round_trip = round_trip
         # In both directions, without the headers of TCP and IP.
@@ -30,7 +33,14 @@ class Relay:
     def accept(self) -> None:
         while True:
             caller, _ = self.listener.accept()
+            self.callers.append(caller)
             threading.Thread(target=self.serve, args=[caller], daemon=True).start()
+
+    def drop(self) -> None:
+        """Breaks all connections."""
+        for caller in self.callers.copy():
+            with contextlib.suppress(OSError):
+                caller.shutdown(socket.SHUT_RDWR)
 
     def serve(self, caller: socket.socket) -> None:
         time.sleep(self.round_trip)
@@ -51,6 +61,8 @@ class Relay:
                 with self.lock:
                     self.carried += len(piece)
                 under_way.put((time.monotonic() + self.round_trip / 2, piece))
+                if pause := len(piece) / self.rate:
+                    time.sleep(pause)
         under_way.put((time.monotonic() + self.round_trip / 2, b""))
         delivery.join()
 
