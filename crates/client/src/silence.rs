@@ -11,7 +11,7 @@ use super::question::question;
 use super::waiting::status_query;
 
 /// Words in the reason of a job that only waits for its turn.
-const IN_LINE: [&str; 5] = [" busy", "kept for", "about to get it", "is at its limit", "is stored"];
+const IN_LINE: [&str; 6] = [" busy", "kept for", "about to get it", "is at its limit", "is stored", "is to try it"];
 
 /// A line about a job that no worker can run now, unless the user knows its reason already.
 pub fn news_of_stuck(job: &JobView, masters: &Masters) -> Option<String> {

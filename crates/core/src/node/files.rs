@@ -26,6 +26,8 @@ pub enum FileNews {
     AwaitsCheckpoint,
     /// It has saved a checkpoint.
     SavedCheckpoint,
+    /// Its inputs have arrived late, and its worker asks whether to start it. [`super::CoreView::runs`] then says so.
+    Starts,
 }
 
 /// Work that the event loop has not taken yet, and what it has told.
@@ -34,9 +36,8 @@ pub(super) struct FileWork {
     released: Vec<ServiceName>,
     pushes: Vec<(ServiceName, Address)>,
     pub(super) promises: Promises,
-    /// Until when the disk of this master counts as too full for files, and that of some worker.
+    /// Until when the disk of this master counts as too full for files.
     full_until: Time,
-    worker_full_until: Time,
 }
 
 /// Whether only native workers run this service.
@@ -54,8 +55,13 @@ impl Jobs<'_> {
     pub(super) fn file_news(&mut self, attempt: &Attempt, news: FileNews, now: Time) {
         match news {
             FileNews::WantsNext => return self.files.promises.make(self.queue, attempt, now),
+            FileNews::Starts => return self.queue.has_fetched(attempt),
             FileNews::AwaitsRoom => self.files.full_until = now + FULL_FOR,
-            FileNews::AwaitsCheckpoint => return self.queue.ordered(attempt, now),
+            FileNews::AwaitsCheckpoint => {
+                // Another worker would wait just as long, so none takes the job over.
+                self.queue.has_fetched(attempt);
+                return self.queue.ordered(attempt, now);
+            }
             FileNews::SavedCheckpoint => return self.queue.checkpoint_saved(&attempt.job_id),
             FileNews::Delivers => self.slots.iter_mut().for_each(|slots| slots.keep_lenders(now)),
         }
@@ -64,14 +70,9 @@ impl Jobs<'_> {
 }
 
 impl FileWork {
-    /// A worker has handed a job back because its disk is full.
-    pub(super) fn worker_is_full(&mut self, now: Time) {
-        self.worker_full_until = now + FULL_FOR;
-    }
-
-    /// Whether jobs wait for room on the disk of this master, and on that of a worker.
-    pub(super) fn shortages(&self, now: Time) -> (bool, bool) {
-        (now < self.full_until, now < self.worker_full_until)
+    /// Whether jobs wait for room on the disk of this master.
+    pub(super) fn awaits_room(&self, now: Time) -> bool {
+        now < self.full_until
     }
 
     /// Has a set deleted, unless it is still in use then.

@@ -129,14 +129,15 @@ impl Node {
     /// Repeats a tick for work that it has made due itself, then checks that nothing is left.
     pub(super) fn finish_tick(&mut self) {
         let now = self.own.now;
+        let mut left = self.left_due();
         for _ in 0..FOLLOWING {
-            if !self.left_due().iter().any(|(_, due)| due.is_some_and(|due| due <= now)) {
+            if !left.iter().any(|(_, due)| due.is_some_and(|due| due <= now)) {
                 break;
             }
             self.take(Input::Tick, now);
             self.settle(now);
+            left = self.left_due();
         }
-        let left = self.left_due();
         if self.progress.stuck.is_empty() && left.iter().all(|(_, due)| due.is_none_or(|due| due > now)) {
             return;
         }

@@ -164,6 +164,8 @@ pub(super) struct Files {
     /// On a worker: how many runs may still save a checkpoint.
     saving: usize,
     max_stop_within: Duration,
+    /// When the runs that wait for inputs are looked at.
+    look_at: Time,
     pub(super) apps: apps::AppFiles,
 }
 
@@ -236,6 +238,7 @@ impl Files {
             savers: checkpoints::Savers::default(),
             saving: 0,
             max_stop_within: max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN),
+            look_at: Time::FAR,
             apps: apps::AppFiles::default(),
         }
     }
