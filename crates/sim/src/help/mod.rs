@@ -2,8 +2,8 @@
 //! as long plus 2 s.**
 //!
 //! A seed gives a batch of commands, a farm, and up to five helpers with a [`Flaw`] each. The batch runs twice on whole
-//! nodes with the default settings: as local jobs, and with help. If a helper is interrupted while it has a command that
-//! does not wait for files, the time for noticing that and for repeating the command is added to the limit.
+//! nodes with the default settings: as local jobs, and with help. If a helper is interrupted while it has a job that may
+//! have started, as far as the borrower knows, the time for noticing that and for repeating it is added to the limit.
 
 mod trial;
 
@@ -17,8 +17,9 @@ use crate::tests::seeds;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The longest time until a borrower gives up a job whose lender or worker is silent.
-const NOTICED_WITHIN: Duration = Duration::from_secs(12);
+/// The longest time until a borrower gives up a job whose lender or worker is silent: the timeout of the link,
+/// and then the time for a new one.
+const NOTICED_WITHIN: Duration = Duration::from_secs(6 + 10);
 
 /// What is wrong with the workers of a helper all the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +102,16 @@ impl Case {
 /// Takes `MUTIRAO_SIM_SEED`.
 #[test]
 fn help_never_hurts() {
-    let count = std::env::var("MUTIRAO_SIM_SEEDS").map_or(60, |text| text.parse().expect("a number of seeds"));
+    check_cases(8);
+}
+
+#[test]
+#[ignore = "takes minutes without optimisation"]
+fn help_never_hurts_in_many_mixes() {
+    check_cases(std::env::var("MUTIRAO_SIM_SEEDS").map_or(100, |text| text.parse().expect("a number of seeds")));
+}
+
+fn check_cases(count: u64) {
     let mut quicker = Vec::new();
     let mut broken = Vec::new();
     for case in seeds(count).map(Case::draw) {

@@ -400,7 +400,7 @@ fn no_command_runs_for_a_master_that_anybody_can_reach() {
 fn each_job_is_told_the_refusal_that_concerns_it() {
     use super::refusals::{AND, concerning, of_method, of_needs};
     let needing = |name| Lane { needs: mutirao_wire::Needs::default().with_named([name]).unwrap(), ..sleep() };
-    let lanes = [lane("primes", None), needing("gpu"), needing("licence"), sleep()];
+    let lanes = [lane("primes", 0), needing("gpu"), needing("licence"), sleep()];
     let clauses = [of_method(&lanes[0].method), of_needs(&lanes[1].needs), of_needs(&lanes[2].needs), "limits".into()];
     for (lane, clause) in lanes.iter().zip(&clauses) {
         assert_eq!(concerning(&clauses.join(AND), lane), Some(clause.as_str()));
