@@ -32,12 +32,12 @@ groups:
           description: "New jobs are refused or wait. The log of the node gives the cause."
       - alert: MutiraoDiskNearlyFull
         expr: >-
-          mutirao_disk_free_bytes < 64 * 1024 * 1024
+          mutirao_disk_free_bytes < 256 * 1024 * 1024
           or mutirao_disk_free_bytes < 10 * 1024 * 1024 * 1024 and predict_linear(mutirao_disk_free_bytes[6h], 24 * 3600) < 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} has less than 64 MiB free, or will be full within a day."
+          summary: "The disk of {{ $labels.instance }} has less than 256 MiB free, or will be full within a day."
           description: "Free space on the disk of its state directory. A full disk makes the node refuse jobs."
       - alert: MutiraoCredentialExpiresSoon
         expr: max by (job, kind, holder) (mutirao_credential_expires_soon) == 1

@@ -61,7 +61,10 @@ impl Replacement {
             // The last bit comes at the end, so that the next command can continue this one.
             set_mode(&file, before.mode | 0o600);
         }
-        file.set_len(from)?;
+        // ext4 writes a file to the disk at once if it was truncated, even if it was empty.
+        if file.metadata()?.len() != from {
+            file.set_len(from)?;
+        }
         Ok(Replacement { file: Some(file), rename: Some((hidden, real)), is_new: before.is_none() })
     }
 

@@ -87,11 +87,19 @@ impl Spares {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes `root` the directory of a run with this tree, whose objects are in the store.
+    /// Makes `root` the directory of a run with this tree, whose objects are in the store, and with the directories
+    /// above the paths in `outputs`.
     ///
     /// Fails with `StorageFull` if the disk has no room. After `InvalidData`, the store has forgotten objects that were
     /// damaged; fetch them and try again.
-    pub fn provide(&self, tree: &Tree, store: &Store, root: &Path, pulse: Pulse<'_>) -> io::Result<Checkout> {
+    pub fn provide(
+        &self,
+        tree: &Tree,
+        outputs: &[Name],
+        store: &Store,
+        root: &Path,
+        pulse: Pulse<'_>,
+    ) -> io::Result<Checkout> {
         let spare = self.take_best(tree).and_then(|spare| spare.move_to(root).ok());
         let mut checkout = spare.map_or_else(|| Checkout::create(root), Ok)?;
         let without_links;
@@ -101,18 +109,22 @@ impl Spares {
         } else {
             tree
         };
-        if checkout.remove_others(tree).is_err() {
+        if checkout.remove_others(tree, outputs).is_err() {
             drop(checkout);
             checkout = Checkout::create(root)?;
         }
         let missing = Vec::from_iter(tree.iter().filter(|(name, _)| !checkout.placed.contains_key(name)));
         let size = |(_, node): &(_, &Node)| if let Node::File(file) = node { file.content.size } else { 0 };
         let bytes = missing.iter().map(size).fold(0, u64::saturating_add);
-        if bytes > store.room() {
+        if bytes > 0 && bytes > store.room() {
             self.trim(0);
             store.make_room(bytes)?;
         }
         checkout.add(&missing, store, pulse)?;
+        for output in outputs {
+            // If an input is in the way, the command will say so.
+            let _: io::Result<()> = checkout.add_directory(output.parent());
+        }
         checkout.bytes = tree.bytes();
         Ok(checkout)
     }
@@ -209,8 +221,8 @@ impl Checkout {
         own.zip(self.dir().symlink_metadata().ok()).is_some_and(|(own, found)| own.is_as_placed(&found))
     }
 
-    /// Removes everything that is not as `tree` has it.
-    fn remove_others(&mut self, tree: &Tree) -> io::Result<()> {
+    /// Removes everything that is not as `tree` has it, except for directories above `outputs`.
+    fn remove_others(&mut self, tree: &Tree, outputs: &[Name]) -> io::Result<()> {
         if !self.is_intact() {
             return Err(ErrorKind::NotFound.into());
         }
@@ -219,7 +231,9 @@ impl Checkout {
         self.placed.reserve(before.len());
         self.placed.extend(before.remove_entry(&Name::default()));
         walk(&dir, &Name::default(), &mut |name, path, found| {
-            let is_right = |it: &Placed| it.is_as_placed(found) && tree.get(name) == Some(&it.node);
+            let above_output = || outputs.iter().any(|output| output.is_below(name)).then_some(&Node::Directory);
+            let wanted = tree.get(name).or_else(above_output);
+            let is_right = |it: &Placed| it.is_as_placed(found) && wanted == Some(&it.node);
             match before.remove_entry(name).filter(|(_, it)| is_right(it)) {
                 Some((name, mut placed)) => {
                     placed.is_unsettled = placed.is_unsettled && !placed.stamp.settles_in().is_zero();
@@ -229,6 +243,16 @@ impl Checkout {
                 None => remove_all(path).map(|()| false),
             }
         })
+    }
+
+    /// Creates a directory and those above it. They count as inputs, so they stay in a spare and are no outputs.
+    fn add_directory(&mut self, name: Name) -> io::Result<()> {
+        if !self.placed.contains_key(&name) {
+            self.add_directory(name.parent())?;
+            let path = local::make_place(&self.dir(), &name, true)?;
+            self.note(name, Node::Directory, &path.symlink_metadata()?);
+        }
+        Ok(())
     }
 
     /// Creates these entries, of which each directory comes before what it holds.

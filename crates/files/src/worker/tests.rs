@@ -30,7 +30,7 @@ impl Bench {
     }
 
     fn provide(&self, inputs: &Tree) -> io::Result<Checkout> {
-        self.spares.provide(inputs, &self.store, &self.dir.path().join(nonce()), &|| Ok(()))
+        self.spares.provide(inputs, &[], &self.store, &self.dir.path().join(nonce()), &|| Ok(()))
     }
 
     /// Checks that a run gets its inputs and nothing else, lets it do its work, and returns its outputs.
@@ -138,4 +138,22 @@ fn a_damaged_object_never_reaches_a_run_and_is_fetched_again() {
     assert_eq!(bench.provide(&tree(INPUTS)).err().unwrap().kind(), ErrorKind::InvalidData);
     bench.fill();
     bench.run(INPUTS, |_| {});
+}
+
+#[test]
+fn the_directory_above_an_output_is_no_output_and_only_runs_that_need_it_find_it() {
+    let bench = Bench::new();
+    let inputs = tree("a=1");
+    for written in ["", "out/deep/1", "out/deep/2"] {
+        let root = bench.dir.path().join(nonce());
+        let mut checkout =
+            bench.spares.provide(&inputs, &[name("out/deep/x")], &bench.store, &root, &|| Ok(())).unwrap();
+        assert_eq!(fs::read_dir(checkout.dir().join("out/deep")).unwrap().count(), 0);
+        if !written.is_empty() {
+            fs::write(checkout.dir().join(written), "x").unwrap();
+        }
+        assert_eq!(checkout.outputs(100).unwrap().tree.len(), if written.is_empty() { 0 } else { 3 });
+        bench.spares.take_back(checkout, u64::MAX);
+    }
+    assert!(!bench.provide(&inputs).unwrap().dir().join("out").exists());
 }

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::RecvTimeoutError;
 use mutirao_files::after::{DIRECTORY, MAX_SELECTED};
 use mutirao_files::link::{Answer, Peer, Request};
-use mutirao_files::local::make_place;
 use mutirao_files::sets::{Holding, Remote, bundle};
 use mutirao_files::store::{Folder, Pin, Scope};
 use mutirao_files::worker::Checkout;
@@ -96,6 +95,7 @@ pub(super) struct Provided {
 /// Puts the inputs into the workspace, and makes the directories above the `expected` outputs.
 pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expected]) -> io::Result<Provided> {
     let root = &workspace.root;
+    let outputs = &Vec::from_iter(expected.iter().map(|it| it.name.clone()).chain(supply.checkpoint()));
     let mut waited = Duration::ZERO;
     let (inputs, checkout) = match supply.order.pass {
         Some(_) => supply.with_peer(|peer| {
@@ -106,25 +106,21 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
             waited = begun.elapsed();
             let peer = Peer { waits_for_room: false, ..peer };
             let Some((path, saved)) = supply.checkpoint().zip(roots.checkpoint) else {
-                return check_out(&supply.shared, root, peer.pulse, |pin| fetch(supply, &peer, &roots, pin));
+                return check_out(&supply.shared, root, outputs, peer.pulse, |pin| fetch(supply, &peer, &roots, pin));
             };
             let resume =
                 |pin: &Pin| fetch(supply, &peer, &roots, pin)?.with_checkpoint(supply, &peer, &path, saved, pin);
-            let (inputs, mut checkout) = check_out(&supply.shared, root, peer.pulse, resume)?;
+            let (inputs, mut checkout) = check_out(&supply.shared, root, outputs, peer.pulse, resume)?;
             // The outputs of a job must not depend on which attempt has written them.
             checkout.count_as_output(&path);
             Ok((inputs, checkout))
         })?,
         None if supply.order.checkpoint.is_some() => return Err(io::Error::other("its checkpoint cannot get here")),
-        None => provide_from_older(supply, root)?,
+        None => provide_from_older(supply, root, outputs)?,
     };
     let dir = checkout.dir();
     if expected.iter().any(|it| !it.is_in_place && checkout.has_input(&it.name)) {
         checkout.settle();
-    }
-    for parent in expected.iter().map(|it| &it.name).chain(&supply.checkpoint()).map(Name::parent) {
-        // If an input is in the way, the command will say so.
-        let _: io::Result<_> = make_place(&dir, &parent, true);
     }
     let mut params = None;
     if inputs.gives_params && inputs.tree.file(PARAMS_FILE).is_some_and(|file| file.content.size <= MAX_READ_PARAMS) {
@@ -141,13 +137,14 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
 fn check_out(
     shared: &Shared,
     root: &Path,
+    outputs: &[Name],
     pulse: Pulse<'_>,
     fetch: impl Fn(&Pin) -> io::Result<Arc<Inputs>>,
 ) -> io::Result<(Arc<Inputs>, Checkout)> {
     let pin = shared.store.pin()?;
     let attempt = || {
         let inputs = fetch(&pin)?;
-        shared.spares.provide(&inputs.tree, &shared.store, root, pulse).map(|checkout| (inputs, checkout))
+        shared.spares.provide(&inputs.tree, outputs, &shared.store, root, pulse).map(|checkout| (inputs, checkout))
     };
     attempt().or_else(|error| match error.kind() {
         // Somebody has changed the store, for example a program that cleans the temporary directory.
@@ -209,7 +206,7 @@ pub(super) fn prefetch(supply: &Supply) -> io::Result<()> {
 }
 
 /// Each run asks for the list of plain files, so the master decides anew whether it may read them.
-fn provide_from_older(supply: &Supply, root: &Path) -> io::Result<(Arc<Inputs>, Checkout)> {
+fn provide_from_older(supply: &Supply, root: &Path, outputs: &[Name]) -> io::Result<(Arc<Inputs>, Checkout)> {
     let Supply { order, .. } = supply;
     let remote = supply.remote();
     let mut listing = Listing { version: Some(String::new()), ..Listing::default() };
@@ -224,7 +221,7 @@ fn provide_from_older(supply: &Supply, root: &Path) -> io::Result<(Arc<Inputs>, 
     // The name of a set includes that of its user.
     let set = if is_optional(&order.set) { "_" } else { &order.set };
     let version = listing.version.clone().unwrap_or_else(mutirao_auth::nonce);
-    let plain = Plain { remote: &remote, listing: &listing, after: after.as_ref(), holding: Holding::Inputs };
+    let plain = Plain { remote: &remote, listing: &listing, after: after.as_ref(), holding: Holding::Inputs, outputs };
     plain.provide(&supply.shared, supply.scope, &format!("{set} {version} {inherited}"), root)
 }
 
@@ -236,7 +233,7 @@ pub(in crate::files) fn provide_plain(
     set: &str,
     root: &Path,
 ) -> io::Result<Checkout> {
-    let plain = Plain { remote, listing, after: None, holding: Holding::App };
+    let plain = Plain { remote, listing, after: None, holding: Holding::App, outputs: &[] };
     plain.provide(shared, Scope::of("apps"), set, root).map(|(_, checkout)| checkout)
 }
 
@@ -247,6 +244,8 @@ struct Plain<'a> {
     /// The folder of a run that also gets the outputs of its predecessors.
     after: Option<&'a Remote>,
     holding: Holding,
+    /// The paths that the run is expected to write.
+    outputs: &'a [Name],
 }
 
 impl Plain<'_> {
@@ -283,6 +282,6 @@ impl Plain<'_> {
                 read(&roots, pin)
             })
         };
-        check_out(shared, root, pulse, fetch)
+        check_out(shared, root, self.outputs, pulse, fetch)
     }
 }
