@@ -117,7 +117,9 @@ fn with_app(talk: &mut Connection, what: &str, mut found: Vec<Explanation>) -> V
             why: Some(lines.join("\n  ")),
             decisions: Vec::new(),
         })),
-        Err(error) if error.retry() && found.is_empty() => eprintln!("note: apps could not be searched: {error}"),
+        Err(error) if error.retry_reading() && found.is_empty() => {
+            eprintln!("note: apps could not be searched: {error}")
+        }
         Err(_) => {}
     }
     found

@@ -96,6 +96,12 @@ impl AskError {
         }
     }
 
+    /// Like `retry`, for a request that changes nothing. It can be repeated even if the leader may have executed it.
+    #[doc(hidden)]
+    pub fn retry_reading(&self) -> bool {
+        self.retry() || self.is_code(&ErrorCode::TimedOut)
+    }
+
     /// Whether the connection was lost after the request was sent.
     #[doc(hidden)]
     pub fn is_lost(&self) -> bool {

@@ -154,7 +154,7 @@ pub(super) fn logs(args: &LogsArgs) -> Result<u8, AskError> {
                 has_more = page.more;
                 is_failing = false;
             }
-            Err(error) if error.retry() => {
+            Err(error) if error.retry_reading() => {
                 if !std::mem::replace(&mut is_failing, true) {
                     eprintln!("warning: {error}; trying again");
                 }

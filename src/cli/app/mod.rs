@@ -289,7 +289,7 @@ fn await_result(master: &mut Connection, name: &AppName, revision: u64, args: &C
         let app = match show::apps(master, Some(name)).map(|(_, mut apps)| apps.pop()) {
             Ok(Some(app)) => app,
             Ok(None) => return Ok(args.say(name, "removed", format!("{name} is stopped"))),
-            Err(error) if error.retry() && answered.elapsed() < AWAY => {
+            Err(error) if error.retry_reading() && answered.elapsed() < AWAY => {
                 master.hang_up();
                 sleep(Duration::from_millis(250));
                 placed = Instant::now();

@@ -162,7 +162,7 @@ fn await_safety(to: &ToArgs, drained: ControlAnswer, limit: Option<Duration>) ->
                 answered = Instant::now();
                 printable(&answer.detail)
             }
-            Err(error) if error.retry() && !is_over && answered.elapsed() < AWAY => error.to_string(),
+            Err(error) if error.retry_reading() && !is_over && answered.elapsed() < AWAY => error.to_string(),
             Err(error) => return Err(error),
         };
         if told.as_ref().is_none_or(|(last, at)| *last != state && at.elapsed() >= TELL_EVERY) {
