@@ -144,7 +144,7 @@ impl Names {
         if let Some(work) = self.works.get(&service).and_then(|kinds| kinds.get(&kind)) {
             return *work;
         }
-        let places = Places::new(kind.batch.is_some());
+        let places = Places::new(kind.batch.is_some(), service.as_str() == "shell");
         let entry = Entry { service: service.clone(), kind: kind.clone(), stall: Stall::default(), places, uses: 0 };
         let work = match self.free.pop() {
             Some(work) => {

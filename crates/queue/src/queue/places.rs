@@ -1,6 +1,7 @@
 //! How one kind of work has fared on each worker, own or borrowed, and which workers get more of it.
 //!
 //! A kind of work is the jobs of one method, user and batch. Nothing here concerns other work, and nothing is stored.
+//! Commands without a batch are *loose*. They count as a batch once many are open together, as after `submit --file`.
 //!
 //! ```text
 //!   untested ── a job succeeds ──> proved: a failure here is the job's own
@@ -46,6 +47,9 @@ const BACK_WITHIN: Duration = seconds(60);
 
 /// A batch that gets new jobs after this long without any is a new run, whose command may have been edited.
 const NEW_RUN_AFTER: Duration = seconds(2);
+
+/// This many open loose commands count as a batch, until the next run.
+const BATCH_FROM: u64 = 8;
 
 /// How long after its last failure a worker is reported.
 const REPORTED_FOR: Duration = seconds(900);
@@ -145,6 +149,7 @@ pub(super) struct Prospects<'a> {
 pub(super) struct Places {
     /// Whether its jobs belong together, so that one says something about the next.
     pub(super) is_batch: bool,
+    pub(super) is_loose: bool,
     /// How many of its jobs have not ended.
     pub(super) open: u64,
     table: SortedMap<ServerId, Place>,
@@ -173,16 +178,22 @@ impl Admission for Places {
 }
 
 impl Places {
-    pub(super) fn new(is_batch: bool) -> Places {
-        Places { is_batch, ..Places::default() }
+    pub(super) fn new(is_batch: bool, is_command: bool) -> Places {
+        Places { is_batch, is_loose: is_command && !is_batch, ..Places::default() }
     }
 
     /// Call it before a job is added or tried again on request.
     #[inline]
     pub(super) fn expect_job(&mut self, now: Time) {
-        if self.is_batch && self.open == 0 && now.since(self.active_at) >= NEW_RUN_AFTER {
-            *self = Places::new(true);
+        if self.open == 0 && now.since(self.active_at) >= NEW_RUN_AFTER {
+            if self.is_batch {
+                *self = Places::new(!self.is_loose, self.is_loose);
+            } else if self.is_loose {
+                self.is_promising = false;
+                self.table.values_mut().for_each(|place| place.is_proved = false);
+            }
         }
+        self.is_batch |= self.is_loose && self.open + 1 >= BATCH_FROM;
     }
 
     pub(super) fn trouble(&self, worker: &ServerId) -> Option<&Trouble> {
@@ -213,7 +224,8 @@ impl Places {
     /// Whether an attempt on this worker would show who is to blame for a failure elsewhere.
     fn may_decide(&self, worker: &ServerId, is_borrowed: bool) -> bool {
         if !self.is_batch {
-            return !self.is_failing(worker);
+            // A loose command that has failed on a helper gets the attempt that it would have had without help.
+            return !(self.is_failing(worker) || self.is_loose && is_borrowed);
         }
         let kind = usize::from(is_borrowed);
         let left = MAX_TRIALS[kind].saturating_sub(self.failed_trials[kind]);
@@ -239,7 +251,7 @@ impl Places {
     /// Notes a success. Returns whether it shows that the undecided failures on this worker were the jobs' own.
     #[inline]
     pub(super) fn succeeded(&mut self, worker: &ServerId, took: Duration, now: Time) -> bool {
-        if !self.is_batch && !self.has_failures {
+        if !self.is_batch && !self.is_loose && !self.has_failures {
             return false;
         }
         self.active_at = now;

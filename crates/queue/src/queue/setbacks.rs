@@ -131,14 +131,15 @@ impl Queue {
             return if is_repeated { Finish::Late } else { self.finish(attempt, site.worker, outcome, now) };
         }
         let pair = job.pair;
-        let is_batch = self.names.places(pair).is_batch;
         let is_borrowed = site.owner.is_some();
+        let places = self.names.places(pair);
+        let is_compared = places.is_batch || places.is_loose && is_borrowed && !*retry && !others.own.is_empty();
         let took = job.last_run(Moment::at(now)).map(|(_, took)| took).unwrap_or_default();
         let may_be_the_worker = match (self.names.service(pair).as_str() == "shell", *retry) {
-            _ if is_batch && is_borrowed => true,
+            _ if is_compared && is_borrowed => true,
             // Its time is over.
             (_, true) if took >= job.timeout() => false,
-            (true, false) => is_batch,
+            (true, false) => is_compared,
             (_, retry) => retry,
         };
         let has_others = others.may_borrow || others.own.iter().any(|other| other != site.worker);
@@ -151,7 +152,7 @@ impl Queue {
             let places = self.names.places_mut(pair);
             if places.proof(site.worker).is_some() {
                 failed_before_on.iter().for_each(|worker| places.acquit(worker));
-            } else if is_batch && may_repeat {
+            } else if is_compared && may_repeat {
                 places.doubt(site.worker);
                 let worker = site.worker.clone();
                 let doubt = Doubt { attempt: nth, worker, took, detail: detail.clone(), retry: *retry };

@@ -51,6 +51,8 @@ struct Case {
     size: Size,
     /// How long each command takes.
     jobs: Vec<Duration>,
+    /// Whether the jobs name their batch.
+    is_named: bool,
     /// By master. The first master has the batch.
     flaws: Vec<Flaw>,
     /// Each with its time after the submission, and its master.
@@ -79,7 +81,7 @@ impl Case {
                 mishaps.extend((0..times).map(|_| (dice.duration(Duration::ZERO, latest), master, mishap)));
             }
         }
-        Case { seed, size, jobs, flaws, mishaps }
+        Case { seed, size, jobs, is_named: dice.chance(70), flaws, mishaps }
     }
 
     /// Returns whether help has made the batch quicker.

@@ -117,7 +117,10 @@ impl Trial<'_> {
         self.tell(HOME, Input::LinkOpened { link, local: address(HOME), remote: address(HOME) })?;
         self.case.jobs.iter().try_for_each(|takes| {
             let params = json!({"MICROS": micros(*takes)});
-            let line = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "BATCH": "b", "LOCAL": is_local});
+            let mut line = json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "LOCAL": is_local});
+            if self.case.is_named {
+                line["BATCH"] = "b".into();
+            }
             self.tell(HOME, Input::Message { link, message: decode(line.to_string().as_bytes()).unwrap() })
         })
     }

@@ -126,7 +126,7 @@ fn a_broken_worker_fails_no_job_of_a_batch_is_named_and_still_gets_other_work() 
     let mut lab = Lab::new(3, first_is_broken);
     lab.submit("py", 32, 3);
     assert_eq!(lab.run(9), (32, 0));
-    assert_eq!(lab.failing(), ["worker w0 failed 4 jobs of batch `py`: exit code 1: no module named numpy"]);
+    assert_eq!(lab.failing(), ["worker w0 failed 4 jobs of batch py: exit code 1: no module named numpy"]);
     lab.submit("other", 6, 3);
     assert_eq!(lab.run(1), (38, 0));
 }
@@ -184,4 +184,16 @@ fn a_job_waits_for_room_on_its_only_worker_however_long_that_takes() {
     assert!(lab.starts.len() > 100 && lab.node.queue.has_full_worker(lab.now));
     lab.end_of = |_, _| End::Ok;
     assert_eq!(lab.run(17), (1, 0));
+}
+
+#[test]
+fn many_commands_without_a_batch_count_as_one_and_a_few_are_believed() {
+    let mut lab = Lab::new(2, first_is_broken);
+    for (count, ended) in [(20, (20, 0)), (4, (22, 2))] {
+        lab.submitted += count;
+        (0..count).for_each(|_| lab.says(CLIENT, &json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": "py"})));
+        assert_eq!(lab.run(11), ended);
+        lab.now = lab.now + Duration::from_secs(3);
+        lab.give(Input::Tick);
+    }
 }
