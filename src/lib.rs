@@ -85,7 +85,7 @@ pub use mutirao_wire::shared::{Change, Entry, Version};
 #[doc(inline)]
 pub use mutirao_wire::{
     Address, After, Event, EventKind, JobId, JobOptions, JobOutput, JobStatus, JobView, JobsQuery, Json, Needs,
-    NodeEntry, ServerId, ServiceName, ServiceOffer, Stream, Submit, Token,
+    NodeEntry, RetryOptions, ServerId, ServiceName, ServiceOffer, Stream, Submit, Token,
 };
 #[doc(no_inline)]
 pub use serde_json::{Value, json};

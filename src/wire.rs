@@ -23,13 +23,13 @@ pub use mutirao_wire::{
     NeighbourReport, NewMember, NodeEntry, NodesAnswer, NodesOffering, NodesQuery, OBJECT_PAUSE, OfferTerms,
     OfferedWorker, Original, Orphan, OutputTaken, Permille, Permission, Piggyback, Place, Prepared, Presence, Proof,
     QueueView, QueuesAnswer, REGISTER_WAIT, RaftId, RecordsAnswer, RecordsQuery, Redirect, Refuses, Registration,
-    Release, ReleaseAnswer, Report, RequestId, ResultQuery, Returned, Role, SHARE_PREFIX, SILENCE_ENDS_LINE, Score,
-    ServerId, ServiceName, ServiceOffer, ServiceStats, Session, Setting, SettingName, SettingsAnswer, SettingsQuery,
-    Share, ShownEntry, SnapshotHead, StatsAnswer, Status, StatusAck, StoredOptions, Stream, Submit, SubmitWith,
-    TasksReport, Terms, ThresholdsReport, Token, Turn, Undecodable, Undecoded, Unreached, VoterChange, VoterSets,
-    Votes, WHY_PAGE, WORKERS_PAGE, Watch, WhyAnswer, WhyQuery, WorkerAlive, WorkerMove, WorkerState, WorkerStatus,
-    WorkerView, WorkerWelcome, WorkersAnswer, WorkersReport, decode, decode_datagram, encode, encode_datagram,
-    encode_report, is_valid_name, quote,
+    Release, ReleaseAnswer, Report, RequestId, ResultQuery, Returned, Revision, Role, SHARE_PREFIX, SILENCE_ENDS_LINE,
+    Score, ServerId, ServiceName, ServiceOffer, ServiceStats, Session, Setting, SettingName, SettingsAnswer,
+    SettingsQuery, Share, ShownEntry, SnapshotHead, StatsAnswer, Status, StatusAck, StoredOptions, Stream, Submit,
+    SubmitWith, TasksReport, Terms, ThresholdsReport, Token, Turn, Undecodable, Undecoded, Unreached, VoterChange,
+    VoterSets, Votes, WHY_PAGE, WORKERS_PAGE, Watch, WhyAnswer, WhyQuery, WorkerAlive, WorkerMove, WorkerState,
+    WorkerStatus, WorkerView, WorkerWelcome, WorkersAnswer, WorkersReport, decode, decode_datagram, encode,
+    encode_datagram, encode_report, is_valid_name, quote,
 };
 
 /// Messages of generation 2026/2.

@@ -195,7 +195,9 @@ pub(crate) fn may_repeat(body: &Body) -> bool {
         Body::Submit(submit) => submit.key.is_some(),
         Body::SubmitWith(with) => with.submit.key.is_some(),
         Body::FleetChange(change) => change.is_dry_run(),
-        Body::Call(_) | Body::Broadcast(_) | Body::Kick(_) | Body::Publish(_) | Body::Query { .. } => false,
+        Body::Call(_) | Body::Broadcast(_) | Body::Kick(_) | Body::Retry(_) | Body::Publish(_) | Body::Query { .. } => {
+            false
+        }
         _ => true,
     }
 }

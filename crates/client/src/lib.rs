@@ -3,7 +3,7 @@
 //! It may use `transport`, `auth` and what is below them, but nothing of a node: neither Raft, the store nor the core.
 //!
 //! ```text
-//!   client         Client: jobs, calls, events;  values: its shared values
+//!   client         Client: jobs, calls, events;  values: its shared values;  retry: a job, with changes
 //!   files          uploads the inputs of jobs, and saves their outputs
 //!   lock           a lease as a lock
 //!   question       requests with one kind of answer, and lists in pages
@@ -22,6 +22,7 @@ pub mod files;
 mod lock;
 pub mod masters;
 pub mod question;
+pub mod retry;
 pub mod scripted;
 pub mod silence;
 mod values;

@@ -9,7 +9,7 @@ use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer};
 use mutirao_wire::shared::{Entry, KeyPage, Published};
 use mutirao_wire::{
     Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer,
-    HistoryAnswer, JobAnswer, JobId, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer,
+    HistoryAnswer, JobAnswer, JobId, JobView, JobsAnswer, JobsQuery, Lease, LeasesAnswer, LoadAnswer, LoansAnswer,
     MembersAnswer, MembersDone, NodesAnswer, QueuesAnswer, RecordsAnswer, ServerId, ServiceName, SettingsAnswer,
     WhyAnswer, WorkerView, WorkersAnswer,
 };
@@ -32,6 +32,7 @@ macro_rules! answers {
     )*};
 }
 answers! {
+    JobView: RetryAnswer,
     DiskAnswer: DiskAnswer, FailingAnswer: FailingAnswer, MembersAnswer: MembersAnswer,
     DoctorAnswer: DoctorAnswer, AppsAnswer: FleetAnswer, AppChanged: FleetChanged, AppLines: FleetLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,

@@ -18,9 +18,9 @@ use super::context::{Action, Context, Handled, ask, invalid};
 use super::{Need, Response, tokens};
 
 /// The tasks that `at` can pass on to another master. They have one answer, and tie nothing to their connection.
-pub(super) const RELAYED: [&str; 14] = [
+pub(super) const RELAYED: [&str; 15] = [
     "SUBMIT", "RESULT", "CANCEL", "BURY", "KICK", "JOBS", "RECORDS", "BATCHES", "QUEUES", "WHY", "WORKERS", "LOANS",
-    "CONTROL", "TIMELINE",
+    "CONTROL", "TIMELINE", "RETRY",
 ];
 
 /// How long such a request may wait for its job. The other master does not learn that the client has gone.

@@ -65,6 +65,7 @@ pub use jobs::job::*;
 pub use jobs::job_options::*;
 pub use jobs::needs::Needs;
 pub use jobs::records::*;
+pub use jobs::retry::*;
 pub use jobs::stats::*;
 pub use jobs::target::*;
 pub use jobs::{checkpoint, files, needs, timeline, usage};

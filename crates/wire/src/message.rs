@@ -117,6 +117,12 @@ cloned_once! {
         /// `KICK` with a job: queue a BURIED or NOK job again. The receiver answers
         /// [`Body::JobAnswer`].
         Kick(JobRef),
+        /// `RETRY`: queue an ended job again, with changes. The receiver answers [`Body::RetryAnswer`].
+        #[doc(hidden)]
+        Retry(Box<crate::Retry>),
+        /// `RETRY` / `OK`: the current state of the job. Nobody answers.
+        #[doc(hidden)]
+        RetryAnswer(Box<crate::JobView>),
         /// `SUBMIT`, `RESULT`, `CANCEL`, `BURY` or `KICK` without other fields: how is this request used? The receiver
         /// answers [`Body::UsageAnswer`].
         Usage(JobTask),
@@ -508,6 +514,10 @@ tasks! {
     }
     "KICK" Typed {
         ask Kick(job) needs Submit;
+    }
+    "RETRY" Typed {
+        ask Retry(retry) needs Submit;
+        tell RetryAnswer(job);
     }
     "JOBS" Typed {
         ask Jobs(query) needs Read;

@@ -71,7 +71,7 @@ fn users_with_the_same_key_batch_and_set_see_and_change_only_their_own() {
         answer["JOB_ID"].as_str().unwrap().to_owned()
     });
 
-    for task in ["RESULT", "CANCEL", "BURY", "KICK", "WHY"] {
+    for task in ["RESULT", "CANCEL", "BURY", "KICK", "RETRY", "WHY"] {
         assert_eq!(bob.ask(port, json!({"TASK": task, "JOB_ID": of_ana}))["ERROR"], "NOT_FOUND", "{task}");
     }
     for what in [format!("DELETE /jobs/{of_ana}"), format!("GET /results/{of_ana}"), "GET /files/ana__s/input".into()] {

@@ -147,7 +147,10 @@ impl Inputs {
 }
 
 /// The path under which a job finds an input. It is empty for `.`, whose content is then the job's directory.
-fn name_of(typed: &Path, path: &Path, naming: Naming) -> io::Result<Name> {
+pub(super) fn name_of(typed: &Path, path: &Path, naming: Naming) -> io::Result<Name> {
+    if is_dash(path) {
+        return Ok(name(STDIN_FILE));
+    }
     let typed = Name::of_path(typed).filter(|name| naming == Naming::AsTyped || name.is_empty());
     let last = |path: &Path| Some(Name::default().child(path.file_name()?));
     let real = || last(&fs::canonicalize(path).ok()?);

@@ -3,9 +3,11 @@
 //! ```text
 //!   inputs    finds the inputs of jobs;  upload: sends what the master lacks of them
 //!   outputs   lists and fetches the outputs of a job;  saving: writes them without harm to the user's files
+//!   amend     newer inputs for jobs that are retried
 //!   apps      the inputs of an app
 //! ```
 
+pub mod amend;
 pub mod apps;
 pub mod inputs;
 pub mod outputs;

@@ -7,8 +7,8 @@ use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, MAX_WAIT, ResultQuery, Submit,
-    Watch,
+    Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, MAX_WAIT, ResultQuery, Retry,
+    Submit, Watch,
 };
 
 use super::comm::stopping;
@@ -44,7 +44,7 @@ impl Jobs<'_> {
     }
 
     pub(super) fn result(&mut self, reply: Reply, query: &ResultQuery, now: Time) {
-        let Some(number) = self.known(&reply, JobTask::Result, &query.job) else { return };
+        let Some(number) = self.known(&reply, "RESULT", &query.job) else { return };
         if query.wait.is_some() && self.waiters.is_full() {
             return self.comm.reply_error(&reply, too_many_wait("RESULT"));
         }
@@ -52,7 +52,7 @@ impl Jobs<'_> {
     }
 
     pub(super) fn change_job(&mut self, reply: Reply, task: JobTask, job: &JobRef, now: Time) {
-        let Some(number) = self.known(&reply, task, job) else { return };
+        let Some(number) = self.known(&reply, task.as_str(), job) else { return };
         let changed = match task {
             JobTask::Cancel => self.queue.cancel(number, now),
             JobTask::Bury => self.queue.bury(number, now),
@@ -65,15 +65,39 @@ impl Jobs<'_> {
         }
     }
 
+    pub(super) fn retry(&mut self, reply: Reply, retry: &Retry, now: Time) {
+        let Some(number) = self.known(&reply, "RETRY", &retry.job) else { return };
+        let waiter = Waiter { is_retry: true, ..waiter(reply, JobTask::Kick, None, Watch::No, now) };
+        match self.check_retry(number, retry, now).and_then(|()| self.queue.retry(number, retry, now)) {
+            Ok(()) => self.answer_when(number, waiter, now),
+            Err(error) => self.comm.reply_error(&waiter.reply, waiter.refusal(error)),
+        }
+    }
+
+    /// Refuses changes that another master or a foreign worker would ignore.
+    fn check_retry(&self, number: JobNumber, retry: &Retry, now: Time) -> Result<(), ErrorAnswer> {
+        let service = self.queue.view(number, now, true).and_then(|job| job.service);
+        let detail = if let Some(master) = self.copies.as_ref().and_then(|it| it.holder_without_revisions(number)) {
+            format!(
+                "master {master} has a copy of the job, but is too old to change it; upgrade it, or submit a new job"
+            )
+        } else if let Some(service) = service.filter(|it| retry.files.is_some() && !super::files::takes_files(it)) {
+            format!("the service `{service}` takes no FILES")
+        } else {
+            return Ok(());
+        };
+        Err(ErrorAnswer::new("RETRY", ErrorCode::BadField, detail))
+    }
+
     /// Finds the job of a request. If there is none, sends the error.
-    fn known(&mut self, reply: &Reply, task: JobTask, job: &JobRef) -> Option<JobNumber> {
+    fn known(&mut self, reply: &Reply, task: &str, job: &JobRef) -> Option<JobNumber> {
         let found = self.queue.find(job);
         if found.is_none() {
             let detail = match job {
                 JobRef::Id(id) => format!("there is no job `{id}` here; it may be another master's, or forgotten"),
                 JobRef::Key(key) => format!("there is no job with the key `{}` here", mutirao_wire::quote(key, 80)),
             };
-            let mut error = ErrorAnswer::new(task.as_str(), ErrorCode::NotFound, detail);
+            let mut error = ErrorAnswer::new(task, ErrorCode::NotFound, detail);
             error.retry = false;
             self.comm.reply_error(reply, error);
         }
@@ -95,7 +119,7 @@ impl Jobs<'_> {
         if matches!(waiter.until, Until::Settled(_))
             && let Some(error) = self.unstored(number, waiter.task)
         {
-            return self.comm.reply_error(&waiter.reply, error);
+            return self.comm.reply_error(&waiter.reply, waiter.refusal(error));
         }
         self.waiters.add(number, waiter);
     }
@@ -143,7 +167,7 @@ impl Jobs<'_> {
             }
             for waiter in self.waiters.take(number, |waiter| matches!(waiter.until, Until::Settled(_))) {
                 if let Some(error) = self.unstored(number, waiter.task) {
-                    self.comm.reply_error(&waiter.reply, error);
+                    self.comm.reply_error(&waiter.reply, waiter.refusal(error));
                 }
             }
         }
@@ -160,13 +184,13 @@ impl Jobs<'_> {
         if waiter.duplicate
             && let Some(error) = self.never_copied(number)
         {
-            return self.comm.reply_error(&waiter.reply, error);
+            return self.comm.reply_error(&waiter.reply, waiter.refusal(error));
         }
         let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
         let Some(mut answer) = self.queue.shown(number, now, false).map(answer) else {
             let mut error = ErrorAnswer::new(waiter.task.as_str(), ErrorCode::NotFound, "the job has been forgotten");
             error.retry = false;
-            return self.comm.reply_error(&waiter.reply, error);
+            return self.comm.reply_error(&waiter.reply, waiter.refusal(error));
         };
         let job = &mut answer.job;
         let asked = waiter.task == JobTask::Result || matches!(waiter.until, Until::Ended(_));
@@ -178,7 +202,8 @@ impl Jobs<'_> {
             job.reason =
                 Some(job.reason.take().map_or_else(|| ignored.clone(), |reason| format!("{reason}; {ignored}")));
         }
-        self.comm.reply(&waiter.reply, Body::JobAnswer(answer));
+        let body = if waiter.is_retry { Body::RetryAnswer(Box::new(answer.job)) } else { Body::JobAnswer(answer) };
+        self.comm.reply(&waiter.reply, body);
     }
 
     /// This node stops: sends errors to clients that wait for the end of a job.
@@ -196,13 +221,13 @@ impl Jobs<'_> {
         if self.queue.is_settled(number) {
             self.answer_waiter(number, &waiter, now);
         } else if let Some(error) = self.unstored(number, waiter.task) {
-            self.comm.reply_error(&waiter.reply, error);
+            self.comm.reply_error(&waiter.reply, waiter.refusal(error));
         } else if self.queue.is_uncopied(number) && matches!(waiter.until, Until::Ended(_)) {
             self.waiters.add(number, Waiter { until: Until::Settled(now + SETTLE_WITHIN), ..waiter });
         } else if let Some(at) = self.queue.slow_at().filter(|at| *at > now) {
             self.waiters.add(number, Waiter { until: Until::Settled(at), ..waiter });
         } else {
-            self.comm.reply_error(&waiter.reply, self.too_slow(number, waiter.task, now));
+            self.comm.reply_error(&waiter.reply, waiter.refusal(self.too_slow(number, waiter.task, now)));
         }
     }
 
@@ -215,8 +240,7 @@ impl Jobs<'_> {
             }
             Notice::Refused { number, error } => {
                 for waiter in self.waiters.take(number, |_| true) {
-                    let error = ErrorAnswer { task: waiter.task.as_str().to_owned(), ..error.clone() };
-                    self.comm.reply_error(&waiter.reply, error);
+                    self.comm.reply_error(&waiter.reply, waiter.refusal(error.clone()));
                 }
             }
             Notice::Settled(number) => {
@@ -294,7 +318,7 @@ fn waiter(reply: Reply, task: JobTask, wait: Option<Duration>, output: Watch, no
         Some(wait) => Until::Ended(now + wait.min(MAX_WAIT)),
         None => Until::Settled(now + SETTLE_WITHIN),
     };
-    Waiter { reply, task, duplicate: false, until, output, ignored: None }
+    Waiter { reply, task, is_retry: false, duplicate: false, until, output, ignored: None }
 }
 
 #[cfg(test)]

@@ -41,6 +41,12 @@ impl<'a> CoreView<'a> {
         Some(self.node().group.as_ref()?.local_leases(after, is_own))
     }
 
+    /// The options of a job, if it has any.
+    pub fn options_of(self, job: &JobRef) -> Option<&'a JobOptions> {
+        let queue = &self.node().queue;
+        queue.options_of(queue.find(job)?)
+    }
+
     /// Whether the open jobs of this user take as much room as is still free for this new job.
     pub fn has_enough_jobs(self, user: &str, submit: &Submit, options: &JobOptions) -> bool {
         self.node().queue.is_share_used(user, submit, options)

@@ -170,6 +170,7 @@ impl Node {
             Body::Result(query) => self.jobs().result(reply, &query, now),
             Body::Cancel(job) => self.jobs().change_job(reply, JobTask::Cancel, &job, now),
             Body::Bury(job) => self.jobs().change_job(reply, JobTask::Bury, &job, now),
+            Body::Retry(retry) => self.jobs().retry(reply, &retry, now),
             Body::Kick(job) => self.jobs().change_job(reply, JobTask::Kick, &job, now),
             Body::Jobs(query) => self.jobs().list_jobs(&reply, &query, now),
             Body::Records(_) | Body::Batches(_) | Body::Queues(_) => self.jobs().records_request(&reply, &body, now),
@@ -243,7 +244,9 @@ impl Node {
         let stops = || self.own.stopped.then(|| stopping(task));
         match request {
             Body::Submit(_) | Body::SubmitWith(_) | Body::Query { .. } => is_worker().or_else(stops),
-            Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) => is_worker().or_else(stops),
+            Body::Result(_) | Body::Cancel(_) | Body::Bury(_) | Body::Kick(_) | Body::Retry(_) => {
+                is_worker().or_else(stops)
+            }
             Body::Copy(_) if !link.is_outbound() => is_worker().or_else(stops),
             Body::InnerCall(_) => is_worker().or_else(stops),
             Body::Control(_) | Body::Broadcast(_) => stops().or_else(is_worker),

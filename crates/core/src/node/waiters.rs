@@ -6,7 +6,7 @@ use mutirao_state_machine::pages::Pages;
 use mutirao_state_machine::ring_set::RingSet;
 use mutirao_state_machine::{JobNumber, LinkId, Outbox, StateMachine};
 use mutirao_wire::time::Time;
-use mutirao_wire::{JobTask, Watch};
+use mutirao_wire::{ErrorAnswer, JobTask, Watch};
 
 /// A client that gets its answer when a job reaches a state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -15,6 +15,8 @@ pub(super) struct Waiter {
     pub(super) reply: Reply,
     /// The request that is answered.
     pub(super) task: JobTask,
+    /// Whether it was a RETRY, which waits like a KICK.
+    pub(super) is_retry: bool,
     /// Whether it was a SUBMIT with a known key.
     pub(super) duplicate: bool,
     /// The state that it waits for.
@@ -23,6 +25,14 @@ pub(super) struct Waiter {
     pub(super) output: Watch,
     /// A note for the answer about fields that were ignored.
     pub(super) ignored: Option<String>,
+}
+
+impl Waiter {
+    /// The error with the task of its request.
+    pub(super) fn refusal(&self, error: ErrorAnswer) -> ErrorAnswer {
+        let task = if self.is_retry { "RETRY" } else { self.task.as_str() };
+        ErrorAnswer { task: task.to_owned(), ..error }
+    }
 }
 
 /// What a client waits for, and until when at most.
@@ -272,7 +282,15 @@ mod tests {
 
     fn waiter(link: u64, until: Until) -> Waiter {
         let reply = Reply { link: LinkId(link), id: None, turn: None };
-        Waiter { reply, task: JobTask::Result, duplicate: false, until, output: Watch::No, ignored: None }
+        Waiter {
+            reply,
+            task: JobTask::Result,
+            is_retry: false,
+            duplicate: false,
+            until,
+            output: Watch::No,
+            ignored: None,
+        }
     }
 
     #[test]

@@ -60,6 +60,8 @@ pub enum Action {
     Put,
     /// Whether an attempt may start whose worker has reported that it waits for inputs.
     Start,
+    /// To make a set from the inputs of a job and newer ones.
+    Amend,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -105,6 +107,21 @@ pub struct Request {
     /// With `SAVING`: why a checkpoint was not saved.
     #[serde(skip_serializing_if = "is_default")]
     pub unsaved: Option<String>,
+    /// With `AMEND`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub amendment: Option<Amendment>,
+}
+
+/// Which inputs of a job are replaced by what.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub struct Amendment {
+    /// The set with the newer inputs.
+    pub from: String,
+    /// The files and directories of that set that the job gets, escaped as in a listing.
+    pub paths: Vec<String>,
+    /// The set to make.
+    pub to: String,
 }
 
 /// The first line of an answer.
@@ -133,6 +150,9 @@ pub struct Answer {
     /// The answer to `INPUT`.
     #[serde(skip_serializing_if = "is_default")]
     pub is_input: bool,
+    /// After `AMEND`: the paths in the new set that have replaced nothing.
+    #[serde(skip_serializing_if = "is_default")]
+    pub added: Vec<String>,
     /// After `PUT`: what to send next. Without any, the folders are stored.
     #[serde(skip_serializing_if = "is_default")]
     pub missing: Vec<Part>,

@@ -100,6 +100,11 @@ impl<'a> Peer<'a> {
         self.ask(Action::Start)
     }
 
+    /// Has the set of an amendment made.
+    pub fn amend(&self) -> io::Result<Answer> {
+        self.ask(Action::Amend)
+    }
+
     fn ask(&self, action: Action) -> io::Result<Answer> {
         let request = Request { action, ..self.about.clone() };
         self.persist(|link, _| {

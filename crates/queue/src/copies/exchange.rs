@@ -76,7 +76,7 @@ impl Copies {
             let has_files = |set: &&SetName| {
                 copy.status.is_ended()
                     || queue.has_checkpoint(number)
-                    || shared.lacks_spec && !is_optional(set.as_str())
+                    || (shared.lacks_spec || copy.revision.is_some()) && !is_optional(set.as_str())
             };
             let files = queue.options_of(number).and_then(|options| options.files.as_ref()).filter(has_files);
             if let Some(set) = files.filter(|_| shared.stage != Stage::Pushed) {
@@ -118,7 +118,8 @@ impl Copies {
         let session = partner.session;
         let seq = self.seq;
         let forget = flight.forget.clone();
-        let request = Box::new(literal!(CopyRequest { master, address, to, session, seq, forget, jobs }));
+        let request =
+            Box::new(literal!(CopyRequest { master, address, to, session, seq, knows_revisions: true, forget, jobs }));
         partner.flight = Some(flight);
         self.out.notice(Notice::Ask { to: partner.address.clone(), request });
     }
@@ -190,7 +191,7 @@ impl Copies {
             self.unreviewed.extend(partner.jobs.keys());
         }
         if let Some(answer) = answer {
-            self.hear(id, answer.session);
+            self.hear(id, answer.session, answer.knows_revisions);
         }
         if let Some(why) = refusal {
             self.refused(id, why);
@@ -211,11 +212,12 @@ impl Copies {
     }
 
     /// A partner has shown that it lives. After an absence or a restart it is told everything again.
-    fn hear(&mut self, id: &ServerId, session: u64) {
+    fn hear(&mut self, id: &ServerId, session: u64, knows_revisions: bool) {
         let Some(partner) = self.partners.get_mut(id) else { return };
         let was_lost = std::mem::take(&mut partner.is_lost);
         let is_new = partner.their_session.replace(session).is_some_and(|known| known != session);
         partner.heard = self.now;
+        partner.ignores_revisions = !knows_revisions;
         if is_new {
             partner.their_seq = 0;
         }
@@ -237,7 +239,7 @@ impl Copies {
     /// Takes a request. Its address must be one that this master can call.
     pub fn asked(&mut self, reply: Reply, request: CopyRequest, queue: &mut Queue, now: Time) {
         self.now = now;
-        let CopyRequest { master, address, to, session, seq, forget, jobs, .. } = request;
+        let CopyRequest { master, address, to, session, seq, knows_revisions, forget, jobs, .. } = request;
         let known = self.partners.get(&master);
         if to != self.own_id || master == self.own_id {
             return self.answer(reply, &master, Err("the request is for another master"));
@@ -247,7 +249,7 @@ impl Copies {
             return self.answer(reply, &master, Err("it shares jobs with too many masters"));
         }
         self.partner(&master, &address).address = address.clone();
-        self.hear(&master, session);
+        self.hear(&master, session, knows_revisions);
         self.partner(&master, &address).their_seq = seq;
         if let Some(Incoming { reply, .. }) = self.incoming.remove(&master) {
             self.out.push(Effect::Unanswered { reply });
@@ -333,8 +335,13 @@ impl Copies {
         }
     }
 
-    fn merge(&mut self, from: &ServerId, number: JobNumber, copy: JobCopy, queue: &mut Queue) {
+    fn merge(&mut self, from: &ServerId, number: JobNumber, mut copy: JobCopy, queue: &mut Queue) {
         let (Some(job), Some(partner)) = (self.jobs.get_mut(&number), self.partners.get_mut(from)) else { return };
+        if partner.ignores_revisions {
+            // It has got the job after the change, since a job that it has cannot be changed.
+            copy.revision = queue.revision(number);
+        }
+        job.is_newer |= copy.revision.is_some();
         let is_primary = job.primary.as_ref() == Some(from);
         if !copy.from_backup && !is_primary && !job.also_from.contains(from) {
             job.also_from.push(from.clone());
@@ -379,6 +386,7 @@ impl Copies {
             indirect,
             wanted,
             takes_newer: true,
+            knows_revisions: true,
             refused
         });
         self.out.answer(reply, Body::CopyAnswer(Box::new(answer)));

@@ -168,6 +168,12 @@ impl Copies {
         })
     }
 
+    /// Another master that has this job, and would go on with it unchanged after a `RETRY`.
+    pub fn holder_without_revisions(&self, number: JobNumber) -> Option<&ServerId> {
+        let job = self.jobs.get(&number)?;
+        job.primary.iter().chain(&job.backups).find(|id| self.partners[*id].ignores_revisions)
+    }
+
     /// Whether a job of this master was restored, and no other master is known to have had it.
     pub fn is_unconfirmed(&self, number: JobNumber) -> bool {
         self.jobs.get(&number).is_some_and(|job| job.is_unclaimed && job.primary.is_none())
@@ -209,7 +215,8 @@ impl Copies {
         for number in queue.take_changed() {
             if !queue.has(number) {
                 self.untrack(number);
-            } else if self.jobs.contains_key(&number) {
+            } else if let Some(job) = self.jobs.get_mut(&number) {
+                job.is_newer |= queue.revision(number).is_some();
                 self.tell_all(number, None);
             } else {
                 self.track(number, false, queue);

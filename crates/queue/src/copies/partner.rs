@@ -66,6 +66,8 @@ pub(super) struct Partner {
     pub(super) is_unreachable: bool,
     /// Its last answer has shown that it would ignore the newer options of a job.
     pub(super) is_older: bool,
+    /// Its last message has shown that it would ignore what `RETRY` changes.
+    pub(super) ignores_revisions: bool,
     /// Why it stores nothing, and when it is tried again.
     pub(super) refusal: Option<(String, Time)>,
     pub(super) jobs: SortedMap<JobNumber, Shared>,
@@ -88,6 +90,7 @@ impl Partner {
             failing: None,
             is_unreachable: false,
             is_older: false,
+            ignores_revisions: false,
             refusal: None,
             jobs: SortedMap::new(),
             unsent: SortedSet::new(),

@@ -47,6 +47,7 @@ fn submit_beside(masters: &[(&str, bool)]) -> (Vec<String>, Option<String>) {
                 asked.push(master.as_str().to_owned());
             }
             let answer = literal!(CopyAnswer {
+                knows_revisions: true,
                 master: master.clone(),
                 session: 1,
                 missing: has_spec && !takes_newer,

@@ -7,7 +7,7 @@
 //! ```text
 //!   held ──┬── all predecessors are OK, and no batch among them is still being submitted: QUEUED
 //!          ├── one is NOK or BURIED: it stays held, because that one may be kicked
-//!          └── one is CANCELLED, which is final: CANCELLED
+//!          └── one is CANCELLED: CANCELLED
 //! ```
 //!
 //! A job stays at its gate until it is OK, CANCELLED or forgotten. For so long its predecessors are kept, because each

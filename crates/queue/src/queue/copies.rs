@@ -59,7 +59,7 @@ pub(crate) enum Numbers {
     Even,
 }
 
-/// Orders states. OK and CANCELLED are final. Any other state is overtaken by one after more attempts.
+/// Orders the states of one revision. OK and CANCELLED are final. Any other state is overtaken by one after more attempts.
 fn rank(status: JobStatus, attempt: u32) -> (u32, u8) {
     match status {
         JobStatus::Ok => (u32::MAX, 4),
@@ -279,6 +279,7 @@ impl Queue {
             job_id: self.id(number),
             from_backup: false,
             spec,
+            revision: job.revision(),
             status,
             attempt,
             spared,
@@ -304,7 +305,8 @@ impl Queue {
         let age = original.age;
         let stored = literal!(StoredOptions {
             options: literal!(JobOptions { copies: Some(2), ..spec.options }),
-            original: Some(original)
+            original: Some(original),
+            ..StoredOptions::default()
         });
         let (Submitted::New(number) | Submitted::Known(number)) =
             self.enter_job(submit, Some(Rare::new(stored)), now).map_err(|error| error.detail)?;
@@ -321,13 +323,14 @@ impl Queue {
         }
         let Some(job) = self.table.get(number).filter(|job| job.state != State::Accepting) else { return Merged::Same };
         let (status, attempt) = job.progress();
-        let own = rank(status, attempt);
-        let other = rank(copy.status, copy.attempt);
+        let own = (job.revision(), rank(status, attempt));
+        let other = (copy.revision.clone(), rank(copy.status, copy.attempt));
+        let is_revised = other.0 > own.0;
         let differs = matches!(&job.state, State::Ended(end) if end.result != copy.result);
         if own > other {
             return Merged::Ahead;
         }
-        let keeps_running = status == JobStatus::Running && !copy.status.is_ended();
+        let keeps_running = status == JobStatus::Running && !copy.status.is_ended() && !is_revised;
         let begins_elsewhere = copy.status == JobStatus::Running;
         let is_news = differs && wins_tie || begins_elsewhere && !job.begun_elsewhere;
         if keeps_running || own == other && !is_news {
@@ -345,6 +348,9 @@ impl Queue {
             (true, false) => self.open_lane(pair),
             (false, true) => self.close_lane(pair),
             _ => {}
+        }
+        if let Some(revision) = other.0.filter(|_| is_revised) {
+            self.revise(number, revision, !copy.status.is_ended());
         }
         let JobCopy { status: new, attempt, spared, run, result, reason, .. } = copy;
         self.table.change(number, |job| {
@@ -471,7 +477,7 @@ mod tests {
             delay: Duration::ZERO,
             timeout: Duration::from_secs(10),
             attempts: 3,
-            key: Some(literal!(StoredOptions { options, original }).join(None)),
+            key: Some(literal!(StoredOptions { options, original, ..StoredOptions::default() }).join(None)),
         };
         let number = JobNumber::first(6);
         let job = StoredJob { number, spec, state, age: Duration::ZERO, state_age: Duration::ZERO };

@@ -101,8 +101,8 @@ impl Queue {
         options: Option<&JobOptions>,
         now: Time,
     ) -> Result<Submitted, ErrorAnswer> {
-        let mut rare =
-            options.map(|options| Rare::new(literal!(StoredOptions { options: options.clone(), original: None })));
+        let mut rare = options
+            .map(|options| Rare::new(literal!(StoredOptions { options: options.clone(), ..StoredOptions::default() })));
         if let Some(rare) = &mut rare {
             rare.stored.options.fit_row(&submit.params);
         }

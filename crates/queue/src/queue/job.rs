@@ -117,6 +117,10 @@ pub(super) struct Rare {
     /// It comes with the number of its attempt.
     pub(super) progress: Option<(u32, Json)>,
     pub(super) setbacks: Option<Box<Setbacks>>,
+    /// Its description must be written with its state, until the job is settled.
+    pub(super) is_revision_unstored: bool,
+    /// The set of files from before that revision, which a crash would bring back.
+    pub(super) replaced: Option<Box<ServiceName>>,
 }
 
 impl Rare {
@@ -130,7 +134,7 @@ impl Rare {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Job {
     pub(super) pair: Pair,
-    /// The parameters. `None`: they were longer than [`KEPT_PARAMS`], and the job is OK or CANCELLED.
+    /// The parameters. `None`: they were longer than [`KEPT_PARAMS`], and the job is OK.
     pub(super) params: Option<Json>,
     pub(super) rare: Option<Box<Rare>>,
     /// Why it waited.
@@ -140,7 +144,7 @@ pub(super) struct Job {
     /// DELAYED: until when. QUEUED and RUNNING: since when it has waited, or had waited. Ended: when it ended.
     pub(super) since: Moment,
     /// The timeout of an attempt, in microseconds.
-    timeout: u64,
+    pub(super) timeout: u64,
     pub(super) state: State,
     /// Why the last attempt failed, or why an ended job is not OK.
     pub(super) why: Option<Box<str>>,
@@ -404,14 +408,14 @@ impl Job {
 
     /// Whether attempt `nth` may have been begun.
     pub(super) fn may_have_begun(&self, nth: u32) -> bool {
-        nth >= 1 && (nth <= self.attempt || self.restored && nth <= self.limit())
+        nth >= self.first_attempt().max(1) && (nth <= self.attempt || self.restored && nth <= self.limit())
     }
 
     /// Whether attempt `nth`, which a worker claims to run, may continue. Only valid if no other attempt is running.
     pub(super) fn may_resume(&self, nth: u32) -> bool {
         let known = nth == self.attempt && self.resumable;
         let forgotten = nth > self.attempt && self.restored && nth <= self.limit();
-        nth >= 1 && (known || forgotten)
+        nth >= self.first_attempt().max(1) && (known || forgotten)
     }
 
     /// Starts attempt `nth` on `worker`. Returns when it is overdue.
@@ -447,7 +451,7 @@ impl Job {
     /// Ends the job. `attempt`: how many attempts were begun. `why`: the reason if it is not OK.
     #[inline]
     pub(super) fn end(&mut self, mut end: End, attempt: u32, why: Option<Box<str>>, now: Moment) {
-        if matches!(end.status, JobStatus::Ok | JobStatus::Cancelled) {
+        if end.status == JobStatus::Ok {
             self.params.take_if(|params| params.as_str().len() > KEPT_PARAMS);
         }
         let progress = self.rare.as_mut().and_then(|rare| rare.progress.take()).map(|(_, result)| result);

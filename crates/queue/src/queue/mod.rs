@@ -44,6 +44,7 @@ mod past;
 mod places;
 mod progress;
 mod retention;
+mod retry;
 mod setbacks;
 mod shares;
 mod spans;

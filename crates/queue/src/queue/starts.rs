@@ -18,7 +18,7 @@ use mutirao_state_machine::attempts::Gate;
 use mutirao_state_machine::{JobNumber, JobWrite, Output};
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, ServerId, Watch};
+use mutirao_wire::{Attempt, JobOrder, Json, MAX_JSON_BYTES, ServerId, Watch, is_shell};
 
 use super::Notice;
 use super::disk::Kind;
@@ -83,6 +83,18 @@ impl Starts {
 }
 
 impl Queue {
+    /// The parameters for the order of a command that states one slot. Its worker is told of no needs, because any
+    /// worker will do.
+    #[inline]
+    fn with_one_thread(&self, number: JobNumber) -> Option<Json> {
+        let job = self.table.get(number)?;
+        job.options().filter(|options| options.needs.states_one_slot())?;
+        let members = job.params.as_ref()?.as_str().trim_start().strip_prefix('{')?;
+        let is_command = is_shell(self.names.service(job.pair), self.names.method(job.pair));
+        let params = Json::new(format!("{{\"threads\":1,{members}"))?;
+        (is_command && params.as_str().len() <= MAX_JSON_BYTES).then_some(params)
+    }
+
     /// Starts the next attempt at this job on `worker`. `None`: the job is not waiting. The order must not be sent
     /// before [`Queue::gate`] allows it.
     #[inline]
@@ -114,6 +126,7 @@ impl Queue {
         })?;
         self.agenda.insert((due, number));
         self.holds.begins(now);
+        let params = self.with_one_thread(number).unwrap_or(params);
         if is_durable {
             if record == Record::Missing {
                 self.store_start(number, now);

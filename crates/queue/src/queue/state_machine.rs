@@ -223,6 +223,15 @@ impl Queue {
         if !matches!(job.status(), Some(JobStatus::Buried | JobStatus::Nok)) {
             return Err(wrong_state(JobTask::Kick, job, "BURIED or NOK"));
         }
+        self.check_room_to_requeue(Some(job.pair))?;
+        self.note_span(number, AttemptState::Failed, now);
+        self.withdraw(number);
+        self.requeue(number, now);
+        Ok(())
+    }
+
+    /// `pair`: the one that the job will have, if any job has it.
+    pub(super) fn check_room_to_requeue(&self, pair: Option<Pair>) -> Result<(), ErrorAnswer> {
         let full = |detail: String| Err(refusal(JobTask::Kick, ErrorCode::QueueFull, detail));
         if self.table.open() >= self.config.max_jobs {
             return full(format!(
@@ -230,12 +239,16 @@ impl Queue {
                 self.config.max_jobs
             ));
         }
-        if !self.lanes.has_room(Some(job.pair)) {
+        if !self.lanes.has_room(pair) {
             return full(format!("the queue is full: jobs of {MAX_LANES} methods wait or run, which is the limit"));
         }
+        Ok(())
+    }
+
+    /// Queues an ended job that is in no index.
+    pub(super) fn requeue(&mut self, number: JobNumber, now: Time) {
+        let Some(job) = self.table.get(number) else { return };
         let pair = job.pair.work().pair(Reach::Anywhere);
-        self.note_span(number, AttemptState::Failed, now);
-        self.withdraw(number);
         self.names.places_mut(pair).expect_job(now);
         self.open_lane(pair);
         self.table.change(number, |job| {
@@ -252,11 +265,10 @@ impl Queue {
         });
         self.admit(number);
         self.save(number, now);
-        Ok(())
     }
 
     /// Finds the job for an operator's request. It must be accepted.
-    fn reach(&self, number: JobNumber, task: JobTask) -> Result<&Job, ErrorAnswer> {
+    pub(super) fn reach(&self, number: JobNumber, task: JobTask) -> Result<&Job, ErrorAnswer> {
         let Some(job) = self.table.get(number) else {
             return Err(refusal(task, ErrorCode::NotFound, "this master has no such job"));
         };
@@ -612,7 +624,7 @@ pub(super) fn unstored(reason: &str) -> String {
     format!("the disk refuses to write: {}; nothing was accepted", quote(reason, MAX_QUOTE))
 }
 
-fn wrong_state(task: JobTask, job: &Job, expected: &str) -> ErrorAnswer {
+pub(super) fn wrong_state(task: JobTask, job: &Job, expected: &str) -> ErrorAnswer {
     let status = job.status().map_or("being accepted", JobStatus::as_str);
     refusal(task, ErrorCode::WrongState, format!("the job is {status}; expected {expected}"))
 }

@@ -17,6 +17,7 @@ use super::{Finish, Notice, Queue, Submitted};
 
 mod after;
 mod records;
+mod retry;
 mod shown;
 mod spans;
 mod starts;

@@ -193,7 +193,8 @@ impl Queue {
 
     /// The sets of files of all accepted jobs. Visits every job.
     pub fn file_sets(&self) -> impl Iterator<Item = &ServiceName> {
-        self.table.after(None, None).filter_map(|(_, job)| job.options()?.files.as_ref())
+        let with_options = self.table.after(None, None).filter_map(|(_, job)| job.rare.as_ref());
+        with_options.flat_map(|rare| rare.stored.options.files.iter().chain(rare.replaced.as_deref()))
     }
 
     /// The job with the first key that begins with this text.

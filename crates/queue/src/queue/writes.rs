@@ -97,6 +97,11 @@ impl Queue {
     }
 
     fn send_state(&mut self, number: JobNumber, now: Time) {
+        if let Some(spec) = self.unstored_spec(number, now) {
+            self.table.change_writes(number, |job| job.writes += 1);
+            let ticket = self.disk.send(number, Kind::State, now);
+            self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Put { number, spec }) });
+        }
         let state = self.table.change_writes(number, |job| {
             job.postponed = false;
             job.writes += 1;
@@ -128,6 +133,12 @@ impl Queue {
         let settled = self.table.change_shown(number, |job| {
             if !job.is_settled() {
                 return None;
+            }
+            if let Some(rare) = &mut job.rare {
+                rare.is_revision_unstored = false;
+                if let Some(set) = rare.replaced.take() {
+                    self.out.notice(Notice::FilesUnused(*set));
+                }
             }
             self.ends.note(number, job, &self.names);
             let State::Ended(end) = &mut job.state else { return Some(None) };

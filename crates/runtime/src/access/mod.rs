@@ -373,6 +373,18 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         Body::Course(it) if matches!(it.payload, Payload::Submit { .. }) => rights.require_method(SUM_RANGE, "run"),
         Body::Result(query) => job(&query.job),
         Body::Cancel(named) | Body::Bury(named) | Body::Kick(named) => job(named),
+        Body::Retry(retry) => {
+            job(&retry.job)?;
+            // A new program would get the outputs of the predecessors with the rights of the submitter.
+            let after = node.options_of(&retry.job).and_then(|options| options.after.as_ref());
+            let has_other_rights = after.is_some_and(|after| after.methods != rights.method_patterns());
+            if retry.files.is_some() && has_other_rights && !rights.has_all_methods() {
+                return Err(mutirao_auth::forbidden(
+                    "new inputs for a job with AFTER need the rights of its submitter",
+                ));
+            }
+            Ok(())
+        }
         _ => Ok(()),
     }
 }

@@ -9,8 +9,8 @@ use mutirao_core::CoreView;
 use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, Event, EventKind, JobId, JobOptions, JobRef, LeaseAction, MAX_QUOTE,
-    OPEN_PREFIX, Permission, Role, ServiceName, Submit, WhyQuery, literal, quote,
+    ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, Event, EventKind, JobId, JobOptions, JobRef, Json, LeaseAction,
+    MAX_QUOTE, OPEN_PREFIX, Permission, Retry, Role, ServiceName, Submit, WhyQuery, literal, quote,
 };
 use serde_json::{Map, Value};
 
@@ -73,6 +73,7 @@ pub(super) fn confine(
         Body::SubmitWith(with) => confine_job(user, &mut with.submit, &mut with.options, node)?,
         Body::Result(query) => find_own(user, &mut query.job, node)?,
         Body::Cancel(job) | Body::Bury(job) | Body::Kick(job) => find_own(user, job, node)?,
+        Body::Retry(retry) => confine_retry(user, retry, node)?,
         Body::Why(query) => match &mut **query {
             WhyQuery::Job(job) => find_own(user, job, node)?,
             _ => rights.require(permission)?,
@@ -154,6 +155,17 @@ fn confine_job(
     }
     let is_repeated = || submit.key.clone().is_some_and(|key| node.method_of(&JobRef::Key(key)).is_some());
     if node.has_enough_jobs(user.name(), submit, options) && !is_repeated() {
+        return Err(has_enough(ErrorCode::QueueFull, "jobs"));
+    }
+    Ok(())
+}
+
+fn confine_retry(user: &UserClaims, retry: &mut Retry, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
+    find_own(user, &mut retry.job, node)?;
+    retry.files = retry.files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
+    let Some((service, method)) = node.method_of(&retry.job) else { return Ok(()) };
+    let submit = Submit::new(service.clone(), method.clone(), Json::null());
+    if node.has_enough_jobs(user.name(), &submit, &retry.applied_to(node.options_of(&retry.job))) {
         return Err(has_enough(ErrorCode::QueueFull, "jobs"));
     }
     Ok(())

@@ -21,7 +21,7 @@ use mutirao_wire::{JobId, Json};
 use super::Shared;
 
 /// The scope of what the master makes from the files of jobs. Nobody else can send or ask in it.
-const OWN: &str = "master";
+pub(super) const OWN: &str = "master";
 
 /// A folder.
 #[derive(Clone)]
@@ -111,6 +111,14 @@ impl Shared {
             Some(roots) => Ok(Held::Roots(roots)),
             None => self.sets.list(&place.set, &place.folder).map(Held::Plain),
         }
+    }
+
+    /// The inputs of a set have only one form.
+    pub(super) fn check_no_plain_inputs(&self, set: &str) -> io::Result<()> {
+        if self.sets.has(set) && !self.sets.list(set, INPUTS)?.files.is_empty() {
+            return Err(refused("the set has plain files already"));
+        }
+        Ok(())
     }
 
     pub(super) fn plain(&self, place: Place) -> io::Result<PlainFolder<'_>> {

@@ -12,6 +12,7 @@ use mutirao_os::wall_clock;
 use mutirao_wire::files::{INPUTS, OF_APP, attempt_of, folder_of, is_optional};
 use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, Permission, ServerId, ServiceName};
 
+use super::amend::Amending;
 use super::folders::{Inheritance, Place};
 use super::passes::Pass;
 use super::relay::Upstream;
@@ -29,6 +30,7 @@ pub(super) enum Grant {
         wait: bool,
     },
     Write(Writing),
+    Amend(Amending),
     /// Start its attempt.
     Start,
     /// Have the borrower of a guest decide.
@@ -48,7 +50,7 @@ fn forbidden(detail: &str) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, detail)
 }
 
-fn as_error(error: ErrorAnswer) -> io::Error {
+pub(super) fn as_error(error: ErrorAnswer) -> io::Error {
     let kind = match error.code {
         ErrorCode::NotFound => ErrorKind::NotFound,
         ErrorCode::Unauthorized | ErrorCode::Forbidden => ErrorKind::PermissionDenied,
@@ -69,7 +71,7 @@ impl Reactor {
     /// `rights`: those with which the link was opened. If they are over, the link is cut, and its client shows a new token
     /// on the next one.
     pub(super) fn grant(&mut self, rights: &Rights, request: &Request) -> io::Result<Grant> {
-        if let Some(pass) = &request.pass {
+        if let Some(pass) = request.pass.as_ref().filter(|_| request.action != Action::Amend) {
             return match Pass::read(pass, self.access.passes.as_ref()) {
                 Some(Pass::Own(folder, lender)) => self.grant_to_attempt(folder, lender, request),
                 Some(Pass::Guest(folder, borrower, pass)) => self.grant_to_guest(&folder, &borrower, pass, request),
@@ -79,6 +81,9 @@ impl Reactor {
         self.access.authority.recheck(rights, wall_clock().as_secs()).map_err(|error| cut(error.detail))?;
         if request.action == Action::Put {
             return self.grant_writing(rights, request).map(Grant::Write);
+        }
+        if request.action == Action::Amend {
+            return self.grant_amending(rights, request).map(Grant::Amend);
         }
         if rights.user().is_none() {
             rights.require(Permission::Read).map_err(as_error)?;
@@ -103,24 +108,33 @@ impl Reactor {
         Ok(Grant::Outputs(Place { set, folder, result: None }, scope_of(rights), resumable))
     }
 
-    fn grant_writing(&self, rights: &Rights, request: &Request) -> io::Result<Writing> {
+    /// The name under which a set is stored, if the sender of this request may write to it.
+    pub(super) fn stored_set(
+        &self,
+        rights: &Rights,
+        request: &Request,
+        set: &str,
+        is_copy: bool,
+    ) -> io::Result<String> {
         let has_ticket = |set: &str| {
             let both = request.ticket.as_ref().zip(self.access.authority.secret.as_ref());
             both.is_some_and(|(ticket, secret)| secret.admits(ticket, set, "*", false, wall_clock().as_secs()))
         };
-        let stored = |set: &str, is_copy: bool| {
-            let name = ServiceName::new(set).filter(|_| !set.starts_with(OF_APP) && (is_copy || !is_optional(set)));
-            let name =
-                name.ok_or_else(|| refused("expected a SET of 1 to 64 letters, digits, _ and -, without _ first"))?;
-            match rights.user() {
-                _ if is_copy && (rights.has_all_methods() || has_ticket(set)) => Ok(name),
-                _ if is_copy => return Err(forbidden("only masters may name a FOLDER")),
-                Some(user) => user.stored_set(set),
-                None => rights.require(Permission::Submit).map(|()| name),
-            }
-            .map(|name| name.to_string())
-            .map_err(as_error)
-        };
+        let name = ServiceName::new(set).filter(|_| !set.starts_with(OF_APP) && (is_copy || !is_optional(set)));
+        let name =
+            name.ok_or_else(|| refused("expected a SET of 1 to 64 letters, digits, _ and -, without _ first"))?;
+        match rights.user() {
+            _ if is_copy && (rights.has_all_methods() || has_ticket(set)) => Ok(name),
+            _ if is_copy => return Err(forbidden("only masters may name a FOLDER")),
+            Some(user) => user.stored_set(set),
+            None => rights.require(Permission::Submit).map(|()| name),
+        }
+        .map(|name| name.to_string())
+        .map_err(as_error)
+    }
+
+    fn grant_writing(&self, rights: &Rights, request: &Request) -> io::Result<Writing> {
+        let stored = |set: &str, is_copy: bool| self.stored_set(rights, request, set, is_copy);
         let mut folders = Vec::new();
         for Folder { set, folder, roots } in &request.folders {
             let is_copy = !folder.is_empty();

@@ -10,7 +10,7 @@ use mutirao_auth::Rights;
 use mutirao_core::FileNews;
 use mutirao_files::link::{Action, Answer, Link, Request, is_cut};
 use mutirao_files::store::{Pin, Reader, Scope};
-use mutirao_files::{LARGE, MAX_ENTRIES, Object, Pulse, Pulsing, Source, refused};
+use mutirao_files::{LARGE, MAX_ENTRIES, Object, Pulse, Pulsing, Source};
 use mutirao_wire::files::INPUTS;
 use mutirao_wire::{Attempt, JobId};
 
@@ -48,6 +48,10 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
             Ok((Grant::Start, _)) => link.answer(Ok(Answer::default()))?,
             Ok((Grant::Relay(upstream), request)) => has_next_round = upstream.serve(shared, &request, &mut link)?,
             Ok((Grant::Nothing { wait }, _)) => link.answer(Ok(Answer { wait, ..Answer::default() }))?,
+            Ok((Grant::Amend(amending), _)) => {
+                let answer = with_beats(&mut link, |pulse| amending.carry_out(shared, pulse));
+                link.answer(answer)?;
+            }
             Ok((Grant::Write(writing), request)) => {
                 let answer = upload.receive(shared, &writing, &mut link);
                 has_next_round = answer.as_ref().is_ok_and(|answer| !answer.missing.is_empty());
@@ -102,9 +106,7 @@ impl Upload {
             self.held = Some(set.clone());
         }
         for inputs in writing.folders.iter().filter(|it| it.folder == INPUTS) {
-            if shared.sets.has(&inputs.set) && !shared.sets.list(&inputs.set, INPUTS)?.files.is_empty() {
-                return Err(refused("the set has plain files already"));
-            }
+            shared.check_no_plain_inputs(&inputs.set)?;
         }
         let pin = self.pin.take().map_or_else(|| shared.store.pin(), Ok)?;
         let mut intake = shared.store.intake(writing.scope, self.pin.insert(pin));

@@ -9,11 +9,13 @@
 //!   folders   what a master has in its sets, in both forms;  disk: where objects are stored
 //!   copies    copies files to the master that has the copy of a job
 //!   checkpoints   a master takes them, and lets an attempt wait for that of the one before
+//!   amend     makes the set for a job that is retried with newer inputs
 //!   sweep     deletes files;  claims: keeps a set from that while it is uploaded for a new job
 //!   worker    fetches the inputs before a run, and delivers the outputs after it
 //!   apps      keeps the inputs of apps on every master, and gives each instance a copy
 //! ```
 
+mod amend;
 pub(crate) mod apps;
 mod checkpoints;
 mod claims;

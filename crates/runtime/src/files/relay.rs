@@ -198,6 +198,7 @@ impl Upstream {
                 let answer = ask(worker, &|peer| peer.roots());
                 worker.answer(answer).map(|()| false)
             }
+            Action::Amend => worker.answer(Err(io::ErrorKind::PermissionDenied.into())).map(|()| false),
             Action::Start => {
                 let answer = ask(worker, &|peer| peer.start());
                 worker.answer(answer).map(|()| false)

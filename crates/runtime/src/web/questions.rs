@@ -161,7 +161,9 @@ impl Relay<'_> {
                 asked != JobOptions::default() || may_be_command(&with.submit)
             }
             Body::Submit(submit) => may_be_command(submit),
-            other => matches!(other, Body::Result(_) | Body::Kick(_) | Body::Cancel(_) | Body::Bury(_)),
+            other => {
+                matches!(other, Body::Result(_) | Body::Kick(_) | Body::Retry(_) | Body::Cancel(_) | Body::Bury(_))
+            }
         };
         if may_touch_commands
             && (!self.access.rights(&mut self.sockets.connections, slot).has_all_methods()

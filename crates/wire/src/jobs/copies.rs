@@ -34,6 +34,8 @@ declare! {
         pub session: u64 = "SESSION",
         /// `SEQ`: grows with each request, so that one that arrives late is ignored.
         pub seq: u64 = "SEQ",
+        /// `REVISIONS`: the sender knows the `REVISION` of a job.
+        pub knows_revisions: bool = "REVISIONS" as Sparse,
         /// `FORGET`: jobs of which the receiver need not keep a copy.
         pub forget: Vec<JobId> = "FORGET" as Sparse,
         /// `JOBS`.
@@ -51,6 +53,8 @@ declare! {
         /// `SPEC`, unless the receiver is known to have it. It is called `SPEC_2` if the job has an option that version
         /// 0.1 would ignore, so that such a master never stores the job.
         pub spec: Option<CopiedSpec> = "SPEC" | "SPEC_2" as Versioned,
+        /// `REVISION`, if `RETRY` has changed the job.
+        pub revision: Option<crate::Revision> = "REVISION",
         /// `STATUS`. A delayed job is QUEUED.
         pub status: JobStatus = "STATUS",
         /// `ATTEMPT`: how many attempts are over.
@@ -65,7 +69,7 @@ declare! {
         pub reason: Option<String> = "REASON",
     }
 
-    /// What never changes about a job.
+    /// The description of a job. Only `RETRY` changes it.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]
     #[non_exhaustive]
     pub struct CopiedSpec {
@@ -107,6 +111,8 @@ declare! {
         pub wanted: Vec<JobId> = "WANTED" as Sparse,
         /// `SPEC_2`: it reads the field of that name.
         pub takes_newer: bool = "SPEC_2" as Sparse,
+        /// `REVISIONS`: the sender knows the `REVISION` of a job.
+        pub knows_revisions: bool = "REVISIONS" as Sparse,
         /// `REFUSED`: why it cannot store the jobs.
         pub refused: Option<String> = "REFUSED" as Sentence<600>,
     }

@@ -34,7 +34,7 @@ declare! {
         /// `LOCAL`: the job runs only on workers that belong to its master.
         pub local: bool = "LOCAL" as Sparse,
         /// `SLOTS`, `MEMORY` and `NEEDS`: what the job needs of its worker.
-        pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" as super::needs::Spread,
+        pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" as super::needs::Stated,
         /// `ROW`: the job's place among the inputs of its batch and its named input values, for the table of results,
         /// as in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
         pub row: Option<Json> = "ROW" as Passed,
@@ -66,6 +66,8 @@ declare! {
         pub options: JobOptions = "" as Flat,
         /// `ORIGINAL`, if the job is a copy.
         pub original: Option<Original> = "ORIGINAL",
+        /// `FIRST_ATTEMPT` after its last `RETRY`. 0 if it has had none.
+        pub first_attempt: u32 = "FIRST_ATTEMPT" as Sparse,
     }
 
     /// The job of which another one is a copy.
@@ -175,7 +177,7 @@ mod tests {
     #[test]
     fn options_are_stored_behind_any_key() {
         let options = JobOptions { batch: BatchName::new("b"), retry_on_exit: true, ..JobOptions::default() };
-        let stored = StoredOptions { options, original: None };
+        let stored = StoredOptions { options, ..StoredOptions::default() };
         assert_eq!(&*stored.join(Some("k")), "k\n{\"BATCH\":\"b\",\"RETRY_ON_EXIT\":true}");
         for key in [None, Some("k"), Some("{}")] {
             assert_eq!(StoredOptions::split(Some(&stored.join(key))), (key, Some(stored.clone())));

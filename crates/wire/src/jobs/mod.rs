@@ -10,6 +10,7 @@ pub(crate) mod job_options;
 pub mod needs;
 mod newer;
 pub(crate) mod records;
+pub(crate) mod retry;
 pub(crate) mod stats;
 pub(crate) mod target;
 pub mod timeline;

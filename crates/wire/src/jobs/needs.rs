@@ -129,9 +129,20 @@ declare! {
 pub struct Needs(Option<Arc<NeedsFields>>);
 
 impl Needs {
-    fn of(mut fields: NeedsFields) -> Needs {
-        fields.slots.take_if(|slots| *slots == 1);
+    fn of(fields: NeedsFields) -> Needs {
         Needs((fields != NeedsFields::default()).then(|| Arc::new(fields)))
+    }
+
+    /// Whether it says that it takes one slot. That only limits the threads of a command.
+    #[doc(hidden)]
+    #[inline]
+    pub fn states_one_slot(&self) -> bool {
+        self.0.as_ref().is_some_and(|fields| fields.slots == Some(1))
+    }
+
+    /// The same for choosing a worker, where it does not matter whether one slot was stated.
+    fn for_placing(&self) -> Needs {
+        if self.states_one_slot() { Needs::of(NeedsFields { slots: None, ..self.fields() }) } else { self.clone() }
     }
 
     fn fields(&self) -> NeedsFields {
@@ -206,9 +217,7 @@ impl Needs {
     #[inline]
     pub fn is_large(&self) -> bool {
         self.0.as_deref().is_some_and(|fields| {
-            fields.slots.is_some()
-                || fields.memory.is_some()
-                || self.named().len() > usize::from(self.has_checkpoints())
+            self.slots() != 1 || fields.memory.is_some() || self.named().len() > usize::from(self.has_checkpoints())
         })
     }
 
@@ -222,7 +231,7 @@ impl Needs {
                 return Needs::default().with_named(["a-master-that-knows-its-checkpoint"]).expect("it is a name");
             }
             Some(options) if options.needs.is_large() || options.needs.has_checkpoints() => {
-                return options.needs.clone();
+                return options.needs.for_placing();
             }
             Some(options) => options.newer_option(submit).is_some(),
             None => JobOptions::default().newer_option(submit).is_some(),
@@ -235,7 +244,7 @@ impl Needs {
 impl fmt::Display for Needs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let NeedsFields { slots, memory, named } = self.fields();
-        let slots = slots.filter(|slots| *slots > 0).map(|slots| format!("{slots} slots"));
+        let slots = slots.filter(|slots| *slots > 1).map(|slots| format!("{slots} slots"));
         let memory = memory.map(|bytes| format!("{} of memory", size_text(bytes)));
         let parts: Vec<String> = slots.into_iter().chain(memory).chain(named.texts()).collect();
         f.write_str(&if parts.is_empty() { "1 slot".to_owned() } else { parts.join(", ") })
@@ -264,6 +273,13 @@ fn size_text(bytes: u64) -> String {
 codec! {
     /// The fields of [`Needs`] as fields of the message itself.
     Spread for Needs {
+        schema(Schema::Flat(NeedsFields::FIELDS))
+        read(parts, _) { NeedsFields::read(parts).map(|fields| Needs::of(fields).for_placing()) }
+        write(needs, key, object) { Stated::write(&needs.for_placing(), key, object) }
+    }
+
+    /// The same for a job, which remembers `"SLOTS":1`.
+    Stated for Needs {
         schema(Schema::Flat(NeedsFields::FIELDS))
         read(parts, _) { NeedsFields::read(parts).map(Needs::of) }
         write(needs, _, object) {
@@ -363,7 +379,9 @@ mod tests {
             assert_eq!(with.options.needs.to_string(), text);
             assert!(with.submit.ignored.is_none() && with.options.newer_option(&with.submit).is_some());
         }
-        assert!(matches!(submit(r#""SLOTS":1,"NEEDS":[]"#), Body::Submit(_)));
+        assert!(matches!(submit(r#""NEEDS":[]"#), Body::Submit(_)));
+        let Body::SubmitWith(one) = submit(r#""SLOTS":1"#) else { panic!("the slot is forgotten") };
+        assert!(one.options.needs.states_one_slot() && Needs::of_job(&one.submit, Some(&one.options)).is_plain());
     }
 
     #[test]

@@ -14,14 +14,14 @@ impl Harness {
         self.queue.submit_with(job("work"), Some(&options(batch, after)), self.now)
     }
 
-    fn add(&mut self, batch: Option<&str>, after: &[&str]) -> JobNumber {
+    pub(super) fn add(&mut self, batch: Option<&str>, after: &[&str]) -> JobNumber {
         let Ok(Submitted::New(number)) = self.try_to_add(batch, after) else { panic!("the job is refused") };
         self.settle_all();
         number
     }
 
     /// Lets the disk finish its writes, and opens the gates as the node does after each input.
-    fn settle_all(&mut self) {
+    pub(super) fn settle_all(&mut self) {
         loop {
             self.collect();
             self.written();
@@ -31,7 +31,7 @@ impl Harness {
         }
     }
 
-    fn run_to(&mut self, number: JobNumber, outcome: Outcome) {
+    pub(super) fn run_to(&mut self, number: JobNumber, outcome: Outcome) {
         let order = self.begin(number, "W1");
         self.finish(&order.attempt, "W1", outcome);
         self.settle_all();
@@ -166,7 +166,7 @@ fn a_restart_holds_a_job_also_for_jobs_that_joined_the_batch_after_it() {
     ];
     let numbers = [0, 1, 2].map(|count| JobNumber::new(6, count).unwrap());
     for (number, (options, state)) in numbers.into_iter().zip(jobs) {
-        let key = Some(literal!(StoredOptions { options, original: None }).join(None));
+        let key = Some(literal!(StoredOptions { options, ..StoredOptions::default() }).join(None));
         let spec = JobSpec { key, ..spec(Duration::ZERO, 4) };
         harness.queue.restore(stored(number, spec, state, SECOND, SECOND), harness.now);
     }

@@ -68,7 +68,7 @@ fn apply(model: &mut Model, batch: &[JobWrite]) {
     for write in batch {
         match write.clone() {
             JobWrite::Put { number, spec } => {
-                model.entry(number).or_insert((spec, StoredState::Open { attempt: 0, spared: 0 }));
+                model.entry(number).or_insert((spec.clone(), StoredState::Open { attempt: 0, spared: 0 })).0 = spec;
             }
             JobWrite::State { number, state } => {
                 model.entry(number).and_modify(|job| job.1 = state);
@@ -89,6 +89,9 @@ fn script() -> Vec<Vec<JobWrite>> {
     for count in (3..33).step_by(2) {
         batches.push(vec![put(count), put(count + 1)]);
         batches.push(vec![attempt(count, 1), end(count + 1), remove(count)]);
+        if count == 15 {
+            batches.push(vec![JobWrite::Put { number: number(2), spec: spec(count) }]);
+        }
         if count > 9 {
             batches.push(vec![remove(count - 5)]);
         }

@@ -223,3 +223,17 @@ fn version_0_1_is_kept_out_until_a_start_finds_no_job_with_a_newer_option() {
     open_store(dir.path(), Durability::Fsync);
     assert_eq!(format(), 1);
 }
+
+#[test]
+fn a_job_with_a_new_description_keeps_its_state_and_its_age() {
+    let disk = SimDisk::default();
+    let (mut log, _) = super::open(&disk, true).unwrap();
+    let changed = JobSpec { delay: Duration::from_secs(3), ..spec(2) };
+    let again = JobWrite::Put { number: number(1), spec: changed.clone() };
+    for (write, now) in [(put(1), 1_000), (attempt(1, 2), 2_000), (again, 4_000)] {
+        log.commit(&[(Ticket(1), Box::new(write))], now).1.unwrap();
+    }
+    let job = scan(&disk).unwrap().jobs.remove(0);
+    assert_eq!((job.spec, job.age), (changed, Duration::from_secs(4)));
+    assert_eq!(job.state, StoredState::Open { attempt: 2, spared: 0 });
+}

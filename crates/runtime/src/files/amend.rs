@@ -1,0 +1,133 @@
+//! Makes the set for a job that is retried with newer inputs. It has all other inputs of the job, and its checkpoint.
+//!
+//! The job itself changes only with the `RETRY` that names this set.
+
+use std::io::{self, ErrorKind};
+use std::iter;
+
+use mutirao_auth::Rights;
+use mutirao_files::link::{Amendment, Answer, Request};
+use mutirao_files::store::{Folder, Scope};
+use mutirao_files::{MAX_ENTRIES, Name, Pulse, Tree, listing, refused};
+use mutirao_wire::checkpoint::series_of;
+use mutirao_wire::files::{INPUTS, STDIN_FILE};
+use mutirao_wire::{JobId, JobRef};
+
+use super::Shared;
+use super::folders::OWN;
+use super::grants::as_error;
+use crate::event_loop::reactor::Reactor;
+
+/// An amendment that its sender may make. Its sets have their stored names.
+pub(super) struct Amending {
+    amendment: Amendment,
+    job: JobId,
+    /// The set that the job has now.
+    before: Option<String>,
+    /// Whether the job finds its inputs under their whole paths, as those of `node each` do.
+    keeps_paths: bool,
+}
+
+impl Reactor {
+    pub(super) fn grant_amending(&self, rights: &Rights, request: &Request) -> io::Result<Amending> {
+        let both = request.job_id.as_deref().and_then(JobId::new).zip(request.amendment.clone());
+        let (job, mut amendment) = both.ok_or_else(|| refused("expected JOB_ID and AMENDMENT"))?;
+        amendment.from = self.stored_set(rights, request, &amendment.from, false)?;
+        amendment.to = self.stored_set(rights, request, &amendment.to, false)?;
+        let view = self.core.view();
+        let named = JobRef::Id(job.clone());
+        let is_visible = rights.user().is_none_or(|user| view.owner_of(&named) == Some(user.name()));
+        let unknown = || io::Error::new(ErrorKind::NotFound, "this master has no such job");
+        let (service, method) = view.method_of(&named).filter(|_| is_visible).ok_or_else(unknown)?;
+        rights.require_method(service.as_str(), method.as_str()).map_err(as_error)?;
+        let options = view.job_options(&job);
+        let before = options.and_then(|options| options.files.as_ref()).map(ToString::to_string);
+        Ok(Amending { amendment, job, before, keeps_paths: options.is_some_and(|options| options.row.is_some()) })
+    }
+}
+
+impl Amending {
+    /// Stores the new set. Doing that again changes nothing.
+    pub(super) fn carry_out(&self, shared: &Shared, pulse: Pulse<'_>) -> io::Result<Answer> {
+        let Amendment { from, paths, to } = &self.amendment;
+        shared.check_no_plain_inputs(to)?;
+        let inputs_in = |set: &String| shared.store.tree(&shared.inputs(set, pulse)?, MAX_ENTRIES);
+        let mut tree = self.before.as_ref().map(inputs_in).transpose()?.unwrap_or_default();
+        // This stands for no inputs.
+        if tree.len() == 1 && tree.file(STDIN_FILE).is_some_and(|file| file.content.size == 0) {
+            tree = Tree::default();
+        }
+        let added = replace(&mut tree, &inputs_in(from)?, paths, self.keeps_paths)?;
+        let mut intake = shared.store.intake(Scope::of(OWN), &shared.store.pin()?);
+        let mut folders =
+            vec![Folder { set: to.clone(), folder: INPUTS.to_owned(), roots: vec![intake.add_tree(&tree)?] }];
+        if let Some(before) = &self.before {
+            let newest = shared.store.checkpoints(before, &series_of(&self.job))?.into_iter().next();
+            folders.extend(newest.map(|checkpoint| Folder { set: to.clone(), ..checkpoint }));
+        }
+        intake.record(&folders).map(|()| Answer { added, ..Answer::default() })
+    }
+}
+
+/// Puts these paths of `newer` into `tree`, each in the place of all that was there. Returns the places that were free.
+fn replace(tree: &mut Tree, newer: &Tree, paths: &[String], keeps_paths: bool) -> io::Result<Vec<String>> {
+    let mut placed = Tree::default();
+    let mut places = Vec::new();
+    for path in paths {
+        let found = listing::unescape(path).and_then(|name| Some((newer.get(&name)?, name)));
+        let (node, name) = found.ok_or_else(|| refused("expected PATHS that the set FROM has"))?;
+        let place = if keeps_paths { name.clone() } else { place_of(&name, tree) };
+        placed.insert(place.clone(), node.clone())?;
+        for (below, node) in newer.below(&name) {
+            placed.insert(place.join(&below.within(&name)), node.clone())?;
+        }
+        places.push(place);
+    }
+    let added = places.iter().filter(|place| tree.get(place).is_none()).map(listing::escape).collect();
+    for place in &places {
+        tree.remove(place);
+    }
+    placed.iter().try_for_each(|(name, node)| tree.insert(name.clone(), node.clone()))?;
+    if tree.len() > MAX_ENTRIES { Err(listing::too_many(MAX_ENTRIES)) } else { Ok(added) }
+}
+
+/// The longest end of a path that begins with an entry of `tree`, or else its last part.
+fn place_of(path: &Name, tree: &Tree) -> Name {
+    let mut ends = iter::successors(Some(path.clone()), |end| (end.depth() > 1).then(|| end.within(&end.first())));
+    ends.find(|end| tree.get(&end.first()).is_some()).unwrap_or_else(|| path.last())
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_files::{FileEntry, Node, Object};
+
+    use super::*;
+
+    fn tree(paths: &str, content: &str) -> Tree {
+        let mut tree = Tree::default();
+        for path in paths.split(' ') {
+            let file = FileEntry::plain(Object::of(content.as_bytes()));
+            tree.insert(Name::parse(path).unwrap(), Node::File(file)).unwrap();
+        }
+        tree
+    }
+
+    #[test]
+    fn a_newer_input_takes_the_place_that_the_job_knows_it_by() {
+        // A star marks the newer files.
+        for (file, path, keeps_paths, expected, added) in [
+            ("run", "run", true, "run* src/a src/b", ""),
+            ("src/a", "src/a", true, "run src/a* src/b", ""),
+            ("src/a", "src", true, "run src/a*", ""),
+            ("lib/run", "lib/run", true, "lib/run* run src/a src/b", "lib/run"),
+            ("lib/run", "lib/run", false, "run* src/a src/b", ""),
+            ("work/src/b", "work/src/b", false, "run src/a src/b*", ""),
+            ("work/new", "work/new", false, "new* run src/a src/b", "new"),
+        ] {
+            let mut inputs = tree("run src/a src/b", "");
+            let free = replace(&mut inputs, &tree(file, "*"), &[path.to_owned()], keeps_paths).unwrap();
+            let files = inputs.files().map(|(name, file)| format!("{name}{}", "*".repeat(file.content.size as usize)));
+            assert_eq!([Vec::from_iter(files).join(" "), free.concat()], [expected, added]);
+        }
+    }
+}
