@@ -40,10 +40,21 @@ impl FromStr for Named {
     }
 }
 
+/// Reads `--to`, where a host alone has the default port. Elsewhere such a word could be anything else.
+pub(super) fn with_default_port(text: &str) -> Result<Named, AddressError> {
+    let (_, port) = DEFAULT_NODE.rsplit_once(':').expect("it has a port");
+    let complete = |word: &str| {
+        // A number alone is more likely a port than a host.
+        let is_host = word.ends_with(']') || !(word.contains(':') || word.bytes().all(|byte| byte.is_ascii_digit()));
+        if is_host { format!("{word}:{port}") } else { word.to_owned() }
+    };
+    text.parse().or_else(|error| Vec::from_iter(text.split([',', ' ']).map(complete)).join(",").parse().or(Err(error)))
+}
+
 #[derive(Args, Debug)]
 struct TypedTo {
     /// The master to ask; repeat it or separate several by commas to name alternatives in the same cluster
-    #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = DEFAULT_NODE)]
+    #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = DEFAULT_NODE, value_parser = with_default_port)]
     to: Vec<Named>,
 
     /// How long to wait for a connection, and for each answer that is due at once
@@ -249,5 +260,12 @@ mod tests {
         {
             parsed(&format!("node {line}")).unwrap_or_else(|error| panic!("{line}: {error}"));
         }
+    }
+
+    #[test]
+    fn a_host_alone_has_the_default_port() {
+        let named = super::with_default_port("lab-1, b:7,10.0.0.2,[::1]").unwrap();
+        assert_eq!(named, "lab-1:9101,b:7,10.0.0.2:9101,[::1]:9101".parse().unwrap());
+        assert!(super::with_default_port("9102").is_err() && super::with_default_port("").is_err());
     }
 }

@@ -17,6 +17,7 @@ pub mod fields;
 pub mod inputs;
 pub mod job_file;
 pub mod pipeline;
+mod printed;
 pub mod record;
 pub mod results;
 pub mod shelf;

@@ -14,6 +14,7 @@ use uuid::fmt::Hyphenated;
 
 use crate::inputs::readable;
 use crate::job_file::Entries;
+use crate::printed;
 use crate::shelf::Shelf;
 
 /// The longest text of a cell, in bytes. Excel allows 32,767 characters.
@@ -25,7 +26,7 @@ const MAX_FIELDS: usize = 1000;
 /// The columns that say how a job ran.
 const FACTS: [&str; 4] = ["status", "exit", "duration", "worker"];
 
-/// The column for an output that is no JSON object.
+/// The column for what a job has printed beside a JSON object.
 const OUTPUT: &str = "output";
 
 /// Cells, each with the name of its column.
@@ -97,12 +98,14 @@ impl Columns {
 /// Collects the outputs of jobs in any order, and then writes the table.
 #[derive(Debug, Default)]
 pub struct Table {
-    /// By row: the exit code, the fields of the output, and else its text.
+    /// By row: the exit code, the fields of the output, and the rest of its text.
     outputs: Shelf<(Option<u8>, Cells, String)>,
     fields: Columns,
     has_text: bool,
     /// How many cells were too long, and have only their beginning.
     pub shortened: usize,
+    /// Whether the table begins with a byte order mark, by which Excel recognises UTF-8.
+    pub has_bom: bool,
 }
 
 impl Table {
@@ -113,10 +116,12 @@ impl Table {
             self.fields.0.len() + cells.iter().filter(|(name, _)| !self.fields.0.contains_key(name)).count()
                 <= MAX_FIELDS
         };
-        let (fields, text) = match members(&output).filter(has_room) {
-            Some(fields) => (fields, String::new()),
-            None => (Cells::new(), output.trim_end_matches(['\n', '\r']).to_owned()),
-        };
+        let found = members(&output).map(|fields| (fields, String::new())).or_else(|| {
+            let (object, log) = printed::split(&output)?;
+            Some((members(&printed::with_quoted_numbers(object))?, log))
+        });
+        let (fields, text) = found.filter(|(fields, _)| has_room(fields)).unwrap_or((Cells::new(), output));
+        let text = text.trim_end_matches(['\n', '\r']).to_owned();
         self.fields.add(row, &fields);
         self.has_text |= !text.is_empty();
         self.outputs.put(row as u64, &(exit, fields, text));
@@ -134,6 +139,9 @@ impl Table {
         let fields = std::mem::take(&mut self.fields);
         let fields = fields.names();
         let has_text = self.has_text || fields.is_empty();
+        if self.has_bom {
+            write!(out, "\u{feff}")?;
+        }
         self.write_row(titles(&inputs, &fields, has_text), out)?;
         for (row, job) in jobs.iter().enumerate() {
             let (exit, values, text) = self.outputs.take(row as u64)?.unwrap_or_default();
@@ -286,5 +294,20 @@ b"
         table.add(0, Some(0), format!("{{{}}}", fields.join(",")).into());
         let text = written(table, &[job("a", r#""KEY":"k""#)]);
         assert!(text.starts_with("command,status,exit,duration,worker,output\nwork,OK,0,,,\"{"), "{text}");
+    }
+
+    #[test]
+    fn the_last_object_is_found_among_lines_of_log_and_with_the_numbers_of_python() {
+        for (output, columns, cells) in [
+            (r#"{"a": NaN, "b": "\" NaN", "c": Infinity}"#, "a,b,c", r#"NaN,""" NaN",Infinity"#),
+            ("loading\n{\"a\": 1}\n", "a,output", "1,loading"),
+            ("{}\n{\n  \"a\": {\n  }\n}\ndone {}\n", "a,output", "{},\"{}\ndone {}\""),
+            ("{\"a\":1}\n{", "output", "\"{\"\"a\"\":1}\n{\""),
+        ] {
+            let mut table = Table { has_bom: true, ..Table::default() };
+            table.add(0, Some(0), output.into());
+            let expected = format!("\u{feff}command,status,exit,duration,worker,{columns}\nwork,OK,0,,,{cells}\n");
+            assert_eq!(written(table, &[job("a", r#""KEY":"k""#)]), expected);
+        }
     }
 }

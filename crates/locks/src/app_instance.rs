@@ -80,8 +80,13 @@ pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, tell: Tell) -> i
     let streams = [None, Some(writer.try_clone()?.into()), Some(writer.into())];
     let lease = (launch.limits != Limits::NONE).then(|| lease_of(launch.limits));
     let memory = spec.needs.memory();
-    let rules =
-        Rules { lease, is_measured: memory.is_some(), memory, ..Rules::with_grace(spec.stop_within.unwrap_or(GRACE)) };
+    let rules = Rules {
+        lease,
+        is_measured: memory.is_some(),
+        is_detached: true,
+        memory,
+        ..Rules::with_grace(spec.stop_within.unwrap_or(GRACE))
+    };
     let output = os::Pipe::new(output)?;
     let (tree, mut ending) = Tree::spawn(&command, streams, rules)?;
     let print = Arc::clone(&tell);

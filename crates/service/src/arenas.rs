@@ -24,7 +24,7 @@ pub fn restart_if_limited() {
     let mut words = env::args_os();
     if let Some((path, name)) = env::current_exe().ok().zip(words.next()) {
         // If this fails, the limit may still be high enough.
-        let _ = Command::new(path).arg0(name).args(words).env(ARENAS, "2").env(OWN_CHOICE, "1").exec();
+        let _ = crate::loader::command(&path).arg0(name).args(words).env(ARENAS, "2").env(OWN_CHOICE, "1").exec();
     }
 }
 

@@ -30,6 +30,8 @@ mod executor;
 mod files;
 mod inner_call;
 mod interface;
+#[cfg(unix)]
+mod loader;
 mod output;
 mod pool;
 mod program;
@@ -216,6 +218,25 @@ fn child_command(program: impl AsRef<OsStr>) -> Command {
     command.env_remove("P2P_REDIS_URL").env_remove("P2P_JWT_SECRET");
     arenas::restore_for(&mut command);
     command
+}
+
+/// A variable that the command has already is the user's.
+fn set_unless_given(command: &mut Command, name: &str, value: impl AsRef<OsStr>) {
+    if command.get_envs().all(|(given, _)| given != name) {
+        command.env(name, value);
+    }
+}
+
+/// Lets `PWD` name the directory of the command, as a shell does. `make` believes it without a check.
+fn set_pwd(command: &mut Command) {
+    let dir = match command.get_current_dir() {
+        Some(dir) if dir.is_absolute() && !dir.iter().any(|part| part == "..") => Ok(dir.components().collect()),
+        Some(dir) => dir.canonicalize(),
+        None => std::env::current_dir(),
+    };
+    if let Some(dir) = dir.ok().filter(|_| cfg!(unix)) {
+        set_unless_given(command, "PWD", dir);
+    }
 }
 
 /// Applies the size limit for results on the wire.

@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{env, io};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -21,7 +21,7 @@ use super::output::Joiner;
 use super::spill::Printed;
 use super::start_error::explain_start_error;
 use super::tree::{End, Handle, Rules, Tree};
-use super::{Context, Failure, STOP_GRACE, Service};
+use super::{Context, Failure, STOP_GRACE, Service, set_pwd, set_unless_given};
 
 /// How many bytes of each output are kept in the result of a job, which the master stores. This is enough for an error
 /// message with a stack trace, and both outputs usually fit into one line.
@@ -35,8 +35,22 @@ const PROGRESS_PAUSE_PER_BYTE: Duration = Duration::from_micros(100);
 /// How long the end of a job by SIGTERM is held back. If the signal reaches the worker meanwhile, it hands the job back.
 const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
 
+/// The variables from which numeric libraries take their number of threads.
+const THREAD_VARIABLES: [&str; 9] = [
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "BLIS_NUM_THREADS",
+    "VECLIB_MAXIMUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+    "NUMBA_NUM_THREADS",
+    "RAYON_NUM_THREADS",
+    "POLARS_MAX_THREADS",
+];
+
 /// `shell.run {"command":["prog","arg",..]}` or `{"line":"a line for the shell"}`. Optional fields: `env` (an object of
 /// strings, added to this node's environment), `dir` (working directory) and `stdin` (a string; default: empty input).
+/// A master adds `"threads":1` for a job that states one slot.
 ///
 /// All output is reported while the command runs. The result is `{"EXIT":0,"STDOUT":"..","STDERR":".."}`. A job keeps
 /// the last 16 KiB of each output; a call as much as fits into one line. If the exit code is not 0, the run fails with
@@ -67,6 +81,11 @@ impl Service for Shell {
                 command.current_dir(&files.dir);
             }
         }
+        let slots = context.0.allotment.as_ref().map(|it| u64::from(it.needs.slots())).filter(|slots| *slots > 1);
+        if let Some(threads) = slots.or_else(|| params["threads"].as_u64()) {
+            limit_threads(&mut command, threads);
+        }
+        set_pwd(&mut command);
         run(&command, input.as_deref(), context)
     }
 }
@@ -127,10 +146,15 @@ fn set(command: &mut Command, variables: &Map<String, Value>) -> Result<(), Stri
     Ok(())
 }
 
-/// A variable that `env` has is the user's.
-fn set_unless_given(command: &mut Command, name: &str, value: impl AsRef<OsStr>) {
-    if command.get_envs().all(|(given, _)| given != name) {
-        command.env(name, value);
+/// Keeps numeric libraries from starting a thread for each core. What the job or the worker has set stays.
+fn limit_threads(command: &mut Command, threads: u64) {
+    let [general, ..] = THREAD_VARIABLES;
+    // Libraries prefer their own variable, which must not overrule what the user has chosen for all.
+    let given = command.get_envs().find(|(name, _)| *name == general).and_then(|(_, value)| value.map(OsStr::to_owned));
+    let threads =
+        given.or_else(|| env::var_os(general)).and_then(|text| text.to_str()?.parse().ok()).unwrap_or(threads);
+    for name in THREAD_VARIABLES.into_iter().filter(|name| env::var_os(name).is_none()) {
+        set_unless_given(command, name, threads.to_string());
     }
 }
 
@@ -224,7 +248,13 @@ fn execute(command: &Command, file: Option<File>, input: Option<&str>, outputs: 
     let grace = workspace.map_or(STOP_GRACE, |it| it.grace);
     let checkpoint = workspace.and_then(|it| it.checkpoint.clone());
     // When a worker dies, the next attempt may begin at once, and must not find this one still at work.
-    let rules = Rules { grace_without_owner: Duration::ZERO, is_measured: true, memory, ..Rules::with_grace(grace) };
+    let rules = Rules {
+        grace_without_owner: Duration::ZERO,
+        is_measured: true,
+        is_detached: true,
+        memory,
+        ..Rules::with_grace(grace)
+    };
     let (tree, ending) = Tree::spawn(command, [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())], rules)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);

@@ -51,13 +51,15 @@ pub(crate) enum BatchCommand {
     Ls(RequestArgs),
     /// Show the progress of a batch and the remaining time
     Show(ShowArgs),
-    /// Queue the failed jobs of a batch again
+    /// Queue the failed jobs of a batch again, also with other limits or inputs
     Retry {
         #[command(flatten)]
         batch: Batch,
         /// Retry the jobs that are NOK or BURIED, which is also the default
         #[arg(long = "failed")]
         _failed: bool,
+        #[command(flatten)]
+        changes: super::job::retry::RetryArgs,
         #[command(flatten)]
         wait: Wait,
     },
@@ -74,6 +76,9 @@ pub(crate) enum BatchCommand {
         /// that
         #[arg(long, conflicts_with_all = ["dir", "json"])]
         table: bool,
+        /// Begin the table with a byte order mark, without which Excel garbles accents
+        #[arg(long, requires = "table")]
+        bom: bool,
         #[command(flatten)]
         wait: Wait,
     },
@@ -111,11 +116,9 @@ pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
         BatchCommand::Show(ShowArgs { name: Some(name), wait, request }) => Batch { name, request }.follow(&wait),
         BatchCommand::Show(args) => Ok(list(&args.request)),
         BatchCommand::Ls(request) => Ok(list(&request)),
-        BatchCommand::Retry { batch, wait, .. } => {
-            let failed = batch.jobs(|status| matches!(status, JobStatus::Nok | JobStatus::Buried))?;
-            let code = change_many(&batch.request.to, ids(failed.into_iter()), Body::Kick)
-                .shown(RETRIED, batch.request.form())
-                .print();
+        BatchCommand::Retry { batch, changes, wait, .. } => {
+            let failed = batch.jobs(|status| status.is_ended() && status != JobStatus::Ok)?;
+            let code = changes.many(&batch.request.to, failed).shown(RETRIED, batch.request.form()).print();
             if code == exit::OK && wait.wait.is_some() { batch.follow(&wait) } else { Ok(code) }
         }
         BatchCommand::Cancel(batch) => {
@@ -123,8 +126,8 @@ pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
             let open = batch.jobs(|status| !status.is_ended())?.into_iter().rev();
             Ok(change_many(&batch.request.to, ids(open), Body::Cancel).shown("cancelled", batch.request.form()).print())
         }
-        BatchCommand::Results { batch, table: true, wait, .. } => {
-            table::print(&batch.request.to, || batch.jobs(|_| true), wait.until())
+        BatchCommand::Results { batch, table: true, bom, wait, .. } => {
+            table::print(&batch.request.to, || batch.jobs(|_| true), wait.until(), bom)
         }
         BatchCommand::Results { batch, dir, wait, .. } => {
             let (add, jobs) = crossbeam_channel::unbounded();

@@ -10,12 +10,12 @@ use mutirao_batch::exchange::Exchange;
 use mutirao_batch::results::{Outcome, results};
 use mutirao_batch::table::{Table, in_input_order, missing_rows};
 use mutirao_wire::text::one_line;
-use mutirao_wire::{Address, JobRecord};
+use mutirao_wire::{Address, JobRecord, Stream};
 
 use crate::cli::exit;
 use crate::cli::job::ls::work_text;
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{exit_code, unwritten};
+use crate::cli::output::command_output::{exit_code, stream, unwritten};
 use crate::cli::submit::files::copy_result;
 use crate::cli::submit::work::runs_command;
 
@@ -25,11 +25,17 @@ const MAX_OUTPUT: usize = 1 << 20;
 type Listed = Result<Vec<(Address, JobRecord)>, Box<dyn Error>>;
 
 /// Prints the table of the jobs that `list` gives, after waiting for them at most `until` then. Returns the exit code.
-pub(super) fn print(to: &ToArgs, list: impl Fn() -> Listed, until: Option<Instant>) -> Result<u8, Box<dyn Error>> {
+pub(super) fn print(
+    to: &ToArgs,
+    list: impl Fn() -> Listed,
+    until: Option<Instant>,
+    has_bom: bool,
+) -> Result<u8, Box<dyn Error>> {
     let mut jobs = in_input_order(list()?);
     let (add, rows) = crossbeam_channel::unbounded();
     jobs.iter().enumerate().try_for_each(move |(row, job)| add.send((job.view.job_id.clone(), row)))?;
     let mut table = Table::default();
+    table.has_bom = has_bom;
     let mut buffer = vec![0; MAX_OUTPUT];
     // The rows of the jobs that have ended since they were listed.
     let mut outdated = Vec::new();
@@ -54,6 +60,13 @@ pub(super) fn print(to: &ToArgs, list: impl Fn() -> Listed, until: Option<Instan
                 let reason = outcome.reason.map(|reason| format!(": {reason}")).unwrap_or_default();
                 let row = outcome.about + 1;
                 eprintln!("{}", one_line(&format!("row {row}, job {}: {}{reason}", outcome.id, outcome.status)));
+            }
+            // The object that counts is the last one, so only the end of a long output may have one.
+            if length == MAX_OUTPUT
+                && let Some((end, _)) = outcome.result.and_then(|it| stream(it, Stream::Out))
+            {
+                let end = [b"\n{ left out\n...", end.as_slice()].concat();
+                buffer.splice(MAX_OUTPUT.saturating_sub(end.len()).., end);
             }
             let output = &buffer[..length];
             let text = serde_json::from_slice::<Option<String>>(output).ok().filter(|_| !runs_command(&job.view));

@@ -14,9 +14,9 @@ const SHIELD: &str = "\0";
 /// The command and its inputs.
 #[derive(Args, Debug)]
 pub(crate) struct InputArgs {
-    /// A line for the shell, as one argument, in which {} stands for the input
+    /// A line for the shell, as one argument, in which {} stands for the input [default: each input is such a line]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
-    pub(crate) command: String,
+    pub(crate) command: Option<String>,
 
     /// Lists of values and ranges such as 1..100, each after :::, instead of standard input; {1} is a value of the
     /// first
@@ -35,11 +35,14 @@ pub(crate) struct InputArgs {
 impl InputArgs {
     /// The inputs, which are read as they are asked for. Every error is a mistake in the command or in its inputs.
     pub(crate) fn open(&self, shell: Shell) -> Result<Inputs, String> {
-        let command = Command { line: &self.command, shell };
+        let command = Command { line: self.command.as_deref().unwrap_or_default(), shell };
+        if self.command.is_none() && (self.csv.is_some() || io::stdin().is_terminal()) {
+            return Err("the command is missing; expected one, or a file of commands on standard input".to_owned());
+        }
         if let Some(path) = &self.csv {
             return Inputs::table(command, path);
         }
-        if self.command == LIST {
+        if command.line == LIST {
             return Err("the command is missing; expected it before :::".to_owned());
         }
         if !self.lists.is_empty() {

@@ -18,7 +18,6 @@ use std::path::{Path, PathBuf};
 use std::{env, thread};
 
 use clap::Args;
-use clap::builder::PossibleValuesParser;
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, unbounded};
 use indicatif::ProgressBar;
 use mutirao_batch::exchange::Exchange;
@@ -68,9 +67,9 @@ pub(crate) struct EachArgs {
     #[arg(long, value_name = "DIR", conflicts_with = "checkpoint")]
     workdir: Option<String>,
 
-    /// The shell of the workers [default: sh, but cmd on Windows if the master is on the same machine]
-    #[arg(long, value_parser = PossibleValuesParser::new(["sh", "cmd"]))]
-    shell: Option<String>,
+    /// The shell of the workers: sh, bash or cmd [default: sh, but cmd on Windows if the master is on the same machine]
+    #[arg(long, value_parser = Shell::parse)]
+    shell: Option<Shell>,
 
     /// Only submit the jobs, and print the name of the batch
     #[arg(long, conflicts_with_all = ["results", "keep_order", "jobs", "halt"])]
@@ -115,6 +114,7 @@ Examples:
   node each --input {} --output {.}.png 'convert {} {.}.png' ::: photos/*.jpg
   node each --after split --take {} 'sort {} > {}.sorted' ::: part-aa part-ab
   node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
+  node each --shell bash < commands.txt
   node each -k -j 4 --halt now,fail=1 --env LANG 'make test-{}' ::: a b c
 
 For the input a/b.jpg, {} is a/b.jpg, {.} is a/b, {/} is b.jpg, {/.} is b and
@@ -253,8 +253,7 @@ impl EachArgs {
     /// A master on another machine is taken to have workers on Unix, since that is the usual lab.
     fn shell(&self) -> Shell {
         let is_local_windows = cfg!(windows) && self.request.to.to.is_loopback();
-        let is_cmd = self.shell.as_ref().map_or(is_local_windows, |shell| shell == "cmd");
-        if is_cmd { Shell::Cmd } else { Shell::Sh }
+        self.shell.unwrap_or(if is_local_windows { Shell::Cmd } else { Shell::Sh })
     }
 
     /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.

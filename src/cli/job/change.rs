@@ -17,6 +17,7 @@ use mutirao_wire::{
 };
 use serde_json::json;
 
+use super::retry::RetryArgs;
 use crate::cli::batch::jobs;
 use crate::cli::everywhere::Scope;
 use crate::cli::node_args::{RequestArgs, ToArgs};
@@ -40,7 +41,7 @@ pub(crate) enum ChangeCommand {
     Cancel(ChangeArgs),
     /// Put a waiting job aside until it is retried
     Bury(ChangeArgs),
-    /// Queue a buried or failed (NOK) job again
+    /// Queue a buried or failed (NOK) job again, also with other limits or inputs
     #[command(name = "retry", mut_arg("local", |arg| arg.help("With --all: only those of the master that is asked")))]
     Kick {
         /// Id of the job, as printed by `node submit`
@@ -52,8 +53,11 @@ pub(crate) enum ChangeCommand {
         key: Option<String>,
 
         /// Retry all buried jobs
-        #[arg(long, conflicts_with_all = ["job_id", "key"])]
+        #[arg(long, conflicts_with_all = ["job_id", "key"], conflicts_with_all = RetryArgs::ALL)]
         all: bool,
+
+        #[command(flatten)]
+        changes: RetryArgs,
 
         #[command(flatten)]
         scope: Scope,
@@ -68,10 +72,14 @@ pub(crate) fn run(command: ChangeCommand) -> u8 {
     let (change, job, request): (fn(JobRef) -> Body, _, _) = match command {
         ChangeCommand::Cancel(args) => (Body::Cancel, args.job.job(), args.request),
         ChangeCommand::Bury(args) => (Body::Bury, args.job.job(), args.request),
-        ChangeCommand::Kick { job_id: Some(id), request, .. } => (Body::Kick, JobRef::Id(id), request),
-        ChangeCommand::Kick { key: Some(key), request, .. } => (Body::Kick, JobRef::Key(key), request),
-        ChangeCommand::Kick { request, scope, .. } => {
-            let changed = if scope.local { all_here(&mut request.to.open()) } else { all(&request.to) };
+        ChangeCommand::Kick { job_id: Some(id), changes, request, .. } => {
+            return changes.one(&JobRef::Id(id), &request).print();
+        }
+        ChangeCommand::Kick { key: Some(key), changes, request, .. } => {
+            return changes.one(&JobRef::Key(key), &request).print();
+        }
+        ChangeCommand::Kick { changes, request, scope, .. } => {
+            let changed = if scope.local { all_here(&mut request.to.open()) } else { all(&request.to, &changes) };
             return changed.shown(if scope.as_before { "kicked" } else { RETRIED }, request.form()).print();
         }
     };
@@ -94,6 +102,21 @@ pub(crate) struct Changed {
 }
 
 impl Changed {
+    /// Gives `change` the jobs of one master after the other, and the count to which it adds.
+    pub(super) fn at_each_master<T>(
+        mut jobs: Vec<(Address, T)>,
+        change: impl Fn(&Address, Vec<T>, &mut u64) -> Result<(), String>,
+    ) -> Changed {
+        let mut changed = Changed { count: 0, faults: Vec::new() };
+        while let Some(master) = jobs.first().map(|(master, _)| master.clone()) {
+            let here = jobs.extract_if(.., |(at, _)| *at == master).map(|(_, job)| job).collect();
+            if let Err(fault) = change(&master, here, &mut changed.count) {
+                changed.faults.push(format!("{fault}; the other jobs may be unchanged"));
+            }
+        }
+        changed
+    }
+
     /// Says how many jobs are `done`.
     pub(crate) fn shown(self, done: &str, form: Form) -> CommandOutput {
         form.either(format!("{} {done}", self.count), &json!({"CHANGED": self.count})).with_faults(self.faults)
@@ -101,10 +124,10 @@ impl Changed {
 }
 
 /// Retries the buried jobs of all masters. A job with two copies is retried at one of them.
-fn all(to: &ToArgs) -> Changed {
+fn all(to: &ToArgs, changes: &RetryArgs) -> Changed {
     let buried = literal!(RecordsQuery { status: Some(JobStatus::Buried), ..RecordsQuery::default() });
     match to.join().and_then(|talk| jobs::matching(&talk, &buried)) {
-        Ok(jobs) => change_many(to, ids(jobs.noted().into_iter()), Body::Kick),
+        Ok(jobs) => changes.many(to, jobs.noted()),
         Err(error) => Changed { count: 0, faults: vec![error.to_string()] },
     }
 }
@@ -132,22 +155,16 @@ pub(crate) fn ids(jobs: impl Iterator<Item = (Address, JobRecord)>) -> Vec<(Addr
     jobs.map(|(master, job)| (master, job.view.job_id)).collect()
 }
 
-/// Retries or cancels many jobs, each at its master. Jobs that have changed in the meantime are skipped.
-pub(crate) fn change_many(to: &ToArgs, mut jobs: Vec<(Address, JobId)>, change: fn(JobRef) -> Body) -> Changed {
-    let mut changed = 0;
-    let mut faults = Vec::new();
-    while let Some((master, _)) = jobs.first().cloned() {
-        let here = jobs.extract_if(.., |(at, _)| *at == master);
-        let changes: Vec<Body> = here.map(|(_, id)| change(JobRef::Id(id))).collect();
-        faults.extend(change_at(to, &master, &changes, &mut changed).err());
-    }
-    let faults = faults.into_iter().map(|fault| format!("{fault}; the other jobs may be unchanged"));
-    Changed { count: changed, faults: faults.collect() }
+/// Buries or cancels many jobs, each at its master. Jobs that have changed in the meantime are skipped.
+pub(crate) fn change_many(to: &ToArgs, jobs: Vec<(Address, JobId)>, change: fn(JobRef) -> Body) -> Changed {
+    Changed::at_each_master(jobs, |master, ids, count| {
+        change_at(to, master, &Vec::from_iter(ids.into_iter().map(JobRef::Id).map(change)), count)
+    })
 }
 
 /// Sends the changes without waiting for each answer. If the master goes away, only a CANCEL is sent again, since a
 /// second KICK could run a job once more.
-fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed: &mut u64) -> Result<(), String> {
+pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed: &mut u64) -> Result<(), String> {
     let request = |job: usize| line(&Message { id: RequestId::new(job.to_string()), body: changes[job].clone() });
     let find = |id: &RequestId| id.as_str().parse().ok().filter(|job| *job < changes.len());
     let mut exchange = Exchange::new(changes.len(), &to.open(), false);

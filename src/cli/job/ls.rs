@@ -267,7 +267,7 @@ pub(crate) fn work_text(job: &JobRecord) -> String {
     let words: Vec<&str> = value["command"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     match words[..] {
         [] => value["line"].as_str().unwrap_or(params.as_str()).to_owned(),
-        ["sh", "-c", line] | ["cmd", "/D", "/V:OFF", "/S", "/C", line] => line.to_owned(),
+        ["sh" | "bash", "-c", line] | ["cmd", "/D", "/V:OFF", "/S", "/C", line] => line.to_owned(),
         _ => words.iter().map(|word| quoted(word.as_bytes())).collect::<Vec<_>>().join(" "),
     }
 }

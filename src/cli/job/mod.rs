@@ -3,4 +3,5 @@
 pub(super) mod change;
 pub(super) mod job_output;
 pub(super) mod ls;
+pub(super) mod retry;
 pub(super) mod show;

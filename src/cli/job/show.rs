@@ -6,10 +6,12 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use mutirao_batch::inputs::readable;
 use mutirao_client::ask::{AskError, Conversation, Reply};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::{ask_about, is_standby};
 use mutirao_client::waiting::{Waiting, record_of, status_query};
+use mutirao_wire::text::printable;
 use mutirao_wire::{JobAnswer, JobOutput, JobRef, JobStatus, RecordsQuery, Watch, literal};
 
 use super::job_output::OutputWriter;
@@ -150,7 +152,25 @@ fn conclude(args: &ResultArgs, outcome: Result<Reply, AskError>, streamed: bool)
         // Followed output is not printed once more as JSON.
         return CommandOutput { code: shown.code, ..show(true) };
     }
+    let is_command = has_output && answer.job.result.as_ref().is_some_and(|result| result.member("STDERR").is_some());
+    if is_command && !args.json && Form::here(false).terminal {
+        let printed = show(true);
+        let [out, err] = [(&printed.bytes[0], &printed.out), (&printed.bytes[1], &printed.err)]
+            .map(|(bytes, text)| for_terminal(&(readable(bytes) + text)));
+        // The exit code of this program does not tell that of the command, so the reason must.
+        let reason = if printed.err.ends_with(&shown.err) { "" } else { &shown.err };
+        return CommandOutput { out: out + &err + reason, code: shown.code, ..CommandOutput::default() };
+    }
     shown
+}
+
+/// Whole lines that cannot steer a terminal. Of a line that a progress bar has drawn many times, the last state stays.
+fn for_terminal(text: &str) -> String {
+    let line = |line: &str| {
+        let last = line.rsplit('\r').find(|state| !state.is_empty()).unwrap_or_default();
+        Vec::from_iter(last.split('\t').map(printable)).join("\t") + "\n"
+    };
+    text.lines().map(line).collect()
 }
 
 #[cfg(test)]

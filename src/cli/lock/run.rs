@@ -29,7 +29,7 @@ pub(crate) struct HolderArgs {
 
     /// Master to ask; repeat it or separate several by commas or spaces to name alternatives. Other members of its
     /// group are also asked
-    #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = "127.0.0.1:9101")]
+    #[arg(long, env = "NODE_TO", value_name = "HOST:PORT", default_value = "127.0.0.1:9101", value_parser = crate::cli::node_args::with_default_port)]
     to: Vec<Named>,
 
     /// How long the lease lasts without a renewal, 1 s to 1 h. If a machine fails, another one takes over after this

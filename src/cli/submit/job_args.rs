@@ -131,7 +131,7 @@ impl JobSettings {
     }
 }
 
-fn parse_timeout(text: &str) -> Result<Span, String> {
+pub(crate) fn parse_timeout(text: &str) -> Result<Span, String> {
     let JobTimeout(span) = text.parse()?;
     let is_valid = (Duration::from_millis(1)..=MAX_JOB_TIME).contains(&span.0);
     if is_valid { Ok(span) } else { Err(format!("{span}: expected 1 ms to 365 days, or none")) }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_batch::fields::{add_env, keeping_output, new_key, parse_key};
+use mutirao_batch::inputs::{Shell, bash_warning, quoted};
 use mutirao_client::ask::{self, AskError, Conversation, Reply, follow};
 use mutirao_client::failover::go_to_key;
 use mutirao_client::waiting::{OnAccepted, Waiting, nobody_offers};
@@ -32,17 +33,21 @@ use work::{Target, WaitLimit, command_params, parse_json};
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct SubmitArgs {
-    /// Service and method to run; a service alone means its method run
-    #[arg(value_name = "SERVICE.METHOD", required_unless_present = "file")]
+    /// Service and method to run; a service alone means its method run [default with a command: shell.run]
+    #[arg(value_name = "SERVICE.METHOD", required_unless_present_any = ["file", "command"])]
     pub(crate) target: Option<Target>,
 
     /// Parameters: any JSON value [default: null]
     #[arg(value_name = "PARAMS", value_parser = parse_json)]
     pub(crate) params: Option<Json>,
 
-    /// For shell.run: the command and its arguments, instead of PARAMS
+    /// A command and its arguments, instead of PARAMS
     #[arg(value_name = "COMMAND", last = true, conflicts_with = "params")]
     pub(crate) command: Vec<String>,
+
+    /// Let this shell read the command, which is then one line in quotes: sh, bash or cmd
+    #[arg(long, value_parser = Shell::parse, requires = "command", conflicts_with_all = ["params", "params_file", "file"])]
+    shell: Option<Shell>,
 
     #[command(flatten)]
     pub(crate) to: ToArgs,
@@ -51,7 +56,7 @@ pub(crate) struct SubmitArgs {
     /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS,
     /// MEMORY, NEEDS, AFTER, CHECKPOINT and STOP_WITHIN_MS to override the options.
     /// All lines are checked before the first job is sent
-    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "key", "follow"])]
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "command", "key", "follow"])]
     pub(crate) file: Option<PathBuf>,
 
     /// Submit every job of the file, including those that an interrupted run has already submitted
@@ -90,8 +95,9 @@ const EXAMPLES: &str = "\
 Examples:
   node submit sleep.run '{\"ms\":500}'
   node submit --wait primes.count '{\"n\":100000}'
-  node submit --wait shell.run -- make -j4     passes on output and exit code
-  node submit --wait shell.run -- tar cz /srv > srv.tgz
+  node submit --wait -- make -j4     passes on output and exit code
+  node submit --wait -- tar cz /srv > srv.tgz
+  node submit --shell bash -- 'make test-{1..3} &> log'
   node submit --key report-7 --attempts 5 reports.build '{\"month\":7}'
   node submit resize.run --input photo.jpg --output small.jpg
   node submit --file jobs.ndjson
@@ -134,6 +140,9 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
         && params.as_str() == time
     {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
+    }
+    if args.is_shell() {
+        warn_of_bashisms(&submit.params);
     }
     let mut master = args.to.open();
     if let Err(error) = master.require(args.job.options().newer_option(&submit)) {
@@ -192,14 +201,23 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
     .print()
 }
 
+fn warn_of_bashisms(params: &Json) {
+    let params = params.value();
+    let words = &params["command"];
+    let line = if words[0] == "sh" && words[1] == "-c" { &words[2] } else { &params["line"] };
+    if let Some(warning) = line.as_str().and_then(bash_warning) {
+        eprintln!("warning: {warning}");
+    }
+}
+
 impl SubmitArgs {
     /// Builds the job from the arguments. The error names the argument that does not fit.
     fn submit(&self) -> Result<Submit, String> {
-        let target = self.target.as_ref().ok_or("SERVICE.METHOD is missing")?;
+        let target = &self.target().ok_or("SERVICE.METHOD is missing")?;
         let params = match (&self.params, self.command.as_slice()) {
             (Some(params), _) => params.clone(),
             (None, []) => Json::null(),
-            (None, command) if target.is_shell() => command_params(command),
+            (None, command) if target.is_shell() => command_params(&self.in_shell(command)?),
             (None, _) => {
                 return Err("only shell.run takes a command after `--`; expected PARAMS, a JSON value".to_owned());
             }
@@ -220,7 +238,23 @@ impl SubmitArgs {
     }
 
     fn is_shell(&self) -> bool {
-        self.target.as_ref().is_some_and(Target::is_shell)
+        self.target().is_some_and(|target| target.is_shell())
+    }
+
+    fn target(&self) -> Option<Target> {
+        self.target.clone().or_else(|| "shell.run".parse().ok().filter(|_| !self.command.is_empty()))
+    }
+
+    /// The words that run a command with `--shell`, if that is given.
+    fn in_shell(&self, command: &[String]) -> Result<Vec<String>, String> {
+        let Some(shell) = self.shell else { return Ok(command.to_vec()) };
+        let line = match command {
+            [line] => line.clone(),
+            _ if shell == Shell::Cmd => return Err("--shell cmd takes the command as one argument".to_owned()),
+            // The user's own shell has read these words already.
+            words => Vec::from_iter(words.iter().map(|word| quoted(word.as_bytes()))).join(" "),
+        };
+        Ok(shell.words().iter().map(|word| (*word).to_owned()).chain([line]).collect())
     }
 }
 
@@ -363,7 +397,7 @@ mod tests {
             (&["--delay", "721h", "a"], "0 to 30 days"),
             (&["--timeout", "0", "a"], "1 ms to 365 days"),
             (&["--key", "", "a"], "1 to 128 bytes"),
-            (&["--to", "lab", "a"], "has no port"),
+            (&["--to", "9101", "a"], "port"),
             (&[], "SERVICE.METHOD"),
             (&["--file", "f", "a"], "cannot be used with"),
             (&["--file", "f", "--follow"], "cannot be used with"),
@@ -380,6 +414,10 @@ mod tests {
         let args = args(&["--wait", "shell.run", "--", "ls", "--all", "-l"]);
         assert_eq!(args.wait, Some(WaitLimit(None)));
         assert_eq!(args.submit().unwrap().params.as_str(), r#"{"command":["ls","--all","-l"]}"#);
+        let in_bash =
+            |words: &[&str]| self::args(&[&["--shell", "bash", "--"], words].concat()).submit().unwrap().params;
+        assert_eq!(in_bash(&["a | b"]).as_str(), r#"{"command":["bash","-c","a | b"]}"#);
+        assert_eq!(in_bash(&["echo", "$a"]).as_str(), r#"{"command":["bash","-c","echo '$a'"]}"#);
         assert!(parsed(&["shell.run", "{}", "--", "ls"]).is_err(), "one or the other");
     }
 

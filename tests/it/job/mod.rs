@@ -4,3 +4,7 @@ mod attempts;
 mod copies;
 mod farm;
 mod long;
+#[cfg(unix)]
+mod retry;
+#[cfg(target_os = "linux")]
+mod surroundings;

@@ -4,6 +4,7 @@
 //! An input is read only when it is asked for, so memory does not grow with their number. Warnings go to standard
 //! error.
 
+mod commands;
 mod lists;
 mod rows;
 mod template;
@@ -16,8 +17,9 @@ use std::path::Path;
 pub use lists::LIST;
 use mutirao_wire::text::{Decoder, Lines, not_utf8, one_line};
 use mutirao_wire::{Json, MAX_JSON_BYTES};
-pub use template::{Command, PathTemplate, Shell, quoted};
+pub use template::{Command, PathTemplate, Shell, bash_warning, quoted};
 
+use self::commands::Commands;
 use self::lists::Combinations;
 use self::rows::Rows;
 use self::template::{Origin, Template};
@@ -44,6 +46,7 @@ pub struct Inputs {
     names: Vec<String>,
     origin: Origin,
     template: Template,
+    commands: Option<Commands>,
     count: u64,
     total: Option<u64>,
 }
@@ -59,7 +62,11 @@ impl Inputs {
         for warning in &template.warnings {
             warn(warning);
         }
-        Ok(Inputs { values: Box::new(values), names, origin, template, count: 0, total: None })
+        if let Some(warning) = bash_warning(command.line).filter(|_| command.shell == Shell::Sh) {
+            warn(&warning);
+        }
+        let commands = Commands::new(command).filter(|_| names.len() == 1);
+        Ok(Inputs { values: Box::new(values), names, origin, template, commands, count: 0, total: None })
     }
 
     /// An input for each line that is not blank.
@@ -143,7 +150,9 @@ impl Inputs {
         let names = rows.names.clone();
         // A column without a name has its own number.
         let is_value = |(name, number): (&String, u32)| name.parse().is_ok_and(|it: f64| it != f64::from(number));
-        if names.iter().zip(1..).any(is_value) {
+        // pandas leaves the first column without a name, and numbers the others from 0.
+        let is_of_pandas = names.first().is_some_and(|name| name == "column1");
+        if !is_of_pandas && names.iter().zip(1..).any(is_value) {
             warn(&fault("the first row has numbers, but names the columns, so no job is run for it".to_owned()));
         }
         Ok(Inputs { total, ..Inputs::new(command, Origin::Table, names, rows.map(move |row| row.map_err(&fault)))? })
@@ -159,9 +168,13 @@ impl Inputs {
         PathTemplate::new(text, self.origin, &self.names)
     }
 
-    fn input(&self, values: Values) -> Result<Input, String> {
+    fn input(&mut self, values: Values) -> Result<Input, String> {
         let number = self.count;
-        let line = self.template.fill(number, &values).map_err(|what| format!("input {number}: {what}"))?;
+        let line = match &mut self.commands {
+            Some(commands) => commands.line(&values[0]),
+            None => self.template.fill(number, &values),
+        };
+        let line = line.map_err(|what| format!("input {number}: {what}"))?;
         let member = |(name, value): (&String, &Vec<u8>)| {
             format!("{}:{}", Json::string(name).as_str(), Json::string(&readable(value)).as_str())
         };

@@ -27,7 +27,8 @@ pub(super) struct Rows<R> {
 }
 
 impl<R: Read> Rows<R> {
-    /// Reads the names of the columns. A column without a name has its number as its name.
+    /// Reads the names of the columns. A column without a name has its number as its name, or one like `column1` if
+    /// that is taken.
     pub(super) fn new(source: R) -> Result<Rows<R>, String> {
         let lines = Lines::new(Decoder::new(source), MAX_JSON_BYTES);
         let mut rows = Rows { lines, separator: None, is_padded: false, names: Vec::new(), decimal_comma: None };
@@ -60,6 +61,9 @@ impl<R: Read> Rows<R> {
         while fields.pop_if(|name| name.trim_ascii().is_empty()).is_some() {}
         for (field, number) in fields.iter().zip(1..) {
             let name = match String::from_utf8_lossy(field).trim() {
+                "" if fields.iter().any(|other| other.trim_ascii() == format!("{number}").as_bytes()) => {
+                    format!("column{number}")
+                }
                 "" => format!("{number}"),
                 name => name.to_owned(),
             };
@@ -191,6 +195,7 @@ mod tests {
             assert_eq!(read(text.as_bytes()).unwrap(), ["name|n", "é, \"b\"\nc|1", "5\"|"], "{text}");
         }
         assert_eq!(read(b",\"a\nb\"\n0, x\n").unwrap(), ["1|a\nb", "0| x"]);
+        assert_eq!(read(b",0,1\n0,a,b\n").unwrap(), ["column1|0|1", "0|a|b"]);
         assert_eq!(read(b"rate\n0,5\n").unwrap(), ["rate", "0,5"]);
     }
 

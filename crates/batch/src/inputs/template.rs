@@ -1,14 +1,20 @@
-//! Puts the values of an input of `node each` into a line for `sh`, or for `cmd.exe` (see `cmd.rs`).
+//! Puts the values of an input of `node each` into a line for `sh` or `bash`, or for `cmd.exe` (see `cmd.rs`).
 //!
 //! A value with special characters is assigned to a variable, and its placeholder becomes a reference to that. The
 //! shell therefore never reads an input as code, even where this module misjudges the quotes around a placeholder.
 
+mod bashisms;
 mod cmd;
 mod path;
+mod syntax;
 
-use mutirao_sorted::SortedMap;
+use std::ops::Range;
+
+pub use bashisms::bash_warning;
+use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::quote;
 pub use path::PathTemplate;
+use syntax::{Document, Reader, Within};
 
 /// What may follow the name of a value. They stand for all of it; for it without its extension, without its directory,
 /// and without both; and for its directory.
@@ -17,22 +23,30 @@ const PARTS: [&str; 5] = ["", ".", "/", "/.", "//"];
 /// Placeholders of GNU parallel that mean nothing here.
 const FOREIGN: [&str; 12] = ["%", "##", "0#", "0%", "..", "...", "/..", "/...", "+/", "+.", "+..", "+..."];
 
-/// Stands for the innermost parenthesis of `$(( ))` among the open quotes.
-const ARITHMETIC: char = '+';
+/// Where bash may evaluate text as an expression, in which `a[$(...)]` runs a command.
+const EVALUATING: [&str; 10] = ["((", "[[", "$[", "${", "]=", "let ", "declare ", "typeset ", "local ", "-v "];
 
 /// The shell that reads the lines on the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shell {
     Sh,
+    Bash,
     /// The `cmd.exe` of Windows.
     Cmd,
 }
 
 impl Shell {
+    /// The shell that `--shell` names.
+    pub fn parse(name: &str) -> Result<Shell, &'static str> {
+        let mut all = [Shell::Sh, Shell::Bash, Shell::Cmd].into_iter();
+        all.find(|shell| shell.words()[0] == name).ok_or("expected sh, bash or cmd")
+    }
+
     /// The program and the arguments that come before a line.
     pub fn words(self) -> &'static [&'static str] {
         match self {
             Shell::Sh => &["sh", "-c"],
+            Shell::Bash => &["bash", "-c"],
             Shell::Cmd => &["cmd", "/D", "/V:OFF", "/S", "/C"],
         }
     }
@@ -43,7 +57,7 @@ impl Shell {
     }
 }
 
-/// What the user has typed, with its placeholders.
+/// What the user has typed, with its placeholders. Without a line, each input is one.
 #[derive(Clone, Copy, Debug)]
 pub struct Command<'a> {
     pub line: &'a str,
@@ -68,16 +82,23 @@ enum Placeholder {
 #[derive(Debug)]
 struct Gap {
     placeholder: Placeholder,
-    /// The innermost quote or parenthesis around it.
-    within: Option<char>,
+    within: Within,
     /// The text up to the next placeholder.
     after: String,
+}
+
+/// What takes the place of some bytes of a command.
+enum Edit {
+    Text(String),
+    Gap(Placeholder, Within),
 }
 
 /// A command with its placeholders.
 #[derive(Debug)]
 pub(super) struct Template {
     shell: Shell,
+    /// Whether the command has any of [`EVALUATING`].
+    may_evaluate: bool,
     start: String,
     gaps: Vec<Gap>,
     /// What looks like a placeholder but is none, each as a sentence.
@@ -90,56 +111,59 @@ impl Template {
     pub(super) fn new(command: Command<'_>, origin: Origin, names: &[String]) -> Result<Template, String> {
         let Command { line: command, shell } = command;
         let escape = shell.escape();
-        let mut template = Template { shell, start: String::new(), gaps: Vec::new(), warnings: Vec::new() };
-        // The characters that will close the open quotes and parentheses.
-        let mut open = Vec::new();
-        let mut is_escaped = false;
-        let mut rest = command;
-        while let Some(letter) = rest.chars().next() {
-            let before = &command[..command.len() - rest.len()];
-            let within = open.last().copied();
-            let is_quoted = matches!(within, Some('\'' | '"'));
+        let mut warnings = Vec::new();
+        let mut edits = Vec::new();
+        let mut reader = Reader::new(command, shell);
+        while let Some((before, rest)) = reader.look() {
+            let at = before.len();
+            let within = reader.within();
             if let Some(name) = braced(before, rest) {
-                let has_backslash = (before.len() - before.trim_end_matches(escape).len()) % 2 == 1;
+                let has_backslash = (at - before.trim_end_matches(escape).len()) % 2 == 1;
                 match placeholder(name, origin, names) {
                     // Outside quotes, the shell removes the backslash.
-                    Some(_) if has_backslash && is_quoted => _ = template.text().pop(),
+                    Some(_) if has_backslash && within.is_text() => edits.push((at - 1..at, Edit::Text(String::new()))),
                     _ if has_backslash => {}
                     Some(placeholder) => {
-                        template.gaps.push(Gap { placeholder, within, after: String::new() });
-                        rest = &rest[name.len() + 2..];
+                        reader.at += name.len() + 2;
+                        edits.push((at..reader.at, Edit::Gap(placeholder, within)));
                         continue;
                     }
                     None => {
-                        let warning = doubt(name, before, is_quoted, escape, origin, names)?;
-                        template.warnings.extend(warning.filter(|warning| !template.warnings.contains(warning)));
+                        let warning = doubt(name, before, within.is_text(), escape, origin, names)?;
+                        warnings.extend(warning.filter(|warning| !warnings.contains(warning)));
                     }
                 }
             }
-            match (within, letter) {
-                _ if is_escaped => is_escaped = false,
-                // `cmd.exe` has only double quotes, and no escapes within them.
-                _ if shell == Shell::Cmd && letter != '"' && (within.is_some() || letter != escape) => {}
-                (Some(ARITHMETIC), ')') => _ = open.pop(),
-                (_, ARITHMETIC) => {}
-                _ if within == Some(letter) => _ = open.pop(),
-                (Some('\''), _) => {}
-                _ if letter == escape => is_escaped = true,
-                (_, '(') if before.ends_with('$') => open.push(')'),
-                (Some('"'), '(' | '\'') => {}
-                (_, '(') if before.ends_with("$(") || within == Some(ARITHMETIC) => open.push(ARITHMETIC),
-                (_, '(') => open.push(')'),
-                (_, '\'' | '"' | '`') => open.push(letter),
-                _ => {}
+            reader.advance();
+        }
+        for document in reader.documents.iter().filter(|document| document.is_literal) {
+            allow_variables(command, document, &mut edits);
+        }
+        if !edits.iter().any(|(_, edit)| matches!(edit, Edit::Gap(..))) {
+            let end = command.trim_end().len();
+            // Nothing may follow the delimiter that closes a document.
+            let place = match reader.documents.last().filter(|last| last.closing.end >= end) {
+                Some(last) => last.opening.end..last.opening.end,
+                None => end..command.len(),
+            };
+            edits.push((place.start..place.start, Edit::Text(" ".to_owned())));
+            edits.push((place, Edit::Gap(Placeholder::Part(0, None), reader.within())));
+        }
+        let may_evaluate = shell == Shell::Bash && EVALUATING.iter().any(|text| command.contains(text));
+        let mut template = Template { shell, may_evaluate, start: String::new(), gaps: Vec::new(), warnings };
+        edits.order_by_key(|(place, _)| place.start);
+        let mut done = 0;
+        for (place, edit) in edits {
+            // What is replaced already needs no escape.
+            let Some(unchanged) = command.get(done..place.start) else { continue };
+            template.text().push_str(unchanged);
+            match edit {
+                Edit::Text(text) => template.text().push_str(&text),
+                Edit::Gap(placeholder, within) => template.gaps.push(Gap { placeholder, within, after: String::new() }),
             }
-            template.text().push(letter);
-            rest = &rest[letter.len_utf8()..];
+            done = place.end;
         }
-        if template.gaps.is_empty() {
-            template.start = format!("{} ", template.start.trim_end());
-            let within = open.last().copied();
-            template.gaps.push(Gap { placeholder: Placeholder::Part(0, None), within, after: String::new() });
-        }
+        template.text().push_str(&command[done..]);
         Ok(template)
     }
 
@@ -168,19 +192,31 @@ impl Template {
                 line += if nth > 0 { " " } else { "" };
                 let word = quoted(value);
                 let is_plain = word.as_bytes() == value;
-                if !is_plain && gap.within == Some(ARITHMETIC) {
+                if !is_plain && gap.within == Within::Arithmetic {
                     return Err(format!("`{}` is no number, but stands in $(( ))", quote(&word, 40)));
                 }
+                if self.may_evaluate && value.iter().skip_while(|byte| **byte != b'[').any(|byte| b"$`".contains(byte))
+                {
+                    return Err(format!(
+                        "bash could run a part of `{}` in an expression; use --shell sh",
+                        quote(&word, 40)
+                    ));
+                }
                 // A plain word would become a part of the name in `$NAME{}`, and a file descriptor in `{}>out`.
-                if is_plain && !line.trim_end_matches(is_in_name).ends_with('$') && !gap.after.starts_with(['<', '>']) {
+                let would_join = line.trim_end_matches(is_in_name).ends_with('$') || gap.after.starts_with(['<', '>']);
+                // In a document it could be the delimiter.
+                if is_plain && !would_join && !matches!(gap.within, Within::Document | Within::LiteralDocument) {
                     line += &word;
                     continue;
                 }
                 let index = (first + nth) * PARTS.len() + part;
                 assignments.insert(index, format!("_in{index}={word}; "));
                 line += &match gap.within {
-                    Some('"' | ARITHMETIC) => format!("${{_in{index}}}"),
-                    Some('\'') => format!("'\"$_in{index}\"'"),
+                    Within::Double | Within::Arithmetic | Within::Document | Within::LiteralDocument => {
+                        format!("${{_in{index}}}")
+                    }
+                    Within::Escapes => format!("'\"$_in{index}\"$'"),
+                    Within::Single => format!("'\"$_in{index}\"'"),
                     _ => format!("\"$_in{index}\""),
                 };
             }
@@ -188,6 +224,25 @@ impl Template {
         }
         Ok(assignments.values().map(String::as_str).chain([line.as_str()]).collect())
     }
+}
+
+/// Takes the quotes from the delimiter of a document that has placeholders, and escapes its text instead.
+fn allow_variables(command: &str, document: &Document, edits: &mut Vec<(Range<usize>, Edit)>) {
+    let Document { opening, body, closing, .. } = document;
+    if !edits.iter().any(|(place, edit)| matches!(edit, Edit::Gap(..)) && body.contains(&place.start)) {
+        return;
+    }
+    let mut delimiter = "_END".to_owned();
+    while command.contains(&delimiter) {
+        delimiter.push('_');
+    }
+    for (at, _) in command[body.clone()].match_indices(['\\', '$', '`']) {
+        edits.push((body.start + at..body.start + at, Edit::Text("\\".to_owned())));
+    }
+    if closing.start < command.len() {
+        edits.push((closing.clone(), Edit::Text(delimiter.clone())));
+    }
+    edits.push((opening.clone(), Edit::Text(delimiter)));
 }
 
 /// What stands between the braces with which `rest` begins, unless they belong to the shell or to awk.
@@ -248,7 +303,10 @@ fn doubt(
     }
     // curl writes `%{name}`, and git `@{name}` and `^{name}`.
     let is_word = name.starts_with(char::is_alphabetic) && !before.ends_with(['%', '@', '^']);
-    if origin != Origin::Table || !is_word || !name.chars().all(|it| it.is_alphanumeric() || "_-".contains(it)) {
+    // Within quotes, dots and spaces are usual in the code of other programs.
+    let signs = if is_quoted { "_-" } else { "_-. " };
+    let is_name = name.chars().all(|it| it.is_alphanumeric() || signs.contains(it)) && !name.contains("..");
+    if origin != Origin::Table || !is_word || !(is_name || names.iter().any(|column| is_similar(name, column))) {
         return Ok(None);
     }
     let lack = format!("the first row of the table names the columns {}", quote(&names.join(", "), 200));
@@ -258,16 +316,32 @@ fn doubt(
     }
 }
 
+/// Whether a few slips of the fingers could have made this text of the name of a column.
+fn is_similar(text: &str, column: &str) -> bool {
+    let mut surplus = SortedMap::<char, isize>::new();
+    for (word, step) in [(text, 1), (column, -1)] {
+        word.to_lowercase().chars().for_each(|letter| *surplus.entry(letter).or_default() += step);
+    }
+    let is_list = text.contains(',') && !column.contains(',');
+    !is_list && surplus.values().map(|count| count.unsigned_abs()).sum::<usize>() <= (column.len() / 3).min(4)
+}
+
 /// The part of a path that has this index in [`PARTS`].
 fn part_of(path: &[u8], part: usize) -> &[u8] {
-    let name = memchr::memrchr(b'/', path).map_or(0, |slash| slash + 1);
-    let dot = memchr::memrchr(b'.', path).filter(|dot| *dot > name).unwrap_or(path.len());
-    [path, &path[..dot], &path[name..], &path[name..dot], directory(path)][part]
+    // As for `basename`, slashes at the end do not count, unless there is nothing else.
+    let end = end_of_name(path).max(path.len().min(1));
+    let name = memchr::memrchr(b'/', &path[..end_of_name(path)]).map_or(0, |slash| slash + 1);
+    let dot = memchr::memrchr(b'.', path).filter(|dot| *dot > name && &path[name..end] != b"..");
+    let stem = dot.filter(|_| end == path.len()).unwrap_or(path.len());
+    [path, &path[..stem], &path[name..end], &path[name..dot.unwrap_or(end)], directory(path)][part]
+}
+
+fn end_of_name(path: &[u8]) -> usize {
+    path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1)
 }
 
 /// What `dirname` prints.
 fn directory(path: &[u8]) -> &[u8] {
-    let end_of_name = |path: &[u8]| path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
     let parent = memchr::memrchr(b'/', &path[..end_of_name(path)]).map_or(0, |slash| end_of_name(&path[..slash]));
     match parent {
         0 if path.starts_with(b"/") => b"/",
@@ -371,5 +445,54 @@ mod tests {
         assert_eq!(line("echo $(($(wc -l <{})+1))", "a b"), "_in0='a b'; echo $(($(wc -l <\"$_in0\")+1))");
         let sum = template("echo $((1+{}))", Origin::Lines).unwrap();
         assert!(sum.fill(1, &["a[$(id)]".into()]).unwrap_err().contains("no number"));
+    }
+
+    #[test]
+    fn a_slash_at_the_end_is_no_part_of_the_name() {
+        let names = ["photos/", "a/b.d//", "/", ".."].map(|path| line("{/} {/.}", path));
+        assert_eq!(names, ["photos photos", "b.d b", "/ /", ".. .."]);
+    }
+
+    #[test]
+    fn a_misspelt_column_is_found_whatever_signs_its_name_has() {
+        for text in ["{a raet}", "{Sepal.Lenght}", "{a rate%}"] {
+            assert!(template(&format!("echo {text}"), Origin::Table).unwrap_err().contains("no column"), "{text}");
+        }
+        assert!(template("echo '{a raet}'", Origin::Table).unwrap().warnings[0].contains("a rate"));
+    }
+
+    fn filled(shell: Shell, line: &str, value: &str) -> Result<String, String> {
+        Template::new(Command { line, shell }, Origin::Lines, &["input".to_owned()])?.fill(1, &[value.into()])
+    }
+
+    fn printed(shell: Shell, line: &str, value: &str) -> String {
+        let mut command = std::process::Command::new(shell.words()[0]);
+        String::from_utf8(command.arg("-c").arg(filled(shell, line, value).unwrap()).output().unwrap().stdout).unwrap()
+    }
+
+    #[test]
+    fn values_arrive_unchanged_in_documents_and_after_comments() {
+        for (line, expected) in [
+            ("cat <<END\n{}\nit's \"{}\" \\{} $(printf %s {})\nEND", "@\nit's \"@\" {} @\n"),
+            ("cat <<'END'\n{}\n$x `y` \\n \\{} ${}\\\nEND\nprintf %s {}", "@\n$x `y` \\n {} $@\\\n@"),
+            ("cat <<-\\A; cat << \"B C\" # it's\n\t{}\n\tA\n'{}\nB C\n", "@\n'@\n"),
+            ("x=$(cat <<END\n{}\nEND\n); printf %s \"$x\" {}", "@@"),
+            ("cat <<END\nEND\n# it's\nprintf %s a#'{}' $((1 << 2))\nprintf %s {}", "a#@4@"),
+            ("sh -s <<'END'\nprintf %s \"$1\"\nEND\n", "@"),
+        ] {
+            for value in ["END", "São Paulo", "\t'\"$(echo a)` \\\nEND\n_END\n*"] {
+                for shell in [Shell::Sh, Shell::Bash] {
+                    assert_eq!(printed(shell, line, value), expected.replace('@', value), "{shell:?}: {line}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_syntax_of_bash_keeps_values_as_text() {
+        assert_eq!(printed(Shell::Bash, "printf %s $'\\'{}\\t'; cat <<< {}\necho {}", "a  b"), "'a  b\ta  b\na  b\n");
+        for line in ["(( {} > 1 ))", "[[ {} -gt 1 ]]", "n={}; echo $((n))"] {
+            assert!(filled(Shell::Bash, line, "a[$(id)]").is_err(), "{line}");
+        }
     }
 }

@@ -152,6 +152,7 @@ impl Manifest {
         let mut command = child_command(self.program());
         command.args(&self.command[1..]).current_dir(&self.dir);
         command.env("MUTIRAO_CONCURRENCY", self.concurrency.to_string()).envs(&self.env);
+        crate::set_pwd(&mut command);
         command
     }
 

@@ -65,7 +65,7 @@ impl Process {
         let (stdout, output) = io::pipe()?;
         let (stderr, errors) = io::pipe()?;
         let streams = [Some(input.into()), Some(output.into()), Some(errors.into())];
-        let rules = Rules { address_space: manifest.memory, ..Rules::with_grace(STOP_GRACE) };
+        let rules = Rules { address_space: manifest.memory, is_detached: true, ..Rules::with_grace(STOP_GRACE) };
         let mut command = manifest.command();
         let module = python::provide(manifest, &mut command);
         let (tree, mut ending) = Tree::spawn(&command, streams, rules)?;

@@ -86,6 +86,9 @@ pub struct Rules {
     /// The process group that the first process joins. With `None`, it starts a new group. This works on Linux and
     /// Windows only. Windows ignores the number, and keeps the process in the group of its owner.
     pub group: Option<i32>,
+    /// Whether the tree is kept from the terminal of its owner, so that a question at `/dev/tty` fails instead of
+    /// suspending it. Needs Unix, a guard process, and no `group`.
+    pub is_detached: bool,
     /// The limit for the address space of each process, in bytes. Needs Linux.
     pub address_space: Option<u64>,
     /// Whether [`End::usage`] is wanted. Needs Unix.
@@ -102,6 +105,7 @@ impl Rules {
             grace_without_owner: Duration::from_secs(1),
             lease: None,
             group: None,
+            is_detached: false,
             address_space: None,
             is_measured: false,
             memory: None,

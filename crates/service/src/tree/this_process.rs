@@ -51,7 +51,7 @@ pub(super) fn use_guards() {
 /// does not understand them, or cannot find itself.
 pub(super) fn myself(word: &str) -> Option<Command> {
     let path = if cfg!(target_os = "linux") { PathBuf::from("/proc/self/exe") } else { env::current_exe().ok()? };
-    let mut command = Command::new(&path);
+    let mut command = crate::loader::command(&path);
     // With another name, the guard survives when all processes of this program are killed by their name.
     command.arg0("process-guard").arg(word);
     (USES_GUARDS.load(Ordering::Relaxed) && path.exists()).then_some(command)
@@ -67,6 +67,8 @@ fn be_guard() -> Option<i32> {
 
 /// Makes this process fit to be a guard. Returns a socket that becomes readable whenever a child ends.
 fn prepare() -> io::Result<UnixStream> {
+    // This fails if the owner has given the guard a group, so that it keeps the terminal.
+    let _ = rustix::process::setsid();
     // The guard must outlive its tree. It handles these signals, because its children would inherit ignored ones.
     let unused = Arc::<AtomicBool>::default();
     for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2] {

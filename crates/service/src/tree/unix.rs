@@ -44,15 +44,20 @@ struct Guard {
 }
 
 impl Guard {
-    fn start() -> io::Result<Guard> {
+    fn start(is_detached: bool) -> io::Result<Guard> {
         let (ours, theirs) = UnixStream::pair()?;
         let link = Link::new(ours);
         let Some(mut command) = myself(GUARD) else {
             thread::Builder::new().name("guard".to_owned()).spawn(move || guard::serve(theirs, None))?;
             return Ok(Guard { link, process: None });
         };
-        // In its own group, the guard gets neither Ctrl-C nor a KILL that is meant for the group of its owner.
-        command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).process_group(0);
+        command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
+        // In its own group, the guard gets neither Ctrl-C nor a KILL that is meant for the group of its owner. If it
+        // gets none here, it begins a whole session. That is avoided where no terminal is to be left, because Linux may
+        // share the CPU among sessions without regard to `nice`.
+        if !is_detached || File::open("/dev/tty").is_err() {
+            command.process_group(0);
+        }
         let started = children::start(&mut command);
         let process = started.map_err(|error| io::Error::other(format!("cannot start a guard process: {error}")))?;
         Ok(Guard { link, process: Some(process) })
@@ -114,9 +119,9 @@ impl Tree {
             extensions = Some(writer);
         }
         let sent: Vec<BorrowedFd<'_>> = streams.iter().map(AsFd::as_fd).collect();
-        let guard = match SPARE.take().filter(|spare| spare.link.send(&order, &sent).is_ok()) {
+        let guard = match SPARE.take().filter(|spare| rules.is_detached && spare.link.send(&order, &sent).is_ok()) {
             Some(spare) => spare,
-            None => Guard::start().and_then(|guard| guard.link.send(&order, &sent).map(|()| guard))?,
+            None => Guard::start(rules.is_detached).and_then(|guard| guard.link.send(&order, &sent).map(|()| guard))?,
         };
         let id = guard.process.as_ref().map(|process| process.id().cast_signed());
         let members = Members { guard: id, first: None, group: None, mark };

@@ -28,7 +28,7 @@ impl Template {
                     check(&text, &line)?;
                 }
                 // A digit would become the number of a stream in `{}>out`.
-                let needs_quotes = gap.within.is_none() && (!is_plain || gap.after.starts_with(['<', '>']));
+                let needs_quotes = gap.within.is_code() && (!is_plain || gap.after.starts_with(['<', '>']));
                 if needs_quotes {
                     double_last_backslashes(&mut line);
                     line.push('"');

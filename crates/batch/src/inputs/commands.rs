@@ -1,0 +1,34 @@
+//! Inputs that are themselves lines for the shell: those of `node each` without a command, or with nothing but `{}`.
+
+use super::{Command, Shell, bash_warning, quoted, warn};
+
+pub(super) struct Commands {
+    shell: Shell,
+    /// Whether an input may also be the path of a program, whatever characters that has.
+    takes_paths: bool,
+    has_warned: bool,
+}
+
+impl Commands {
+    /// `None` if the inputs are only values in this command.
+    pub(super) fn new(Command { line, shell }: Command<'_>) -> Option<Commands> {
+        let takes_paths = line.trim() == "{}" && shell != Shell::Cmd;
+        (takes_paths || line.is_empty()).then_some(Commands { shell, takes_paths, has_warned: false })
+    }
+
+    pub(super) fn line(&mut self, input: &[u8]) -> Result<String, String> {
+        if self.shell == Shell::Sh
+            && !self.has_warned
+            && let Some(warning) = bash_warning(&String::from_utf8_lossy(input))
+        {
+            self.has_warned = true;
+            warn(&warning);
+        }
+        let word = quoted(input);
+        if self.takes_paths && input.contains(&b'/') && word.as_bytes() != input {
+            // Only the worker knows its files.
+            return Ok(format!(r#"_in0={word}; if [ -e "$_in0" ]; then "$_in0"; else eval "$_in0"; fi"#));
+        }
+        String::from_utf8(input.to_vec()).map_err(|_| "the command is not UTF-8".to_owned())
+    }
+}

@@ -1,0 +1,118 @@
+//! What `node job retry` and `node batch retry` share: the options that change jobs, and the note about what stays.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use mutirao_batch::fields::parse_memory;
+use mutirao_cli_support::option_types::Span;
+use mutirao_client::ask::job_line;
+use mutirao_client::files::amend::amend;
+use mutirao_client::files::is_dash;
+use mutirao_client::retry::{Retried, request, retry};
+use mutirao_wire::files::is_optional;
+use mutirao_wire::{Address, JobRecord, JobRef, JobStatus, MAX_SLOTS, Retry, RetryOptions, literal};
+
+use super::change::{Changed, change_at};
+use crate::cli::node_args::{RequestArgs, ToArgs};
+use crate::cli::output::command_output::CommandOutput;
+use crate::cli::submit::files::ExcludeArgs;
+use crate::cli::submit::job_args::parse_timeout;
+
+/// How jobs are changed before they run again.
+#[derive(Args, Debug)]
+pub(crate) struct RetryArgs {
+    /// Also retry cancelled jobs
+    #[arg(long)]
+    cancelled: bool,
+
+    /// Take this many slots of one worker from now on
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SLOTS)))]
+    slots: Option<u32>,
+
+    /// Set this much memory aside from now on, such as 512M or 8G
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
+    memory: Option<u64>,
+
+    /// The new time limit of one attempt, or none
+    #[arg(long, value_name = "SECONDS", value_parser = parse_timeout)]
+    job_timeout: Option<Span>,
+
+    /// Send this file or directory in place of the one that was sent before; the other inputs stay; can be repeated
+    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser())]
+    input: Vec<PathBuf>,
+
+    #[command(flatten)]
+    exclude: ExcludeArgs,
+}
+
+impl RetryArgs {
+    /// The ids of the options.
+    pub(super) const ALL: [&str; 5] = ["cancelled", "slots", "memory", "job_timeout", "input"];
+
+    fn options(&self, cancelled: bool) -> RetryOptions {
+        let timeout = self.job_timeout.map(|span| span.0);
+        literal!(RetryOptions { cancelled, slots: self.slots, memory: self.memory, timeout })
+    }
+
+    /// Retries one job, and shows it as it is now.
+    pub(super) fn one(&self, job: &JobRef, request: &RequestArgs) -> CommandOutput {
+        let mut master = request.to.open();
+        let exclusions = match self.exclude.exclusions(master.another(), None) {
+            Ok(exclusions) => exclusions,
+            Err(error) => return CommandOutput::error(error),
+        };
+        match retry(&mut master, job, &self.options(self.cancelled), &self.input, &exclusions) {
+            Ok(Retried { line, job, before }) => {
+                self.note_what_stays(before.iter());
+                CommandOutput::answer(Ok((vec![line], &job)), request.form(), job_line)
+            }
+            Err(error) if error.to_string().contains("the job is CANCELLED") => {
+                CommandOutput::error(format!("{error}; --cancelled retries it"))
+            }
+            Err(error) => CommandOutput::error(error),
+        }
+    }
+
+    /// Retries these ended jobs, each at its master. Jobs that have changed in the meantime are skipped.
+    pub(crate) fn many(&self, to: &ToArgs, mut jobs: Vec<(Address, JobRecord)>) -> Changed {
+        let left_out = jobs.extract_if(.., |(_, job)| is_cancelled(job) && !self.cancelled).count();
+        if left_out > 0 {
+            eprintln!("note: cancelled jobs are left out ({left_out}); --cancelled retries them too");
+        }
+        self.note_what_stays(jobs.iter().map(|(_, job)| job));
+        Changed::at_each_master(jobs, |master, jobs, count| self.at(to, master, &jobs, count))
+    }
+
+    fn at(&self, to: &ToArgs, master: &Address, jobs: &[JobRecord], count: &mut u64) -> Result<(), String> {
+        if self.input.iter().any(|path| is_dash(path)) {
+            return Err("--input - is only for a single job; expected a file or a directory".to_owned());
+        }
+        let mut retries = Vec::from_iter(jobs.iter().map(|job| Retry {
+            job: JobRef::Id(job.view.job_id.clone()),
+            options: self.options(is_cancelled(job)),
+            files: None,
+            tree: false,
+        }));
+        let mut talk = to.open_at(master);
+        let exclusions = self.exclude.exclusions(talk.another(), None)?;
+        let upload = || amend(&mut talk, &self.input, &exclusions, jobs.iter().zip(&mut retries));
+        let _hold = (!self.input.is_empty()).then(upload).transpose().map_err(|error| format!("--input: {error}"))?;
+        change_at(to, master, &Vec::from_iter(retries.into_iter().map(request)), count)
+    }
+
+    fn note_what_stays<'a>(&self, mut jobs: impl Iterator<Item = &'a JobRecord>) {
+        if self.input.is_empty() {
+            if jobs.any(|job| job.options.files.as_ref().is_some_and(|set| !is_optional(set.as_str()))) {
+                eprintln!(
+                    "note: the files that were sent before are used; --input PATH sends one that you have changed"
+                );
+            }
+        } else if jobs.any(|job| job.options.checkpoint.is_some()) {
+            eprintln!("note: a job that has saved a checkpoint goes on from there, with the new inputs");
+        }
+    }
+}
+
+fn is_cancelled(job: &JobRecord) -> bool {
+    job.view.status == JobStatus::Cancelled
+}

@@ -1,0 +1,66 @@
+//! What a command finds around it: its shell, its variables, and no terminal.
+
+use std::fs;
+use std::process::Command;
+
+use crate::batch::{Desk, has};
+use crate::support::farm::worker_command;
+use crate::support::process::Process;
+use crate::support::terminal::Terminal;
+
+#[test]
+fn a_job_knows_its_directory_and_gets_as_many_threads_as_it_states_slots() {
+    let desk = Desk::new(&[]);
+    let mut worker = worker_command(&desk.master.address(), "w", &["--allow-exec", "--slots", "2"]);
+    worker.env("MKL_NUM_THREADS", "9").env_remove("OMP_NUM_THREADS").env_remove("BLIS_NUM_THREADS");
+    let _worker = Process::spawn(&mut worker);
+    for (options, expected) in [
+        ("", "9\n"),
+        ("--slots 1", "1 1 9\n"),
+        ("--slots 1 --batch b --memory 64M", "1 1 9\n"),
+        ("--slots 2", "2 2 9\n"),
+        ("--slots 2 --env OMP_NUM_THREADS=5", "5 5 9\n"),
+    ] {
+        let line = format!(
+            "submit --wait {options} --shell bash -- 'echo $OMP_NUM_THREADS $BLIS_NUM_THREADS $MKL_NUM_THREADS'"
+        );
+        assert_eq!(desk.node(&line), expected, "{options}");
+    }
+    assert_eq!(desk.node(r#"submit --wait shell '{"command":["printenv","PWD"],"dir":"/usr/"}'"#), "/usr\n");
+}
+
+#[test]
+fn inputs_without_a_command_are_commands() {
+    let desk = Desk::new(&[]);
+    let _worker = desk.worker("1");
+    for line in ["each -k --shell bash", "each -k --shell bash {}"] {
+        assert_eq!(desk.exits(0, line, "echo {1..3} {}\necho a/b | tr / -\n").0, "1 2 3 {}\na-b\n");
+    }
+    has(&desk.exits(0, "each", "echo {1..3}").1, "--shell bash");
+    std::os::unix::fs::symlink("/bin/sh", desk.directory.path().join("a; false")).unwrap();
+    desk.exits(0, "each {}", "./a; false");
+}
+
+#[test]
+fn a_job_cannot_ask_at_the_terminal_of_its_worker_and_its_complaint_is_shown_as_text() {
+    let desk = Desk::new(&[]);
+    let _worker = Terminal::start(&worker_command(&desk.master.address(), "w", &["--allow-exec"]), 80, 24);
+    desk.node(r#"submit --key k -- sh -c 'printf "one\ntwo\033[2J"; read answer < /dev/tty'"#);
+    let mut shown = Terminal::start(&desk.command(&["job", "show", "--key", "k", "--wait"]), 120, 24);
+    assert_eq!(shown.wait().code(), Some(1));
+    let text = shown.screen().rows().join("\n");
+    has(&text, r"one two\u001b[2J sh:");
+    has(&text, "NOK: exit status");
+    has(&desk.exits(1, "job show --key k", "").0, r#""STDOUT":"one\ntwo"#);
+}
+
+#[test]
+#[cfg(target_env = "gnu")]
+fn a_worker_that_the_dynamic_loader_has_started_runs_commands() {
+    let desk = Desk::new(&[]);
+    let maps = fs::read_to_string("/proc/self/maps").unwrap();
+    let loader = maps.split_whitespace().find(|word| word.contains("/ld-")).unwrap();
+    let worker = worker_command(&desk.master.address(), "w", &["--allow-exec"]);
+    let _worker = Process::spawn(Command::new(loader).arg(worker.get_program()).args(worker.get_args()));
+    assert_eq!(desk.node("submit --wait -- echo hello"), "hello\n");
+}
