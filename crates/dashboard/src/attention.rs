@@ -189,12 +189,16 @@ fn failing_work(state: &State) -> Vec<(Kind, String, Concern)> {
     for (name, schedule) in state.schedules.iter().filter(|(_, schedule)| schedule.is_failing()) {
         let text = format!("The last run of schedule {name} failed: {}", schedule.result);
         let remedy = "Its output is where it was started. To find that";
-        found.push((Kind::Schedule, name.clone(), concern(text, remedy, "schedule ls".into(), "#/schedules".into())));
+        let concern = concern(text, remedy, "schedule ls".into(), "#/schedules".into());
+        let occasion = schedule.next.unwrap_or_default().to_string();
+        found.push((Kind::Schedule, name.clone(), Concern { occasion, ..concern }));
     }
     for (name, batch) in state.batches.iter().filter(|(_, batch)| batch.jobs.failed > 0) {
         let text = format!("Batch {name} has {}", counted(batch.jobs.failed, "failed job"));
         let concern = concern(text, "Fix the cause, then", about("batch", "retry", name), link("batches", name));
-        found.push((Kind::Batch, name.clone(), concern));
+        // After a retry, as many jobs may have failed as before, but hardly in the same time.
+        let occasion = format!("{} {}", batch.jobs.failed, if batch.jobs.is_open() { 0 } else { batch.work });
+        found.push((Kind::Batch, name.clone(), Concern { occasion, ..concern }));
     }
     for (name, queue) in state.queues.iter().filter(|(_, queue)| queue.limit == Some(0) && queue.jobs.waiting > 0) {
         let text = format!("Queue {name} is paused with {}", counted(queue.jobs.waiting, "waiting job"));

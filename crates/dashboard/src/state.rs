@@ -56,6 +56,9 @@ pub struct Concern {
     pub to: String,
     /// The view of the page that tells more, such as `#/apps/web`. May be empty.
     pub link: String,
+    /// Only for past failures, which a viewer may dismiss. It changes with each further one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub occasion: String,
 }
 
 /// The sums over the masters that are alive.
@@ -120,6 +123,8 @@ impl Schedule {
 pub struct Batch {
     pub jobs: Jobs,
     pub done: u64,
+    /// The durations of its ended jobs together, in milliseconds.
+    pub work: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -83,6 +83,7 @@ pub(super) fn add_jobs<'a>(state: &mut State, masters: impl Iterator<Item = &'a 
             let (age, batch) = batches.entry(view.name.to_string()).or_default();
             *age = view.age.max(*age);
             batch.done = batch.done.saturating_add(view.counts.ok);
+            batch.work = batch.work.saturating_add(view.work.as_millis() as u64);
             add_counts(&mut batch.jobs, &view.counts);
         }
         for view in &findings.queues {

@@ -16,6 +16,7 @@ const ASSETS: &[(&str, &str)] = embed! {
     "selection.js" "shell.js" "stream.js" "proxy.css" "proxy.js"
     "attention.js" "overview.css"
     "views.js" "views.css" "apps.js" "batches.js" "parts.js" "records.js" "schedules.js" "values.js"
+    "files.js" "results.js" "results-data.js" "results-plot.js"
     "timeline.css" "timeline.js" "timeline-bars.js" "timeline-canvas.js" "timeline-feed.js"
 };
 

@@ -203,3 +203,44 @@ fn the_output_of_a_running_job_grows() {
     pair.open("gate");
     browser.sees("#output", "second");
 }
+
+#[test]
+#[ignore = "needs chromium, chromedriver, and AXE_CORE: the path of axe.min.js"]
+fn the_results_of_a_batch_are_plotted_sorted_and_downloaded_as_the_command_prints_them() {
+    let browser = Browser::start();
+    let desk = crate::batch::Desk::new(&[]);
+    let script = r#"echo "=$2" | tee note; echo "{\"loss\": $1, \"exit\": [1.0, {}]}"; test $1 != NaN"#;
+    std::fs::write(desk.directory.path().join("fit"), script).unwrap();
+    let each = ["each", "--detach", "--batch=b", "--input=fit", "sh fit", ":::", "10", "NaN", "9.50", ":::", HOSTILE];
+    assert!(desk.command(&each).output().unwrap().status.success());
+    open(&browser, &desk.master.address());
+    visit(&browser, "#/batches/b");
+    browser.sees("#gaps", "it still waits for 3 jobs");
+    let _worker = desk.worker("2");
+    browser.sees_no("#gaps");
+    browser.sees(".scatter", "2 of 3 jobs");
+    browser.sees_no("main img");
+    browser.assert_accessible();
+
+    browser.devtools("Page.setDownloadBehavior", json!({"behavior": "allow", "downloadPath": desk.directory.path()}));
+    let has_saved =
+        |file: &str, text: &str| std::fs::read(desk.directory.path().join(file)).is_ok_and(|it| it == text.as_bytes());
+    let table = desk.exits(1, "batch results b --table --bom", "").0;
+    press(&browser, "#results [name=Download]");
+    wait_until("the same table", || has_saved("b.csv", &table));
+    for first in ["9.50", "10"] {
+        press(&browser, ".sheet a[href*='sort=loss']");
+        browser.sees(".sheet td", first);
+    }
+    press(&browser, ".sheet td a");
+    press(&browser, "#files a");
+    wait_until("the file of the job", || has_saved("note", &format!("={HOSTILE}\n")));
+    browser.assert_accessible();
+
+    press(&browser, "#attention [name=Dismiss]");
+    browser.post("/refresh", json!({}));
+    browser.sees("#files", "note");
+    browser.sees_no("#attention [name=Dismiss]");
+    submit_in_batch(&desk.master, "b", "false");
+    browser.sees("#attention", "2 failed jobs");
+}

@@ -19,7 +19,7 @@ const CONTROLS = {
 // Waiting jobs are cancelled first, so that none of them starts in a slot that has just become free.
 const CHANGES = {
   Retry: { TASK: 'KICK', statuses: ['NOK', 'BURIED'], done: 'Retried', help: 'A failed or buried job waits for a worker again.' },
-  Cancel: { TASK: 'CANCEL', statuses: ['DELAYED', 'QUEUED', 'RUNNING'], done: 'Cancelled', help: 'A running job is stopped. A cancelled job cannot be retried.' },
+  Cancel: { TASK: 'CANCEL', statuses: ['DELAYED', 'QUEUED', 'RUNNING'], done: 'Cancelled', help: 'A running job is stopped. Only a retry with --cancelled runs it again.' },
 };
 
 const field = (label, attributes) => h('label', {}, label, h('input', { required: true, spellcheck: 'false', ...attributes }));

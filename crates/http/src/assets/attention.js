@@ -13,6 +13,7 @@ import { credentials, quote } from './shell.js';
  * @property {string} command
  * @property {string} [to]
  * @property {string} [link]
+ * @property {string} [occasion]
  */
 
 /**
@@ -27,11 +28,45 @@ const MAX_OFFERED = 3;
 const LOOPBACK = /^(127\.[\d.]+|localhost|\[::1\])(?=:)/;
 const narrow = matchMedia('(max-width: 40em)');
 let showsAll = false;
+const MAX_DISMISSED = 200;
+/** @type {string[]} */
+let dismissed = [];
+try {
+  dismissed = localStorage.getItem('dismissed')?.split('\n') ?? [];
+} catch {
+  // The browser allows no storage.
+}
+
+/** @param {Concern} concern */
+const markOf = ({ key, occasion }) => `${key} ${occasion}`;
+
+/**
+ * Hides a failure in this browser, until there is another one.
+ * @param {Concern} concern
+ */
+function dismiss(concern) {
+  dismissed = [...dismissed, markOf(concern)].slice(-MAX_DISMISSED);
+  drawAttention();
+  try {
+    localStorage.setItem('dismissed', dismissed.join('\n'));
+  } catch {
+    // It then stays hidden only until the page is loaded again.
+  }
+}
+
+/**
+ * The address of the present view at another master.
+ * @param {{ address?: string }} master
+ */
+export function viewAt({ address = '' }) {
+  // The node's own machine is not the browser's.
+  return `${location.protocol}//${address.replace(LOOPBACK, location.hostname)}/${location.hash}`;
+}
 
 export function drawAttention() {
   // Without contact, the banner about that is the only concern that is certain.
   /** @type {Concern[]} */
-  const concerns = 'lost' in cluster && cluster.lost ? [] : cluster.attention;
+  const concerns = 'lost' in cluster && cluster.lost ? [] : cluster.attention.filter(concern => !dismissed.includes(markOf(concern)));
   const roomInOverview = narrow.matches ? 2 : 5;
   const room = $('overview-view')?.hidden ? 1 : roomInOverview;
   const toggle = () => {
@@ -46,13 +81,15 @@ export function drawAttention() {
 }
 
 /** @param {Concern} concern */
-function row({ key, urgent, text, remedy, command, to, link }) {
+function row(concern) {
+  const { key, urgent, text, remedy, command, to, link, occasion } = concern;
   const target = `--to ${quote(to ?? location.host)}${credentials('protected' in cluster && cluster.protected)}`;
   return h('li', { key, class: urgent && 'urgent' },
     h('span.sign', { role: 'img', 'aria-label': urgent ? 'Urgent' : 'Warning' }, '!'),
     h('p.what', {}, link?.startsWith('#/') ? h('a', { href: link }, text) : text),
     h('p.remedy', {}, `${remedy}: `,
-      h('code', {}, `node ${command}`, !command.endsWith('--help') && [' ', h('span.muted', {}, target)])));
+      h('code', {}, `node ${command}`, !command.endsWith('--help') && [' ', h('span.muted', {}, target)])),
+    occasion && h('button.link', { name: 'Dismiss', 'aria-label': `Dismiss: ${text}`, onclick: () => dismiss(concern) }, 'Dismiss'));
 }
 
 /** Links to the same view at the masters that were alive when contact was lost. */
@@ -63,10 +100,7 @@ export function otherMasters() {
   const others = masters.filter(master => viewer && master !== viewer && master.native);
   const alive = others.filter(master => master.wasAlive);
   // A node that was cut off before it died has seen nobody alive.
-  const links = (alive.length ? alive : others).slice(0, MAX_OFFERED).map(({ name, address = '' }, index) => {
-    // The node's own machine is not the browser's.
-    const href = `${location.protocol}//${address.replace(LOOPBACK, location.hostname)}/${location.hash}`;
-    return [index > 0 && ' or ', h('a', { href }, name)];
-  });
+  const links = (alive.length ? alive : others).slice(0, MAX_OFFERED)
+    .map((master, index) => [index > 0 && ' or ', h('a', { href: viewAt(master) }, master.name)]);
   return links.length > 0 && h('span', {}, alive.length ? ' Continue at ' : ' Try ', links, '.');
 }

@@ -7,6 +7,7 @@ import { count, duration, number } from './format.js';
 import { sum } from './model.js';
 import { addAskingView, ago, button, facts, gather, hint, masterName, panel, prose, span, state, table, trail } from './parts.js';
 import { STATUSES, isOriginal, jobsPanel } from './records.js';
+import { resultsPanel } from './results.js';
 import { addressOf } from './views.js';
 
 /** @typedef {import('./parts.js').Fields} Fields */
@@ -32,6 +33,7 @@ function joined(entries) {
     return {
       ...parts[0], ...Object.fromEntries(counts), AGE_MS: most('AGE_MS'), REMAINING_MS: most('REMAINING_MS'), WORK_MS: sum(parts, 'WORK_MS'),
       total: counts.reduce((all, [, jobs]) => all + Number(jobs), 0),
+      parts,
       masters: parts.map(part => part.master).sort((a, b) => a.name.localeCompare(b.name)),
     };
   });
@@ -121,7 +123,8 @@ addAskingView('batches', async visit => {
   if (!visit.subject) return [...notes, await batchesPanel(visit)];
   if (!batch) return panel('batch', title, '', notes, h('p.empty', {}, 'This batch was not found. A batch exists as long as one of its jobs is kept.'));
   return [
-    panel('batch', title, [h('a', { href: addressOf('timeline', batch.NAME) }, 'Timeline'), batchButtons(batch)], notes, progress(batch),
+    panel('batch', title, [visit.query.has('state') && h('a', { href: addressOf('batches', batch.NAME) }, 'Results'),
+      h('a', { href: addressOf('timeline', batch.NAME) }, 'Timeline'), batchButtons(batch)], notes, progress(batch),
       batch.HELD && h('p', {}, prose(batch.HELD)),
       facts({
         size: count(batch.total, 'job'),
@@ -129,6 +132,8 @@ addAskingView('batches', async visit => {
         'time of the ended jobs': span(batch.WORK_MS),
         master: batch.masters.flatMap((/** @type {import('./parts.js').Master} */ master) => [masterName(master), ' ']),
       })),
+    // Somebody who has chosen a state is looking for those jobs.
+    !visit.query.has('state') && await resultsPanel(visit, batch, notes.some(Boolean)),
     await jobsPanel(visit, '', batch.masters),
   ];
 }, 'jobs');

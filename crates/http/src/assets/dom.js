@@ -1,7 +1,7 @@
 // Describes elements, and changes the document to match. Strings always become text, never markup.
 // Elements that stay are kept, and with them focus, selection and scroll position.
 
-const SVG = new Set(['svg', 'g', 'path', 'rect', 'line', 'text']);
+const SVG = new Set(['svg', 'g', 'path', 'rect', 'line', 'text', 'circle', 'title']);
 const drawn = new WeakMap();
 
 export const $ = id => document.getElementById(id);

@@ -3,6 +3,7 @@
 import { ask } from './api.js';
 import { batchesPanel, queuesPanel } from './batches.js';
 import { h } from './dom.js';
+import { filesPanel } from './files.js';
 import { number } from './format.js';
 import { addAskingView, ago, bytes, facts, gather, hint, masterName, panel, printed, prose, span, state, stateWord, trail } from './parts.js';
 import { batchLink, hasFailed, isOpen, jobButton, jobsPanel, withoutCopies, work } from './records.js';
@@ -10,8 +11,8 @@ import { commandLine, quote } from './shell.js';
 
 /** @typedef {import('./parts.js').Fields} Fields */
 
-addAskingView('jobs', async visit => {
-  if (visit.subject) return oneJob(visit.subject);
+addAskingView('jobs', async (visit, memory) => {
+  if (visit.subject) return oneJob(visit.subject, memory);
   const jobs = jobsPanel(visit, hint('No master has a job. Click “Submit jobs”, or run:', 'submit', "sleep.run '{\"ms\":1000}'"));
   if (visit.query.has('service') || visit.query.has('queue')) return jobs;
   const [batches, queues] = await Promise.all([batchesPanel(visit), queuesPanel()]);
@@ -33,8 +34,11 @@ async function recordAt(JOB_ID, master) {
   return ask({ TASK: 'RESULT', JOB_ID }, master).then(answer => [{ ...job, ...answer }], () => (job ? [job] : []));
 }
 
-/** @param {string} id */
-async function oneJob(id) {
+/**
+ * @param {string} id
+ * @param {Fields} memory
+ */
+async function oneJob(id, memory) {
   const { entries, notes } = await gather(master => recordAt(id, master));
   const [job] = withoutCopies(entries);
   if (!job) {
@@ -51,6 +55,7 @@ async function oneJob(id) {
         'exit code': job.EXIT, 'CPU time': span(job.CPU_MS), 'peak memory': job.PEAK_MEMORY && `at least ${bytes(job.PEAK_MEMORY)}`, key: job.KEY,
       }),
       job.PAST && h('p.muted', {}, prose(job.PAST))),
+    await filesPanel(job, memory),
     panel('output', isOpen(job) ? 'Output so far' : 'Output', '', output(job)),
   ];
 }

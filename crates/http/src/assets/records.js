@@ -44,7 +44,7 @@ export function withoutCopies(jobs) {
  */
 export function work({ SERVICE, METHOD, PARAMS }) {
   const words = SERVICE === 'shell' && Array.isArray(PARAMS?.command) ? PARAMS.command.map(String) : [];
-  if (words.length === 3 && words[0] === 'sh' && words[1] === '-c') return words[2];
+  if (words.length === 3 && ['sh', 'bash'].includes(words[0]) && words[1] === '-c') return words[2];
   if (words.length) return words.map(quote).join(' ');
   if (SERVICE === 'shell' && typeof PARAMS?.line === 'string') return PARAMS.line;
   return `${SERVICE}.${METHOD} ${PARAMS === undefined || PARAMS === null ? '' : JSON.stringify(PARAMS)}`;
