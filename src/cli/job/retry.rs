@@ -9,7 +9,6 @@ use mutirao_client::ask::job_line;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::is_dash;
 use mutirao_client::retry::{Retried, request, retry};
-use mutirao_wire::files::is_optional;
 use mutirao_wire::{Address, JobRecord, JobRef, JobStatus, MAX_SLOTS, Retry, RetryOptions, literal};
 
 use super::change::{Changed, change_at};
@@ -17,6 +16,7 @@ use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::submit::files::ExcludeArgs;
 use crate::cli::submit::job_args::parse_timeout;
+use crate::cli::submit::work::runs_command;
 
 /// How jobs are changed before they run again.
 #[derive(Args, Debug)]
@@ -102,9 +102,12 @@ impl RetryArgs {
 
     fn note_what_stays<'a>(&self, mut jobs: impl Iterator<Item = &'a JobRecord>) {
         if self.input.is_empty() {
-            if jobs.any(|job| job.options.files.as_ref().is_some_and(|set| !is_optional(set.as_str()))) {
+            // Records do not tell whether a job has inputs, but a command with `dir` has none.
+            if jobs
+                .any(|job| !runs_command(&job.view) || job.params.as_ref().is_none_or(|it| it.member("dir").is_none()))
+            {
                 eprintln!(
-                    "note: the files that were sent before are used; --input PATH sends one that you have changed"
+                    "note: the files that were sent before are used, if any; --input PATH sends one that you have changed"
                 );
             }
         } else if jobs.any(|job| job.options.checkpoint.is_some()) {

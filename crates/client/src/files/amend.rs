@@ -1,14 +1,13 @@
 //! Gives jobs that are retried newer inputs. These are uploaded once, and the master joins them with the other inputs
 //! of each job.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
 use mutirao_auth::nonce;
 use mutirao_files::link::{Amendment, Peer, Pool, Request};
 use mutirao_files::listing;
-use mutirao_wire::files::is_optional;
 use mutirao_wire::{JobOptions, JobRecord, Retry, ServiceName, quote};
 
 use super::inputs::{Exclusions, Inputs, Naming, name_of};
@@ -34,22 +33,15 @@ pub fn amend<'a>(
     let from = uploaded.files.expect("an upload names its set").to_string();
     let pool = Pool::default();
     let dial = |_| open_link(master);
-    // Jobs that share a set also share the new one.
-    let mut sets = HashMap::new();
+    let amendment = Some(Amendment { from, paths });
     let mut added = BTreeSet::new();
     for (job, retry) in jobs {
-        let before = job.options.files.as_ref().filter(|set| !is_optional(set.as_str()));
-        let count = sets.len();
-        let number = *sets.entry((before, job.options.row.is_some())).or_insert(count);
-        let to = format!("{from}-{number}");
-        retry.files = ServiceName::new(&to);
+        let about =
+            Request { job_id: Some(job.view.job_id.to_string()), amendment: amendment.clone(), ..Request::default() };
+        let answer = Peer::new(&pool, Some(&dial), about, &|| Ok(())).amend().map_err(failed("the inputs", master))?;
+        retry.files = Some(ServiceName::new(answer.set).ok_or_else(|| io::Error::other("the master names no set"))?);
         retry.tree = job.options.tree || uploaded.tree;
-        if number == count || job.options.checkpoint.is_some() {
-            let amendment = Some(Amendment { from: from.clone(), paths: paths.clone(), to });
-            let about = Request { job_id: Some(job.view.job_id.to_string()), amendment, ..Request::default() };
-            let answer = Peer::new(&pool, Some(&dial), about, &|| Ok(())).amend();
-            added.extend(answer.map_err(failed("the inputs", master))?.added);
-        }
+        added.extend(answer.added);
     }
     if !added.is_empty() {
         let names = Vec::from_iter(added.iter().filter_map(|it| listing::unescape(it)).map(|it| format!("{it:?}")));

@@ -120,8 +120,6 @@ pub struct Amendment {
     pub from: String,
     /// The files and directories of that set that the job gets, escaped as in a listing.
     pub paths: Vec<String>,
-    /// The set to make.
-    pub to: String,
 }
 
 /// The first line of an answer.
@@ -150,6 +148,9 @@ pub struct Answer {
     /// The answer to `INPUT`.
     #[serde(skip_serializing_if = "is_default")]
     pub is_input: bool,
+    /// After `AMEND`: the name of the new set.
+    #[serde(skip_serializing_if = "is_default")]
+    pub set: String,
     /// After `AMEND`: the paths in the new set that have replaced nothing.
     #[serde(skip_serializing_if = "is_default")]
     pub added: Vec<String>,

@@ -12,22 +12,22 @@ import { commandLine, quote } from './shell.js';
 const ARCHIVE = /^\.mutirao-(.*\.tar)$/;
 
 /**
- * Whether a job may have written files. A set that begins with `_` has only long outputs, unless the job has a
- * directory for another reason.
+ * Whether a job may have written files. Only some results tell.
  * @param {Fields} job
  */
 export function mayHaveFiles(job) {
-  if (!job.FILES || isOpen(job) || !job.ATTEMPT) return false;
+  if (isOpen(job) || !job.ATTEMPT) return false;
   if (job.RESULT?.STDOUT_LEFT_OUT || job.RESULT?.STDERR_LEFT_OUT) return true;
-  return Boolean(job.RESULT?.['mutirao.files']?.COUNT ?? (!job.FILES.startsWith('_') || job.AFTER || job.CHECKPOINT));
+  return Boolean(job.RESULT?.['mutirao.files']?.COUNT ?? (job.PARAMS !== undefined && !job.PARAMS?.dir));
 }
 
 /** @param {Fields} job */
 async function links(job) {
   // A master serves its files only to its own pages.
-  if (!isViewer(job.master)) return h('p', {}, h('a', { href: viewAt(job.master) }, `Open this job at ${job.master.name}`), ', which has its files.');
+  if (!isViewer(job.master)) return h('p', {}, h('a', { href: viewAt(job.master) }, `Open this job at ${job.master.name}`), ' for any files that it has written.');
   const folder = `${location.origin}/results/${encodeURIComponent(job.JOB_ID)}`;
   const response = await fetch(folder);
+  if (response.status === 404) return false;
   const answer = await response.json();
   if (!response.ok) throw new Error(answer.detail);
   const link = (/** @type {Fields} */ { name }) => {
@@ -35,8 +35,7 @@ async function links(job) {
     return h('a', { href: `${folder}/${encodeURIComponent(name)}`, download }, h('bdi', {}, download));
   };
   const files = Object.entries(answer.files).map(([name, size]) => ({ name, size }));
-  return table(files, file => file.name, [['file', link, 'grows'], ['size', file => bytes(file.size), 'figure']])
-    || h('p.empty', {}, 'The job has written no files.');
+  return table(files, file => file.name, [['file', link, 'grows'], ['size', file => bytes(file.size), 'figure']]);
 }
 
 /**
@@ -48,6 +47,6 @@ export async function filesPanel(job, memory) {
   const key = `files ${job.ATTEMPT}`;
   let problem;
   memory[key] ??= await links(job).catch(error => { problem = h('p.error', {}, `The files cannot be listed: ${error.message}`); });
-  return panel('files', 'Files', '', problem, h('div.scrolls', {}, memory[key]),
+  return (problem || memory[key]) && panel('files', 'Files', '', problem, h('div.scrolls', {}, memory[key]),
     h('p.muted', {}, 'To save all: ', h('code', {}, `${commandLine('job show', job.master)} ${quote(job.JOB_ID)} --output-dir out`)));
 }

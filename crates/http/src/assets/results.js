@@ -32,6 +32,12 @@ const REST = 10;
  */
 let kept = { name: '', restUntil: 0 };
 
+/**
+ * These stand last, so that a narrow screen shows the results.
+ * @param {Column} column
+ */
+const isDetail = ({ kind, name }) => kind === 'fact' && name !== 'status';
+
 /** @param {Fields} batch */
 const versionOf = batch => [batch.total, batch.done, batch.failed, batch.running, batch.cancelled, batch.WORK_MS].join();
 
@@ -191,6 +197,6 @@ export async function resultsPanel(visit, batch, isMasterAway) {
   return panel('results', 'Results', h('button', { name: 'Download', onclick }, 'Download CSV'),
     gaps.length > 0 && h('p', { id: 'gaps' }, state('incomplete', 'warning'), ` ${gaps.join('; ')}`),
     // Within a form, the focus stays where it is when the address changes.
-    h('form', { key: 'form' }, chart(visit, results), sheet(visit, rows, columns)),
+    h('form', { key: 'form' }, chart(visit, results), sheet(visit, rows, [...columns].sort((a, b) => Number(isDetail(a)) - Number(isDetail(b))))),
     command);
 }

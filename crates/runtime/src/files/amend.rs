@@ -8,7 +8,7 @@ use std::iter;
 use mutirao_auth::Rights;
 use mutirao_files::link::{Amendment, Answer, Request};
 use mutirao_files::store::{Folder, Scope};
-use mutirao_files::{MAX_ENTRIES, Name, Pulse, Tree, listing, refused};
+use mutirao_files::{MAX_ENTRIES, Name, Object, Pulse, Tree, listing, refused};
 use mutirao_wire::checkpoint::series_of;
 use mutirao_wire::files::{INPUTS, STDIN_FILE};
 use mutirao_wire::{JobId, JobRef};
@@ -20,52 +20,69 @@ use crate::event_loop::reactor::Reactor;
 
 /// An amendment that its sender may make. Its sets have their stored names.
 pub(super) struct Amending {
-    amendment: Amendment,
     job: JobId,
+    /// The set with the newer inputs.
+    newer: String,
+    paths: Vec<String>,
     /// The set that the job has now.
     before: Option<String>,
     /// Whether the job finds its inputs under their whole paths, as those of `node each` do.
     keeps_paths: bool,
+    /// The set to make.
+    set: String,
+    /// What the sender calls that set.
+    name: String,
 }
 
 impl Reactor {
     pub(super) fn grant_amending(&self, rights: &Rights, request: &Request) -> io::Result<Amending> {
         let both = request.job_id.as_deref().and_then(JobId::new).zip(request.amendment.clone());
-        let (job, mut amendment) = both.ok_or_else(|| refused("expected JOB_ID and AMENDMENT"))?;
-        amendment.from = self.stored_set(rights, request, &amendment.from, false)?;
-        amendment.to = self.stored_set(rights, request, &amendment.to, false)?;
+        let (job, Amendment { from, paths }) = both.ok_or_else(|| refused("expected JOB_ID and AMENDMENT"))?;
+        let newer = self.stored_set(rights, request, &from, false)?;
         let view = self.core.view();
         let named = JobRef::Id(job.clone());
         let is_visible = rights.user().is_none_or(|user| view.owner_of(&named) == Some(user.name()));
         let unknown = || io::Error::new(ErrorKind::NotFound, "this master has no such job");
         let (service, method) = view.method_of(&named).filter(|_| is_visible).ok_or_else(unknown)?;
         rights.require_method(service.as_str(), method.as_str()).map_err(as_error)?;
+        // Whoever knows the name of the new set can read all inputs of the job.
+        if !rights.has_all_methods() && view.owner_of(&named) != rights.owner() {
+            return Err(io::Error::new(ErrorKind::PermissionDenied, "only its owner may change the inputs of a job"));
+        }
         let options = view.job_options(&job);
         let before = options.and_then(|options| options.files.as_ref()).map(ToString::to_string);
-        Ok(Amending { amendment, job, before, keeps_paths: options.is_some_and(|options| options.row.is_some()) })
+        let keeps_paths = options.is_some_and(|options| options.row.is_some());
+        // Jobs that share a set also share the new one.
+        let digest = Object::of(format!("{before:?} {keeps_paths} {paths:?}").as_bytes()).to_string();
+        let name = format!("{from}-{}", &digest[..19]);
+        let set = self.stored_set(rights, request, &name, false)?;
+        Ok(Amending { job, newer, paths, before, keeps_paths, set, name })
     }
 }
 
 impl Amending {
     /// Stores the new set. Doing that again changes nothing.
     pub(super) fn carry_out(&self, shared: &Shared, pulse: Pulse<'_>) -> io::Result<Answer> {
-        let Amendment { from, paths, to } = &self.amendment;
-        shared.check_no_plain_inputs(to)?;
-        let inputs_in = |set: &String| shared.store.tree(&shared.inputs(set, pulse)?, MAX_ENTRIES);
-        let mut tree = self.before.as_ref().map(inputs_in).transpose()?.unwrap_or_default();
-        // This stands for no inputs.
-        if tree.len() == 1 && tree.file(STDIN_FILE).is_some_and(|file| file.content.size == 0) {
-            tree = Tree::default();
-        }
-        let added = replace(&mut tree, &inputs_in(from)?, paths, self.keeps_paths)?;
+        let mut answer = Answer { set: self.name.clone(), ..Answer::default() };
         let mut intake = shared.store.intake(Scope::of(OWN), &shared.store.pin()?);
-        let mut folders =
-            vec![Folder { set: to.clone(), folder: INPUTS.to_owned(), roots: vec![intake.add_tree(&tree)?] }];
+        let mut folders = Vec::new();
+        if shared.store.roots(&self.set, INPUTS)?.is_none() {
+            shared.check_no_plain_inputs(&self.set)?;
+            let inputs_in = |set: &String| shared.store.tree(&shared.inputs(set, pulse)?, MAX_ENTRIES);
+            let mut tree = self.before.as_ref().map(inputs_in).transpose()?.unwrap_or_default();
+            // This stands for no inputs.
+            if tree.len() == 1 && tree.file(STDIN_FILE).is_some_and(|file| file.content.size == 0) {
+                tree = Tree::default();
+            }
+            answer.added = replace(&mut tree, &inputs_in(&self.newer)?, &self.paths, self.keeps_paths)?;
+            let roots = vec![intake.add_tree(&tree)?];
+            folders.push(Folder { set: self.set.clone(), folder: INPUTS.to_owned(), roots });
+        }
         if let Some(before) = &self.before {
             let newest = shared.store.checkpoints(before, &series_of(&self.job))?.into_iter().next();
-            folders.extend(newest.map(|checkpoint| Folder { set: to.clone(), ..checkpoint }));
+            folders.extend(newest.map(|checkpoint| Folder { set: self.set.clone(), ..checkpoint }));
         }
-        intake.record(&folders).map(|()| Answer { added, ..Answer::default() })
+        intake.record(&folders).map(|()| answer)
     }
 }
 
@@ -99,7 +116,7 @@ fn place_of(path: &Name, tree: &Tree) -> Name {
 
 #[cfg(test)]
 mod tests {
-    use mutirao_files::{FileEntry, Node, Object};
+    use mutirao_files::{FileEntry, Node};
 
     use super::*;
 
