@@ -60,7 +60,7 @@ fn a_worker_that_the_dynamic_loader_has_started_runs_commands() {
     let desk = Desk::new(&[]);
     let maps = fs::read_to_string("/proc/self/maps").unwrap();
     let loader = maps.split_whitespace().find(|word| word.contains("/ld-")).unwrap();
-    let worker = worker_command(&desk.master.address(), "w", &["--allow-exec"]);
-    let _worker = Process::spawn(Command::new(loader).arg(worker.get_program()).args(worker.get_args()));
-    assert_eq!(desk.node("submit --wait -- echo hello"), "hello\n");
+    let worker = ["worker", "--master", &desk.master.address(), "--port=0", "--ephemeral", "--allow-exec"];
+    let _worker = Process::spawn(Command::new(loader).arg(env!("CARGO_BIN_EXE_mutirao")).args(worker));
+    assert_eq!(desk.node("submit --wait=60 -- echo hello"), "hello\n");
 }
