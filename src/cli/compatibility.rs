@@ -122,13 +122,14 @@ impl<'a> Item<'a> {
     }
 
     /// Whether this is the recorded item. It may have gained a short name, more possible values, and further
-    /// alternatives at the end of `<A|B>`.
+    /// alternatives at the end of `<A|B>`. An argument may have become optional.
     fn keeps(&self, recorded: &Item) -> bool {
         let alternatives = recorded.value.strip_suffix('>').map(|begun| format!("{begun}|"));
         let has_more_alternatives = alternatives.is_some_and(|begun| self.value.starts_with(&begun));
+        let is_now_optional = self.long.is_none() && self.value == recorded.value.replace('<', "[").replace('>', "]");
         self.long == recorded.long
             && (self.short == recorded.short || recorded.short.is_none())
-            && (self.value == recorded.value || has_more_alternatives)
+            && (self.value == recorded.value || has_more_alternatives || is_now_optional)
             && self.default == recorded.default
             && self.variable == recorded.variable
             && self.values.is_superset(&recorded.values)

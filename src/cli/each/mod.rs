@@ -67,8 +67,8 @@ pub(crate) struct EachArgs {
     #[arg(long, value_name = "DIR", conflicts_with = "checkpoint")]
     workdir: Option<String>,
 
-    /// The shell of the workers: sh, bash or cmd [default: sh, but cmd on Windows if the master is on the same machine]
-    #[arg(long, value_parser = Shell::parse)]
+    /// The shell of the workers [default: sh, but cmd on Windows if the master is on the same machine]
+    #[arg(long, value_parser = super::submit::work::shell_parser())]
     shell: Option<Shell>,
 
     /// Only submit the jobs, and print the name of the batch

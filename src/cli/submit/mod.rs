@@ -33,7 +33,7 @@ use work::{Target, WaitLimit, command_params, parse_json};
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct SubmitArgs {
-    /// Service and method to run; a service alone means its method run [default with a command: shell.run]
+    /// Service and method to run; a service alone means its method run. A command after -- needs none
     #[arg(value_name = "SERVICE.METHOD", required_unless_present_any = ["file", "command"])]
     pub(crate) target: Option<Target>,
 
@@ -45,8 +45,8 @@ pub(crate) struct SubmitArgs {
     #[arg(value_name = "COMMAND", last = true, conflicts_with = "params")]
     pub(crate) command: Vec<String>,
 
-    /// Let this shell read the command, which is then one line in quotes: sh, bash or cmd
-    #[arg(long, value_parser = Shell::parse, requires = "command", conflicts_with_all = ["params", "params_file", "file"])]
+    /// Let this shell read the command, which is then one line in quotes
+    #[arg(long, value_parser = work::shell_parser(), requires = "command", conflicts_with_all = ["params", "params_file", "file"])]
     shell: Option<Shell>,
 
     #[command(flatten)]

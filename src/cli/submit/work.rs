@@ -4,7 +4,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mutirao_batch::fields::{json_fault, parse_key};
+use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::Span;
 use mutirao_wire::{JobId, JobRef, JobView, Json, MAX_JSON_BYTES, ServiceName};
 pub(crate) use mutirao_wire::{Target, is_shell};
@@ -67,6 +69,11 @@ pub(crate) fn parse_json(text: &str) -> Result<Json, String> {
         Ok(_) => Ok(Json::new(text).expect("it was read as JSON")),
         Err(error) => Err(json_fault(text, &error)),
     }
+}
+
+/// Parses `--shell`.
+pub(crate) fn shell_parser() -> impl TypedValueParser<Value = Shell> {
+    PossibleValuesParser::new(["sh", "bash", "cmd"]).try_map(|name| Shell::parse(&name))
 }
 
 /// `PARAMS` of `shell.run` for a command.
