@@ -71,6 +71,8 @@ pub use mutirao_auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
 #[doc(inline)]
 pub use mutirao_builders::{Master, Member, Setup, StartError, Worker};
 #[doc(inline)]
+pub use mutirao_client::batches::UpdateReport;
+#[doc(inline)]
 pub use mutirao_client::{Changes, Client, Error, Events, Lock, Upload};
 #[doc(inline)]
 pub use mutirao_runtime::{Running, Stop};

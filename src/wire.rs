@@ -32,6 +32,12 @@ pub use mutirao_wire::{
     encode_report, is_valid_name, quote,
 };
 
+/// What a batch lacks.
+pub mod batch {
+    #[doc(inline)]
+    pub use mutirao_wire::batch::{Gaps, OpenMark, Part};
+}
+
 /// Messages of generation 2026/2.
 pub mod course {
     #[doc(inline)]

@@ -19,7 +19,26 @@ pub(crate) fn measure(options: &Options, node: &Path, targets: &mut Targets) -> 
     let commands = options.wants("batches commands").then(|| commands(options, node, targets)).transpose()?;
     let sweep = options.wants("batches sweep").then(|| sweep(options, node, targets)).transpose()?;
     let client = options.wants("batches client").then(|| client(options, node, targets)).transpose()?;
-    Ok(json!({"commands": commands, "sweep": sweep, "client": client}))
+    let update = options.wants("batches update").then(|| update(options, node, targets)).transpose()?;
+    Ok(json!({"commands": commands, "sweep": sweep, "client": client, "update": update}))
+}
+
+/// The same line twice, on one farm. Both times it collects all results.
+fn update(options: &Options, node: &Path, targets: &mut Targets) -> Result<Value, Failure> {
+    const SCRIPT: &str = r#"farm
+        run() { seq $N | "$NODE" each --batch b --update true 2>err; }
+        begun=$(date +%s%N); run; between=$(date +%s%N); run; ended=$(date +%s%N)
+        grep "^b: $N kept" err; grep "^$N OK" err
+        echo 0 $((10000 * (ended - between) / (between - begun))) >&3"#;
+    let jobs = if options.smoke { 20 } else { 100_000 };
+    let percent = rounded(round(node, jobs, SCRIPT)? / 100.0);
+    println!("batches update: {jobs} unchanged jobs take {percent} % of the time of their first run");
+    targets.note(
+        "an update of unchanged jobs takes at most a tenth of their run",
+        percent <= 10.0,
+        format!("{percent} %"),
+    );
+    Ok(json!({"jobs": jobs, "percent": percent}))
 }
 
 /// Both tools start `sh -c` for each input, four at a time.

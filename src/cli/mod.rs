@@ -188,7 +188,7 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
     let old = old_spellings::rewrite(&mut arguments, &tree);
     originals::rewrite(&mut arguments);
     args.append(&mut arguments);
-    let args = each::inputs::shield_negative_values(args);
+    let args = each::inputs::shield_negative_values(submit::job_args::without_statuses(args));
     let typed: Vec<String> = args.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let finish = |tree| {
         let definitions = without_foreign_variables(finished(name, tree, old));

@@ -260,6 +260,7 @@ impl Command {
             Command::Why(args) => why::run(&args),
             Command::History(args) => history::run(args),
             Command::Doctor(args) => doctor::run(&args),
+            Command::Submit(args) if args.dry_run => submit::run(&args),
             Command::Submit(mut args) => match args.job.go_to_predecessors(&mut args.to) {
                 Ok(()) => submit::run(&args),
                 Err(error) => failed(error.into()),

@@ -21,7 +21,7 @@ use crate::cli::lock::lease;
 use crate::cli::member::group;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::{app, loan};
+use crate::cli::{app, batch, loan};
 
 /// Longest text of a decision that is shown, in characters.
 const LONGEST: usize = 2048;
@@ -32,7 +32,7 @@ pub(crate) struct WhyArgs {
     #[command(flatten)]
     to: ToArgs,
 
-    /// A job, worker, peer, member, loan, lock or app, by any name or id that another command prints. Without it the
+    /// A job, batch, worker, peer, member, loan, lock or app, by any name or id that another command prints. Without it the
     /// latest decisions are listed
     #[arg(value_name = "JOB|WORKER|PEER|LOAN")]
     what: Option<String>,
@@ -53,9 +53,9 @@ pub(crate) fn run(args: &WhyArgs) -> u8 {
     };
     let mut node = args.to.open();
     let found = if args.scope.local { about(&mut node, what) } else { about_anywhere(&mut node, what) };
-    match found.map(|found| with_app(&mut node, what, found)) {
+    match found.map(|found| with_batch_and_app(&mut node, what, found)) {
         Ok(found) if found.is_empty() => {
-            let text = format!("no job, worker, peer, loan, lock, app or group is called `{}`", printable(what));
+            let text = format!("no job, worker, peer, loan, lock, app, batch or group is called `{}`", printable(what));
             CommandOutput::error(AskError::Refused(
                 args.to.to.clone(),
                 ErrorAnswer::new("WHY", ErrorCode::NotFound, text),
@@ -107,9 +107,13 @@ fn about_anywhere(talk: &mut Connection, what: &str) -> Result<Vec<Explanation>,
     here
 }
 
-/// Adds the app of this name. That needs a majority of the masters, for which the question about a job does not wait.
-fn with_app(talk: &mut Connection, what: &str, mut found: Vec<Explanation>) -> Vec<Explanation> {
+/// Adds the batch and the app of this name. The app needs a majority of the masters, for which the question about a job
+/// does not wait.
+fn with_batch_and_app(talk: &mut Connection, what: &str, mut found: Vec<Explanation>) -> Vec<Explanation> {
     let name = ServiceName::new(what).filter(|_| found.iter().all(|told| told.kind != "job"));
+    if let Some((line, text)) = name.as_ref().and_then(|name| batch::explain(talk, name)) {
+        found.push(Explanation { kind: "batch", line, why: Some(text.replace('\n', "\n  ")), decisions: Vec::new() });
+    }
     match name.map_or(Ok(None), |name| app::why::explain(talk, &name)) {
         Ok(told) => found.extend(told.map(|(answers, lines)| Explanation {
             kind: "app",

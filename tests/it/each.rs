@@ -11,7 +11,7 @@ use crate::support::shell::words;
 use crate::support::wait_until;
 
 /// Starts a command whose standard input begins with this text and stays open.
-fn start(desk: &Desk, line: &str, input: &str) -> (Process, PipeWriter) {
+pub(super) fn start(desk: &Desk, line: &str, input: &str) -> (Process, PipeWriter) {
     let (reader, mut writer) = std::io::pipe().unwrap();
     writer.write_all(input.as_bytes()).unwrap();
     (Process::spawn_reading(&mut desk.command(&words(line)), reader.into()), writer)

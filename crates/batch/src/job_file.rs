@@ -95,6 +95,8 @@ pub struct Settings<'a> {
 /// A job of a file with its service and needs, or else what is wrong with it and on which line.
 pub type Checked = Result<(Job<Awaited>, (ServiceName, mutirao_wire::Needs)), (usize, String)>;
 
+type Review<'a> = dyn FnMut(&Submit, &mut JobOptions) -> Result<(), String> + 'a;
+
 /// The fields of a job or an error, with the position.
 type Next = (Place, Result<Entries, String>);
 
@@ -143,12 +145,21 @@ impl<R: Read> Reader<R> {
     /// # Errors
     /// If the file cannot be read.
     pub fn next_job(&mut self, settings: &Settings<'_>) -> io::Result<Option<Checked>> {
+        self.next_job_with(settings, &mut |_, _| Ok(()))
+    }
+
+    /// Like [`Reader::next_job`]. `review` may change the options of the job, or refuse it.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn next_job_with(&mut self, settings: &Settings<'_>, review: &mut Review<'_>) -> io::Result<Option<Checked>> {
         let Some((place, entries)) = self.next_object()? else { return Ok(None) };
         let checked = entries.and_then(|entries| {
             let fields = Fields::new(entries)?;
             let mut submit = job(&fields, settings.defaults)?;
             add_env(&mut submit, settings.env)?;
-            let options = job_options(&fields, settings.options)?;
+            let mut options = job_options(&fields, settings.options)?;
+            review(&submit, &mut options)?;
             if self.batches.len() < MAX_AFTER {
                 self.batches.extend(options.batch.clone());
             }
@@ -417,17 +428,21 @@ fn job_options(fields: &Fields, defaults: &JobOptions) -> Result<JobOptions, Str
     if let Some(named) = fields.read::<Vec<String>>("NEEDS", "a list such as [\"gpu=1\"]")? {
         options.needs = options.needs.with_named(named).map_err(|why| format!("`NEEDS`: {why}"))?;
     }
-    if let Some(value) = fields.0.get("AFTER") {
-        let wrong = || format!("`AFTER` is {}; expected {}", quote(value.get(), 40), After::FORM);
+    let names = |field: &str| {
+        let Some(value) = fields.0.get(field) else { return Ok(Vec::new()) };
+        After::read_names(value.get())
+            .ok_or_else(|| format!("`{field}` is {}; expected {}", quote(value.get(), 40), After::FORM))
+    };
+    if fields.0.contains_key("AFTER") || fields.0.contains_key("AFTER_ANY") {
         let take = options.after.take().map(|after| after.take).unwrap_or_default();
-        options.after = After::of(After::read_names(value.get()).ok_or_else(wrong)?);
+        options.after = After::with_any(names("AFTER")?, names("AFTER_ANY")?);
         options.after.iter_mut().for_each(|after| after.take.clone_from(&take));
     }
     Ok(options)
 }
 
 /// The fields that a job may have. Unknown ones are refused, because a misspelt `PARAMS` would start the wrong work.
-const FIELDS: [&str; 20] = [
+const FIELDS: [&str; 21] = [
     "SERVICE",
     "METHOD",
     "PARAMS",
@@ -444,6 +459,7 @@ const FIELDS: [&str; 20] = [
     "MEMORY",
     "NEEDS",
     "AFTER",
+    "AFTER_ANY",
     "CHECKPOINT",
     "STOP_WITHIN_MS",
     "KEY",

@@ -6,6 +6,8 @@
 //!   9b2f...                                                id of the run; with the mark of a job it forms the KEY
 //!   @lab:9101                                              a master to which jobs were sent
 //!   0,1,3fa9c1d2-7-41                                      an accepted job: its number in the run, its mark, and its id
+//!   =5be1c07a9d3f2e64                                      the digest of an input that the run has read
+//!   !                                                      `--halt` has stopped the run
 //! ```
 //!
 //! The record is created before the first job is sent. Jobs that were accepted but not recorded are sent again with the
@@ -13,6 +15,7 @@
 //! The record is deleted when every job is accepted or refused. A file that
 //! is submitted every day therefore runs completely every day.
 
+use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -31,6 +34,8 @@ const CONTINUED: Duration = Duration::from_secs(20 * 3600);
 /// Maximum number of simultaneous runs of the same file that have records.
 const RUNS: usize = 64;
 
+const DIRECTORY: &str = "submissions";
+
 /// The record of one run.
 #[derive(Debug)]
 pub struct Record {
@@ -44,6 +49,12 @@ pub struct Record {
     pub last: Option<JobId>,
     /// The masters to which jobs were sent. They may have jobs that are not recorded.
     pub masters: Vec<Address>,
+    /// The digests of the inputs that the interrupted run has read, if it has noted them.
+    inputs: HashSet<u64>,
+    /// Whether `--halt` has stopped it.
+    pub was_halted: bool,
+    /// The id of the interrupted run that [`Record::begin_anew`] has discarded.
+    pub former: Option<String>,
     /// Time since that run was interrupted.
     pub age: Duration,
     /// Locked while this process runs. `None` if the record cannot be written.
@@ -59,6 +70,9 @@ impl Record {
             count: 0,
             last: None,
             masters: Vec::new(),
+            inputs: HashSet::new(),
+            was_halted: false,
+            former: None,
             age: Duration::ZERO,
             file: None,
         }
@@ -70,17 +84,37 @@ impl Record {
     /// # Errors
     /// If no file can be written under `base`.
     pub fn open(base: &Path, master: &Address, work: &[u8]) -> io::Result<Record> {
-        let place = base.join("submissions");
+        Record::open_where(base, master, work, &mut |_| true)
+    }
+
+    /// Whether there is a record of this work.
+    pub fn exists(base: &Path, master: &Address, work: &[u8]) -> bool {
+        paths(base, master, work).any(|path| path.metadata().is_ok_and(|data| age(&data) <= CONTINUED))
+    }
+
+    /// Like [`Record::open`]. A run that has noted its inputs is continued only if `fits` accepts their digests.
+    ///
+    /// # Errors
+    /// If no file can be written under `base`.
+    pub fn open_where(
+        base: &Path,
+        master: &Address,
+        work: &[u8],
+        fits: &mut dyn FnMut(&HashSet<u64>) -> bool,
+    ) -> io::Result<Record> {
+        let place = base.join(DIRECTORY);
         fs::create_dir_all(&place)?;
         remove_old(&place);
-        let mut whole = format!("{master}\n").into_bytes();
-        whole.extend_from_slice(work);
-        let hash: String = digest(&SHA256, &whole).as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
-        for n in 0..RUNS {
-            let path = place.join(format!("{hash}-{n}"));
+        let (used, free): (Vec<_>, Vec<_>) = paths(base, master, work).partition(|path| path.exists());
+        for path in used.into_iter().chain(free) {
             let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path)?;
             match file.try_lock() {
-                Ok(()) => return Record::read(path, file),
+                Ok(()) => {
+                    let record = Record::read(path, file)?;
+                    if record.inputs.is_empty() || fits(&record.inputs) {
+                        return Ok(record);
+                    }
+                }
                 // Another process is submitting the same file.
                 Err(fs::TryLockError::WouldBlock) => {}
                 Err(fs::TryLockError::Error(error)) => return Err(error),
@@ -101,6 +135,10 @@ impl Record {
                 record.run = line.into_owned();
             } else if let Some(master) = line.strip_prefix('@') {
                 record.masters.extend(master.parse().ok());
+            } else if let Some(input) = line.strip_prefix('=') {
+                record.inputs.extend(u64::from_str_radix(input, 16));
+            } else if line == "!" {
+                record.was_halted = true;
             } else if let [number, mark, id] = line.splitn(3, ',').collect::<Vec<_>>()[..]
                 && let Ok(number) = number.parse()
             {
@@ -111,7 +149,10 @@ impl Record {
             whole += bytes.len() as u64;
             bytes.clear();
         }
-        file.set_len(whole)?;
+        // Setting the length also sets the time, which would keep a record that is only looked at from expiring.
+        if !bytes.is_empty() {
+            file.set_len(whole)?;
+        }
         file.seek(io::SeekFrom::End(0))?;
         record.file = Some((path, BufWriter::new(file)));
         if whole == 0 {
@@ -122,7 +163,8 @@ impl Record {
 
     /// Discards the interrupted run, so that every job is submitted again.
     pub fn begin_anew(&mut self) -> io::Result<()> {
-        self.run = new_key();
+        self.former = Some(std::mem::replace(&mut self.run, new_key())).filter(|_| !self.masters.is_empty());
+        self.was_halted = false;
         self.masters.clear();
         self.forget_jobs()
     }
@@ -132,6 +174,7 @@ impl Record {
         self.accepted = Shelf::default();
         self.count = 0;
         self.last = None;
+        self.inputs.clear();
         let Some((_, file)) = &mut self.file else { return Ok(()) };
         let file = file.get_mut();
         file.set_len(0)?;
@@ -158,6 +201,26 @@ impl Record {
         }
     }
 
+    /// Has the jobs of the interrupted run submitted again, unless the caller knows them from their master.
+    pub fn ignore_positions(&mut self) {
+        self.accepted = Shelf::default();
+        self.count = 0;
+    }
+
+    /// Adds the digest of an input.
+    pub fn note_input(&mut self, input: u64) {
+        if let Some((_, file)) = self.file.as_mut().filter(|_| !self.inputs.contains(&input)) {
+            let _: io::Result<()> = writeln!(file, "={input:x}");
+        }
+    }
+
+    /// Notes that `--halt` has stopped the run, so that its cancelled jobs do not mean that the user has given it up.
+    pub fn note_halt(&mut self) {
+        if let Some((_, file)) = &mut self.file {
+            let _: io::Result<()> = writeln!(file, "!").and_then(|()| file.flush());
+        }
+    }
+
     /// Adds a master before it gets jobs.
     pub(crate) fn note_master(&mut self, master: &Address) {
         if let Some((_, file)) = self.file.as_mut().filter(|_| !self.masters.contains(master)) {
@@ -180,6 +243,14 @@ impl Record {
             let _: io::Result<()> = file.get_mut().set_len(0).and_then(|()| fs::remove_file(path));
         }
     }
+}
+
+/// The files that the runs of some work may have.
+fn paths(base: &Path, master: &Address, work: &[u8]) -> impl Iterator<Item = PathBuf> {
+    let mut whole = format!("{master}\n").into_bytes();
+    whole.extend_from_slice(work);
+    let hash: String = digest(&SHA256, &whole).as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    (0..RUNS).map(move |n| base.join(DIRECTORY).join(format!("{hash}-{n}")))
 }
 
 fn age(data: &fs::Metadata) -> Duration {

@@ -142,18 +142,24 @@ impl<T> Submitter<T> {
         self.open.is_empty() && self.verdicts.is_empty()
     }
 
+    /// Counts a job that a master already has as the next one of the run.
+    pub fn keep(&mut self, id: JobId, about: T) {
+        self.added += 1;
+        self.earlier += 1;
+        self.verdicts.push((about, Verdict::Accepted(id)));
+    }
+
     /// Adds the next job of the run.
     ///
     /// # Errors
     /// If the record cannot be read.
     pub fn add(&mut self, job: Job<T>) -> io::Result<()> {
         let number = self.added as u64;
-        self.added += 1;
         if let Some(id) = self.record.find(number, &job.mark)? {
-            self.earlier += 1;
-            self.verdicts.push((job.about, Verdict::Accepted(id)));
+            self.keep(id, job.about);
             return Ok(());
         }
+        self.added += 1;
         if self.open.is_empty() {
             self.served = Instant::now();
         }

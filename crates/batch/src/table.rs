@@ -59,14 +59,17 @@ pub fn in_input_order(jobs: Vec<(Address, JobRecord)>) -> Vec<JobRecord> {
         placed.push(((first, place), job));
     }
     placed.order_by_key(|(order, _)| *order);
-    placed.into_iter().map(|(_, job)| job).collect()
+    let mut jobs = Vec::from_iter(placed.into_iter().map(|(_, job)| job));
+    // After an update, the jobs of several commands make one list.
+    mutirao_wire::batch::sort_by_place(&mut jobs, |job| job.options.identity.as_ref().and(job.options.place()));
+    jobs
 }
 
 /// How many numbers of `ROW` are left out between these jobs, which are in the order of their inputs.
 pub fn missing_rows(jobs: &[JobRecord]) -> usize {
     let mut last = (None, 0);
     let mut missing = 0_usize;
-    for job in jobs.iter().filter(|job| job.options.row.is_some()) {
+    for job in jobs.iter().filter(|job| job.options.row.is_some() && job.options.identity.is_none()) {
         let (run @ Some(_), Some(place)) = origin(job) else { continue };
         let before = if last.0 == run { last.1 } else { 0 };
         missing = missing.saturating_add(place.saturating_sub(before).saturating_sub(1));

@@ -50,6 +50,8 @@ pub struct Client {
     timeout: Duration,
     /// The master that has got the last upload.
     uploaded_to: Option<Address>,
+    /// The digest of the content of each set that it has uploaded.
+    pub(super) uploads: std::collections::HashMap<mutirao_wire::SetName, String>,
 }
 
 /// Keeps uploaded inputs on their master while no job uses them. Drop it when the last of their jobs is submitted.
@@ -79,7 +81,7 @@ impl Client {
 
     #[doc(hidden)]
     pub fn over(node: Connection) -> Client {
-        Client { node, timeout: DEFAULT_CALL, uploaded_to: None }
+        Client { node, timeout: DEFAULT_CALL, uploaded_to: None, uploads: Default::default() }
     }
 
     /// How long to wait for a connection, and for each answer that is due at once. Default 10 s.
@@ -142,6 +144,7 @@ impl Client {
         let inputs = Exclusions::new(&[], None)
             .and_then(|none| Inputs::find(&paths, Naming::AsTyped, &none))
             .map_err(Error::Files)?;
+        let content = inputs.digest();
         self.node.roam();
         let hold = self.requiring(options.newer_option(&Submit::to("any", &Value::Null)?), |client| {
             client.node.connect()?;
@@ -152,6 +155,7 @@ impl Client {
             hold.map_err(Error::Files)
         })?;
         self.uploaded_to = Some(self.node.address().clone());
+        self.uploads.extend(options.files.clone().map(|set| (set, content)));
         Ok(Upload { _hold: hold })
     }
 
@@ -166,7 +170,7 @@ impl Client {
     }
 
     /// Makes requests that only masters may get which know this option. Later requests may go to any master again.
-    fn requiring<T>(
+    pub(super) fn requiring<T>(
         &mut self,
         newer_option: Option<&'static str>,
         requests: impl FnOnce(&mut Client) -> Result<T, Error>,

@@ -131,6 +131,7 @@ struct Link {
     is_newer: bool,
     /// The same for checkpoints, which came later.
     has_checkpoints: bool,
+    has_batch_records: bool,
     /// Whether the answer to a probe is still to come.
     is_probed: bool,
     /// Since when the peer answers on new connections, while nothing arrives on this one.
@@ -401,6 +402,7 @@ impl Connection {
             opened: Instant::now(),
             is_newer: false,
             has_checkpoints: false,
+            has_batch_records: false,
             is_probed: false,
             doubted_since: None,
         });

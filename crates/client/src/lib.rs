@@ -5,6 +5,7 @@
 //! ```text
 //!   client         Client: jobs, calls, events;  values: its shared values
 //!   files          uploads the inputs of jobs, and saves their outputs
+//!   batches        what a batch lacks, and updates of it
 //!   lock           a lease as a lock
 //!   question       requests with one kind of answer, and lists in pages
 //!   ask            typed requests, errors, redirects;  waiting: for the end of a job;  event_stream: reconnects
@@ -13,6 +14,7 @@
 //! ```
 
 pub mod ask;
+pub mod batches;
 mod client;
 pub mod connection;
 pub mod credentials;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::FailingAnswer;
 use mutirao_wire::apps::{AppChanged, AppLines, AppsAnswer};
+use mutirao_wire::batch::BatchAnswer;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer};
 use mutirao_wire::shared::{Entry, KeyPage, Published};
 use mutirao_wire::{
@@ -32,7 +33,7 @@ macro_rules! answers {
     )*};
 }
 answers! {
-    DiskAnswer: DiskAnswer, FailingAnswer: FailingAnswer, MembersAnswer: MembersAnswer,
+    BatchAnswer: BatchAnswer, DiskAnswer: DiskAnswer, FailingAnswer: FailingAnswer, MembersAnswer: MembersAnswer,
     DoctorAnswer: DoctorAnswer, AppsAnswer: FleetAnswer, AppChanged: FleetChanged, AppLines: FleetLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
     CallAnswer: CallAnswer, ElectAnswer: ElectAnswer, JobAnswer: JobAnswer, JobsAnswer: JobsAnswer, Lease: LeaseAnswer,
@@ -63,7 +64,7 @@ macro_rules! pages {
 pages! {
     LeasesAnswer: leases by name: String, NodesAnswer: nodes by key: String, WhyAnswer: decisions by seq: u64,
     WorkersAnswer: workers by worker: ServerId, KeyPage: keys by key: String,
-    AppsAnswer: services by name: ServiceName,
+    AppsAnswer: services by name: ServiceName, BatchAnswer: jobs by job_id: JobId,
     BatchesAnswer: batches by name: ServiceName, QueuesAnswer: queues by name: ServiceName
 }
 

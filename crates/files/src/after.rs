@@ -3,11 +3,13 @@
 //! ```text
 //!   after/NAME.jsonl    a line for each job that NAME stands for
 //!   after/NAME.stdout   what they printed, one after the other
+//!   after/NAME.failed   with `AFTER_ANY`: the lines of those that are not OK, which give nothing else
 //!   after/NAME/001/     the files of the first of them, if it wrote any
 //!   PATH                each file whose path only one predecessor has used, once more
 //! ```
 //!
 //! With `TAKE`, the last two have only the files that its patterns match. Links arrive as copies of their targets.
+//! It is an error if anything that the job should get was cut or left behind.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read};
@@ -17,7 +19,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use globset::GlobBuilder;
 use mutirao_wire::Json;
-use mutirao_wire::files::{OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, STDIN_FILE};
+use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, PARAMS_FILE, RESULT_FILE, STDIN_FILE};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -52,6 +54,15 @@ pub struct Header {
     pub result: String,
     /// In a [bundle](crate::sets::bundle): the names and sizes in bytes of the files that follow.
     pub files: Vec<(String, u64)>,
+    /// Only if its name is in `AFTER_ANY`, which no bundle carries.
+    #[serde(skip)]
+    pub ending: Option<Ending>,
+}
+
+/// How a predecessor has ended.
+pub struct Ending {
+    pub status: String,
+    pub reason: Option<String>,
 }
 
 /// A file or directory that a predecessor has written.
@@ -79,6 +90,8 @@ pub struct Layout {
     /// The files `.jsonl` and `.stdout`, until [`Layout::finish`] stores them.
     pieces: BTreeMap<Name, VecDeque<Piece>>,
     summaries: Tree,
+    /// The jobs that have left outputs on their workers, each with the quoted names of these.
+    left_behind: Vec<(String, String)>,
 }
 
 impl Layout {
@@ -101,29 +114,49 @@ impl Layout {
         self.jobs.push((job_id.clone(), path(folder.clone())?));
 
         let folder = if outputs.is_empty() { Value::Null } else { folder.into() };
-        let job_id = Value::from(job_id.as_str());
+        let id = Value::from(job_id.as_str());
+        let ending = header.ending.as_ref();
+        let end = ending.map(|it| format!(r#","STATUS":"{}","REASON":{}"#, it.status, Value::from(it.reason.clone())));
+        let end = end.unwrap_or_default();
         let line =
-            format!(r#"{{"JOB_ID":{job_id},"ROW":{row},"PARAMS":{params},"RESULT":{result},"FOLDER":{folder}}}"#);
+            format!(r#"{{"JOB_ID":{id},"ROW":{row},"PARAMS":{params},"RESULT":{result},"FOLDER":{folder}{end}}}"#)
+                + "\n";
         let bytes = |bytes: Vec<u8>| Piece::Bytes(io::Cursor::new(bytes));
-        self.pieces
-            .entry(path(format!("{DIRECTORY}/{name}.jsonl"))?)
-            .or_default()
-            .push_back(bytes((line + "\n").into()));
+        let mut append = |extension: &str, piece: Option<Piece>| {
+            path(format!("{DIRECTORY}/{name}.{extension}"))
+                .map(|path| self.pieces.entry(path).or_default().extend(piece))
+        };
+        let has_failed = ending.is_some_and(|it| it.status != "OK");
+        if ending.is_some() {
+            append("failed", has_failed.then(|| bytes(line.clone().into())))?;
+        }
+        append("jsonl", Some(bytes(line.into())))?;
+        if has_failed {
+            return append("stdout", None);
+        }
+        let fields = json.value();
+        let unnamed = ours(outputs, &json, LEFT_BEHIND_FILE).map(|_| "some outputs");
+        let left = fields[LEFT_BEHIND_FIELD].as_str().or(unnamed);
+        self.left_behind.extend(left.map(|names| (job_id.clone(), names.to_owned())));
         let whole = ours(outputs, &json, RESULT_FILE).or_else(|| ours(outputs, &json, "stdout"));
         let printed = match whole.and_then(|name| outputs.get(&name)) {
             Some(Node::File(file)) => Piece::Stored(file.content, 0),
+            _ if fields["STDOUT_LEFT_OUT"].as_u64() > Some(0) => {
+                return Err(refused(format!(
+                    "only the end of what its predecessor {job_id} has printed was kept; submit that job with --batch, \
+                     which keeps all of it"
+                )));
+            }
             _ => {
-                let fields = json.value();
                 let binary = fields["STDOUT_BASE64"].as_str().and_then(|text| BASE64_STANDARD.decode(text).ok());
                 let printed = binary.or_else(|| fields["STDOUT"].as_str().map(Vec::from));
                 bytes(printed.unwrap_or_else(|| format!("{result}\n").into()))
             }
         };
-        self.pieces.entry(path(format!("{DIRECTORY}/{name}.stdout"))?).or_default().push_back(printed);
-        Ok(())
+        append("stdout", Some(printed))
     }
 
-    /// Stores the two files of each name, after the last predecessor was added.
+    /// Stores the summaries of each name, after the last predecessor was added.
     pub fn finish(&mut self, store: &Store, intake: &mut Intake<'_>, pulse: crate::Pulse<'_>) -> io::Result<()> {
         intake.flush()?;
         for (name, pieces) in std::mem::take(&mut self.pieces) {
@@ -140,6 +173,7 @@ impl Layout {
 
     /// The paths that these patterns match; without any, all. Fails if a pattern matches nothing.
     fn choose(&self, take: &[String]) -> io::Result<Vec<(&Name, &Vec<Written>)>> {
+        self.check_left_behind(take)?;
         let mut chosen = if take.is_empty() { Vec::from_iter(&self.written) } else { Vec::new() };
         for pattern in take {
             let before = chosen.len();
@@ -149,6 +183,25 @@ impl Layout {
             }
         }
         Ok(chosen)
+    }
+
+    /// Fails if a job with these patterns may want something that a predecessor has left behind.
+    fn check_left_behind(&self, take: &[String]) -> io::Result<()> {
+        let patterns = take.iter().map(|pattern| Pattern::new(pattern)).collect::<io::Result<Vec<_>>>()?;
+        let is_taken = |name: &String| {
+            let name = Name::parse(name.trim_end_matches('/'));
+            let mut paths = std::iter::successors(name, |name| Some(name.parent()).filter(|it| !it.is_empty()));
+            paths.any(|path| patterns.iter().any(|pattern| pattern.matches(&path)))
+        };
+        for (job, names) in &self.left_behind {
+            // A long list ends with a count, and so does not tell what is missing.
+            let listed = serde_json::from_str::<Vec<String>>(&format!("[{names}]")).ok();
+            if take.is_empty() || listed.is_none_or(|names| names.iter().any(is_taken)) {
+                let advice = "let that job remove them, or name the needed files with --take";
+                return Err(refused(format!("its predecessor {job} has left {names} on its worker; {advice}")));
+            }
+        }
+        Ok(())
     }
 
     /// For a worker that knows no patterns: what they match of each predecessor, and what that has printed.
@@ -199,9 +252,7 @@ impl Layout {
         match pattern {
             // Each of thousands of jobs may take one file, so that must not look at all others.
             Pattern::Path(path) => self.written.get_key_value(&path).into_iter().for_each(|(name, _)| add(name)),
-            Pattern::Glob(glob) => {
-                self.written.keys().filter(|name| name.to_path().is_ok_and(|path| glob.is_match(path))).for_each(add)
-            }
+            Pattern::Glob(_) => self.written.keys().filter(|name| pattern.matches(name)).for_each(add),
         }
         Ok(())
     }
@@ -216,6 +267,14 @@ pub enum Pattern {
 impl Pattern {
     /// The characters that have a meaning in a pattern. A backslash takes it from the next one.
     pub const SPECIAL: &str = r"\*?[]{}";
+
+    /// Whether it matches this whole path.
+    pub fn matches(&self, name: &Name) -> bool {
+        match self {
+            Pattern::Path(path) => path == name,
+            Pattern::Glob(glob) => name.to_path().is_ok_and(|path| glob.is_match(path)),
+        }
+    }
 
     /// The error says what is wrong with the pattern.
     pub fn new(text: &str) -> io::Result<Pattern> {
@@ -278,7 +337,10 @@ mod tests {
             let [name, number, job_id, row, params, result] =
                 ["b", number, number, "1", "1", result].map(str::to_owned);
             layout
-                .add(&Header { name, number, job_id, row, params, result, files: Vec::new() }, &tree(outputs))
+                .add(
+                    &Header { name, number, job_id, row, params, result, files: Vec::new(), ending: None },
+                    &tree(outputs),
+                )
                 .unwrap();
         }
         layout.finish(store, &mut intake, &|| Ok(())).unwrap();

@@ -11,7 +11,7 @@ use std::io::{self, Read};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use mutirao_wire::files::{LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
+use mutirao_wire::files::{ATTACHED_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Json, MAX_JSON_BYTES};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -19,8 +19,6 @@ use serde_json::Value;
 use crate::listing::{self, Listings};
 use crate::local::Local;
 use crate::{Name, Object, Tree};
-
-const MEMBER: &str = "mutirao.files";
 
 /// The most bytes of outputs and their listing in a result. The master keeps results in memory.
 const MAX_BYTES: u64 = 1024;
@@ -34,6 +32,9 @@ pub const OURS: [&str; 5] = [OUTPUT_FILE, RESULT_FILE, LEFT_BEHIND_FILE, "stdout
 pub struct Attached {
     /// The files that the job has written, without ours.
     pub count: usize,
+    /// The [`Tree::digest`] of all outputs. Earlier releases leave it out.
+    #[serde(default)]
+    digest: String,
     /// The listing of all outputs, if they are here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     listing: Option<String>,
@@ -45,14 +46,14 @@ pub struct Attached {
 impl Attached {
     /// The member of this result, if it has one.
     pub fn of(result: &Json) -> Option<Attached> {
-        let member = result.as_str().contains(MEMBER).then(|| result.member(MEMBER))??;
+        let member = result.as_str().contains(ATTACHED_FIELD).then(|| result.member(ATTACHED_FIELD))??;
         serde_json::from_str(member.as_str()).ok()
     }
 
     /// Adds the member to the result of a command, if that has room. Returns whether all outputs are in it. `root` is
     /// that of `tree`.
     pub fn add(result: &mut Json, count: usize, tree: &Tree, root: Object, local: &Local) -> io::Result<bool> {
-        let mut member = Attached { count, listing: None, contents: Vec::new() };
+        let mut member = Attached { count, digest: tree.digest(), listing: None, contents: Vec::new() };
         if root.size.saturating_add(tree.bytes()) <= MAX_BYTES && local.listings.len() == 1 {
             member.listing = Some(String::from_utf8_lossy(&local.listings[&root]).into_owned());
             for (_, file) in tree.files().filter(|(_, file)| file.content.size > 0) {
@@ -63,7 +64,7 @@ impl Attached {
             }
         }
         let Value::Object(mut fields) = result.value() else { return Ok(false) };
-        fields.insert(MEMBER.to_owned(), serde_json::to_value(&member)?);
+        fields.insert(ATTACHED_FIELD.to_owned(), serde_json::to_value(&member)?);
         let longer = Json::of(&Value::Object(fields));
         let fits = longer.as_str().len() <= MAX_JSON_BYTES;
         if fits {

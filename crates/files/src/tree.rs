@@ -206,6 +206,20 @@ impl Tree {
         Ok(())
     }
 
+    /// 32 hexadecimal digits that depend on its names, contents, links and executable bits, but not on any time.
+    pub fn digest(&self) -> String {
+        let mut text = Vec::new();
+        for (name, node) in self.iter() {
+            let what = match node {
+                Node::Directory => b"d".to_vec(),
+                Node::File(file) => format!("f{} {}", file.content, file.is_executable()).into_bytes(),
+                Node::Link(target) => [b"l", &target[..]].concat(),
+            };
+            text.extend([&name.to_bytes()[..], b"\0", &what, b"\0"].concat());
+        }
+        Object::of(&text).to_string()[..32].to_owned()
+    }
+
     /// Adds the entries of another tree, except where this one has something in their way.
     pub fn underlay(&mut self, other: &Tree) {
         for (name, node) in other.iter() {

@@ -175,6 +175,12 @@ pub fn outputs_of(node: CoreView<'_>, rights: &Rights, job: &str, now: Time) -> 
 /// The predecessors of a job, unless its submitter may not read the outputs of one of them.
 pub fn predecessors_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec<Predecessor>, ErrorAnswer> {
     let predecessors = node.predecessors(job, now);
+    if node.lacks_predecessors(job)
+        || predecessors.iter().any(|it| !it.may_fail && it.job.status != mutirao_wire::JobStatus::Ok)
+    {
+        let detail = "its predecessors have changed while it was starting; retry the job";
+        return Err(ErrorAnswer::new("", ErrorCode::WrongState, detail));
+    }
     let method = |it: &Predecessor| Some(format!("{}.{}", it.job.service.as_ref()?, it.job.method.as_ref()?));
     if let Some(patterns) = node.after_of(job).and_then(|after| after.methods.as_ref())
         && let Some(method) = predecessors.iter().filter_map(method).find(|method| !patterns_allow(patterns, method))

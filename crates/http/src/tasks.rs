@@ -66,10 +66,10 @@ pub(super) fn watch(context: &mut Context<'_>) -> Handled {
     send(context, "WATCH", None)
 }
 
-/// Whether every request of this task changes something. Except for `READ`, the others are questions when they have no
-/// fields.
+/// Whether every request of this task changes something. Except for `READ` and `BATCH`, the others are questions when
+/// they have no fields.
 pub(super) fn is_never_safe(name: &str) -> bool {
-    http_task(name).is_some_and(|task| task != "READ" && read(task, SortedMap::new()).is_err())
+    http_task(name).is_some_and(|task| !matches!(task, "READ" | "BATCH") && read(task, SortedMap::new()).is_err())
 }
 
 fn is_safe(context: &Context<'_>) -> bool {

@@ -118,9 +118,10 @@ pub struct JobEnd {
 /// A change of a job that must be stored.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum JobWrite {
-    /// A new job.
+    /// A new job, or the new description of one that is retried with changes. That job keeps its state and its age,
+    /// and `delay` is then the time since its first `Put`.
     Put {
-        /// Its number, larger than all before.
+        /// Its number. That of a new job is larger than all before.
         number: JobNumber,
         /// Its description.
         spec: JobSpec,

@@ -67,7 +67,7 @@ pub use jobs::needs::Needs;
 pub use jobs::records::*;
 pub use jobs::stats::*;
 pub use jobs::target::*;
-pub use jobs::{checkpoint, files, needs, timeline, usage};
+pub use jobs::{batch, checkpoint, files, needs, timeline, usage};
 pub use json::Json;
 pub use message::*;
 pub use mutirao_primitives::limits::*;

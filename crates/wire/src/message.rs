@@ -144,6 +144,15 @@ cloned_once! {
         Batches(Box<super::NamesQuery>),
         /// `BATCHES` / `OK`: a page of the batches.
         BatchesAnswer(Box<super::BatchesAnswer>),
+        /// `BATCH`: which jobs has this batch, or how large is it? A master answers [`Body::BatchAnswer`].
+        #[doc(hidden)]
+        Batch(Box<crate::batch::BatchQuery>),
+        /// `BATCH` with `ACTION`: change this batch. A master answers [`Body::BatchAnswer`] when that is stored.
+        #[doc(hidden)]
+        BatchChange(Box<crate::batch::BatchChange>),
+        /// `BATCH` / `OK`.
+        #[doc(hidden)]
+        BatchAnswer(Box<crate::batch::BatchAnswer>),
         /// `QUEUES`: how are the workers shared? A master answers [`Body::QueuesAnswer`].
         Queues(Box<super::NamesQuery>),
         /// `QUEUES` / `OK`: a page of the queues.
@@ -494,7 +503,7 @@ tasks! {
         ask Leave { server_id: "SERVER_ID" } needs Work;
     }
     "SUBMIT" Typed {
-        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES" | "ROW" | "LOCAL" | "SLOTS" | "MEMORY" | "NEEDS" | "AFTER" | "OWNER" | "CHECKPOINT" | "STOP_WITHIN_MS") needs Submit;
+        ask SubmitWith(submit if "BATCH" | "QUEUE" | "RETRY_ON_EXIT" | "COPIES" | "FILES" | "ROW" | "LOCAL" | "SLOTS" | "MEMORY" | "NEEDS" | "AFTER" | "AFTER_ANY" | "IDENTITY" | "OWNER" | "CHECKPOINT" | "STOP_WITHIN_MS") needs Submit;
         ask Submit(submit) needs Submit;
     }
     "RESULT" Typed {
@@ -520,6 +529,11 @@ tasks! {
     "BATCHES" Typed {
         ask Batches(query) needs Read;
         tell BatchesAnswer(answer);
+    }
+    "BATCH" Typed {
+        ask BatchChange(change if "ACTION") needs Submit;
+        ask Batch(query) needs Read;
+        tell BatchAnswer(answer);
     }
     "QUEUES" Typed {
         ask Queues(query) needs Read;

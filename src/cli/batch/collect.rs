@@ -17,6 +17,7 @@ use mutirao_files::attached::{Attached, wanted};
 use mutirao_files::local::at;
 use mutirao_files::{Name, Node};
 use mutirao_sorted::SortedMap;
+use mutirao_wire::files::LEFT_BEHIND_FIELD;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, BatchName, JobId, Json, Stream};
 use serde_json::json;
@@ -25,6 +26,7 @@ use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{Form, exit_code, printed};
 use crate::cli::submit::files::{self, copy_result, copy_stream, name_in_job};
+use crate::cli::submit::job_file::is_cut;
 
 /// What a job runs.
 pub(crate) struct Work {
@@ -55,12 +57,16 @@ pub(crate) struct Collector<'a> {
     dir: Option<&'a Path>,
     /// Counts the ended jobs.
     pub(crate) bar: ProgressBar,
-    /// Whether an output could not be fetched or saved.
+    /// Whether the user has not got all of some output.
     pub(crate) is_incomplete: bool,
+    /// Whether an output could not be fetched or saved, so that trying again may help.
+    pub(crate) is_unsaved: bool,
+    /// Whether a job has ended that is not OK.
+    pub(crate) has_failure: bool,
     /// Whether each job is printed as a line of JSON, in place of its output.
     json: bool,
     lacks_dir: bool,
-    can_retry: bool,
+    pub(crate) can_retry: bool,
     links: Links,
     /// How many jobs have written files that stay on the master.
     with_files: usize,
@@ -82,6 +88,8 @@ impl<'a> Collector<'a> {
             bar,
             json: *json,
             is_incomplete: false,
+            is_unsaved: false,
+            has_failure: false,
             lacks_dir: false,
             can_retry: false,
             links: Links::default(),
@@ -100,6 +108,7 @@ impl<'a> Collector<'a> {
     /// Prints or saves the output of an ended job. Fails only if standard output does.
     pub(crate) fn show(&mut self, job: &Outcome<'_, Work>) -> io::Result<()> {
         self.bar.inc(1);
+        self.has_failure |= job.status != "OK";
         let is_saved = self.dir.is_some() || !job.about.outputs.is_empty();
         self.with_files += usize::from(!is_saved && job.result.and_then(Attached::of).is_some_and(|it| it.count > 0));
         if self.json {
@@ -121,6 +130,10 @@ impl<'a> Collector<'a> {
             if let Err(error) = named.and(written) {
                 eprintln!("error: job {}: {error}", job.id);
                 self.is_incomplete = true;
+                self.is_unsaved |= job.result.is_some_and(|result| result.member(LEFT_BEHIND_FIELD).is_none());
+            } else if self.json && self.dir.is_none() && job.result.is_some_and(is_cut) {
+                eprintln!("error: job {}: its RESULT has only a part of its output; --output-dir saves all", job.id);
+                self.is_incomplete = true;
             }
             if job.status != "OK" {
                 eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
@@ -131,12 +144,28 @@ impl<'a> Collector<'a> {
         })
     }
 
+    /// Whoever reads `DIR/*/stdout` would mix these results with those of another run.
+    fn warn_of_other_folders(&self, tally: Tally) {
+        let Some(dir) = self.dir else { return };
+        let folders = fs::read_dir(dir).into_iter().flatten().flatten().filter(|it| it.path().join("exit").exists());
+        let others = folders.count().saturating_sub(tally.ok + tally.failed + tally.unfinished);
+        if others > 0 {
+            eprintln!("warning: {} also has the folders of {others} other jobs", dir.display());
+        }
+    }
+
     /// Says how the jobs have ended, and returns the exit code.
     pub(crate) fn conclude(&self, outcome: Result<Tally, ResultsError>) -> u8 {
         let batch = self.batch;
         self.bar.finish_and_clear();
         let code = match outcome {
-            Ok(tally) => tally.report(),
+            Ok(tally) => {
+                self.warn_of_other_folders(tally);
+                tally.report()
+            }
+            Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe && self.has_failure => {
+                exit::error(exit::FAILURE, format!("a job has failed; for the others, see: node batch show {batch}"))
+            }
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
             Err(error) => {
                 exit::error(error.exit_code(), format!("{error}; to try again: node batch results {batch} --wait"))
@@ -203,10 +232,14 @@ fn save_named(outputs: &JobOutputs, paths: &[PathBuf]) -> io::Result<()> {
     paths.iter().map(save).fold(Ok(()), Result::and)
 }
 
+/// Where `--output-dir` saves a job. Its id comes from the network, and must not lead out of the directory.
+pub(crate) fn folder_of(dir: &Path, job: &JobId) -> PathBuf {
+    dir.join(job.as_str().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"))
+}
+
 /// Writes the folder of a job. What an earlier command has saved there is replaced only by a complete output.
 fn save(job: &Outcome<'_, Work>, outputs: &JobOutputs, dir: &Path) -> io::Result<()> {
-    // The id comes from the network and must not lead out of the directory.
-    let folder = dir.join(job.id.as_str().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"));
+    let folder = folder_of(dir, job.id);
     if matches!(job.status, "FORGOTTEN" | "UNKNOWN") && folder.exists() {
         return Ok(());
     }

@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mutirao_client::ask::AskError;
+use mutirao_client::batches::Census;
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
-use mutirao_client::question::{Told, all_pages, question};
+use mutirao_client::question::{Told, question};
 use mutirao_client::silence::news_of_stuck;
 
 use mutirao_wire::{
-    Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, NamesQuery, RecordsAnswer,
+    Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, JobView, RecordsAnswer,
     RecordsQuery, ServiceName, literal,
 };
 
@@ -70,11 +71,16 @@ pub(crate) fn records(
 
 /// A line about a job of the batch that no worker can run, unless the user knows its reason already.
 pub(super) fn news_of_queued(talk: &Connection, name: &ServiceName) -> Option<String> {
+    newest(talk, name, JobStatus::Queued).find_map(|job| news_of_stuck(&job, talk.masters()))
+}
+
+/// The newest job of the batch with this status at each master.
+pub(super) fn newest(talk: &Connection, name: &ServiceName, status: JobStatus) -> impl Iterator<Item = JobView> {
     let batch = Some(name.clone());
-    let status = Some(JobStatus::Queued);
+    let status = Some(status);
     let query = Box::new(literal!(RecordsQuery { batch, status, newest: Some(1), ..RecordsQuery::default() }));
     let pages = talk.survey(|talk| question::<RecordsAnswer>(talk, Body::Records(query.clone()), Duration::ZERO));
-    pages.into_iter().find_map(|(_, page)| news_of_stuck(&page.ok()?.1.jobs.first()?.view, talk.masters()))
+    pages.into_iter().filter_map(|(_, page)| Some(page.ok()?.1.jobs.into_iter().next()?.view))
 }
 
 /// Merges lists by the age of their entries, and keeps the order within each. Sorting would not, because the pages of a
@@ -93,42 +99,31 @@ pub(crate) fn oldest_first<T>(
 
 /// The progress of this batch or of all, with the answer that one master would give if it had all jobs.
 pub(crate) fn views(talk: &Connection, name: Option<&ServiceName>) -> Result<Gathered<Told<Vec<BatchView>>>, AskError> {
-    let page = |after| Body::Batches(Box::new(NamesQuery { name: name.cloned(), after }));
-    let Gathered { found, mut away } = gather(talk, |talk| all_pages::<BatchesAnswer>(talk, Duration::ZERO, page))?;
-    let mut batches = BTreeMap::<ServiceName, BatchView>::new();
-    let mut shared = Vec::new();
-    let mut lines = Vec::new();
-    let is_alone = found.len() == 1;
-    for Part { answer: (answer, pages), .. } in found {
-        lines = answer;
-        for batch in pages.into_iter().flat_map(|page| page.batches) {
-            let Some(known) = batches.get_mut(&batch.name) else {
-                batches.insert(batch.name.clone(), batch);
-                continue;
-            };
-            known.age = known.age.max(batch.age);
-            known.remaining = known.remaining.max(batch.remaining);
-            known.held = known.held.take().or(batch.held);
-            if !shared.contains(&batch.name) {
-                shared.push(batch.name);
+    views_of(talk, Census::take(talk, name)?)
+}
+
+/// The same from the answers of the masters.
+pub(super) fn views_of(talk: &Connection, census: Census) -> Result<Gathered<Told<Vec<BatchView>>>, AskError> {
+    let mut batches = Vec::new();
+    for (mut batch, holders) in census.merged() {
+        if holders.len() > 1 {
+            let mut jobs = jobs(talk, &batch.name)?;
+            if jobs.away.len() > census.away.len() {
+                return Err(jobs.away.remove(0));
             }
+            batch.counts = counts(jobs.found.iter().map(|(_, job)| job.view.status));
         }
+        let is_complete = batch.gaps == Default::default() && super::open(&batch.counts) == 0;
+        batch.is_complete = holders.iter().all(|holder| holder.has_records).then_some(is_complete);
+        batches.push(batch);
     }
-    for name in shared {
-        let jobs = jobs(talk, &name)?;
-        if jobs.away.len() > away.len() {
-            away = jobs.away;
+    let lines = match &census.answers[..] {
+        [only] => only.lines.clone(),
+        _ => {
+            vec![Form::encoded(Body::BatchesAnswer(Box::new(BatchesAnswer { batches: batches.clone(), more: false })))]
         }
-        batches
-            .entry(name)
-            .and_modify(|batch| batch.counts = counts(jobs.found.iter().map(|(_, job)| job.view.status)));
-    }
-    let batches: Vec<BatchView> = batches.into_values().collect();
-    if !is_alone {
-        let answer = Body::BatchesAnswer(Box::new(BatchesAnswer { batches: batches.clone(), more: false }));
-        lines = vec![Form::encoded(answer)];
-    }
-    Ok(Gathered { found: (lines, batches), away })
+    };
+    Ok(Gathered { found: (lines, batches), away: census.away })
 }
 
 fn counts(statuses: impl Iterator<Item = JobStatus>) -> JobCounts {

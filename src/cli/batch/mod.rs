@@ -1,7 +1,9 @@
-//! `node batch`: follows, retries, cancels and collects the jobs that were submitted under one name.
+//! `node batch`: follows, retries, cancels, collects and removes the jobs that were submitted under one name.
 
 pub(super) mod collect;
 pub(super) mod jobs;
+mod lacks;
+mod ls;
 pub(super) mod table;
 
 use std::error::Error;
@@ -12,10 +14,10 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use mutirao_batch::fields::parse_name;
+use mutirao_client::Client;
+pub(super) use mutirao_client::batches::total;
 use mutirao_client::connection::WATCH_EVERY;
 use mutirao_client::masters::AWAY;
-use mutirao_client::question::Told;
-use mutirao_sorted::Order;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Address, BatchView, Body, JobCounts, JobRecord, JobStatus, ServiceName, WAITS_FOR_RETRY};
@@ -27,9 +29,10 @@ use super::submit::work::{WaitLimit, runs_command};
 use crate::cli::everywhere::Gathered;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
-use crate::cli::output::command_output::{CommandOutput, Form};
-use crate::cli::output::table::{Columns, grid};
+use crate::cli::output::command_output::CommandOutput;
 use collect::{Collector, Work};
+use lacks::Lacks;
+use ls::list;
 
 /// Options of `node batch show`.
 #[derive(Args, Debug)]
@@ -47,7 +50,7 @@ pub(crate) struct ShowArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BatchCommand {
-    /// List the batches with their progress
+    /// List the batches with their progress and their size
     Ls(RequestArgs),
     /// Show the progress of a batch and the remaining time
     Show(ShowArgs),
@@ -63,6 +66,10 @@ pub(crate) enum BatchCommand {
     },
     /// Cancel the jobs of a batch that wait or run
     Cancel(Batch),
+    /// Declare a batch complete with the jobs that it has
+    Close(Batch),
+    /// Remove a batch with its jobs, results and files; running jobs are stopped
+    Rm(Batch),
     /// Print the outputs of the ended jobs of a batch, or save them with their exit codes
     Results {
         #[command(flatten)]
@@ -90,7 +97,7 @@ pub(crate) struct Batch {
 
 #[derive(Args, Debug)]
 pub(crate) struct Wait {
-    /// Wait until all jobs have ended, or for this long; the exit code is 0 only if all are OK
+    /// Wait until all jobs have ended, or for this long; the exit code is 0 only if all are there and OK
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, requires = "name",
           default_missing_value = WaitLimit::FOR_EVER)]
     wait: Option<WaitLimit>,
@@ -123,17 +130,24 @@ pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
             let open = batch.jobs(|status| !status.is_ended())?.into_iter().rev();
             Ok(change_many(&batch.request.to, ids(open), Body::Cancel).shown("cancelled", batch.request.form()).print())
         }
+        BatchCommand::Close(batch) => batch.change(Client::close_batch, "closed"),
+        BatchCommand::Rm(batch) => batch.change(Client::remove_batch, "removed"),
         BatchCommand::Results { batch, table: true, wait, .. } => {
-            table::print(&batch.request.to, || batch.jobs(|_| true), wait.until())
+            let until = wait.until();
+            let (jobs, lacks) = batch.all_jobs(until)?;
+            let first = std::cell::Cell::new(Some(jobs));
+            let list = || first.take().map_or_else(|| batch.jobs(|_| true), Ok);
+            table::print(&batch.request.to, list, until).map(|code| lacks.report(code))
         }
         BatchCommand::Results { batch, dir, wait, .. } => {
+            let until = wait.until();
+            let (all, lacks) = batch.all_jobs(until)?;
             let (add, jobs) = crossbeam_channel::unbounded();
-            batch
-                .jobs(|_| true)?
+            mutirao_batch::table::in_input_order(all)
                 .into_iter()
-                .try_for_each(move |(_, job)| add.send((job.view.job_id.clone(), work(&job))))?;
-            Ok(Collector::new(&batch.request, &batch.name, dir.as_deref(), progress_bar(jobs.len()))?
-                .run(&jobs, wait.until()))
+                .try_for_each(move |job| add.send((job.view.job_id.clone(), work(&job))))?;
+            let collector = Collector::new(&batch.request, &batch.name, dir.as_deref(), progress_bar(jobs.len()))?;
+            Ok(lacks.report(collector.run(&jobs, until)))
         }
     }
 }
@@ -150,6 +164,16 @@ fn work(job: &JobRecord) -> Work {
 impl Batch {
     fn unknown(&self) -> Box<dyn Error> {
         unknown(&self.name).into()
+    }
+
+    fn change(
+        &self,
+        change: fn(&mut Client, &ServiceName) -> Result<(), mutirao_client::Error>,
+        done: &str,
+    ) -> Outcome<u8> {
+        change(&mut Client::over(self.request.to.open()), &self.name)?;
+        let fields = serde_json::json!({"BATCH": self.name.as_str(), done.to_uppercase(): true});
+        Ok(self.request.form().either(&format!("{}: {done}", self.name), &fields).print())
     }
 
     /// Each job with a wanted status and its master, oldest first.
@@ -180,7 +204,8 @@ impl Batch {
         let mut most = 0;
         let mut told_failure = None;
         let mut explained = began;
-        let (lines, batch): Told<BatchView> = loop {
+        let mut told_lacks = Lacks::default();
+        let (lines, batch, lacks) = loop {
             let asked = Instant::now();
             let is_over = until.is_some_and(|until| until <= asked);
             talk.look_around();
@@ -188,13 +213,17 @@ impl Batch {
                 Ok(Gathered { found: (lines, mut batches), away }) => {
                     let batch = batches.pop();
                     let count = batch.as_ref().map_or(0, |batch| total(&batch.counts));
-                    most = most.max(count);
+                    // A master that knows what its batches lack may also have removed jobs on purpose.
+                    most =
+                        if batch.as_ref().is_some_and(|it| it.is_complete.is_some()) { count } else { most.max(count) };
+                    let lacks = Lacks::of(batch.as_ref(), &away);
                     let may_be_away = count < most || (count == 0 && began.elapsed() < AWAY);
                     let is_open = batch.as_ref().is_some_and(|batch| open(&batch.counts) > 0);
-                    if is_over || !(is_open || (may_be_away && !away.is_empty())) {
+                    if is_over || !(is_open || lacks.may_end || (may_be_away && !away.is_empty())) {
                         let batch = Gathered { found: batch, away }.noted();
-                        break (lines, batch.ok_or_else(|| self.unknown())?);
+                        break (lines, batch.ok_or_else(|| self.unknown())?, lacks);
                     }
+                    bar.suspend(|| lacks.tell_if_new(&mut told_lacks));
                     bar.set_message(batch.as_ref().map(progress).unwrap_or_default());
                     if batch.as_ref().is_none_or(|batch| batch.counts.running > 0 || batch.counts.queued == 0) {
                         explained = asked;
@@ -223,9 +252,12 @@ impl Batch {
             counts if open(counts) > 0 => exit::UNFINISHED,
             _ => exit::FAILURE,
         };
-        let shown = CommandOutput::answer(Ok((lines, &batch)), self.request.form(), |batch| {
-            progress(batch) + &batch.held.as_ref().map(|why| format!("\nit {}", printable(why))).unwrap_or_default()
-        });
+        let shown = CommandOutput::answer(Ok((lines, &batch)), self.request.form(), describe);
+        let code = match wait.wait {
+            Some(_) if code == exit::OK && batch.gaps.cut > 0 => exit::FAILURE,
+            Some(_) => lacks.code(code),
+            None => code,
+        };
         let missing = most - total(&batch.counts);
         let fault =
             (missing > 0).then(|| format!("{missing} jobs of the batch are forgotten, or at a master that is away"));
@@ -243,10 +275,6 @@ fn open(counts: &JobCounts) -> u64 {
     grouped(counts)[0].saturating_add(counts.running)
 }
 
-pub(super) fn total(counts: &JobCounts) -> u64 {
-    grouped(counts).into_iter().fold(0, u64::saturating_add)
-}
-
 fn remaining(batch: &BatchView) -> Option<String> {
     batch.remaining.filter(|_| open(&batch.counts) > 0).map(age_text)
 }
@@ -261,25 +289,27 @@ fn progress(batch: &BatchView) -> String {
     format!("{}: {} of {total} ended ({}){left}", batch.name, total - open(&batch.counts), groups.join(", "))
 }
 
-const BATCHES: Columns = Columns {
-    titles: &["BATCH", "JOBS", "WAITING", "RUNNING", "OK", "FAILED", "CANCELLED", "AGE", "LEFT"],
-    numbers: &[1, 2, 3, 4, 5, 6, 7, 8],
-    dispensable: &[6, 7, 2],
-    coloured: None,
-};
+/// The progress of a batch, why its jobs are held, and what it lacks, each on a line.
+fn describe(batch: &BatchView) -> String {
+    let mut lines = vec![progress(batch)];
+    lines.extend(batch.held.as_ref().map(|why| format!("it {}", printable(why))));
+    lines.extend(batch.gaps.describe(batch.name.as_str()).iter().map(|lack| format!("incomplete: {lack}")));
+    if batch.gaps.cut > 0 {
+        let advice = format!("`node batch results {} --output-dir DIR` names them", batch.name);
+        lines.push(format!("incomplete: outputs of {} jobs were cut or left behind; {advice}", batch.gaps.cut));
+    }
+    lines.join("\n")
+}
 
-fn list(request: &RequestArgs) -> u8 {
-    let form = Form::here(request.json);
-    let row = |batch: &BatchView| {
-        let mut row = vec![batch.name.to_string(), total(&batch.counts).to_string()];
-        row.extend(grouped(&batch.counts).map(|count| count.to_string()));
-        row.extend([age_text(batch.age), remaining(batch).unwrap_or_else(|| "-".to_owned())]);
-        row
-    };
-    let table = |mut batches: Vec<BatchView>| {
-        batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
-        grid(&BATCHES, &batches.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
-    };
-    let batches = request.to.join().and_then(|talk| jobs::views(&talk, None));
-    CommandOutput::answer(batches.map(Gathered::noted), form, table).print()
+/// For `node why`: the answer about a batch and the explanation of its state. `None` if there is no such batch.
+pub(super) fn explain(talk: &mutirao_client::connection::Connection, name: &ServiceName) -> Option<(String, String)> {
+    let (lines, mut batches) = jobs::views(talk, Some(name)).ok()?.found;
+    let mut text = describe(&batches.pop()?);
+    for status in [JobStatus::Queued, JobStatus::Nok, JobStatus::Buried] {
+        if let Some(job) = jobs::newest(talk, name, status).next() {
+            text +=
+                &format!("\njob {} is {}: {}", job.job_id, status.as_str(), printable(&job.reason.unwrap_or_default()));
+        }
+    }
+    Some((lines.join("\n"), text))
 }

@@ -76,7 +76,7 @@ pub(super) fn print(to: &ToArgs, list: impl Fn() -> Listed, until: Option<Instan
         }
     }
     if let Err(error) = table.write(&jobs, work_text, &mut BufWriter::new(io::stdout().lock())) {
-        return Ok(unwritten(&error, exit::OK));
+        return Ok(unwritten(&error, if tally.failed > 0 { exit::FAILURE } else { exit::OK }));
     }
     if table.shortened > 0 {
         eprintln!(
@@ -91,7 +91,7 @@ pub(super) fn print(to: &ToArgs, list: impl Fn() -> Listed, until: Option<Instan
         );
     }
     let code = tally.report();
-    Ok(if is_incomplete { exit::FAILURE } else { code })
+    Ok(if is_incomplete || table.shortened + missing > 0 { exit::FAILURE } else { code })
 }
 
 /// The exit code of a command, unless it was stopped or never started. Another service has 0 or 1.

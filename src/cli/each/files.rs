@@ -20,7 +20,7 @@ pub(super) struct FileArgs {
     /// Send this file or directory with the jobs, which then run in directories of their own; with a placeholder such as
     /// {}, each job gets its own; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
-    input: Vec<PathBuf>,
+    pub(super) input: Vec<PathBuf>,
 
     #[command(flatten)]
     exclude: ExcludeArgs,

@@ -6,6 +6,7 @@
 //!                                          ^───────────── news, for -j and --halt ─────────┘
 //! ```
 
+mod earlier;
 mod files;
 pub(super) mod halt;
 pub(super) mod inputs;
@@ -22,12 +23,14 @@ use clap::builder::PossibleValuesParser;
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, unbounded};
 use indicatif::ProgressBar;
 use mutirao_batch::exchange::Exchange;
-use mutirao_batch::fields::{add_env, parse_name};
+use mutirao_batch::fields::{add_env, new_key, parse_name};
 use mutirao_batch::inputs::{Input, Shell};
 use mutirao_batch::pipeline::WINDOW;
+use mutirao_batch::record::Record;
 use mutirao_batch::shelf::{Backlog, Shelf};
 use mutirao_batch::submitter::{Job, Submitter, Verdict};
 use mutirao_cli_support::interrupts::is_interrupted;
+use mutirao_client::batches::{Identity, Keep, has_records};
 use mutirao_client::files::upload::Sharing;
 use mutirao_client::waiting::nobody_offers;
 use mutirao_wire::files::{IN_PLACE_FIELD, OUTPUTS_FIELD};
@@ -36,14 +39,16 @@ use mutirao_wire::{Address, BatchName, Body, JobId, JobOptions, Json, MAX_JSON_B
 use serde_json::json;
 use uuid::Uuid;
 
-use super::batch::collect::Collector;
+use super::batch::collect::{Collector, folder_of};
 use super::job::change::change_many;
-use super::submit::after::OpenBatches;
 use super::submit::job_args::{JobSettings, note_time_limit};
 use super::submit::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
+use super::submit::twice::WrittenTwice;
+use super::submit::update::{Mode, NO_JOBS, Run, note_earlier_jobs};
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output;
+use earlier::Arriving;
 use files::{FileArgs, JobFiles, Plan};
 use halt::{Halt, When};
 use inputs::InputArgs;
@@ -88,11 +93,11 @@ pub(crate) struct EachArgs {
     #[arg(long, value_name = "WHEN", alias = "halt-on-error", allow_negative_numbers = true)]
     halt: Option<Halt>,
 
-    /// Print the commands instead of running them
+    /// Print the commands instead of running them; with --update, say what would be kept, run and removed
     #[arg(long, alias = "dryrun")]
     dry_run: bool,
 
-    /// Run every job, including those that an interrupted run has already submitted
+    /// Run every job, including those that an interrupted run has already submitted, or that --update would keep
     #[arg(long)]
     again: bool,
 
@@ -112,6 +117,7 @@ Examples:
   node each --output-dir out --workdir . 'ping -c 1 {}' < hosts.txt
   find . -name '*.log' -print0 | node each -0 gzip
   node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..100
+  node each --batch sweep --update --input model.py 'python3 model.py {}' ::: 1..9
   node each --input {} --output {.}.png 'convert {} {.}.png' ::: photos/*.jpg
   node each --after split --take {} 'sort {} > {}.sorted' ::: part-aa part-ab
   node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
@@ -144,7 +150,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
         Ok(opened) => opened,
         Err(what) => return unsent(what),
     };
-    if args.dry_run {
+    if args.dry_run && !args.job.update {
         return Ok(print_commands(inputs, args.request.json));
     }
     let mut shared = plan.shared_inputs()?;
@@ -152,42 +158,74 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     let first = match inputs.peek().cloned().map(|input| args.submit(&input?, dir.as_deref(), &plan)) {
         Some(Ok(first)) => first,
         Some(Err(what)) => return unsent(what),
+        None if args.job.update => return Ok(exit::error(exit::USAGE, NO_JOBS)),
         None => {
             eprintln!("note: there is no input, so nothing was run");
             return Ok(exit::OK);
         }
     };
     let mut options = args.job.options();
-    let version = shared.root();
-    // A run that an earlier release has begun must still find its record.
-    let settings = format!("{options:?}").replace(", checkpoint: None, stop_within: None", "");
-    // Later inputs are not known yet. Each is compared with the record when it arrives.
-    let record =
-        submitting::record(&args.request.to, format!("each {first:?} {settings} {version}").as_bytes(), args.again);
+    let content = if args.files.are_given() { shared.digest() } else { String::new() };
+    let mut mode = args.job.mode(args.again, !args.files.input.is_empty());
+    if args.dry_run {
+        let mut run = Run::new(mode, &mut args.request.to.open(), &options, &Record::unkept())?;
+        run.compare(&options, None)?;
+        for input in inputs {
+            match input.and_then(|input| args.draft(&input, dir.as_deref(), &mut plan, &options, &content)) {
+                Ok(mut job) => _ = run.find(job.identity, &mut job.options),
+                Err(what) => return unsent(what),
+            }
+        }
+        return Ok(run.print_plan(args.request.json));
+    }
+    let twice = WrittenTwice::find(&args.request.to, &options, &args.files.input);
+    twice.check(&first.params)?;
+    let (pass_on, rest) = bounded(READ_AHEAD);
+    let mut arriving = Arriving { ahead: inputs.next().into_iter().collect(), rest };
+    thread::Builder::new()
+        .name("inputs".to_owned())
+        .spawn(move || inputs.try_for_each(|it| pass_on.send(it)).is_ok())?;
+    let halts = args.halt.is_some_and(|halt| halt.when != When::Never);
+    let by_position = earlier::work_by_position(&first, &options, shared.root());
+    let record = if args.job.update {
+        Record::unkept()
+    } else if submitting::has_record(&args.request.to, by_position.as_bytes())
+        || !has_records(&mut args.request.to.join()?)
+    {
+        submitting::record(&args.request.to, by_position.as_bytes(), args.again)
+    } else {
+        let mut record = earlier::record(args, dir.as_deref(), &content, &mut arriving);
+        if !record.masters.is_empty() {
+            // A failed job would halt the run again before anything else has started.
+            mode = Mode::Continue(if halts || record.was_halted { Keep::Good } else { Keep::Uncancelled });
+            record.ignore_positions();
+        }
+        record
+    };
+    let is_first_run = record.masters.is_empty() && mode == Mode::Add;
     let unnamed = parse_name(&format!("each-{}", record.run.get(..8).unwrap_or_default()))?;
     let batch = options.batch.get_or_insert(unnamed).clone();
     let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total.unwrap_or_default()) };
     let collector = Collector::new(&args.request, &batch, args.results.as_deref(), bar.clone())?;
     let mut master = choose_master(&args.request.to, &record, options.newer_option(&first))?;
-    let open = OpenBatches::begin(&args.request.to, &args.job.options().batch);
+    let mut run = Run::new(mode, &mut master, &options, &record)?;
+    if is_first_run && args.job.options().batch.is_some() {
+        note_earlier_jobs(&master, &batch);
+    }
     let sharing = args.files.are_given().then(|| Sharing::begin(shared, &record.run, &mut master, &mut options));
     let (sharing, hold) = sharing.transpose()?.unzip();
     master.require(options.newer_option(&first))?;
-    if record.count > 0 {
+    run.mark(&master, std::slice::from_ref(&batch), &record, total)?;
+    if !record.masters.is_empty() {
+        let age = age_text(record.age);
         eprintln!(
-            "continuing a run that was interrupted {} ago: its {} jobs are not run again. To run all again: --again",
-            age_text(record.age),
-            record.count
+            "continuing a run that was interrupted {age} ago: only what is left is run. To run all again: --again"
         );
     }
     let rest = format!("the same command within 20 h continues the batch; to end its jobs: node batch cancel {batch}");
-    let watch = Watch::start(total, rest, &record, &bar)?;
+    let watch = Watch::start(total, rest, &record, &bar, run.open.share())?;
+    run.compare(&options, (!args.detach).then_some(None))?;
 
-    let (pass_on, arriving) = bounded(READ_AHEAD);
-    thread::Builder::new()
-        .name("inputs".to_owned())
-        .spawn(move || inputs.try_for_each(|it| pass_on.send(it)).is_ok())?;
-    let halts = args.halt.is_some_and(|halt| halt.when != When::Never);
     let most_open = args.jobs.filter(|most| *most > 0).or(halts.then_some(WINDOW));
     let (tell, news) = unbounded();
     let outputs = Outputs {
@@ -207,6 +245,16 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
         options,
         plan: &mut plan,
         sharing,
+        content,
+        twice,
+        // A job that is replaced still has its key.
+        keys: if matches!(mode, Mode::Continue(_)) {
+            format!("{}-{}", record.run, &new_key()[..8])
+        } else {
+            record.run.clone()
+        },
+        run,
+        total,
         submitter: Submitter::new(Exchange::new(0, &master, false), record, GIVE_UP),
         inputs: Some(arriving),
         news,
@@ -219,14 +267,12 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
         is_heard: true,
         code: exit::OK,
     };
-    flow.submitter.is_pinned = hold.is_some() || flow.options.after.is_some();
+    flow.submitter.is_pinned = hold.is_some() || flow.options.after.is_some() || args.job.update;
     let accepted = Backlog::default();
     let (sent, (code, is_over)) = thread::scope(|scope| {
         let collecting = scope.spawn(|| outputs.run(&accepted));
         let sent = flow.submit(&accepted, &watch);
-        if sent.is_ok() && flow.fault.is_none() && flow.refused.count == 0 && flow.halted.is_none() && flow.is_heard {
-            open.close();
-        }
+        let sent = flow.end_submitting(sent, is_first_run);
         watch.rest();
         accepted.close();
         drop(hold);
@@ -245,6 +291,8 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     }
     if is_over {
         flow.submitter.record.finish();
+    } else {
+        eprintln!("the same command within 20 h does only what is left");
     }
     Ok(code.max(flow.code))
 }
@@ -294,6 +342,27 @@ impl EachArgs {
         here.map(Some).ok_or("the current directory has no name in UTF-8; add --workdir with a full path")
     }
 
+    /// Describes the job of an input. `shared` stands for the content of the files of all jobs.
+    fn draft(
+        &self,
+        input: &Input,
+        dir: Option<&str>,
+        plan: &mut Plan,
+        options: &JobOptions,
+        shared: &str,
+    ) -> Result<Draft, String> {
+        let submit = self.submit(input, dir, plan)?;
+        let files = plan.files_of(input).map_err(|what| format!("input {}: {what}", input.number))?;
+        let mut options = options.clone();
+        options.after.iter_mut().for_each(|after| after.take.clone_from(&files.take));
+        options.row = Some(input.row.clone());
+        // An interrupted run may have replaced the input by its output, which must not be processed a second time.
+        let own = files.inputs.as_ref().filter(|_| self.job.update || !files.is_in_place).map(|own| own.digest());
+        let content = format!("{shared}{}", own.unwrap_or_default());
+        let identity = Identity::of(&submit, &options, earlier::values_of(input), &content);
+        Ok(Draft { submit, options, files, identity })
+    }
+
     fn submit(&self, input: &Input, dir: Option<&str>, plan: &Plan) -> Result<Submit, String> {
         let mut submit = self.job.defaults(&"shell.run".parse().expect("it is a valid target"));
         // With `line`, a worker on another system would use a shell that quotes differently.
@@ -339,6 +408,14 @@ fn print_commands(inputs: Inputs, json: bool) -> u8 {
     exit::OK
 }
 
+/// A job whose own files have not been sent yet.
+struct Draft {
+    submit: Submit,
+    options: JobOptions,
+    files: JobFiles,
+    identity: Identity,
+}
+
 /// The state of the thread that submits.
 struct Flow<'a> {
     args: &'a EachArgs,
@@ -348,9 +425,17 @@ struct Flow<'a> {
     plan: &'a mut Plan,
     /// `Some` if the jobs have inputs or named outputs.
     sharing: Option<Sharing>,
+    /// The digest of the files of all jobs.
+    content: String,
+    twice: WrittenTwice,
+    /// The beginning of the keys of new jobs.
+    keys: String,
+    run: Run,
+    /// The number of inputs, as soon as it is known.
+    total: Option<usize>,
     submitter: Submitter<Numbered>,
     /// `None` once no more inputs are taken.
-    inputs: Option<Receiver<Result<Input, String>>>,
+    inputs: Option<Arriving>,
     news: Receiver<News>,
     /// False once the thread that collects has ended.
     is_heard: bool,
@@ -376,6 +461,7 @@ impl Flow<'_> {
                 && self.take_input()?
             {}
             self.sharing.as_mut().map_or(Ok(()), Sharing::flush)?;
+            self.run.flush()?;
             let is_stopped = self.halted.is_some() || !self.is_heard;
             if is_stopped && !self.submitter.exchange.jobs.is_waiting() {
                 return Ok(());
@@ -385,7 +471,10 @@ impl Flow<'_> {
                 let mut either = Select::new();
                 either.recv(&self.news);
                 if self.may_begin() {
-                    either.recv(inputs);
+                    if !inputs.ahead.is_empty() {
+                        continue;
+                    }
+                    either.recv(&inputs.rest);
                 }
                 either.ready();
                 continue;
@@ -401,50 +490,70 @@ impl Flow<'_> {
         }
     }
 
+    /// Closes the batch if it has got all its jobs, or else marks it as stopped.
+    fn end_submitting(&mut self, sent: Result<(), Box<dyn Error>>, is_first_run: bool) -> Result<(), Box<dyn Error>> {
+        let is_whole = self.total == Some(self.submitter.added) && self.refused.count == 0;
+        // A run of which nothing was accepted leaves its batch as it was.
+        let is_void = is_first_run && !self.has_begun && self.submitter.exchange.jobs.unsure().is_empty();
+        let is_done = is_void || sent.is_ok() && is_whole && self.submitter.is_idle();
+        let finished = if is_done { self.run.finish(0) } else { Ok(()) };
+        drop(self.run.open.share());
+        if let Some((dir, update)) = self.args.results.as_ref().zip(self.run.update.as_ref()) {
+            for id in &update.left {
+                // A folder that stays is reported with the results.
+                let _: io::Result<()> = std::fs::remove_dir_all(folder_of(dir, id));
+            }
+        }
+        sent.and(finished)
+    }
+
     fn may_begin(&self) -> bool {
         self.most_open.is_none_or(|most| self.open.len() < most)
     }
 
     /// Adds the job of the next input. Returns false if there is none now.
     fn take_input(&mut self) -> io::Result<bool> {
-        let Some(inputs) = self.inputs.as_ref().filter(|_| self.may_begin()) else { return Ok(false) };
-        let next = inputs.try_recv();
+        let may_begin = self.may_begin();
+        let Some(inputs) = self.inputs.as_mut().filter(|_| may_begin) else { return Ok(false) };
+        let next = inputs.ahead.pop_front().map_or_else(|| inputs.rest.try_recv(), Ok);
         // Ctrl-C also ends the program that writes the inputs, perhaps within a line. Another thread ends this process.
         while is_interrupted() {
             thread::park();
         }
         match next.map(|input| self.job(input?)) {
-            Ok(Ok(job)) => {
-                self.open.extend(self.most_open.map(|_| (job.about.0, None)));
-                return self.submitter.add(job).map(|()| true);
-            }
+            Ok(Ok(job)) => return job.map_or(Ok(()), |job| self.submitter.add(job)).map(|()| true),
             Ok(Err(what)) => self.fault = Some(what),
             Err(TryRecvError::Empty) => return Ok(false),
-            Err(TryRecvError::Disconnected) => {}
+            Err(TryRecvError::Disconnected) => self.total = Some(self.submitter.added),
         }
         self.inputs = None;
         Ok(false)
     }
 
-    fn job(&mut self, input: Input) -> Result<Job<Numbered>, String> {
-        let submit = self.args.submit(&input, self.dir.as_deref(), self.plan)?;
+    /// `None` if an earlier job is kept for this input.
+    fn job(&mut self, input: Input) -> Result<Option<Job<Numbered>>, String> {
+        let Draft { submit, mut options, files, identity } =
+            self.args.draft(&input, self.dir.as_deref(), self.plan, &self.options, &self.content)?;
+        let JobFiles { inputs, outputs, take, is_in_place } = files;
         let wrong = |what: String| format!("input {}: {what}", input.number);
-        let JobFiles { inputs, outputs, take, is_in_place } = self.plan.files_of(&input).map_err(wrong)?;
-        let mut options = self.options.clone();
+        self.twice.check(&submit.params).map_err(wrong)?;
+        self.submitter.record.note_input(identity.input);
+        self.open.extend(self.most_open.map(|_| (input.number, None)));
+        let about = (input.number, input.line.clone(), outputs);
+        if let Some(kept) = self.run.find(identity, &mut options) {
+            self.submitter.keep(kept, about);
+            return Ok(None);
+        }
         let mut work = submit.params.as_str().to_owned();
         if let Some((mut own, sharing)) = inputs.zip(self.sharing.as_mut()) {
-            // An interrupted run may have replaced the input by its output, which must not be processed a second time.
             work.extend((!is_in_place).then(|| own.root().to_string()));
             sharing.add(own, &mut options).map_err(|error| wrong(format!("--input: {error}")))?;
         }
-        work.extend(take.iter().cloned());
-        options.after.iter_mut().for_each(|after| after.take.clone_from(&take));
-        options.row = Some(input.row.clone());
+        work.extend(take);
         // The digest keeps another input in the same place from getting the job of an interrupted run.
         let digest = Uuid::new_v5(&Uuid::NAMESPACE_URL, work.as_bytes()).as_u64_pair().1;
         let mark = format!("{}-{digest:x}", input.number);
-        Job::new(&self.submitter.record.run, mark, submit, options, (input.number, input.line.clone(), outputs))
-            .map_err(wrong)
+        Job::new(&self.keys, mark, submit, options, about).map(Some).map_err(wrong)
     }
 
     /// Returns the job if it is accepted.
@@ -489,6 +598,7 @@ impl Flow<'_> {
             Ok(News::Halt(number, when)) => {
                 self.open.remove(&number);
                 self.halted = Some(when);
+                self.submitter.record.note_halt();
                 self.inputs = None;
                 self.withdraw();
             }

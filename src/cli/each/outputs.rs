@@ -86,12 +86,15 @@ impl Outputs<'_> {
         change_many(self.to, course.put_aside, Body::Cancel);
         let is_over = match &outcome {
             Err(ResultsError::Output(error)) => error.kind() == io::ErrorKind::BrokenPipe,
-            other => other.is_ok(),
+            other => other.is_ok() && !self.collector.is_unsaved && course.halted.is_none_or(|code| code == exit::OK),
         };
         let is_whole = outcome.is_ok() && !self.collector.is_incomplete;
+        // A retry would leave out the inputs that were not started.
+        self.collector.can_retry &= course.halted.is_none();
+        self.collector.has_failure |= course.tally.failed > 0;
         let code = self.collector.conclude(outcome);
         match self.halt.filter(|_| is_whole) {
-            Some(halt) => (course.halted.unwrap_or_else(|| halt.code(course.tally, self.total)), true),
+            Some(halt) => (course.halted.unwrap_or_else(|| halt.code(course.tally, self.total)), is_over),
             None => (code, is_over),
         }
     }

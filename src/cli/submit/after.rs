@@ -1,19 +1,15 @@
-//! The client's part of `--after`: finds the master that has the predecessors, and marks a batch as open while its jobs
-//! are being submitted.
+//! The client's part of `--after`: finds the master that has the predecessors.
 
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mutirao_client::Client;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
-use mutirao_client::masters::AWAY;
 use mutirao_client::question::question;
 use mutirao_client::waiting::status_query;
 use mutirao_wire::{
-    Address, BatchName, BatchesAnswer, Body, ErrorCode, JobAnswer, JobId, JobRef, MAX_AFTER, MAX_DELAY, NamesQuery,
-    OPEN_PREFIX, ServiceName,
+    Address, BatchesAnswer, Body, ErrorCode, JobAnswer, JobId, JobRef, MAX_AFTER, NamesQuery, OPEN_PREFIX, ServiceName,
 };
 
 use crate::cli::batch::{jobs, total};
@@ -50,6 +46,14 @@ pub(crate) fn home_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, Str
     let mut sizes = Vec::new();
     for name in names {
         let batches = jobs::views(&talk, Some(name)).map_err(|error| error.to_string())?.found.1;
+        for gaps in batches.iter().map(|batch| &batch.gaps) {
+            let lacks = gaps.describe(name.as_str()).join("; ");
+            if !gaps.elsewhere.is_empty() || gaps.expired > 0 && gaps.open.is_empty() {
+                return Err(format!("nothing was submitted: {lacks}"));
+            } else if !lacks.is_empty() {
+                eprintln!("note: {lacks}");
+            }
+        }
         sizes.push(batches.first().map_or(1, |batch| total(&batch.counts)));
     }
     let mut masters = Vec::new();
@@ -64,8 +68,9 @@ pub(crate) fn home_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, Str
         }
     }
     for (nth, name) in names.iter().enumerate() {
-        if masters.iter().all(|(_, shares)| shares[nth].jobs == 0) {
-            if !Client::over(talk.another()).read(&open_key(name)).is_ok_and(|value| value.is_some()) {
+        if sizes[nth] > 0 && masters.iter().all(|(_, shares)| shares[nth].jobs == 0) {
+            // An earlier release does not list a batch that has only its mark.
+            if !Client::over(talk.another()).read(&format!("{OPEN_PREFIX}{name}")).is_ok_and(|value| value.is_some()) {
                 return Err(format!("--after {name}: there is no such job or batch{doubt}; nothing was submitted"));
             }
             // Its first job is still to come.
@@ -76,42 +81,4 @@ pub(crate) fn home_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, Str
     let home = masters.into_iter().min_by_key(|(_, shares)| shares.iter().map(|share| share.delayed).sum::<u64>());
     let apart = "the jobs that --after names are at several masters, and a job can wait only at one";
     home.map(|(master, _)| master).ok_or_else(|| format!("{apart}; submit them all with the same --to"))
-}
-
-fn open_key(batch: &BatchName) -> String {
-    format!("{OPEN_PREFIX}{batch}")
-}
-
-/// Batches that are being submitted. Jobs that wait for them stay held until [`OpenBatches::close`], also if this
-/// process is interrupted, because the same command then continues the batches.
-pub(crate) struct OpenBatches<'a> {
-    to: &'a ToArgs,
-    keys: Vec<String>,
-}
-
-impl<'a> OpenBatches<'a> {
-    /// Marks the batches. A refusal is no reason to keep their jobs back: a master of an older version refuses users.
-    pub(crate) fn begin<'n>(to: &'a ToArgs, batches: impl IntoIterator<Item = &'n ServiceName>) -> OpenBatches<'a> {
-        let mut client = Client::over(to.open());
-        let keys = batches.into_iter().map(open_key).take_while(|key| client.publish_for(key, "", MAX_DELAY).is_ok());
-        OpenBatches { to, keys: keys.collect() }
-    }
-
-    /// Says that no more jobs follow.
-    pub(crate) fn close(self) {
-        let mut client = Client::over(self.to.open());
-        let until = Instant::now() + AWAY;
-        for key in &self.keys {
-            let mut deleted = client.delete(key);
-            // The master may just be restarting.
-            while deleted.is_err() && Instant::now() < until {
-                sleep(Duration::from_millis(200));
-                deleted = client.delete(key);
-            }
-            if let Err(error) = deleted {
-                let advice = format!("jobs that wait for it stay held until `node value rm {key}`");
-                eprintln!("warning: cannot mark a batch as complete: {error}; {advice}");
-            }
-        }
-    }
 }

@@ -93,15 +93,13 @@ impl FileArgs {
         Saving { files: &self.output, dir: self.output_dir.as_deref(), inputs: None }
     }
 
-    /// Uploads the inputs of one job and names them in its options, if it has files. `master` then stays with the one
-    /// that has them. Returns the files of `--output` that are among the inputs.
-    pub(crate) fn upload(
-        &self,
-        master: &mut Connection,
-        params: &Json,
-        options: &mut JobOptions,
-    ) -> io::Result<Vec<PathBuf>> {
-        self.saving().check()?;
+    /// The paths of `--input` and `--output`.
+    pub(crate) fn paths(&self) -> Vec<PathBuf> {
+        [&self.input[..], &self.output].concat()
+    }
+
+    /// Finds the inputs of one job.
+    pub(crate) fn inputs(&self, master: &Connection, params: &Json) -> io::Result<Inputs> {
         let exclusions =
             self.exclude.exclusions(master.another(), self.output_dir.as_deref()).map_err(io::Error::other)?;
         let mut inputs = Inputs::find(&self.input, Naming::LastPart, &exclusions)?;
@@ -112,8 +110,24 @@ impl FileArgs {
         if is_named && matches!(params.as_str(), "null" | "{}") {
             inputs.give_params()?;
         }
+        Ok(inputs)
+    }
+
+    /// Whether a job with these inputs runs in a directory of its own.
+    pub(crate) fn are_sent(&self, inputs: &Inputs) -> bool {
+        !inputs.is_empty() || !self.input.is_empty() || self.saving().is_wanted()
+    }
+
+    /// Uploads the inputs of one job and names them in its options, if it has files. `master` then stays with the one
+    /// that has them. Returns the files of `--output` that are among the inputs.
+    pub(crate) fn upload(
+        &self,
+        inputs: Inputs,
+        master: &mut Connection,
+        options: &mut JobOptions,
+    ) -> io::Result<Vec<PathBuf>> {
         let among_inputs = self.output.iter().filter(|path| inputs.has(path)).cloned().collect();
-        if !inputs.is_empty() || !self.input.is_empty() || self.saving().is_wanted() {
+        if self.are_sent(&inputs) {
             inputs.send(master, options)?;
         }
         Ok(among_inputs)
@@ -126,7 +140,7 @@ impl Saving<'_> {
     }
 
     /// Finds wrong paths before the job runs.
-    fn check(&self) -> io::Result<()> {
+    pub(super) fn check(&self) -> io::Result<()> {
         let has_dir = |path: &Path| path.parent().is_some_and(|dir| Path::new(".").join(dir).is_dir());
         self.dir.map_or(Ok(()), |dir| fs::create_dir_all(dir).map_err(at(dir)))?;
         let wrong = self.files.iter().find(|path| path.is_dir() || !has_dir(path));

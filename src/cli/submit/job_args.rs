@@ -6,6 +6,7 @@ use clap::Args;
 use mutirao_batch::fields::{parse_batch, parse_checkpoint, parse_env, parse_name};
 use mutirao_cli_support::option_types::{JobTimeout, Span};
 use mutirao_client::ask::Conversation;
+use mutirao_client::batches::Keep;
 use mutirao_client::waiting::record_of;
 use mutirao_wire::time::exact_text;
 use mutirao_wire::{
@@ -13,11 +14,13 @@ use mutirao_wire::{
     QueueName, RecordsQuery, ServiceName, Submit, literal,
 };
 
+use super::update::Mode;
 use super::work::Target;
 use crate::cli::node_args::ToArgs;
 
 /// How jobs are scheduled, grouped and stored.
 #[derive(Args, Debug)]
+#[command(group = clap::ArgGroup::new("predecessors").multiple(true))]
 pub(crate) struct JobSettings {
     /// 0 to 9, higher first; each step counts as much as ten seconds of waiting [default: 4]
     #[arg(long, value_name = "0-9", value_parser = clap::value_parser!(u8).range(..=i64::from(MAX_PRIORITY)))]
@@ -53,6 +56,11 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
     batch: Option<BatchName>,
 
+    /// Make the batch what this command says: keep its unchanged jobs that have not failed, run the others, and remove
+    /// the rest
+    #[arg(long, requires = "batch")]
+    pub(crate) update: bool,
+
     /// Give the commands this variable, without =VALUE as it is set here; can be repeated. It is stored with the job
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
     pub(crate) env: Vec<(String, String)>,
@@ -71,11 +79,15 @@ pub(crate) struct JobSettings {
 
     /// Hold the jobs until this job, or all jobs of this batch, have ended OK, and give them their outputs; can be
     /// repeated
-    #[arg(long, value_name = "JOB|BATCH", value_parser = parse_name)]
+    #[arg(long, value_name = "JOB|BATCH", value_parser = parse_predecessor, group = "predecessors")]
     after: Vec<ServiceName>,
 
+    /// Like --after, but these jobs may end in any way; after/NAME.failed lists those that are not OK
+    #[arg(long, value_name = "JOB|BATCH", value_parser = parse_predecessor, group = "predecessors")]
+    after_any: Vec<ServiceName>,
+
     /// Give the jobs only these files of those that --after names: a path, or a pattern with * and **; can be repeated
-    #[arg(long, value_name = "PATTERN", requires = "after")]
+    #[arg(long, value_name = "PATTERN", requires = "predecessors")]
     pub(crate) take: Vec<String>,
 
     #[command(flatten)]
@@ -85,13 +97,27 @@ pub(crate) struct JobSettings {
 impl JobSettings {
     /// Lets a command with `--after` begin at the master that has the predecessors.
     pub(crate) fn go_to_predecessors(&self, to: &mut ToArgs) -> Result<(), String> {
-        if !self.after.is_empty() {
-            to.to = super::after::home_of(to, &self.after)?;
+        if let Some(after) = self.options().after {
+            to.to = super::after::home_of(to, &after.names)?;
         }
         if !self.take.is_empty() && mutirao_client::files::has_only_plain_files(&to.open_at(&to.to)) {
             return Err(format!("{} runs an earlier release, which would ignore --take; nothing was submitted", to.to));
         }
         Ok(())
+    }
+
+    /// What `--update` and `--again` mean for the earlier jobs of the batch. Warns if edits would go unnoticed.
+    pub(crate) fn mode(&self, again: bool, has_inputs: bool) -> Mode {
+        if !self.update {
+            return Mode::Add;
+        }
+        if !has_inputs && !again {
+            eprintln!(
+                "warning: --update cannot see changes of files outside --input; name scripts and data with --input, or \
+                 add --again to run all jobs"
+            );
+        }
+        Mode::Update(if again { Keep::Nothing } else { Keep::Good })
     }
 
     /// Finds a wrong pattern of `--take` before any job is sent.
@@ -114,7 +140,8 @@ impl JobSettings {
     pub(crate) fn options(&self) -> JobOptions {
         let batch = self.batch.clone();
         let queue = self.queue.clone();
-        let mut after = After::of(self.after.iter().cloned());
+        let any = self.after_any.iter().filter(|name| !self.after.contains(name));
+        let mut after = After::with_any(self.after.iter().cloned(), any.cloned());
         after.iter_mut().for_each(|after| after.take.clone_from(&self.take));
         literal!(JobOptions {
             batch,
@@ -146,6 +173,37 @@ pub(crate) fn note_time_limit(master: &mut dyn Conversation, job: &JobId) {
         None => "the master's default, normally 10 min".to_owned(),
     };
     eprintln!("note: the time limit of a command is {limit}; --job-timeout sets another, or none");
+}
+
+/// Whether this is the word that `node submit` prints behind the id of a job.
+fn is_status(word: &str) -> bool {
+    mutirao_wire::JobStatus::ALL.iter().any(|status| status.as_str() == word.trim_end_matches([':', ',']))
+}
+
+/// A name, or the line that `node submit` has printed about a job.
+fn parse_predecessor(text: &str) -> Result<ServiceName, &'static str> {
+    let mut words = text.split_whitespace();
+    parse_name(words.next().filter(|_| words.next().is_some_and(is_status)).unwrap_or(text))
+}
+
+/// Drops the status that `--after $(node submit ...)` without quotes puts behind the id.
+pub(crate) fn without_statuses(mut words: Vec<std::ffi::OsString>) -> Vec<std::ffi::OsString> {
+    let mut at = 2;
+    while words.get(at).is_some_and(|word| word != "--") {
+        let [option, id, status] = [at - 2, at - 1, at].map(|at| words[at].to_string_lossy());
+        let is_after = matches!(&*option, "--after" | "--after-any") || id.starts_with("--after");
+        if is_after && id.ends_with(|last: char| last.is_ascii_digit()) && is_status(&status) {
+            // A remark may follow. The usual ones end with one of these words.
+            let is_last = |word: &&std::ffi::OsString| ["OK", "ended", "key"].iter().any(|last| *word == last);
+            let mut remark = words[at..].iter().take_while(|word| !word.to_string_lossy().starts_with('-'));
+            let length = if status.ends_with([':', ',']) { remark.position(|word| is_last(&word)) } else { Some(0) };
+            if let Some(length) = length {
+                words.drain(at..=at + length);
+            }
+        }
+        at += 1;
+    }
+    words
 }
 
 /// Checks the patterns of `--take` for one job.

@@ -15,21 +15,24 @@ use mutirao_batch::exchange::Exchange;
 use mutirao_batch::fields::new_key;
 use mutirao_batch::job_file::{Copying, Place, Reader, Settings};
 use mutirao_batch::pipeline::Pipeline;
+use mutirao_batch::record::Record;
 use mutirao_batch::results::{Awaited, ResultsError, Tally, results, row, rows};
 use mutirao_batch::shelf::Backlog;
 use mutirao_batch::submitter::{Submitter, Verdict};
+use mutirao_client::batches::Identity;
 use mutirao_client::files::inputs::{Inputs, Naming};
 use mutirao_client::waiting::nobody_offers;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::files::RESULT_IN_FILE;
 use mutirao_wire::text::{Decoder, printable};
 use mutirao_wire::time::age_text;
-use mutirao_wire::{BatchName, Json, MAX_SERVICES};
+use mutirao_wire::{BatchName, JobOptions, Json, MAX_SERVICES, Submit, batch, checkpoint};
 
 use super::SubmitArgs;
-use super::after::OpenBatches;
 use super::job_args::note_time_limit;
 use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
+use super::twice::WrittenTwice;
+use super::update::{Run, note_earlier_jobs};
 use super::work::WaitLimit;
 use crate::cli::exit;
 use crate::cli::output::command_output::left_out;
@@ -55,20 +58,25 @@ struct Survey {
 }
 
 /// Checks every line. Without `skip_bad` it stops at a line that is too long, which may have no end.
-fn check(text: impl Read, settings: &Settings<'_>, skip_bad: bool) -> io::Result<Survey> {
+fn check(
+    text: impl Read,
+    settings: &Settings<'_>,
+    skip_bad: bool,
+    mut review: impl FnMut(&Submit, &mut JobOptions) -> Result<(), String>,
+) -> io::Result<Survey> {
     let mut survey = Survey::default();
     let mut kinds = SortedSet::new();
     let mut reader = Reader::new(text);
     while (skip_bad || !reader.is_in_long_line)
-        && let Some(checked) = reader.next_job(settings)?
+        && let Some(checked) = reader.next_job_with(settings, &mut review)?
     {
         match checked {
             Ok((job, kind)) => {
                 if kinds.len() < MAX_SERVICES && kinds.insert(kind) {
                     survey.firsts.push(job.about.place);
                 }
-                let newest = job.newer_option.filter(|option| *option == mutirao_wire::checkpoint::OPTIONS);
-                survey.newer_option = newest.or(survey.newer_option).or(job.newer_option);
+                let newness = |option: &&str| [checkpoint::OPTIONS, batch::OPTIONS].iter().position(|it| it == option);
+                survey.newer_option = job.newer_option.into_iter().chain(survey.newer_option).max_by_key(newness);
                 survey.total += 1;
             }
             Err((line, what)) => survey.bad.add(line, what),
@@ -89,7 +97,16 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
     let mut options = args.job.options();
     let mut text = Copying::new(Decoder::new(source));
     let settings = Settings { run: &new_key(), defaults: &defaults, options: &options, env };
-    let Survey { total, bad, newer_option, firsts, batches } = match check(&mut text, &settings, args.skip_bad) {
+    let twice = WrittenTwice::find(&args.to, &options, &args.files.paths());
+    let named = options.batch.clone();
+    let review = |submit: &Submit, options: &mut JobOptions| {
+        if args.job.update && (submit.key.is_some() || options.batch != named) {
+            return Err("with --update, a job can have neither a `KEY` nor another `BATCH`".to_owned());
+        }
+        twice.check(&submit.params)
+    };
+    let Survey { total, bad, newer_option, firsts, batches } = match check(&mut text, &settings, args.skip_bad, review)
+    {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             return Ok(exit::error(exit::USAGE, format!("{}; nothing was sent", unread(error))));
         }
@@ -108,10 +125,15 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
     if !env.is_empty() {
         work.extend(format!("{env:?}").bytes());
     }
-    if !files.is_empty() {
-        work.extend(files.root().to_string().bytes());
+    if args.job.update && total == 0 {
+        return Ok(exit::error(exit::USAGE, super::update::NO_JOBS));
     }
-    let record = submitting::record(&args.to, &work, args.again);
+    let content = if files.is_empty() { String::new() } else { files.digest() };
+    // In the record of an earlier release, the times of the files count too.
+    let with_times = [&work, files.root().to_string().as_bytes()].concat();
+    let work =
+        if submitting::has_record(&args.to, &with_times) { with_times } else { [&work, content.as_bytes()].concat() };
+    let record = if args.job.update { Record::unkept() } else { submitting::record(&args.to, &work, args.again) };
     let before = record.count.min(total);
     let age = age_text(record.age);
     if total == 0 && bad.count == 0 {
@@ -127,44 +149,75 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
             total - before
         );
     }
-    let mut master = args.to.open();
+    let mut master = if before < total { choose_master(&args.to, &record, newer_option)? } else { args.to.open() };
+    let mut batch = Run::new(args.job.mode(args.again, !args.files.input.is_empty()), &mut master, &options, &record)?;
+    let mut reader = Reader::new(text);
+    let mut places = 1..;
+    // The next job, and the earlier one that is kept in its place.
+    let mut next = |reader: &mut Reader<_>, settings: &Settings<'_>, batch: &mut Run| {
+        let mut kept = None;
+        let checked = reader.next_job_with(settings, &mut |submit, options| {
+            review(submit, options)?;
+            if let Some(place) = places.next().filter(|_| args.job.update) {
+                options.set_place(place);
+            }
+            if options.batch.is_some() {
+                kept = batch.find(Identity::of(submit, options, submit.params.as_str(), &content), options);
+            }
+            Ok(())
+        });
+        checked.map(|checked| checked.map(|checked| (checked, kept))).map_err(unread)
+    };
+    if args.dry_run {
+        batch.compare(&options, None)?;
+        while next(&mut reader, &settings, &mut batch)?.is_some() {}
+        return Ok(batch.print_plan(args.json));
+    }
     let mut hold = None;
     if before < total {
-        master = choose_master(&args.to, &record, newer_option)?;
         hold = files.share(&record.run, &mut master, &mut options)?;
         // Directories among the inputs are a newer option, too.
         master.require(newer_option.or(options.newer_option(&defaults(&"shell".parse()?))))?;
     }
 
-    let open = OpenBatches::begin(&args.to, &batches);
+    let batches = Vec::from_iter(batches);
+    if !args.job.update && record.masters.is_empty() {
+        batches.iter().for_each(|name| note_earlier_jobs(&master, name));
+    }
+    batch.mark(&master, &batches, &record, Some(total))?;
     let bar = &progress_bar(total);
     let rest = if args.wait.is_some() { REST_AND_WAIT } else { REST };
-    let watch = Watch::start(Some(total), rest.to_owned(), &record, bar)?;
+    let watch = Watch::start(Some(total), rest.to_owned(), &record, bar, batch.open.share())?;
+    batch.compare(&options, args.wait.map(|wait| wait.0))?;
     let run = record.run.clone();
     let settings = Settings { run: &run, defaults: &defaults, options: &options, env };
     // With `--wait`, standard output is reserved for the results.
     let exchange = Exchange::new(0, &master, args.json && args.wait.is_none());
     let mut submitter = Submitter::new(exchange, record, GIVE_UP);
-    submitter.is_pinned = hold.is_some() || options.after.is_some();
-    let mut reader = Reader::new(text);
+    submitter.is_pinned = hold.is_some() || options.after.is_some() || args.job.update;
     let accepted = Backlog::default();
     let mut refused = Problems::default();
     let mut unsure = 0;
     let send = || -> Result<(), Box<dyn Error>> {
+        // The marks must not outlive the submitting.
+        let mut batch = batch;
         loop {
             while submitter.has_room()
-                && let Some(checked) = reader.next_job(&settings).map_err(unread)?
+                && let Some((checked, kept)) = next(&mut reader, &settings, &mut batch)?
             {
                 let Ok((job, _)) = checked else { continue };
-                submitter.add(job)?;
+                match kept {
+                    Some(id) => submitter.keep(id, job.about),
+                    None => submitter.add(job)?,
+                }
             }
+            batch.flush()?;
             if submitter.is_idle() {
                 let missing = total - submitter.added;
                 return if missing == 0 {
-                    if refused.count == 0 {
-                        open.close();
-                    }
-                    Ok(())
+                    // A run of which nothing was accepted leaves its batch as it was.
+                    let is_void = refused.count == total && unsure == 0 && !args.job.update;
+                    if refused.count == 0 || is_void { batch.finish(0) } else { Ok(()) }
                 } else {
                     Err(format!("{missing} jobs are too long with --input").into())
                 };
@@ -247,12 +300,14 @@ fn wait_for(
     let until = wait.0.map(|wait| Instant::now() + wait);
     let mut told = Instant::now();
     let mut cut = 0;
+    let mut seen = Tally::default();
     let tally = results(accepted, Exchange::patient(&args.to.open()), until, &mut |jobs, tally| {
         for job in jobs.iter().filter(|job| job.result.is_some_and(is_cut)) {
             cut += 1;
             let id = printable(job.id.as_str());
             bar.suspend(|| eprintln!("line {}: the result of job {id} has only a part of its output", job.about.place));
         }
+        seen = tally;
         let Tally { ok, failed, .. } = tally;
         if bar.is_hidden() && told.elapsed() >= TOLD_EVERY {
             told = Instant::now();
@@ -260,11 +315,18 @@ fn wait_for(
         }
         bar.set_position((ok + failed) as u64);
         bar.suspend(|| io::stdout().write_all(&rows(jobs)).and_then(|()| io::stdout().flush()))
-    })?;
-    Ok((tally, cut))
+    });
+    match tally {
+        // A closed pipe is no error, but it does not undo a failure.
+        Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe && seen.failed + cut > 0 => {
+            Ok((seen, cut))
+        }
+        tally => Ok((tally?, cut)),
+    }
 }
 
-fn is_cut(result: &Json) -> bool {
+/// Whether a result has only a part of what its job has printed or returned.
+pub(crate) fn is_cut(result: &Json) -> bool {
     result.as_str() == RESULT_IN_FILE || left_out(result).is_some()
 }
 

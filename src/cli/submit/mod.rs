@@ -6,18 +6,25 @@ pub(super) mod job_args;
 pub(super) mod job_file;
 pub(super) mod needs_args;
 pub(super) mod submitting;
+pub(super) mod twice;
+pub(super) mod update;
 pub(super) mod work;
 
+use std::error::Error;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_batch::fields::{add_env, keeping_output, new_key, parse_key};
+use mutirao_batch::record::Record;
 use mutirao_client::ask::{self, AskError, Conversation, Reply, follow};
+use mutirao_client::batches::Identity;
+use mutirao_client::connection::Connection;
 use mutirao_client::failover::go_to_key;
-use mutirao_client::waiting::{OnAccepted, Waiting, nobody_offers};
-use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch};
+use mutirao_client::waiting::{OnAccepted, Waiting, nobody_offers, record_of};
+use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, JobRef, Json, Submit, Watch};
 
 use super::job::job_output::OutputWriter;
 use crate::cli::exit;
@@ -26,11 +33,14 @@ use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
 use files::FileArgs;
 use job_args::{JobSettings, note_time_limit};
+use twice::WrittenTwice;
+use update::{Run, note_earlier_jobs};
 use work::{Target, WaitLimit, command_params, parse_json};
 
 /// Options of `node submit`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
+#[command(group = clap::ArgGroup::new("repeatable").args(["file", "update"]).multiple(true))]
 pub(crate) struct SubmitArgs {
     /// Service and method to run; a service alone means its method run
     #[arg(value_name = "SERVICE.METHOD", required_unless_present = "file")]
@@ -49,14 +59,19 @@ pub(crate) struct SubmitArgs {
 
     /// Submit one job for each line of this file, - for standard input: {"SERVICE":..,"METHOD":..,"PARAMS":..}, and
     /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS,
-    /// MEMORY, NEEDS, AFTER, CHECKPOINT and STOP_WITHIN_MS to override the options.
+    /// MEMORY, NEEDS, AFTER, AFTER_ANY, CHECKPOINT and STOP_WITHIN_MS to override the options.
     /// All lines are checked before the first job is sent
     #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "key", "follow"])]
     pub(crate) file: Option<PathBuf>,
 
-    /// Submit every job of the file, including those that an interrupted run has already submitted
-    #[arg(long, requires = "file")]
+    /// Submit every job of the file, including those that an interrupted run has already submitted; with
+    /// --update, keep no job
+    #[arg(long, requires = "repeatable")]
     pub(crate) again: bool,
+
+    /// Only say what --update would keep, run and remove
+    #[arg(long, requires = "update")]
+    pub(crate) dry_run: bool,
 
     /// Skip invalid lines of the file and submit the others
     #[arg(long, conflicts_with = "target")]
@@ -66,7 +81,7 @@ pub(crate) struct SubmitArgs {
     pub(crate) job: JobSettings,
 
     /// Idempotency key: jobs with the same key are submitted only once [default: a new key]
-    #[arg(long, value_name = "KEY", value_parser = parse_key)]
+    #[arg(long, value_name = "KEY", value_parser = parse_key, conflicts_with = "update")]
     pub(crate) key: Option<String>,
 
     /// Wait until the job, or all jobs of the file, have ended, or for this long, and print the results
@@ -126,7 +141,7 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
     if let Some(file) = &args.file {
         return job_file::submit(args, file).unwrap_or_else(|error| exit::error(exit::FAILURE, error));
     }
-    let submit = match args.submit() {
+    let mut submit = match args.submit() {
         Ok(submit) => submit,
         Err(what) => return exit::error(exit::USAGE, what),
     };
@@ -143,8 +158,9 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
         eprintln!("note: {away} does not answer, so it is not known whether it has a job with this key");
     }
     let mut options = args.job.options();
-    let among_inputs = match args.files.upload(&mut master, &submit.params, &mut options) {
-        Ok(among_inputs) => among_inputs,
+    let among_inputs = match prepare(args, &mut master, &mut submit, &mut options) {
+        Ok(ControlFlow::Continue(among_inputs)) => among_inputs,
+        Ok(ControlFlow::Break(code)) => return code,
         Err(error) => return exit::error(exit::FAILURE, error),
     };
     let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving() };
@@ -190,6 +206,49 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
     }
     .with_faults(faults)
     .print()
+}
+
+/// Uploads the inputs of the job, and makes room for it in its batch. Continues with the files of `--output` that are
+/// among the inputs, or breaks with the exit code of a dry run.
+fn prepare(
+    args: &SubmitArgs,
+    master: &mut Connection,
+    submit: &mut Submit,
+    options: &mut JobOptions,
+) -> Result<ControlFlow<u8, Vec<PathBuf>>, Box<dyn Error>> {
+    if !args.dry_run {
+        args.files.saving().check()?;
+        WrittenTwice::find(&args.to, options, &args.files.paths()).check(&submit.params)?;
+    }
+    let inputs = args.files.inputs(master, &submit.params)?;
+    let Some(batch) = options.batch.clone() else {
+        return Ok(ControlFlow::Continue(args.files.upload(inputs, master, options)?));
+    };
+    let has_directory = args.files.are_sent(&inputs) || options.after.is_some();
+    let identity = Identity::of(submit, options, "", &if has_directory { inputs.digest() } else { String::new() });
+    let record = Record::unkept();
+    let mut run = Run::new(args.job.mode(args.again, !args.files.input.is_empty()), master, options, &record)?;
+    if args.dry_run {
+        run.compare(options, None)?;
+        run.find(identity, options);
+        return Ok(ControlFlow::Break(run.print_plan(args.json)));
+    }
+    if args.job.update {
+        run.mark(master, &[batch], &record, Some(1))?;
+        run.compare(options, args.time_limit())?;
+    } else if args.key.is_none() {
+        note_earlier_jobs(master, &batch);
+    }
+    let kept = run.find(identity, options);
+    if let Some(id) = &kept {
+        // With the key of the kept job, the master answers about that one instead of making another.
+        master.find(&JobRef::Id(id.clone()));
+        let key = record_of(master, id, Default::default()).and_then(|record| record.key);
+        submit.key = Some(key.ok_or_else(|| format!("cannot read the kept job {id}; run the command again"))?);
+    }
+    let among_inputs = args.files.upload(inputs, master, options)?;
+    run.finish(usize::from(kept.is_none()))?;
+    Ok(ControlFlow::Continue(among_inputs))
 }
 
 impl SubmitArgs {

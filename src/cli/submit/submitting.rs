@@ -1,6 +1,7 @@
 //! What `node each` and `node submit --file` share while they submit: the record by which the same command continues,
 //! the choice of the master, and what the user is told about a wait, an interruption and refused jobs.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -14,6 +15,7 @@ use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use mutirao_batch::record::Record;
 use mutirao_batch::submitter::Submitter;
 use mutirao_cli_support::interrupts::interrupts;
+use mutirao_client::batches::OpenBatches;
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::ask_about;
 use mutirao_client::waiting::status_query;
@@ -45,12 +47,27 @@ const TOUCH_EVERY: Duration = Duration::from_secs(60);
 /// Opens the record of an interrupted run of the same `work`, unless all is to run `again`. A run whose last job was
 /// cancelled is not continued. If no master knows that job any more, all jobs are sent with their old keys.
 pub(crate) fn record(to: &ToArgs, work: &[u8], again: bool) -> Record {
-    let open = || {
-        let mut record = Record::open(&default_base().map_err(io::Error::other)?, &to.to, work)?;
+    record_where(to, work, again, &mut |_| true)
+}
+
+/// Whether a run of this work was interrupted.
+pub(crate) fn has_record(to: &ToArgs, work: &[u8]) -> bool {
+    default_base().is_ok_and(|base| Record::exists(&base, &to.to, work))
+}
+
+/// Like [`record`], with the `fits` of [`Record::open_where`].
+pub(crate) fn record_where(
+    to: &ToArgs,
+    work: &[u8],
+    again: bool,
+    fits: &mut dyn FnMut(&HashSet<u64>) -> bool,
+) -> Record {
+    let mut open = || {
+        let mut record = Record::open_where(&default_base().map_err(io::Error::other)?, &to.to, work, fits)?;
         let last = record.last.take().filter(|_| !again).map(JobRef::Id);
         let is_cancelled = |body: &Body| matches!(body, Body::JobAnswer(it) if it.job.status == JobStatus::Cancelled);
         match last.map(|last| ask_about(&mut to.open(), &last, &status_query(last.clone(), None))) {
-            Some(Ok(reply)) if is_cancelled(&reply.message.body) => record.begin_anew()?,
+            Some(Ok(reply)) if is_cancelled(&reply.message.body) && !record.was_halted => record.begin_anew()?,
             Some(Err(error)) if error.is_code(&ErrorCode::NotFound) && !error.retry() => record.forget_jobs()?,
             None if again => record.begin_anew()?,
             _ => {}
@@ -135,12 +152,13 @@ pub(crate) struct Watch(Arc<Mutex<Progress>>);
 
 impl Watch {
     /// Watches for the rest of the process. `total` is the number of jobs if that is known, and `rest` says how to
-    /// continue.
+    /// continue. `open` is dropped at an interruption.
     pub(crate) fn start(
         total: Option<usize>,
         rest: String,
         record: &Record,
         bar: &ProgressBar,
+        open: OpenBatches,
     ) -> Result<Watch, String> {
         let watch = Watch(Arc::new(Mutex::new(Progress { total, rest, ..Progress::default() })));
         let unstarted = |error| format!("cannot start a thread: {error}");
@@ -155,6 +173,7 @@ impl Watch {
             }
             let line_break = if io::stderr().is_terminal() { "\n" } else { "" };
             eprintln!("{line_break}interrupted: {}", seen.unfinished());
+            drop(open);
             process::exit(exit::INTERRUPTED.into());
         };
         thread::Builder::new().name("interrupt".to_owned()).spawn(await_interrupt).map_err(unstarted)?;

@@ -24,6 +24,8 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("JOBS", "", "aclou"),
     ("RECORDS", "", "aclou"),
     ("BATCHES", "", "aclou"),
+    ("BATCH", r#","NAME":"b""#, "aclou"),
+    ("BATCH", r#","NAME":"none","ACTION":"REMOVE""#, "aclou"),
     ("QUEUES", "", "aclou"),
     ("WORKERS", "", "aclo"),
     ("STATS", "", "aclo"),

@@ -196,8 +196,14 @@ fn nobody_gets_outputs_that_its_token_does_not_let_it_read() {
     }
     bob.node("each --batch b --detach echo ::: bob");
     assert_eq!(bob.node("submit --after b --wait shell.run -- cat after/b.stdout"), "bob\n");
+    bob.node("each --batch b --update echo ::: new");
+    assert_eq!(bob.node("submit --after-any b --wait shell.run -- cat after/b.stdout after/b.failed"), "new\n");
+    bob.fails("batch rm ana__b", "no batch");
+    bob.node("batch rm b");
+    assert_eq!(ana.node("batch results b --wait"), "ana\n");
 
     let without_commands = desk("eve", "--role client");
+    without_commands.fails("batch rm ana__b", "does not allow `shell.run`");
     without_commands.fails(&format!("submit --after {of_ana} sleep"), "does not allow `shell.run`");
     without_commands
         .fails(r#"submit --after ana__b --wait sleep '{"ms":1}'"#, "may not read the outputs of `shell.run`");

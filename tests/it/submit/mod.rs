@@ -14,6 +14,10 @@ mod needs;
 #[cfg(unix)]
 mod own_files;
 #[cfg(unix)]
+mod pipeline;
+#[cfg(unix)]
 mod store;
 #[cfg(unix)]
 mod trees;
+#[cfg(unix)]
+mod update;

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use mutirao_auth::{Challenge, Side, marked_nonce, unauthorized, unsigned};
 use mutirao_wire as wire;
-use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token, checkpoint};
+use mutirao_wire::{Address, Auth, Body, ErrorAnswer, Message, NEWER_JOBS, Token, batch, checkpoint};
 
 use super::{Connection, ConnectionError};
 use crate::ask::{is_denial, refusal};
@@ -18,7 +18,11 @@ const OTHER_SECRET: &str = "the token was made with a secret that it does not ha
 
 impl super::Link {
     fn obeys(&self, option: &str) -> bool {
-        if option == checkpoint::OPTIONS { self.has_checkpoints } else { self.is_newer }
+        match option {
+            batch::OPTIONS => self.has_batch_records,
+            checkpoint::OPTIONS => self.has_checkpoints,
+            _ => self.is_newer,
+        }
     }
 }
 
@@ -113,6 +117,7 @@ impl Connection {
                 if let Some(link) = &mut self.link {
                     link.is_newer = is_newer;
                     link.has_checkpoints = hello.dialects.iter().any(|word| word == checkpoint::MARK);
+                    link.has_batch_records = hello.dialects.iter().any(|word| word == batch::MARK);
                 }
                 self.masters.greeted(&self.address, &hello)
             }

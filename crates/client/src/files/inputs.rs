@@ -117,6 +117,11 @@ impl Inputs {
         *self.root.get_or_insert_with(|| listing::write(&self.scan.tree, &mut self.scan.local.listings))
     }
 
+    /// Like [`Inputs::root`], but the times of files do not count.
+    pub fn digest(&self) -> String {
+        self.scan.tree.digest()
+    }
+
     /// Whether this file is one of them.
     pub fn has(&self, path: &Path) -> bool {
         let Some(stamp) = path.metadata().ok().filter(fs::Metadata::is_file).map(|it| Stamp::of(&it)) else {

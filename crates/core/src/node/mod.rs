@@ -11,6 +11,7 @@
 mod apps;
 mod arrivals;
 mod availability;
+mod batches;
 mod bursts;
 mod calls;
 mod comm;
@@ -170,6 +171,7 @@ machines::node! {
         /// Datagrams of gossip to send. `None` without UDP.
         packets: Option<VecDeque<(std::net::SocketAddr, mutirao_wire::gossip::Packet)>>,
         value_clients: values::Clients,
+        batch_work: batches::BatchWork,
         drains: drains::Drains,
         maintenance: maintenance::Maintenance,
         settings: settings::Settings,
@@ -511,6 +513,7 @@ impl Node {
         self.carry_out_effects(now);
         for _ in 0..machines::ROUNDS {
             self.copier().step_copies(now);
+            self.batches().follow(now);
             self.assignments.may_assign |= self.queue.open_gates(now);
             self.jobs().dispatch(now);
             self.jobs().share_slots(now);

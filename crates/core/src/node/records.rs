@@ -1,5 +1,5 @@
-//! Answers JOBS, RECORDS, BATCHES, QUEUES and TIMELINE, and passes the shares of queues and the open batches from the
-//! shared values to the queue.
+//! Answers JOBS, RECORDS, BATCHES, QUEUES and TIMELINE, and passes the shares of queues from the shared values to the
+//! queue.
 
 use std::ops::Bound;
 
@@ -8,21 +8,26 @@ use mutirao_state_machine::links::Reply;
 use mutirao_wire::time::Time;
 use mutirao_wire::timeline::TimelineQuery;
 use mutirao_wire::{
-    Body, ErrorAnswer, ErrorCode, JobId, JobsAnswer, JobsQuery, OPEN_PREFIX, RecordsAnswer, RecordsQuery, SHARE_PREFIX,
-    ServerId, ServiceName, Share, quote,
+    Body, ErrorAnswer, ErrorCode, JobId, JobsAnswer, JobsQuery, RecordsAnswer, RecordsQuery, SHARE_PREFIX, ServerId,
+    ServiceName, Share, quote,
 };
 
 use super::subjects::{Jobs, Waits};
 
 impl Jobs<'_> {
     pub(super) fn records_request(&mut self, reply: &Reply, request: &Body, now: Time) {
-        let after = if let Body::Records(query) = request { query.after.as_ref() } else { None };
+        let after = match request {
+            Body::Records(query) => query.after.as_ref(),
+            Body::Batch(query) => query.after.as_ref(),
+            _ => None,
+        };
         if let Some(error) = self.cannot_list(request.task(), after) {
             return self.comm.reply_error(reply, error);
         }
         let answer = match request {
             Body::Records(query) => Body::RecordsAnswer(Box::new(self.records(query, now))),
             Body::Batches(query) => Body::BatchesAnswer(Box::new(self.queue.batches(query, now))),
+            Body::Batch(query) => Body::BatchAnswer(Box::new(self.queue.batch(query))),
             Body::Queues(query) => Body::QueuesAnswer(Box::new(self.queue.queues(query))),
             _ => unreachable!("only requests for records are routed here"),
         };
@@ -72,9 +77,6 @@ impl Jobs<'_> {
             .take(MAX_SHARES)
             .filter_map(|(name, record)| Some((ServiceName::new(name)?, Share::parse(record.value.as_ref()?)?)));
         self.queue.set_shares(shares);
-        let keys = values.table().live().range::<str, _>((Bound::Included(OPEN_PREFIX), Bound::Unbounded));
-        let open = keys.map_while(|(key, _)| key.strip_prefix(OPEN_PREFIX));
-        self.queue.set_open_batches(open.filter_map(ServiceName::new));
         self.assignments.may_assign = true;
     }
 }

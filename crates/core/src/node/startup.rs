@@ -15,13 +15,14 @@ use mutirao_queue::history::History;
 use mutirao_state_machine::masters::Occupant;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{Config, ConfigError, Identity, Lineage, LoadConfig, StoredGroup, StoredJob};
+use mutirao_wire::batch::{Gaps, OpenMark, marked_batch};
 use mutirao_wire::favours::Favours;
 use mutirao_wire::gossip::{Bits, Profile};
 use mutirao_wire::needs::Stock;
 use mutirao_wire::shared::Entry;
 use mutirao_wire::slots::{Hello, KeptGuest, Side};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Address, MAX_NAME_BYTES, OPEN_PREFIX, Role, ServiceName};
+use mutirao_wire::{Address, MAX_NAME_BYTES, Role};
 
 use super::Node;
 
@@ -198,8 +199,12 @@ impl Startup {
         node.registry.restore_occupants(self.occupants);
         // Held jobs are examined before the shared values have started, which then say which of these marks still
         // count.
-        let marks = self.values.iter().flatten().filter_map(|(_, entry)| entry.key.strip_prefix(OPEN_PREFIX));
-        node.queue.set_open_batches(marks.filter_map(ServiceName::new));
+        for name in self.values.iter().flatten().filter_map(|(_, entry)| marked_batch(&entry.key)) {
+            let mut marks = Gaps::default();
+            marks.open.push(OpenMark::default());
+            node.queue.set_marks(&name, marks);
+            node.batch_work.unread.insert(name);
+        }
         node.maintenance.grace = self.stop_grace;
         node.permits.instance_session = self.instance_session;
         if let Some((worker, stock)) = node.worker.as_mut().zip(self.stock) {
@@ -359,6 +364,7 @@ impl Node {
         }
         self.values = Some(Box::new(values));
         self.jobs().read_shares();
+        self.batches().read_marks();
         self.operator().read_marks(now);
         self.value_requests().check_value_sources();
     }

@@ -124,7 +124,7 @@ impl Figures<'_> {
             dialects: Dialect::ALL
                 .iter()
                 .map(|it| it.as_str())
-                .chain(["2026-2", NEWER_JOBS, mutirao_wire::checkpoint::MARK])
+                .chain(["2026-2", NEWER_JOBS, mutirao_wire::checkpoint::MARK, mutirao_wire::batch::MARK])
                 .map(str::to_owned)
                 .collect(),
             line_bytes: MAX_LINE_BYTES as u64,

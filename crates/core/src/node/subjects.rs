@@ -204,6 +204,11 @@ subjects! {
             reads: own;
             changes: comm, ignored;
         }
+        /// Changes batches, and keeps their marks among the shared values.
+        Batches as batches {
+            reads: own, gossip;
+            changes: comm, queue, values, value_clients, batch_work;
+        }
         /// Serves the clients of the shared values.
         ValueRequests as value_requests {
             reads: own, registry, gossip, group;

@@ -8,14 +8,14 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use mutirao_peers::values::{Refusal, Table, Values};
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::shared::{
     Change, Entry, KeyPage, Keys, MAX_TTL, MAX_VALUE_BYTES, PIECE_BYTES, Publish, Published, is_valid_key,
 };
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ControlAnswer, ErrorAnswer, ErrorCode, MAX_QUOTE, quote};
+use mutirao_wire::{Body, ControlAnswer, ErrorAnswer, ErrorCode, MAX_QUOTE, OPEN_PREFIX, quote};
 
 use super::comm::stopping;
 use super::subjects::ValueRequests;
@@ -34,7 +34,10 @@ const UPLOAD_PAUSE: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct Clients {
     /// Who waits for each write that is not durable yet, in their order. A drain brings its own answer.
-    writers: VecDeque<(Reply, Option<Box<ControlAnswer>>)>,
+    writers: VecDeque<(Option<Reply>, Option<Box<ControlAnswer>>)>,
+    /// The keys of the writes among them that this node has made itself.
+    pub(super) own_writes: SortedSet<String>,
+    pub(super) has_own_write_failed: bool,
     /// For each link among them: the number of its writes, and its later requests.
     writing: SortedMap<LinkId, (usize, Vec<(Reply, Body)>)>,
     held: usize,
@@ -119,6 +122,11 @@ impl ValueRequests<'_> {
     pub(super) fn answer_writers(&mut self, result: &Result<(), String>, now: Time) {
         for record in self.values.as_mut().map(|values| values.stored(result.is_ok(), now)).unwrap_or_default() {
             let (reply, control) = self.value_clients.writers.pop_front().expect("each write has a writer");
+            let Some(reply) = reply else {
+                self.value_clients.own_writes.remove(&*record.key);
+                self.value_clients.has_own_write_failed |= result.is_err();
+                continue;
+            };
             if let Some(answer) = control {
                 self.comm.answer_control(&reply, answer, result.as_ref().err());
             } else if let Err(reason) = result {
@@ -228,14 +236,35 @@ impl Clients {
             }
             value = Some(bytes.into());
         }
+        // Deleting `mutirao.open:NAME` ends the marks of all who submit that batch.
+        if value.is_none() && key.starts_with(OPEN_PREFIX) {
+            for mark in keys_below(values.table(), &key) {
+                self.write_own(values, &mark, None, None, now)?;
+            }
+        }
         values.publish_among(is_lease, &key, value, ttl, now)?;
         self.await_write(reply, None);
         Ok(None)
     }
 
+    /// Sets or deletes a value for which no client waits.
+    pub(super) fn write_own(
+        &mut self,
+        values: &mut Values,
+        key: &str,
+        value: Option<Vec<u8>>,
+        ttl: Option<Duration>,
+        now: Time,
+    ) -> Result<(), Refusal> {
+        values.publish(key, value.map(Into::into), ttl, now)?;
+        self.writers.push_back((None, None));
+        self.own_writes.insert(key.to_owned());
+        Ok(())
+    }
+
     /// Lets a request wait for the write that was just accepted.
     pub(super) fn await_write(&mut self, reply: &Reply, control: Option<Box<ControlAnswer>>) {
-        self.writers.push_back((reply.clone(), control));
+        self.writers.push_back((Some(reply.clone()), control));
         self.writing.entry(reply.link).or_default().0 += 1;
     }
 
@@ -253,6 +282,13 @@ impl Clients {
 
 fn below(count: usize, limit: usize, what: &str) -> Result<(), Refusal> {
     if count < limit { Ok(()) } else { Err((ErrorCode::Busy, format!("{limit} {what}; try again later"))) }
+}
+
+/// The keys that begin with this one and a colon.
+pub(super) fn keys_below(table: &Table, key: &str) -> Vec<String> {
+    let prefix = format!("{key}:");
+    let rest = table.live().range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
+    rest.map(|(key, _)| key.to_string()).take_while(|key| key.starts_with(&prefix)).collect()
 }
 
 /// A page of the keys that match the query and are `wanted`.

@@ -394,7 +394,17 @@ impl<'a> CoreView<'a> {
         self.node().queue.predecessors_tag(self.node().queue.number(job)?)
     }
 
-    /// The jobs whose outputs this one gets. It visits all jobs that are OK.
+    /// Whether a job would now get only a part of the outputs of its predecessors.
+    pub fn lacks_predecessors(self, job: &JobId) -> bool {
+        self.node().queue.number(job).is_some_and(|number| self.node().queue.lacks_predecessors(number))
+    }
+
+    /// The services and methods of the jobs of a batch. It visits all of them.
+    pub fn methods_in(self, batch: &ServiceName) -> Vec<(&'a ServiceName, &'a ServiceName)> {
+        self.node().queue.methods_in(batch)
+    }
+
+    /// The jobs whose outputs this one gets.
     pub fn predecessors(self, job: &JobId, now: Time) -> Vec<crate::Predecessor> {
         let queue = &self.node().queue;
         queue.number(job).map(|number| queue.predecessors(number, now)).unwrap_or_default()

@@ -97,7 +97,8 @@ mod tests {
     fn bundle(name: &str, number: &str, file: &str, skipped: usize) -> Vec<u8> {
         let files = vec![(file.to_owned(), 7)];
         let [name, number, job_id, row, params, result] = [name, number, "a-1-1", "1", "1", "1"].map(str::to_owned);
-        let bundle = Bundle::new(vec![Header { name, number, job_id, row, params, result, files }]).unwrap();
+        let bundle =
+            Bundle::new(vec![Header { name, number, job_id, row, params, result, files, ending: None }]).unwrap();
         let mut bytes = Vec::new();
         bundle.send(&|_, _, from, take| take(&mut &b"content"[from as usize..]), skipped as u64, &mut bytes).unwrap();
         assert_eq!((skipped + bytes.len()) as u64, bundle.bytes);

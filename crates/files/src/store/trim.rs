@@ -94,6 +94,44 @@ impl Store {
         Ok(())
     }
 
+    /// The objects that the folders of these sets stand for, as far as their listings can be read.
+    pub fn objects_of(&self, sets: &HashSet<String>) -> io::Result<HashSet<crate::Object>> {
+        let index = self.index()?;
+        let records = index.records.iter().filter(|((set, _), _)| sets.contains(set));
+        let roots = Vec::from_iter(records.flat_map(|(_, record)| record.roots.iter().copied()));
+        drop(index);
+        let mut survey = Survey::default();
+        let mut reader = self.reader();
+        for root in roots {
+            survey.add(root, &mut |listing| Ok(reader.load(listing).ok()))?;
+        }
+        Ok(survey.seen)
+    }
+
+    /// Deletes the files of these sets at once, except those that something else needs.
+    pub fn discard(&self, sets: &HashSet<String>) -> io::Result<()> {
+        let _one_at_a_time = self.trimming.lock().unwrap_or_else(PoisonError::into_inner);
+        let objects = self.objects_of(sets)?;
+        if objects.is_empty() {
+            return Ok(());
+        }
+        for (_, record) in self.index()?.records.iter_mut().filter(|((set, _), _)| sets.contains(set)) {
+            record.fresh_until = Instant::now();
+        }
+        let (begun, unneeded) = self.unneeded()?;
+        for Unneeded { id, name, .. } in unneeded {
+            let mut index = self.index()?;
+            let Some(contents) = index.files.get(&id).filter(|it| it.used < begun).map(|it| &it.contents) else {
+                continue;
+            };
+            if contents.objects.iter().chain(&contents.known).any(|object| objects.contains(object)) {
+                index.remove(id);
+                self.disk.remove(&name)?;
+            }
+        }
+        Ok(())
+    }
+
     /// The files that are only a cache now.
     pub fn cached_files(&self) -> io::Result<Vec<Arc<FileName>>> {
         Ok(self.unneeded()?.1.into_iter().map(|file| file.name).collect())

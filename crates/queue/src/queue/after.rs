@@ -5,10 +5,12 @@
 //! state of a batch is read from its counts, so the end of a predecessor costs the same however many jobs wait for it.
 //!
 //! ```text
-//!   held ──┬── all predecessors are OK, and no batch among them is still being submitted: QUEUED
+//!   held ──┬── all predecessors are OK, and no batch among them lacks jobs: QUEUED
 //!          ├── one is NOK or BURIED: it stays held, because that one may be kicked
 //!          └── one is CANCELLED, which is final: CANCELLED
 //! ```
+//!
+//! Predecessors of `AFTER_ANY` only have to end. If the predecessors change, a job that has not started is held again.
 //!
 //! A job stays at its gate until it is OK, CANCELLED or forgotten. For so long its predecessors are kept, because each
 //! attempt needs their outputs. [`Queue::open_gates`] must follow each input.
@@ -22,7 +24,7 @@ use mutirao_state_machine::JobNumber;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     After, BatchName, ErrorAnswer, ErrorCode, JobId, JobOptions, JobStatus, JobTask, JobView, Json, MAX_JSON_BYTES,
-    OPEN_PREFIX, ServiceName, Submit, WAITS_FOR_OTHERS, WAITS_FOR_RETRY,
+    ServiceName, Submit, WAITS_FOR_OTHERS, WAITS_FOR_RETRY,
 };
 
 use super::job::{End, Job, State};
@@ -33,8 +35,15 @@ use super::state_machine::{Queue, refusal};
 /// How many jobs and batches are examined to explain why a job is held.
 const EXPLAINED: usize = 100;
 
-/// The names in `AFTER`, which identify a gate.
-type Key = Arc<[ServiceName]>;
+/// A name in `AFTER`, and whether its jobs may end in any way.
+type Condition = (ServiceName, bool);
+
+/// What identifies a gate.
+type Key = Arc<[Condition]>;
+
+pub(super) fn key_of(after: &After) -> Key {
+    after.names.iter().map(|name| (name.clone(), after.any.contains(name))).collect()
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Gate {
@@ -54,6 +63,10 @@ struct Awaited {
     failed: BTreeSet<JobNumber>,
     /// Its jobs that would have been forgotten by now.
     kept: Vec<JobNumber>,
+    /// How often a job has joined it, left it, moved in it or begun anew.
+    changes: u64,
+    /// Whether a job may have passed one of its gates since the last change.
+    has_released: bool,
 }
 
 /// The queue's tables for jobs with `AFTER`. They grow with the number of these jobs.
@@ -63,8 +76,10 @@ pub(super) struct Gates {
     awaited: BTreeMap<ServiceName, Awaited>,
     /// For each batch, how many of its jobs are at each gate.
     by_batch: SortedMap<BatchName, SortedMap<Key, u64>>,
-    /// The batches that are still being submitted.
-    open: SortedSet<ServiceName>,
+    /// The awaited names that have changed after they had released a job.
+    disturbed: SortedSet<ServiceName>,
+    /// The digests of the outputs of names whose jobs have all ended. They are made when they are needed.
+    pub(super) digests: BTreeMap<ServiceName, u64>,
     /// The awaited names that [`Queue::open_gates`] must look at.
     changed: SortedSet<ServiceName>,
     /// While jobs are being restored, a batch may look complete although it is not.
@@ -73,16 +88,17 @@ pub(super) struct Gates {
 
 /// How far some predecessors have come.
 #[derive(Default)]
-struct Standing {
+pub(super) struct Standing {
     jobs: u64,
+    /// Those that have ended as they must.
     ok: u64,
     is_cancelled: bool,
-    /// An end is not durable yet, more jobs may follow, or a name stands for no job here.
+    /// An end is not durable yet, a batch lacks jobs, or a name stands for no job here.
     is_incomplete: bool,
 }
 
 impl Standing {
-    fn is_done(&self) -> bool {
+    pub(super) fn is_done(&self) -> bool {
         !self.is_incomplete && self.ok == self.jobs
     }
 }
@@ -96,6 +112,8 @@ pub struct Predecessor {
     pub params: Option<Json>,
     pub row: Option<Json>,
     pub files: Option<ServiceName>,
+    /// Whether its name is in `AFTER_ANY`.
+    pub may_fail: bool,
 }
 
 impl Job {
@@ -104,11 +122,11 @@ impl Job {
         self.options()?.after.as_deref()
     }
 
-    fn batch(&self) -> Option<&ServiceName> {
+    pub(super) fn batch(&self) -> Option<&ServiceName> {
         self.options()?.batch.as_ref()
     }
 
-    fn has_failed(&self) -> bool {
+    pub(super) fn has_failed(&self) -> bool {
         matches!(self.status(), Some(JobStatus::Nok | JobStatus::Buried))
     }
 }
@@ -130,40 +148,35 @@ impl Queue {
         ServiceName::new(self.id(number).as_str()).into_iter().chain(batch.cloned())
     }
 
-    /// The accepted jobs that a name stands for, in order. For a batch, it visits all jobs with this status.
-    fn members(&self, name: &ServiceName, status: JobStatus) -> Vec<JobNumber> {
-        if let Some(number) = self.named_job(name) {
-            return self
-                .table
-                .get(number)
-                .filter(|job| job.status() == Some(status))
-                .map(|_| number)
-                .into_iter()
-                .collect();
+    /// The jobs that a name stands for, in the order of their acceptance.
+    pub(super) fn members(&self, name: &ServiceName) -> Vec<(JobNumber, &Job)> {
+        match self.named_job(name) {
+            Some(number) => self.table.get(number).map(|job| (number, job)).into_iter().collect(),
+            None => self.jobs_of(name, None).collect(),
         }
-        let jobs = self.table.after(None, Some(status));
-        jobs.filter(|(_, job)| job.batch() == Some(name)).map(|(number, _)| number).collect()
     }
 
-    fn standing(&self, names: &[ServiceName]) -> Standing {
+    pub(super) fn standing(&self, conditions: &[Condition]) -> Standing {
         let mut all = Standing::default();
-        for name in names {
+        for (name, may_fail) in conditions {
             let before = all.jobs;
+            let suffices = |status: JobStatus| status == JobStatus::Ok || *may_fail && status.is_ended();
             if let Some(number) = self.named_job(name) {
                 let job = self.table.get(number);
                 let status = job.and_then(Job::status);
                 let is_stored = job.is_some_and(Job::is_settled);
                 all.jobs += u64::from(job.is_some());
-                all.ok += u64::from(status == Some(JobStatus::Ok));
-                all.is_cancelled |= status == Some(JobStatus::Cancelled) && is_stored;
+                all.ok += u64::from(status.is_some_and(suffices));
+                all.is_cancelled |= status == Some(JobStatus::Cancelled) && is_stored && !may_fail;
                 all.is_incomplete |= !is_stored;
-            } else if let Some(row) = self.table.subtotals.batches.get(name) {
-                let counts = row.listed();
+            } else if let Some((row, batch)) = self.table.subtotals.batches.get(name).zip(self.batches.all.get(name)) {
                 all.jobs += row.jobs.iter().sum::<u64>();
-                all.ok += row.jobs[JobStatus::Ok as usize];
-                let has_unstored_ok = counts.ok != row.jobs[JobStatus::Ok as usize];
-                all.is_cancelled |= counts.cancelled > 0;
-                all.is_incomplete |= has_unstored_ok || self.after.open.contains(name);
+                for status in JobStatus::ALL.into_iter().filter(|status| suffices(*status)) {
+                    all.ok += row.jobs[status as usize];
+                    all.is_incomplete |= row.shown[status as usize] != row.jobs[status as usize];
+                }
+                all.is_cancelled |= row.listed().cancelled > 0 && !may_fail;
+                all.is_incomplete |= batch.lacks_jobs();
             }
             all.is_incomplete |= all.jobs == before;
         }
@@ -179,8 +192,13 @@ impl Queue {
             next += 1;
             let job = self.named_job(name).and_then(|number| self.table.get(number));
             let of_job = job.filter(|job| job.status() != Some(JobStatus::Ok)).and_then(Job::after);
-            let of_batch =
-                self.after.by_batch.get(name).into_iter().flat_map(SortedMap::keys).flat_map(|key| key.iter());
+            let of_batch = self
+                .after
+                .by_batch
+                .get(name)
+                .into_iter()
+                .flat_map(SortedMap::keys)
+                .flat_map(|key| key.iter().map(|it| &it.0));
             let awaited = of_job.into_iter().flat_map(|after| &after.names).chain(of_batch);
             found.extend(awaited.take(most).filter(|name| seen.insert(*name)));
         }
@@ -199,16 +217,21 @@ impl Queue {
             return refuse(ErrorCode::BadField, format!("`PARAMS` and `AFTER` have more than {MAX_JSON_BYTES} bytes"));
         }
         for name in &after.names {
-            let standing = self.standing(std::slice::from_ref(name));
+            let standing = self.standing(&[(name.clone(), after.any.contains(name))]);
             let text = shown(name, owner);
-            if standing.jobs == 0 && !self.after.open.contains(name) {
+            let gaps = self.batches.all.get(name).map(|batch| &batch.gaps);
+            if let Some(gaps) = gaps.filter(|gaps| gaps.expired > 0 && gaps.open.is_empty()) {
+                return refuse(ErrorCode::WrongState, gaps.describe(text).swap_remove(0));
+            }
+            if standing.jobs == 0 && gaps.is_none_or(|gaps| gaps.open.is_empty()) {
                 let detail = "which is no job or batch here; it may be another master's, or forgotten";
                 return refuse(ErrorCode::NotFound, format!("`AFTER` names `{text}`, {detail}"));
             }
             if standing.is_cancelled {
+                let advice = "run that again with --update, or go on without it with --after-any";
                 return refuse(
                     ErrorCode::WrongState,
-                    format!("the job could never start: {}", self.cancelled(name, owner)),
+                    format!("the job could never start: {}; {advice}", self.cancelled(name, owner)),
                 );
             }
         }
@@ -221,7 +244,8 @@ impl Queue {
             let detail = format!("the job would wait for its own batch `{batch}`, directly or through other jobs");
             return refuse(ErrorCode::BadField, detail + "; give it another batch");
         }
-        after.jobs = self.standing(&after.names).jobs;
+        after.jobs = self.standing(&key_of(after)).jobs;
+        after.seen = None;
         // The job gets a directory, and what it writes there needs a set.
         options.files = options.files.take().or_else(|| ServiceName::new(format!("_{}", self.id(self.next))));
         Ok(())
@@ -238,12 +262,14 @@ impl Queue {
     /// Puts a job that has just entered the table at its gate, if it has `AFTER`.
     pub(super) fn join_gate(&mut self, number: JobNumber) {
         let Some((job, after)) = self.table.get(number).and_then(|job| Some((job, job.after()?))) else { return };
-        let known = self.after.gates.get_key_value(&*after.names).map(|(key, _)| Arc::clone(key));
-        let key = known.unwrap_or_else(|| after.names.as_slice().into());
-        for name in key.iter() {
+        let key = key_of(after);
+        let key = self.after.gates.get_key_value(&key).map_or(key, |(known, _)| Arc::clone(known));
+        for (name, _) in key.iter() {
             if !self.after.awaited.contains_key(name) {
-                let failed = [JobStatus::Nok, JobStatus::Buried].into_iter().flat_map(|it| self.members(name, it));
-                self.after.awaited.insert(name.clone(), Awaited { failed: failed.collect(), ..Awaited::default() });
+                let failed =
+                    self.members(name).into_iter().filter(|(_, job)| job.has_failed()).map(|it| it.0).collect();
+                // A restored job may have passed its gate before.
+                self.after.awaited.insert(name.clone(), Awaited { failed, has_released: true, ..Awaited::default() });
             }
             self.after.awaited.entry(name.clone()).and_modify(|awaited| _ = awaited.gates.insert(Arc::clone(&key)));
         }
@@ -257,8 +283,11 @@ impl Queue {
     /// Notes that the state of a job has become durable, or that the job is about to be removed.
     #[inline]
     pub(super) fn tell_gates(&mut self, number: JobNumber, is_removed: bool) {
-        if !self.after.is_in_use() {
+        if !self.after.is_in_use() && self.after.digests.is_empty() {
             return;
+        }
+        if is_removed || self.table.get(number).is_some_and(|job| !matches!(job.state, State::Ended(_))) {
+            self.disturb(number);
         }
         let Some(job) = self.table.get(number) else { return };
         for name in self.names_for(number) {
@@ -274,18 +303,52 @@ impl Queue {
         }
     }
 
+    /// Notes that the successors of this job would no longer get what they would have got before.
+    #[inline]
+    pub(super) fn disturb(&mut self, number: JobNumber) {
+        if self.after.is_restoring || !self.after.is_in_use() && self.after.digests.is_empty() {
+            return;
+        }
+        for name in self.names_for(number) {
+            self.after.digests.remove(&name);
+            let Some(awaited) = self.after.awaited.get_mut(&name) else { continue };
+            awaited.changes += 1;
+            if std::mem::take(&mut awaited.has_released) {
+                self.after.disturbed.insert(name);
+            }
+        }
+    }
+
+    /// Lets the successors of a batch start with fewer predecessors than they were accepted with.
+    pub(super) fn expect_fewer(&mut self, name: &BatchName, now: Time) {
+        for number in self.after.successors(name) {
+            let Some(after) = self.table.get(number).and_then(Job::after).filter(|it| it.jobs > 0) else { continue };
+            if let Some(gate) = self.after.gates.get_mut(&key_of(after))
+                && gate.held.remove(&(after.jobs, number))
+            {
+                gate.held.insert((0, number));
+            }
+            self.change_options(number, now, |options| options.after.iter_mut().for_each(|after| after.jobs = 0));
+        }
+        self.after.review(name);
+    }
+
     /// Holds a job that is about to enter its lane, unless its predecessors are done.
     pub(super) fn hold_at_gate(&mut self, number: JobNumber) {
         let Some(after) = self.table.get(number).filter(|job| job.state == State::Queued).and_then(Job::after) else {
             return;
         };
-        let standing = self.standing(&after.names);
+        let key = key_of(after);
+        let standing = self.standing(&key);
         if self.after.is_restoring || standing.is_cancelled {
             self.after.changed.extend(after.names.iter().cloned());
         } else if standing.is_done() && standing.jobs >= after.jobs {
+            for name in &after.names {
+                self.after.awaited.entry(name.clone()).and_modify(|awaited| awaited.has_released = true);
+            }
             return;
         }
-        let Some(gate) = self.after.gates.get_mut(&*after.names) else { return };
+        let Some(gate) = self.after.gates.get_mut(&key) else { return };
         gate.held.insert((after.jobs, number));
         self.table.change(number, |job| {
             job.state = State::Delayed;
@@ -297,20 +360,14 @@ impl Queue {
     /// Ends the hold on a job that leaves the agenda, if it is held.
     pub(super) fn take_from_gate(&mut self, number: JobNumber) {
         let Some(after) = self.table.get(number).and_then(Job::after) else { return };
-        if self.after.gates.get_mut(&*after.names).is_some_and(|gate| gate.held.remove(&(after.jobs, number))) {
+        if self.after.gates.get_mut(&key_of(after)).is_some_and(|gate| gate.held.remove(&(after.jobs, number))) {
             self.table.change_writes(number, |job| job.since = job.accepted);
         }
     }
 
     pub(super) fn is_held_at_gate(&self, number: JobNumber) -> bool {
-        let is_held = |after: &After| Some(self.after.gates.get(&*after.names)?.held.contains(&(after.jobs, number)));
+        let is_held = |after: &After| Some(self.after.gates.get(&key_of(after))?.held.contains(&(after.jobs, number)));
         self.table.get(number).and_then(Job::after).and_then(is_held).unwrap_or(false)
-    }
-
-    /// Sets which batches are still being submitted.
-    pub fn set_open_batches(&mut self, open: impl Iterator<Item = ServiceName>) {
-        let before = std::mem::replace(&mut self.after.open, open.collect());
-        self.after.changed.extend(before.difference(&self.after.open).cloned());
     }
 
     /// Releases or cancels the jobs whose predecessors have ended. Returns whether a job may be waiting for a worker
@@ -318,6 +375,15 @@ impl Queue {
     #[inline]
     pub fn open_gates(&mut self, now: Time) -> bool {
         self.after.is_restoring = false;
+        while let Some(name) = self.after.disturbed.pop_first() {
+            for number in self.after.successors(&name) {
+                self.set_seen(number, None, now);
+                if self.table.get(number).is_some_and(|job| job.state == State::Queued) {
+                    self.withdraw(number);
+                    self.admit(number);
+                }
+            }
+        }
         let has_changed = !self.after.changed.is_empty();
         while let Some(name) = self.after.changed.pop_first() {
             self.review_gates_of(&name, now);
@@ -337,16 +403,17 @@ impl Queue {
             }
             return;
         }
-        let own = self.standing(std::slice::from_ref(name));
-        if !own.is_done() && !own.is_cancelled {
+        let strict = self.standing(&[(name.clone(), false)]);
+        if !strict.is_cancelled && !self.standing(&[(name.clone(), true)]).is_done() {
             return;
         }
         for key in awaited.gates.clone() {
+            let is_cancelled = strict.is_cancelled && key.contains(&(name.clone(), false));
             let all = self.standing(&key);
-            let Some(gate) = self.after.gates.get(&key).filter(|_| own.is_cancelled || all.is_done()) else { continue };
-            let due = gate.held.iter().take_while(|(expected, _)| own.is_cancelled || *expected <= all.jobs);
+            let Some(gate) = self.after.gates.get(&key).filter(|_| is_cancelled || all.is_done()) else { continue };
+            let due = gate.held.iter().take_while(|(expected, _)| is_cancelled || *expected <= all.jobs);
             for (_, number) in Vec::from_iter(due.copied()) {
-                if let Some(job) = self.table.get(number).filter(|_| own.is_cancelled) {
+                if let Some(job) = self.table.get(number).filter(|_| is_cancelled) {
                     let why = Some(self.cancelled(name, job.owner()).into());
                     self.end(number, End::new(JobStatus::Cancelled, None, None), job.attempt, why, None, now);
                 } else {
@@ -379,36 +446,41 @@ impl Queue {
     /// Why a job is held. `None` if it is not.
     pub(super) fn why_held(&self, number: JobNumber) -> Option<String> {
         let job = self.table.get(number).filter(|_| self.is_held_at_gate(number))?;
-        let names = &job.after()?.names;
-        // The failure may be several steps earlier in a pipeline.
-        if let Some(failure) = self.upstream(names, EXPLAINED).into_iter().find_map(|name| self.failure_in(name)) {
-            return Some(format!("{WAITS_FOR_RETRY}{failure}"));
+        let after = job.after()?;
+        // The cause may be several steps earlier in a pipeline.
+        for name in self.upstream(&after.names, EXPLAINED) {
+            let gaps = self.batches.all.get(name).map(|batch| &batch.gaps);
+            let stuck = gaps.filter(|gaps| !gaps.is_growing() && (gaps.expired > 0 || !gaps.open.is_empty()));
+            let lack = stuck.map(|gaps| gaps.describe(shown(name, job.owner())).swap_remove(0));
+            if let Some(cause) = lack.or_else(|| self.failure_in(name).filter(|_| !after.any.contains(name))) {
+                return Some(format!("{WAITS_FOR_RETRY}{cause}"));
+            }
         }
-        let standings = names.iter().map(|name| (name, self.standing(std::slice::from_ref(name))));
-        let Some((name, standing)) = standings.into_iter().find(|(_, standing)| !standing.is_done()) else {
+        let key = key_of(after);
+        let mut standings = key.iter().map(|it| (it, self.standing(std::slice::from_ref(it))));
+        let Some(((name, may_fail), standing)) = standings.find(|(_, standing)| !standing.is_done()) else {
             return Some(format!(
                 "{WAITS_FOR_OTHERS}this master has only some of them; cancel it if the others are lost"
             ));
         };
         let text = shown(name, job.owner());
-        let state = if self.after.open.contains(name) {
-            format!(
-                "batch `{text}` is still being submitted; if that was interrupted, run its command again, or declare \
-                 the batch complete with `node value rm {OPEN_PREFIX}{text}`"
-            )
+        let state = if let Some(batch) = self.batches.all.get(name).filter(|batch| batch.lacks_jobs()) {
+            batch.gaps.describe(text).swap_remove(0)
         } else if standing.jobs == 0 {
             format!("this master has no job or batch `{text}`; cancel it if that is lost")
         } else if self.named_job(name).is_some() {
             format!("job {name} has not ended")
         } else {
-            format!("{} of the {} jobs of batch `{text}` are OK", standing.ok, standing.jobs)
+            let state = if *may_fail { "have ended" } else { "are OK" };
+            format!("{} of the {} jobs of batch `{text}` {state}", standing.ok, standing.jobs)
         };
         Some(format!("{WAITS_FOR_OTHERS}{state}"))
     }
 
     /// Names a failed job of an awaited name, and says how to go on.
     fn failure_in(&self, name: &ServiceName) -> Option<String> {
-        let failed = &self.after.awaited.get(name)?.failed;
+        let must_succeed = |it: &&Awaited| it.gates.iter().any(|key| key.contains(&(name.clone(), false)));
+        let failed = &self.after.awaited.get(name).filter(must_succeed)?.failed;
         let (number, job) =
             failed.iter().find_map(|it| Some((*it, self.table.get(*it).filter(|job| job.has_failed())?)))?;
         let id = self.id(number);
@@ -430,28 +502,33 @@ impl Queue {
 
     /// A text that is the same for two jobs only if [`Queue::predecessors`] is. `None` if the job has no `AFTER`.
     pub fn predecessors_tag(&self, number: JobNumber) -> Option<String> {
-        let names = &self.table.get(number)?.after()?.names;
-        // A job that is OK never changes, and none is removed while the gate exists.
-        Some(format!("{} {}", self.after.gates.get(&**names)?.first, self.standing(names).ok))
+        let key = key_of(self.table.get(number)?.after()?);
+        Some(format!("{} {} {}", self.after.gates.get(&key)?.first, self.standing(&key).ok, self.after.changes(&key)))
     }
 
-    /// The predecessors of a job that are OK, name by name and in the order of their acceptance. Visits every job that
-    /// is OK.
+    /// Whether the predecessors of a job have changed, so that it would now get only a part of their outputs.
+    pub fn lacks_predecessors(&self, number: JobNumber) -> bool {
+        let key = self.table.get(number).and_then(Job::after).map(key_of);
+        key.is_some_and(|key| self.after.changes(&key) > 0 && !self.standing(&key).is_done())
+    }
+
+    /// The predecessors of a job, name by name and in the order of their acceptance.
     pub fn predecessors(&self, number: JobNumber, now: Time) -> Vec<Predecessor> {
-        let describe = |name: &ServiceName, owner, number| {
-            let job = self.table.get(number)?;
-            let files = job.options().and_then(|options| options.files.clone());
-            let row = job.options().and_then(|options| options.row.clone());
-            let name = ServiceName::new(shown(name, owner)).unwrap_or_else(|| name.clone());
-            Some(Predecessor { name, job: self.view(number, now, true)?, params: job.params.clone(), row, files })
+        let Some((job, after)) = self.table.get(number).and_then(|it| Some((it, it.after()?))) else {
+            return Vec::new();
         };
-        let Some(job) = self.table.get(number) else { return Vec::new() };
-        let mut found = Vec::new();
-        for name in job.after().into_iter().flat_map(|after| &after.names) {
-            found
-                .extend(self.members(name, JobStatus::Ok).into_iter().filter_map(|it| describe(name, job.owner(), it)));
-        }
-        found
+        let describe = |name: &ServiceName, (number, member): (JobNumber, &Job)| {
+            Some(Predecessor {
+                name: ServiceName::new(shown(name, job.owner())).unwrap_or_else(|| name.clone()),
+                job: self.view(number, now, true)?,
+                params: member.params.clone(),
+                row: member.options().and_then(|options| options.row.clone()),
+                files: member.options().and_then(|options| options.files.clone()),
+                may_fail: after.any.contains(name),
+            })
+        };
+        let of_name = |name| self.members(name).into_iter().filter_map(move |member| describe(name, member));
+        after.names.iter().flat_map(of_name).collect()
     }
 }
 
@@ -462,16 +539,33 @@ impl Gates {
         !self.awaited.is_empty()
     }
 
+    /// Has [`Queue::open_gates`] look at a name.
+    pub(super) fn review(&mut self, name: &ServiceName) {
+        if self.awaited.contains_key(name) {
+            self.changed.insert(name.clone());
+        }
+    }
+
+    /// The jobs that wait for a name and may still run.
+    pub(super) fn successors(&self, name: &ServiceName) -> Vec<JobNumber> {
+        let keys = self.awaited.get(name).into_iter().flat_map(|awaited| awaited.gates.iter());
+        keys.filter_map(|key| self.gates.get(key)).flat_map(|gate| gate.jobs.iter().copied()).collect()
+    }
+
+    fn changes(&self, key: &[Condition]) -> u64 {
+        key.iter().filter_map(|(name, _)| self.awaited.get(name)).map(|awaited| awaited.changes).sum()
+    }
+
     /// Takes a job that can never run again away from its gate, and removes the gate with its last job.
     fn leave(&mut self, number: JobNumber, job: &Job) {
-        let Some(names) = job.after().map(|after| after.names.as_slice()) else { return };
+        let Some(names) = &job.after().map(key_of) else { return };
         let Some(gate) = self.gates.get_mut(names) else { return };
         if !gate.jobs.remove(&number) {
             return;
         }
         if gate.jobs.is_empty() {
             self.gates.remove(names);
-            for name in names {
+            for (name, _) in names.iter() {
                 self.awaited.entry(name.clone()).and_modify(|awaited| _ = awaited.gates.remove(names));
                 if self.awaited.get(name).is_some_and(|awaited| awaited.gates.is_empty()) {
                     self.changed.insert(name.clone());

@@ -140,7 +140,8 @@ impl Queue {
         self.table.get(number).is_some_and(Job::has_copies)
     }
 
-    pub(crate) fn is_failing(&self) -> bool {
+    /// Whether the disk refuses to write.
+    pub fn is_failing(&self) -> bool {
         self.disk.failure().is_some()
     }
 
@@ -285,6 +286,8 @@ impl Queue {
             run,
             result,
             reason,
+            place: job.options().filter(|options| options.identity.is_some()).and_then(JobOptions::place),
+            seen: job.after().and_then(|after| after.seen.clone()),
         }))
     }
 
@@ -319,6 +322,9 @@ impl Queue {
         if !self.is_accepted(number) && self.is_stored(number) == Ok(true) {
             self.set_uncopied(number, false, now);
         }
+        if let Some(place) = copy.place.filter(|_| !copy.from_backup && self.is_accepted(number)) {
+            self.move_job(number, place, now);
+        }
         let Some(job) = self.table.get(number).filter(|job| job.state != State::Accepting) else { return Merged::Same };
         let (status, attempt) = job.progress();
         let own = rank(status, attempt);
@@ -346,7 +352,9 @@ impl Queue {
             (false, true) => self.close_lane(pair),
             _ => {}
         }
-        let JobCopy { status: new, attempt, spared, run, result, reason, .. } = copy;
+        let JobCopy { status: new, attempt, spared, run, result, reason, seen, .. } = copy;
+        self.set_seen(number, seen, now);
+        self.disturb(number);
         self.table.change(number, |job| {
             let untold = job.untold && new.is_ended();
             job.spared = u8::try_from(spared).unwrap_or(u8::MAX);
@@ -378,20 +386,9 @@ impl Queue {
 
     /// Removes a copy that its original no longer needs.
     pub(crate) fn remove_copy(&mut self, number: JobNumber, now: Time) {
-        let running = self.table.get(number).and_then(Job::running).map(|(nth, worker)| (nth, worker.clone()));
-        if let Some((attempt, worker)) = running {
-            let attempt = Attempt { job_id: self.id(number), attempt };
-            let reason = "its first master is back";
-            self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
+        if self.take_out(number, "its first master is back").is_some() {
+            self.send_remove(number, now);
         }
-        self.withdraw(number);
-        let Some(job) = self.drop_job(number) else { return };
-        if !matches!(job.state, State::Ended(_)) {
-            self.close_lane(job.pair);
-        }
-        self.names.give_back(job.pair);
-        self.send_remove(number, now);
-        self.out.notice(Notice::Settled(number));
     }
 
     /// Refuses and removes a new job that is on this disk, but cannot get its second copy.

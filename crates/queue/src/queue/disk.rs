@@ -44,6 +44,8 @@ pub(super) enum Kind {
     State,
     /// Removes a job.
     Remove,
+    /// Stores changed options of a job, or the counts of the expired jobs of a batch.
+    Rewrite,
     /// Notes a running attempt. This helps after a restart, but nobody waits for it.
     Note,
     /// Says that the first attempt may have begun. Only its order waits for it.
@@ -75,13 +77,14 @@ struct Failing {
 /// The state of the disk and of the queue's writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Disk {
-    last: Ticket,
+    pub(super) last: Ticket,
     /// Writes on their way to the disk, in the order of their tickets.
     flights: VecDeque<Flight>,
     /// Jobs whose state must be written again.
     states: SortedSet<JobNumber>,
     /// Jobs that must be removed again.
     removes: SortedSet<JobNumber>,
+    rewrites: SortedSet<JobNumber>,
     failing: Option<Failing>,
     /// When the write was sent that showed that the disk is slow. Only set after this was reported.
     slow: Option<Time>,
@@ -132,6 +135,7 @@ impl Disk {
         match kind {
             Kind::State => self.states.insert(number),
             Kind::Remove => self.removes.insert(number),
+            Kind::Rewrite => self.rewrites.insert(number),
             Kind::Put => unreachable!("a job whose Put failed is refused"),
             Kind::Note | Kind::Start => unreachable!("such a write is not repeated as it was"),
         };
@@ -205,10 +209,12 @@ impl Disk {
         };
         let states = self.states.iter().map(|number| (*number, Kind::State));
         let removes = self.removes.iter().map(|number| (*number, Kind::Remove));
-        let due: Vec<_> = states.chain(removes).take(most).collect();
+        let rewrites = self.rewrites.iter().map(|number| (*number, Kind::Rewrite));
+        let due: Vec<_> = rewrites.chain(states).chain(removes).take(most).collect();
         for (number, kind) in &due {
             match kind {
                 Kind::State => self.states.remove(number),
+                Kind::Rewrite => self.rewrites.remove(number),
                 _ => self.removes.remove(number),
             };
         }
@@ -225,7 +231,12 @@ impl Disk {
 
     /// The number of postponed writes.
     pub(super) fn postponed(&self) -> usize {
-        self.states.len() + self.removes.len()
+        self.states.len() + self.removes.len() + self.rewrites.len()
+    }
+
+    /// Whether no write up to this ticket is on its way or postponed.
+    pub(super) fn has_written(&self, ticket: Ticket) -> bool {
+        self.flights.front().is_none_or(|oldest| oldest.ticket > ticket) && self.postponed() == 0
     }
 
     /// The number of writes on their way.

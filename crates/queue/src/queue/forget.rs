@@ -16,13 +16,13 @@ const REST: Duration = Duration::from_secs(1);
 impl Queue {
     /// Reports that somebody who waited for this job has got its end. If no results are kept, the job is removed now. A
     /// job with a key stays for a moment, because a repeated SUBMIT would run it again. Jobs on disk stay, too, because
-    /// they are removed in larger batches.
+    /// many are removed at once, and so do the jobs of a batch.
     pub fn told(&mut self, number: JobNumber) {
         if self.config.keep_results > 0 || self.is_durable() {
             return;
         }
         let delivered = |status| matches!(status, JobStatus::Ok | JobStatus::Nok | JobStatus::Cancelled);
-        let job = self.table.get(number).filter(|job| job.key.is_none());
+        let job = self.table.get(number).filter(|job| job.key.is_none() && job.batch().is_none());
         if job.and_then(|job| job.status()).is_some_and(delivered) && !self.keep_if_awaited(number) {
             self.withdraw(number);
             if let Some(job) = self.drop_job(number) {
@@ -33,19 +33,19 @@ impl Queue {
 
     /// Removes ended jobs that are too old or too many.
     pub(super) fn forget_old(&mut self, now: Time) {
-        let mut removed = 0;
-        while removed < TICK_BATCH {
-            let Some((number, why)) = self.retention.due(&self.config, self.kept_bytes(), now) else { return };
+        let mut removed = Vec::new();
+        while removed.len() < TICK_BATCH {
+            let Some((number, why)) = self.retention.due(&self.config, self.kept_bytes(), now) else { break };
             if self.keep_if_awaited(number) {
                 continue;
             }
-            removed += 1;
             if self.disk.failure().is_some() || !self.is_settled(number) {
                 // Its end must be reported before it is removed.
-                return self.retention.rest(now + REST);
+                self.retention.rest(now + REST);
+                break;
             }
             self.withdraw(number);
-            let Some(job) = self.drop_job(number) else { return };
+            let Some(job) = self.drop_job(number) else { break };
             if job.status() == Some(JobStatus::Buried) {
                 let reason = match why {
                     Why::Age => "it is too old",
@@ -58,9 +58,8 @@ impl Queue {
                 self.out.log(LogLevel::Warn, text);
             }
             self.names.give_back(job.pair);
-            if self.is_durable() {
-                self.send_remove(number, now);
-            }
+            removed.push((number, job));
         }
+        self.expire(&removed, now);
     }
 }

@@ -26,6 +26,10 @@ impl Queue {
             return;
         }
         self.next = self.next.max(JobNumber(number.0.saturating_add(1)));
+        let batch = stored.as_ref().and_then(|stored| stored.options.batch.as_ref());
+        if batch.is_some_and(|batch| self.batches.restore(number, batch, &state)) {
+            return;
+        }
         let original = stored.as_ref().and_then(|stored| stored.original.as_ref());
         let now = Moment::at(now);
         let put = now.before(age);
@@ -79,6 +83,7 @@ impl Queue {
         if !matches!(job.state, State::Ended(_)) {
             self.open_lane(pair);
         }
+        self.batches.add(number, &job);
         self.table.insert(number, job);
         self.after.is_restoring = true;
         self.join_gate(number);
@@ -169,7 +174,9 @@ impl Queue {
         if !durable && !has_after {
             enter(&mut self.lanes, &mut self.agenda, &mut self.retention, number, &job);
         }
+        self.batches.add(number, &job);
         self.table.insert(number, job);
+        self.disturb(number);
         self.next = JobNumber(number.0 + 1);
         if has_after {
             self.join_gate(number);

@@ -23,6 +23,7 @@
 //! may go to its worker, and as ended only once that end is stored. Until then it keeps the status that it had.
 
 mod after;
+mod batches;
 mod checkpoints;
 mod copies;
 mod counts;
@@ -40,6 +41,7 @@ mod list;
 mod model;
 mod moment;
 mod names;
+mod outdated;
 mod past;
 mod places;
 mod progress;

@@ -112,6 +112,7 @@ impl Queue {
             }
             (due, job.pair, job.attempt, job.params(), job.timeout(), job.record)
         })?;
+        self.note_outputs(number, now);
         self.agenda.insert((due, number));
         self.holds.begins(now);
         if is_durable {

@@ -66,6 +66,7 @@ pub struct Queue {
     pub(super) disk: Disk,
     pub(super) holds: Holds,
     pub(super) after: super::after::Gates,
+    pub(super) batches: super::batches::Batches,
     pub(super) starts: Starts,
     pub(super) copied: super::copies::Copied,
     pub(super) shares: super::shares::Shares,
@@ -97,6 +98,7 @@ impl Queue {
             disk: Disk::default(),
             holds: Holds::default(),
             after: Default::default(),
+            batches: Default::default(),
             starts: Starts::default(),
             copied: Default::default(),
             shares: Default::default(),
@@ -344,6 +346,10 @@ impl Queue {
         let pair = job.pair;
         let took = job.last_run(Moment::at(now)).map(|(_, took)| took).unwrap_or_default();
         let decides = status == JobStatus::Ok && self.names.places_mut(pair).succeeded(worker, took, now);
+        if nth < begun {
+            // An earlier attempt may have got other outputs of its predecessors than the last one.
+            self.set_seen(number, None, now);
+        }
         self.ids.remember(number, attempt.job_id.clone());
         self.end(number, end, begun, reason, unwanted, now);
         if decides {
@@ -556,11 +562,29 @@ impl Queue {
         self.save(number, now);
     }
 
+    /// Removes a job in any state from all tables, but not from the disk. `reason`: why its attempt is stopped.
+    pub(super) fn take_out(&mut self, number: JobNumber, reason: &str) -> Option<Box<Job>> {
+        let running = self.table.get(number).and_then(Job::running).map(|(nth, worker)| (nth, worker.clone()));
+        if let Some((attempt, worker)) = running {
+            let attempt = Attempt { job_id: self.id(number), attempt };
+            self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
+        }
+        self.withdraw(number);
+        let job = self.drop_job(number)?;
+        if !matches!(job.state, State::Ended(_)) {
+            self.close_lane(job.pair);
+        }
+        self.names.give_back(job.pair);
+        self.out.notice(Notice::Settled(number));
+        Some(job)
+    }
+
     /// Removes a job from the table and the keys. It must be in no other index. The caller gives back its names.
     #[inline]
     pub(super) fn drop_job(&mut self, number: JobNumber) -> Option<Box<Job>> {
         self.tell_gates(number, true);
         let job = self.table.remove(number)?;
+        self.batches.remove(number, &job);
         match job.shown() {
             Some(JobStatus::Ok) => self.forgotten.0 += 1,
             Some(JobStatus::Nok | JobStatus::Buried) => self.forgotten.1 += 1,

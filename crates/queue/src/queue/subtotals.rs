@@ -28,9 +28,15 @@ pub(super) struct Row {
     timed: (u64, u64),
     /// The size of the jobs that have not ended.
     open_bytes: u64,
+    /// How many jobs of a batch are OK without all their outputs.
+    cut: u64,
 }
 
 impl Row {
+    fn new(first: Moment) -> Row {
+        Row { jobs: [0; STATUSES], shown: [0; STATUSES], first, timed: (0, 0), open_bytes: 0, cut: 0 }
+    }
+
     pub(super) fn listed(&self) -> JobCounts {
         counts_by(|status| self.shown[status as usize])
     }
@@ -62,14 +68,14 @@ impl Subtotals {
         let column = column(job.status());
         add(&mut self.named[column], options.named_queue().is_some().into());
         add(&mut self.named_shown[shown], options.named_queue().is_some().into());
+        let is_cut = options.batch.is_some() && job.is_cut();
         let owner = job.owner().and_then(ServiceName::new);
         for (rows, name) in
             self.tables().into_iter().zip([options.batch.as_ref(), options.named_queue(), owner.as_ref()])
         {
             let Some(name) = name else { continue };
-            let empty =
-                Row { jobs: [0; STATUSES], shown: [0; STATUSES], first: job.accepted, timed: (0, 0), open_bytes: 0 };
-            let row = rows.entry(name.clone()).or_insert(empty);
+            let row = rows.entry(name.clone()).or_insert(Row::new(job.accepted));
+            add(&mut row.cut, is_cut.into());
             add(&mut row.jobs[column], 1);
             add(&mut row.shown[shown], 1);
             if !job.status().is_some_and(JobStatus::is_ended) {
@@ -152,10 +158,13 @@ impl Queue {
                 || row.open_bytes + self.bytes() >= self.config.max_bytes)
     }
 
-    /// A page of the batches.
+    /// A page of the batches. One without any job here is listed only if it is asked for by its name.
     pub fn batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
-        let mut rows = self.table.subtotals.batches.iter().filter(|(name, _)| is_asked(query, name));
-        let batches = rows.by_ref().take(JOBS_PAGE).map(|(name, row)| {
+        let asked = self.batches.all.iter().filter(|(name, _)| is_asked(query, name));
+        let mut rows = asked.filter(|(_, batch)| !batch.jobs.is_empty() || query.name.is_some() && batch.lacks_jobs());
+        let empty = Row::new(Moment::at(now));
+        let batches = rows.by_ref().take(JOBS_PAGE).map(|(name, batch)| {
+            let row = self.table.subtotals.batches.get(name).unwrap_or(&empty);
             let counts = row.listed();
             let (timed, work) = row.timed;
             // On average, a running job is half done.
@@ -165,7 +174,10 @@ impl Queue {
             let age = Moment::at(now).since(row.first);
             let work = Duration::from_millis(work);
             let held = query.name.as_ref().and_then(|name| self.why_batch_is_held(name));
-            literal!(BatchView { name: name.clone(), counts, age, work, remaining, held })
+            let is_complete = Some(halves + row.jobs[column(None)] + row.cut == 0 && !batch.lacks_jobs());
+            let mut gaps = batch.gaps.clone();
+            gaps.cut = row.cut;
+            literal!(BatchView { name: name.clone(), counts, age, work, remaining, held, is_complete, gaps })
         });
         BatchesAnswer { batches: batches.collect(), more: rows.next().is_some() }
     }

@@ -16,6 +16,7 @@ use mutirao_wire::{
 use super::{Finish, Notice, Queue, Submitted};
 
 mod after;
+mod batches;
 mod records;
 mod shown;
 mod spans;

@@ -1,12 +1,13 @@
 //! Sends the changes of jobs to the disk, and reports them once they are durable.
 
-use mutirao_state_machine::{JobNumber, JobWrite, Output, Ticket};
+use mutirao_state_machine::{JobNumber, JobSpec, JobWrite, Output, Ticket};
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{ErrorCode, EventKind, JobStatus, JobTask, MAX_QUOTE, quote};
+use mutirao_wire::{ErrorCode, EventKind, JobOptions, JobStatus, JobTask, MAX_QUOTE, quote};
 
 use super::Notice;
 use super::disk::Kind;
 use super::job::State;
+use super::moment::Moment;
 use super::state_machine::{Queue, refusal, unstored};
 
 impl Queue {
@@ -29,7 +30,7 @@ impl Queue {
                     self.open_gate(flight.number, now);
                 }
                 Kind::Start => self.start_written(flight.number, false, now),
-                Kind::Remove | Kind::Note => {}
+                Kind::Remove | Kind::Rewrite | Kind::Note => {}
             }
         }
         if any && self.disk.recovers(through) {
@@ -71,7 +72,7 @@ impl Queue {
                         self.disk.postpone(flight.number, Kind::State);
                     }
                 }
-                Kind::Remove => self.disk.postpone(flight.number, Kind::Remove),
+                Kind::Remove | Kind::Rewrite => self.disk.postpone(flight.number, flight.kind),
                 Kind::Start => self.start_written(flight.number, true, now),
                 Kind::Note => {}
             }
@@ -109,8 +110,59 @@ impl Queue {
     }
 
     pub(super) fn send_remove(&mut self, number: JobNumber, now: Time) {
+        if !self.is_durable() {
+            return;
+        }
         let ticket = self.disk.send(number, Kind::Remove, now);
         self.out.output(Output::Write { ticket, write: Box::new(JobWrite::Remove { number }) });
+    }
+
+    /// Changes options of a job that do not decide its lane, and stores them.
+    pub(super) fn change_options(&mut self, number: JobNumber, now: Time, change: impl FnOnce(&mut JobOptions)) {
+        self.table.change(number, |job| change(&mut job.rare.get_or_insert_default().stored.options));
+        // If the first write of a new job fails, no second one must bring it back.
+        if self.is_accepted(number) {
+            self.rewrite(number, now);
+        }
+    }
+
+    /// Sends a write of [`Kind::Rewrite`].
+    pub(super) fn rewrite(&mut self, number: JobNumber, now: Time) {
+        if !self.is_durable() {
+            return;
+        }
+        let put = self.spec_of(number, now).map(|spec| JobWrite::Put { number, spec });
+        let counts = || self.batches.counter_state(number).map(|state| JobWrite::State { number, state });
+        if let Some(write) = put.or_else(counts) {
+            let ticket = self.disk.send(number, Kind::Rewrite, now);
+            self.out.output(Output::Write { ticket, write: Box::new(write) });
+        }
+    }
+
+    /// The description of a job with options, for a second `Put`, whose delay tells the store its age.
+    fn spec_of(&self, number: JobNumber, now: Time) -> Option<JobSpec> {
+        let job = self.table.get(number)?;
+        let age_on_arrival = self.original(number).map(|original| original.age).unwrap_or_default();
+        Some(JobSpec {
+            service: self.names.service(job.pair).clone(),
+            method: self.names.method(job.pair).clone(),
+            params: job.params(),
+            priority: job.priority,
+            delay: Moment::at(now).since(job.accepted).saturating_sub(age_on_arrival),
+            timeout: job.timeout(),
+            attempts: job.attempts,
+            key: Some(job.rare.as_ref()?.stored.join(job.key.as_deref())),
+        })
+    }
+
+    /// The ticket of the newest write.
+    pub fn last_write(&self) -> Ticket {
+        self.disk.last
+    }
+
+    /// Whether all writes up to this ticket are durable.
+    pub fn has_written(&self, ticket: Ticket) -> bool {
+        self.disk.has_written(ticket)
     }
 
     /// Sends the postponed writes that the disk can take now.
@@ -118,6 +170,7 @@ impl Queue {
         for (number, kind) in self.disk.due(now) {
             match kind {
                 Kind::State => self.send_state(number, now),
+                Kind::Rewrite => self.rewrite(number, now),
                 _ => self.send_remove(number, now),
             }
         }

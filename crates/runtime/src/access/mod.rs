@@ -371,6 +371,9 @@ fn permits(rights: &Rights, body: &Body, node: CoreView<'_>) -> Result<(), Error
         Body::FleetSync(_) if *rights == Rights::Open => rights.require_method("shell", "run"),
         Body::Query { .. } => rights.require_method("query", "run"),
         Body::Course(it) if matches!(it.payload, Payload::Submit { .. }) => rights.require_method(SUM_RANGE, "run"),
+        Body::BatchChange(change) => {
+            node.methods_in(change.name()).into_iter().try_for_each(|(service, name)| method(service, name))
+        }
         Body::Result(query) => job(&query.job),
         Body::Cancel(named) | Body::Bury(named) | Body::Kick(named) => job(named),
         _ => Ok(()),

@@ -6,6 +6,7 @@
 
 use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
 use mutirao_core::CoreView;
+use mutirao_wire::batch::{BatchChange, marked_batch};
 use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -87,6 +88,15 @@ pub(super) fn confine(
             // The stored names of its batches follow each other, so `show` only has to cut the page.
             query.after = Some(user.stored_name(query.after.as_ref().map_or("", ServiceName::as_str))?);
         }
+        Body::Batch(query) => {
+            query.name = user.stored_name(query.name.as_str())?;
+            query.key_prefix = query.key_prefix.as_deref().map(|prefix| user.stored_key(prefix));
+        }
+        Body::BatchChange(change) => {
+            let (BatchChange::Edit { name, .. } | BatchChange::Close { name } | BatchChange::Remove { name }) =
+                &mut **change;
+            *name = user.stored_name(name.as_str())?;
+        }
         Body::Queues(query) => {
             // A queue that no admin has set up may have the name of somebody's batch.
             let page = node.queues_where(query, |name, is_set_up| is_set_up && is_common_queue(name));
@@ -146,7 +156,7 @@ fn confine_job(
     submit.key = submit.key.as_deref().map(|key| user.stored_key(key));
     options.batch = options.batch.as_ref().map(|batch| user.stored_name(batch.as_str())).transpose()?;
     options.files = options.files.as_ref().map(|set| user.stored_set(set.as_str())).transpose()?;
-    for name in options.after.iter_mut().flat_map(|after| &mut after.names) {
+    for name in options.after.iter_mut().flat_map(|after| after.names.iter_mut().chain(&mut after.any)) {
         // The job of somebody else is taken for a batch, which does not exist.
         if JobId::new(name.as_str()).is_none_or(|id| node.owner_of(&JobRef::Id(id)) != Some(user.name())) {
             *name = user.stored_name(name.as_str())?;
@@ -177,7 +187,9 @@ fn find_own(user: &UserClaims, job: &mut JobRef, node: CoreView<'_>) -> Result<(
 
 /// The key that marks a batch of the user as open, as the master stores it.
 fn stored_mark(user: &UserClaims, key: &str) -> Result<String, ErrorAnswer> {
-    user.stored_name(key.strip_prefix(OPEN_PREFIX).unwrap_or(key)).map(|batch| format!("{OPEN_PREFIX}{batch}"))
+    let rest = key.strip_prefix(OPEN_PREFIX).unwrap_or(key);
+    let (batch, run) = rest.split_at(rest.find(':').unwrap_or(rest.len()));
+    user.stored_name(batch).map(|batch| format!("{OPEN_PREFIX}{batch}{run}"))
 }
 
 fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
@@ -192,7 +204,7 @@ fn check_write(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Resu
 }
 
 fn check_room(user: &UserClaims, publish: &Publish, node: CoreView<'_>) -> Result<(), ErrorAnswer> {
-    let open_batch = |key: &str| user.shown_name(&ServiceName::new(key.strip_prefix(OPEN_PREFIX)?)?);
+    let open_batch = |key: &str| user.shown_name(&marked_batch(key)?);
     let is_own = |key: &str| user.has_value(key) || open_batch(key).is_some();
     let size = publish.value.as_ref().map(|piece| piece.len().saturating_add(publish.offset as usize));
     if size.is_some_and(|size| node.has_enough_values(&publish.key, size, is_own)) {
@@ -212,7 +224,8 @@ pub(super) fn show(answer: &mut Body, user: Option<&UserClaims>) {
         (Body::RecordsAnswer(page), _) => {
             for job in &mut page.jobs {
                 job.key = job.key.as_deref().map(|key| shown_key(key).to_owned());
-                let awaited = job.options.after.iter_mut().flat_map(|after| &mut after.names);
+                let awaited =
+                    job.options.after.iter_mut().flat_map(|after| after.names.iter_mut().chain(&mut after.any));
                 for batch in job.options.batch.iter_mut().chain(awaited) {
                     *batch = user.and_then(|user| user.shown_name(batch)).unwrap_or_else(|| batch.clone());
                 }

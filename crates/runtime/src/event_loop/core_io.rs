@@ -189,6 +189,11 @@ impl Reactor {
                 self.add_files(link, &mut message.body);
                 self.gate().send(link, &message);
             }
+            Output::Answer {
+                link,
+                turn,
+                message: Some(mutirao_wire::Message { id, body: Body::BatchAnswer(answer) }),
+            } if !answer.sets.is_empty() => self.answer_about_files(link, turn, id, answer),
             Output::Answer { link, turn, mut message } => self.gate().answer(link, turn, message.as_mut()),
             Output::Postpone { link, turn } => self.writer().postpone(link, turn),
             Output::Open { link, address, within } => {

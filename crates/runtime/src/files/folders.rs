@@ -8,15 +8,16 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
 use mutirao_core::Predecessor;
-use mutirao_files::after::{Header, Layout};
+use mutirao_files::after::{Ending, Header, Layout};
 use mutirao_files::attached::Attached;
 use mutirao_files::listing::{self, Listings};
 use mutirao_files::local::Local;
 use mutirao_files::sets::{Holding, Parcel, Unpacker};
 use mutirao_files::store::{Folder, Intake, Pin, Scope};
 use mutirao_files::{MAX_ENTRIES, Object, Pulse, Pulsing, Tree, refused};
+use mutirao_wire::batch::sort_by_place;
 use mutirao_wire::files::{INPUTS, Listing, folder_of, is_optional};
-use mutirao_wire::{JobId, Json};
+use mutirao_wire::{JobId, JobStatus, Json};
 
 use super::Shared;
 
@@ -265,8 +266,13 @@ pub(super) fn headers(predecessors: &[Predecessor]) -> Vec<(Header, Option<Place
                 params: text(&predecessor.params),
                 result: text(&predecessor.job.result),
                 files: Vec::new(),
+                ending: predecessor.may_fail.then(|| Ending {
+                    status: predecessor.job.status.as_str().to_owned(),
+                    reason: predecessor.job.reason.clone(),
+                }),
             };
-            headers.push((header, Place::of(predecessor)));
+            // What a failed job has written may be half of a file.
+            headers.push((header, Place::of(predecessor).filter(|_| predecessor.job.status == JobStatus::Ok)));
         }
     }
     headers
@@ -275,9 +281,9 @@ pub(super) fn headers(predecessors: &[Predecessor]) -> Vec<(Header, Option<Place
 /// Sorts the jobs of a batch by the `N` of their `ROW`, because a full queue may have accepted them in another order.
 /// If these numbers do not tell them apart, they stay in the order of their acceptance.
 fn in_input_order(jobs: &[Predecessor]) -> Vec<&Predecessor> {
-    let number = |job: &Predecessor| job.row.as_ref()?.member("N")?.as_str().parse::<u64>().ok();
-    let by_number = std::collections::BTreeMap::from_iter(jobs.iter().filter_map(|job| Some((number(job)?, job))));
-    if by_number.len() == jobs.len() { by_number.into_values().collect() } else { jobs.iter().collect() }
+    let mut jobs = Vec::from_iter(jobs);
+    sort_by_place(&mut jobs, |job| job.row.as_ref()?.member("N")?.as_str().parse().ok());
+    jobs
 }
 
 /// Lets `take` read a plain file from byte `from` on.
@@ -304,7 +310,14 @@ mod tests {
             let line = format!(r#"{{"TASK":"RESULT","RESPONSE":"OK","JOB_ID":"a-1-{number}","STATUS":"OK"}}"#);
             let Body::JobAnswer(answer) = decode(line.as_bytes()).unwrap().body else { panic!("it is about a job") };
             let row = Json::new(format!(r#"{{"N":{number}}}"#));
-            Predecessor { name: ServiceName::new("b").unwrap(), job: answer.job, params: None, row, files: None }
+            Predecessor {
+                name: ServiceName::new("b").unwrap(),
+                job: answer.job,
+                params: None,
+                row,
+                files: None,
+                may_fail: false,
+            }
         };
         let headers = headers(&[10, 1, 2, 3, 4, 5, 6, 7, 8, 9].map(predecessor));
         let ends = [&headers[0].0, &headers[9].0].map(|it| (it.number.as_str(), it.job_id.as_str()));

@@ -15,6 +15,7 @@
 //! ```
 
 pub(crate) mod apps;
+mod batches;
 mod checkpoints;
 mod claims;
 mod copies;

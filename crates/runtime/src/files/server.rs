@@ -269,10 +269,16 @@ fn bundle<'a>(
     predecessors: &[mutirao_core::Predecessor],
 ) -> io::Result<(Bundle, Vec<Option<PlainFolder<'a>>>, Option<Pin>)> {
     let attempt = attempt_of(folder).ok_or(ErrorKind::NotFound)?;
+    if predecessors.iter().any(|it| it.may_fail) {
+        return Err(mutirao_files::refused(
+            "a worker or lender of an earlier release cannot run a job with --after-any",
+        ));
+    }
     // Whoever asks for a bundle does not apply `TAKE`.
     let (parts, pin) = match shared.ask(move |reactor| reactor.inputs_of(&attempt.job_id, None))? {
-        Some(Grant::Inputs(_, Some(inheritance), _)) if !inheritance.take.is_empty() => {
-            Some(shared.taken(&inheritance)?)
+        Some(Grant::Inputs(_, Some(inheritance), _)) => {
+            // This also finds outputs that are not whole.
+            Some(shared.taken(&inheritance)?).filter(|_| !inheritance.take.is_empty())
         }
         _ => None,
     }

@@ -59,7 +59,7 @@ impl<D: Disk> Log<D> {
             return (writes.len(), Err(error.into()));
         }
         self.begin_frame();
-        let taken = self.encode(writes);
+        let taken = self.encode(writes, now);
         if taken == 0 {
             return (1, Err(format!("a job of more than {MAX_RECORD_BYTES} bytes cannot be stored")));
         }
@@ -181,31 +181,27 @@ impl<D: Disk> Log<D> {
     }
 
     /// Adds records for the first few of `writes` to the frame and updates the index. Returns how many it took.
-    fn encode(&mut self, writes: &[(Ticket, Box<JobWrite>)]) -> usize {
+    fn encode(&mut self, writes: &[(Ticket, Box<JobWrite>)], now: u64) -> usize {
         for (taken, (_, write)) in writes.iter().enumerate() {
             if self.frame.len() >= self.sizes.round {
                 return taken;
             }
             let number = write.number();
             let known = self.index.get(number);
-            match (&**write, known) {
+            let start = self.frame.len();
+            let length = match (&**write, known) {
                 // The job's put failed, or the job was removed, so there is nothing to change.
                 (JobWrite::State { .. } | JobWrite::Remove { .. }, None) => continue,
-                (JobWrite::Put { .. }, Some(_)) => {
-                    log::error!("jobs: job {} is already stored; ignoring the second write", number.0);
-                    continue;
-                }
-                _ => {}
-            }
-            let start = self.frame.len();
-            let length = record::encode(write, &mut self.frame);
+                (JobWrite::Put { spec, .. }, Some(_)) => record::encode_again(number, spec, now, &mut self.frame),
+                _ => record::encode(write, &mut self.frame),
+            };
             if length > MAX_RECORD_BYTES {
                 self.frame.truncate(start);
                 return taken;
             }
             let place = self.place(start, length);
             let places = match (&**write, known) {
-                (JobWrite::Put { .. }, _) => Some(JobLocations { put: place, state: Location::default() }),
+                (JobWrite::Put { .. }, _) => Some(JobLocations { put: place, ..known.unwrap_or_default() }),
                 (JobWrite::State { .. }, Some(known)) => Some(JobLocations { state: place, ..known }),
                 _ => None,
             };

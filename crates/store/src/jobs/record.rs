@@ -51,6 +51,17 @@ pub(super) fn encode(write: &JobWrite, to: &mut Vec<u8>) -> usize {
     })
 }
 
+/// Appends the new description of a stored job, at wall clock time `now`. Returns its length in bytes. It has the form
+/// of a copy, which in every release replaces the record before it.
+pub(super) fn encode_again(number: JobNumber, spec: &JobSpec, now: u64, to: &mut Vec<u8>) -> usize {
+    with_length(to, |to| {
+        to.push(COPIED_PUT);
+        put_int(to, number.0);
+        put_int(to, now.saturating_sub(spec.delay.as_millis() as u64));
+        put_spec(to, spec);
+    })
+}
+
 /// Appends a copy of `record`, which was first written at `stamp` unless it is itself a copy, to `to`. Returns its
 /// length in bytes. Removals are never copied.
 pub(super) fn copy(record: &[u8], stamp: u64, to: &mut Vec<u8>) -> Result<usize, &'static str> {

@@ -143,8 +143,9 @@ declare! {
         pub presence: Presence = "" as Flat,
         /// `VERSION` of the program, such as `0.1.0`.
         pub version: String = "VERSION",
-        /// `DIALECTS` that the node understands, and the words `NEWER_JOBS` and `CHECKPOINTS` if those fields are true.
-        pub dialects: Vec<String> = "DIALECTS" | "NEWER_JOBS" | "CHECKPOINTS" as Understood,
+        /// `DIALECTS` that the node understands, and the words `NEWER_JOBS`, `CHECKPOINTS` and `BATCH_RECORDS` if
+        /// those fields are true.
+        pub dialects: Vec<String> = "DIALECTS" | "NEWER_JOBS" | "CHECKPOINTS" | "BATCH_RECORDS" as Understood,
         /// `LINE_BYTES`: longest line that the node reads, in bytes without the newline.
         pub line_bytes: u64 = "LINE_BYTES",
         /// `SECRET`: whether the node asks for a secret.

@@ -439,21 +439,23 @@ codec! {
         write(wait, key, object) { object.maybe_millis(key, *wait) }
     }
 
-    /// `DIALECTS` and two marks. The published answer has no fields for these, so they are words of that list.
+    /// `DIALECTS` and some marks. The published answer has no fields for these, so they are words of that list.
     Understood for Vec<String> {
         schema(Schema::Flat(&[
             field("DIALECTS", <Vec<String>>::SCHEMA, "The dialects that the node understands."),
             field(crate::NEWER_JOBS, Schema::MARK, "The node obeys the options of a job that version 0.1 ignores."),
             field(crate::checkpoint::MARK, Schema::MARK, "The node obeys `CHECKPOINT` and `STOP_WITHIN_MS`."),
+            field(crate::batch::MARK, Schema::MARK, "The node knows BATCH, `IDENTITY` and `AFTER_ANY`."),
         ]))
         read(parts, key) {
             let mut words: Vec<String> = Plain::read(parts, key)?;
             words.extend(parts.mark(crate::NEWER_JOBS)?.then(|| crate::NEWER_JOBS.to_owned()));
             words.extend(parts.mark(crate::checkpoint::MARK)?.then(|| crate::checkpoint::MARK.to_owned()));
+            words.extend(parts.mark(crate::batch::MARK)?.then(|| crate::batch::MARK.to_owned()));
             Ok(words)
         }
         write(words, key, object) {
-            let marks = [crate::NEWER_JOBS, crate::checkpoint::MARK];
+            let marks = [crate::NEWER_JOBS, crate::checkpoint::MARK, crate::batch::MARK];
             let dialects: Vec<String> = words.iter().filter(|word| !marks.contains(&word.as_str())).cloned().collect();
             let object = Plain::write(&dialects, key, object);
             marks.into_iter().fold(object, |object, mark| object.mark(mark, words.iter().any(|word| word == mark)))

@@ -8,7 +8,7 @@ use crate::declaration::schema::{Schema, field};
 #[doc(hidden)]
 pub const MAX_AFTER: usize = 32;
 
-/// While the shared value `mutirao.open:NAME` exists, the batch is still being submitted, and so is not complete.
+/// While a shared value `mutirao.open:NAME` or `mutirao.open:NAME:RUN` exists, the batch is not complete.
 #[doc(hidden)]
 pub const OPEN_PREFIX: &str = "mutirao.open:";
 
@@ -37,16 +37,33 @@ pub struct After {
     /// `TAKE`: at most 32 patterns. If there are any, the job gets only the files of its predecessors that they match.
     #[doc(hidden)]
     pub take: Vec<String>,
+    /// `AFTER_ANY`: those of the names whose jobs may end in any way.
+    #[doc(hidden)]
+    pub any: Vec<ServiceName>,
+    /// `AFTER_SEEN`: a digest of the outputs with which the job has started. The value of a client is ignored.
+    #[doc(hidden)]
+    pub seen: Option<ServiceName>,
 }
 
 impl After {
     /// The value of [`JobOptions::after`](crate::JobOptions::after) for these jobs and batches. `None` if there are
     /// none.
     pub fn of(names: impl IntoIterator<Item = ServiceName>) -> Option<Box<After>> {
-        let mut names = Vec::from_iter(names);
+        After::with_any(names, [])
+    }
+
+    /// Like [`After::of`], and the job also waits until the jobs and batches of `any` have ended in any way. It finds
+    /// those that have failed in `after/NAME.failed`.
+    pub fn with_any(
+        names: impl IntoIterator<Item = ServiceName>,
+        any: impl IntoIterator<Item = ServiceName>,
+    ) -> Option<Box<After>> {
+        let any = Vec::from_iter(any);
+        let mut names = Vec::from_iter(names.into_iter().chain(any.iter().cloned()));
         names.sort();
         names.dedup();
-        (!names.is_empty()).then(|| Box::new(After { names, jobs: 0, methods: None, take: Vec::new() }))
+        (!names.is_empty())
+            .then(|| Box::new(After { names, any, jobs: 0, methods: None, take: Vec::new(), seen: None }))
     }
 
     /// Reads the JSON of `AFTER`: one name, or a list of names. `None` if it is not [`After::FORM`].
@@ -63,7 +80,12 @@ impl After {
     /// An upper estimate of the bytes that it takes in a line.
     #[doc(hidden)]
     pub fn size(&self) -> usize {
-        let texts = self.names.iter().map(ServiceName::as_str).chain(self.methods.iter().flatten().map(String::as_str));
+        let texts = self
+            .names
+            .iter()
+            .chain(&self.any)
+            .map(ServiceName::as_str)
+            .chain(self.methods.iter().flatten().map(String::as_str));
         // Any character of a pattern may need an escape.
         let take: usize = self.take.iter().map(|pattern| crate::Json::string(pattern).as_str().len() + 1).sum();
         texts.map(|text| text.len() + 3).sum::<usize>() + take + 80
@@ -78,14 +100,20 @@ codec! {
             Schema::Optional(&Schema::Either(&[ServiceName::SCHEMA, Vec::<ServiceName>::SCHEMA])),
             "At most 32 ids of jobs and names of batches. The job is held until they have ended OK, and gets their outputs.",
         ), field(
+            "AFTER_ANY",
+            Schema::Optional(&Schema::Either(&[ServiceName::SCHEMA, Vec::<ServiceName>::SCHEMA])),
+            "Like `AFTER`, but these jobs may end in any way. Both together have at most 32 names.",
+        ), field(
             "TAKE",
             Schema::Optional(&Vec::<String>::SCHEMA),
             "At most 32 patterns. With `AFTER`, the job gets only the files of its predecessors that they match.",
         )]))
         read(parts, key) {
-            let Some(mut after) = parts.read_value(key, After::FORM, After::read_names)?.and_then(After::of) else {
-                return Ok(None);
-            };
+            let names = parts.read_value(key, After::FORM, After::read_names)?.unwrap_or_default();
+            let fits = |any: &Vec<ServiceName>| names.len() + any.iter().filter(|it| !names.contains(it)).count() <= MAX_AFTER;
+            let any = parts.read_value("AFTER_ANY", After::FORM, |json| After::read_names(json).filter(fits))?;
+            let Some(mut after) = After::with_any(names, any.unwrap_or_default()) else { return Ok(None) };
+            after.seen = maybe(parts, "AFTER_SEEN")?;
             after.jobs = maybe(parts, "AFTER_JOBS")?.unwrap_or_default();
             after.methods = maybe(parts, "AFTER_METHODS")?;
             let patterns = |json: &str| Vec::<String>::read_json(json).filter(|all| all.len() <= MAX_AFTER);
@@ -95,7 +123,10 @@ codec! {
         write(after, key, object) {
             use crate::declaration::declare::{Codec, Plain, Sparse};
             let Some(after) = after else { return object };
+            // `AFTER` has all names, so an earlier release that finds the job on its disk waits for them too.
             let object = object.texts(key, after.names.iter().map(ServiceName::as_str));
+            let object = <Sparse as Codec<Vec<ServiceName>>>::write(&after.any, "AFTER_ANY", object);
+            let object = object.maybe("AFTER_SEEN", after.seen.as_ref().map(ServiceName::as_str));
             let object = Sparse::write(&after.jobs, "AFTER_JOBS", object);
             let object = <Sparse as Codec<Vec<String>>>::write(&after.take, "TAKE", object);
             <Plain as Codec<Option<Vec<String>>>>::write(&after.methods, "AFTER_METHODS", object)

@@ -63,6 +63,10 @@ declare! {
         pub result: Option<Json> = "RESULT" as Passed,
         /// `REASON` why an ended job is not OK.
         pub reason: Option<String> = "REASON",
+        /// `N` of the `ROW` of a job with `IDENTITY`, which may have changed since its `SPEC` was sent.
+        pub place: Option<u64> = "N",
+        /// `AFTER_SEEN`, likewise.
+        pub seen: Option<ServiceName> = "AFTER_SEEN",
     }
 
     /// What never changes about a job.

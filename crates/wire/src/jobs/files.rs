@@ -103,6 +103,9 @@ pub fn folder_of(job: &JobView) -> String {
     format!("{}_{}_{worker:08x}", job.job_id, job.attempt)
 }
 
+/// The member of a command's result that describes the files which it has written.
+pub const ATTACHED_FIELD: &str = "mutirao.files";
+
 /// The attempt of a folder from [`folder_of`].
 pub fn attempt_of(folder: &str) -> Option<Attempt> {
     let mut parts = folder.rsplitn(3, '_').skip(1);

@@ -39,7 +39,7 @@ declare! {
         /// as in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
         pub row: Option<Json> = "ROW" as Passed,
         /// `AFTER`: the jobs and batches that must end OK first, and whose outputs the job gets.
-        pub after: Option<Box<After>> = "AFTER" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as Predecessors,
+        pub after: Option<Box<After>> = "AFTER" | "AFTER_ANY" | "AFTER_SEEN" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as Predecessors,
         /// `OWNER`: who has submitted the job. For a caller with a token, the master sets it to the token's subject.
         pub owner: Option<String> = "OWNER" as Id,
         /// `CHECKPOINT`: a file or directory in the directory of a command, which is saved for its next attempt.
@@ -47,6 +47,9 @@ declare! {
         /// `STOP_WITHIN_MS`: the time between SIGTERM and SIGKILL, as far as the worker allows it. Default 2 s, and
         /// 10 s with `CHECKPOINT`.
         pub stop_within: Option<Duration> = "STOP_WITHIN_MS" as Within<100, 3_600_000>,
+        /// `IDENTITY`: a name for all that decides the result of the job. The master only stores and lists it, so that
+        /// a client can tell which jobs of a batch need not run again.
+        pub identity: Option<ServiceName> = "IDENTITY" as Label,
     }
 
     /// `SUBMIT` with options.

@@ -1,6 +1,7 @@
 //! Messages about jobs: how they are submitted, listed, copied and searched, and their files.
 
 pub(crate) mod after;
+pub mod batch;
 pub mod checkpoint;
 pub(crate) mod copies;
 pub mod files;

@@ -10,6 +10,9 @@ impl JobOptions {
     #[doc(hidden)]
     pub fn newer_option(&self, submit: &Submit) -> Option<&'static str> {
         // These come first, because version 0.2.0 does not know them either.
+        if self.after.as_ref().is_some_and(|after| !after.any.is_empty()) {
+            return Some(super::batch::OPTIONS);
+        }
         if self.time_after_term().is_some() {
             return Some(super::checkpoint::OPTIONS);
         }

@@ -113,6 +113,10 @@ declare! {
         pub remaining: Option<Duration> = "REMAINING_MS",
         /// `HELD`: why jobs of it wait for their predecessors. Only in the answer for one `NAME`.
         pub held: Option<String> = "HELD" as Sentence<600>,
+        /// `COMPLETE`: this master has all its jobs and their outputs, and all have ended. Older masters leave it out.
+        pub is_complete: Option<bool> = "COMPLETE",
+        /// What it lacks.
+        pub gaps: crate::batch::Gaps = "" as Flat,
     }
 
     /// The answer to `BATCHES`.

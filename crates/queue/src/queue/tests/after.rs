@@ -1,5 +1,6 @@
 //! Tests of jobs that wait for other jobs.
 
+use mutirao_wire::batch::{Gaps, OpenMark};
 use mutirao_wire::{After, Original, StoredOptions};
 
 use super::*;
@@ -9,19 +10,23 @@ fn options(batch: Option<&str>, after: &[&str]) -> JobOptions {
     literal!(JobOptions { batch: batch.map(name), after, ..JobOptions::default() })
 }
 
+fn open() -> Gaps {
+    literal!(Gaps { open: vec![OpenMark::default()], ..Gaps::default() })
+}
+
 impl Harness {
-    fn try_to_add(&mut self, batch: Option<&str>, after: &[&str]) -> Result<Submitted, ErrorAnswer> {
+    pub(super) fn try_to_add(&mut self, batch: Option<&str>, after: &[&str]) -> Result<Submitted, ErrorAnswer> {
         self.queue.submit_with(job("work"), Some(&options(batch, after)), self.now)
     }
 
-    fn add(&mut self, batch: Option<&str>, after: &[&str]) -> JobNumber {
+    pub(super) fn add(&mut self, batch: Option<&str>, after: &[&str]) -> JobNumber {
         let Ok(Submitted::New(number)) = self.try_to_add(batch, after) else { panic!("the job is refused") };
         self.settle_all();
         number
     }
 
     /// Lets the disk finish its writes, and opens the gates as the node does after each input.
-    fn settle_all(&mut self) {
+    pub(super) fn settle_all(&mut self) {
         loop {
             self.collect();
             self.written();
@@ -31,7 +36,7 @@ impl Harness {
         }
     }
 
-    fn run_to(&mut self, number: JobNumber, outcome: Outcome) {
+    pub(super) fn run_to(&mut self, number: JobNumber, outcome: Outcome) {
         let order = self.begin(number, "W1");
         self.finish(&order.attempt, "W1", outcome);
         self.settle_all();
@@ -51,8 +56,8 @@ fn a_job_is_held_until_the_ends_of_all_its_predecessors_are_stored() {
     assert_eq!(harness.reason(merge), "waits for other jobs: 1 of the 2 jobs of batch `sweep` are OK");
     let order = harness.begin(sweep[0], "W1");
     harness.finish(&order.attempt, "W1", done());
-    harness.queue.set_open_batches([name("sweep")].into_iter());
-    harness.queue.set_open_batches([].into_iter());
+    harness.queue.set_marks(&name("sweep"), open());
+    harness.queue.set_marks(&name("sweep"), Gaps::default());
     harness.queue.open_gates(harness.now);
     assert_eq!(harness.status(merge), JobStatus::Delayed, "a crash could still undo the last end");
     harness.settle_all();
@@ -120,13 +125,13 @@ fn unknown_names_and_circles_are_refused() {
 #[test]
 fn a_batch_that_is_still_being_submitted_is_not_complete() {
     let mut harness = Harness::memory();
-    harness.queue.set_open_batches([name("stream")].into_iter());
+    harness.queue.set_marks(&name("stream"), open());
     let merge = harness.add(None, &["stream"]);
     let first = harness.add(Some("stream"), &[]);
     harness.run_to(first, done());
     assert!(harness.reason(merge).contains("is still being submitted"));
     let second = harness.add(Some("stream"), &[]);
-    harness.queue.set_open_batches([].into_iter());
+    harness.queue.set_marks(&name("stream"), Gaps::default());
     harness.settle_all();
     assert_eq!(harness.status(merge), JobStatus::Delayed);
     harness.run_to(second, done());

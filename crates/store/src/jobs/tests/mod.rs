@@ -68,7 +68,7 @@ fn apply(model: &mut Model, batch: &[JobWrite]) {
     for write in batch {
         match write.clone() {
             JobWrite::Put { number, spec } => {
-                model.entry(number).or_insert((spec, StoredState::Open { attempt: 0, spared: 0 }));
+                model.entry(number).or_insert((spec.clone(), StoredState::Open { attempt: 0, spared: 0 })).0 = spec;
             }
             JobWrite::State { number, state } => {
                 model.entry(number).and_modify(|job| job.1 = state);

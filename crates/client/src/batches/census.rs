@@ -1,0 +1,192 @@
+//! What all masters together have of a batch, and what it lacks.
+
+use std::collections::{BTreeMap, HashMap};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use mutirao_sorted::Order;
+use mutirao_wire::batch::{BatchAnswer, BatchChange, BatchJob, BatchQuery, Gaps, MARK, Part};
+use mutirao_wire::{
+    Address, BatchName, BatchView, BatchesAnswer, Body, ErrorAnswer, ErrorCode, HelloAnswer, JobCounts, JobStatus,
+    NamesQuery, ServerId,
+};
+
+use crate::ask::AskError;
+use crate::connection::Connection;
+use crate::masters::AWAY;
+use crate::question::{all_pages, question};
+
+/// How much longer than other requests BATCH may take, because it may work on very many files.
+const FOR_FILES: Duration = Duration::from_secs(60);
+
+/// The answer of one master to BATCHES.
+pub struct Holding {
+    pub address: Address,
+    id: ServerId,
+    /// False for an earlier release, which knows neither BATCH nor what a batch lacks.
+    pub has_records: bool,
+    pub lines: Vec<String>,
+    pub batches: Vec<BatchView>,
+}
+
+/// The answers of all masters, beginning with that of the connection. Only [`Census::merged`] suits several batches.
+pub struct Census {
+    talk: Connection,
+    pub answers: Vec<Holding>,
+    /// Why the others could not be asked.
+    pub away: Vec<AskError>,
+}
+
+fn has_jobs(batch: &BatchView) -> bool {
+    batch.counts != JobCounts::default()
+}
+
+impl Census {
+    /// Asks for one batch, or for all. Fails only if no master answers.
+    pub fn take(talk: &Connection, name: Option<&BatchName>) -> Result<Census, AskError> {
+        let ask = |other: &mut Connection| {
+            let (_, hello) = question::<HelloAnswer>(other, Body::Hello, Duration::ZERO)?;
+            other.patience = talk.patience;
+            let page = |after| Body::Batches(Box::new(NamesQuery { name: name.cloned(), after }));
+            let (lines, pages) = all_pages::<BatchesAnswer>(other, Duration::ZERO, page)?;
+            let batches = pages.into_iter().flat_map(|page| page.batches).collect();
+            let has_records = hello.dialects.iter().any(|word| word == MARK);
+            Ok(Holding { address: other.address().clone(), id: hello.presence.server_id, has_records, lines, batches })
+        };
+        let mut census = Census { talk: talk.another(), answers: Vec::new(), away: Vec::new() };
+        for (_, outcome) in talk.survey(ask) {
+            match outcome {
+                // The user may have named a master by another address than the others know.
+                Ok(answer) if census.answers.iter().any(|known| known.id == answer.id) => {}
+                Ok(answer) => census.answers.push(answer),
+                Err(error) => census.away.push(error),
+            }
+        }
+        if census.answers.is_empty() {
+            census.away.order_by_key(|error| (error.is_code(&ErrorCode::NotAMaster), !error.retry()));
+            return Err(census.away.remove(0));
+        }
+        census.away.retain(|error| !error.is_code(&ErrorCode::NotAMaster));
+        Ok(census)
+    }
+
+    /// Each batch with what the whole cluster lacks of it, and the masters that have jobs of it. If these are several,
+    /// the counts are only those of the first.
+    pub fn merged(&self) -> Vec<(BatchView, Vec<&Holding>)> {
+        let mut all = BTreeMap::<&BatchName, Vec<_>>::new();
+        for answer in &self.answers {
+            answer.batches.iter().for_each(|batch| all.entry(&batch.name).or_default().push((answer, batch)));
+        }
+        all.into_values().filter_map(|views| self.merge(&views)).collect()
+    }
+
+    fn merge<'c>(&self, views: &[(&'c Holding, &BatchView)]) -> Option<(BatchView, Vec<&'c Holding>)> {
+        let holders = Vec::from_iter(views.iter().filter(|(_, view)| has_jobs(view)));
+        let mut whole = holders.first().copied().or(views.first())?.1.clone();
+        for (_, view) in views {
+            whole.age = whole.age.max(view.age);
+            whole.remaining = whole.remaining.max(view.remaining);
+            whole.held = whole.held.or_else(|| view.held.clone());
+            // A sum would count copies twice.
+            whole.gaps.expired = whole.gaps.expired.max(view.gaps.expired);
+            whole.gaps.expired_ok = whole.gaps.expired_ok.max(view.gaps.expired_ok);
+            whole.gaps.cut = whole.gaps.cut.max(view.gaps.cut);
+        }
+        // The end of a mark reaches the other masters a moment later.
+        let marks = holders.iter().filter(|(answer, _)| answer.has_records).map(|(_, view)| &view.gaps.open);
+        if let Some(open) = marks.min_by_key(|open| open.len()) {
+            whole.gaps.open.clone_from(open);
+        }
+        let mut absent = self.absent(views.iter().map(|(_, view)| *view));
+        // With two masters away, one may have the copies of the other.
+        absent.retain(|part| !part.is_copied || holders.is_empty() || self.away.len() > 1);
+        whole.gaps.elsewhere = absent;
+        let exists = !holders.is_empty() || whole.gaps != Gaps::default();
+        exists.then(|| (whole, holders.iter().map(|(answer, _)| *answer).collect()))
+    }
+
+    /// The parts whose masters have not answered.
+    fn absent<'v>(&self, views: impl Iterator<Item = &'v BatchView>) -> Vec<Part> {
+        let mut parts = Vec::from_iter(views.flat_map(|view| view.gaps.elsewhere.iter().cloned()));
+        parts.retain(|part| self.answers.iter().all(|answer| answer.id.short() != part.master));
+        parts.order_by_key(|part| part.master.clone());
+        parts.dedup();
+        parts
+    }
+
+    /// The masters that have jobs of the batch.
+    pub fn holders(&self) -> impl Iterator<Item = &Holding> {
+        self.answers.iter().filter(|answer| answer.batches.iter().any(has_jobs))
+    }
+
+    /// An error about the batch that the client has found itself.
+    pub(super) fn refusal(&self, code: ErrorCode, detail: String) -> AskError {
+        AskError::Refused(self.talk.address().clone(), ErrorAnswer::new("BATCH", code, detail))
+    }
+
+    /// Fails unless every master that has accepted jobs of the batch is there, and can remove them.
+    pub fn check_changeable(&self, name: &BatchName) -> Result<(), AskError> {
+        let mut gaps = Gaps::default();
+        gaps.elsewhere = self.absent(self.answers.iter().flat_map(|answer| &answer.batches));
+        let older = self.holders().find(|answer| !answer.has_records).map(|Holding { address, .. }| {
+            format!(
+                "batch `{name}` has jobs at {address}, whose earlier release cannot remove them; upgrade that master"
+            )
+        });
+        let why = older.or_else(|| gaps.describe(name.as_str()).pop());
+        why.map_or(Ok(()), |why| Err(self.refusal(ErrorCode::WrongState, format!("nothing was changed: {why}"))))
+    }
+
+    /// Sends BATCH to one master, which may restart meanwhile.
+    pub fn ask(&self, master: &Address, request: &Body) -> Result<BatchAnswer, AskError> {
+        let mut talk = self.talk.another();
+        talk.move_to(master);
+        let until = Instant::now() + AWAY;
+        loop {
+            match question(&mut talk, request.clone(), FOR_FILES) {
+                Err(error) if (error.is_away() || error.is_code(&ErrorCode::Busy)) && Instant::now() < until => {
+                    sleep(Duration::from_millis(100))
+                }
+                outcome => return outcome.map(|(_, answer)| answer),
+            }
+        }
+    }
+
+    /// The jobs of the batch, each with a master at which it has come furthest.
+    pub fn jobs(&self, query: &BatchQuery) -> Result<Vec<(&Address, BatchJob)>, AskError> {
+        let progress =
+            |job: &BatchJob| (job.status == JobStatus::Ok, job.status != JobStatus::Delayed, !job.is_outdated);
+        let mut jobs = Vec::<(&Address, BatchJob)>::new();
+        let mut places = HashMap::new();
+        for Holding { address, .. } in self.holders() {
+            let mut talk = self.talk.another();
+            talk.move_to(address);
+            let page = |after| Body::Batch(Box::new(BatchQuery { after, ..query.clone() }));
+            let (_, pages) = all_pages::<BatchAnswer>(&mut talk, Duration::ZERO, page)?;
+            for job in pages.into_iter().flat_map(|page| page.jobs) {
+                let place = *places.entry(job.job_id.clone()).or_insert(jobs.len());
+                match jobs.get_mut(place) {
+                    None => jobs.push((address, job)),
+                    Some(known) if progress(&job) > progress(&known.1) => *known = (address, job),
+                    Some(_) => {}
+                }
+            }
+        }
+        Ok(jobs)
+    }
+
+    /// Makes a change at each master that knows the batch.
+    pub fn change(&self, change: BatchChange) -> Result<(), AskError> {
+        let request = Body::BatchChange(Box::new(change));
+        for answer in self.answers.iter().filter(|answer| !answer.batches.is_empty()) {
+            while self.ask(&answer.address, &request)?.more {}
+        }
+        Ok(())
+    }
+}
+
+/// Whether the master of this connection answers, and knows BATCH.
+pub fn has_records(talk: &mut Connection) -> bool {
+    let hello = question::<HelloAnswer>(talk, Body::Hello, Duration::ZERO);
+    hello.is_ok_and(|(_, hello)| hello.dialects.iter().any(|word| word == MARK))
+}

@@ -1,0 +1,223 @@
+//! Compares the jobs that a batch should have with those that it has. It does no I/O.
+//!
+//! An earlier job is kept for at most one new job, so equal inputs stay separate jobs.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use mutirao_wire::batch::{BatchJob, NewPlace, digest};
+use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
+
+/// What decides the result of a job, apart from the outputs of its predecessors, which its master compares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// What tells the job from the others of its batch. Jobs with the same `input` are versions of one job.
+    pub input: u64,
+    /// The service, the parameters, and the names of the predecessors.
+    pub command: u64,
+    files: u64,
+    /// Limits and needs. They count only until the job has ended, because it may be waiting for the wrong ones.
+    settings: u32,
+}
+
+impl Identity {
+    /// `files` stands for the content of its input files.
+    pub fn of(submit: &Submit, options: &JobOptions, input: &str, files: &str) -> Identity {
+        let names = |names: &[ServiceName]| Vec::from_iter(names.iter().map(ServiceName::as_str)).join(" ");
+        let after = options.after.as_ref().map(|it| [names(&it.names), names(&it.any), it.take.join("\0")].join("\n"));
+        let command = format!("{}.{} {}\n{}", submit.service, submit.method, submit.params, after.unwrap_or_default());
+        let Submit { priority, delay, timeout, attempts, .. } = submit;
+        let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = options;
+        let settings =
+            (priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within);
+        let settings = digest([format!("{settings:?}")]) as u32;
+        Identity { input: digest([input]), command: digest([command]), files: digest([files]), settings }
+    }
+
+    /// The value for [`JobOptions::identity`].
+    pub fn to_name(self) -> Option<ServiceName> {
+        ServiceName::new(format!("{:x}-{:x}-{:x}-{:x}", self.input, self.command, self.files, self.settings))
+    }
+
+    /// `None` if the job has none, or that of another program.
+    pub fn of_job(job: &BatchJob) -> Option<Identity> {
+        let mut parts = job.identity.as_ref()?.as_str().split('-').map(|part| u64::from_str_radix(part, 16).ok());
+        let mut next = || parts.next().flatten();
+        Some(Identity { input: next()?, command: next()?, files: next()?, settings: next()?.try_into().ok()? })
+    }
+
+    fn work(self) -> [u64; 3] {
+        [self.input, self.command, self.files]
+    }
+}
+
+/// Which of the unchanged jobs are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Keep {
+    Nothing,
+    /// Those that are OK, or may still become so.
+    Good,
+    /// Also those that have failed.
+    Uncancelled,
+}
+
+/// What an update has kept, run and removed. As text it also says what has changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UpdateReport {
+    /// How many jobs are unchanged, and stay with their results.
+    pub kept: usize,
+    /// How many jobs run, for each reason.
+    pub run: BTreeMap<&'static str, usize>,
+    /// How many jobs leave the batch without a new one in their place.
+    pub removed: usize,
+}
+
+impl fmt::Display for UpdateReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} kept, {} to run", self.kept, self.run.values().sum::<usize>())?;
+        if !self.run.is_empty() {
+            write!(
+                f,
+                " ({})",
+                Vec::from_iter(self.run.iter().map(|(why, count)| format!("{count} {why}"))).join(", ")
+            )?;
+        }
+        if self.removed > 0 { write!(f, ", {} to remove", self.removed) } else { Ok(()) }
+    }
+}
+
+/// The state of one comparison.
+#[derive(Default)]
+pub struct Comparison {
+    /// `None` once a job is kept, or is in `leaving`.
+    earlier: Vec<Option<BatchJob>>,
+    /// The indexes of those that may be kept, by their work and place. Of two runs, the later one comes first.
+    keepable: BTreeSet<([u64; 3], Option<u64>, Reverse<usize>)>,
+    /// The indexes of those that no new job stands for yet, by their input.
+    unclaimed: BTreeSet<(Option<u64>, Reverse<usize>)>,
+    pub(super) leaving: Vec<JobId>,
+    pub(super) moves: Vec<NewPlace>,
+    report: UpdateReport,
+}
+
+impl Comparison {
+    /// `jobs`: what the batch has, oldest first.
+    pub fn new(jobs: impl IntoIterator<Item = BatchJob>, keep: Keep) -> Comparison {
+        let mut comparison = Comparison::default();
+        for (index, job) in jobs.into_iter().enumerate() {
+            let identity = Identity::of_job(&job);
+            let is_keepable = match job.status {
+                JobStatus::Cancelled => false,
+                JobStatus::Nok | JobStatus::Buried => keep == Keep::Uncancelled,
+                _ => keep != Keep::Nothing,
+            };
+            if let Some(identity) = identity.filter(|_| is_keepable && !job.is_outdated) {
+                comparison.keepable.insert((identity.work(), job.place, Reverse(index)));
+            }
+            comparison.unclaimed.insert((identity.map(|it| it.input), Reverse(index)));
+            comparison.earlier.push(Some(job));
+        }
+        comparison
+    }
+
+    /// Takes the next job that the batch should have. Returns the earlier job that is kept for it, if there is one.
+    pub fn find(&mut self, identity: Identity, place: Option<u64>) -> Option<JobId> {
+        let same_work = (identity.work(), None, Reverse(usize::MAX))..=(identity.work(), Some(u64::MAX), Reverse(0));
+        while let Some(entry) = self.keepable.range(same_work.clone()).next().copied() {
+            self.keepable.remove(&entry);
+            let (.., Reverse(index)) = entry;
+            let fits = |job: &mut BatchJob| job.status.is_ended() || Identity::of_job(job) == Some(identity);
+            let Some(job) = self.earlier[index].take_if(fits) else { continue };
+            self.unclaimed.remove(&(Some(identity.input), Reverse(index)));
+            if let Some(place) = place.filter(|_| job.place != place) {
+                self.moves.push(NewPlace { job_id: job.job_id.clone(), place });
+            }
+            self.report.kept += 1;
+            return Some(job.job_id);
+        }
+        let why = self.replace(identity).unwrap_or("new");
+        *self.report.run.entry(why).or_default() += 1;
+        None
+    }
+
+    /// Says why the earlier version of a job is not kept. `None` if there is none.
+    fn replace(&mut self, new: Identity) -> Option<&'static str> {
+        let input = Some(new.input);
+        let (_, Reverse(index)) = *self.unclaimed.range((input, Reverse(usize::MAX))..=(input, Reverse(0))).next()?;
+        self.unclaimed.remove(&(input, Reverse(index)));
+        let job = self.earlier[index].as_ref()?;
+        let old = Identity::of_job(job)?;
+        let why = match job.status {
+            _ if old.command != new.command => "with a changed command, directory or variable",
+            _ if old.files != new.files => "with changed input files",
+            JobStatus::Nok | JobStatus::Buried => "failed before",
+            JobStatus::Cancelled => "cancelled before",
+            _ if job.is_undecided => "with unfinished predecessors",
+            _ if job.is_outdated => "with changed predecessors",
+            _ if old.settings != new.settings => "with changed options",
+            _ => "unchanged",
+        };
+        // A result stays until the end, but no slot is spent on a job that is going to leave.
+        self.leaving.extend(self.earlier[index].take_if(|job| job.status != JobStatus::Ok).map(|job| job.job_id));
+        Some(why)
+    }
+
+    /// Lets the replaced jobs leave. `is_whole`: so do those that no new job stands for.
+    pub fn end(&mut self, is_whole: bool) -> UpdateReport {
+        if is_whole {
+            self.report.removed = self.unclaimed.len();
+        } else {
+            self.unclaimed.iter().for_each(|(_, Reverse(index))| self.earlier[*index] = None);
+        }
+        self.leaving.extend(self.earlier.iter_mut().filter_map(Option::take).map(|job| job.job_id));
+        self.report.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn identity(input: u64) -> Identity {
+        Identity { input, command: 0, files: 0, settings: 0 }
+    }
+
+    fn comparison(jobs: &[(u64, JobStatus)]) -> Comparison {
+        let job = |(&(input, status), place): (&(u64, JobStatus), u64)| BatchJob {
+            job_id: JobId::new(place.to_string()).unwrap(),
+            status,
+            identity: identity(input).to_name(),
+            place: Some(place),
+            is_outdated: false,
+            is_undecided: false,
+        };
+        Comparison::new(jobs.iter().zip(1..).map(job), Keep::Good)
+    }
+
+    #[test]
+    fn a_job_is_kept_once_wherever_its_input_has_moved() {
+        let mut batch = comparison(&[(7, JobStatus::Ok), (8, JobStatus::Ok), (9, JobStatus::Nok)]);
+        let found = [(8, 1), (8, 2), (9, 3)].map(|(input, place)| batch.find(identity(input), Some(place)));
+        assert_eq!(found, [JobId::new("2"), None, None]);
+        assert_eq!(batch.moves, [NewPlace { job_id: JobId::new("2").unwrap(), place: 1 }]);
+        assert_eq!(batch.end(true).to_string(), "1 kept, 2 to run (1 failed before, 1 new), 1 to remove");
+        assert_eq!(Vec::from_iter(batch.leaving.iter().map(JobId::as_str)), ["3", "1"]);
+    }
+
+    #[test]
+    fn other_limits_replace_a_job_only_if_it_has_not_ended() {
+        let mut batch = comparison(&[(1, JobStatus::Ok), (2, JobStatus::Queued)]);
+        let found = [1, 2].map(|input| batch.find(Identity { settings: 5, ..identity(input) }, Some(input)));
+        assert_eq!(found, [JobId::new("1"), None]);
+    }
+
+    #[test]
+    fn continuing_removes_only_the_jobs_that_it_replaces() {
+        let mut batch = comparison(&[(1, JobStatus::Ok), (2, JobStatus::Ok)]);
+        batch.find(Identity { files: 5, ..identity(2) }, Some(1));
+        batch.end(false);
+        assert_eq!(batch.leaving, [JobId::new("2").unwrap()]);
+    }
+}

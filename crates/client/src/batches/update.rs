@@ -1,0 +1,118 @@
+//! Makes a batch what a client says, or continues one run of it. The caller submits the jobs that are not kept.
+//!
+//! The batch is marked as open from before its first change until after its last. So whatever interrupts an update,
+//! nobody takes the mixture for the whole, and the next update finds all that is done.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use mutirao_wire::batch::{BatchChange, BatchQuery};
+use mutirao_wire::{After, BatchName, ErrorCode, JobId, WAITS_FOR_RETRY};
+
+use super::{Census, Comparison, Keep, OpenBatches, UpdateReport};
+use crate::Error;
+use crate::connection::Connection;
+
+/// How many jobs one request removes, and how many it moves. Both together fit into a line.
+const AT_ONCE: usize = 500;
+
+/// One update.
+pub struct Update {
+    talk: Connection,
+    census: Census,
+    query: BatchQuery,
+    pub comparison: Comparison,
+    /// The jobs that have left the batch so far.
+    pub left: Vec<JobId>,
+}
+
+impl Update {
+    /// Finds the masters that have the batch, and changes nothing. `run`: only the jobs whose keys begin with this are
+    /// compared, and only replaced ones leave.
+    pub fn new(master: &Connection, name: &BatchName, run: Option<&str>) -> Result<Update, Error> {
+        let census = Census::take(master, Some(name))?;
+        if run.is_none() || census.holders().any(|holder| !holder.has_records) {
+            census.check_changeable(name)?;
+        }
+        let query = BatchQuery { key_prefix: run.map(str::to_owned), ..BatchQuery::of(name) };
+        Ok(Update { talk: master.another(), census, query, comparison: Comparison::default(), left: Vec::new() })
+    }
+
+    /// Goes on with a master that has the batch, so that its jobs stay together.
+    pub fn go_home(&self, master: &mut Connection) {
+        if let Some(holder) = self.census.holders().next() {
+            master.move_to(&holder.address);
+        }
+    }
+
+    /// Lets jobs that have expired run again as new ones. Call it when the batch is marked, before [`Update::compare`].
+    pub fn forget_expired(&self) -> Result<(), Error> {
+        let name = self.query.name.clone();
+        self.census.change(BatchChange::Edit { name, remove: Vec::new(), moves: Vec::new(), forgets_expired: true })
+    }
+
+    /// Fetches the jobs of the batch. Returns whether more of them might be kept once their predecessors have ended.
+    pub fn compare(&mut self, keep: Keep) -> Result<bool, Error> {
+        let jobs = self.census.jobs(&self.query)?;
+        let is_undecided = keep != Keep::Nothing && jobs.iter().any(|(_, job)| job.is_undecided);
+        self.comparison = Comparison::new(jobs.into_iter().map(|(_, job)| job), keep);
+        Ok(is_undecided)
+    }
+
+    /// Waits while the batches among these predecessors make progress by themselves, at most `until` then.
+    pub fn await_predecessors(&self, after: &After, until: Option<Instant>) {
+        let is_busy = |name| match Census::take(&self.talk, Some(name)) {
+            Ok(census) => census.answers.iter().flat_map(|answer| &answer.batches).any(|batch| {
+                let is_stuck = batch.held.as_ref().is_some_and(|why| why.starts_with(WAITS_FOR_RETRY));
+                batch.gaps.is_growing()
+                    || !is_stuck && batch.counts.delayed + batch.counts.queued + batch.counts.running > 0
+            }),
+            Err(error) => error.is_away(),
+        };
+        let began = Instant::now();
+        while after.names.iter().any(is_busy) && until.is_none_or(|until| Instant::now() < until) {
+            sleep((began.elapsed() / 20).clamp(Duration::from_millis(10), Duration::from_secs(1)));
+        }
+    }
+
+    /// Removes and moves the jobs for which that is decided.
+    pub fn flush(&mut self) -> Result<(), Error> {
+        let Comparison { leaving, moves, .. } = &mut self.comparison;
+        while !leaving.is_empty() || !moves.is_empty() {
+            // The newest go first: otherwise each freed slot would start a job that is about to leave.
+            let remove = leaving.split_off(leaving.len().saturating_sub(AT_ONCE));
+            let moves = moves.split_off(moves.len().saturating_sub(AT_ONCE));
+            let name = self.query.name.clone();
+            self.census.change(BatchChange::Edit { name, remove: remove.clone(), moves, forgets_expired: false })?;
+            self.left.extend(remove);
+        }
+        Ok(())
+    }
+
+    /// Removes the other jobs, and closes the batch. `unsent`: how many of the new jobs are still to be submitted, which
+    /// is safe only if the batch is empty until then.
+    pub fn finish(&mut self, open: &OpenBatches, unsent: usize) -> Result<UpdateReport, Error> {
+        let is_whole = self.query.key_prefix.is_none();
+        let report = self.comparison.end(is_whole);
+        self.flush()?;
+        if !is_whole {
+            return open.close().map(|()| report);
+        }
+        let name = &self.query.name;
+        let meant = (report.kept + report.run.values().sum::<usize>() - unsent) as u64;
+        let census = Census::take(&self.talk, Some(name))?;
+        let found = match census.merged().pop() {
+            Some((batch, holders)) if holders.len() > 1 => census.jobs(&self.query)?.len() as u64 + batch.gaps.expired,
+            Some((batch, _)) => super::total(&batch.counts) + batch.gaps.expired,
+            None => 0,
+        };
+        if found != meant {
+            let detail = format!(
+                "batch `{name}` has {found} jobs instead of {meant}, so something else has changed it meanwhile; it \
+                 counts as incomplete until it is updated again"
+            );
+            return Err(census.refusal(ErrorCode::WrongState, detail));
+        }
+        open.close_all(name).map(|()| report)
+    }
+}

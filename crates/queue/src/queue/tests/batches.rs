@@ -1,0 +1,131 @@
+//! Tests of the records of batches, and of what their changes mean for successors.
+
+use mutirao_wire::After;
+use mutirao_wire::batch::{BatchChange, BatchQuery, NewPlace};
+
+use super::*;
+
+impl Harness {
+    fn change(&mut self, change: BatchChange) {
+        self.queue.change_batch(&change, self.now).unwrap();
+        self.settle_all();
+    }
+
+    fn remove(&mut self, number: JobNumber) {
+        let remove = vec![self.queue.id(number)];
+        self.change(BatchChange::Edit { name: name("b"), remove, moves: Vec::new(), forgets_expired: false });
+    }
+
+    /// Adds a job with an identity to the batch `next`.
+    fn successor(&mut self, after: Option<Box<After>>) -> JobNumber {
+        let options = literal!(JobOptions {
+            batch: Some(name("next")),
+            identity: Some(name("i")),
+            after,
+            ..JobOptions::default()
+        });
+        let Ok(Submitted::New(number)) = self.queue.submit_with(job("work"), Some(&options), self.now) else {
+            panic!("the job is refused")
+        };
+        self.settle_all();
+        number
+    }
+
+    fn finished(&mut self) -> JobNumber {
+        let number = self.add(Some("b"), &[]);
+        self.run_to(number, done());
+        number
+    }
+
+    fn is_outdated(&mut self) -> bool {
+        self.queue.batch(&BatchQuery::of(&name("next"))).jobs[0].is_outdated
+    }
+}
+
+#[test]
+fn expired_jobs_are_missing_also_after_a_restart_until_the_batch_is_closed() {
+    let mut harness = Harness::new(QueueConfig { keep_for: SECOND, ..QueueConfig::default() });
+    let [first, _] = [(); 2].map(|()| harness.finished());
+    harness.add(Some("b"), &[]);
+    harness.pass(SECOND * 11);
+    assert!(harness.try_to_add(None, &["b"]).unwrap_err().detail.contains("2 jobs of batch `b` have expired"));
+
+    let mut restarted = Harness::durable();
+    let spec = JobSpec { key: Some("\n{\"BATCH\":\"b\"}".into()), ..spec(Duration::ZERO, 4) };
+    let state = harness.queue.batches.counter_state(first).unwrap();
+    restarted.queue.restore(stored(first, spec, state, SECOND, SECOND), restarted.now);
+    restarted.finished();
+    let view = restarted.queue.batches(&NamesQuery::default(), restarted.now).batches.remove(0);
+    assert_eq!((view.gaps.expired_ok, view.counts.cancelled, view.is_complete), (2, 0, Some(false)));
+    restarted.change(BatchChange::Close { name: name("b") });
+    assert!(restarted.try_to_add(None, &["b"]).is_ok());
+}
+
+#[test]
+fn nothing_is_left_of_a_batch_whose_jobs_have_all_expired() {
+    let mut harness = Harness::new(QueueConfig { keep_for: SECOND, ..QueueConfig::default() });
+    harness.finished();
+    harness.pass(SECOND * 11);
+    while harness.queue.next_changed_batch(harness.now).is_some() {}
+    assert_eq!(harness.queue.batches, Default::default());
+}
+
+#[test]
+fn a_successor_starts_when_a_failure_leaves_and_is_held_again_when_a_job_joins() {
+    let mut harness = Harness::durable();
+    harness.finished();
+    let failed = harness.add(Some("b"), &[]);
+    harness.run_to(failed, hopeless("exit code 1"));
+    let merge = harness.add(None, &["b"]);
+    harness.remove(failed);
+    assert_eq!(harness.status(merge), JobStatus::Queued);
+    harness.add(Some("b"), &[]);
+    assert_eq!(harness.status(merge), JobStatus::Delayed);
+    let removal = harness.queue.change_batch(&BatchChange::Remove { name: name("b") }, harness.now);
+    assert_eq!(removal.unwrap_err().code, ErrorCode::WrongState);
+}
+
+#[test]
+fn a_successor_is_outdated_by_other_outputs_or_places_but_not_by_other_ids() {
+    let mut harness = Harness::durable();
+    let first = harness.finished();
+    let merge = harness.successor(After::of([name("b")]));
+    harness.run_to(merge, done());
+    assert!(!harness.is_outdated());
+    let second = harness.finished();
+    assert!(harness.is_outdated());
+    harness.remove(first);
+    assert!(!harness.is_outdated());
+    let moves = vec![NewPlace { job_id: harness.queue.id(second), place: 2 }];
+    harness.change(BatchChange::Edit { name: name("b"), remove: Vec::new(), moves, forgets_expired: false });
+    assert!(harness.is_outdated());
+}
+
+#[test]
+fn a_successor_whose_predecessors_change_while_it_runs_is_outdated_even_if_they_change_back() {
+    let mut harness = Harness::memory();
+    harness.finished();
+    let merge = harness.successor(After::of([name("b")]));
+    let order = harness.begin(merge, "W1");
+    let extra = harness.add(Some("b"), &[]);
+    assert!(harness.queue.lacks_predecessors(merge));
+    harness.remove(extra);
+    harness.finish(&order.attempt, "W1", done());
+    assert!(harness.is_outdated());
+}
+
+#[test]
+fn after_any_waits_for_every_end_and_outlives_a_cancelled_predecessor() {
+    let mut harness = Harness::durable();
+    let [failed, cancelled] = [(); 2].map(|()| harness.add(Some("b"), &[]));
+    let strict = harness.add(None, &["b"]);
+    let any = harness.successor(After::with_any([], [name("b")]));
+    harness.run_to(failed, hopeless("exit code 1"));
+    assert_eq!(harness.reason(any), "waits for other jobs: 1 of the 2 jobs of batch `b` have ended");
+    harness.queue.cancel(cancelled, harness.now).unwrap();
+    harness.settle_all();
+    assert_eq!([strict, any].map(|number| harness.status(number)), [JobStatus::Cancelled, JobStatus::Queued]);
+    harness.queue.kick(failed, harness.now).unwrap();
+    harness.settle_all();
+    assert_eq!(harness.status(any), JobStatus::Delayed);
+}

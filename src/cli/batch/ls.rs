@@ -1,0 +1,72 @@
+//! `node batch ls`: the batches of all masters, each with its progress and the room that it takes.
+
+use std::collections::BTreeMap;
+
+use mutirao_client::ask::AskError;
+use mutirao_client::batches::{Census, Holding};
+use mutirao_sorted::Order;
+use mutirao_wire::batch::BatchQuery;
+use mutirao_wire::time::age_text;
+use mutirao_wire::{BatchName, BatchView, Body};
+use serde_json::Value;
+
+use super::{grouped, jobs, remaining, total};
+use crate::cli::node_args::RequestArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{Columns, grid};
+
+const BATCHES: Columns = Columns {
+    titles: &["BATCH", "JOBS", "WAITING", "RUNNING", "OK", "FAILED", "CANCELLED", "AGE", "LEFT", "SIZE"],
+    numbers: &[1, 2, 3, 4, 5, 6, 7, 8, 9],
+    dispensable: &[6, 7, 2],
+    coloured: None,
+};
+
+/// Prints the list, and returns the exit code.
+pub(super) fn list(request: &RequestArgs) -> u8 {
+    let form = Form::here(request.json);
+    let gather = || {
+        let talk = request.to.join()?;
+        let census = Census::take(&talk, None)?;
+        let sizes = sizes(&census);
+        let (lines, batches) = jobs::views_of(&talk, census)?.noted();
+        Ok::<_, AskError>((lines.iter().map(|line| with_sizes(line, &sizes)).collect(), (batches, sizes)))
+    };
+    let table = |(mut batches, sizes): (Vec<BatchView>, BTreeMap<BatchName, u64>)| {
+        let row = |batch: &BatchView| {
+            let size = sizes.get(&batch.name).map(|bytes| indicatif::HumanBytes(*bytes).to_string());
+            let mut row = vec![batch.name.to_string(), total(&batch.counts).to_string()];
+            row.extend(grouped(&batch.counts).map(|count| count.to_string()));
+            row.push(age_text(batch.age));
+            row.extend([remaining(batch), size].map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+            row
+        };
+        for BatchView { name, .. } in batches.iter().filter(|batch| batch.gaps != Default::default()) {
+            eprintln!("note: `{name}` is incomplete; see: node batch show {name}");
+        }
+        batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
+        grid(&BATCHES, &batches.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
+    };
+    CommandOutput::answer(gather(), form, table).print()
+}
+
+/// The bytes of each batch at all its masters, if they all tell.
+fn sizes(census: &Census) -> BTreeMap<BatchName, u64> {
+    let size = |(batch, holders): (BatchView, Vec<&Holding>)| {
+        let request = Body::Batch(Box::new(BatchQuery { wants_size: true, ..BatchQuery::of(&batch.name) }));
+        let add = |sum: u64, holder: &&Holding| sum.checked_add(census.ask(&holder.address, &request).ok()?.bytes?);
+        Some((batch.name, holders.iter().try_fold(0, add)?))
+    };
+    census.merged().into_iter().filter_map(size).collect()
+}
+
+/// Adds `BYTES` to each batch in an answer to BATCHES.
+fn with_sizes(line: &str, sizes: &BTreeMap<BatchName, u64>) -> String {
+    let Ok(mut answer) = serde_json::from_str::<Value>(line) else { return line.to_owned() };
+    for batch in answer.get_mut("BATCHES").and_then(Value::as_array_mut).into_iter().flatten() {
+        if let Some(bytes) = batch["NAME"].as_str().and_then(BatchName::new).and_then(|name| sizes.get(&name)) {
+            batch["BYTES"] = (*bytes).into();
+        }
+    }
+    answer.to_string()
+}

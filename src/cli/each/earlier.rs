@@ -1,0 +1,58 @@
+//! Finds the interrupted run that `node each` continues: one with the same command, options and shared files that has
+//! had any of its inputs. Their order and the times of files do not count.
+
+use std::collections::{HashSet, VecDeque};
+use std::time::Duration;
+
+use crossbeam_channel::Receiver;
+use mutirao_batch::inputs::Input;
+use mutirao_batch::record::Record;
+use mutirao_wire::batch::digest;
+use mutirao_wire::{JobOptions, Submit};
+
+use super::EachArgs;
+use crate::cli::submit::submitting;
+
+/// How many inputs are read, and how long each is waited for, to find one that an interrupted run has had.
+const LOOK_AHEAD: usize = 100_000;
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The inputs as they arrive.
+pub(super) struct Arriving {
+    /// Those that have been looked at already.
+    pub(super) ahead: VecDeque<Result<Input, String>>,
+    pub(super) rest: Receiver<Result<Input, String>>,
+}
+
+/// The values of an input with their names.
+pub(super) fn values_of(input: &Input) -> &str {
+    input.row.as_str().split_once(',').map_or("", |(_, values)| values)
+}
+
+impl Arriving {
+    fn has_any(&mut self, known: &HashSet<u64>) -> bool {
+        for nth in 0..LOOK_AHEAD {
+            if nth == self.ahead.len() {
+                self.ahead.extend(self.rest.recv_timeout(PAUSE));
+            }
+            let Some(Ok(input)) = self.ahead.get(nth) else { break };
+            if known.contains(&digest([values_of(input)])) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// What made two runs the same in earlier releases, whose masters and records know inputs only by their position.
+pub(super) fn work_by_position(first: &Submit, options: &JobOptions, shared: impl std::fmt::Display) -> String {
+    let newer = [", checkpoint: None, stop_within: None", ", identity: None", ", any: [], seen: None"];
+    let settings = newer.iter().fold(format!("{options:?}"), |text, fields| text.replace(fields, ""));
+    format!("each {first:?} {settings} {shared}")
+}
+
+/// The record of the run that these inputs continue, or a new one. `shared` stands for the files of all jobs.
+pub(super) fn record(args: &EachArgs, dir: Option<&str>, shared: &str, inputs: &mut Arriving) -> Record {
+    let work = format!("each {:?}", (&args.inputs.command, &args.shell, dir, &args.job, &args.files, shared));
+    submitting::record_where(&args.request.to, work.as_bytes(), args.again, &mut |known| inputs.has_any(known))
+}

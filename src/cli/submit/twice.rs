@@ -1,0 +1,110 @@
+//! Refuses a command that names a file which two runs of a predecessor have both written. Its job would find that file
+//! only in the numbered folders, and so would fail or miss it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mutirao_client::Client;
+use mutirao_client::batches::{Census, Identity};
+use mutirao_client::files::outputs::JobOutputs;
+use mutirao_files::Name;
+use mutirao_files::after::{DIRECTORY, Pattern};
+use mutirao_wire::batch::{BatchJob, BatchQuery};
+use mutirao_wire::{BatchName, JobOptions, JobStatus, Json};
+
+use crate::cli::node_args::ToArgs;
+
+/// The outputs of at most this many jobs of each batch are looked at.
+const MAX_JOBS: usize = 200;
+
+/// The paths that two runs have written, or are going to, each with its batch.
+#[derive(Default)]
+pub(crate) struct WrittenTwice(BTreeMap<Name, BatchName>);
+
+impl WrittenTwice {
+    /// Looks at the predecessors, which `to` has. `own`: the inputs and outputs of the new jobs. What cannot be found
+    /// out counts as written once.
+    pub(crate) fn find(to: &ToArgs, options: &JobOptions, own: &[PathBuf]) -> WrittenTwice {
+        let mut twice = WrittenTwice::default();
+        for batch in options.after.iter().flat_map(|after| &after.names) {
+            let Ok(census) = Census::take(&to.open(), Some(batch)) else { continue };
+            let jobs = census.jobs(&BatchQuery::of(batch)).unwrap_or_default();
+            let paths = paths_of(to, jobs.into_iter().map(|(_, job)| job));
+            twice.0.extend(paths.into_iter().map(|path| (path, batch.clone())));
+        }
+        for path in own.iter().filter_map(|path| Name::of_path(path)) {
+            let is_here = |name: &Name| name.is_below(&path) && name.to_path().is_ok_and(|it| it.exists());
+            twice.0.retain(|name, _| *name != path && *name != path.last() && !is_here(name));
+        }
+        twice
+    }
+
+    /// Fails if the command in these parameters reads such a file by its plain path.
+    pub(crate) fn check(&self, params: &Json) -> Result<(), String> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let params = params.value();
+        let arguments = params["command"].as_array().into_iter().flatten().chain([&params["line"]]);
+        let line = Vec::from_iter(arguments.filter_map(|argument| argument.as_str())).join(" ").replace('>', " > ");
+        let words = line.split(|letter: char| letter.is_whitespace() || "'\"`;|&<()=".contains(letter));
+        let words = Vec::from_iter(words.filter(|word| !word.is_empty()));
+        // A command that knows of the numbered folders may well use the same names in or beside them.
+        if words.iter().any(|word| Path::new(word).starts_with(DIRECTORY) && !word.ends_with(".stdout")) {
+            return Ok(());
+        }
+        let is_written = |word: &str| words.windows(2).any(|pair| pair == [">", word] || pair == ["-o", word]);
+        for word in words.iter().filter(|word| word.contains(char::is_alphanumeric) && !is_written(word)) {
+            let found = match Pattern::new(word) {
+                Ok(Pattern::Path(path)) => self.0.get_key_value(&path),
+                Ok(pattern) => self.0.iter().find(|(path, _)| pattern.matches(path)),
+                Err(_) => None,
+            };
+            if let Some((path, batch)) = found {
+                return Err(format!(
+                    "two runs of batch `{batch}` both write {path:?}, so the job would find it only in \
+                     {DIRECTORY}/{batch}/NUMBER/; to keep one run, repeat that batch's command with --update"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The paths that two jobs with the same input have written. A job that has not ended is taken to write what the same
+/// command has written before.
+fn paths_of(to: &ToArgs, jobs: impl Iterator<Item = BatchJob>) -> Vec<Name> {
+    let mut by_input = BTreeMap::<u64, Vec<_>>::new();
+    for (identity, job) in jobs.filter_map(|job| Some((Identity::of_job(&job)?, job))) {
+        by_input.entry(identity.input).or_default().push((identity, job));
+    }
+    let repeated = by_input.values().filter(|runs| runs.len() > 1).flatten();
+    let mut client = Client::over(to.open());
+    let pool = Arc::default();
+    let mut writers = HashMap::<(u64, Name), usize>::new();
+    for (identity, job) in repeated.filter(|(_, job)| job.status == JobStatus::Ok).take(MAX_JOBS) {
+        let Ok(view) = client.status(&job.job_id, Duration::ZERO) else { break };
+        let outputs = JobOutputs::new(&to.open(), &job.job_id, view.result.as_ref(), Arc::clone(&pool));
+        let runs = by_input[&identity.input].iter();
+        let coming = runs.filter(|(other, job)| other.command == identity.command && !job.status.is_ended()).count();
+        for (path, _) in outputs.tree().into_iter().flat_map(|tree| tree.files()) {
+            *writers.entry((identity.input, path.clone())).or_default() += 1 + coming;
+        }
+    }
+    writers.into_iter().filter(|(_, count)| *count > 1).map(|((_, path), _)| path).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_command_that_reads_the_plain_path_is_refused() {
+        let twice = WrittenTwice([(Name::parse("a.csv").unwrap(), BatchName::new("b").unwrap())].into());
+        let is_refused = |line| twice.check(&Json::of(&serde_json::json!({"command": ["sh", "-c", line]}))).is_err();
+        assert_eq!(["sort a.csv", "wc <./a.csv", "cat *.csv > all", "fit --in='a.csv'"].map(is_refused), [true; 4]);
+        assert_eq!(["cat after/b/*/a.csv", "date >a.csv", "cat data.csv", "ls *"].map(is_refused), [false; 4]);
+    }
+}
