@@ -31,6 +31,9 @@ use super::waiting::Waiting;
 /// Time limit for a connection, and for each answer that is due at once.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+/// How many uploads are remembered by their content. For an update, one that is forgotten counts as changed.
+const MAX_UPLOADS: usize = 200_000;
+
 /// Talks to a node. It connects when it has something to ask, and again after the connection was lost.
 ///
 /// It learns the other masters of the cluster from the first. It finds a job at whichever of them has it, and goes on
@@ -155,6 +158,9 @@ impl Client {
             hold.map_err(Error::Files)
         })?;
         self.uploaded_to = Some(self.node.address().clone());
+        if self.uploads.len() >= MAX_UPLOADS {
+            self.uploads.clear();
+        }
         self.uploads.extend(options.files.clone().map(|set| (set, content)));
         Ok(Upload { _hold: hold })
     }

@@ -15,14 +15,20 @@ pub(super) struct Lacks {
     sentences: Vec<String>,
     /// Whether waiting may bring some of them.
     pub(super) may_end: bool,
+    /// Whether a master of it is too old to tell.
+    is_unknown: bool,
 }
 
 impl Lacks {
     /// `away`: the masters that have not answered.
     pub(super) fn of(batch: Option<&BatchView>, away: &[AskError]) -> Lacks {
-        let Some(BatchView { name, gaps, .. }) = batch else { return Lacks::default() };
+        let Some(BatchView { name, gaps, is_complete, .. }) = batch else { return Lacks::default() };
         let may_return = !gaps.elsewhere.is_empty() && !away.is_empty();
-        Lacks { sentences: gaps.describe(name.as_str()), may_end: gaps.is_growing() || may_return }
+        Lacks {
+            sentences: gaps.describe(name.as_str()),
+            may_end: gaps.is_growing() || may_return,
+            is_unknown: is_complete.is_none(),
+        }
     }
 
     /// Says what is waited for, unless that is what was `told` last.
@@ -33,8 +39,13 @@ impl Lacks {
         }
     }
 
-    /// The exit code of a command that would otherwise end with `code`.
+    /// The exit code of a command that would otherwise end with `code`. Says so if it cannot be trusted.
     pub(super) fn code(&self, code: u8) -> u8 {
+        if self.is_unknown {
+            eprintln!(
+                "note: a master of this batch runs an earlier release, which does not tell whether jobs are missing"
+            );
+        }
         match code {
             exit::OK if self.may_end => exit::UNFINISHED,
             exit::OK if !self.sentences.is_empty() => exit::FAILURE,
@@ -70,8 +81,11 @@ impl Batch {
                         .or_else(|error| if before.may_end { Ok(Vec::new()) } else { Err(error) })?;
                     let (mut lacks, count) = look()?;
                     if lacks.sentences.is_empty() && count != jobs.len() as u64 {
-                        lacks =
-                            Lacks { sentences: vec!["the batch has changed while it was read".into()], may_end: true };
+                        lacks = Lacks {
+                            sentences: vec!["the batch has changed while it was read".into()],
+                            may_end: true,
+                            ..lacks
+                        };
                     }
                     if is_over || !lacks.may_end {
                         return Ok((jobs, lacks));

@@ -30,17 +30,14 @@ pub(super) fn values_of(input: &Input) -> &str {
 }
 
 impl Arriving {
-    fn has_any(&mut self, known: &HashSet<u64>) -> bool {
-        for nth in 0..LOOK_AHEAD {
+    /// The inputs that arrive at once. They stay to be submitted.
+    pub(super) fn look_ahead(&mut self) -> impl Iterator<Item = Input> {
+        (0..LOOK_AHEAD).map_while(|nth| {
             if nth == self.ahead.len() {
                 self.ahead.extend(self.rest.recv_timeout(PAUSE));
             }
-            let Some(Ok(input)) = self.ahead.get(nth) else { break };
-            if known.contains(&digest([values_of(input)])) {
-                return true;
-            }
-        }
-        false
+            self.ahead.get(nth)?.clone().ok()
+        })
     }
 }
 
@@ -54,5 +51,7 @@ pub(super) fn work_by_position(first: &Submit, options: &JobOptions, shared: imp
 /// The record of the run that these inputs continue, or a new one. `shared` stands for the files of all jobs.
 pub(super) fn record(args: &EachArgs, dir: Option<&str>, shared: &str, inputs: &mut Arriving) -> Record {
     let work = format!("each {:?}", (&args.inputs.command, &args.shell, dir, &args.job, &args.files, shared));
-    submitting::record_where(&args.request.to, work.as_bytes(), args.again, &mut |known| inputs.has_any(known))
+    let mut has_any =
+        |known: &HashSet<u64>| inputs.look_ahead().any(|input| known.contains(&digest([values_of(&input)])));
+    submitting::record_where(&args.request.to, work.as_bytes(), args.again, &mut has_any)
 }

@@ -101,7 +101,12 @@ impl Plan {
         self.inputs.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).map(path_of).collect()
     }
 
-    fn outputs_of(&self, input: &Input) -> Vec<Vec<u8>> {
+    /// Whether a saved output may be found among the inputs of all jobs.
+    pub(super) fn may_save_into_inputs(&self) -> bool {
+        !self.outputs.is_empty() && self.shared.iter().any(|path| path.is_dir())
+    }
+
+    pub(super) fn outputs_of(&self, input: &Input) -> Vec<Vec<u8>> {
         self.outputs.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).collect()
     }
 

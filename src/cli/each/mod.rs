@@ -165,7 +165,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
         }
     };
     let mut options = args.job.options();
-    let content = if args.files.are_given() { shared.digest() } else { String::new() };
+    let mut content = if args.files.are_given() { shared.digest() } else { String::new() };
     let mut mode = args.job.mode(args.again, !args.files.input.is_empty());
     if args.dry_run {
         let mut run = Run::new(mode, &mut args.request.to.open(), &options, &Record::unkept())?;
@@ -194,6 +194,11 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     {
         submitting::record(&args.request.to, by_position.as_bytes(), args.again)
     } else {
+        if plan.may_save_into_inputs() {
+            // What the interrupted run has saved is no change of its inputs.
+            content = shared
+                .digest_without(arriving.look_ahead().flat_map(|input| plan.outputs_of(&input)).map(files::path_of));
+        }
         let mut record = earlier::record(args, dir.as_deref(), &content, &mut arriving);
         if !record.masters.is_empty() {
             // A failed job would halt the run again before anything else has started.

@@ -73,7 +73,13 @@ impl Run {
         total: Option<usize>,
     ) -> Result<(), Box<dyn Error>> {
         let update = self.update.as_ref().filter(|_| matches!(self.mode, Mode::Update(_)));
-        match OpenBatches::begin(master, batches, &record.run, total) {
+        // A run that an earlier release has begun must end the mark of that release, which names no run.
+        let has_plain_mark = |batch| {
+            let mark = Client::over(master.another()).entry(&format!("{OPEN_PREFIX}{batch}"));
+            mark.ok().flatten().is_some_and(|mark| mark.key.matches(':').count() == 1)
+        };
+        let is_earlier = self.mode == Mode::Add && !record.masters.is_empty() && batches.iter().any(has_plain_mark);
+        match OpenBatches::begin(master, batches, if is_earlier { "" } else { &record.run }, total) {
             Ok(open) => self.open = open,
             Err(error) if update.is_some() => return Err(format!("{error}; the batch is unchanged").into()),
             Err(error) => {

@@ -62,6 +62,17 @@ fn a_halted_batch_is_incomplete_until_the_same_command_has_done_the_rest_in_any_
 }
 
 #[test]
+fn outputs_that_a_run_has_saved_among_its_inputs_do_not_keep_it_from_continuing() {
+    let desk = Desk::new(&[]);
+    let _worker = desk.worker("1");
+    fs::create_dir(desk.directory.path().join("data")).unwrap();
+    desk.touch("data/seed");
+    let line = "each -j 1 --halt now,fail=1 --input data --output data/out/{} 'date > data/out/{}; test {} != bad'";
+    desk.exits(1, line, "a\nbad\n");
+    has(&desk.exits(0, line, "b\na\n").1, "1 kept, 1 to run");
+}
+
+#[test]
 fn a_batch_stays_open_for_each_of_its_submitters_unless_it_is_declared_complete() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("1");

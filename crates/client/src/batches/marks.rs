@@ -26,7 +26,7 @@ struct Marks {
 }
 
 impl OpenBatches {
-    /// Marks the batches for this run, which means to submit this many `jobs`.
+    /// Marks the batches for this run, which means to submit this many `jobs`. An empty `run` stands for all runs.
     pub fn begin<'n>(
         master: &Connection,
         batches: impl IntoIterator<Item = &'n BatchName>,
@@ -38,7 +38,11 @@ impl OpenBatches {
         for batch in batches {
             // An earlier release knows only one mark for all clients, and may refuse that.
             let is_newer = has_records(&mut marks.client.node);
-            let key = if is_newer { format!("{OPEN_PREFIX}{batch}:{run}") } else { format!("{OPEN_PREFIX}{batch}") };
+            let key = if is_newer && !run.is_empty() {
+                format!("{OPEN_PREFIX}{batch}:{run}")
+            } else {
+                format!("{OPEN_PREFIX}{batch}")
+            };
             match marks.client.publish_for(
                 &key,
                 literal!(OpenMark { jobs, ..OpenMark::default() }).to_value(),

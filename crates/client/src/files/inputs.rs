@@ -122,6 +122,19 @@ impl Inputs {
         self.scan.tree.digest()
     }
 
+    /// The digest as if these paths, and the directories that were made for them, did not exist.
+    pub fn digest_without(&self, paths: impl Iterator<Item = PathBuf>) -> String {
+        let mut tree = self.scan.tree.clone();
+        for mut name in paths.filter_map(|path| Name::of_path(&path)).filter(|name| !name.is_empty()) {
+            tree.remove(&name);
+            while name.depth() > 1 && tree.below(&name.parent()).next().is_none() {
+                name = name.parent();
+                tree.remove(&name);
+            }
+        }
+        tree.digest()
+    }
+
     /// Whether this file is one of them.
     pub fn has(&self, path: &Path) -> bool {
         let Some(stamp) = path.metadata().ok().filter(fs::Metadata::is_file).map(|it| Stamp::of(&it)) else {

@@ -175,7 +175,14 @@ impl Clients {
         values.expire(now);
         Ok(Some(match request {
             Body::Publish(publish) => return self.publish(values, is_lease, reply, *publish, now),
-            Body::Read(read) => {
+            Body::Read(mut read) => {
+                // `mutirao.open:NAME` stands for the marks of all who submit that batch.
+                if read.key.starts_with(OPEN_PREFIX)
+                    && !values.table().live().contains_key(read.key.as_str())
+                    && let Some(mark) = keys_below(values.table(), &read.key).pop()
+                {
+                    read.key = mark;
+                }
                 let entry = match read.whole {
                     true => values.table().live().get(read.key.as_str()).map(|record| record.entry(now)),
                     false => values.read(reply.link, &read.key, read.offset, now),
