@@ -42,6 +42,19 @@ fn a_batch_gets_a_corrected_script_and_keeps_its_other_inputs_through_a_restart(
 }
 
 #[test]
+fn an_update_keeps_no_job_that_was_retried_with_other_inputs() {
+    let desk = Desk::new(&[]);
+    let _worker = desk.worker("1");
+    let update = "each --batch b --update --input job.sh 'sh job.sh' ::: 1";
+    write(&desk, "job.sh", "false");
+    desk.exits(1, update, "");
+    write(&desk, "job.sh", "true");
+    desk.node("batch retry b --input job.sh --wait");
+    write(&desk, "job.sh", "false");
+    desk.exits(1, update, "");
+}
+
+#[test]
 fn the_copy_of_a_job_is_changed_too() {
     let options = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody"];
     let mut desk = Desk { master: Master::start(&options), directory: tempfile::tempdir().unwrap() };

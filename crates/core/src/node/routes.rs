@@ -174,6 +174,8 @@ impl Node {
             Body::Kick(job) => self.jobs().change_job(reply, JobTask::Kick, &job, now),
             Body::Jobs(query) => self.jobs().list_jobs(&reply, &query, now),
             Body::Records(_) | Body::Batches(_) | Body::Queues(_) => self.jobs().records_request(&reply, &body, now),
+            Body::Batch(_) => self.jobs().records_request(&reply, &body, now),
+            Body::BatchChange(change) if !link.is_outbound() => self.batches().change(reply, &change, now),
             Body::Timeline(query) => self.jobs().timeline(&reply, &query, now),
             Body::Copy(request) if !link.is_outbound() => self.copier().copy_request(reply, *request, now),
             Body::Disk(query) if query.disk => self.figures().disk(&reply, now),
@@ -248,7 +250,7 @@ impl Node {
                 is_worker().or_else(stops)
             }
             Body::Copy(_) if !link.is_outbound() => is_worker().or_else(stops),
-            Body::InnerCall(_) => is_worker().or_else(stops),
+            Body::InnerCall(_) | Body::Batch(_) | Body::BatchChange(_) => is_worker().or_else(stops),
             Body::Control(_) | Body::Broadcast(_) => stops().or_else(is_worker),
             Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Queues(_) | Body::Timeline(_) => is_worker(),
             Body::Workers { .. } | Body::Stats | Body::Failing(_) | Body::History(_) | Body::Totals(_) => is_worker(),

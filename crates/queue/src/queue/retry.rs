@@ -5,14 +5,13 @@
 
 use std::time::Duration;
 
-use mutirao_state_machine::{JobNumber, JobSpec};
+use mutirao_state_machine::JobNumber;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobOptions, JobStatus, JobTask, Needs, Retry, Revision, Submit, is_shell};
 
 use super::job::Job;
-use super::moment::Moment;
 use super::state_machine::{Queue, refusal, wrong_state};
 
 impl Job {
@@ -85,6 +84,8 @@ impl Queue {
         let mut options = job.options().cloned().unwrap_or_default();
         options.needs = revision.needs;
         options.tree = revision.tree;
+        // The identity stands for the old inputs too.
+        options.identity.take_if(|_| options.files != revision.files);
         if options.files != revision.files
             && let Some(replaced) = std::mem::replace(&mut options.files, revision.files)
         {
@@ -116,24 +117,6 @@ impl Queue {
 
     pub(crate) fn revision(&self, number: JobNumber) -> Option<Revision> {
         self.table.get(number)?.revision()
-    }
-
-    /// The description of a job whose revision may not be on the disk yet.
-    #[inline]
-    pub(super) fn unstored_spec(&self, number: JobNumber, now: Time) -> Option<JobSpec> {
-        let job = self.table.get(number)?;
-        let stored = &job.rare.as_ref().filter(|rare| rare.is_revision_unstored)?.stored;
-        let age_on_arrival = stored.original.as_ref().map_or(Duration::ZERO, |original| original.age);
-        Some(JobSpec {
-            service: self.names.service(job.pair).clone(),
-            method: self.names.method(job.pair).clone(),
-            params: job.params(),
-            priority: job.priority,
-            delay: Moment::at(now).since(job.accepted).saturating_sub(age_on_arrival),
-            timeout: job.timeout(),
-            attempts: job.attempts,
-            key: Some(stored.join(job.key.as_deref())),
-        })
     }
 }
 

@@ -124,6 +124,7 @@ impl Queue {
             }
             (due, job.pair, job.attempt, job.params(), job.timeout(), job.record)
         })?;
+        self.note_outputs(number, now);
         self.agenda.insert((due, number));
         self.holds.begins(now);
         let params = self.with_one_thread(number).unwrap_or(params);

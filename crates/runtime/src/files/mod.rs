@@ -17,6 +17,7 @@
 
 mod amend;
 pub(crate) mod apps;
+mod batches;
 mod checkpoints;
 mod claims;
 mod copies;
