@@ -7,8 +7,10 @@ use std::time::Duration;
 use crossbeam_channel::Receiver;
 use mutirao_batch::inputs::Input;
 use mutirao_batch::record::Record;
+use mutirao_client::files::inputs::Inputs;
+use mutirao_wire::Submit;
 use mutirao_wire::batch::digest;
-use mutirao_wire::{JobOptions, Submit};
+use uuid::Uuid;
 
 use super::EachArgs;
 use crate::cli::submit::submitting;
@@ -42,10 +44,13 @@ impl Arriving {
 }
 
 /// What made two runs the same in earlier releases, whose masters and records know inputs only by their position.
-pub(super) fn work_by_position(first: &Submit, options: &JobOptions, shared: impl std::fmt::Display) -> String {
+pub(super) fn work_by_position(args: &EachArgs, first: &Submit, shared: &mut Inputs) -> String {
     let newer = [", checkpoint: None, stop_within: None", ", identity: None", ", any: [], seen: None"];
-    let settings = newer.iter().fold(format!("{options:?}"), |text, fields| text.replace(fields, ""));
-    format!("each {first:?} {settings} {shared}")
+    let settings = newer.iter().fold(format!("{:?}", args.job.options()), |text, fields| text.replace(fields, ""));
+    // Version 0.2.0 had another name for no files.
+    let oldest = format!("each {first:?} {settings} {}", Uuid::NAMESPACE_URL);
+    let is_oldest = shared.is_empty() && submitting::has_record(&args.request.to, oldest.as_bytes());
+    if is_oldest { oldest } else { format!("each {first:?} {settings} {}", shared.root()) }
 }
 
 /// The record of the run that these inputs continue, or a new one. `shared` stands for the files of all jobs.

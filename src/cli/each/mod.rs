@@ -186,7 +186,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
         .name("inputs".to_owned())
         .spawn(move || inputs.try_for_each(|it| pass_on.send(it)).is_ok())?;
     let halts = args.halt.is_some_and(|halt| halt.when != When::Never);
-    let by_position = earlier::work_by_position(&first, &options, shared.root());
+    let by_position = earlier::work_by_position(args, &first, &mut shared);
     let record = if args.job.update {
         Record::unkept()
     } else if submitting::has_record(&args.request.to, by_position.as_bytes())

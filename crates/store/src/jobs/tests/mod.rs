@@ -68,7 +68,8 @@ fn apply(model: &mut Model, batch: &[JobWrite]) {
     for write in batch {
         match write.clone() {
             JobWrite::Put { number, spec } => {
-                model.entry(number).or_insert((spec.clone(), StoredState::Open { attempt: 0, spared: 0 })).0 = spec;
+                let job = model.entry(number).or_insert((spec.clone(), StoredState::Open { attempt: 0, spared: 0 }));
+                job.0 = spec;
             }
             JobWrite::State { number, state } => {
                 model.entry(number).and_modify(|job| job.1 = state);
@@ -89,6 +90,9 @@ fn script() -> Vec<Vec<JobWrite>> {
     for count in (3..33).step_by(2) {
         batches.push(vec![put(count), put(count + 1)]);
         batches.push(vec![attempt(count, 1), end(count + 1), remove(count)]);
+        if count == 15 {
+            batches.push(vec![JobWrite::Put { number: number(2), spec: spec(count) }]);
+        }
         if count > 9 {
             batches.push(vec![remove(count - 5)]);
         }
