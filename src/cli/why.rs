@@ -121,7 +121,9 @@ fn with_batch_and_app(talk: &mut Connection, what: &str, mut found: Vec<Explanat
             why: Some(lines.join("\n  ")),
             decisions: Vec::new(),
         })),
-        Err(error) if error.retry() && found.is_empty() => eprintln!("note: apps could not be searched: {error}"),
+        Err(error) if error.retry_reading() && found.is_empty() => {
+            eprintln!("note: apps could not be searched: {error}")
+        }
         Err(_) => {}
     }
     found
