@@ -71,6 +71,8 @@ pub use mutirao_auth::{Claims, Secret, TokenRequest, TokenRole, inspect};
 #[doc(inline)]
 pub use mutirao_builders::{Master, Member, Setup, StartError, Worker};
 #[doc(inline)]
+pub use mutirao_client::batches::UpdateReport;
+#[doc(inline)]
 pub use mutirao_client::{Changes, Client, Error, Events, Lock, Upload};
 #[doc(inline)]
 pub use mutirao_runtime::{Running, Stop};
@@ -85,7 +87,7 @@ pub use mutirao_wire::shared::{Change, Entry, Version};
 #[doc(inline)]
 pub use mutirao_wire::{
     Address, After, Event, EventKind, JobId, JobOptions, JobOutput, JobStatus, JobView, JobsQuery, Json, Needs,
-    NodeEntry, ServerId, ServiceName, ServiceOffer, Stream, Submit, Token,
+    NodeEntry, RetryOptions, ServerId, ServiceName, ServiceOffer, Stream, Submit, Token,
 };
 #[doc(no_inline)]
 pub use serde_json::{Value, json};

@@ -3,8 +3,9 @@
 //! It may use `transport`, `auth` and what is below them, but nothing of a node: neither Raft, the store nor the core.
 //!
 //! ```text
-//!   client         Client: jobs, calls, events;  values: its shared values
+//!   client         Client: jobs, calls, events;  values: its shared values;  retry: a job, with changes
 //!   files          uploads the inputs of jobs, and saves their outputs
+//!   batches        what a batch lacks, and updates of it
 //!   lock           a lease as a lock
 //!   question       requests with one kind of answer, and lists in pages
 //!   ask            typed requests, errors, redirects;  waiting: for the end of a job;  event_stream: reconnects
@@ -13,6 +14,7 @@
 //! ```
 
 pub mod ask;
+pub mod batches;
 mod client;
 pub mod connection;
 pub mod credentials;
@@ -22,6 +24,7 @@ pub mod files;
 mod lock;
 pub mod masters;
 pub mod question;
+pub mod retry;
 pub mod scripted;
 pub mod silence;
 mod values;

@@ -18,9 +18,9 @@ use super::context::{Action, Context, Handled, ask, invalid};
 use super::{Need, Response, tokens};
 
 /// The tasks that `at` can pass on to another master. They have one answer, and tie nothing to their connection.
-pub(super) const RELAYED: [&str; 14] = [
+pub(super) const RELAYED: [&str; 15] = [
     "SUBMIT", "RESULT", "CANCEL", "BURY", "KICK", "JOBS", "RECORDS", "BATCHES", "QUEUES", "WHY", "WORKERS", "LOANS",
-    "CONTROL", "TIMELINE",
+    "CONTROL", "TIMELINE", "RETRY",
 ];
 
 /// How long such a request may wait for its job. The other master does not learn that the client has gone.
@@ -66,10 +66,10 @@ pub(super) fn watch(context: &mut Context<'_>) -> Handled {
     send(context, "WATCH", None)
 }
 
-/// Whether every request of this task changes something. Except for `READ`, the others are questions when they have no
-/// fields.
+/// Whether every request of this task changes something. Except for `READ` and `BATCH`, the others are questions when
+/// they have no fields.
 pub(super) fn is_never_safe(name: &str) -> bool {
-    http_task(name).is_some_and(|task| task != "READ" && read(task, SortedMap::new()).is_err())
+    http_task(name).is_some_and(|task| !matches!(task, "READ" | "BATCH") && read(task, SortedMap::new()).is_err())
 }
 
 fn is_safe(context: &Context<'_>) -> bool {

@@ -20,7 +20,7 @@ pub(super) struct FileArgs {
     /// Send this file or directory with the jobs, which then run in directories of their own; with a placeholder such as
     /// {}, each job gets its own; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
-    input: Vec<PathBuf>,
+    pub(super) input: Vec<PathBuf>,
 
     #[command(flatten)]
     exclude: ExcludeArgs,
@@ -101,7 +101,12 @@ impl Plan {
         self.inputs.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).map(path_of).collect()
     }
 
-    fn outputs_of(&self, input: &Input) -> Vec<Vec<u8>> {
+    /// Whether a saved output may be found among the inputs of all jobs.
+    pub(super) fn may_save_into_inputs(&self) -> bool {
+        !self.outputs.is_empty() && self.shared.iter().any(|path| path.is_dir())
+    }
+
+    pub(super) fn outputs_of(&self, input: &Input) -> Vec<Vec<u8>> {
         self.outputs.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).collect()
     }
 

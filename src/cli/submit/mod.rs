@@ -6,18 +6,26 @@ pub(super) mod job_args;
 pub(super) mod job_file;
 pub(super) mod needs_args;
 pub(super) mod submitting;
+pub(super) mod twice;
+pub(super) mod update;
 pub(super) mod work;
 
+use std::error::Error;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use mutirao_batch::fields::{add_env, keeping_output, new_key, parse_key};
+use mutirao_batch::inputs::{Shell, bash_warning, quoted};
+use mutirao_batch::record::Record;
 use mutirao_client::ask::{self, AskError, Conversation, Reply, follow};
+use mutirao_client::batches::Identity;
+use mutirao_client::connection::Connection;
 use mutirao_client::failover::go_to_key;
-use mutirao_client::waiting::{OnAccepted, Waiting, nobody_offers};
-use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, Json, Submit, Watch};
+use mutirao_client::waiting::{OnAccepted, Waiting, nobody_offers, record_of};
+use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, JobRef, Json, Submit, Watch};
 
 use super::job::job_output::OutputWriter;
 use crate::cli::exit;
@@ -26,37 +34,49 @@ use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
 use files::FileArgs;
 use job_args::{JobSettings, note_time_limit};
+use twice::WrittenTwice;
+use update::{Run, note_earlier_jobs};
 use work::{Target, WaitLimit, command_params, parse_json};
 
 /// Options of `node submit`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
+#[command(group = clap::ArgGroup::new("repeatable").args(["file", "update"]).multiple(true))]
 pub(crate) struct SubmitArgs {
-    /// Service and method to run; a service alone means its method run
-    #[arg(value_name = "SERVICE.METHOD", required_unless_present = "file")]
+    /// Service and method to run; a service alone means its method run. A command after -- needs none
+    #[arg(value_name = "SERVICE.METHOD", required_unless_present_any = ["file", "command"])]
     pub(crate) target: Option<Target>,
 
     /// Parameters: any JSON value [default: null]
     #[arg(value_name = "PARAMS", value_parser = parse_json)]
     pub(crate) params: Option<Json>,
 
-    /// For shell.run: the command and its arguments, instead of PARAMS
+    /// A command and its arguments, instead of PARAMS
     #[arg(value_name = "COMMAND", last = true, conflicts_with = "params")]
     pub(crate) command: Vec<String>,
+
+    /// Let this shell read the command, which is then one line in quotes
+    #[arg(long, value_parser = work::shell_parser(), requires = "command", conflicts_with_all = ["params", "params_file", "file"])]
+    shell: Option<Shell>,
 
     #[command(flatten)]
     pub(crate) to: ToArgs,
 
     /// Submit one job for each line of this file, - for standard input: {"SERVICE":..,"METHOD":..,"PARAMS":..}, and
     /// PRIORITY, DELAY_MS, TIMEOUT_MS, ATTEMPTS, KEY, BATCH, QUEUE, RETRY_ON_EXIT, COPIES, LOCAL, SLOTS,
-    /// MEMORY, NEEDS, AFTER, CHECKPOINT and STOP_WITHIN_MS to override the options.
+    /// MEMORY, NEEDS, AFTER, AFTER_ANY, CHECKPOINT and STOP_WITHIN_MS to override the options.
     /// All lines are checked before the first job is sent
-    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "key", "follow"])]
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser(), conflicts_with_all = ["target", "command", "key", "follow"])]
     pub(crate) file: Option<PathBuf>,
 
-    /// Submit every job of the file, including those that an interrupted run has already submitted
-    #[arg(long, requires = "file")]
+    /// Submit every job of the file, including those that an interrupted run has already submitted; with
+    /// --update, keep no job
+    #[arg(long, requires = "repeatable")]
     pub(crate) again: bool,
+
+    /// Only say what --update would keep, run and remove
+    #[arg(long, requires = "update")]
+    pub(crate) dry_run: bool,
 
     /// Skip invalid lines of the file and submit the others
     #[arg(long, conflicts_with = "target")]
@@ -66,7 +86,7 @@ pub(crate) struct SubmitArgs {
     pub(crate) job: JobSettings,
 
     /// Idempotency key: jobs with the same key are submitted only once [default: a new key]
-    #[arg(long, value_name = "KEY", value_parser = parse_key)]
+    #[arg(long, value_name = "KEY", value_parser = parse_key, conflicts_with = "update")]
     pub(crate) key: Option<String>,
 
     /// Wait until the job, or all jobs of the file, have ended, or for this long, and print the results
@@ -90,8 +110,9 @@ const EXAMPLES: &str = "\
 Examples:
   node submit sleep.run '{\"ms\":500}'
   node submit --wait primes.count '{\"n\":100000}'
-  node submit --wait shell.run -- make -j4     passes on output and exit code
-  node submit --wait shell.run -- tar cz /srv > srv.tgz
+  node submit --wait -- make -j4     passes on output and exit code
+  node submit --wait -- tar cz /srv > srv.tgz
+  node submit --shell bash -- 'make test-{1..3} &> log'
   node submit --key report-7 --attempts 5 reports.build '{\"month\":7}'
   node submit resize.run --input photo.jpg --output small.jpg
   node submit --file jobs.ndjson
@@ -126,7 +147,7 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
     if let Some(file) = &args.file {
         return job_file::submit(args, file).unwrap_or_else(|error| exit::error(exit::FAILURE, error));
     }
-    let submit = match args.submit() {
+    let mut submit = match args.submit() {
         Ok(submit) => submit,
         Err(what) => return exit::error(exit::USAGE, what),
     };
@@ -134,6 +155,9 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
         && params.as_str() == time
     {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
+    }
+    if args.is_shell() {
+        warn_of_bashisms(&submit.params);
     }
     let mut master = args.to.open();
     if let Err(error) = master.require(args.job.options().newer_option(&submit)) {
@@ -143,8 +167,9 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
         eprintln!("note: {away} does not answer, so it is not known whether it has a job with this key");
     }
     let mut options = args.job.options();
-    let among_inputs = match args.files.upload(&mut master, &submit.params, &mut options) {
-        Ok(among_inputs) => among_inputs,
+    let among_inputs = match prepare(args, &mut master, &mut submit, &mut options) {
+        Ok(ControlFlow::Continue(among_inputs)) => among_inputs,
+        Ok(ControlFlow::Break(code)) => return code,
         Err(error) => return exit::error(exit::FAILURE, error),
     };
     let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving() };
@@ -192,14 +217,66 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
     .print()
 }
 
+fn warn_of_bashisms(params: &Json) {
+    let params = params.value();
+    let words = &params["command"];
+    let line = if words[0] == "sh" && words[1] == "-c" { &words[2] } else { &params["line"] };
+    if let Some(warning) = line.as_str().and_then(bash_warning) {
+        eprintln!("warning: {warning}");
+    }
+}
+
+/// Uploads the inputs of the job, and makes room for it in its batch. Continues with the files of `--output` that are
+/// among the inputs, or breaks with the exit code of a dry run.
+fn prepare(
+    args: &SubmitArgs,
+    master: &mut Connection,
+    submit: &mut Submit,
+    options: &mut JobOptions,
+) -> Result<ControlFlow<u8, Vec<PathBuf>>, Box<dyn Error>> {
+    if !args.dry_run {
+        args.files.saving().check()?;
+        WrittenTwice::find(&args.to, options, &args.files.paths()).check(&submit.params)?;
+    }
+    let inputs = args.files.inputs(master, &submit.params)?;
+    let Some(batch) = options.batch.clone() else {
+        return Ok(ControlFlow::Continue(args.files.upload(inputs, master, options)?));
+    };
+    let has_directory = args.files.are_sent(&inputs) || options.after.is_some();
+    let identity = Identity::of(submit, options, "", &if has_directory { inputs.digest() } else { String::new() });
+    let record = Record::unkept();
+    let mut run = Run::new(args.job.mode(args.again, !args.files.input.is_empty()), master, options, &record)?;
+    if args.dry_run {
+        run.compare(options, None)?;
+        run.find(identity, options);
+        return Ok(ControlFlow::Break(run.print_plan(args.json)));
+    }
+    if args.job.update {
+        run.mark(master, &[batch], &record, Some(1))?;
+        run.compare(options, args.time_limit())?;
+    } else if args.key.is_none() {
+        note_earlier_jobs(master, &batch);
+    }
+    let kept = run.find(identity, options);
+    if let Some(id) = &kept {
+        // With the key of the kept job, the master answers about that one instead of making another.
+        master.find(&JobRef::Id(id.clone()));
+        let key = record_of(master, id, Default::default()).and_then(|record| record.key);
+        submit.key = Some(key.ok_or_else(|| format!("cannot read the kept job {id}; run the command again"))?);
+    }
+    let among_inputs = args.files.upload(inputs, master, options)?;
+    run.finish(usize::from(kept.is_none()))?;
+    Ok(ControlFlow::Continue(among_inputs))
+}
+
 impl SubmitArgs {
     /// Builds the job from the arguments. The error names the argument that does not fit.
     fn submit(&self) -> Result<Submit, String> {
-        let target = self.target.as_ref().ok_or("SERVICE.METHOD is missing")?;
+        let target = &self.target().ok_or("SERVICE.METHOD is missing")?;
         let params = match (&self.params, self.command.as_slice()) {
             (Some(params), _) => params.clone(),
             (None, []) => Json::null(),
-            (None, command) if target.is_shell() => command_params(command),
+            (None, command) if target.is_shell() => command_params(&self.in_shell(command)?),
             (None, _) => {
                 return Err("only shell.run takes a command after `--`; expected PARAMS, a JSON value".to_owned());
             }
@@ -220,7 +297,23 @@ impl SubmitArgs {
     }
 
     fn is_shell(&self) -> bool {
-        self.target.as_ref().is_some_and(Target::is_shell)
+        self.target().is_some_and(|target| target.is_shell())
+    }
+
+    fn target(&self) -> Option<Target> {
+        self.target.clone().or_else(|| "shell.run".parse().ok().filter(|_| !self.command.is_empty()))
+    }
+
+    /// The words that run a command with `--shell`, if that is given.
+    fn in_shell(&self, command: &[String]) -> Result<Vec<String>, String> {
+        let Some(shell) = self.shell else { return Ok(command.to_vec()) };
+        let line = match command {
+            [line] => line.clone(),
+            _ if shell == Shell::Cmd => return Err("--shell cmd takes the command as one argument".to_owned()),
+            // The user's own shell has read these words already.
+            words => Vec::from_iter(words.iter().map(|word| quoted(word.as_bytes()))).join(" "),
+        };
+        Ok(shell.words().iter().map(|word| (*word).to_owned()).chain([line]).collect())
     }
 }
 
@@ -363,7 +456,7 @@ mod tests {
             (&["--delay", "721h", "a"], "0 to 30 days"),
             (&["--timeout", "0", "a"], "1 ms to 365 days"),
             (&["--key", "", "a"], "1 to 128 bytes"),
-            (&["--to", "lab", "a"], "has no port"),
+            (&["--to", "9101", "a"], "port"),
             (&[], "SERVICE.METHOD"),
             (&["--file", "f", "a"], "cannot be used with"),
             (&["--file", "f", "--follow"], "cannot be used with"),
@@ -380,6 +473,10 @@ mod tests {
         let args = args(&["--wait", "shell.run", "--", "ls", "--all", "-l"]);
         assert_eq!(args.wait, Some(WaitLimit(None)));
         assert_eq!(args.submit().unwrap().params.as_str(), r#"{"command":["ls","--all","-l"]}"#);
+        let in_bash =
+            |words: &[&str]| self::args(&[&["--shell", "bash", "--"], words].concat()).submit().unwrap().params;
+        assert_eq!(in_bash(&["a | b"]).as_str(), r#"{"command":["bash","-c","a | b"]}"#);
+        assert_eq!(in_bash(&["echo", "$a"]).as_str(), r#"{"command":["bash","-c","echo '$a'"]}"#);
         assert!(parsed(&["shell.run", "{}", "--", "ls"]).is_err(), "one or the other");
     }
 

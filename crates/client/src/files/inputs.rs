@@ -117,6 +117,24 @@ impl Inputs {
         *self.root.get_or_insert_with(|| listing::write(&self.scan.tree, &mut self.scan.local.listings))
     }
 
+    /// Like [`Inputs::root`], but the times of files do not count.
+    pub fn digest(&self) -> String {
+        self.scan.tree.digest()
+    }
+
+    /// The digest as if these paths, and the directories that were made for them, did not exist.
+    pub fn digest_without(&self, paths: impl Iterator<Item = PathBuf>) -> String {
+        let mut tree = self.scan.tree.clone();
+        for mut name in paths.filter_map(|path| Name::of_path(&path)).filter(|name| !name.is_empty()) {
+            tree.remove(&name);
+            while name.depth() > 1 && tree.below(&name.parent()).next().is_none() {
+                name = name.parent();
+                tree.remove(&name);
+            }
+        }
+        tree.digest()
+    }
+
     /// Whether this file is one of them.
     pub fn has(&self, path: &Path) -> bool {
         let Some(stamp) = path.metadata().ok().filter(fs::Metadata::is_file).map(|it| Stamp::of(&it)) else {
@@ -147,7 +165,10 @@ impl Inputs {
 }
 
 /// The path under which a job finds an input. It is empty for `.`, whose content is then the job's directory.
-fn name_of(typed: &Path, path: &Path, naming: Naming) -> io::Result<Name> {
+pub(super) fn name_of(typed: &Path, path: &Path, naming: Naming) -> io::Result<Name> {
+    if is_dash(path) {
+        return Ok(name(STDIN_FILE));
+    }
     let typed = Name::of_path(typed).filter(|name| naming == Naming::AsTyped || name.is_empty());
     let last = |path: &Path| Some(Name::default().child(path.file_name()?));
     let real = || last(&fs::canonicalize(path).ok()?);

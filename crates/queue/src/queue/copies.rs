@@ -59,7 +59,7 @@ pub(crate) enum Numbers {
     Even,
 }
 
-/// Orders states. OK and CANCELLED are final. Any other state is overtaken by one after more attempts.
+/// Orders the states of one revision. OK and CANCELLED are final. Any other state is overtaken by one after more attempts.
 fn rank(status: JobStatus, attempt: u32) -> (u32, u8) {
     match status {
         JobStatus::Ok => (u32::MAX, 4),
@@ -140,7 +140,8 @@ impl Queue {
         self.table.get(number).is_some_and(Job::has_copies)
     }
 
-    pub(crate) fn is_failing(&self) -> bool {
+    /// Whether the disk refuses to write.
+    pub fn is_failing(&self) -> bool {
         self.disk.failure().is_some()
     }
 
@@ -279,12 +280,15 @@ impl Queue {
             job_id: self.id(number),
             from_backup: false,
             spec,
+            revision: job.revision(),
             status,
             attempt,
             spared,
             run,
             result,
             reason,
+            place: job.options().filter(|options| options.identity.is_some()).and_then(JobOptions::place),
+            seen: job.after().and_then(|after| after.seen.clone()),
         }))
     }
 
@@ -304,7 +308,8 @@ impl Queue {
         let age = original.age;
         let stored = literal!(StoredOptions {
             options: literal!(JobOptions { copies: Some(2), ..spec.options }),
-            original: Some(original)
+            original: Some(original),
+            ..StoredOptions::default()
         });
         let (Submitted::New(number) | Submitted::Known(number)) =
             self.enter_job(submit, Some(Rare::new(stored)), now).map_err(|error| error.detail)?;
@@ -319,15 +324,19 @@ impl Queue {
         if !self.is_accepted(number) && self.is_stored(number) == Ok(true) {
             self.set_uncopied(number, false, now);
         }
+        if let Some(place) = copy.place.filter(|_| !copy.from_backup && self.is_accepted(number)) {
+            self.move_job(number, place, now);
+        }
         let Some(job) = self.table.get(number).filter(|job| job.state != State::Accepting) else { return Merged::Same };
         let (status, attempt) = job.progress();
-        let own = rank(status, attempt);
-        let other = rank(copy.status, copy.attempt);
+        let own = (job.revision(), rank(status, attempt));
+        let other = (copy.revision.clone(), rank(copy.status, copy.attempt));
+        let is_revised = other.0 > own.0;
         let differs = matches!(&job.state, State::Ended(end) if end.result != copy.result);
         if own > other {
             return Merged::Ahead;
         }
-        let keeps_running = status == JobStatus::Running && !copy.status.is_ended();
+        let keeps_running = status == JobStatus::Running && !copy.status.is_ended() && !is_revised;
         let begins_elsewhere = copy.status == JobStatus::Running;
         let is_news = differs && wins_tie || begins_elsewhere && !job.begun_elsewhere;
         if keeps_running || own == other && !is_news {
@@ -346,7 +355,12 @@ impl Queue {
             (false, true) => self.close_lane(pair),
             _ => {}
         }
-        let JobCopy { status: new, attempt, spared, run, result, reason, .. } = copy;
+        if let Some(revision) = other.0.filter(|_| is_revised) {
+            self.revise(number, revision, !copy.status.is_ended());
+        }
+        let JobCopy { status: new, attempt, spared, run, result, reason, seen, .. } = copy;
+        self.set_seen(number, seen, now);
+        self.disturb(number);
         self.table.change(number, |job| {
             let untold = job.untold && new.is_ended();
             job.spared = u8::try_from(spared).unwrap_or(u8::MAX);
@@ -378,20 +392,9 @@ impl Queue {
 
     /// Removes a copy that its original no longer needs.
     pub(crate) fn remove_copy(&mut self, number: JobNumber, now: Time) {
-        let running = self.table.get(number).and_then(Job::running).map(|(nth, worker)| (nth, worker.clone()));
-        if let Some((attempt, worker)) = running {
-            let attempt = Attempt { job_id: self.id(number), attempt };
-            let reason = "its first master is back";
-            self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
+        if self.take_out(number, "its first master is back").is_some() {
+            self.send_remove(number, now);
         }
-        self.withdraw(number);
-        let Some(job) = self.drop_job(number) else { return };
-        if !matches!(job.state, State::Ended(_)) {
-            self.close_lane(job.pair);
-        }
-        self.names.give_back(job.pair);
-        self.send_remove(number, now);
-        self.out.notice(Notice::Settled(number));
     }
 
     /// Refuses and removes a new job that is on this disk, but cannot get its second copy.
@@ -471,7 +474,7 @@ mod tests {
             delay: Duration::ZERO,
             timeout: Duration::from_secs(10),
             attempts: 3,
-            key: Some(literal!(StoredOptions { options, original }).join(None)),
+            key: Some(literal!(StoredOptions { options, original, ..StoredOptions::default() }).join(None)),
         };
         let number = JobNumber::first(6);
         let job = StoredJob { number, spec, state, age: Duration::ZERO, state_age: Duration::ZERO };

@@ -66,6 +66,7 @@ pub struct Queue {
     pub(super) disk: Disk,
     pub(super) holds: Holds,
     pub(super) after: super::after::Gates,
+    pub(super) batches: super::batches::Batches,
     pub(super) starts: Starts,
     pub(super) copied: super::copies::Copied,
     pub(super) shares: super::shares::Shares,
@@ -97,6 +98,7 @@ impl Queue {
             disk: Disk::default(),
             holds: Holds::default(),
             after: Default::default(),
+            batches: Default::default(),
             starts: Starts::default(),
             copied: Default::default(),
             shares: Default::default(),
@@ -223,6 +225,15 @@ impl Queue {
         if !matches!(job.status(), Some(JobStatus::Buried | JobStatus::Nok)) {
             return Err(wrong_state(JobTask::Kick, job, "BURIED or NOK"));
         }
+        self.check_room_to_requeue(Some(job.pair))?;
+        self.note_span(number, AttemptState::Failed, now);
+        self.withdraw(number);
+        self.requeue(number, now);
+        Ok(())
+    }
+
+    /// `pair`: the one that the job will have, if any job has it.
+    pub(super) fn check_room_to_requeue(&self, pair: Option<Pair>) -> Result<(), ErrorAnswer> {
         let full = |detail: String| Err(refusal(JobTask::Kick, ErrorCode::QueueFull, detail));
         if self.table.open() >= self.config.max_jobs {
             return full(format!(
@@ -230,12 +241,16 @@ impl Queue {
                 self.config.max_jobs
             ));
         }
-        if !self.lanes.has_room(Some(job.pair)) {
+        if !self.lanes.has_room(pair) {
             return full(format!("the queue is full: jobs of {MAX_LANES} methods wait or run, which is the limit"));
         }
+        Ok(())
+    }
+
+    /// Queues an ended job that is in no index.
+    pub(super) fn requeue(&mut self, number: JobNumber, now: Time) {
+        let Some(job) = self.table.get(number) else { return };
         let pair = job.pair.work().pair(Reach::Anywhere);
-        self.note_span(number, AttemptState::Failed, now);
-        self.withdraw(number);
         self.names.places_mut(pair).expect_job(now);
         self.open_lane(pair);
         self.table.change(number, |job| {
@@ -252,11 +267,10 @@ impl Queue {
         });
         self.admit(number);
         self.save(number, now);
-        Ok(())
     }
 
     /// Finds the job for an operator's request. It must be accepted.
-    fn reach(&self, number: JobNumber, task: JobTask) -> Result<&Job, ErrorAnswer> {
+    pub(super) fn reach(&self, number: JobNumber, task: JobTask) -> Result<&Job, ErrorAnswer> {
         let Some(job) = self.table.get(number) else {
             return Err(refusal(task, ErrorCode::NotFound, "this master has no such job"));
         };
@@ -344,6 +358,10 @@ impl Queue {
         let pair = job.pair;
         let took = job.last_run(Moment::at(now)).map(|(_, took)| took).unwrap_or_default();
         let decides = status == JobStatus::Ok && self.names.places_mut(pair).succeeded(worker, took, now);
+        if nth < begun {
+            // An earlier attempt may have got other outputs of its predecessors than the last one.
+            self.set_seen(number, None, now);
+        }
         self.ids.remember(number, attempt.job_id.clone());
         self.end(number, end, begun, reason, unwanted, now);
         if decides {
@@ -556,11 +574,29 @@ impl Queue {
         self.save(number, now);
     }
 
+    /// Removes a job in any state from all tables, but not from the disk. `reason`: why its attempt is stopped.
+    pub(super) fn take_out(&mut self, number: JobNumber, reason: &str) -> Option<Box<Job>> {
+        let running = self.table.get(number).and_then(Job::running).map(|(nth, worker)| (nth, worker.clone()));
+        if let Some((attempt, worker)) = running {
+            let attempt = Attempt { job_id: self.id(number), attempt };
+            self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
+        }
+        self.withdraw(number);
+        let job = self.drop_job(number)?;
+        if !matches!(job.state, State::Ended(_)) {
+            self.close_lane(job.pair);
+        }
+        self.names.give_back(job.pair);
+        self.out.notice(Notice::Settled(number));
+        Some(job)
+    }
+
     /// Removes a job from the table and the keys. It must be in no other index. The caller gives back its names.
     #[inline]
     pub(super) fn drop_job(&mut self, number: JobNumber) -> Option<Box<Job>> {
         self.tell_gates(number, true);
         let job = self.table.remove(number)?;
+        self.batches.remove(number, &job);
         match job.shown() {
             Some(JobStatus::Ok) => self.forgotten.0 += 1,
             Some(JobStatus::Nok | JobStatus::Buried) => self.forgotten.1 += 1,
@@ -612,7 +648,7 @@ pub(super) fn unstored(reason: &str) -> String {
     format!("the disk refuses to write: {}; nothing was accepted", quote(reason, MAX_QUOTE))
 }
 
-fn wrong_state(task: JobTask, job: &Job, expected: &str) -> ErrorAnswer {
+pub(super) fn wrong_state(task: JobTask, job: &Job, expected: &str) -> ErrorAnswer {
     let status = job.status().map_or("being accepted", JobStatus::as_str);
     refusal(task, ErrorCode::WrongState, format!("the job is {status}; expected {expected}"))
 }

@@ -16,7 +16,9 @@ use mutirao_wire::{
 use super::{Finish, Notice, Queue, Submitted};
 
 mod after;
+mod batches;
 mod records;
+mod retry;
 mod shown;
 mod spans;
 mod starts;

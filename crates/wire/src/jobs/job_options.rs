@@ -34,12 +34,12 @@ declare! {
         /// `LOCAL`: the job runs only on workers that belong to its master.
         pub local: bool = "LOCAL" as Sparse,
         /// `SLOTS`, `MEMORY` and `NEEDS`: what the job needs of its worker.
-        pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" as super::needs::Spread,
+        pub needs: crate::Needs = "SLOTS" | "MEMORY" | "NEEDS" as super::needs::Stated,
         /// `ROW`: the job's place among the inputs of its batch and its named input values, for the table of results,
         /// as in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
         pub row: Option<Json> = "ROW" as Passed,
         /// `AFTER`: the jobs and batches that must end OK first, and whose outputs the job gets.
-        pub after: Option<Box<After>> = "AFTER" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as Predecessors,
+        pub after: Option<Box<After>> = "AFTER" | "AFTER_ANY" | "AFTER_SEEN" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as Predecessors,
         /// `OWNER`: who has submitted the job. For a caller with a token, the master sets it to the token's subject.
         pub owner: Option<String> = "OWNER" as Id,
         /// `CHECKPOINT`: a file or directory in the directory of a command, which is saved for its next attempt.
@@ -47,6 +47,9 @@ declare! {
         /// `STOP_WITHIN_MS`: the time between SIGTERM and SIGKILL, as far as the worker allows it. Default 2 s, and
         /// 10 s with `CHECKPOINT`.
         pub stop_within: Option<Duration> = "STOP_WITHIN_MS" as Within<100, 3_600_000>,
+        /// `IDENTITY`: a name for all that decides the result of the job. The master only stores and lists it, so that
+        /// a client can tell which jobs of a batch need not run again.
+        pub identity: Option<ServiceName> = "IDENTITY" as Label,
     }
 
     /// `SUBMIT` with options.
@@ -66,6 +69,8 @@ declare! {
         pub options: JobOptions = "" as Flat,
         /// `ORIGINAL`, if the job is a copy.
         pub original: Option<Original> = "ORIGINAL",
+        /// `FIRST_ATTEMPT` after its last `RETRY`. 0 if it has had none.
+        pub first_attempt: u32 = "FIRST_ATTEMPT" as Sparse,
     }
 
     /// The job of which another one is a copy.
@@ -175,7 +180,7 @@ mod tests {
     #[test]
     fn options_are_stored_behind_any_key() {
         let options = JobOptions { batch: BatchName::new("b"), retry_on_exit: true, ..JobOptions::default() };
-        let stored = StoredOptions { options, original: None };
+        let stored = StoredOptions { options, ..StoredOptions::default() };
         assert_eq!(&*stored.join(Some("k")), "k\n{\"BATCH\":\"b\",\"RETRY_ON_EXIT\":true}");
         for key in [None, Some("k"), Some("{}")] {
             assert_eq!(StoredOptions::split(Some(&stored.join(key))), (key, Some(stored.clone())));

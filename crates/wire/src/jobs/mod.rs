@@ -1,6 +1,7 @@
 //! Messages about jobs: how they are submitted, listed, copied and searched, and their files.
 
 pub(crate) mod after;
+pub mod batch;
 pub mod checkpoint;
 pub(crate) mod copies;
 pub mod files;
@@ -10,6 +11,7 @@ pub(crate) mod job_options;
 pub mod needs;
 mod newer;
 pub(crate) mod records;
+pub(crate) mod retry;
 pub(crate) mod stats;
 pub(crate) mod target;
 pub mod timeline;
