@@ -176,7 +176,7 @@ impl Batch {
     ) -> Outcome<u8> {
         change(&mut Client::over(self.request.to.open()), &self.name)?;
         let fields = serde_json::json!({"BATCH": self.name.as_str(), done.to_uppercase(): true});
-        Ok(self.request.form().either(&format!("{}: {done}", self.name), &fields).print())
+        Ok(self.request.form().either(format!("{}: {done}", self.name), &fields).print())
     }
 
     /// Each job with a wanted status and its master, oldest first.

@@ -381,7 +381,9 @@ mod tests {
         }
         assert!(matches!(submit(r#""NEEDS":[]"#), Body::Submit(_)));
         let Body::SubmitWith(one) = submit(r#""SLOTS":1"#) else { panic!("the slot is forgotten") };
-        assert!(one.options.needs.states_one_slot() && Needs::of_job(&one.submit, Some(&one.options)).is_plain());
+        assert!(
+            one.options.needs.states_one_slot() && super::Needs::of_job(&one.submit, Some(&one.options)).is_plain()
+        );
     }
 
     #[test]
