@@ -17,7 +17,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_batch::fields::{add_env, keeping_output, new_key, parse_key};
+use mutirao_batch::fields::{add_env, for_long_output, keeping_output, new_key, parse_key};
 use mutirao_batch::inputs::{Shell, bash_warning, quoted};
 use mutirao_batch::record::Record;
 use mutirao_client::ask::{self, AskError, Conversation, Reply, follow};
@@ -173,6 +173,10 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
         Err(error) => return exit::error(exit::FAILURE, error),
     };
     let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving() };
+    if args.is_shell() && args.time_limit().is_none() {
+        // Nobody reads its output now, and a successor would fail on one that is cut.
+        options.files.get_or_insert_with(for_long_output);
+    }
     let options = keeping_output(&submit, options);
     let mut open = |address: &Address| {
         let mut talk = args.to.open();

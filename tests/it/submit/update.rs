@@ -107,8 +107,11 @@ fn a_successor_is_told_of_failures_and_gets_no_output_that_is_not_whole() {
 
     let long = desk.node("submit shell.run -- seq 100000");
     for printed in [long.trim().to_owned(), format!("'{}'", long.trim())] {
-        has(&desk.exits(1, &format!("submit --after {printed} --wait shell.run -- true"), "").1, "only the end");
+        has(&desk.node(&format!("submit --after {printed} --wait -- sh -c 'wc -l after/*.stdout'")), "100000 after");
     }
+    let told = desk.exits(0, "submit --wait -- seq 10000", "").1;
+    let cut = told.lines().find_map(|line| line.strip_prefix("job ")).unwrap();
+    has(&desk.exits(1, &format!("submit --after {cut} --wait -- true"), "").1, "only the end");
     desk.node("submit --batch left --after-any b --wait shell.run -- sh -c 'mkfifo pipe; date > file'");
     desk.exits(1, "batch show left --wait", "");
     has(&desk.exits(1, "submit --after left --wait shell.run -- true", "").1, "pipe");
