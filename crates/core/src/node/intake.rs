@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, Json, MAX_HOPS, Redirect, ServiceName, Submit};
 
@@ -41,7 +42,8 @@ impl Intake<'_> {
             return Some(Body::Error(Box::new(error)));
         }
         // The jobs of a batch stay together, files are here already, and a local job is meant for the workers here.
-        let stays = options.is_some_and(|it| it.batch.is_some() || it.files.is_some() || it.local);
+        let has_inputs = options.and_then(|it| it.files.as_ref()).is_some_and(|set| !is_optional(set.as_str()));
+        let stays = has_inputs || options.is_some_and(|it| it.batch.is_some() || it.local);
         // The other master might ignore a newer option.
         let stays = stays || submit.follow && is_newer();
         if self.availability().is_retiring() {
