@@ -59,6 +59,18 @@ pub struct Record {
     pub age: Duration,
     /// Locked while this process runs. `None` if the record cannot be written.
     file: Option<(PathBuf, BufWriter<File>)>,
+    /// It comes after `file`, which must be flushed first.
+    lock: Option<Lock>,
+}
+
+/// Unlocks a file when it is dropped. Closing is not enough: a process that another thread is starting shares the lock.
+#[derive(Debug)]
+struct Lock(File);
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let _: io::Result<()> = self.0.unlock();
+    }
 }
 
 impl Record {
@@ -75,6 +87,7 @@ impl Record {
             former: None,
             age: Duration::ZERO,
             file: None,
+            lock: None,
         }
     }
 
@@ -125,6 +138,7 @@ impl Record {
 
     fn read(path: PathBuf, mut file: File) -> io::Result<Record> {
         let mut record = Record { age: age(&file.metadata()?), ..Record::unkept() };
+        record.lock = Some(Lock(file.try_clone()?));
         let mut lines = BufReader::new(&file);
         let mut bytes = Vec::new();
         let mut whole = 0;
