@@ -11,7 +11,7 @@ DURATION = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+) *(ms|s|m|min|h|d)?")
 # A request that fits its schema may get 400 only for these reasons: patterns for the operation and for `detail`.
 RULES = [
     # They depend on the state of the node.
-    ("/(jobs|records)$", "expected the JOB_ID of a job of this master"),
+    ("/(jobs|records|batch)$", "expected the JOB_ID of a job of this master"),
     ("/tasks/members", "CONFIRM must be the GROUP_ID"),
     ("/tasks/publish", "bytes have come on this connection"),
     # It needs a change of the protocol, which OpenAPI cannot describe.
