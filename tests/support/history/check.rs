@@ -1,22 +1,20 @@
 //! Histories of calls, and whether they are linearizable: each call seems to take effect at one instant between its
-//! begin and its end. The search is stateright's; it knows nothing of this project.
+//! begin and its end.
 //!
-//! That search tries orders without remembering what it has tried, so it must be given short histories. Two things make
+//! The search remembers where it has been. That of stateright does not, and tries all orders of unanswered calls, which
+//! may take hours. Any such search is exponential at worst, so it must be given short histories. Two things make
 //! them short, and neither loses an error: each object (a setting, a lease) has a history of its own, since
 //! linearizability is compositional; and each history is cut into windows where no answered call is under way. A window
 //! begins in every state in which the one before may have ended; to learn whether it may end in a state, one more read
 //! that sees exactly that is appended.
 
-use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
+use stateright::semantics::SequentialSpec;
 
 /// Steps of one search after which it is given up.
 const MOST_STEPS: u64 = 300_000;
-
-/// Thread numbers of calls that have no client to wait for them; clients have smaller ones.
-const ALONE: usize = 1_000_000;
 
 /// A call and what came of it. The instants are numbers of one counter, each given out once.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,29 +63,6 @@ impl Checked {
         self.windows += other.windows;
         self.longest = self.longest.max(other.longest);
         self.unsettled += other.unsettled;
-    }
-}
-
-thread_local! {
-    static STEPS_LEFT: Cell<u64> = const { Cell::new(0) };
-}
-
-/// A state that counts the steps of the search, and takes none when there were too many.
-#[derive(Clone, Debug)]
-struct Counted<L>(L);
-
-impl<L: Law> SequentialSpec for Counted<L> {
-    type Op = L::Op;
-    type Ret = L::Ret;
-
-    fn invoke(&mut self, op: &L::Op) -> L::Ret {
-        self.0.invoke(op)
-    }
-
-    fn is_valid_step(&mut self, op: &L::Op, ret: &L::Ret) -> bool {
-        let left = STEPS_LEFT.get();
-        STEPS_LEFT.set(left.saturating_sub(1));
-        left > 0 && self.0.step(op, ret)
     }
 }
 
@@ -148,31 +123,37 @@ fn ends<L: Law>(
 
 /// Whether a window that begins in one state may end in another. `None`: the search took too long.
 fn is_lawful<L: Law>(start: &L, window: &[Call<L::Op, L::Ret>], open: &[Call<L::Op, L::Ret>], end: &L) -> Option<bool> {
-    let mut tester = LinearizabilityTester::new(Counted(start.clone()));
     let calls: Vec<_> = window.iter().chain(open).collect();
-    let thread = |nth: usize| match (calls[nth].client, &calls[nth].answer) {
-        (Some(client), Some(_)) => client,
-        _ => ALONE + nth,
-    };
-    // Begins and ends, by instant.
-    let mut events: Vec<(u64, bool, usize)> = Vec::new();
-    for (nth, call) in calls.iter().enumerate() {
-        events.push((call.begun, false, nth));
-        events.extend(call.answer.iter().map(|(ended, _)| (*ended, true, nth)));
+    let (look, sight) = end.sight();
+    // Each entry says which calls have taken effect, and with what state.
+    let mut stack = vec![(vec![false; calls.len()], start.clone())];
+    let mut seen: BTreeMap<Vec<bool>, Vec<L>> = BTreeMap::new();
+    for _ in 0..MOST_STEPS {
+        let Some((done, state)) = stack.pop() else { return Some(false) };
+        let left = || calls.iter().enumerate().filter(|(nth, _)| !done[*nth]);
+        let first_end = left().filter_map(|(_, call)| Some(call.answer.as_ref()?.0)).min();
+        if first_end.is_none() && state.clone().step(&look, &sight) {
+            return Some(true);
+        }
+        for (nth, call) in left().filter(|(_, call)| first_end.is_none_or(|ended| call.begun <= ended)) {
+            let mut next = state.clone();
+            let is_step = match &call.answer {
+                Some((_, ret)) => next.step(&call.op, ret),
+                // One that changes nothing may as well never have happened.
+                None => {
+                    next.invoke(&call.op);
+                    next != state
+                }
+            };
+            let mut done = done.clone();
+            done[nth] = true;
+            if is_step && !seen.get(&done).is_some_and(|states| states.contains(&next)) {
+                seen.entry(done.clone()).or_default().push(next.clone());
+                stack.push((done, next));
+            }
+        }
     }
-    events.sort_unstable();
-    for (_, is_end, nth) in events {
-        let told = match &calls[nth].answer {
-            Some((_, ret)) if is_end => tester.on_return(thread(nth), ret.clone()).map(|_| ()),
-            _ => tester.on_invoke(thread(nth), calls[nth].op.clone()).map(|_| ()),
-        };
-        told.expect("each client calls once at a time");
-    }
-    let (op, ret) = end.sight();
-    tester.on_invret(ALONE - 1, op, ret).expect("nobody else has this number");
-    STEPS_LEFT.set(MOST_STEPS);
-    let lawful = tester.is_consistent();
-    (lawful || STEPS_LEFT.get() > 0).then_some(lawful)
+    None
 }
 
 fn shown<L: Law>(starts: &[L], window: &[Call<L::Op, L::Ret>], open: &[Call<L::Op, L::Ret>]) -> String {

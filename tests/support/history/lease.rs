@@ -332,4 +332,12 @@ mod tests {
         assert!(check_lease(vec![granted("a", 1, 5), over.clone(), granted("b", 5, 7)]).is_ok());
         assert!(check_lease(vec![granted("a", 1, 5), over, still]).is_err());
     }
+
+    #[test]
+    fn many_unanswered_calls_are_settled() {
+        let lost = |begun| Call { client: None, op: Op::Release(("a".to_owned(), 1)), begun, answer: None };
+        let held = Lock { held: Some(("a".to_owned(), 1)), fence: 1, tick: 0 };
+        let free = Call { client: Some(1), op: Op::List, begun: 50, answer: Some((51, Ret::Saw(None))) };
+        assert_eq!(check(held, (0..30).map(lost).chain([free]).collect()).unwrap().unsettled, 0);
+    }
 }
