@@ -13,7 +13,7 @@ use crate::cli::exit;
 #[derive(Default, PartialEq)]
 pub(super) struct Lacks {
     sentences: Vec<String>,
-    /// Whether waiting may bring some of them.
+    /// Whether some of the missing jobs may still arrive, so that waiting makes sense.
     pub(super) may_end: bool,
     /// Whether a master of it is too old to tell.
     is_unknown: bool,

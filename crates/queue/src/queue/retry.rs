@@ -109,7 +109,7 @@ impl Queue {
         });
         self.names.give_back(before);
         if was_final {
-            // It is still at its gate if its end was never settled.
+            // If the end of the job was never settled, its gate still lists it.
             self.tell_gates(number, false);
             self.join_gate(number);
         }

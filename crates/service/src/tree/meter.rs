@@ -17,7 +17,7 @@ use super::members::Members;
 /// The time until the first look, and the shortest between two. A command that ends earlier costs no look.
 const SOON: Duration = Duration::from_millis(20);
 
-/// The time between two looks at a tree that is far from its limit, if they are cheap.
+/// How often processes that are far from their memory limit are measured, unless measuring is slow.
 const USUALLY: Duration = Duration::from_millis(250);
 
 /// The longest time between two looks.

@@ -33,7 +33,7 @@ pub fn parse_path(text: &str) -> Option<String> {
     (is_plain && !text.starts_with('/') && !parts.is_empty() && !parts.contains(&"..")).then(|| parts.join("/"))
 }
 
-/// How the folders of all checkpoints of a job begin.
+/// The prefix that the folder names of all of a job's checkpoints share.
 pub fn series_of(job: &JobId) -> String {
     format!("{job}{INFIX}")
 }

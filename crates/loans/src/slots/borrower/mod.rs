@@ -46,7 +46,7 @@ struct Borrowed {
     lender: ServerId,
     worker: ServerId,
     lane: Lane,
-    /// It waits for its files, which is no favour.
+    /// The job waits for its files. That time does not count as a favour.
     is_fetching: bool,
     /// Its RUN, while that waits until the number of the attempt is stored, and the link on which the slot was offered.
     unsent: Option<Box<(LinkId, JobOrder, Gate)>>,

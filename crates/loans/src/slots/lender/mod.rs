@@ -40,9 +40,9 @@ struct Guest {
     begun: Time,
     timeout: Duration,
     needs: Needs,
-    /// It waits for its files, which is no favour.
+    /// The job waits for its files. That time does not count as a favour.
     is_fetching: bool,
-    /// It is from before a restart of this master, and its worker has not come back yet.
+    /// The job began before this master restarted, and its worker has not reconnected yet.
     is_awaited: bool,
 }
 
