@@ -19,6 +19,8 @@ pub struct NeighbourClaims {
     common: Claims,
     /// `slots`: the most slots that it may use at a time. `None`: all.
     pub slots: Option<u32>,
+    /// `confined`: its commands must be confined.
+    pub confined: bool,
 }
 
 impl NeighbourClaims {
@@ -83,8 +85,10 @@ impl AnyClaims {
         }
         let slots = serde_json::from_value(json["slots"].take());
         let slots = slots.map_err(|_| TokenError("the claim `slots` is invalid; expected a whole number".into()))?;
+        let confined: Option<bool> = serde_json::from_value(json["confined"].take())
+            .map_err(|_| TokenError("the claim `confined` is invalid; expected true or false".into()))?;
         json["role"] = serde_json::json!(TokenRole::Client);
-        let claims = NeighbourClaims { common: common(json)?, slots };
+        let claims = NeighbourClaims { common: common(json)?, slots, confined: confined.unwrap_or(false) };
         if !is_valid_name(claims.name()) {
             return Err(TokenError(
                 "the claim `sub` is invalid; expected 1 to 64 bytes without control characters".into(),
@@ -105,12 +109,20 @@ impl AnyClaims {
 impl Secret {
     /// Like [`Secret::issue`], with the role `neighbour` in place of that of the request.
     #[doc(hidden)]
-    pub fn issue_to_neighbour(&self, request: &TokenRequest, slots: Option<u32>) -> Result<Token, TokenError> {
+    pub fn issue_to_neighbour(
+        &self,
+        request: &TokenRequest,
+        slots: Option<u32>,
+        confined: bool,
+    ) -> Result<Token, TokenError> {
         let request = TokenRequest { role: TokenRole::Client, ..request.clone() };
         let mut json = serde_json::json!(request.claims(jsonwebtoken::get_current_timestamp())?);
         json["role"] = ROLE.into();
         if let Some(slots) = slots {
             json["slots"] = slots.into();
+        }
+        if confined {
+            json["confined"] = true.into();
         }
         self.current().sign(&json)
     }
@@ -132,7 +144,7 @@ mod tests {
     fn a_neighbour_has_its_limits_and_none_of_the_other_roles() {
         let mut authority = authority();
         let request = TokenRequest { methods: vec!["a.*".into()], ..TokenRequest::new(TokenRole::Admin) };
-        let token = authority.secret().unwrap().issue_to_neighbour(&request, Some(3)).unwrap();
+        let token = authority.secret().unwrap().issue_to_neighbour(&request, Some(3), false).unwrap();
         let rights = authority.check(&token, 0).unwrap();
         let Rights::Neighbour(Some(claims)) = &rights else { panic!("{rights:?}") };
         assert_eq!((claims.slots, claims.methods()), (Some(3), &request.methods[..]));

@@ -124,7 +124,7 @@ fn issue(args: TokenArgs) -> Outcome {
     let token = match role {
         Role::Own(_) => secret.issue(&request)?,
         Role::User => secret.issue_to_user(&request, args.prefix)?,
-        Role::Neighbour => secret.issue_to_neighbour(&request, args.slots)?,
+        Role::Neighbour => secret.issue_to_neighbour(&request, args.slots, false)?,
     };
     let claims = AnyClaims::inspect(&token)?;
     // The id is what revokes a token that was given away or lost.

@@ -56,7 +56,7 @@ pub(super) fn read(
         }
         let parts = Parts::parse(rest).map_err(wrong)?;
         logins.push(parts.login(&address, own).map_err(|error| wrong(error.0))?);
-        let grant = Grant { name: name_of(&address), slots: parts.slots, methods: parts.methods };
+        let grant = Grant { name: name_of(&address), slots: parts.slots, methods: parts.methods, confined: false };
         neighbours.push(Neighbour { address, grant });
     }
     Ok((neighbours, logins))
@@ -149,7 +149,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let secret = Secret::new([b'a'; 32]).unwrap();
         let request = TokenRequest::new(TokenRole::Client);
-        let token = secret.issue_to_neighbour(&request, None).unwrap();
+        let token = secret.issue_to_neighbour(&request, None, false).unwrap();
         std::fs::write(dir.path().join("good"), token.expose()).unwrap();
         std::fs::write(dir.path().join("client"), secret.issue(&request).unwrap().expose()).unwrap();
         let read = |line: &str| {
@@ -158,7 +158,8 @@ mod tests {
             let values: Vec<String> = line.split(' ').map(filled).collect();
             read(&values, &["peer:1".parse().unwrap()], None).map(|(neighbours, _)| neighbours).map_err(|error| error.0)
         };
-        let grant = Grant { name: "a:1".into(), slots: Some(2), methods: vec!["a.*".into(), "b.c".into()] };
+        let grant =
+            Grant { name: "a:1".into(), slots: Some(2), methods: vec!["a.*".into(), "b.c".into()], confined: false };
         assert_eq!(read("a:1,method=a.*,slots=2,token-file=DIR/good,method=b.c").unwrap()[0].grant, grant);
         for (line, what) in [
             ("a,token-file=DIR/good", "has no port"),

@@ -49,6 +49,8 @@ pub struct Grant {
     /// The only methods of which jobs are exchanged with it: `service.method`, or a beginning with `*` behind it.
     /// Empty: all.
     pub methods: Vec<String>,
+    /// Whether its commands must be confined.
+    pub confined: bool,
 }
 
 impl Grant {

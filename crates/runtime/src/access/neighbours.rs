@@ -86,5 +86,10 @@ pub(super) fn permits(caller: Option<&NeighbourClaims>, body: &Body) -> Result<(
 
 /// What the holder of a token may do with the slots of this master.
 pub(super) fn grant_of(claims: &NeighbourClaims) -> Grant {
-    Grant { name: claims.name().to_owned(), slots: claims.slots, methods: claims.methods().to_vec() }
+    Grant {
+        name: claims.name().to_owned(),
+        slots: claims.slots,
+        methods: claims.methods().to_vec(),
+        confined: claims.confined,
+    }
 }

@@ -107,7 +107,7 @@ impl SlotPlan {
 
 /// A grant without limits for this master.
 fn grant(master: Host) -> Grant {
-    Grant { name: format!("lab{master}"), slots: None, methods: Vec::new() }
+    Grant { name: format!("lab{master}"), slots: None, methods: Vec::new(), confined: false }
 }
 
 /// Whether an owner lends every free slot under these settings.

@@ -410,6 +410,7 @@ fn each_job_is_told_the_refusal_that_concerns_it() {
 #[test]
 fn a_grant_allows_commands_only_by_name() {
     let grant = |methods: &[&str]| Grant {
+        confined: false,
         name: "lab".into(),
         slots: None,
         methods: methods.iter().map(|it| (*it).into()).collect(),
