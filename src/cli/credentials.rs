@@ -1,11 +1,11 @@
 //! The token and the certificates of commands that ask a node. They are loaded once, before the command runs, and all
 //! its connections use them.
 
-use std::env;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{env, fs};
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
@@ -15,10 +15,10 @@ use mutirao_client::credentials::{Credentials, Login};
 use mutirao_store::SealKey;
 use mutirao_transport::expiry;
 use mutirao_transport::{CertificateFiles, Certificates, TokenFile};
-use mutirao_wire::{Token, literal};
+use mutirao_wire::{Address, Token, literal};
 
 use crate::cli::node::options::complete;
-use crate::cli::path;
+use crate::cli::{lab, node_args, path};
 
 /// The heading of these options in the help.
 pub(crate) const HEADING: &str = "Credentials";
@@ -52,6 +52,10 @@ pub(crate) struct CredentialArgs {
     /// Whether the token file and the secret file were typed. They then override the environment.
     #[arg(skip)]
     typed: [bool; 2],
+
+    /// The masters that the command asks.
+    #[arg(skip)]
+    asked: Vec<Address>,
 }
 
 impl CredentialArgs {
@@ -76,11 +80,15 @@ impl CredentialArgs {
         }
         command.get_arguments().find(|arg| arg.get_help_heading() == Some(HEADING))?;
         let typed = ["token_file", "secret_file"].map(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
-        Some(CredentialArgs { typed, ..CredentialArgs::from_arg_matches(matches).ok()? })
+        Some(CredentialArgs {
+            typed,
+            asked: node_args::asked(matches),
+            ..CredentialArgs::from_arg_matches(matches).ok()?
+        })
     }
 
     /// Reads the files, for [`current`].
-    pub(crate) fn load(self) -> Result<(), OptionError> {
+    pub(crate) fn load(mut self) -> Result<(), OptionError> {
         check(self.typed != [true; 2], || BOTH.to_owned())?;
         check(self.tls_cert.is_none() || self.tls_ca.is_some(), || {
             "--tls-cert needs --tls-ca, to check the certificate of the node".to_owned()
@@ -90,7 +98,14 @@ impl CredentialArgs {
             .filter_module(expiry::LOG, log::LevelFilter::Warn)
             .format(|out, record| writeln!(out, "warning: {}", record.args()))
             .try_init();
-        let login = self.login()?;
+        let mut login = self.login()?;
+        if let Some((authority, token)) = lab::stored::credentials_for(&self.asked) {
+            // The stored token must not go to a server that another authority vouches for.
+            let trusted = self.tls_ca.get_or_insert(authority.clone());
+            if login.is_none() && fs::read(trusted).ok() == fs::read(authority).ok() {
+                login = CredentialArgs::login_with(Some(token), None)?;
+            }
+        }
         let certificates = certificates(self.tls_cert, self.tls_key, self.tls_ca, false)?;
         mutirao_cli_support::credentials::set(Credentials { login, certificates });
         Ok(())

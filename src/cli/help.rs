@@ -17,7 +17,7 @@ use super::{exit, old_spellings};
 const WIDTH: usize = 80;
 
 /// The verbs with which a line of the overview begins, and the headings of these lines.
-const VERBS: [(&str, &str); 3] = [("master", "Start:"), ("status", "Look:"), ("submit", "Work:")];
+const VERBS: [(&str, &str); 3] = [("up", "Start:"), ("status", "Look:"), ("submit", "Work:")];
 
 /// The commands that describe the program.
 #[derive(Debug, Subcommand)]
@@ -276,7 +276,7 @@ mod tests {
         for name in [ProgramName::Node, ProgramName::Mutirao] {
             let tree = crate::cli::command(name);
             let text = short(&tree);
-            assert!(shown(&tree).len() <= 25);
+            assert!(shown(&tree).len() <= 29);
             assert!(text.lines().count() <= 24 && text.lines().all(|line| line.chars().count() <= 80), "{text}");
             let words: Vec<&str> = text.split(|letter: char| !letter.is_ascii_alphanumeric()).collect();
             for command in shown(&tree).into_iter().flat_map(|first| [vec![first], shown(first)].concat()) {

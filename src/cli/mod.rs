@@ -2,7 +2,8 @@
 //! node.
 //!
 //! [`tree`] declares the commands, and [`old_spellings`] what they were called before. Each first word of a
-//! command has the file or directory of its name. `node` has `master` and `worker`, and `lock` has `schedule` too.
+//! command has the file or directory of its name. `node` has `master` and `worker`, `lock` has `schedule` too, and
+//! `lab` has `up`, `down`, `invite` and `join`.
 //! `output` prints text, tables and JSON for all of them.
 //!
 //! The crates `locks`, `demo`, `mqtt` and `batch` have the logic of the larger commands, and `cli-support` what they
@@ -26,6 +27,7 @@ pub mod exit;
 mod help;
 mod history;
 mod job;
+mod lab;
 pub mod launcher;
 mod loan;
 mod lock;
@@ -88,6 +90,7 @@ fn run_command() -> u8 {
     #[cfg(unix)]
     survive_the_file_size_limit();
     let called = ProgramName::called();
+    lab::stored::load();
     let cli = match parse(called, env::args_os()) {
         Ok(cli) => cli,
         Err(error) => return print_parser_message(&error),
@@ -145,6 +148,7 @@ fn finished(name: ProgramName, tree: clap::Command, old: Option<&Spelling>) -> c
         .after_long_help(help::after(name));
     each_command("", &mut tree, &mut |path, command| {
         old_spellings::name_options(path, command, old);
+        lab::stored::set_defaults(path, command);
         help::describe(name, path, command);
     });
     tree

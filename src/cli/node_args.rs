@@ -190,6 +190,16 @@ impl NodeArgs {
     }
 }
 
+/// The masters that a command asks, wherever its line names them.
+pub(super) fn asked(matches: &ArgMatches) -> Vec<Address> {
+    let first = |id| matches.try_get_raw(id).ok()??.next()?.to_str()?.parse::<Named>().ok();
+    let to = matches.try_get_many::<Named>("to").ok().flatten().into_iter().flatten();
+    match ["address", "words", "lines"].into_iter().find_map(first) {
+        Some(named) if !is_typed(matches, "to") => named.0,
+        _ => to.flat_map(|named| named.0.clone()).collect(),
+    }
+}
+
 fn is_typed(matches: &ArgMatches, id: &str) -> bool {
     matches.try_contains_id(id).is_ok() && matches.value_source(id) == Some(ValueSource::CommandLine)
 }

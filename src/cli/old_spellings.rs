@@ -149,7 +149,8 @@ impl Spelling {
         let goes_on = |(noun, next): (&Command, &OsString)| {
             noun.find_subcommand(next).is_some() || next == "-h" || next == "--help"
         };
-        begins && self.old != self.new && !noun.zip(arguments.get(count)).is_some_and(goes_on)
+        let is_new = self.old == self.new || self.old == "join" && !super::lab::join::names_a_group(arguments);
+        begins && !is_new && !noun.zip(arguments.get(count)).is_some_and(goes_on)
     }
 }
 

@@ -12,12 +12,20 @@ use clap::{Args, Subcommand};
 use mutirao_cli_support::ProgramName;
 
 use super::{
-    admin, app, batch, call, class, demo, doctor, each, exit, help, history, job, loan, lock, member, node, path,
+    admin, app, batch, call, class, demo, doctor, each, exit, help, history, job, lab, loan, lock, member, node, path,
     proxy, queue, setting, status, submit, tool, top, value, why,
 };
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
+    /// Start a protected master and a worker in the background, or change their options
+    Up(lab::up::UpArgs),
+    /// Stop what `up` or `join` has started, and keep its data
+    Down,
+    /// Print the line with which a machine, a person or another lab joins this lab
+    Invite(lab::invite::InviteArgs),
+    /// Join a lab with an invitation
+    Join(lab::join::JoinArgs),
     /// Start a master, which accepts jobs and gives them to its workers
     Master(Box<node::options::RunArgs>),
     /// Start a worker, which runs the jobs of a master
@@ -187,7 +195,7 @@ pub(super) enum Admin {
     },
     /// Print a new token for a protected cluster
     Token(admin::token::TokenArgs),
-    /// Revoke a token, and all that were obtained with it
+    /// Revoke a member of a lab by its name; or a token, and all that were obtained with it
     Revoke(admin::token::RevokeArgs),
     /// Create a certificate authority and the TLS certificates of a cluster
     Cert(admin::cert::CertArgs),
@@ -246,12 +254,17 @@ impl Command {
     /// Whether the command takes the exit status of a child process by itself, so that no other code may reap it.
     #[cfg(target_os = "linux")]
     pub(super) fn waits_for_children(&self) -> bool {
-        matches!(self, Command::Proxy(proxy) if matches!(proxy.command, Some(ProxyCommand::Export(_))))
+        matches!(self, Command::Up(_) | Command::Join(_))
+            || matches!(self, Command::Proxy(proxy) if matches!(proxy.command, Some(ProxyCommand::Export(_))))
     }
 
     /// Runs the command, and returns the exit code.
     pub(super) fn run(self, called: ProgramName) -> u8 {
         match self {
+            Command::Up(args) => lab::finish(lab::up::up(&args)),
+            Command::Down => lab::finish(lab::up::down()),
+            Command::Invite(args) => lab::finish(lab::invite::run(&args)),
+            Command::Join(args) => lab::finish(lab::join::run(&args)),
             Command::Master(args) => node::run::run(*args),
             Command::Worker(args) => node::worker::run(*args),
             Command::Demo(args) => args.run(),

@@ -23,6 +23,7 @@ mod harness;
 mod history;
 mod http;
 mod job;
+mod lab;
 mod library;
 mod loan;
 mod lock;

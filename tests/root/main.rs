@@ -8,6 +8,7 @@ mod full_disk;
 mod histories;
 #[path = "../support/history/mod.rs"]
 mod history;
+mod joining;
 mod labs;
 mod loan_cuts;
 mod nat;

@@ -6,6 +6,7 @@
 // Each test program compiles this module for itself and uses a part of it.
 #![allow(dead_code, unused_imports)]
 
+pub(crate) mod account;
 pub(crate) mod client;
 pub(crate) mod fake_peer;
 pub(crate) mod farm;

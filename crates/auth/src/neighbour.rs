@@ -116,7 +116,13 @@ impl Secret {
         confined: bool,
     ) -> Result<Token, TokenError> {
         let request = TokenRequest { role: TokenRole::Client, ..request.clone() };
-        let mut json = serde_json::json!(request.claims(jsonwebtoken::get_current_timestamp())?);
+        self.sign_for_neighbour(&request.claims(jsonwebtoken::get_current_timestamp())?, slots, confined)
+    }
+
+    /// Signs these claims with the role `neighbour`.
+    #[doc(hidden)]
+    pub fn sign_for_neighbour(&self, claims: &Claims, slots: Option<u32>, confined: bool) -> Result<Token, TokenError> {
+        let mut json = serde_json::json!(claims);
         json["role"] = ROLE.into();
         if let Some(slots) = slots {
             json["slots"] = slots.into();

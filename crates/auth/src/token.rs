@@ -8,7 +8,6 @@ use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use mutirao_wire::expiry::{CredentialKind, Lifetime};
 use mutirao_wire::gossip::Bits;
 use mutirao_wire::{Iso8601, MAX_QUOTE, ServerId, ServiceName, Token, is_valid_name, quote};
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
@@ -166,7 +165,7 @@ impl Claims {
 
     pub(super) fn with_id(mut self, token: &Token) -> Claims {
         if ServerId::new(self.id.as_str()).is_none() {
-            self.id = super::hex(&digest(&SHA256, super::unsigned(token).as_bytes()).as_ref()[..16]);
+            self.id = super::fingerprint(super::unsigned(token).as_bytes());
         }
         self
     }

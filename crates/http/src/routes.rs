@@ -84,6 +84,7 @@ routes! {
     DELETE "/cache" Admin rpc::invalidate, "Drop cached results on every node";
     POST "/auth/token" AnyToken tokens::exchange, "Exchange a token for one with equal or fewer rights";
     POST "/auth/revoke" Admin tokens::revoke, "Revoke a token on every node";
+    POST "/lab" Public tokens::join, "Join a lab with an invitation, or renew the credentials of a member";
     GET "/openapi.json" Read documents::serve, "This API as OpenAPI";
     GET "/docs" Read documents::serve, "This API as a page";
     GET "/redoc" Read documents::serve, "The same page";

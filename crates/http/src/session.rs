@@ -61,6 +61,8 @@ pub enum Need {
     RollCall(Box<RollCall>),
     /// Pass the request on to the master of this worker.
     Master(Box<Upward>),
+    /// Have this body of `POST /lab` answered.
+    Lab(Box<serde_json::Value>),
     /// Respond with the metrics.
     Metrics,
     /// Look up the host of this server, and respond with [`Servers::resolved`](super::Servers::resolved).

@@ -1,4 +1,4 @@
-//! Tokens over HTTP: `Authorization`, `/auth/token` and `/auth/revoke`.
+//! Tokens over HTTP: `Authorization`, `/auth/token`, `/auth/revoke` and `/lab`.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use serde_json::json;
 use subtle::ConstantTimeEq;
 
 use super::answers::Form;
-use super::context::{Context, Handled, ask, respond};
+use super::context::{Action, Context, Handled, ask, respond};
 use super::response::accepts;
-use super::{Caller, Response, View};
+use super::{Caller, Need, Response, View};
 
 /// Sets the rights of the caller for this request. Those of earlier requests do not count, because a proxy may send the
 /// requests of many users on one connection.
@@ -118,4 +118,15 @@ pub(super) fn revoke(context: &mut Context<'_>) -> Handled {
         _ => return Err(Response::error(ErrorCode::BadField, "expected `token`, or `token_id` with 1 to 128 bytes")),
     };
     ask(Body::Auth(Box::new(Auth::Revoke { token_id, expires })), Form::Done)
+}
+
+pub(super) fn join(context: &mut Context<'_>) -> Handled {
+    let body = context.object()?;
+    if !context.caller.encrypted {
+        return Err(Response::error(
+            ErrorCode::WrongState,
+            "joining needs TLS, and a master that `node up` has started",
+        ));
+    }
+    Ok(Action::Wait(Need::Lab(body), Form::Done))
 }

@@ -26,6 +26,23 @@ fn base_from(system: &str, var: impl Fn(&'static str) -> Option<PathBuf>) -> Res
     Ok(base.join("mutirao"))
 }
 
+/// Whether other machines may see this path too. It need not exist.
+#[cfg(target_os = "linux")]
+pub fn is_on_network(path: &Path) -> bool {
+    // NFS, CIFS, SMB2, two kinds of AFS, Ceph, Lustre, GPFS, BeeGFS, and FUSE for GlusterFS and sshfs.
+    const KINDS: [u32; 10] = [
+        0x6969, 0xff534d42, 0xfe534d42, 0x5346414f, 0x6b414653, 0xc36400, 0xbd00bd0, 0x47504653, 0x19830326, 0x65735546,
+    ];
+    let found = path.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok());
+    found.is_some_and(|system| KINDS.contains(&(system.f_type as u32)))
+}
+
+/// Only Linux is asked.
+#[cfg(not(target_os = "linux"))]
+pub fn is_on_network(_path: &Path) -> bool {
+    false
+}
+
 /// Makes renames in `dir` durable.
 #[cfg(unix)]
 pub fn sync_dir(dir: &Path) -> io::Result<()> {

@@ -8,6 +8,13 @@ mod directories;
 mod signals;
 
 pub use clocks::{now, wall_clock};
-pub use directories::{create_dir, create_scratch_dir, state_directory, sync_dir};
+pub use directories::{create_dir, create_scratch_dir, is_on_network, state_directory, sync_dir};
 #[cfg(unix)]
 pub use signals::is_ignored;
+
+/// Lets this process outlive the terminal in which it was started.
+pub fn leave_terminal() {
+    // This fails for the leader of a group, such as a service of systemd, which has no terminal.
+    #[cfg(unix)]
+    let _ = rustix::process::setsid();
+}

@@ -215,7 +215,7 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 fn child_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL").env_remove("NODE_MQTT_PASSWORD");
-    command.env_remove("P2P_REDIS_URL").env_remove("P2P_JWT_SECRET");
+    command.env_remove("P2P_REDIS_URL").env_remove("P2P_JWT_SECRET").env_remove("MUTIRAO_SUPERVISED");
     arenas::restore_for(&mut command);
     command
 }

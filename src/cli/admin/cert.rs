@@ -22,7 +22,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 const CA_DAYS: u32 = 7300;
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-pub(super) type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+pub(crate) type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
 /// A CA that can sign.
 pub(super) type Authority = Issuer<'static, KeyPair>;

@@ -2,5 +2,6 @@
 
 pub(super) mod backup;
 pub(super) mod cert;
+pub(super) mod keys;
 pub(super) mod setup;
 pub(super) mod token;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use std::{env, io};
 
 use clap::Args;
-use mutirao_auth::{Secret, TokenRequest, TokenRole};
+use mutirao_auth::{TokenRequest, TokenRole};
 use mutirao_cli_support::ProgramName;
 use mutirao_cli_support::option_types::Advertise;
 use mutirao_sorted::{SortedMap, SortedSet};
@@ -28,7 +28,8 @@ use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::cert::{self, Authority, Outcome, write_new};
+use super::cert::{Outcome, write_new};
+use super::keys::{Keys, master_options, worker_options};
 use crate::cli::credentials::read_token;
 use crate::cli::node::run::shell_word;
 use crate::cli::output::command_output::CommandOutput;
@@ -121,17 +122,12 @@ impl SetupArgs {
             Err(format!("{} has no master; name at least one HOST after it. Nothing was written", dir.display()))?;
         }
         create_private_dir(&dir)?;
-        let secret = match dir.join("secret") {
-            path if path.exists() => Secret::read(path)?,
-            path if earlier.is_some() => Err(format!("{} is missing; restore it from a master", path.display()))?,
-            path => Secret::create(path)?,
-        };
-        let authority = cert::authority_in(&dir, earlier.as_deref())?;
+        let keys = Keys::open(&dir, earlier.as_deref())?;
         let unused = (1..).map(|number| dir.join(format!("replaced-{number}"))).find(|path| !path.exists());
         let replaced = unused.filter(|_| self.renew);
         let has_ipv6 = machines.values().any(|machine| machine.address.socket().is_some_and(|it| it.is_ipv6()));
         let notes = RefCell::default();
-        let cluster = Cluster { dir, replaced, secret, authority, masters, has_ipv6, days: self.days, notes };
+        let cluster = Cluster { dir, replaced, keys, masters, has_ipv6, days: self.days, notes };
         let mut report = String::new();
         let mut expires = Duration::MAX;
         for (index, (name, machine)) in machines.iter().enumerate() {
@@ -190,8 +186,7 @@ struct Cluster {
     dir: PathBuf,
     /// With `--renew`, where the previous files go.
     replaced: Option<PathBuf>,
-    secret: Secret,
-    authority: Authority,
+    keys: Keys,
     /// At least one.
     masters: Vec<Address>,
     has_ipv6: bool,
@@ -265,8 +260,7 @@ impl Cluster {
             Err(format!("{} lacks cert.pem or cert.key; --renew makes both", self.dir.join(folder).display()))?;
         }
         let key = KeyPair::generate()?;
-        let hosts = [host.to_owned()];
-        self.renew(&files[0], &cert::sign(&self.authority, &key, host, &cert::names_of_master(&hosts), self.days)?)?;
+        self.renew(&files[0], &self.keys.certificate(&key, &[host.to_owned()], self.days)?)?;
         self.renew(&files[1], &key.serialize_pem())?;
         let stored = Certificates::files().identity(self.dir.join(&files[0]), self.dir.join(&files[1]));
         let lifetimes = stored.authority(self.dir.join("ca.pem")).load()?.lifetimes();
@@ -278,7 +272,7 @@ impl Cluster {
         let ttl = Duration::from_secs(86_400) * self.days;
         let request = literal!(TokenRequest { subject: Some(format!("{host:.64}")), ttl, ..TokenRequest::new(role) });
         let file = folder.join("token");
-        self.renew(&file, &format!("{}\n", self.secret.issue(&request)?.expose()))?;
+        self.renew(&file, &format!("{}\n", self.keys.secret.issue(&request)?.expose()))?;
         let (_, claims) = read_token("the token", &self.dir.join(file)).map_err(|error| error.0)?;
         Ok(Duration::from_secs(claims.expires))
     }
@@ -303,13 +297,8 @@ port = {port}
 {advertise}peer = {peers}
 expect = {expect}
 data-dir = "/var/lib/mutirao"
-secret-file = "/etc/mutirao/master/secret"
-tls-ca = "/etc/mutirao/master/ca.pem"
-tls-cert = "/etc/mutirao/master/cert.pem"
-tls-key = "/etc/mutirao/master/cert.key"
-# Workers, proxies and people show a token instead of a certificate.
-tls-client-auth = "optional"
-"#,
+{protection}"#,
+            protection = toml_lines(master_options(|file| format!("/etc/mutirao/master/{file}"))),
             name = own.host.to_string(),
             listener = self.listener(own),
             port = own.port,
@@ -428,11 +417,14 @@ fn worker_config(host: &str, masters: &[Address]) -> String {
 name = "{host:.57}-worker"
 master = {}
 allow-exec = true
-token-file = "/etc/mutirao/worker/token"
-tls-ca = "/etc/mutirao/worker/ca.pem"
-"#,
-        toml_list(masters)
+{}"#,
+        toml_list(masters),
+        toml_lines(worker_options(|file| format!("/etc/mutirao/worker/{file}")))
     )
+}
+
+fn toml_lines(options: Vec<(&str, String)>) -> String {
+    options.into_iter().map(|(key, value)| format!("{key} = \"{value}\"\n")).collect()
 }
 
 fn toml_list(addresses: &[Address]) -> toml::Value {

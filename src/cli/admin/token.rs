@@ -15,12 +15,14 @@ use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MAX_LINE_BYTES, Token, liter
 use crate::cli::credentials::{read_any_token, read_secret};
 use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::CommandOutput;
-use crate::cli::{exit, path};
+use crate::cli::{exit, lab, path};
 
 type Outcome = Result<u8, Box<dyn std::error::Error>>;
 
 /// The default lifetime of the token of a neighbour. Its renewal needs people of two clusters.
 const NEIGHBOUR_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
+
+const NAMES: &str = "; on a master of a lab, a name from `node invite --list` works too";
 
 /// `--role`.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -79,8 +81,8 @@ pub(crate) struct TokenArgs {
 /// Options of `node admin revoke`.
 #[derive(Args, Debug)]
 pub(crate) struct RevokeArgs {
-    /// File with the token to revoke, or - for standard input
-    #[arg(value_name = "FILE", required_unless_present = "id", value_parser = path::parser())]
+    /// A name from `node invite --list`; or the file with the token to revoke, or - for standard input
+    #[arg(value_name = "NAME|FILE", required_unless_present = "id", value_parser = path::parser())]
     file: Option<PathBuf>,
 
     /// Id of the token (its claim jti), instead of FILE
@@ -103,6 +105,11 @@ pub(crate) fn run(args: TokenArgs) -> u8 {
 
 /// Revokes a token.
 pub(crate) fn run_revoke(args: RevokeArgs) -> u8 {
+    // A directory may happen to have the name of a member.
+    let name = args.file.as_deref().filter(|file| !file.is_file() || read_any_token("FILE", file).is_err());
+    if let Some(name) = name.and_then(Path::to_str).filter(|name| lab::invite::knows(name)) {
+        return lab::finish(lab::invite::revoke(name, &args.request));
+    }
     revoke(args).unwrap_or_else(|error| exit::error(exit::USAGE, error))
 }
 
@@ -142,7 +149,7 @@ fn revoke(RevokeArgs { file, id, request }: RevokeArgs) -> Outcome {
             let text = io::read_to_string(Decoder::new(io::stdin()).take(MAX_LINE_BYTES as u64))?;
             Some(AnyClaims::inspect(&Token::new(text))?)
         }
-        Some(path) => Some(read_any_token("FILE", &path)?.1),
+        Some(path) => Some(read_any_token("FILE", &path).map_err(|error| format!("{error}{NAMES}"))?.1),
         None => None,
     };
     let (claimed, expires) = claims.map(|claims| (claims.id().to_owned(), claims.expires())).unzip();

@@ -23,6 +23,7 @@ use super::console::Console;
 use super::option_source::{read_file, with_places};
 use super::options::{Options, RunArgs};
 use crate::cli::exit;
+use crate::cli::lab::supervised::Supervised;
 
 /// Why a node could not start, or why it failed.
 #[derive(Debug, thiserror::Error)]
@@ -70,13 +71,17 @@ pub(crate) fn run_with(config: Option<PathBuf>, options: Result<Options, Failure
 }
 
 /// Merges the options of all sources.
-fn options(args: RunArgs) -> Result<Options, Failure> {
+pub(crate) fn options(args: RunArgs) -> Result<Options, Failure> {
     let file = args.config.as_deref().map(read_file).transpose().map_err(Failure::Options)?;
     Options::resolve(args.or(file.unwrap_or_default()), None).map_err(Failure::Options)
 }
 
 /// Runs a master or a worker, depending on the options.
 fn run_node(mut options: Options) -> Result<Stop, Failure> {
+    let is_worker = options.setup.config.worker.is_some();
+    let in_use =
+        |error: Box<dyn std::error::Error>| Failure::Place { text: error.to_string(), code: exit::STATE_IN_USE };
+    let (supervised, _claim) = Supervised::claim(is_worker).map_err(in_use)?.unzip();
     let tls = trust(&options)?;
     check_services(&options.setup)?;
     let listener = listen(options.setup.config.bind)?;
@@ -84,7 +89,6 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     options.listens_on(bound.port());
     let Options { setup, open, log_level, output, manifests, mqtt, .. } = options;
     let setup = literal!(Setup { tls, ..setup });
-    let is_worker = setup.config.worker.is_some();
     let mut console =
         Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(Failure::Console)?;
     if !manifests.is_empty() {
@@ -93,12 +97,13 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let name_lasts = setup.name.is_some() || setup.state != StatePlace::Memory;
     let outcome = open_state(setup, open, listener, &console).and_then(|launch| {
         let launch = if is_worker { launch.launcher(mutirao_locks::launch) } else { launch };
-        let stop = match mqtt {
-            Some(mqtt) => {
-                let master = launch.settings.identity.clone();
-                run_beside(launch, &mut console, |node| mutirao_mqtt::start(mqtt, master, name_lasts, node))
-            }
-            None => launch.run(&mut console),
+        let master = launch.settings.identity.clone();
+        let stop = match (mqtt, supervised) {
+            (None, None) => launch.run(&mut console),
+            (mqtt, supervised) => run_beside(launch, &mut console, |node| {
+                supervised.map(|lab| lab.start(node.controls())).transpose()?;
+                mqtt.map(|mqtt| mutirao_mqtt::start(mqtt, master, name_lasts, node)).transpose()
+            }),
         };
         Ok(stop.map_err(StartError::from)?)
     });
@@ -126,7 +131,7 @@ fn open_state(setup: Setup, open: bool, listener: Listener, console: &Console) -
 }
 
 /// Checks that the directory of `--services` is readable before the node announces itself.
-fn check_services(setup: &Setup) -> Result<(), Failure> {
+pub(crate) fn check_services(setup: &Setup) -> Result<(), Failure> {
     let Some(path) = &setup.services.directory else { return Ok(()) };
     fs::read_dir(path).map(drop).map_err(|error| {
         let what = "expected a directory with a manifest for each program, such as ./services";

@@ -274,7 +274,7 @@ pub(crate) fn run(args: WorkerArgs) -> u8 {
 }
 
 /// Merges the options of all sources.
-fn options(args: WorkerArgs) -> Result<Options, Failure> {
+pub(crate) fn options(args: WorkerArgs) -> Result<Options, Failure> {
     let file = args.config.as_deref().map(read_file).transpose().map_err(Failure::Options)?;
     args.or(file.unwrap_or_default()).resolve().map_err(Failure::Options)
 }

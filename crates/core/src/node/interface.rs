@@ -52,6 +52,8 @@ pub enum CoreInput {
     Forbidden(Box<Forbidden>),
     /// A master of another cluster has shown its token on this accepted link. Pass it before its first message.
     Neighbour(LinkId, Box<Grant>),
+    /// From now on this master calls a neighbour at this address with this grant, or with `None` no longer.
+    CallNeighbour(Box<(mutirao_wire::Address, Option<Grant>)>),
     /// Something has happened to the process with this number.
     Process(u64, ProcessNews),
     /// The command of a job has printed this so far.
@@ -233,6 +235,9 @@ impl Core {
             CoreInput::Forbidden(forbidden) => self.refuse(*forbidden),
             CoreInput::Neighbour(link, grant) => {
                 self.node.slots.iter_mut().for_each(|it| it.granted(link, (*grant).clone()))
+            }
+            CoreInput::CallNeighbour(change) => {
+                self.node.slots.iter_mut().for_each(|it| it.call_neighbour(&change.0, change.1.as_ref(), now))
             }
             CoreInput::Progress(progress) => {
                 if let Some(worker) = &mut self.node.worker {

@@ -148,6 +148,11 @@ impl Links {
         }
     }
 
+    /// Stops calling an address. Returns its links, which the caller must end.
+    pub(super) fn forget(&mut self, address: &Address) -> Vec<LinkId> {
+        Side::ALL.into_iter().filter_map(|side| self.contacts.remove(&(side, address.clone()))?.link).collect()
+    }
+
     pub(super) fn grant(&mut self, link: LinkId, grant: Grant) {
         self.grants.insert(link, grant);
     }

@@ -68,6 +68,18 @@ impl Slots {
         self.links.grant(link, grant);
     }
 
+    /// Ends the links that this master has opened to an address. With a grant, it calls a neighbour there from now on.
+    pub fn call_neighbour(&mut self, address: &mutirao_wire::Address, grant: Option<&Grant>, now: Time) {
+        for link in self.links.forget(address) {
+            self.hang_up(link, "this master no longer calls it there", now);
+        }
+        if let Some(grant) = grant {
+            self.links.add_neighbour(address, grant);
+            mutirao_wire::slots::Side::ALL.into_iter().for_each(|side| self.links.call(side, address, now));
+        }
+        self.is_unsettled = true;
+    }
+
     /// Whether this link is used for slots.
     pub fn has_link(&self, link: LinkId) -> bool {
         self.links.has(link)

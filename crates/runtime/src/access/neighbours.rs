@@ -49,6 +49,20 @@ impl AccessControl {
 }
 
 impl Gate<'_> {
+    /// Replaces or removes the login for an address. Its connections end first, because without their login they would
+    /// count as connections within the cluster.
+    pub(crate) fn set_login(&mut self, address: &Address, login: Option<NeighbourLogin>) {
+        let open = self.sockets.connections.iter().filter(|(_, connection)| {
+            LinkOwner::Slots.owns(connection.link)
+                && connection.outbound.as_ref().is_some_and(|it| it.address == *address)
+        });
+        for slot in open.map(|(slot, _)| slot).collect::<Vec<_>>() {
+            self.writer().hang_up_later(slot, "this master no longer calls it there");
+        }
+        self.access.neighbours.retain(|known| known.address != *address);
+        self.access.neighbours.extend(login);
+    }
+
     /// The index of the neighbour that this node has called on a connection.
     pub(super) fn called_neighbour(&mut self, slot: usize) -> Option<usize> {
         let connection = self.sockets.connections.get(slot)?;

@@ -10,6 +10,7 @@ use mutirao_state_machine::{Input, LinkId};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Event, EventKind, Message};
 
+pub use super::controls::{Controls, LabRequest};
 use super::mailbox::{Note, Post};
 use super::reactor::Reactor;
 use crate::{Launch, RunError, Stop, Watcher};
@@ -35,6 +36,11 @@ pub struct Inside {
 }
 
 impl Inside {
+    /// A handle for a further thread.
+    pub fn controls(&self) -> Controls {
+        Controls(self.post.clone())
+    }
+
     /// Sends a request without waiting for its answer.
     pub fn send(&self, message: Message) {
         self.post.run_on_loop(|reactor| reactor.pass_input(Input::Message { link: INSIDE_LINK, message }));

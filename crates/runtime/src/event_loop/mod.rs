@@ -17,6 +17,7 @@
 
 mod busy_poll;
 pub(crate) mod clock;
+pub(crate) mod controls;
 mod core_io;
 pub(crate) mod driver;
 mod embedded;

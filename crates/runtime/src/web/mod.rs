@@ -53,6 +53,7 @@ pub(crate) struct Web {
     queues: [VecDeque<usize>; 2],
     slice_ends: Time,
     polls: polls::Polls,
+    pub(crate) lab: crate::event_loop::controls::LabRequests,
 }
 
 impl Web {

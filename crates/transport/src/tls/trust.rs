@@ -34,6 +34,8 @@ pub struct Trust {
     named: Vec<CertificateDer<'static>>,
     /// Whether a certificate with the name [`ANY_MASTER`] is accepted for every host.
     pub(super) knows_masters: bool,
+    /// The fingerprint of the only trusted authority, which the server must send with its certificate.
+    pinned: Option<String>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -41,7 +43,12 @@ impl Trust {
     /// Trusts nothing yet.
     pub fn new() -> Trust {
         let algorithms = default_provider().signature_verification_algorithms;
-        Trust { roots: RootCertStore::empty(), named: Vec::new(), knows_masters: false, algorithms }
+        Trust { roots: RootCertStore::empty(), named: Vec::new(), knows_masters: false, pinned: None, algorithms }
+    }
+
+    /// Trusts only the authority whose certificate has this [`mutirao_auth::fingerprint`].
+    pub fn pinned(fingerprint: &str) -> Trust {
+        Trust { pinned: Some(fingerprint.to_owned()), ..Trust::new() }
     }
 
     /// Adds the certificates in a file to the trusted ones. There must be at least one.
@@ -81,6 +88,12 @@ impl ServerCertVerifier for Trust {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if let Some(pinned) = &self.pinned {
+            let authority = intermediates.iter().find(|it| mutirao_auth::fingerprint(it) == *pinned);
+            let mut trust = Trust::new();
+            trust.roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone())?;
+            return trust.verify_server_cert(shown, &[], host, &[], now);
+        }
         let parsed = ParsedCertificate::try_from(shown)?;
         let all = self.algorithms.all;
         rustls::client::verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, all)

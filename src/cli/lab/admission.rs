@@ -1,0 +1,220 @@
+//! Answers `POST /lab` at a master: admits the holder of an invitation, and gives members their current credentials.
+//!
+//! A request can be repeated: a key that is known uses up no invitation. It runs beside the event loop, and waits for
+//! the disk. A refusal has the code `UNAUTHORIZED`, and changes nothing.
+
+use std::time::Duration;
+
+use mutirao_auth::{Secret, TokenRequest, TokenRole, fingerprint, unauthorized};
+use mutirao_runtime::inside::LabRequest;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::{ErrorAnswer, ErrorCode, Iso8601, literal};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::Outcome;
+use super::card::{Addresses, Card};
+use super::home::Home;
+use super::invitation::Offers;
+use super::roster::{Member, Role, Roster, parse_name};
+
+/// In seconds.
+pub(super) const DAY: u64 = 86_400;
+
+/// A command that runs for this long on a client, while no other one is typed there, loses its token.
+const TOKEN_TTL: Duration = Duration::from_secs(365 * DAY);
+
+/// The refusal of a member that was revoked.
+pub(super) const REVOKED: &str = "the lab has revoked this membership; joining again needs a new invitation";
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Request {
+    pub(super) key: String,
+    /// The secret of an invitation.
+    pub(super) invitation: String,
+    /// The name that a machine would like to have.
+    pub(super) name: String,
+    /// The key with which the machine has joined before, so that it keeps its name.
+    pub(super) previous: String,
+    /// Where a master can be reached.
+    pub(super) addresses: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Answer {
+    /// The id of the master that answers.
+    pub(super) master: String,
+    /// The name of the lab.
+    pub(super) lab: String,
+    /// The name of the member.
+    pub(super) name: String,
+    pub(super) masters: Addresses,
+    /// Credentials, by the names of their files.
+    pub(super) files: SortedMap<String, String>,
+    /// Only for masters.
+    pub(super) roster: Option<Roster>,
+}
+
+pub(super) fn answer(home: &Home, call: &LabRequest) -> Result<Value, ErrorAnswer> {
+    let request = Request::deserialize(&call.body)
+        .map_err(|error| ErrorAnswer::new("", ErrorCode::BadField, format!("the body is invalid: {error}")))?;
+    match admit(home, &request, &call.revoked, super::now()) {
+        Ok(answer) => answer.map(|answer| json!(answer)).map_err(unauthorized),
+        Err(error) => {
+            log::warn!("lab: {error}");
+            Err(ErrorAnswer::new(
+                "",
+                ErrorCode::StoreFailed,
+                "the master cannot use its files; see its log, and try again",
+            ))
+        }
+    }
+}
+
+/// `revoked`: the ids of the tokens that the node refuses. The inner error is a refusal.
+fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcome<Result<Answer, String>> {
+    let _editing = home.edit()?;
+    let mut roster: Roster = home.load()?;
+    let id = fingerprint(request.key.as_bytes());
+    if !roster.members.contains_key(&id) {
+        let mut offers: Offers = home.load()?;
+        match redeem(&mut offers, &mut roster, request, now) {
+            Ok(member) => {
+                log::info!("lab: {} has joined as a {}", member.name, member.role.as_str());
+                roster.members.insert(id.clone(), member);
+            }
+            Err(refusal) => return Ok(Err(refusal)),
+        }
+        home.save(&offers)?;
+    }
+    // Whoever revokes a token of a member must not see it come back with the next renewal.
+    for (id, member) in roster.members.iter_mut() {
+        member.revoked |= member.role != Role::Master && revoked.contains(id);
+    }
+    let member = roster.members.get_mut(&id).expect("it is known or was just added");
+    if member.role == Role::Master && !member.revoked && !request.addresses.is_empty() {
+        member.addresses.clone_from(&request.addresses);
+    }
+    let member = member.clone();
+    home.save(&roster)?;
+    if member.revoked {
+        return Ok(Err(REVOKED.to_owned()));
+    }
+    let is_master = member.role == Role::Master;
+    let mut files = if is_master { SortedMap::new() } else { tokens(home, &id, &member, now)? };
+    for name in if is_master { &["ca.pem", "ca.key", "secret"][..] } else { &["ca.pem"] } {
+        files.insert((*name).to_owned(), home.read(name)?);
+    }
+    Ok(Ok(Answer {
+        master: home.load::<Card>()?.id(),
+        lab: roster.name.clone(),
+        name: member.name,
+        masters: roster.masters(),
+        files,
+        roster: is_master.then_some(roster),
+    }))
+}
+
+/// Uses an invitation once.
+fn redeem(offers: &mut Offers, roster: &mut Roster, request: &Request, now: u64) -> Result<Member, String> {
+    let refusal = |why: &str| format!("{why}; `node invite` on a master prints a new invitation");
+    let offer = match offers.invitations.get_mut(&fingerprint(request.invitation.as_bytes())) {
+        _ if request.key.len() < 32 => return Err("`key` is too short; expected at least 32 bytes".to_owned()),
+        None if request.invitation.is_empty() => return Err(refusal("the master does not know this member")),
+        None => return Err(refusal("the invitation was revoked, has expired, or comes from another master")),
+        Some(offer) if offer.uses == 0 => return Err(refusal("the invitation was already used")),
+        Some(offer) if offer.expires <= now => {
+            return Err(refusal(&format!("the invitation expired at {}", Iso8601(Duration::from_secs(offer.expires)))));
+        }
+        Some(offer) => offer,
+    };
+    offer.uses -= 1;
+    if let Some(previous) = roster.members.get_mut(&fingerprint(request.previous.as_bytes())) {
+        previous.revoked |= previous.role != Role::Master;
+    }
+    let name = match offer.role {
+        Role::Client | Role::Neighbour => offer.name.clone(),
+        Role::Worker | Role::Master => roster.free_name(&parse_name(&request.name)?),
+    };
+    Ok(Member { name, role: offer.role, ..Member::default() })
+}
+
+/// The tokens of a member, by the names of their files. They change once a day, so that files are seldom written.
+pub(super) fn tokens(home: &Home, id: &str, member: &Member, now: u64) -> Outcome<SortedMap<String, String>> {
+    let secret = Secret::read(home.path("secret"))?;
+    let claims = |role, methods: &[&str]| {
+        let subject = Some(member.name.clone());
+        let methods = methods.iter().map(ToString::to_string).collect();
+        let request = literal!(TokenRequest { subject, methods, ttl: TOKEN_TTL, ..TokenRequest::new(role) });
+        request.claims(now - now % DAY).map(|mut claims| {
+            claims.id = id.to_owned();
+            claims
+        })
+    };
+    let worker = ("token", secret.sign(&claims(TokenRole::Worker, &[])?)?);
+    let client = ("client.token", secret.sign(&claims(TokenRole::Client, &["*", "shell.*"])?)?);
+    let tokens = match member.role {
+        Role::Neighbour => vec![("token", secret.sign_for_neighbour(&claims(TokenRole::Client, &[])?, None, true)?)],
+        Role::Client => vec![client],
+        Role::Worker => vec![worker, client],
+        Role::Master => vec![worker, ("client.token", secret.sign(&claims(TokenRole::Admin, &[])?)?)],
+    };
+    Ok(tokens.into_iter().map(|(name, token)| (name.to_owned(), format!("{}\n", token.expose()))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use mutirao_auth::AnyClaims;
+    use mutirao_wire::Token;
+
+    use super::super::invitation::Offer;
+    use super::*;
+
+    fn lab(role: Role, uses: u32) -> (tempfile::TempDir, Home) {
+        let dir = tempfile::tempdir().unwrap();
+        let home = Home(dir.path().to_owned());
+        Secret::create(home.path("secret")).unwrap();
+        let offer = Offer { role, name: "rui".into(), uses, expires: DAY };
+        home.save(&Offers { invitations: [(fingerprint(b"open"), offer)].into_iter().collect() }).unwrap();
+        (dir, home)
+    }
+
+    fn join(home: &Home, key: &str, now: u64) -> Result<Answer, String> {
+        let request =
+            Request { key: key.repeat(32), invitation: "open".into(), name: "pc".into(), ..Request::default() };
+        admit(home, &request, &[], now).unwrap()
+    }
+
+    #[test]
+    fn an_invitation_has_its_uses_and_its_time_and_a_repeated_request_costs_none() {
+        let (_dir, home) = lab(Role::Worker, 2);
+        assert!(join(&home, "a", DAY).err().unwrap().contains("expired"));
+        assert_eq!(["a", "a", "b"].map(|key| join(&home, key, 0).unwrap().name), ["pc", "pc", "pc-2"]);
+        assert!(join(&home, "c", 0).err().unwrap().contains("already used"));
+    }
+
+    #[test]
+    fn a_member_is_renewed_after_years_unless_one_of_its_tokens_was_revoked() {
+        let (_dir, home) = lab(Role::Neighbour, 1);
+        let token =
+            |now| AnyClaims::inspect(&Token::new(join(&home, "a", now).unwrap().files.remove("token").unwrap()));
+        let first = token(0).unwrap();
+        let later = token(1000 * DAY).unwrap();
+        assert!(later.expires() > 1300 * DAY && later.id() == first.id());
+        assert!(matches!(later, AnyClaims::Neighbour(claims) if claims.confined && claims.name() == "rui"));
+        let request = Request { key: "a".repeat(32), ..Request::default() };
+        assert!(admit(&home, &request, &[first.id().to_owned()], 0).unwrap().is_err());
+        assert_eq!(join(&home, "a", 2000 * DAY).err().unwrap(), REVOKED);
+    }
+
+    #[test]
+    fn only_a_master_gets_the_secret_the_key_of_the_authority_and_the_roster() {
+        for role in Role::ALL {
+            let (_dir, home) = lab(role, 1);
+            let Answer { files, roster, .. } = join(&home, "a", 0).unwrap();
+            let got = [files.contains_key("secret"), files.contains_key("ca.key"), roster.is_some()];
+            assert_eq!(got, [role == Role::Master; 3]);
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Starts the supervisor so that it outlasts as much as the system lets an ordinary user arrange.
+//!
+//! A unit of the user's systemd is best, but only if the account may linger: otherwise systemd ends it at the last
+//! logout. Next comes a detached process with a line in the user's crontab. What a system refuses is no error here.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::{env, fs};
+
+use super::Outcome;
+use super::home::Home;
+use super::machine::Machine;
+use super::supervisor::{self, SUPERVISOR};
+use crate::cli::node::run::shell_word;
+
+/// Runs a program of the system. Returns what it has printed, or else its errors.
+fn system(words: &[&str], input: &[u8]) -> Result<Vec<u8>, String> {
+    let mut command = Command::new(words[0]);
+    command.args(&words[1..]).env("LC_ALL", "C").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let run = command.spawn().and_then(|mut child| {
+        child.stdin.take().expect("it is piped").write_all(input)?;
+        child.wait_with_output()
+    });
+    let output = run.map_err(|error| error.to_string())?;
+    if output.status.success() { Ok(output.stdout) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+}
+
+fn systemctl(words: &[&str]) -> bool {
+    system(&[&["systemctl", "--user"], words].concat(), b"").is_ok()
+}
+
+fn loginctl_says_yes(words: &[&str]) -> bool {
+    system(&[&["loginctl"], words].concat(), b"").is_ok_and(|text| text.trim_ascii().ends_with(b"yes"))
+}
+
+/// The name of the unit, which also marks the line in the crontab. An account can have several directories.
+fn unit_name(home: &Home) -> String {
+    format!("mutirao-{:08x}.service", crc32fast::hash(home.0.as_os_str().as_encoded_bytes()))
+}
+
+fn unit_path(home: &Home) -> Option<PathBuf> {
+    let chosen = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(|dir| dir.has_root());
+    Some(chosen.or(Some(env::home_dir()?.join(".config")))?.join("systemd/user").join(unit_name(home)))
+}
+
+/// Starts a supervisor unless one runs. Returns a sentence that says what it survives.
+pub(super) fn start(home: &Home, machine: &Machine) -> Outcome<String> {
+    let name = unit_name(home);
+    if !machine.wants_autostart() {
+        remove(home);
+    } else if install_unit(home, machine).is_some() && (home.is_running(SUPERVISOR) || systemctl(&["start", &name])) {
+        set_crontab(home, None);
+        return Ok(format!("It survives crashes, logout and reboots (systemd's user unit {name})."));
+    }
+    if !home.is_running(SUPERVISOR) {
+        supervisor::detach(home, machine)?;
+    }
+    let command = supervisor::words(home, machine).map(|word| shell_word(&word)).join(" ").replace('%', r"\%");
+    let has_cron = machine.wants_autostart() && set_crontab(home, Some(&command));
+    let ends_at_logout = cfg!(windows) || loginctl_says_yes(&["show-session", "--property=KillUserProcesses"]);
+    Ok(match (has_cron, ends_at_logout) {
+        (true, false) => "It survives crashes, logout and reboots (a line in your crontab).",
+        (true, true) => "It survives crashes and reboots (a line in your crontab), but this system ends it at logout.",
+        (false, false) => "It survives crashes and logout, but not a reboot: type `node up` after that.",
+        (false, true) => "It survives crashes, but neither logout nor a reboot: type `node up` after these.",
+    }
+    .to_owned())
+}
+
+fn install_unit(home: &Home, machine: &Machine) -> Option<()> {
+    let lingers = || loginctl_says_yes(&["show-user", &machine.user, "--property=Linger"]);
+    let may_linger = || system(&["loginctl", "--no-ask-password", "enable-linger"], b"").is_ok();
+    (systemctl(&["show-environment"]) && (lingers() || may_linger())).then_some(())?;
+    let quoted = |word: String| word.replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$");
+    let command = supervisor::words(home, machine).map(|word| format!("\"{}\"", quoted(word))).join(" ");
+    // With a shared home directory, every machine sees this unit.
+    let host = sysinfo::System::host_name().filter(|_| mutirao_os::is_on_network(&home.0)).unwrap_or_default();
+    let unit = format!(
+        "# Written by `node up`; `node down` removes it.\n\
+         [Unit]\nDescription=mutirão\nConditionHost={host}\nStartLimitIntervalSec=0\n\n\
+         [Service]\nExecStart={command}\nRestart=on-failure\nRestartSec=1\n\
+         # The supervisor stops the nodes itself. If it crashes, they and their jobs go on.\n\
+         KillMode=process\nOOMPolicy=continue\n\n\
+         [Install]\nWantedBy=default.target\n"
+    );
+    let path = unit_path(home)?;
+    fs::create_dir_all(path.parent()?).and_then(|()| fs::write(&path, unit)).ok()?;
+    systemctl(&["enable", &unit_name(home)]).then_some(())
+}
+
+/// Adds, replaces or removes the line of this directory. Returns whether the crontab is as wanted.
+fn set_crontab(home: &Home, command: Option<&str>) -> bool {
+    let before = match system(&["crontab", "-l"], b"") {
+        Ok(table) => table,
+        Err(error) if error.contains("no crontab") => Vec::new(),
+        // A table that cannot be read must not be replaced.
+        Err(_) => return false,
+    };
+    let mark = format!("# {}\n", unit_name(home));
+    let others = before.split_inclusive(|byte| *byte == b'\n').filter(|line| !line.ends_with(mark.as_bytes()));
+    let own = command.map(|command| format!("@reboot {command} >/dev/null 2>&1 {mark}")).unwrap_or_default();
+    let after: Vec<u8> = own.bytes().chain(others.flatten().copied()).collect();
+    after == before || system(&["crontab", "-"], &after).is_ok()
+}
+
+/// Undoes what [`start`] has arranged for reboots. The account goes on lingering, since other units may need that.
+pub(super) fn remove(home: &Home) {
+    if let Some(path) = unit_path(home).filter(|path| path.exists()) {
+        systemctl(&["disable", &unit_name(home)]);
+        // A unit that stays starts a supervisor, which ends at once after `node down`.
+        let _: std::io::Result<()> = fs::remove_file(path);
+    }
+    set_crontab(home, None);
+}

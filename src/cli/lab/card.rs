@@ -1,0 +1,181 @@
+//! What a member needs to ask its lab for credentials, and how it finds a way to each master.
+//!
+//! A request goes only to a server whose certificate comes from the authority with the card's fingerprint. A master has
+//! several addresses, of which a member may reach any or none, so they are tried side by side.
+
+use std::io::{self, BufReader, Write};
+use std::net::ToSocketAddrs;
+use std::thread;
+use std::time::Duration;
+
+use crossbeam_channel::unbounded;
+use mutirao_sorted::SortedMap;
+use mutirao_transport::blocking::Stream;
+use mutirao_transport::blocking::http::{Head, request};
+use mutirao_transport::tls::{ANY_MASTER, Trust, client_config};
+use mutirao_wire::{Address, quote};
+use serde::{Deserialize, Serialize};
+
+use super::Outcome;
+use super::admission::{Answer, Request};
+use super::home::Stored;
+use super::roster::parse_name;
+
+/// For a connection, and again for its answer.
+const PATIENCE: Duration = Duration::from_secs(4);
+
+/// The head start of an address before the next one is tried.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// The most addresses of one master, and the most masters. A neighbour could otherwise name any number.
+pub(super) const MAX_ADDRESSES: usize = 6;
+const MAX_MASTERS: usize = 64;
+
+const MAX_ANSWER_BYTES: usize = 8 << 20;
+
+/// The addresses of masters, by their ids.
+pub(super) type Addresses = SortedMap<String, Vec<String>>;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Card {
+    /// Of the lab's authority.
+    pub(super) fingerprint: String,
+    /// Proves the membership. It does not expire.
+    pub(super) key: String,
+    /// What the masters say about themselves.
+    pub(super) masters: Addresses,
+    /// The address at which each master was last reached from here.
+    pub(super) routes: SortedMap<String, String>,
+}
+
+impl Stored for Card {
+    const FILE: &str = "card.json";
+}
+
+/// Why there is no answer.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unanswered {
+    /// A master of the lab has said no.
+    #[error("{0}")]
+    Refused(String),
+    /// What has gone wrong at each address. Trying again may help.
+    #[error("{0}")]
+    Unreached(String),
+}
+
+impl Card {
+    /// The id of the member.
+    pub(super) fn id(&self) -> String {
+        mutirao_auth::fingerprint(self.key.as_bytes())
+    }
+
+    /// One address for each master other than this member. Those that were reached come first, and the first master
+    /// of these is the one that `first` names.
+    pub(super) fn addresses(&self, first: &str) -> Vec<String> {
+        let unreached = self.masters.iter().filter(|(id, _)| !self.routes.contains_key(*id) && **id != self.id());
+        let others = self.routes.iter().filter(|(id, _)| *id != first).map(|(_, route)| route);
+        let reached = self.routes.get(first).into_iter().chain(others);
+        reached.chain(unreached.filter_map(|(_, addresses)| addresses.last())).cloned().collect()
+    }
+
+    /// Asks the master `wanted`, or any master, and notes what it says about the masters. The last route is tried first.
+    pub(super) fn ask(&mut self, wanted: Option<&str>, request: &Request) -> Result<Answer, Unanswered> {
+        let is_wanted = |id: &str| wanted.is_none_or(|wanted| wanted == id);
+        let mut addresses: Vec<&String> = self.routes.iter().filter(|it| is_wanted(it.0)).map(|it| it.1).collect();
+        let known = addresses.len();
+        let told = self.masters.iter().filter(|it| is_wanted(it.0)).flat_map(|it| it.1);
+        addresses.extend(told.filter(|address| self.routes.values().all(|route| route != *address)));
+        let body = serde_json::json!(Request { key: self.key.clone(), ..request.clone() }).to_string();
+        // A route that is only slow must not be given up, because nodes have connections on it.
+        let (route, answer) = match self.race(&addresses[..known], &body, &is_wanted) {
+            Err(Unanswered::Unreached(_)) if addresses.len() > known => {
+                self.race(&addresses[known..], &body, &is_wanted)
+            }
+            result => result,
+        }?;
+        self.routes.insert(answer.master.clone(), route);
+        self.know(answer.masters.clone());
+        Ok(answer)
+    }
+
+    /// Replaces the list of masters.
+    pub(super) fn know(&mut self, masters: Addresses) {
+        self.routes.retain(|id, _| masters.contains_key(id));
+        self.masters = masters;
+    }
+
+    /// The first answer from one of these addresses, with that address.
+    fn race(
+        &self,
+        addresses: &[&String],
+        body: &str,
+        is_wanted: &dyn Fn(&str) -> bool,
+    ) -> Result<(String, Answer), Unanswered> {
+        let (tell, told) = unbounded();
+        let mut waiting = addresses.iter();
+        let mut faults = Vec::new();
+        let mut refusal = None;
+        while faults.len() < addresses.len() {
+            if let Some(address) = waiting.next().map(ToString::to_string) {
+                let fingerprint = self.fingerprint.clone();
+                let body = body.to_owned();
+                let tell = tell.clone();
+                thread::spawn(move || {
+                    let result = post(&address, &fingerprint, &body).map_err(|error| error.to_string());
+                    tell.send((address, result)).is_ok()
+                });
+            }
+            match told.recv_timeout(HEAD_START) {
+                Ok((address, Ok(Ok(answer)))) if is_wanted(&answer.master) => return Ok((address, answer)),
+                Ok((address, Ok(Ok(_)))) => faults.push(format!("{address}: another master of the lab answers there")),
+                // Another master may know an invitation or a new member that this one does not.
+                Ok((_, Ok(Err(why)))) => faults.push(refusal.insert(why).clone()),
+                Ok((address, Err(why))) => faults.push(format!("{address}: {why}")),
+                Err(_) => {}
+            }
+        }
+        Err(refusal.map_or_else(|| Unanswered::Unreached(faults.join("; ")), Unanswered::Refused))
+    }
+}
+
+/// Sends one request. The inner error is a refusal.
+fn post(address: &str, fingerprint: &str, body: &str) -> Outcome<Result<Answer, String>> {
+    let mut connected = Err(io::Error::other("the name has no address"));
+    for socket in address.to_socket_addrs().map_err(|_| "the name is unknown here")? {
+        connected = connected.or_else(|_| Stream::connect(socket, PATIENCE));
+    }
+    let mut stream = connected?;
+    stream.socket.set_nodelay(true)?;
+    let mut tls =
+        rustls::ClientConnection::new(client_config(Trust::pinned(fingerprint), None), ANY_MASTER.try_into()?)?;
+    tls.complete_io(&mut stream).map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => {
+            format!("it has no valid certificate with the lab's fingerprint ({error}), so nothing was sent")
+        }
+        _ => "it does not answer with TLS, so nothing was sent".to_owned(),
+    })?;
+    let mut stream = rustls::StreamOwned::new(tls, stream);
+    let fields = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
+    stream.write_all((request("POST", "/lab", address, &fields) + body).as_bytes())?;
+    let mut reader = BufReader::new(stream);
+    let head = Head::read(&mut reader)?.map_err(|_| "the answer is not HTTP")?;
+    let mut bytes = Vec::new();
+    head.read_body(&mut reader, MAX_ANSWER_BYTES, &mut bytes)?;
+    let json: serde_json::Value = serde_json::from_slice(&bytes)?;
+    let detail = quote(json["DETAIL"].as_str().unwrap_or_default(), 300).to_string();
+    match head.status {
+        200 => Ok(Ok(serde_json::from_value(json).ok().filter(is_sound).ok_or("the answer is invalid")?)),
+        401 => Ok(Err(detail)),
+        status => Err(format!("it answers {status}: {detail}"))?,
+    }
+}
+
+/// Whether an answer can be shown and stored. That of a neighbour is not to be trusted.
+fn is_sound(answer: &Answer) -> bool {
+    let are_valid =
+        |all: &Vec<String>| all.len() <= MAX_ADDRESSES && all.iter().all(|it| it.parse::<Address>().is_ok());
+    [&answer.lab, &answer.name].into_iter().all(|name| parse_name(name).is_ok())
+        && answer.masters.len() <= MAX_MASTERS
+        && answer.masters.contains_key(&answer.master)
+        && answer.masters.values().all(are_valid)
+}

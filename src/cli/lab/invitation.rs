@@ -1,0 +1,136 @@
+//! The text of an invitation, `HOST:PORT/CODE`, and the list of those that are open.
+//!
+//! Only the master that has made an invitation accepts it, so its uses are counted exactly. That master stores only the
+//! hash of the secret. Errors never quote the code.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use data_encoding::{BASE32_NOPAD, HEXLOWER};
+use mutirao_sorted::SortedMap;
+use mutirao_wire::Address;
+use serde::{Deserialize, Serialize};
+
+use super::home::Stored;
+use super::roster::Role;
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Invitation {
+    pub(super) address: Address,
+    /// Further addresses of that master, with the same port, for networks on which its name is unknown.
+    pub(super) ips: Vec<IpAddr>,
+    pub(super) role: Role,
+    /// Of the lab's authority, as 32 hexadecimal digits.
+    pub(super) fingerprint: String,
+    /// 32 hexadecimal digits.
+    pub(super) secret: String,
+}
+
+impl Invitation {
+    pub(super) fn addresses(&self) -> Vec<String> {
+        let others = self.ips.iter().map(|ip| SocketAddr::new(*ip, self.address.port).to_string());
+        [self.address.to_string()].into_iter().chain(others).collect()
+    }
+
+    fn decode(address: Address, code: &str) -> Option<Invitation> {
+        let bytes = BASE32_NOPAD.decode(code.to_ascii_uppercase().as_bytes()).ok()?;
+        let (bytes, _) = bytes.split_last_chunk().filter(|(bytes, sum)| checksum(bytes) == **sum)?;
+        let (secret, rest) = bytes.split_at_checked(16)?;
+        let (fingerprint, rest) = rest.split_at_checked(16)?;
+        let (role, mut rest) = rest.split_first()?;
+        let mut ips = Vec::new();
+        while let Some((length, tail)) = rest.split_first() {
+            let (ip, tail) = tail.split_at_checked(usize::from(*length))?;
+            ips.push(<[u8; 4]>::try_from(ip).map(IpAddr::from).or(<[u8; 16]>::try_from(ip).map(IpAddr::from)).ok()?);
+            rest = tail;
+        }
+        let role = *Role::ALL.get(usize::from(*role))?;
+        Some(Invitation {
+            address,
+            ips,
+            role,
+            fingerprint: HEXLOWER.encode(fingerprint),
+            secret: HEXLOWER.encode(secret),
+        })
+    }
+}
+
+/// Tells a mistake in copying from an impostor, which a wrong fingerprint would suggest.
+fn checksum(bytes: &[u8]) -> [u8; 2] {
+    (crc32fast::hash(bytes) as u16).to_be_bytes()
+}
+
+impl FromStr for Invitation {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Invitation, String> {
+        let (address, code) =
+            text.trim().split_once('/').ok_or("expected HOST:PORT/CODE, as `node invite` prints it")?;
+        let address = address.parse().map_err(|error| format!("the invitation has a bad address: {error}"))?;
+        Ok(Invitation::decode(address, code).ok_or("the invitation is incomplete or mistyped; copy the whole line")?)
+    }
+}
+
+impl fmt::Display for Invitation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digits = format!("{}{}", self.secret, self.fingerprint);
+        let mut bytes = HEXLOWER.decode(digits.as_bytes()).map_err(|_| fmt::Error)?;
+        bytes.push(self.role as u8);
+        for ip in &self.ips {
+            match ip {
+                IpAddr::V4(ip) => bytes.extend([4].into_iter().chain(ip.octets())),
+                IpAddr::V6(ip) => bytes.extend([16].into_iter().chain(ip.octets())),
+            }
+        }
+        bytes.extend(checksum(&bytes));
+        write!(f, "{}/{}", self.address, BASE32_NOPAD.encode(&bytes))
+    }
+}
+
+/// What a master knows of an invitation that it has made.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Offer {
+    pub(super) role: Role,
+    /// The name of a client or neighbour. Machines bring their own, and this one only serves to revoke the invitation.
+    pub(super) name: String,
+    /// How many more can join with it.
+    pub(super) uses: u32,
+    /// Seconds since 1970.
+    pub(super) expires: u64,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Offers {
+    /// By the hash of their secret.
+    pub(super) invitations: SortedMap<String, Offer>,
+}
+
+impl Stored for Offers {
+    const FILE: &str = "invitations.json";
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invitation_is_read_back_in_any_case_and_refused_if_cut_or_mistyped() {
+        let invitation = Invitation {
+            address: "lab-1:9101".parse().unwrap(),
+            ips: vec!["10.0.0.7".parse().unwrap(), "fd00::7".parse().unwrap()],
+            role: Role::Worker,
+            fingerprint: "0123456789abcdef".repeat(2),
+            secret: "fedcba9876543210".repeat(2),
+        };
+        let text = invitation.to_string();
+        assert!(format!(" {}\r\n", text.to_lowercase()).parse() == Ok(invitation.clone()));
+        assert_eq!(invitation.addresses(), ["lab-1:9101", "10.0.0.7:9101", "[fd00::7]:9101"]);
+        for at in "lab-1:9101/".len()..text.len() {
+            let other = if &text[at..=at] == "A" { "B" } else { "A" };
+            for bad in [text[..at].to_owned(), [&text[..at], other, &text[at + 1..]].concat()] {
+                assert!(bad.parse::<Invitation>().is_err_and(|error| error.contains("mistyped")), "{bad}");
+            }
+        }
+    }
+}

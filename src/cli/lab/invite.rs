@@ -1,0 +1,182 @@
+//! `node invite`, and `node admin revoke NAME`, which undoes it. Both work on the files of a master of the lab.
+
+use std::time::Duration;
+
+use clap::Args;
+use mutirao_auth::{fingerprint, nonce};
+use mutirao_cli_support::ProgramName;
+use mutirao_client::question::{AGREEMENT, question};
+use mutirao_sorted::Order;
+use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};
+use serde_json::json;
+
+use super::admission::DAY;
+use super::card::Card;
+use super::home::Home;
+use super::invitation::{Invitation, Offer, Offers};
+use super::machine::Machine;
+use super::roster::{Role, Roster, parse_name};
+use super::{Outcome, now, renewal, usage};
+use crate::cli::admin::token::parse_ttl;
+use crate::cli::node::run::shell_word;
+use crate::cli::node_args::RequestArgs;
+use crate::cli::output::command_output::{CommandOutput, Form};
+use crate::cli::output::table::{Columns, grid};
+
+/// Options of `node invite`.
+#[derive(Args, Debug)]
+pub(crate) struct InviteArgs {
+    /// Invite another lab or somebody's desktop. It stays its owner's, and you lend to each other
+    #[arg(long, alias = "neighbor", value_name = "NAME", group = "what", value_parser = parse_name)]
+    neighbour: Option<String>,
+
+    /// Invite a person, whose machine submits jobs and runs none
+    #[arg(long, value_name = "NAME", group = "what", value_parser = parse_name)]
+    client: Option<String>,
+
+    /// Invite a further master with a worker. It gets the secret and the key of the authority
+    #[arg(long, group = "what")]
+    master: bool,
+
+    /// How many machines can join with it
+    #[arg(long, value_name = "COUNT", default_value = "1", value_parser = clap::value_parser!(u32).range(1..))]
+    uses: u32,
+
+    /// How long it is valid, in seconds or as 15m, 12h, 7d
+    #[arg(long, value_name = "SECONDS", default_value = "24h", value_parser = parse_ttl)]
+    ttl: Duration,
+
+    /// List who has joined and the open invitations, instead of making one
+    #[arg(long, group = "what")]
+    list: bool,
+
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// The files of this machine, if it is a master of a lab.
+fn at_master() -> Outcome<(Home, Machine)> {
+    let home = Home::find()?;
+    let machine: Machine = home.load()?;
+    match machine.role {
+        _ if !machine.exists() => Err("this machine has no lab yet; `node up` starts one")?,
+        Role::Master => Ok((home, machine)),
+        role => Err(format!("this machine is a {}; type this on a master of its lab", role.as_str()))?,
+    }
+}
+
+pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
+    let (home, machine) = at_master()?;
+    let _editing = home.edit()?;
+    let roster: Roster = home.load()?;
+    let mut offers: Offers = home.load()?;
+    if args.list {
+        return Ok(list(&roster, &offers, Form::here(args.json)));
+    }
+    if !home.is_running("master") {
+        Err("the master of this machine is not running, so nobody could join; `node up` starts it")?;
+    }
+    if !(1..=3650 * DAY).contains(&args.ttl.as_secs()) {
+        Err(usage("--ttl: expected 1 s to 3650 days"))?;
+    }
+    let secret = nonce();
+    let id = fingerprint(secret.as_bytes());
+    let (role, name) = match (&args.neighbour, &args.client) {
+        (Some(name), _) => (Role::Neighbour, name.clone()),
+        (_, Some(name)) => (Role::Client, name.clone()),
+        _ => (if args.master { Role::Master } else { Role::Worker }, format!("invitation-{id:.6}")),
+    };
+    if let Some((_, other)) = roster.names().find(|known| known.0 == name && known.1 >= Role::Worker) {
+        Err(usage(format!("{name} is the name of a {} of this lab; expected another one", other.as_str())))?;
+    }
+    let expires = now() + args.ttl.as_secs() + 1;
+    // Those that have ended stay for a while, so that a latecomer learns why it is refused.
+    offers.invitations.retain(|_, offer| now() < offer.expires + 30 * DAY);
+    offers.invitations.insert(id, Offer { role, name: name.clone(), uses: args.uses, expires });
+    home.save(&offers)?;
+
+    let mut addresses = machine.addresses();
+    let address = addresses.remove(0);
+    let ips = addresses.iter().filter(|it| it.port == address.port).filter_map(|it| Some(it.socket()?.ip())).collect();
+    let invitation =
+        Invitation { address, ips, role, fingerprint: home.load::<Card>()?.fingerprint, secret }.to_string();
+    let until = Iso8601(Duration::from_secs(expires)).to_string();
+    let times = if args.uses == 1 { "once".to_owned() } else { format!("{} times", args.uses) };
+    let err = format!("Type this on the new {}. It works {times}, until {until}; keep it private.\n", role.as_str());
+    let line = format!("{} join {}", ProgramName::typed(), shell_word(&invitation));
+    let fields = json!({"INVITATION": invitation, "ROLE": role, "NAME": name, "USES": args.uses, "EXPIRES": until});
+    Ok(CommandOutput { err, ..Form::here(args.json).either(line, &fields) })
+}
+
+fn list(roster: &Roster, offers: &Offers, form: Form) -> CommandOutput {
+    const COLUMNS: Columns =
+        Columns { titles: &["NAME", "ROLE", "STATE"], numbers: &[], dispensable: &[], coloured: None };
+    let mut rows: Vec<_> =
+        roster.names().map(|(name, role)| [name, role.as_str(), "joined"].map(str::to_owned)).collect();
+    rows.order_by(Ord::cmp);
+    for offer in offers.invitations.values().filter(|offer| offer.uses > 0 && now() < offer.expires) {
+        let state = format!("invited until {}, uses left: {}", Iso8601(Duration::from_secs(offer.expires)), offer.uses);
+        rows.push([offer.name.clone(), offer.role.as_str().to_owned(), state]);
+    }
+    let fields: Vec<_> =
+        rows.iter().map(|[name, role, state]| json!({"NAME": name, "ROLE": role, "STATE": state})).collect();
+    form.either(grid(&COLUMNS, &rows, form.room()).join("\n"), &json!({"MEMBERS": fields}))
+}
+
+/// Whether a member, a neighbour or an invitation of this machine's lab has this name, or had it.
+pub(crate) fn knows(name: &str) -> bool {
+    let look = || -> Outcome<bool> {
+        let (home, _) = at_master()?;
+        let roster: Roster = home.load()?;
+        Ok(roster.members.values().any(|it| it.name == name)
+            || roster.inviters.values().any(|it| it.name == name)
+            || home.load::<Offers>()?.invitations.values().any(|it| it.name == name))
+    };
+    look().unwrap_or(false)
+}
+
+/// Ends everything that has this name. After an error it can be repeated.
+pub(crate) fn revoke(name: &str, request: &RequestArgs) -> Outcome<CommandOutput> {
+    let (home, _) = at_master()?;
+    let own = home.load::<Card>()?.id();
+    let mut talk = request.to.open();
+    let mut report = format!("revoked {name}");
+    let mut ended = home.load::<Roster>()?.members;
+    ended.retain(|_, member| member.name == name);
+    if ended.contains_key(&own) {
+        Err(format!("{name} is this machine; revoke it on another master, or stop it with `node down`"))?;
+    }
+    for (id, member) in ended.iter() {
+        if member.role != Role::Master {
+            let revoke = Auth::Revoke { token_id: id.clone(), expires: None };
+            question::<AuthAnswer>(&mut talk, Body::Auth(Box::new(revoke)), AGREEMENT)?;
+        } else if let Some(server_id) = ServerId::new(name).filter(|_| !member.revoked) {
+            let remove = Body::Members(Box::new(MembersAction::Remove { server_id, force: true }));
+            if let Err(error) = question::<MembersDone>(&mut talk, remove, AGREEMENT) {
+                eprintln!("warning: {name} may still count as a member of the group: {error}");
+            }
+        }
+    }
+
+    let _editing = home.edit()?;
+    let mut offers: Offers = home.load()?;
+    offers.invitations.retain(|_, offer| offer.name != name);
+    home.save(&offers)?;
+    let mut roster: Roster = home.load()?;
+    for (id, member) in roster.members.iter_mut() {
+        member.revoked |= ended.contains_key(id);
+    }
+    for inviter in roster.inviters.values_mut().filter(|inviter| inviter.name == name) {
+        inviter.version += 1;
+        inviter.card = None;
+    }
+    if ended.values().any(|member| member.role == Role::Master && !member.revoked) {
+        renewal::replace_secret(&home, &format!("{}{}\n", nonce(), nonce()))?;
+        roster.generation = (roster.generation.0 + 1, nonce());
+        report += ". It knew the secret, so the lab switches to a new one within a minute. Tokens from `node admin \
+                   token` must be made again";
+    }
+    home.save(&roster)?;
+    Ok(request.form().either(report, &json!({"REVOKED": name})))
+}

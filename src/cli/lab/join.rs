@@ -1,0 +1,172 @@
+//! `node join INVITATION`.
+//!
+//! Options are checked before the invitation is used. If anything fails later, the same line can be typed again on this
+//! machine, because its key follows from the invitation and a stored random number.
+
+use std::ffi::OsString;
+use std::{fs, io};
+
+use clap::Args;
+use mutirao_auth::{fingerprint, nonce};
+use mutirao_wire::Address;
+
+use super::admission::{Answer, Request};
+use super::card::{Card, Unanswered};
+use super::home::Home;
+use super::invitation::Invitation;
+use super::machine::Machine;
+use super::roster::{Inviter, Role, Roster};
+use super::up::{Change, UpArgs};
+use super::{Outcome, renewal, usage};
+
+/// Options of `node join`.
+#[derive(Args, Debug)]
+pub(crate) struct JoinArgs {
+    /// What `node invite` has printed, or - to read that from standard input. An address alone means `member join`
+    #[arg(value_name = "HOST:PORT/CODE")]
+    invitation: String,
+
+    #[command(flatten)]
+    up: UpArgs,
+}
+
+/// Whether these arguments of `node join` have an address and no invitation, and so are for `node member join`.
+pub(crate) fn names_a_group(arguments: &[OsString]) -> bool {
+    let is_address = |word: &str| word.parse::<Address>().is_ok();
+    let is_invitation =
+        |word: &str| word == "-" || word.split_once('/').is_some_and(|(address, _)| is_address(address));
+    let words = || arguments.iter().filter_map(|word| word.to_str());
+    words().any(is_address) && !words().any(is_invitation)
+}
+
+pub(crate) fn run(args: &JoinArgs) -> Outcome<String> {
+    let text = if args.invitation == "-" { io::stdin().lines().next().transpose()? } else { None };
+    let text = text.as_deref().unwrap_or(&args.invitation).split_whitespace().last().unwrap_or_default();
+    let invitation: Invitation = text.trim_matches('\'').parse().map_err(|why: String| usage(why))?;
+    let mut change = Change::begin()?;
+    let own: Card = change.home.load()?;
+    let news = match invitation.role {
+        Role::Neighbour => as_neighbour(&mut change, &args.up, &invitation, &own)?,
+        _ => as_member(&mut change, &args.up, &invitation, &own)?,
+    };
+    change.commit(&args.up, &news)
+}
+
+/// The key of this machine for an invitation.
+fn key_for(home: &Home, invitation: &Invitation) -> Outcome<String> {
+    if home.read("seed")?.is_empty() {
+        home.write("seed", &(nonce() + &nonce()))?;
+    }
+    Ok(fingerprint((home.read("seed")? + &invitation.fingerprint + &invitation.secret).as_bytes()))
+}
+
+/// Shows the invitation to its master. `previous`: the card that this machine has from the same lab.
+fn redeem(change: &Change, invitation: &Invitation, previous: Option<&Card>) -> Outcome<(Card, Answer)> {
+    let key = key_for(&change.home, invitation)?;
+    let mut card = Card { fingerprint: invitation.fingerprint.clone(), key, ..Card::default() };
+    card.masters.insert(String::new(), invitation.addresses());
+    let addresses = change.machine.addresses().into_iter().filter(|_| invitation.role == Role::Master);
+    let request = Request {
+        invitation: invitation.secret.clone(),
+        name: change.machine.shown_name(),
+        previous: previous.map(|card| card.key.clone()).unwrap_or_default(),
+        addresses: addresses.map(|address| address.to_string()).collect(),
+        ..Request::default()
+    };
+    match card.ask(None, &request) {
+        Ok(answer) => Ok((card, answer)),
+        Err(Unanswered::Refused(why)) => Err(format!("{why}. Nothing was changed"))?,
+        Err(Unanswered::Unreached(why)) => Err(format!(
+            "cannot reach the lab: {why}. Nothing was changed, and the invitation can be tried again. If the master has \
+             another address from here, put that before the `/`"
+        ))?,
+    }
+}
+
+fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &Card) -> Outcome<String> {
+    let role = invitation.role;
+    let before = change.before.clone();
+    let is_same_lab = own.fingerprint == invitation.fingerprint;
+    let is_repeated = own.key == key_for(&change.home, invitation)?;
+    let starts_anew = before.exists() && (!is_same_lab || role < before.role);
+    if before.is_up && !is_repeated && (starts_anew || before.role == Role::Master) {
+        Err(format!(
+            "this machine is already a {} of {}. To make it a {} instead, type `node down` and join again. To keep \
+             both labs and lend to each other, use `node invite --neighbour NAME`. The invitation was not used",
+            before.role.as_str(),
+            if is_same_lab { "that lab" } else { "another lab" },
+            role.as_str(),
+        ))?;
+    }
+    if starts_anew {
+        // The owner's terms belong to the machine, whatever its lab.
+        change.machine = Machine { worker: before.worker, ..Machine::default() };
+        change.before = Machine::default();
+    }
+    change.machine.role = role;
+    if role == Role::Master {
+        change.avoid_taken_port();
+    }
+    change.prepare(&args.given)?;
+    let (mut card, answer) = redeem(change, invitation, Some(own).filter(|_| is_same_lab))?;
+    let mut news = format!("Joined the lab {} as the {} {}.\n", answer.lab, role.as_str(), answer.name);
+    if starts_anew || !is_same_lab && !own.key.is_empty() {
+        news += &set_aside(&change.home)?;
+    }
+    if role >= Role::Worker {
+        news += "The lab's users can run any command here as your account, unless you add --confine.\n";
+    }
+    change.machine.own.remove("name");
+    change.machine.name.clone_from(&answer.name);
+    change.machine.inviter.clone_from(&answer.master);
+    let editing = change.home.edit()?;
+    renewal::store(&change.home, role, &mut card, answer)?;
+    drop(editing);
+    // This finds the routes to the other masters. Without them the machine works with the one that has invited it.
+    let _: Outcome<()> = renewal::renew(&change.home, role, &Request::default());
+    Ok(news)
+}
+
+/// Moves the files of the previous lab out of the way. Returns a sentence that says where they are.
+fn set_aside(home: &Home) -> Outcome<String> {
+    let mut places = (1..).map(|number| Home(home.0.with_extension(format!("before-{number}"))));
+    let aside = places.find(|place| !place.0.exists()).expect("the numbers are unlimited");
+    aside.create()?;
+    for entry in fs::read_dir(&home.0)?.collect::<Result<Vec<_>, _>>()? {
+        if !["seed", "command.lock"].iter().any(|kept| entry.file_name() == *kept) {
+            fs::rename(entry.path(), aside.0.join(entry.file_name()))?;
+        }
+    }
+    Ok(format!("What this machine had before is now in {}.\n", aside.0.display()))
+}
+
+fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &Card) -> Outcome<String> {
+    if own.fingerprint == invitation.fingerprint {
+        Err(
+            "this invitation is for another lab, but this machine belongs to the one that has made it. It was not used",
+        )?;
+    }
+    if change.machine.role != Role::Master {
+        Err("this invitation connects two labs, so type it on a master of yours. It was not used")?;
+    }
+    change.avoid_taken_port();
+    change.prepare(&args.given)?;
+    let theirs = change.home.of_neighbour(&invitation.fingerprint);
+    let (mut card, answer) = redeem(change, invitation, Some(&theirs.load()?))?;
+    change.found_if_new()?;
+    let _editing = change.home.edit()?;
+    let mut roster: Roster = change.home.load()?;
+    let version = roster.inviters.remove(&invitation.fingerprint).map_or(0, |earlier| earlier.version + 1);
+    let name = roster.free_name(&answer.lab);
+    let news = format!(
+        "The lab {name} is now a neighbour, and knows you as {}. You lend to each other.\n\
+         Its commands run confined here. `node loan pause` frees this machine, and `node admin revoke {name}` ends it.\n",
+        answer.name
+    );
+    roster.inviters.insert(invitation.fingerprint.clone(), Inviter { name, version, card: Some(card.clone()) });
+    change.home.save(&roster)?;
+    theirs.create()?;
+    let _editing_theirs = theirs.edit()?;
+    renewal::store(&theirs, Role::Neighbour, &mut card, answer)?;
+    Ok(news)
+}

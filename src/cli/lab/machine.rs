@@ -1,0 +1,180 @@
+//! What this machine is in its lab, the options that its owner has given, and the command lines that follow from them.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+
+use mutirao_cli_support::option_types::{Advertise, BindHost};
+use mutirao_sorted::{Order, SortedMap};
+use mutirao_transport::tls::server_name;
+use mutirao_wire::{Address, Host};
+use serde::{Deserialize, Serialize};
+
+use super::Outcome;
+use super::card::MAX_ADDRESSES;
+use super::home::{Home, Stored};
+use super::renewal::current_card;
+use super::roster::Role;
+use crate::cli::admin::keys::{master_options, worker_options};
+
+/// The values of options, by their long names.
+pub(super) type Values = SortedMap<String, Vec<String>>;
+
+const MASTER_DEFAULTS: [(&str, &str); 3] = [("host", "0.0.0.0"), ("job-timeout", "none"), ("keep-for", "30d")];
+
+/// Interfaces whose names begin like this lead to containers and virtual machines, so their addresses come last.
+const BRIDGES: [&str; 6] = ["docker", "br-", "virbr", "lxc", "cni", "podman"];
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Machine {
+    /// Never `Neighbour`: that is a master of its own lab.
+    pub(super) role: Role,
+    /// Its name in the roster. Empty if the machine is not set up.
+    pub(super) name: String,
+    /// The account, which is the owner of the jobs that are submitted on a master.
+    pub(super) user: String,
+    /// The id of the master that has invited it, which a worker and commands prefer.
+    pub(super) inviter: String,
+    /// False after `node down`.
+    pub(super) is_up: bool,
+    /// The options that were given for each node, and for `up` itself.
+    pub(super) master: Values,
+    pub(super) worker: Values,
+    pub(super) own: Values,
+    /// The program, and its size and time, so that typing `up` after an upgrade restarts the nodes.
+    pub(super) program: PathBuf,
+    pub(super) build: String,
+    /// Variables of the terminal that the nodes would lack after a reboot.
+    pub(super) environment: SortedMap<String, String>,
+}
+
+impl Stored for Machine {
+    const FILE: &str = "machine.json";
+}
+
+fn value<T: std::str::FromStr>(values: &Values, name: &str) -> Option<T> {
+    values.get(name)?.last()?.parse().ok()
+}
+
+impl Machine {
+    pub(super) fn exists(&self) -> bool {
+        !self.name.is_empty()
+    }
+
+    /// The nodes that it runs, in the order of their start.
+    pub(super) fn nodes(&self) -> &'static [Role] {
+        match self.role {
+            Role::Master => &[Role::Master, Role::Worker],
+            Role::Worker => &[Role::Worker],
+            Role::Client | Role::Neighbour => &[],
+        }
+    }
+
+    pub(super) fn wants_autostart(&self) -> bool {
+        value(&self.own, "autostart").unwrap_or(true)
+    }
+
+    /// The name that its owner has chosen, or else that in the roster.
+    pub(super) fn shown_name(&self) -> String {
+        value(&self.own, "name").unwrap_or_else(|| self.name.clone())
+    }
+
+    /// The directory below which a node has its state.
+    pub(super) fn data_dir(&self, home: &Home, node: Role) -> PathBuf {
+        value(&self.own, "data-dir").unwrap_or_else(|| home.0.clone()).join(node.as_str())
+    }
+
+    /// The state of a node, if it has any. By itself a node would not find that after a change of its port or name.
+    pub(super) fn state(&self, home: &Home, node: Role) -> Option<PathBuf> {
+        let entries = self.data_dir(home, node).read_dir().ok()?.flatten();
+        entries.map(|entry| entry.path()).filter(|dir| dir.join("identity.json").exists()).min()
+    }
+
+    /// Where its master listens.
+    pub(super) fn bind(&self) -> SocketAddr {
+        let ip = value(&self.master, "host").map_or(Ipv4Addr::UNSPECIFIED.into(), |host: BindHost| host.0);
+        SocketAddr::new(ip, value(&self.master, "port").unwrap_or(9101))
+    }
+
+    /// Where programs on this machine reach its master.
+    pub(super) fn local_address(&self) -> Address {
+        let mut socket = self.bind();
+        if socket.ip().is_unspecified() {
+            socket.set_ip(if socket.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+        }
+        Address::of(socket)
+    }
+
+    /// Where other machines may reach its master, the best first. There is at least one.
+    pub(super) fn addresses(&self) -> Vec<Address> {
+        let bind = self.bind();
+        let at = |host| Address { host, port: bind.port() };
+        let told = value::<Advertise>(&self.master, "advertise");
+        let mut all = Vec::from_iter(told.map(|it| Address { host: it.host, port: it.port.unwrap_or(bind.port()) }));
+        let ips = if bind.ip().is_unspecified() { interfaces(bind.is_ipv6()) } else { Vec::new() };
+        if ips.is_empty() {
+            all.push(self.local_address());
+        } else {
+            let name = sysinfo::System::host_name().and_then(|name| name.parse::<Host>().ok());
+            all.extend(name.filter(|name| server_name(name).is_ok()).map(at).filter(|it| !it.is_loopback()));
+            all.extend(ips.into_iter().map(Host::Ip).map(at));
+        }
+        all.truncate(MAX_ADDRESSES);
+        all
+    }
+
+    /// The masters that its worker and its commands use, the preferred one first.
+    pub(super) fn masters(&self, home: &Home) -> Outcome<Vec<String>> {
+        let own = (self.role == Role::Master).then(|| self.local_address().to_string());
+        Ok(own.into_iter().chain(current_card(home, self.role)?.addresses(&self.inviter)).collect())
+    }
+
+    /// The options that were given for a node, over the defaults of a lab.
+    pub(super) fn chosen(&self, node: Role) -> Vec<String> {
+        let is_master = node == Role::Master;
+        let name = if node == self.role { self.shown_name() } else { format!("{}-worker", self.shown_name()) };
+        let mut all = if is_master { self.master.clone() } else { self.worker.clone() };
+        let defaults: &[_] = if is_master { &MASTER_DEFAULTS } else { &[("allow-exec", "true")] };
+        for (option, default) in defaults.iter().chain(&[("name", name.as_str()), ("output", "none")]) {
+            all.entry((*option).to_owned()).or_insert(vec![(*default).to_owned()]);
+        }
+        all.iter().flat_map(|(option, values)| values.iter().map(move |value| format!("--{option}={value}"))).collect()
+    }
+
+    /// Names all that a node must be restarted for.
+    pub(super) fn revision(&self, home: &Home, node: Role) -> Outcome<String> {
+        // A worker learns of the other masters from the first.
+        let master = self.masters(home)?.into_iter().next().filter(|_| node == Role::Worker);
+        let parts = (&self.program, &self.build, self.chosen(node), self.data_dir(home, node), master);
+        Ok(mutirao_auth::fingerprint(serde_json::to_string(&parts)?.as_bytes()))
+    }
+
+    /// All arguments of a node, beginning with its command.
+    pub(super) fn arguments(&self, home: &Home, node: Role) -> Outcome<Vec<String>> {
+        let path = |name: &str| home.path(name).display().to_string();
+        let masters = self.masters(home)?.into_iter();
+        let mut options = if node == Role::Master { master_options(path) } else { worker_options(path) };
+        match node {
+            Role::Master => options.extend(masters.skip(1).map(|peer| ("peer", peer))),
+            _ => options.extend(masters.map(|master| ("master", master))),
+        }
+        let state = self.state(home, node).unwrap_or_else(|| self.data_dir(home, node));
+        options.push(("data-dir", state.display().to_string()));
+        let options = options.into_iter().map(|(option, value)| format!("--{option}={value}"));
+        Ok([node.as_str().to_owned()].into_iter().chain(self.chosen(node)).chain(options).collect())
+    }
+}
+
+/// The IP addresses of this machine that others could call.
+fn interfaces(with_ipv6: bool) -> Vec<IpAddr> {
+    let mut found = Vec::new();
+    for (name, interface) in &sysinfo::Networks::new_with_refreshed_list() {
+        let is_bridge = BRIDGES.iter().any(|beginning| name.starts_with(beginning));
+        found.extend(interface.ip_networks().iter().map(|network| (is_bridge, network.addr)));
+    }
+    found.retain(|(_, ip)| match ip {
+        IpAddr::V4(ip) => !ip.is_loopback(),
+        IpAddr::V6(ip) => with_ipv6 && !ip.is_loopback() && !ip.is_unicast_link_local(),
+    });
+    found.order_by_key(|entry| *entry);
+    found.into_iter().map(|(_, ip)| ip).collect()
+}

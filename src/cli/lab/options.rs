@@ -1,0 +1,192 @@
+//! The options of `node up` and `node join`: those of masters and workers, and to which node each of them goes.
+//!
+//! They are taken from the definitions of these commands, so a new option of a node needs nothing here.
+
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+
+use super::machine::{Machine, Values};
+use super::roster::{Role, parse_name};
+use super::{Outcome, usage};
+use crate::cli::node::options::{RunArgs, complete};
+use crate::cli::node::worker::WorkerArgs;
+use crate::cli::node::{run, worker};
+
+/// A lab sets these itself, or they would undo its protection or lose its data at each start.
+const WITHHELD: &str = "secret-file token-file tls-ca tls-cert tls-key tls-client-auth master config output fresh \
+    ephemeral insecure allow-exec-from-anybody";
+
+/// The help shows only these.
+const EVERYDAY: &str = "port advertise slots has lend-hours lend-when share confine guest-network";
+
+/// Of the options that both nodes have, these go only to the master if there is one, and the next only to the worker.
+const FOR_MASTER: &str = "port host discovery allow-open http-host http-origin";
+const FOR_WORKER: &str = "allow-exec services";
+
+fn lists(list: &str, name: &str) -> bool {
+    list.split(' ').any(|word| word == name)
+}
+
+/// The definitions of `node master` or `node worker`.
+pub(super) fn definitions(node: Role) -> Command {
+    let command = Command::new(node.as_str());
+    if node == Role::Master { RunArgs::augment_args(command) } else { WorkerArgs::augment_args(command) }
+}
+
+fn has(command: &Command, name: &str) -> bool {
+    command.get_arguments().any(|arg| arg.get_long() == Some(name))
+}
+
+/// The options that concern the whole machine.
+fn own() -> [Arg; 3] {
+    let name = Arg::new("name").long("name").value_name("NAME").value_parser(parse_name);
+    let data_dir = Arg::new("data_dir").long("data-dir").value_name("DIR").value_parser(crate::cli::path::parser());
+    let autostart = Arg::new("autostart").long("autostart").value_name("BOOL");
+    [
+        name.help("Name of this machine [default: its host name]"),
+        data_dir.help("Directory for jobs and their files [default: that of the credentials]"),
+        autostart.help("Start again after a reboot, by systemd or cron [default: true]"),
+    ]
+    .map(complete)
+}
+
+fn add_options(command: Command) -> Command {
+    let unset = Arg::new("unset").long("unset").value_name("OPTION").action(ArgAction::Append);
+    let mut command = command.args(own()).arg(unset.help("Give an option, such as lend-hours, its default again"));
+    for arg in [Role::Master, Role::Worker].map(definitions).iter().flat_map(Command::get_arguments) {
+        let name = arg.get_long().unwrap_or_default();
+        if !lists(WITHHELD, name) && !has(&command, name) {
+            command =
+                command.arg(arg.clone().help_heading(None::<&str>).display_order(100).hide(!lists(EVERYDAY, name)));
+        }
+    }
+    crate::cli::without_foreign_variables(command)
+}
+
+/// The options that were typed, or set by variables. Paths are absolute.
+#[derive(Debug, Default)]
+pub(super) struct Given(Values);
+
+impl Args for Given {
+    fn augment_args(command: Command) -> Command {
+        // Defining them would slow down the start of every other command.
+        command.defer(add_options)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Given::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Given {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Given, clap::Error> {
+        let mut given = Values::new();
+        for arg in add_options(Command::new("up")).get_arguments() {
+            let id = arg.get_id().as_str();
+            let Some(raw) = matches.get_raw(id) else { continue };
+            let absolute = |path| std::path::absolute(path).map(|path| path.display().to_string());
+            let values = match (matches.try_get_many::<PathBuf>(id), matches.try_get_one::<bool>(id)) {
+                (Ok(Some(paths)), _) => paths.map(absolute).collect::<Result<_, _>>()?,
+                (_, Ok(Some(flag))) => vec![flag.to_string()],
+                _ => raw.map(|value| value.to_string_lossy().into_owned()).collect(),
+            };
+            given.insert(arg.get_long().unwrap_or_default().to_owned(), values);
+        }
+        Ok(Given(given))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Given::from_arg_matches(matches).map(|new| *self = new)
+    }
+}
+
+impl Given {
+    /// Changes these options of a machine. Fails if it runs no node that has one of them.
+    pub(super) fn apply(&self, machine: &mut Machine) -> Outcome<()> {
+        for name in self.0.get("unset").into_iter().flatten() {
+            if !has(&add_options(Command::new("up")), name) {
+                Err(usage(format!("--unset {name}: expected the name of an option, such as lend-hours")))?;
+            }
+            for values in [&mut machine.master, &mut machine.worker, &mut machine.own] {
+                values.remove(name);
+            }
+        }
+        let [master, worker] = [Role::Master, Role::Worker].map(definitions);
+        for (name, values) in self.0.iter().filter(|(name, _)| *name != "unset") {
+            let for_master = machine.role == Role::Master && has(&master, name) && !lists(FOR_WORKER, name);
+            let for_worker =
+                machine.role >= Role::Worker && has(&worker, name) && !(for_master && lists(FOR_MASTER, name));
+            let places = match (for_master, for_worker) {
+                _ if own().iter().any(|arg| arg.get_long() == Some(name)) => vec![&mut machine.own],
+                (true, true) => vec![&mut machine.master, &mut machine.worker],
+                (true, false) => vec![&mut machine.master],
+                (false, true) => vec![&mut machine.worker],
+                (false, false) => Err(usage(format!("--{name} has no effect on a {}", machine.role.as_str())))?,
+            };
+            for place in places {
+                place.insert(name.clone(), values.clone());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks the options of a machine as its nodes would, before any of them is stopped or an invitation is used.
+pub(super) fn check(machine: &Machine) -> Outcome<()> {
+    // Some options are allowed only with a secret, and a machine that joins has none yet.
+    let scratch = tempfile::tempdir()?;
+    let secret = scratch.path().join("secret");
+    mutirao_auth::Secret::create(&secret)?;
+    for node in machine.nodes() {
+        let mut words = vec![node.as_str().to_owned(), format!("--secret-file={}", secret.display())];
+        words.extend(machine.chosen(*node));
+        words.extend((*node == Role::Worker).then(|| format!("--master={}", crate::cli::node_args::DEFAULT_NODE)));
+        let matches = definitions(*node).mut_args(|arg| arg.env(None::<&str>)).try_get_matches_from(words)?;
+        let options = match node {
+            Role::Master => run::options(RunArgs::from_arg_matches(&matches)?)?,
+            _ => worker::options(WorkerArgs::from_arg_matches(&matches)?)?,
+        };
+        run::check_services(&options.setup)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn up(machine: &mut Machine, line: &str) -> Result<(), String> {
+        let matches = add_options(Command::new("up")).try_get_matches_from(line.split(' ')).unwrap();
+        let applied = Given::from_arg_matches(&matches).unwrap().apply(machine);
+        applied.and_then(|()| check(machine)).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn options_reach_their_node_and_stay_until_they_are_changed() {
+        let mut machine = Machine { name: "pc".into(), ..Machine::default() };
+        up(&mut machine, "up --port 9200 --slots 3 --has a --has b --timeout 9 --keep-for 1h").unwrap();
+        up(&mut machine, "up --slots 4 --unset keep-for").unwrap();
+        assert_eq!(
+            machine.chosen(Role::Master).join(" "),
+            "--host=0.0.0.0 --job-timeout=none --keep-for=30d --name=pc --output=none --port=9200 --timeout=9"
+        );
+        assert_eq!(
+            machine.chosen(Role::Worker).join(" "),
+            "--allow-exec=true --has=a --has=b --name=pc-worker --output=none --slots=4 --timeout=9"
+        );
+    }
+
+    #[test]
+    fn options_that_would_fail_or_do_nothing_are_refused() {
+        for (line, cause) in [
+            ("up --slots 0", "--slots is 0"),
+            ("up --keep-for 1h", "no effect on a worker"),
+            ("up --unset slot", "name of an option"),
+            ("up --services absent", "absent"),
+        ] {
+            let mut machine = Machine { name: "pc".into(), role: Role::Worker, ..Machine::default() };
+            assert!(up(&mut machine, line).unwrap_err().contains(cause), "{line}");
+        }
+    }
+}

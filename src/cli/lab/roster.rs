@@ -1,0 +1,134 @@
+//! Who has joined a lab, and which other labs it has joined. Each master has a copy.
+//!
+//! Copies can be merged in any order, so joining and revoking need no majority. The id of a member is the hash of a key
+//! that the member has chosen. It is also the id of all tokens that the member gets.
+
+use mutirao_sorted::SortedMap;
+use serde::{Deserialize, Serialize};
+
+use super::card::{Addresses, Card};
+use super::home::Stored;
+
+/// What somebody is invited as.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Role {
+    Neighbour,
+    Client,
+    Worker,
+    #[default]
+    Master,
+}
+
+impl Role {
+    pub(super) const ALL: [Role; 4] = [Role::Neighbour, Role::Client, Role::Worker, Role::Master];
+
+    pub(super) fn as_str(self) -> &'static str {
+        ["neighbour", "client", "worker", "master"][self as usize]
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) name: String,
+    pub(super) role: Role,
+    pub(super) revoked: bool,
+    /// Where a master says that it can be reached.
+    pub(super) addresses: Vec<String>,
+}
+
+/// A lab that has invited this one.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Inviter {
+    pub(super) name: String,
+    /// Grows with each change. The higher one wins a merge.
+    pub(super) version: u64,
+    /// `None` once this lab has ended the arrangement.
+    pub(super) card: Option<Card>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Roster {
+    /// The name of the lab, which is that of its first master.
+    pub(super) name: String,
+    /// By id.
+    pub(super) members: SortedMap<String, Member>,
+    /// By the fingerprint of their authority.
+    pub(super) inviters: SortedMap<String, Inviter>,
+    /// How often the secret was replaced, and a random text that decides between concurrent replacements.
+    pub(super) generation: (u64, String),
+}
+
+impl Stored for Roster {
+    const FILE: &str = "roster.json";
+}
+
+/// Checks the name of a member or a lab.
+pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {
+    let is_plain = text.chars().all(|it| it.is_alphanumeric() || "-_.".contains(it)) && !text.starts_with('-');
+    let is_valid = is_plain && (1..=54).contains(&text.len());
+    is_valid.then(|| text.to_owned()).ok_or("expected a name of 1 to 54 letters, digits, `-`, `_` and `.`")
+}
+
+impl Roster {
+    /// The masters that are not revoked.
+    pub(super) fn masters(&self) -> Addresses {
+        let masters = self.members.iter().filter(|(_, it)| it.role == Role::Master && !it.revoked);
+        masters.map(|(id, master)| (id.clone(), master.addresses.clone())).collect()
+    }
+
+    /// The names and roles of all that belong to the lab or are its neighbours.
+    pub(super) fn names(&self) -> impl Iterator<Item = (&str, Role)> {
+        let members = self.members.values().filter(|it| !it.revoked).map(|it| (it.name.as_str(), it.role));
+        members
+            .chain(self.inviters.values().filter(|it| it.card.is_some()).map(|it| (it.name.as_str(), Role::Neighbour)))
+    }
+
+    /// `wanted`, with a number if somebody has that name. Cloned machines often have the same host name.
+    pub(super) fn free_name(&self, wanted: &str) -> String {
+        let stem: String = wanted.char_indices().take_while(|(at, _)| *at < 45).map(|(_, letter)| letter).collect();
+        let mut names = [wanted.to_owned()].into_iter().chain((2..).map(|number| format!("{stem}-{number}")));
+        names.find(|name| self.names().all(|(taken, _)| taken != name)).expect("the numbers are unlimited")
+    }
+
+    /// Adds what the master `sender` knows. Only a master itself changes its addresses.
+    pub(super) fn merge(&mut self, other: Roster, sender: &str) {
+        self.name = other.name;
+        for (id, theirs) in other.members {
+            let is_sender = id == sender;
+            let own = self.members.entry(id).or_insert(theirs.clone());
+            own.revoked |= theirs.revoked;
+            if is_sender {
+                own.addresses = theirs.addresses;
+            }
+        }
+        let rank = |it: &Inviter| (it.version, it.card.is_none(), it.card.as_ref().map(|card| card.key.clone()));
+        for (fingerprint, theirs) in other.inviters {
+            if self.inviters.get(&fingerprint).is_none_or(|own| rank(own) < rank(&theirs)) {
+                self.inviters.insert(fingerprint, theirs);
+            }
+        }
+        self.generation = other.generation.max(self.generation.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_copy_undoes_no_revocation() {
+        let mut older = Roster::default();
+        older.members.insert("a".into(), Member { name: "pc".into(), ..Member::default() });
+        older.inviters.insert("f".into(), Inviter { name: "pc-2".into(), version: 1, card: Some(Card::default()) });
+        assert_eq!(older.free_name("pc"), "pc-3");
+        let mut newer = older.clone();
+        newer.members.get_mut("a").unwrap().revoked = true;
+        newer.inviters.insert("f".into(), Inviter { name: "pc-2".into(), version: 2, card: None });
+        for (mut own, other) in [(older.clone(), newer.clone()), (newer.clone(), older)] {
+            own.merge(other, "a");
+            assert_eq!(own, newer);
+        }
+        assert_eq!(newer.free_name("pc"), "pc");
+    }
+}

@@ -1,0 +1,85 @@
+//! Gives all commands the address and the credentials that `node up` or `node join` has stored.
+//!
+//! Options and variables win. The credentials are used only for addresses of the lab, and only with its authority, so
+//! no other server can get the token.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+use clap::{Arg, Command};
+use mutirao_wire::Address;
+
+use super::admission::Request;
+use super::home::Home;
+use super::machine::Machine;
+use super::renewal::{self, RENEW_EVERY, current_card};
+use super::roster::Role;
+use super::supervisor::SUPERVISOR;
+use super::{Outcome, now};
+
+struct Lab {
+    home: Home,
+    machine: Machine,
+    /// The default of `--to`. `None` while the machine is down, when a master that is started by hand may be meant.
+    to: Option<String>,
+}
+
+static LAB: OnceLock<Lab> = OnceLock::new();
+
+/// Reads what this account has stored, if anything. Without this call, the other functions find nothing.
+pub(crate) fn load() {
+    let read = |home: Home| -> Outcome<()> {
+        let machine: Machine = home.load()?;
+        let runs = machine.role != Role::Master || home.is_running(SUPERVISOR) || home.is_running("master");
+        let mut masters = machine.masters(&home)?;
+        masters.retain(|_| machine.is_up && runs);
+        let to = (!masters.is_empty()).then(|| masters.join(","));
+        LAB.get_or_init(|| Lab { home, machine, to });
+        Ok(())
+    };
+    if let Some(Err(error)) = Home::find().ok().filter(|home| home.path("machine.json").exists()).map(read) {
+        eprintln!("warning: ignoring the lab of this machine: {error}");
+    }
+}
+
+/// Sets the defaults of the command at `path`.
+pub(crate) fn set_defaults(path: &str, command: &mut Command) {
+    let Some(Lab { home, machine, to: Some(to) }) = LAB.get() else { return };
+    let complete = |arg: Arg| match arg.get_env().and_then(|name| name.to_str()) {
+        Some("NODE_TO") => arg.default_value(to.as_str()),
+        Some("NODE_SECRET_FILE") if path == "admin token" && machine.role == Role::Master => {
+            arg.required(false).default_value(&*home.path("secret").display().to_string().leak())
+        }
+        _ => arg,
+    };
+    *command = std::mem::take(command).mut_args(complete);
+}
+
+/// The files of the authority and of the token, if one of these addresses is that of a master of the lab.
+pub(crate) fn credentials_for(asked: &[Address]) -> Option<(PathBuf, PathBuf)> {
+    let lab = LAB.get()?;
+    let Lab { home, machine, .. } = lab;
+    asked.iter().find(|address| lab.has(address).unwrap_or(false))?;
+    if machine.role != Role::Master && !home.is_running(SUPERVISOR) && home.age("asked") > RENEW_EVERY * 4 {
+        // If the lab is away or refuses, the command itself reports that.
+        let _: Outcome<()> = renewal::renew_from(home, machine.role, None, &Request::default());
+        let _: Outcome<()> = home.write("asked", &now().to_string());
+    }
+    Some((home.path("ca.pem"), home.path("client.token")))
+}
+
+impl Lab {
+    fn has(&self, address: &Address) -> Outcome<bool> {
+        let text = address.to_string();
+        let mut card = current_card(&self.home, self.machine.role)?;
+        if self.to.is_none() {
+            card.masters.remove(&card.id());
+        }
+        let known = card.masters.values().flatten().chain(card.routes.values()).map(String::as_str);
+        let known: Vec<&str> = known.chain(self.to.iter().flat_map(|to| to.split(','))).collect();
+        let is_known = |socket: SocketAddr| known.contains(&socket.to_string().as_str());
+        let has_port = known.iter().any(|it| it.ends_with(&format!(":{}", address.port)));
+        Ok(known.contains(&text.as_str()) || has_port && text.to_socket_addrs()?.any(is_known))
+    }
+}

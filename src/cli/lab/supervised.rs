@@ -1,0 +1,141 @@
+//! What a master or worker does in addition when a [supervisor](super::supervisor) has started it.
+//!
+//! A thread follows the files of the lab. It stops the node when that is no longer wanted, and starts a new supervisor
+//! if there is none. A master also answers `POST /lab`, and calls the labs that have invited its own.
+
+use std::fs::File;
+use std::time::{Duration, Instant};
+use std::{env, io, thread};
+
+use mutirao_loans::slots::Grant;
+use mutirao_runtime::NeighbourLogin;
+use mutirao_runtime::inside::Controls;
+use mutirao_sorted::SortedMap;
+use mutirao_transport::{Certificates, TokenFile};
+use mutirao_wire::Address;
+
+use super::card::Card;
+use super::home::{Home, POLL};
+use super::machine::Machine;
+use super::roster::{Role, Roster};
+use super::supervisor::{self, SUPERVISOR};
+use super::{Outcome, admission};
+
+/// Has the revision of the node, a space, and the directory of the lab. Jobs do not inherit it.
+pub(super) const VARIABLE: &str = "MUTIRAO_SUPERVISED";
+
+/// How long there may be no supervisor. Whoever kills all processes at once is done by then.
+const UNSUPERVISED: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub(crate) struct Supervised {
+    home: Home,
+    node: Role,
+    revision: String,
+    /// The neighbours that the master calls, with the name of each and the fingerprint of its authority.
+    called: SortedMap<Address, (String, String)>,
+}
+
+/// Whether a node runs with the current options of its machine. A worker must also have found a master.
+pub(super) fn is_ready(home: &Home, machine: &Machine, node: Role) -> Outcome<bool> {
+    let name = node.as_str();
+    Ok(home.is_running(name) && home.read(&format!("{name}.ready"))? == machine.revision(home, node)?)
+}
+
+impl Supervised {
+    /// `None` if no supervisor has started this process. Keep the file until the node has ended. Fails if such a node
+    /// is running already.
+    pub(crate) fn claim(is_worker: bool) -> Outcome<Option<(Supervised, File)>> {
+        let variable = env::var(VARIABLE).unwrap_or_default();
+        let Some((revision, dir)) = variable.split_once(' ') else { return Ok(None) };
+        let home = Home(dir.into());
+        let node = if is_worker { Role::Worker } else { Role::Master };
+        let claim = home.claim(node.as_str())?;
+        Ok(Some((Supervised { home, node, revision: revision.to_owned(), called: SortedMap::new() }, claim)))
+    }
+
+    /// Starts the threads, which end with the process.
+    pub(crate) fn start(self, controls: Controls) -> io::Result<()> {
+        if self.node == Role::Master {
+            let home = self.home.clone();
+            controls.serve_lab(move |request| admission::answer(&home, request))?;
+        }
+        thread::Builder::new().name("lab".into()).spawn(move || self.follow(&controls)).map(drop)
+    }
+
+    fn follow(mut self, controls: &Controls) {
+        let mut supervised_at = Instant::now();
+        let mut last = None;
+        let wanted = format!("{}.wanted", self.node.as_str());
+        while !self.home.read(&wanted).is_ok_and(|wanted| wanted != self.revision) {
+            let fault = self.look(controls, &mut supervised_at).err().map(|error| error.to_string());
+            if let Some(fault) = fault.as_ref().filter(|_| fault != last) {
+                log::warn!("lab: {fault}; trying again");
+            }
+            last = fault;
+            thread::sleep(POLL);
+        }
+        controls.stop();
+    }
+
+    fn look(&mut self, controls: &Controls, supervised_at: &mut Instant) -> Outcome<()> {
+        if self.home.is_running(SUPERVISOR) {
+            *supervised_at = Instant::now();
+        } else if supervised_at.elapsed() > UNSUPERVISED * if self.node == Role::Master { 1 } else { 2 } {
+            *supervised_at = Instant::now();
+            log::warn!("lab: the supervisor has ended, and is started again");
+            supervisor::detach(&self.home, &self.home.load()?)?;
+        }
+        let ready = format!("{}.ready", self.node.as_str());
+        if self.home.read(&ready)? != self.revision && controls.is_ready() {
+            self.home.write(&ready, &self.revision)?;
+        }
+        if self.node == Role::Master { self.call_neighbours(controls) } else { Ok(()) }
+    }
+
+    fn call_neighbours(&mut self, controls: &Controls) -> Outcome<()> {
+        let roster: Roster = self.home.load()?;
+        // Both labs may use the same private addresses. Those of the own masters must keep their meaning.
+        let own = roster.masters();
+        let mut wanted = SortedMap::new();
+        for (fingerprint, inviter) in roster.inviters.iter().filter(|(_, inviter)| inviter.card.is_some()) {
+            let theirs = self.home.of_neighbour(fingerprint);
+            let card: Card = theirs.load()?;
+            for address in card.addresses("").iter().filter(|_| theirs.path("token").exists()) {
+                let is_reached = card.routes.values().any(|route| route == address);
+                let is_taken = own.values().flatten().any(|it| it == address) || wanted.contains_key(&address.parse()?);
+                if is_reached || !is_taken {
+                    wanted.insert(address.parse::<Address>()?, (inviter.name.clone(), fingerprint.clone()));
+                }
+            }
+        }
+        self.called.retain(|address, lab| {
+            let stays = wanted.get(address) == Some(lab);
+            if !stays {
+                controls.set_neighbour(address.clone(), None);
+            }
+            stays
+        });
+        let mut outcome = Ok(());
+        for (address, lab) in wanted {
+            if !self.called.contains_key(&address) {
+                outcome = outcome.and(self.call(controls, address, lab));
+            }
+        }
+        outcome
+    }
+
+    fn call(&mut self, controls: &Controls, address: Address, (name, fingerprint): (String, String)) -> Outcome<()> {
+        let theirs = self.home.of_neighbour(&fingerprint);
+        let (token, _) = TokenFile::read(&theirs.path("token"))?;
+        let login = NeighbourLogin {
+            address: address.clone(),
+            token: TokenFile::follow(token, Some(theirs.path("token")))?,
+            certificates: Some(Certificates::files().authority(theirs.path("ca.pem")).load()?),
+        };
+        let grant = Grant { name: name.clone(), slots: None, methods: Vec::new(), confined: true };
+        controls.set_neighbour(address.clone(), Some((grant, login)));
+        self.called.insert(address, (name, fingerprint));
+        Ok(())
+    }
+}

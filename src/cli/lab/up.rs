@@ -1,0 +1,252 @@
+//! `node up` and `node down`.
+//!
+//! `up` returns when the nodes run with the new options. If one fails to start with them, the previous ones are put
+//! back.
+
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use clap::Args;
+use mutirao_builders::setup::listen;
+use mutirao_cli_support::ProgramName;
+
+use super::admission::{REVOKED, Request};
+use super::home::{Home, POLL, host_name};
+use super::machine::Machine;
+use super::options::{self, Given};
+use super::roster::Role;
+use super::supervisor::{self, SUPERVISOR};
+use super::{Outcome, autostart, renewal, supervised, usage};
+use crate::cli::node::run::{Failure, shell_word};
+
+/// How long a node may take to start, once the previous one has ended.
+const START_WITHIN: Duration = Duration::from_secs(30);
+
+/// Variables that jobs need, and that systemd and cron do not set as a terminal does.
+const KEPT_VARIABLES: [&str; 6] = ["PATH", "LANG", "LD_LIBRARY_PATH", "CUDA_VISIBLE_DEVICES", "TZ", "XDG_STATE_HOME"];
+
+const WAITING: &str = "waiting for running jobs; those that take longer than --grace are stopped and queued again";
+
+/// Options of `node up`.
+#[derive(Args, Debug)]
+pub(crate) struct UpArgs {
+    /// Stay until Ctrl-C or SIGTERM, as a container or a batch system expects
+    #[arg(long)]
+    foreground: bool,
+
+    #[arg(long, hide = true)]
+    supervise: Option<PathBuf>,
+
+    #[command(flatten)]
+    pub(super) given: Given,
+}
+
+pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
+    if let Some(dir) = &args.supervise {
+        mutirao_os::leave_terminal();
+        return supervisor::run(&Home(dir.clone())).map(|()| "stopped".to_owned());
+    }
+    let mut change = Change::begin()?;
+    change.prepare(&args.given)?;
+    change.found_if_new()?;
+    if change.before.exists()
+        && let Err(error) = renewal::renew(&change.home, change.machine.role, &Request::default())
+    {
+        if error.to_string() == REVOKED {
+            return Err(error);
+        }
+        eprintln!("warning: no other machine of the lab answers: {error}");
+    }
+    change.commit(args, "")
+}
+
+/// A change of this machine. Only one command makes one at a time.
+pub(super) struct Change {
+    pub(super) home: Home,
+    pub(super) before: Machine,
+    pub(super) machine: Machine,
+    turn: fs::File,
+}
+
+impl Change {
+    pub(super) fn begin() -> Outcome<Change> {
+        let home = Home::find()?;
+        home.create()?;
+        let turn = home.wait_for("command")?;
+        let before: Machine = home.load()?;
+        Ok(Change { home, machine: before.clone(), before, turn })
+    }
+
+    /// Takes and checks the options. Nothing is stored yet.
+    pub(super) fn prepare(&mut self, given: &Given) -> Outcome<()> {
+        let Change { home, before, machine, .. } = self;
+        given.apply(machine)?;
+        if !machine.exists() {
+            machine.name = machine.own.remove("name").and_then(|mut names| names.pop()).unwrap_or_else(host_name);
+        }
+        machine.is_up = true;
+        machine.program = env::current_exe()?;
+        let file = fs::metadata(&machine.program)?;
+        machine.build = format!("{} {:?}", file.len(), file.modified()?.duration_since(std::time::UNIX_EPOCH).ok());
+        if !home.is_running(SUPERVISOR) {
+            let kept = KEPT_VARIABLES.iter().filter_map(|name| Some(((*name).to_owned(), env::var(name).ok()?)));
+            machine.environment = kept.collect();
+            machine.user = ["USER", "LOGNAME", "USERNAME"].iter().find_map(|it| env::var(it).ok()).unwrap_or_default();
+        }
+        if before.state(home, Role::Master).is_some() && machine.state(home, Role::Master).is_none() {
+            let [from, to] = [&*before, &*machine].map(|it| it.data_dir(home, Role::Master).display().to_string());
+            Err(usage(format!("--data-dir: the jobs are in {from}; after `node down`, move that to {to}")))?;
+        }
+        let keeps_port = before.role == Role::Master && before.bind().port() == machine.bind().port();
+        if machine.role == Role::Master && !(keeps_port && (home.is_running(SUPERVISOR) || home.is_running("master"))) {
+            let port = listen(machine.bind()).map_err(Failure::Start)?.local_addr().port();
+            machine.master.insert("port".to_owned(), vec![port.to_string()]);
+        }
+        options::check(machine)
+    }
+
+    /// Lets a new master take any port if the usual one is taken.
+    pub(super) fn avoid_taken_port(&mut self) {
+        if !self.machine.master.contains_key("port") && TcpListener::bind(self.machine.bind()).is_err() {
+            self.machine.master.insert("port".to_owned(), vec!["0".to_owned()]);
+        }
+    }
+
+    pub(super) fn found_if_new(&self) -> Outcome<()> {
+        if self.before.exists() || self.home.path("card.json").exists() && self.home.path("secret").exists() {
+            return Ok(());
+        }
+        renewal::found(&self.home, &self.machine)
+    }
+
+    /// Stores the change, and waits for the nodes. Returns the report, which begins with `news`.
+    pub(super) fn commit(self, args: &UpArgs, news: &str) -> Outcome<String> {
+        let Change { home, before, machine, .. } = &self;
+        if args.foreground && home.is_running(SUPERVISOR) {
+            Err(usage("--foreground: this machine is up already; type `node down` first"))?;
+        }
+        if machine.role == Role::Master {
+            renewal::renew_own(home, machine)?;
+        }
+        if !before.is_up {
+            // An interrupted `down` may have left a supervisor that is about to end.
+            drop(home.wait_for(SUPERVISOR)?);
+        }
+        let logged = fs::metadata(home.path("log")).map_or(0, |file| file.len() as usize);
+        machine.nodes().iter().for_each(|node| home.remove(&format!("{}.failed", node.as_str())));
+        home.save(machine)?;
+        if machine.nodes().is_empty() {
+            return Ok(format!(
+                "{news}Commands on this machine go to the lab at {}.",
+                machine.masters(home)?.join(", ")
+            ));
+        }
+        if args.foreground {
+            println!("{news}{}", self.report("It runs until Ctrl-C.")?);
+            self.turn.unlock()?;
+            return supervisor::run(home).map(|()| "stopped".to_owned());
+        }
+        let survives = autostart::start(home, machine)?;
+        for node in machine.nodes() {
+            if !self.wait_for(*node)? {
+                let log = fs::read(home.path("log"))?;
+                let log = String::from_utf8_lossy(log.get(logged..).unwrap_or(&log));
+                let cause = log.lines().find_map(|line| line.strip_prefix("error: ")).unwrap_or("it has crashed");
+                let state = self.undo()?;
+                Err(format!(
+                    "the {} does not start: {cause}. {state}; see {}",
+                    node.as_str(),
+                    home.path("log").display()
+                ))?;
+            }
+        }
+        if before.exists() && before.role == Role::Master && before.bind().port() != machine.bind().port() {
+            eprintln!("warning: the port has changed, so machines that know only this master must join again");
+        }
+        Ok(format!("{news}{}", self.report(&survives)?))
+    }
+
+    /// Goes back to the previous options, or else stops. Returns a sentence that says which.
+    fn undo(&self) -> Outcome<&'static str> {
+        let Machine { master, worker, own, .. } = self.before.clone();
+        let previous = Machine { master, worker, own, ..self.machine.clone() };
+        if self.before.is_up && self.before.role == previous.role {
+            return self.home.save(&previous).map(|()| "The previous options are in use");
+        }
+        stop(&self.home, previous).map(|()| "Nothing is running")
+    }
+
+    /// Returns whether the node has started. Fails if that is still open after [`START_WITHIN`].
+    fn wait_for(&self, node: Role) -> Outcome<bool> {
+        let Change { home, machine, .. } = self;
+        let name = node.as_str();
+        let began = Instant::now();
+        let mut since = began;
+        let mut notice = Some(WAITING);
+        while !supervised::is_ready(home, machine, node)? {
+            if home.read(&format!("{name}.failed"))? == machine.revision(home, node)? {
+                return Ok(false);
+            }
+            if home.is_running(name) && home.path(&format!("{name}.ready")).exists() {
+                since = Instant::now();
+                notice.take_if(|_| began.elapsed() > POLL * 15).inspect(|text| eprintln!("{text}"));
+            } else if since.elapsed() > START_WITHIN {
+                let what = if node == Role::Worker { "has reached no master" } else { "is not ready" };
+                Err(format!("the {name} {what} yet, and goes on trying; see {}", home.path("log").display()))?;
+            }
+            thread::sleep(POLL / 4);
+        }
+        Ok(true)
+    }
+
+    fn report(&self, survives: &str) -> Outcome<String> {
+        let Change { home, machine, .. } = self;
+        let program = ProgramName::typed();
+        let word = |name: &str| shell_word(&home.path(name).to_string_lossy());
+        let master = machine.masters(home)?.into_iter().next().unwrap_or_default();
+        let what = match machine.role {
+            Role::Master => format!("a master on port {} and a worker", machine.bind().port()),
+            _ => format!("a worker for {master}"),
+        };
+        let mut text = format!("{} is up, with {what}.\n{survives}\n\n", machine.shown_name());
+        let mut given = machine.master.clone();
+        given.remove("port");
+        given.extend(machine.worker.clone().into_iter().chain(machine.own.clone()));
+        let given =
+            given.iter().flat_map(|(name, all)| all.iter().map(move |it| format!(" --{name}={}", shell_word(it))));
+        text.extend(Some(given.collect::<String>()).filter(|it| !it.is_empty()).map(|it| format!("options   {it}\n")));
+        text += &format!("dashboard  https://{master}/ (the browser will not know the lab's certificate)\n");
+        text += &format!("password   cat {}\n", word("client.token"));
+        text += &format!("log        {}\n", word("log"));
+        text += &format!("try        {program} each 'echo hello {{}}' ::: 1 2 3\n");
+        if machine.role == Role::Master {
+            text += &format!("add more   {program} invite\n");
+        }
+        Ok(text + &format!("stop       {program} down"))
+    }
+}
+
+pub(crate) fn down() -> Outcome<String> {
+    if !Home::find()?.load::<Machine>()?.exists() {
+        return Ok("nothing is running that `node up` or `node join` has started".to_owned());
+    }
+    let change = Change::begin()?;
+    thread::spawn(|| {
+        thread::sleep(POLL * 15);
+        eprintln!("{WAITING}");
+    });
+    stop(&change.home, change.machine)?;
+    let program = ProgramName::typed();
+    let name = change.before.shown_name();
+    Ok(format!("{name} is down. Its data stays in {}, and `{program} up` starts it again.", change.home.0.display()))
+}
+
+fn stop(home: &Home, machine: Machine) -> Outcome<()> {
+    home.save(&Machine { is_up: false, ..machine })?;
+    autostart::remove(home);
+    drop(home.wait_for(SUPERVISOR)?);
+    supervisor::stop_nodes(home);
+    Ok(())
+}

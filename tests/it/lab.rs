@@ -1,0 +1,135 @@
+//! `node up`, `down`, `invite` and `join`, with real processes on loopback. `tests/root/joining.rs` uses several
+//! machines.
+#![cfg(target_os = "linux")]
+
+use std::fs;
+
+use crate::support::account::Account;
+use crate::support::process::NodeProcess;
+use crate::support::wait::wait_until;
+
+const LOCAL: &str = "--host 127.0.0.1 --port 0 --slots 1 --grace 1";
+
+fn lab(name: &str) -> Account {
+    let account = Account::new();
+    account.ok(&format!("node up {LOCAL} --name {name}"));
+    account
+}
+
+fn invited(by: &Account, invite: &str, options: &str) -> Account {
+    let account = Account::new();
+    account.ok(&format!("{} {options}", by.invite(invite)));
+    account
+}
+
+#[test]
+fn a_lab_keeps_its_jobs_through_new_options_crashes_and_down() {
+    let ana = lab("alpha");
+    let job = ana.ok("node submit -- echo kept");
+    let show = format!("node job show --wait {job}");
+    assert!(ana.ok(&show).contains("kept"));
+
+    let master = ana.process("master");
+    assert!(ana.ok("node up --has fast").contains("--slots=1"));
+    ana.fails("node up --slots 0", "--slots is 0");
+    ana.ok("node submit --wait --needs fast -- true");
+    assert_eq!(ana.process("master"), master, "its options have not changed");
+
+    for name in ["up", "worker", "master"] {
+        let before = ana.process(name).unwrap();
+        ana.ok(&format!("kill -9 {before}"));
+        wait_until(name, || ana.process(name).is_some_and(|now| now != before));
+    }
+    ana.until("node submit --wait -- true");
+
+    ana.ok("node down");
+    wait_until("the end", || ["up", "worker", "master"].iter().all(|name| ana.process(name).is_none()));
+    ana.fails("node invite", "node up");
+    ana.ok("node up --port 0");
+    assert!(ana.ok(&show).contains("kept"));
+}
+
+#[test]
+fn up_and_down_change_only_their_own_line_of_the_crontab() {
+    let ana = Account::new();
+    fs::write(ana.path("crontab"), "0 3 * * * backup\n").unwrap();
+    assert!(ana.ok(&format!("node up {LOCAL}; node up")).contains("reboots (a line in your crontab)"));
+    let table = fs::read_to_string(ana.path("crontab")).unwrap();
+    let [own, "0 3 * * * backup"] = table.lines().collect::<Vec<_>>()[..] else { panic!("{table}") };
+
+    let all = ["up", "worker", "master"].map(|name| ana.process(name).unwrap()).join(" ");
+    ana.ok(&format!("kill -9 {all}"));
+    wait_until("the end", || ana.process("up").is_none());
+    ana.ok(&format!("(env -i {}\n) >/dev/null 2>&1 &", own.strip_prefix("@reboot ").unwrap()));
+    wait_until("the master", || ana.process("worker").is_some());
+    ana.until("node submit --wait -- true");
+    assert_eq!(ana.ok("node down > /dev/null; crontab -l"), "0 3 * * * backup");
+}
+
+#[test]
+fn workers_and_clients_join_once_need_no_options_and_are_revoked_by_name() {
+    let alpha = lab("alpha");
+    let line = alpha.invite("");
+    let worker = Account::new();
+    worker.fails(&format!("{line} --slots 0"), "--slots is 0");
+    worker.ok(&format!("{line} --name second --has far; {line}; node member ls"));
+    Account::new().fails(&line, "already used");
+
+    let laptop = invited(&alpha, "--client ana", "");
+    assert_eq!(
+        laptop.ok("node submit --wait --needs far -- sh -c 'echo $HOME/'"),
+        worker.path("").display().to_string()
+    );
+    assert!(alpha.ok("node job ls").contains("ana"));
+    let other = NodeProcess::start(&[]);
+    laptop.ok(&format!("node status {0}; node job ls --to {0}; NODE_TO={0} node job ls", other.address()));
+
+    alpha.ok("node admin revoke ana; node admin revoke second");
+    laptop.fails("node job ls", "revoked");
+    worker.fails("node up", "revoked");
+    assert!(worker.ok(&alpha.invite("")).contains("as the worker second."));
+    alpha.ok("node submit --wait --needs far -- true");
+}
+
+#[test]
+fn an_invitation_is_not_shown_to_a_master_of_another_lab() {
+    let [alpha, beta] = ["alpha", "beta"].map(lab);
+    let lines = [alpha.invite("--client ana"), beta.invite("")];
+    let [(_, code), (impostor, _)] = lines.each_ref().map(|line| line.split_once('/').unwrap());
+    let laptop = Account::new();
+    laptop.fails(&format!("{impostor}/{code}"), "nothing was sent");
+    beta.fails(&lines[0], "already a master of another lab");
+    laptop.ok(&lines[0]);
+}
+
+#[test]
+fn one_invitation_connects_all_masters_of_two_labs_also_later_ones() {
+    let master = |by, name| invited(by, "--master", &format!("{LOCAL} --name {name} --has {name}"));
+    let alpha = lab("alpha");
+    let beta = invited(&alpha, "--neighbour rui", &format!("{LOCAL} --name beta"));
+    let gamma = master(&alpha, "gamma");
+    let delta = master(&beta, "delta");
+    for (from, to) in [(&gamma, "delta"), (&delta, "gamma")] {
+        from.ok(&format!("node submit --wait --needs {to} system.echo 1"));
+    }
+    // A master that has not made the invitation can end it too.
+    gamma.ok("node admin revoke rui");
+    beta.until("node doctor | grep revoked");
+    delta.ok("node admin revoke alpha");
+    beta.until("! node doctor | grep revoked");
+}
+
+#[test]
+fn revoking_a_master_gives_everybody_else_a_new_secret() {
+    let alpha = lab("alpha");
+    let [beta, gamma] = ["beta", "gamma"].map(|name| invited(&alpha, "--master", &format!("{LOCAL} --name {name}")));
+    let worker = invited(&gamma, "", "--has far");
+    let read = |account: &Account, file: &str| account.ok(&format!("cat .local/state/mutirao/lab/{file}"));
+    let token = read(&worker, "token");
+    alpha.until("node invite --list | grep worker");
+    alpha.ok("node admin revoke gamma");
+    wait_until("the new secret", || read(&beta, "secret") == read(&alpha, "secret") && read(&worker, "token") != token);
+    wait_until("the end of gamma", || gamma.process("up").is_none());
+    assert_ne!(read(&gamma, "secret"), read(&alpha, "secret"));
+    worker.until("node submit --wait --needs far -- true");
+}

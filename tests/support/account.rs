@@ -1,0 +1,104 @@
+//! The home directory of somebody who types `node up`. Its nodes are stopped when it is dropped.
+//!
+//! Stand-ins take the place of the system's `systemctl` and `crontab`, so that no test arranges anything for a reboot.
+#![cfg(target_os = "linux")]
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use super::process::{PROGRAM, Process};
+use super::wait::{wait_ok, wait_within};
+
+const STAND_INS: [(&str, &str); 3] = [
+    ("systemctl", "exit 1"),
+    ("loginctl", "exit 1"),
+    ("crontab", r#"if [ "$1" = -l ]; then cat ~/crontab; else cat > ~/crontab; fi"#),
+];
+
+pub(crate) struct Account {
+    home: tempfile::TempDir,
+    /// The command that runs its shell.
+    shell: Vec<String>,
+}
+
+impl Account {
+    pub(crate) fn new() -> Account {
+        let account = Account { home: tempfile::tempdir().unwrap(), shell: vec!["sh".to_owned()] };
+        fs::create_dir(account.path("bin")).unwrap();
+        symlink(PROGRAM, account.path("bin/node")).unwrap();
+        for (name, script) in STAND_INS {
+            let path = account.path("bin").join(name);
+            fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+            fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        account
+    }
+
+    /// An ordinary account with this user id, on a machine with this host name. It needs root.
+    pub(crate) fn ordinary(host: &str, id: u32) -> Account {
+        let mut account = Account::new();
+        account.ok(&format!("cp --remove-destination '{PROGRAM}' bin/node; chmod 700 .; chown -R {id}:{id} ."));
+        let enter = format!("hostname {host}; exec setpriv --reuid {id} --regid {id} --clear-groups sh \"$@\"");
+        account.shell = ["unshare", "--uts", "sh", "-ec", &enter, "sh"].map(str::to_owned).into();
+        account
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    /// Runs lines of the shell. Returns their output, or all that they have said if one fails.
+    fn run(&self, lines: &str) -> Result<String, String> {
+        let mut shell = Command::new(&self.shell[0]);
+        shell.args(&self.shell[1..]).args(["-ec", &format!("exec >.out 2>.err\n{lines}")]).current_dir(&self.home);
+        shell.env_clear().env("HOME", self.home.path()).env("USER", "owner");
+        shell.env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()));
+        let mut shell = Process::spawn(&mut shell);
+        let status = wait_within(Duration::from_secs(120), lines, || shell.ended());
+        let [out, err] = [".out", ".err"].map(|name| fs::read_to_string(self.path(name)).unwrap());
+        if status.success() { Ok(out.trim().to_owned()) } else { Err(out + &err) }
+    }
+
+    #[track_caller]
+    pub(crate) fn ok(&self, lines: &str) -> String {
+        self.run(lines).unwrap_or_else(|said| panic!("{lines}: {said}"))
+    }
+
+    #[track_caller]
+    pub(crate) fn fails(&self, lines: &str, cause: &str) {
+        let said = self.run(lines).expect_err(lines);
+        assert!(said.contains(cause), "{lines}: {said}");
+    }
+
+    /// Waits until these lines succeed.
+    pub(crate) fn until(&self, lines: &str) {
+        wait_ok(lines, || self.run(lines).map(drop));
+    }
+
+    /// The line that `node invite` prints.
+    pub(crate) fn invite(&self, options: &str) -> String {
+        self.ok(&format!("node invite {options}")).replacen("mutirao ", "node ", 1)
+    }
+
+    /// The id of its `master`, its `worker` or its supervisor, which is `up`.
+    pub(crate) fn process(&self, command: &str) -> Option<String> {
+        let is_it = |id: &String| {
+            let line = fs::read_to_string(format!("/proc/{id}/cmdline")).unwrap_or_default();
+            line.split('\0').nth(1) == Some(command) && line.contains(self.home.path().to_str().unwrap())
+        };
+        fs::read_dir("/proc").unwrap().flatten().filter_map(|entry| entry.file_name().into_string().ok()).find(is_it)
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.run("tail -n 40 .local/state/mutirao/lab/log").unwrap_or_default());
+        }
+        // Nodes also stop when their directory is gone.
+        let _ = self.run("node down");
+    }
+}
