@@ -162,7 +162,7 @@ fn post(address: &str, fingerprint: &str, body: &str) -> Outcome<Result<Answer, 
     let mut bytes = Vec::new();
     head.read_body(&mut reader, MAX_ANSWER_BYTES, &mut bytes)?;
     let json: serde_json::Value = serde_json::from_slice(&bytes)?;
-    let detail = quote(json["DETAIL"].as_str().unwrap_or_default(), 300).to_string();
+    let detail = quote(json["detail"].as_str().unwrap_or_default(), 300).to_string();
     match head.status {
         200 => Ok(Ok(serde_json::from_value(json).ok().filter(is_sound).ok_or("the answer is invalid")?)),
         401 => Ok(Err(detail)),

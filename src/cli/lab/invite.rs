@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_auth::{fingerprint, nonce};
-use mutirao_cli_support::ProgramName;
+use mutirao_cli_support::{ProgramName, credentials};
 use mutirao_client::question::{AGREEMENT, question};
 use mutirao_sorted::Order;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};
 use serde_json::json;
 
-use super::admission::DAY;
+use super::admission::{DAY, Request};
 use super::card::Card;
 use super::home::Home;
 use super::invitation::{Invitation, Offer, Offers};
@@ -136,15 +136,24 @@ pub(crate) fn knows(name: &str) -> bool {
     look().unwrap_or(false)
 }
 
+/// Has a master leave its group. One that is only removed would come back while the previous secret is accepted.
+fn make_leave(card: &mut Card, id: &str, request: &RequestArgs) -> Outcome<()> {
+    card.ask(Some(id), &Request::default())?;
+    let address = card.routes.get(id).ok_or("it cannot be reached")?.parse()?;
+    let mut talk = credentials::connection(&address, request.to.patience.0);
+    question::<MembersDone>(&mut talk, Body::Members(Box::new(MembersAction::Leave)), AGREEMENT)?;
+    Ok(())
+}
+
 /// Ends everything that has this name. After an error it can be repeated.
 pub(crate) fn revoke(name: &str, request: &RequestArgs) -> Outcome<CommandOutput> {
     let (home, _) = at_master()?;
-    let own = home.load::<Card>()?.id();
+    let mut card = renewal::current_card(&home, Role::Master)?;
     let mut talk = request.to.open();
     let mut report = format!("revoked {name}");
     let mut ended = home.load::<Roster>()?.members;
     ended.retain(|_, member| member.name == name);
-    if ended.contains_key(&own) {
+    if ended.contains_key(&card.id()) {
         Err(format!("{name} is this machine; revoke it on another master, or stop it with `node down`"))?;
     }
     for (id, member) in ended.iter() {
@@ -153,7 +162,9 @@ pub(crate) fn revoke(name: &str, request: &RequestArgs) -> Outcome<CommandOutput
             question::<AuthAnswer>(&mut talk, Body::Auth(Box::new(revoke)), AGREEMENT)?;
         } else if let Some(server_id) = ServerId::new(name).filter(|_| !member.revoked) {
             let remove = Body::Members(Box::new(MembersAction::Remove { server_id, force: true }));
-            if let Err(error) = question::<MembersDone>(&mut talk, remove, AGREEMENT) {
+            if make_leave(&mut card, id, request).is_err()
+                && let Err(error) = question::<MembersDone>(&mut talk, remove, AGREEMENT)
+            {
                 eprintln!("warning: {name} may still count as a member of the group: {error}");
             }
         }

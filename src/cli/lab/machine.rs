@@ -142,9 +142,8 @@ impl Machine {
 
     /// Names all that a node must be restarted for.
     pub(super) fn revision(&self, home: &Home, node: Role) -> Outcome<String> {
-        // A worker learns of the other masters from the first.
-        let master = self.masters(home)?.into_iter().next().filter(|_| node == Role::Worker);
-        let parts = (&self.program, &self.build, self.chosen(node), self.data_dir(home, node), master);
+        let own_master = (self.role == Role::Master).then(|| self.bind());
+        let parts = (own_master, &self.program, &self.build, self.chosen(node), self.data_dir(home, node));
         Ok(mutirao_auth::fingerprint(serde_json::to_string(&parts)?.as_bytes()))
     }
 

@@ -73,9 +73,22 @@ impl Supervised {
                 log::warn!("lab: {fault}; trying again");
             }
             last = fault;
+            if self.has_lost_its_way(controls).unwrap_or(false) {
+                break;
+            }
             thread::sleep(POLL);
         }
         controls.stop();
+    }
+
+    /// Whether this is a worker without a master, which would try another address after a restart. One that has a
+    /// master keeps it, because a restart would interrupt its jobs.
+    fn has_lost_its_way(&self, controls: &Controls) -> Outcome<bool> {
+        if self.node != Role::Worker || controls.is_ready() {
+            return Ok(false);
+        }
+        let preferred = self.home.load::<Machine>()?.masters(&self.home)?.into_iter().next();
+        Ok(preferred.is_some_and(|master| env::args_os().all(|word| word != *format!("--master={master}"))))
     }
 
     fn look(&mut self, controls: &Controls, supervised_at: &mut Instant) -> Outcome<()> {
