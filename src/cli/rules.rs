@@ -12,6 +12,7 @@ use super::old_spellings::SPELLINGS;
 /// The commands that ask no node of a cluster: they start one, work on files, or test any program. A new command that
 /// is not listed here must follow the rules of those that ask.
 const ASK_NO_NODE: &str = "master, worker, demo, help, admin setup, admin secret, admin token, admin cert, admin restore, \
+    loan pause, loan resume, \
     class, tool load, tool simulate, tool cluster, tool webserver, tool completions, tool man, tool python";
 
 /// These ask a proxy, for which the master in `NODE_TO` would be the wrong address.

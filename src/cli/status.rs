@@ -64,6 +64,7 @@ enum Report {
         /// `None` if the node takes no part in elections.
         group: Option<Told<ElectAnswer>>,
         nodes: Told<Vec<NodeEntry>>,
+        neighbours: Vec<wire::guests::NeighbourView>,
         rtt: Duration,
     },
     /// A peer that only knows `HEARTBEAT`.
@@ -117,7 +118,10 @@ impl Report {
         });
         match all {
             Err(Some(error)) => Err(StatusError::Ask(error)),
-            Ok(()) | Err(None) => Ok(Report::Native { hello, load, group, nodes: (lines, nodes), rtt }),
+            Ok(()) | Err(None) => {
+                let neighbours = crate::cli::loan::guests::neighbours(node);
+                Ok(Report::Native { hello, load, group, nodes: (lines, nodes), neighbours, rtt })
+            }
         }
     }
 
@@ -136,12 +140,14 @@ impl Report {
     fn json(&self) -> Value {
         let value = |line: &String| serde_json::from_str::<Value>(line).unwrap_or(Value::Null);
         match self {
-            Report::Native { hello, load, group, nodes, rtt } => {
+            Report::Native { hello, load, group, nodes, neighbours, rtt } => {
                 let [hello, load] = [&hello.0, &load.0].map(|lines| lines.first().map(value));
                 let group = group.as_ref().and_then(|(lines, _)| lines.first().map(value));
                 let entries = |line| value(line)["NODES"].as_array().cloned().unwrap_or_default();
                 let nodes: Vec<Value> = nodes.0.iter().flat_map(entries).collect();
-                json!({"native": true, "hello": hello, "load": load, "group": group, "nodes": nodes, "rtt_ms": millis(*rtt)})
+                let neighbours: Vec<Value> = neighbours.iter().map(|it| value(&it.to_text())).collect();
+                json!({"native": true, "hello": hello, "load": load, "group": group, "nodes": nodes,
+                    "neighbours": neighbours, "rtt_ms": millis(*rtt)})
             }
             Report::Foreign { heartbeat, rtt } => {
                 json!({"native": false, "heartbeat": heartbeat, "rtt_ms": millis(*rtt)})
@@ -151,13 +157,14 @@ impl Report {
 
     fn text(&self, address: &Address, room: Room) -> String {
         match self {
-            Report::Native { hello, load, group, nodes, rtt } => {
+            Report::Native { hello, load, group, nodes, neighbours, rtt } => {
                 let mut text = native_text(address, &hello.1, &load.1, *rtt);
                 text += &format!("\n  peers      {}, asked every {}", nodes.1.len(), age_text(hello.1.interval));
                 text += &format!(", TIMEOUT after {}", age_text(hello.1.timeout));
                 if let Some((_, group)) = group {
                     text += &format!("\n  agreement  {}", group_text(group));
                 }
+                text.extend(neighbours.iter().map(|it| format!("\n  neighbour  {}", it.sentence())));
                 text += &further_text(&hello.1);
                 [printable(&text)].into_iter().chain(peers(&nodes.1, room)).collect::<Vec<_>>().join("\n")
             }
@@ -367,6 +374,7 @@ mod tests {
                 ("HELLO", _) => hello().to_string(),
                 ("LOAD", _) => load().to_string(),
                 ("ELECT", _) => encoded(Body::ElectAnswer(Box::new(elect()))),
+                ("LOANS", _) => encoded(Body::GuestsAnswer(Box::default())),
                 ("NODES", None) => page(["a", "b"].map(str::to_owned), "b", true),
                 ("NODES", Some("b")) => page(["c".to_owned()], "b", false),
                 other => panic!("asked for {other:?}"),

@@ -155,6 +155,10 @@ pub(super) enum Loan {
     /// End the loan of a worker, so that it goes home
     #[command(mut_arg("worker", |arg| arg.value_name("WORKER|LOAN").help("Name or id of the worker, or id of the loan")))]
     End(member::drain::ControlArgs),
+    /// Free this machine: jobs of other masters save their checkpoints and go home
+    Pause(loan::pause::PauseArgs),
+    /// Lend this machine again after a pause
+    Resume,
 }
 
 #[derive(Args, Debug)]
@@ -286,6 +290,8 @@ impl Command {
             Command::Member(Member::Masters(args)) => member::masters::list(&args),
             Command::Member(Member::Workers(args)) => member::workers::run(&args),
             Command::Loan(Loan::Ls(args)) => loan::run(&args),
+            Command::Loan(Loan::Pause(args)) => loan::pause::pause(&args),
+            Command::Loan(Loan::Resume) => loan::pause::resume(),
             Command::Loan(Loan::End(args)) => member::drain::run(member::drain::ControlCommand::Release(args)),
             Command::Proxy(args) => match args.command {
                 None => proxy::run(&args.start),

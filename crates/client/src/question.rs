@@ -7,6 +7,7 @@ use mutirao_wire::FailingAnswer;
 use mutirao_wire::apps::{AppChanged, AppLines, AppsAnswer};
 use mutirao_wire::batch::BatchAnswer;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer};
+use mutirao_wire::guests::GuestsAnswer;
 use mutirao_wire::shared::{Entry, KeyPage, Published};
 use mutirao_wire::{
     Address, AuthAnswer, BatchesAnswer, Body, BroadcastAnswer, CallAnswer, ControlAnswer, ElectAnswer, HelloAnswer,
@@ -33,7 +34,7 @@ macro_rules! answers {
     )*};
 }
 answers! {
-    JobView: RetryAnswer,
+    JobView: RetryAnswer, GuestsAnswer: GuestsAnswer,
     BatchAnswer: BatchAnswer, DiskAnswer: DiskAnswer, FailingAnswer: FailingAnswer, MembersAnswer: MembersAnswer,
     DoctorAnswer: DoctorAnswer, AppsAnswer: FleetAnswer, AppChanged: FleetChanged, AppLines: FleetLines,
     Published: PublishAnswer, Entry: ReadAnswer, KeyPage: KeysAnswer,
@@ -67,6 +68,14 @@ pages! {
     WorkersAnswer: workers by worker: ServerId, KeyPage: keys by key: String,
     AppsAnswer: services by name: ServiceName, BatchAnswer: jobs by job_id: JobId,
     BatchesAnswer: batches by name: ServiceName, QueuesAnswer: queues by name: ServiceName
+}
+
+impl Page for GuestsAnswer {
+    type Key = u64;
+
+    fn next(&self) -> Option<u64> {
+        self.more.then_some(self.next)
+    }
 }
 
 impl Page for RecordsAnswer {

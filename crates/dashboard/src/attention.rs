@@ -5,6 +5,7 @@ use std::time::Duration;
 use mutirao_sorted::Order;
 use mutirao_wire::doctor::{FULL_BELOW, LOW_BELOW};
 use mutirao_wire::expiry::{CredentialKind, Lifetime, Urgency};
+use mutirao_wire::guests::NeighbourView;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ElectAnswer, FailingWorker, JobView, quote};
@@ -48,6 +49,10 @@ pub(super) fn add(state: &mut State, surveys: &[(String, &Findings)]) {
         }
         own.extend(disk(master, findings).map(|concern| (Kind::Disk, key.clone(), concern)));
         own.extend(findings.failing.iter().map(|it| (Kind::Worker, key_of(it.worker.as_str()), failing(it))));
+        let neighbours = findings.guests.iter().flat_map(|answer| &answer.neighbours);
+        own.extend(
+            neighbours.filter(|it| !it.is_connected).map(|it| (Kind::Worker, format!("~{}", it.name), absent(it))),
+        );
         for lifetime in findings.credentials.iter().filter(|it| it.urgency(state.now) >= Urgency::Soon) {
             let subject = format!("{} {}", lifetime.kind.as_str(), lifetime.holder);
             own.push((Kind::Credential, subject, expiry(lifetime, state.now)));
@@ -71,6 +76,13 @@ pub(super) fn add(state: &mut State, surveys: &[(String, &Findings)]) {
 
 fn concern(text: String, remedy: &str, command: String, link: String) -> Concern {
     Concern { text, remedy: remedy.to_owned(), command, link, ..Concern::default() }
+}
+
+fn absent(neighbour: &NeighbourView) -> Concern {
+    let text = format!("Neighbour {}", neighbour.sentence());
+    // One that calls this master may have left for good, so a viewer can dismiss it.
+    let occasion = if neighbour.is_called { "" } else { "gone" }.to_owned();
+    Concern { occasion, ..concern(text, "See what helps", "doctor".into(), String::new()) }
 }
 
 /// The keys and names of the voters that are gone, if the others are no majority. An election alone is no concern.

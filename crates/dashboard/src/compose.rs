@@ -4,10 +4,13 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
+use mutirao_wire::guests::{AT_HOST, NOT_LENT, remark};
 use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
 
 use super::collector::{MAX_LISTED, Report};
-use super::{Collector, Favours, Jobs, Master, State, THROUGHPUT_STEP, Totals, Worker, attention, key_of, work};
+use super::{
+    Collector, Favours, Jobs, Master, State, THROUGHPUT_STEP, Totals, Worker, attention, key_of, neighbours, work,
+};
 
 /// A report that is older is stale. Masters are asked every second.
 const FRESH: Duration = Duration::from_secs(3);
@@ -86,6 +89,9 @@ impl Collector {
         if let Some((_, own)) = surveys.first().filter(|(key, _)| *key == state.viewer) {
             work::add_group(state, own);
         }
+        for (key, answer) in surveys.iter().filter_map(|(key, it)| Some((key, it.guests.as_ref()?))) {
+            neighbours::add(state, key, answer);
+        }
         work::add_jobs(state, surveys.iter().map(|(_, findings)| *findings));
         attention::add(state, &surveys);
     }
@@ -154,6 +160,7 @@ fn master(Known { entry, is_suspect }: &Known, report: Option<&Report>, now: Dur
         favours: report.map(largest_favours).unwrap_or_default(),
         lent_slots: Some(account().map(|it| u64::from(it.lent_slots)).sum()).filter(|slots| *slots > 0),
         borrowed_slots: Some(account().map(|it| u64::from(it.borrowed_slots)).sum()).filter(|slots| *slots > 0),
+        ..Master::default()
     }
 }
 
@@ -173,8 +180,16 @@ fn largest_favours(report: &Report) -> SortedMap<String, Favours> {
 /// Notes who borrows slots of the workers of `owner`. Only the owner is believed, because it decides.
 fn add_borrowers(state: &mut State, owner: &str, report: &Report) {
     for loan in report.loans.iter().filter(|loan| loan.out && loan.is_of_slots()) {
+        if neighbours::is_neighbour(&loan.peer) {
+            let name = loan.reason.split_once(" lent to ").map_or(loan.peer.as_str(), |(_, name)| name);
+            state
+                .workers
+                .entry(key_of(loan.worker.as_str()))
+                .and_modify(|it| _ = it.neighbours.insert(quote(name, 64), true));
+            continue;
+        }
         let borrower = master_named(state, &loan.peer);
-        // A master of another cluster is not in the registry, but the account has its name.
+        // The registry of this node may lack the master, but the account has its name.
         if let Some(favours) = report.favours.iter().find(|it| it.peer.as_str() == loan.peer)
             && let Some(master) = state.masters.get_mut(&borrower).filter(|master| master.id.is_empty())
         {
@@ -206,6 +221,8 @@ fn add_workers(state: &mut State, at: &str, report: &Report, away: bool) {
             status: if takes_jobs { "" } else { view.status.as_str() }.to_owned(),
             running: view.running,
             slots: view.slots,
+            not_lent: remark(view, NOT_LENT).map(str::to_owned),
+            host: remark(view, AT_HOST).map(str::to_owned),
             ..Worker::default()
         };
         state.workers.insert(key, worker);

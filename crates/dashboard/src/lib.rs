@@ -13,6 +13,7 @@ mod compose;
 mod events;
 mod feed;
 mod losses;
+mod neighbours;
 mod sentences;
 mod state;
 mod survey;

@@ -73,6 +73,7 @@ pub struct Totals {
     pub lent: usize,
     /// `None` if no master tells it.
     pub waiting: Option<u64>,
+    /// With the jobs of neighbours that run here.
     pub running: Option<u64>,
 }
 
@@ -84,9 +85,9 @@ impl Totals {
         Totals {
             alive: alive().count(),
             workers: alive().map(|master| master.unlisted).fold(workers().count() as u64, u64::saturating_add),
-            lent: workers().filter(|worker| worker.at != worker.home || !worker.borrowers.is_empty()).count(),
+            lent: workers().filter(|worker| worker.is_lent()).count(),
             waiting: alive().filter_map(|master| master.waiting).reduce(u64::saturating_add),
-            running: alive().filter_map(|master| master.running).reduce(u64::saturating_add),
+            running: alive().filter_map(|it| Some(it.running?.saturating_add(it.guests()))).reduce(u64::saturating_add),
         }
     }
 }
@@ -177,9 +178,33 @@ pub struct Master {
     pub lent_slots: Option<u64>,
     /// The same for the slots that it borrows.
     pub borrowed_slots: Option<u64>,
+    /// Whether it is known to lend slots, so that `capacity` and `release` decide no loans.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lends_slots: bool,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub neighbours: SortedMap<String, Neighbour>,
+}
+
+/// A master of another cluster, as one master of this cluster sees it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Neighbour {
+    pub name: String,
+    pub connected: bool,
+    /// Why it is not connected, or what one side refuses. May be empty.
+    pub reason: String,
+    /// Its jobs that run here.
+    pub running: u32,
+    /// The jobs of this master that run there.
+    pub borrowed: u32,
 }
 
 impl Master {
+    /// How many jobs of neighbours run on its workers.
+    pub fn guests(&self) -> u64 {
+        self.neighbours.values().map(|neighbour| u64::from(neighbour.running)).sum()
+    }
+
     /// Whether it answers, so that its figures are current.
     pub fn is_alive(&self) -> bool {
         self.status == "ALIVE" && self.stale.is_none()
@@ -237,9 +262,21 @@ pub struct Worker {
     /// The keys of the masters that borrow slots of it while it stays at home. Each value is true.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     pub borrowers: SortedMap<String, bool>,
+    /// The names of the neighbours that borrow slots of it.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    pub neighbours: SortedMap<String, bool>,
+    /// Why it takes no guests now.
+    pub not_lent: Option<String>,
+    /// Where it is, if it has no name.
+    pub host: Option<String>,
 }
 
 impl Worker {
+    /// Whether it works for another master, wholly or with some slots.
+    pub fn is_lent(&self) -> bool {
+        self.at != self.home || !self.borrowers.is_empty() || !self.neighbours.is_empty()
+    }
+
     /// Whether it counts as one of the workers of its farm.
     pub fn is_present(&self) -> bool {
         !matches!(self.status.as_str(), "AWAY" | LOST)

@@ -12,6 +12,7 @@ use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppView, AppsQuery};
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery};
 use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
+use mutirao_wire::guests::{GuestsAnswer, GuestsQuery};
 use mutirao_wire::shared::{KeyPage, Keys, RUN_PREFIX, Read, SCHEDULE_PREFIX, Version};
 use mutirao_wire::{
     BatchView, Body, DRAIN_PREFIX, ElectAnswer, ErrorCode, FailingQuery, FailingWorker, JobStatus, JobView, JobsQuery,
@@ -42,6 +43,7 @@ pub(super) struct Findings {
     pub(super) stuck: Vec<JobView>,
     pub(super) group: Option<ElectAnswer>,
     pub(super) disk: Option<DiskAnswer>,
+    pub(super) guests: Option<GuestsAnswer>,
     pub(super) failing: Vec<FailingWorker>,
     pub(super) credentials: Vec<Lifetime>,
     /// As they were last told. They cannot be asked for without a majority.
@@ -77,6 +79,7 @@ impl Survey {
             Body::Queues(Box::default()),
             Body::Stats,
             Body::Failing(Box::new(FailingQuery { failing: true })),
+            Body::Guests(Box::new(GuestsQuery { from: u32::MAX.into(), ..GuestsQuery::RUNNING })),
             Body::Disk(Box::new(DiskQuery { disk: true })),
             Body::Expiry(Box::new(ExpiryQuery { expiry: true, own: Vec::new() })),
         ]);
@@ -128,6 +131,7 @@ impl Survey {
             (_, Body::FailingAnswer(answer)) => found.failing = answer.workers,
             (Body::Stats, Body::StatsAnswer(stats)) => self.requests.extend(probes(*stats)),
             (_, Body::JobsAnswer(page)) => found.stuck.extend(page.jobs.into_iter().flatten().find(is_stuck)),
+            (_, Body::GuestsAnswer(answer)) => found.guests = Some(*answer),
             (_, Body::DiskAnswer(disk)) => found.disk = Some(*disk),
             (_, Body::ExpiryAnswer(answer)) => found.credentials = answer.credentials,
             (_, Body::ElectAnswer(group)) => {

@@ -79,6 +79,8 @@ pub struct Protocols {
     pub(crate) neighbour_logins: Vec<NeighbourLogin>,
     /// What a worker tells its master that it has. A memory of 0 stands for all that the process may use.
     pub stock: mutirao_wire::needs::Stock,
+    /// When a worker may be lent. `None`: always.
+    pub terms: Option<crate::terms::Terms>,
     /// The master that a worker calls when nobody answers its discovery.
     pub fallback: Option<Address>,
     /// The longest time that a job may take to stop on a worker. `None` for the default.

@@ -63,6 +63,7 @@ pub use dashboard::class;
 pub use datagrams::udp::Discovery;
 pub use disk::stores::{GroupAtRest, GroupLog, GroupNote, Jobs, JobsAtRest, StoreNote, TellGroup, TellStored};
 pub use event_loop::inside;
+pub use host::terms;
 pub use launch::{Launch, Protocols, Storage};
 pub use mutirao_service::{Services, ServicesAtRest};
 pub use os::Alarm;

@@ -49,6 +49,11 @@ pub trait Services: Send {
     fn stop(&self, run: RunId);
     /// Confirms the run's output up to this byte, so that it may print more. Never blocks.
     fn taken(&self, _run: RunId, _through: u64) {}
+    /// The processes of a run, if it is a command that has started. Never blocks.
+    #[doc(hidden)]
+    fn tree(&self, _run: RunId) -> Option<std::sync::Weak<crate::tree::Tree>> {
+        None
+    }
     /// The statistics of the cache. Never blocks.
     fn cache_counts(&self) -> CacheCounts {
         CacheCounts::default()
@@ -104,6 +109,10 @@ impl Services for Executor {
 
     fn stop(&self, run: RunId) {
         Executor::stop(self, run);
+    }
+
+    fn tree(&self, run: RunId) -> Option<std::sync::Weak<crate::tree::Tree>> {
+        self.runs.tree(run)
     }
 
     fn taken(&self, run: RunId, through: u64) {

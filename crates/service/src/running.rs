@@ -94,6 +94,8 @@ pub(super) struct Running {
     pub(super) is_inner: bool,
     /// The threads of Rust services.
     pool: Pool,
+    /// The processes of its command, once they are started.
+    pub(super) tree: OnceLock<std::sync::Weak<super::tree::Tree>>,
     /// Set if the result is to be cached.
     ticket: OnceLock<Box<Ticket>>,
     report: Arc<dyn Report>,
@@ -152,6 +154,7 @@ impl Running {
             counts,
             is_inner: false,
             pool: runs.pool.clone(),
+            tree: OnceLock::new(),
             ticket: OnceLock::new(),
             report,
             state: Mutex::default(),

@@ -142,6 +142,11 @@ impl Runs {
         }
     }
 
+    /// The processes of a run, if it is a command that has started.
+    pub(super) fn tree(&self, run: RunId) -> Option<std::sync::Weak<super::tree::Tree>> {
+        self.state().runs.get(&run)?.running.tree.get().cloned()
+    }
+
     /// Stops all runs, by force after `grace`, and gives up those that are left at `until`. Then ends all threads.
     pub(super) fn end(&self, grace: Duration, until: Instant) {
         let all: Vec<RunId> = self.state().runs.keys().copied().collect();

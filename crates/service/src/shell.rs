@@ -258,6 +258,7 @@ fn execute(command: &Command, file: Option<File>, input: Option<&str>, outputs: 
     let (tree, ending) = Tree::spawn(command, [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())], rules)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
+    outputs.context.0.tree.get_or_init(|| Arc::downgrade(&tree));
     let to_spare = checkpoint.clone().inspect(|checkpoint| checkpoint.started(&tree));
     let running = Arc::downgrade(&outputs.context.0);
     outputs.context.0.on_stop(move || {

@@ -5,6 +5,7 @@ use mutirao_wire::{GIVEN_UP, Json, abridge};
 /// Why a worker takes no new jobs.
 pub const DRAINING: &str = "the worker is draining";
 pub const MOVING: &str = "the worker is about to go to another master";
+pub const NO_GUESTS: &str = "the owner of the worker does not lend it now";
 
 /// How the other refusals end.
 pub const SLOTS_BUSY: &str = " slots are busy";
@@ -16,7 +17,7 @@ pub const DISK_IS_FULL: &str = "the worker has no room for the inputs";
 
 /// Whether this is the `DETAIL` of a job that its worker has not started.
 pub fn is_refusal(detail: &str) -> bool {
-    [DRAINING, MOVING, GIVEN_UP, NO_ROOM].contains(&detail)
+    [DRAINING, MOVING, NO_GUESTS, GIVEN_UP, NO_ROOM].contains(&detail)
         || detail.ends_with(SLOTS_BUSY)
         || detail.ends_with(UNACKNOWLEDGED)
 }

@@ -33,7 +33,7 @@ impl<'a> Room<'a> {
     /// The free memory and named amounts, if the worker tells what it has.
     pub fn stock(&self) -> Option<Stock> {
         let stock = self.stock?;
-        Some(Stock { memory: self.memory, named: stock.named.reduced_to(&self.named), checkpoints: stock.checkpoints })
+        Some(Stock { memory: self.memory, named: stock.named.reduced_to(&self.named), ..stock.clone() })
     }
 
     /// For each name that is needed, its place in the stock and how many the job takes. `None`: the worker lacks it.

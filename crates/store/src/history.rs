@@ -15,6 +15,7 @@ use crossbeam_channel::{Receiver, unbounded};
 use mutirao_os::create_dir;
 use mutirao_queue::history::{RINGS, Record, Records, What};
 use mutirao_state_machine::JobNumber;
+use mutirao_wire::guests::GuestView;
 use mutirao_wire::incident::IncidentKind;
 use mutirao_wire::{EventKind, JobStatus, LoanId, ServerId, ServiceName};
 
@@ -24,6 +25,9 @@ use super::{Dir, Seal};
 
 /// The name of the directory.
 pub(super) const HISTORY: &str = "history";
+
+/// The state of a line that has a guest as JSON in the place of the loan.
+const GUEST: &str = "GUEST";
 
 /// Number, milliseconds since 1970, state, id and name of the node, text, the loan or service of an event or the owner
 /// of a job, and job.
@@ -156,6 +160,7 @@ impl Log {
                 let method = ServiceName::new(method)?;
                 What::Job { number, status, service, method, attempt, took_ms, owner: loan.map(Box::from) }
             }
+            None if state == GUEST => What::Guest(Box::new(GuestView::parse(&loan?)?)),
             None => match IncidentKind::parse(&state) {
                 Some(kind) => What::Incident { kind, app: ServiceName::new(loan?)? },
                 None => What::Event { kind: EventKind::parse(&state)?, loan: loan.and_then(LoanId::new) },
@@ -168,7 +173,9 @@ impl Log {
 
     fn queue(&mut self, records: &[(Record, Option<Arc<str>>)], epoch: i64) {
         for (Record { seq, at, node, what, text }, name) in records {
+            let guest = if let What::Guest(guest) = what { Some(guest.to_text()) } else { None };
             let (state, loan, job) = match what {
+                What::Guest(_) => (GUEST, guest.as_deref(), None),
                 What::Job { number, status, service, method, attempt, took_ms, owner } => (
                     status.as_str(),
                     owner.as_deref(),

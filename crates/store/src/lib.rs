@@ -48,6 +48,7 @@ pub mod jobs;
 mod log;
 mod mark;
 pub mod passes;
+pub mod pause;
 pub mod peers;
 mod place;
 mod reserve;

@@ -127,7 +127,7 @@ fn worker_part(name: &str) -> String {
 }
 
 /// Hashes the machine id, because machine-id(5) says not to expose it.
-fn machine_hash(machine: &str) -> String {
+pub(super) fn machine_hash(machine: &str) -> String {
     hash(&format!("mutirao state {machine}"))
 }
 

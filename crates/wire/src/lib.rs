@@ -77,4 +77,4 @@ pub use workers::control::*;
 pub use workers::farm::*;
 pub use workers::loan::*;
 pub use workers::service::*;
-pub use workers::{apps, favours, inner_call, slots};
+pub use workers::{apps, favours, guests, inner_call, slots};

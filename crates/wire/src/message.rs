@@ -376,6 +376,12 @@ cloned_once! {
         /// `LOANS` / `OK` with `TOTALS`: a page of the account of favours. Nobody answers.
         #[doc(hidden)]
         TotalsAnswer(Box<crate::favours::TotalsAnswer>),
+        /// `LOANS` with `GUESTS`: who are the neighbours, and what do they run here? A master answers with a page.
+        #[doc(hidden)]
+        Guests(Box<crate::guests::GuestsQuery>),
+        /// `LOANS` / `OK` with `GUESTS`: the neighbours, and a page of their jobs. Nobody answers.
+        #[doc(hidden)]
+        GuestsAnswer(Box<crate::guests::GuestsAnswer>),
 
         /// `SLOTS`: a message between two masters about lent slots. Nobody answers.
         #[doc(hidden)]
@@ -611,9 +617,11 @@ tasks! {
     "LOANS" Quoted {
         ask LoanAction(action) needs Node;
         ask Totals(query if "TOTALS") needs Read;
+        ask Guests(query if "GUESTS") needs Read;
         ask Loans { after: "AFTER" } needs Read;
         tell LoanDone(done) if "ACTION";
         tell TotalsAnswer(answer) if "TOTALS";
+        tell GuestsAnswer(answer) if "GUESTS";
         tell LoansAnswer(answer);
     }
     "SLOTS" Quoted {

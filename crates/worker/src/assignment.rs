@@ -107,7 +107,7 @@ pub(super) struct Moving {
     target: Address,
     loan: Option<Loan>,
     /// When the jobs that still run are stopped.
-    until: Time,
+    pub(super) until: Time,
 }
 
 impl Assignment {
@@ -224,6 +224,7 @@ impl Worker {
         if let Some(moving) = &self.assignment.moving {
             why.push_str(&format!("; about to go to {}", moving.target));
         }
+        why.extend(self.withheld.as_ref().map(|it| format!("; not lent: {}", it.reason)));
         why
     }
 
@@ -507,7 +508,7 @@ impl Worker {
     }
 
     /// Takes no new jobs, finishes the running ones, and then moves.
-    fn begin_move(&mut self, target: Address, loan: Option<Loan>, until: Time, why: &str, now: Time) {
+    pub(super) fn begin_move(&mut self, target: Address, loan: Option<Loan>, until: Time, why: &str, now: Time) {
         let running = self.jobs.running();
         let rest = if running > 0 { format!(", once its running jobs ({running}) are done") } else { String::new() };
         self.out.log(LogLevel::Info, format!("goes to {target}{rest}: {why}"));
@@ -525,6 +526,7 @@ impl Worker {
         if self.draining.is_some() {
             return false;
         }
+        self.leave_borrower(now);
         if let Some(moving) = &self.assignment.moving {
             if self.jobs.is_idle() || moving.until <= now {
                 self.go(now);

@@ -166,6 +166,11 @@ impl Bookings {
         }
     }
 
+    /// Whether a run was told to stop, and its end is still to be reported.
+    pub(super) fn is_stopping(&self, run: RunId) -> bool {
+        matches!(self.runs.get(&run), Some(Booking::Stopped(_)))
+    }
+
     /// The executor has reported the end of a run.
     #[inline]
     pub(super) fn end(&mut self, run: RunId) {

@@ -25,6 +25,7 @@ use mutirao_wire::{
 };
 
 use super::bookings::Bookings;
+use super::terms::Guest;
 
 /// Maximum number of calls that run at a time. Calls use no slot; each is a thread or a process of the executor.
 pub(super) const MAX_CALLS: usize = 256;
@@ -97,6 +98,8 @@ pub(super) struct Jobs {
     held: SortedMap<Attempt, Held>,
     /// The running attempts by run.
     runs: SortedMap<RunId, Attempt>,
+    /// The runs that are guests. One that was stopped stays until it has ended.
+    pub(super) guests: SortedMap<RunId, Guest>,
     calls: SortedMap<RunId, Call>,
     task: Option<Held>,
     pub(super) bookings: Bookings,
@@ -118,6 +121,7 @@ impl Jobs {
             slots,
             held: SortedMap::new(),
             runs: SortedMap::new(),
+            guests: SortedMap::new(),
             calls: SortedMap::new(),
             task: None,
             bookings: Bookings::default(),
@@ -210,6 +214,7 @@ impl Jobs {
     /// Handles the end of a run.
     pub(super) fn finished(&mut self, run: RunId, outcome: Outcome) -> Ended {
         self.bookings.end(run);
+        self.guests.remove(&run);
         if let Some(attempt) = self.runs.remove(&run) {
             let status = Box::new(self.status(Some(attempt.clone()), outcome));
             self.held.insert(attempt, Held::Done(status.clone()));
@@ -265,7 +270,27 @@ impl Jobs {
         let Held::Running(run) = self.forget(attempt)? else { return None };
         self.runs.remove(&run);
         self.bookings.stop(run);
+        if !self.bookings.is_stopping(run) {
+            self.guests.remove(&run);
+        }
         Some(run)
+    }
+
+    /// Notes that an attempt is a guest, if it runs.
+    pub(super) fn note_guest(&mut self, attempt: &Attempt, guest: Guest) {
+        if let Some(Held::Running(run)) = self.held.get(attempt) {
+            self.guests.insert(*run, guest);
+        }
+    }
+
+    /// Ends a running attempt with a refusal, which is kept like any result. The caller stops the run.
+    pub(super) fn hand_back(&mut self, run: RunId, why: &str) -> Option<Box<WorkerStatus>> {
+        let attempt = self.runs.get(&run)?.clone();
+        self.drop_attempt(&attempt)?;
+        let status = self.refusal(Some(attempt.clone()), why);
+        self.listed += attempt.job_id.as_str().len() + LISTED;
+        self.held.insert(attempt, Held::Done(status.clone()));
+        Some(status)
     }
 
     /// Forgets everything but calls, because another master has taken this worker. Returns the runs to stop.
@@ -492,7 +517,8 @@ mod tests {
         let mut jobs = jobs(4);
         jobs.bookings.stock.get_or_insert_default().named.add("gpu=2").unwrap();
         let take = |jobs: &mut Jobs, job| {
-            let needs = mutirao_wire::needs::JobNeeds { attempt: attempt(job, 1), needs: named("gpu") };
+            let needs =
+                mutirao_wire::needs::JobNeeds { attempt: attempt(job, 1), is_guest: false, needs: named("gpu") };
             jobs.bookings.announced = Some(Box::new(needs));
             jobs.take(order(attempt(job, 1), false), LINK, None)
         };

@@ -32,11 +32,13 @@ mod phases;
 mod search;
 mod session;
 mod small_dialects;
+mod terms;
 #[cfg(test)]
 mod tests;
 
 pub use assignment::AssignmentView;
 pub use phases::Worker;
+pub use terms::Withheld;
 
 type Effect = mutirao_state_machine::Effect<Notice>;
 

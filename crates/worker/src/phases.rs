@@ -157,6 +157,7 @@ pub struct Worker {
     pub(super) listens: Option<Address>,
     /// The worker drains, until this time at most.
     pub(super) draining: Option<Time>,
+    pub(super) withheld: Option<crate::Withheld>,
     /// Whether a drain waits for instances of apps to move.
     lingers: bool,
     /// How much longer than the grace period a drain may wait for that.
@@ -204,6 +205,7 @@ impl Worker {
             place: Place::Nowhere { due: now },
             listens: None,
             draining: None,
+            withheld: None,
             lingers: false,
             overtime: Duration::ZERO,
             awaited: None,

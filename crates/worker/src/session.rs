@@ -19,7 +19,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_state_machine::refusals::{DRAINING, MOVING};
+use mutirao_state_machine::refusals::{DRAINING, MOVING, NO_GUESTS};
 use mutirao_state_machine::worker_timing::refresh_within;
 use mutirao_state_machine::{LinkId, LogLevel, Output, StateMachine};
 use mutirao_wire::needs::Stock;
@@ -358,6 +358,9 @@ impl Worker {
                 services.push(stock);
             } else if let Some(tie) = self.tie() {
                 tie.abridged = true;
+                // No guest may arrive before the master has the rest.
+                let not_lent = self.withheld.as_ref().map(|it| it.reason.clone());
+                services.extend(not_lent.is_some().then(|| Stock { not_lent, ..Stock::default() }.as_offer()));
             }
         }
         let here = self.tied().map(|tie| &tie.address);
@@ -509,12 +512,17 @@ impl Worker {
             let text = format!("{job_id}, attempt {attempt}, came before the welcome and is ignored");
             return self.out.log(LogLevel::Warn, text);
         }
+        let guest = self.as_guest(&order);
         let closed = match (self.draining, &self.assignment.moving) {
             (Some(_), _) => Some(DRAINING),
             (None, Some(_)) => Some(MOVING),
-            (None, None) => None,
+            (None, None) => (guest.is_some() && self.withheld.is_some()).then_some(NO_GUESTS),
         };
-        match self.jobs.take(order, link, closed) {
+        let taken = self.jobs.take(order, link, closed);
+        if let Some(guest) = guest {
+            self.jobs.note_guest(&Attempt { job_id: job_id.clone(), attempt }, guest);
+        }
+        match taken {
             Taken::Start(run) => self.out.notice(Notice::Start(run)),
             Taken::Say(status) => self.send(link, Body::WorkerStatus(status)),
             Taken::Known => self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is already running")),

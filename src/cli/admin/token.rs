@@ -63,7 +63,8 @@ pub(crate) struct TokenArgs {
     #[arg(long, value_name = "COUNT", value_parser = parse_count, allow_negative_numbers = true)]
     slots: Option<u32>,
 
-    /// Allow only this method, such as text.reverse or text.*; can be repeated [default: all]
+    /// Allow only this method, such as text.reverse or text.*; can be repeated. Commands need shell.run, unless the
+    /// role is admin [default: all except commands]
     #[arg(long, value_name = "PATTERN")]
     method: Vec<String>,
 

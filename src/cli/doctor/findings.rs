@@ -6,6 +6,7 @@ use mutirao_client::ask::AskError;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::expiry::{Lifetime, Urgency};
 use mutirao_wire::gossip::Bits;
+use mutirao_wire::guests::NeighbourView;
 use mutirao_wire::{Address, ErrorCode, NodeEntry, ServerId, Status};
 use serde::Serialize;
 
@@ -45,6 +46,25 @@ fn warning(detail: impl Display, solution: &'static str) -> Finding {
 
 fn problem(detail: impl Display, solution: &'static str) -> Finding {
     Finding { level: Level::Problem, ..warning(detail, solution) }
+}
+
+/// Whether a neighbour is connected, and whether it should be confined. It may just be switched off, so its absence is
+/// only a warning.
+pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = Finding> + use<> {
+    let (reconnect, confine) = match view.is_called {
+        true => (
+            "check that it runs and can be reached; if it refuses this master, ask its owner for a new token",
+            "add `,confined=yes` to its --neighbour",
+        ),
+        false => (
+            "its owner can see why with `node doctor`; if it has left for good, this warning ends after 7 days",
+            "give it a token from `node admin token --role neighbour --confined`, and revoke the old one",
+        ),
+    };
+    let state = format!("neighbour {}", view.sentence());
+    let rights = format!("commands of neighbour {} can read and change all that the workers' users can", view.name);
+    let link = if view.is_connected { ok(state) } else { warning(state, reconnect) };
+    [link].into_iter().chain(view.is_unconfined.then(|| warning(rights, confine)))
 }
 
 pub(super) fn unfinished() -> Finding {

@@ -183,6 +183,16 @@ impl Doctor {
         }
     }
 
+    /// Reports the neighbours of the master `named`, or those of its `peer`.
+    fn check_neighbours(&self, named: &Address, peer: Option<&NodeEntry>) {
+        let answer = self.ask_through(named, peer, "loans?guests=true").map(|line| decode(line.as_bytes()));
+        if let Some(Ok(Message { body: Body::GuestsAnswer(answer), .. })) = answer {
+            for finding in answer.neighbours.iter().flat_map(findings::neighbour) {
+                self.report(peer.map_or(named, |peer| &peer.address), "lending", finding);
+            }
+        }
+    }
+
     fn visit(&self, at: &Address) -> Result<Visit, AskError> {
         let mut talk = self.connect_without_token(at);
         let before = wall_clock().as_secs_f64();
@@ -213,6 +223,7 @@ impl Doctor {
             self.spawn(move |doctor| {
                 doctor.check_expiry(&at, peer.as_ref());
                 doctor.check_workers(&at, peer.as_ref());
+                doctor.check_neighbours(&at, peer.as_ref());
             });
         }
         for peer in peers.into_iter().take(sample) {

@@ -22,7 +22,8 @@ use serde_json::value::RawValue;
 
 use crate::cli::admin::token::parse_ttl;
 use crate::cli::batch::{self, jobs};
-use crate::cli::everywhere::Scope;
+use crate::cli::everywhere::{Scope, gather};
+use crate::cli::loan::guests;
 use crate::cli::node_args::{NodeArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::fit;
@@ -131,9 +132,30 @@ fn list(args: &JobsArgs, to: &ToArgs, form: Form, out: &mut dyn Write) -> Result
         check_names(args, to)?;
     }
     match talk.masters().are_several() && !args.scope.local {
-        true => show_all(&talk, &args.query(), form, out),
-        false => show(args, &mut talk, form, out),
+        true => show_all(&talk, &args.query(), form, out)?,
+        false => show(args, &mut talk, form, out)?,
     }
+    if args.scope.as_before { Ok(()) } else { show_guests(args, &mut talk, form, out) }
+}
+
+/// Lists the jobs of neighbours, if there are any. With `--json`, they are one more page, whose `JOBS` are empty.
+fn show_guests(args: &JobsArgs, talk: &mut Connection, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
+    let query = args.query();
+    let all = match talk.masters().are_several() && !args.scope.local {
+        true => {
+            let parts = gather(talk, |talk| Ok(guests::matching(talk, &query)))?.found;
+            parts.into_iter().flat_map(|part| part.answer).collect()
+        }
+        false => guests::matching(talk, &query),
+    };
+    if all.is_empty() {
+        return Ok(());
+    }
+    if !form.json {
+        return Ok(writeln!(out, "\n{}", guests::table(&all, form))?);
+    }
+    let list = Vec::from_iter(all.iter().map(|guest| guest.to_text())).join(",");
+    Ok(writeln!(out, "{}", form.value(&format!(r#"{{"JOBS":[],"MORE":false,"GUESTS":[{list}]}}"#)))?)
 }
 
 /// Fails if the batch or queue that was named does not exist, which an empty list would hide.

@@ -1,6 +1,8 @@
 //! `node loan ls`: shows the lent and borrowed workers of a master. With `--follow` it also reports events about loans
 //! and workers. `--totals` is in `totals`.
 
+pub(super) mod guests;
+pub(super) mod pause;
 pub(super) mod totals;
 
 use std::io::{self, Write};
@@ -13,8 +15,9 @@ use mutirao_cli_support::credentials;
 use mutirao_client::ask::{AskError, Conversation};
 use mutirao_client::connection::Connection;
 use mutirao_client::event_stream::{EventStream, StreamEvent};
-use mutirao_client::question::{Told, question};
+use mutirao_client::question::{Told, farm, question};
 use mutirao_demo::without_counts;
+use mutirao_wire::guests::{NOT_LENT, remark};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
@@ -93,7 +96,9 @@ pub(crate) fn run(args: &LoansArgs) -> u8 {
     if args.follow {
         return follow_all(&to, args.scope, if form.json { Shape::Json } else { Shape::Text });
     }
-    let current = |talk: &mut Connection| pages(talk).map(|(lines, answer)| (lines, listing(&answer, form)));
+    let current = |talk: &mut Connection| {
+        pages(talk).map(|(lines, answer)| (lines, listing(&answer, form) + &remarks(talk, form)))
+    };
     let account = |talk: &mut Connection| match totals::pages(talk)? {
         Some((lines, account)) => Ok((lines, totals::listing(account))),
         None => {
@@ -102,6 +107,15 @@ pub(crate) fn run(args: &LoansArgs) -> u8 {
         }
     };
     args.scope.sections(&to, form, |talk| if args.totals { account(talk) } else { current(talk) }).print()
+}
+
+/// What stands below the loans: the jobs of neighbours, and the workers that are not lent, each with the reason.
+fn remarks(talk: &mut dyn Conversation, form: Form) -> String {
+    let guests = guests::list(talk, false);
+    let workers = farm(talk).map(|(_, workers)| workers).unwrap_or_default();
+    let withheld = workers.iter().filter_map(|it| Some(format!("{} is not lent: {}", it.name, remark(it, NOT_LENT)?)));
+    let table = (!guests.is_empty()).then(|| format!("\n\n{}", guests::table(&guests, form)));
+    withheld.map(|line| format!("\n{}", one_line(&line))).chain(table).collect()
 }
 
 /// Follows each master that answers now, on a thread of its own. Returns the exit code of the first one that ends.

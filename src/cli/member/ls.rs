@@ -1,4 +1,4 @@
-//! `node member ls`: one table of all masters, each followed by its workers.
+//! `node member ls`: one table of all masters, each followed by its workers, and then their neighbours.
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{elect, farm};
 use mutirao_sorted::{Order, SortedMap};
+use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView, remark};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -56,6 +57,7 @@ struct View {
     workers: Vec<WorkerView>,
     loans: Vec<LoanView>,
     group: Option<ElectAnswer>,
+    neighbours: Vec<NeighbourView>,
 }
 
 /// A master or worker. What is not known of it is `None` or empty.
@@ -115,7 +117,7 @@ fn list(to: &ToArgs, scope: Scope, service: Option<&ServiceName>, form: Form) ->
 fn follow(to: &ToArgs, scope: Scope, service: Option<&ServiceName>) -> u8 {
     let line = |member: Member| {
         let status = if matches!(member.status, "IDLE" | "BUSY") { "ALIVE" } else { member.status };
-        ((member.address.or(member.farm).unwrap_or_default(), member.name), status)
+        ((member.farm.or(member.address).unwrap_or_default(), member.name), status)
     };
     let look = || {
         let Gathered { found, .. } = scope.gather(to, |talk| view(talk, service))?;
@@ -133,6 +135,7 @@ fn view(talk: &mut Connection, service: Option<&ServiceName>) -> Result<View, As
         masters: masters::entries(talk, service)?.1,
         loans: loan::pages(talk).map(|(_, answer)| answer.loans).unwrap_or_default(),
         group: elect(talk).ok().map(|(_, group)| group),
+        neighbours: if service.is_none() { loan::guests::neighbours(talk) } else { Vec::new() },
     })
 }
 
@@ -182,6 +185,7 @@ fn merged(parts: &[Part<View>], service: Option<&ServiceName>) -> Vec<Member> {
         all.extend(workers.extract_if(.., |worker| worker.farm == farm));
     }
     all.extend(workers);
+    all.extend(parts.iter().flat_map(|part| part.answer.neighbours.iter().map(|view| neighbour(view, &part.name))));
     all
 }
 
@@ -244,15 +248,32 @@ fn master(entry: &NodeEntry) -> Member {
     }
 }
 
+/// A neighbour of the master with this name.
+fn neighbour(view: &NeighbourView, master: &str) -> Member {
+    Member {
+        name: view.name.clone(),
+        role: "neighbour",
+        farm: Some(master.to_owned()),
+        address: view.address.as_ref().map(ToString::to_string),
+        status: if view.is_connected { "ALIVE" } else { "AWAY" },
+        running: view.is_connected.then_some(view.running.into()),
+        reason: view.reason.clone(),
+        ..Member::default()
+    }
+}
+
 fn worker(view: &WorkerView, loans: &[LoanView]) -> Member {
     let (why, has) = workers::reason_and_stock(view);
     let trouble = Some(why).filter(|_| !matches!(view.status, WorkerState::Idle | WorkerState::Busy));
+    let withheld = remark(view, NOT_LENT).map(|why| format!("not lent: {why}"));
+    let trouble = trouble.or(withheld.as_deref());
     let lent_slots = loans.iter().filter(|loan| loan.is_of_slots() && loan.worker == view.worker);
     Member {
         name: view.name.clone(),
         server_id: view.worker.to_string(),
         role: "worker",
         kind: workers::foreign_kind(view),
+        address: remark(view, AT_HOST).map(str::to_owned),
         status: view.status.as_str(),
         running: Some(view.running.into()),
         slots: Some(view.slots),
@@ -322,7 +343,7 @@ fn listing(group: Option<&ElectAnswer>, all: &[Member], form: Form) -> String {
         (!member.reason.is_empty()).then(|| one_line(&format!("{who}: {}", member.reason)))
     };
     let mut notes: Vec<String> = all.iter().filter_map(reason).collect();
-    if all.iter().all(|member| member.role == "master") {
+    if all.iter().all(|member| member.role != "worker") {
         notes.push("no workers yet: start one with node worker --master HOST:PORT".to_owned());
     }
     let paragraphs = [group.map(group::standing).unwrap_or_default(), table::grid(&MEMBERS, &rows, form.room()), notes];

@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use mutirao_group::GroupStanding;
 use mutirao_runtime::Watcher;
 use mutirao_state_machine::{FarmView, Identity};
-use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry};
+use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry, Status};
 
 use super::options::{LogLevel, Output};
 use super::screen::{Form, Item, Screen};
@@ -51,6 +51,10 @@ pub(crate) struct Console {
     worker: bool,
     /// Whether the registry is shown.
     registry: bool,
+    /// Whether it is shown only when a peer or its status has changed, so that it does not fill a log file.
+    only_changes: bool,
+    /// The peers as they were last shown in that way.
+    shown: Option<Vec<(String, Status)>>,
     sightings: Sightings,
     /// The workers of a master, to be shown with its registry.
     farm: Option<FarmView>,
@@ -83,7 +87,8 @@ impl Console {
             Form::Json | Form::Table { .. } => true,
         };
         let shows_group = form == Form::Json || level >= LogLevel::Debug;
-        Ok(Console { worker, registry, shows_group, ..console })
+        let only_changes = output == Output::Auto && is_logged();
+        Ok(Console { worker, registry, only_changes, shows_group, ..console })
     }
 
     fn over<O, E>(screen: Screen<O, E>, form: Form, waiting: usize) -> io::Result<Console>
@@ -107,6 +112,8 @@ impl Console {
             form,
             worker: false,
             registry: true,
+            only_changes: false,
+            shown: None,
             sightings,
             farm: None,
             shows_group: false,
@@ -153,6 +160,12 @@ impl Watcher for Console {
     fn registry(&mut self, identity: &Identity, load: &LoadAnswer, group: Option<GroupStanding>, nodes: &[NodeEntry]) {
         if !self.registry {
             return;
+        }
+        if self.only_changes {
+            let peers = Some(nodes.iter().map(|node| (node.key.clone(), node.status)).collect());
+            if std::mem::replace(&mut self.shown, peers) == self.shown {
+                return;
+            }
         }
         let unix = view::unix_now();
         self.feed.offer(Item::Registry(Box::new(View {
@@ -228,6 +241,20 @@ fn form(output: Output, out_is_terminal: bool, err_is_terminal: bool, ansi: bool
         Output::Auto if !live => Form::Text,
         Output::Auto | Output::Table => Form::Table { live, shared: live && err_is_terminal },
     }
+}
+
+/// Whether standard output is a file, or the journal of systemd.
+#[cfg(unix)]
+fn is_logged() -> bool {
+    use std::os::unix::fs::MetadataExt;
+
+    let Ok(out) = std::fs::metadata("/dev/stdout") else { return false };
+    out.is_file() || env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", out.dev(), out.ino()))
+}
+
+#[cfg(not(unix))]
+fn is_logged() -> bool {
+    false
 }
 
 /// Whether the terminal supports the escape sequences of the live table.

@@ -9,5 +9,6 @@ pub(super) mod run;
 pub(super) mod run_args;
 pub(super) mod screen;
 pub(super) mod shared_options;
+mod terms;
 pub(super) mod view;
 pub(super) mod worker;

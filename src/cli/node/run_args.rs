@@ -225,7 +225,8 @@ pub(crate) struct RunArgs {
     #[serde(deserialize_with = "path::toml")]
     pub(crate) services: Option<PathBuf>,
 
-    /// Offer shell.run, which runs any command for any client
+    /// Offer shell.run to `node call`, which then runs any command here for any client. Jobs never run on a master:
+    /// they need a worker with --allow-exec
     #[arg(long, value_name = "BOOL", help_heading = "Services")]
     pub(crate) allow_exec: Option<bool>,
 

@@ -17,6 +17,7 @@ use super::option_source::read_file;
 use super::options::{LogLevel, Options, Output, RunArgs, complete, peers};
 use super::run::{self, Failure};
 use super::shared_options::SharedArgs;
+use super::terms::{Hours, When, terms};
 use crate::cli::node_args::DEFAULT_NODE;
 use crate::cli::path;
 
@@ -68,6 +69,15 @@ pub(crate) struct WorkerArgs {
     /// The longest time that a job with --stop-within or --checkpoint gets to stop, whatever it asks for [default: 60]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
     max_stop_within: Option<Span>,
+
+    /// Run jobs of other masters only in these hours of local time, such as 19-07 or 18:30-08:00. At the end they save
+    /// their checkpoints and go home [default: 0-24]
+    #[arg(long, value_name = "FROM-TO", help_heading = "Work")]
+    lend_hours: Option<Hours>,
+
+    /// When jobs of other masters may start [default: always]
+    #[arg(long, value_name = "WHEN", ignore_case = true, help_heading = "Work")]
+    lend_when: Option<When>,
 
     /// Human-readable name; the worker also finds its state by this name [default: the first eight characters of the
     /// id]
@@ -169,7 +179,7 @@ impl WorkerArgs {
         each! {
             master, slots, has, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
             discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work,
-            max_cache_bytes, max_stop_within
+            max_cache_bytes, max_stop_within, lend_hours, lend_when
         }
     }
 
@@ -192,7 +202,7 @@ impl WorkerArgs {
         let worker = WorkerConfig {
             masters: masters.iter().map(|master| master.address.clone()).collect(),
             slots: self.slots.unwrap_or(if team.is_enrolled { 1 } else { defaults.slots }),
-            grace: self.grace.map_or(defaults.grace, |span| span.0),
+            grace: self.grace.or_else(grace_of_unit).map_or(defaults.grace, |span| span.0),
         };
         worker.check().map_err(|error| OptionError(format!("--{error}")))?;
         let searches = worker.masters.is_empty();
@@ -227,6 +237,7 @@ impl WorkerArgs {
             ..RunArgs::default()
         };
         let mut options = Options::resolve(args, Some(worker))?;
+        options.setup.protocols.terms = Some(terms(self.lend_hours, self.lend_when));
         options.setup.protocols.fallback = DEFAULT_NODE.parse().ok().filter(|_| is_unguided);
         options.setup.protocols.max_stop_within = self.max_stop_within.map(|span| span.0);
         options.setup.config.commands_for_anybody = exec_from_anybody;
@@ -237,6 +248,11 @@ impl WorkerArgs {
         }
         Ok(options.knowing(&masters, team))
     }
+}
+
+/// The default of `--grace` that a unit of systemd sets. Unlike `NODE_GRACE`, it yields to the configuration file.
+fn grace_of_unit() -> Option<Span> {
+    std::env::var("MUTIRAO_DEFAULT_GRACE").ok()?.parse().ok()
 }
 
 /// Reads a string or a list of strings from TOML.
@@ -310,7 +326,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 42);
+        assert_eq!(count, 44);
     }
 
     #[test]

@@ -181,8 +181,9 @@ impl Source {
     }
 
     fn worker(&self, key: &str, worker: &Worker) -> Row {
-        let Worker { id, name, home, at, status, running, instances, slots, borrowers } = worker;
-        let helps = at != home || !borrowers.is_empty();
+        let Worker { id, name, home, at, status, running, instances, slots, borrowers, neighbours, not_lent, host } =
+            worker;
+        let helps = worker.is_lent();
         let was = if self.state.masters.get(at).is_some_and(|master| self.is_current(master)) { "" } else { "was " };
         let is_busy = *running > 0 || *instances > 0;
         let (status, colour) = match status.as_str() {
@@ -194,8 +195,11 @@ impl Source {
         let mut text = format!("{load:>12} {:21} {was}{status}", "");
         text.extend((*instances > 0).then(|| format!(", {}", counted(u64::from(*instances), "instance"))));
         text.extend((at != home).then(|| format!(", lent to {}", self.name(at))));
-        let borrowers: Vec<&str> = borrowers.keys().map(|key| self.name(key)).collect();
+        let borrowers: Vec<&str> =
+            borrowers.keys().map(|key| self.name(key)).chain(neighbours.keys().map(String::as_str)).collect();
         text.extend((!borrowers.is_empty()).then(|| format!(", slots lent to {}", borrowers.join(", "))));
+        text.extend(host.as_ref().map(|host| format!(", at {host}")));
+        text.extend(not_lent.as_ref().map(|why| format!(", not lent: {why}")));
         let why = self.target(at, "/tasks/why?worker_uuid", id).into_iter().collect();
         Row { key: (home.clone(), key.to_owned()), name: format!("  {name}"), text, colour, why, ..Row::default() }
     }

@@ -342,3 +342,35 @@ fn the_called_cluster_gets_neither_the_token_nor_other_rights_at_the_caller() {
         assert!(!beta.ok("nodes", "").contains("stranger"));
     }
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_owner_sees_who_runs_what_and_remembers_it_and_a_user_sees_none_of_it() {
+    let mut alpha = Lab::alpha(SECRET);
+    let mut beta = alpha.invite("--method shell.*", SECRET, "");
+    let _worker = alpha.worker();
+    beta.site.token("ana", "--role admin --subject ana");
+    let job = beta.site.ok(&format!("submit --to {} --token-file ana -- sleep 4321", beta.master.address()));
+    let guest = wait_for("a measured guest", || {
+        let last: Value = alpha.ok("job ls", "--json").lines().last()?.parse().ok()?;
+        Some(last["GUESTS"][0].clone()).filter(|guest| guest["PEAK_MEMORY"].as_u64() > Some(0))
+    });
+    assert_eq!([&guest["NEIGHBOUR"], &guest["USER"], &guest["COMMAND"]], ["beta", "ana", "sleep 4321"]);
+    assert!(alpha.ok("doctor", "--timeout 60").contains("--role neighbour --confined"));
+    beta.ok("job cancel", job.split_whitespace().next().unwrap());
+    wait_until("its end", || alpha.ok("history", "beta").contains("sleep 4321"));
+
+    alpha.master.process.signal(rustix::process::Signal::TERM);
+    alpha.master.process.wait();
+    wait_until("beta to miss alpha", || beta.ok("status", "").contains("is not connected"));
+    beta.master.process.kill();
+    alpha.restart();
+    assert!(alpha.ok("member ls", "").contains("beta: it has not called for"));
+    alpha.site.token("bo", "--role user --subject bo");
+    for command in ["job ls", "history"] {
+        assert!(alpha.ok(command, "").contains("sleep 4321"), "{command}");
+        assert!(
+            !alpha.site.ok(&format!("{command} --to {} --token-file bo", alpha.master.address())).contains("sleep")
+        );
+    }
+}

@@ -45,6 +45,7 @@ const TASKS: &[(&str, &str, &str)] = &[
     ("WHY", "", "aclo"),
     ("LOANS", "", "aclo"),
     ("LOANS", r#","TOTALS":true"#, "aclo"),
+    ("LOANS", r#","GUESTS":true"#, "aclo"),
     ("ELECT", "", "aclou"),
     ("AGREE", "", "aclo"),
     ("MEMBERS", "", "aclou"),

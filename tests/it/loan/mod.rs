@@ -4,3 +4,5 @@
 mod favours;
 #[cfg(unix)]
 mod slots;
+#[cfg(unix)]
+mod terms;

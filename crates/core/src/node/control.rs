@@ -75,6 +75,7 @@ impl Operator<'_> {
             ControlAction::Drain => Ok(self.drain(&id, &mark, now)),
             ControlAction::Resume => {
                 self.apply_mark(&id, &mark, false, now);
+                self.slots.iter_mut().for_each(|slots| slots.resume(&id));
                 Ok(if mark.master {
                     "is resumed: it accepts jobs again, and its workers come back"
                 } else {

@@ -88,6 +88,15 @@ impl Node {
         }
     }
 
+    pub(super) fn withhold(&mut self, withheld: Option<mutirao_worker::Withheld>, now: Time) {
+        self.settle(now);
+        let now = self.begin_input(now);
+        if let Some(worker) = self.worker.as_mut().filter(|_| !self.own.stopped) {
+            worker.withhold(withheld, now);
+        }
+        self.settle(now);
+    }
+
     pub(super) fn file_news(&mut self, attempt: &mutirao_wire::Attempt, news: super::FileNews, now: Time) {
         let now = self.begin_input(now);
         self.jobs().file_news(attempt, news, now);

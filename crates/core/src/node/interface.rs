@@ -56,6 +56,8 @@ pub enum CoreInput {
     Process(u64, ProcessNews),
     /// The command of a job has printed this so far.
     Progress(Box<mutirao_wire::Progress>),
+    /// The terms of this machine forbid lending this worker, or with `None` allow it again.
+    Withhold(Option<mutirao_worker::Withheld>),
     /// A service asks for a call. Exactly one answer follows, on [`super::SERVICES_LINK`].
     ServiceCall(Box<super::ServiceCall>),
     /// The files of [`CoreOutput::PushFiles`] are durable on the other master, or the push has failed for this reason.
@@ -240,6 +242,7 @@ impl Core {
                 }
                 self.node.settle(now);
             }
+            CoreInput::Withhold(withheld) => self.node.withhold(withheld, now),
             CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),
             CoreInput::Files(attempt, news) => self.node.file_news(&attempt, news, now),

@@ -123,6 +123,7 @@ impl Lending<'_> {
         // A worker with guest jobs is not one of those that are kept.
         all.retain(|candidate| !slots.is_shared(&candidate.worker));
         for it in all.iter_mut() {
+            it.idle &= self.farm.not_lent(&it.worker).is_none() && slots.why_rests(&it.worker, self.own.now).is_none();
             it.idle &= !gets_slots || !self.farm.lends_slots(&it.worker);
         }
         all

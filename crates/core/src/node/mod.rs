@@ -29,6 +29,7 @@ mod files;
 mod flood;
 mod gossip;
 mod group;
+mod guests;
 mod history;
 mod ignored;
 mod info;

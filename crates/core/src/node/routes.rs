@@ -221,6 +221,11 @@ impl Node {
                 }
                 self.lending().loan_request(reply, body, now);
             }
+            Body::Guests(query) if query.guests => {
+                let answer = self.explainer().guests(&query, now);
+                self.comm.reply(&reply, Body::GuestsAnswer(Box::new(answer)));
+            }
+            Body::Guests(_) => self.serve(reply, Body::Loans { after: None }, now),
             Body::Totals(query) if query.totals => self.accountant().totals(&reply, query.after.as_ref(), now),
             Body::Totals(query) => {
                 let after = query.after.and_then(|id| LoanId::new(id.as_str()));
@@ -254,6 +259,7 @@ impl Node {
             Body::Control(_) | Body::Broadcast(_) => stops().or_else(is_worker),
             Body::Jobs(_) | Body::Records(_) | Body::Batches(_) | Body::Queues(_) | Body::Timeline(_) => is_worker(),
             Body::Workers { .. } | Body::Stats | Body::Failing(_) | Body::History(_) | Body::Totals(_) => is_worker(),
+            Body::Guests(_) => is_worker(),
             Body::Call(_) | Body::Gossip(_) => stops(),
             _ => None,
         }

@@ -103,7 +103,9 @@ impl Jobs<'_> {
                     order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
                     self.queue.placed(Pair::new(lane.number), offer.worker(), || true);
                     self.queue.goes_to_lender(number);
-                    slots.run(lane, order, self.queue.gate(number), now);
+                    let gate = self.queue.gate(number);
+                    let user = self.queue.options_of(number).and_then(|options| options.owner.as_deref());
+                    slots.run(lane, order, user, gate, now);
                 }
                 None => slots.decline(),
             }
@@ -167,6 +169,11 @@ impl Jobs<'_> {
             }
             Notice::Printed(link, output) => return self.printed(link, &output),
             Notice::Progress(progress) => return self.note_progress(progress, true, now),
+            Notice::GuestEnded(guest) => return self.history.add_guest(guest, now),
+            Notice::Caller { id, name, gone } => {
+                self.history.learn_name(&id, &name, |id| self.farm.is_borrowed(id).is_some() || slots.has_loan(id));
+                return self.history.add_caller(id, gone.as_deref(), now);
+            }
             Notice::Named { worker, name } => {
                 let is_here = |id: &ServerId| self.farm.is_borrowed(id).is_some() || slots.has_loan(id);
                 self.history.learn_name(&worker, &name, is_here);
@@ -212,11 +219,13 @@ impl Sharing<'_> {
         let is_retiring = self.availability().is_retiring();
         let Some(slots) = self.slots.as_deref_mut() else { return };
         self.farm.settle_loose();
+        slots.set_withheld(self.farm.none_is_lent());
         slots.review_wants(&|worker, Want { method, needs, .. }| {
-            self.farm.could_take(
-                worker,
-                &Demand { service: &method.service, method: &method.method, needs, is_local: true, filter: None },
-            )
+            worker.is_none_or(|worker| self.farm.not_lent(worker).is_none())
+                && self.farm.could_take(
+                    worker,
+                    &Demand { service: &method.service, method: &method.method, needs, is_local: true, filter: None },
+                )
         });
         let has_room = |method: &Method| self.farm.pick(&method.service, &method.method).is_some();
         let may_offer = !is_retiring && self.farm.kinds_with_room() > 0 && slots.wanted().any(has_room);

@@ -139,7 +139,13 @@ impl Figures<'_> {
     }
 
     pub(super) fn workers(&mut self, reply: &Reply, after: Option<&ServerId>, now: Time) {
-        let (workers, more) = self.farm.view(after, now);
+        let (mut workers, more) = self.farm.view(after, now);
+        for view in &mut workers {
+            if let Some(why) = self.slots.as_ref().and_then(|slots| slots.why_rests(&view.worker, now)) {
+                let at = view.reason.rfind(mutirao_farm::farm::HAS).unwrap_or(view.reason.len());
+                view.reason.insert_str(at, &format!("{}{why}", mutirao_wire::guests::NOT_LENT));
+            }
+        }
         let answer = WorkersAnswer { server_id: self.own.identity.server_id.clone(), workers, more };
         self.comm.reply(reply, Body::WorkersAnswer(Box::new(answer)));
     }

@@ -24,6 +24,16 @@ fn mark() -> (ServiceName, ServiceName) {
 }
 
 impl Worker {
+    /// Why the terms of its machine allow no guests now.
+    pub(super) fn not_lent(&self) -> Option<&str> {
+        self.stock()?.not_lent.as_deref()
+    }
+
+    /// Whether this attempt is a guest, and the worker wants to know that.
+    pub(super) fn wants_mark(&self, attempt: &Attempt) -> bool {
+        self.stock().is_some_and(|stock| stock.terms) && self.running.get(attempt).is_some_and(|it| it.is_guest)
+    }
+
     fn lends_slots(&self) -> bool {
         let (service, method) = mark();
         self.native().is_some() && self.services.iter().any(|it| it.name == service && it.methods.contains(&method))
@@ -35,7 +45,8 @@ impl Farm {
     pub fn spares(&self) -> Vec<Spare<'_>> {
         let (service, method) = mark();
         let workers = self.index.idle(&service, &method).filter_map(|key| self.workers.get(&key));
-        let own = workers.filter(|worker| worker.owner.is_none() && worker.lends_slots());
+        let own =
+            workers.filter(|worker| worker.owner.is_none() && worker.lends_slots() && worker.not_lent().is_none());
         own.map(|it| Spare {
             worker: &it.id,
             name: &it.name,
@@ -49,6 +60,16 @@ impl Farm {
     /// Whether the slots of this worker can be lent. Any other worker can only be lent whole.
     pub fn lends_slots(&self, worker: &ServerId) -> bool {
         self.get(worker).is_some_and(Worker::lends_slots)
+    }
+
+    /// Why the terms of its machine let this worker take no guests now.
+    pub fn not_lent(&self, worker: &ServerId) -> Option<&str> {
+        self.get(worker)?.not_lent()
+    }
+
+    /// The reason of one worker, if the terms of all allow no guests now.
+    pub fn none_is_lent(&self) -> Option<&str> {
+        self.workers.values().try_fold("", |_, worker| worker.not_lent()).filter(|why| !why.is_empty())
     }
 
     /// Whether there may be own workers that can only be lent whole.
@@ -100,12 +121,17 @@ impl Farm {
         let can_take = |it: &&Worker| {
             it.owner.is_none() && it.has_room(now) && it.room().fits(needs) && it.running.get(&order.attempt).is_none()
         };
-        let Some(key) = self.get(worker).filter(can_take).map(|it| it.key) else { return false };
+        let Some(key) = self.get(worker).filter(can_take).filter(|it| it.not_lent().is_none()).map(|it| it.key) else {
+            return false;
+        };
         let order = Arc::new(order);
-        self.assign_later(key, &order, needs, Gate { is_unstored: false, is_alone }, now);
+        // The gate holds the order back until it is marked.
+        self.assign_later(key, &order, needs, Gate { is_unstored: true, is_alone }, now);
         if let Some(running) = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(&order.attempt)) {
             running.is_guest = true;
         }
+        self.stored(worker, &order.attempt, now);
+        self.settle(key);
         true
     }
 

@@ -42,7 +42,10 @@ impl Farm {
         mut said: NativeWorker,
         terms: Option<Terms>,
     ) {
-        let stock = said.take_stock().map(Box::new);
+        let mut stock = said.take_stock().map(Box::new);
+        if let Some(why) = stock.as_mut().and_then(|stock| stock.not_lent.as_mut()) {
+            *why = quote(why, 80);
+        }
         let NativeWorker { name, slots, services, jobs, epoch, loan_id } = said;
         let mut known = self.key_of(&id);
         if let Some(key) = known.filter(|key| self.workers.get(key).is_some_and(|worker| worker.foreign().is_some())) {
@@ -98,6 +101,10 @@ impl Farm {
         let brought = jobs.len();
         let Some(native) = worker.native_mut() else { return };
         native.slots = slots;
+        // A change of the terms alone takes no job away.
+        if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref()) {
+            self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
+        }
         let has_other_stock = native.stock != stock;
         native.stock = stock;
         let before = native.welcome.take();

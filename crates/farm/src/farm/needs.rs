@@ -160,8 +160,9 @@ impl Farm {
     /// Sends an order to a native worker, and before it what the job takes.
     pub(super) fn send_job(&mut self, key: WorkerKey, link: LinkId, order: Arc<JobOrder>) {
         let needs = self.workers.get(&key).map(|worker| worker.needs_of(&order.attempt));
-        if let Some(needs) = needs.filter(Needs::is_large) {
-            let needs = JobNeeds { attempt: order.attempt.clone(), needs };
+        let is_guest = self.workers.get(&key).is_some_and(|worker| worker.wants_mark(&order.attempt));
+        if let Some(needs) = needs.filter(|needs| is_guest || needs.is_large()) {
+            let needs = JobNeeds { attempt: order.attempt.clone(), is_guest, needs };
             self.out.send(link, Message::plain(Body::JobNeeds(Box::new(needs))));
         }
         self.out.send(link, Message::plain(Body::Job(order)));

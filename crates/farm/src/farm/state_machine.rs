@@ -8,6 +8,7 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::links::Reply;
+use mutirao_state_machine::refusals::NO_GUESTS;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Outbox, Outcome, StateMachine};
 use mutirao_wire::time::{Seconds, Time};
@@ -463,6 +464,7 @@ impl Farm {
                     self.note_duration(service, now.since(running.begun));
                 }
             }
+            Outcome::Failed { detail, .. } if detail == NO_GUESTS => {}
             Outcome::Failed { retry, .. } => {
                 worker.failed += u64::from(!running.unwanted);
                 let Some(service) = service.filter(|_| *retry && !running.is_guest && worker.has_one_purpose()) else {

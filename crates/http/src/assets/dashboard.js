@@ -8,6 +8,7 @@ import { drawEvents } from './events.js';
 import { drawFarms } from './farms.js';
 import './favours.js';
 import { count, duration, number } from './format.js';
+import { drawGuests } from './guests.js';
 import './history.js';
 import './jobs.js';
 import { drawArrows } from './loans.js';
@@ -56,7 +57,7 @@ function drawProxies() {
 }
 
 function drawOverview() {
-  for (const part of [drawFarms, drawProxies, drawQueue, drawEvents, drawSelection]) part();
+  for (const part of [drawFarms, drawGuests, drawProxies, drawQueue, drawEvents, drawSelection]) part();
 }
 
 /** Draws what stands above every view, and then the view. */

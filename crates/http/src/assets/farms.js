@@ -4,6 +4,7 @@ import { $, h, render } from './dom.js';
 import { count, duration, number } from './format.js';
 import { drawArrows, withTravel } from './loans.js';
 import { cluster, selects } from './model.js';
+import { prose } from './parts.js';
 
 // Above these numbers, workers are dots until their farm is opened.
 const NAMED_IN_FARM = 12;
@@ -76,7 +77,23 @@ function farm(master) {
     guests.length > 0 && group(memory.guests),
     sharing.length > 0 && h('p.caption', {}, h('b', {}, `Slots of ${count(sharing.length, 'worker')} lent to ${partners(sharing, 'borrowers')}`)),
     helping.length > 0 && h('p.caption', {}, h('b', {}, `Slots of ${count(helping.length, 'worker')} borrowed from ${partners(helping, 'home')}`)),
+    withheld(own),
+    master.neighbours.map(neighbour),
     master.reason && h('p.reason', {}, master.reason));
+}
+
+/** A line for each reason for which workers are not lent. */
+function withheld(workers) {
+  return [...new Set(workers.flatMap(worker => worker.not_lent ?? []))].slice(0, NAMED_IN_FARM).map(reason => {
+    const those = workers.filter(worker => worker.not_lent === reason);
+    return h('p.reason', {}, those.length > 1 ? `${those.length} workers are` : `${those[0].name} is`, ' not lent: ', prose(reason));
+  });
+}
+
+function neighbour({ name, connected, reason, running, borrowed }) {
+  const facts = [running > 0 && `runs ${count(running, 'job')} here`, borrowed > 0 && `runs ${count(borrowed, 'job')} of this farm`, reason];
+  return h('p.reason.neighbour', {}, 'Neighbour ', h('b', {}, h('bdi', {}, name)), ' is ',
+    h('span', { class: !connected && 'failed' }, connected ? 'connected' : 'not connected'), facts.filter(Boolean).map(fact => ` · ${fact}`));
 }
 
 export function partners(workers, side) {
@@ -95,18 +112,21 @@ function condition({ alive, stale, saturated, address, cpu }) {
     cpu !== undefined && h('span.end', {}, `CPU ${cpu}%`));
 }
 
-/** The length of the queue, as a number and as a bar with both thresholds. */
-function queue({ waiting, running, startable = waiting, capacity, release, oldest, stale }) {
+/** The length of the queue as a number. Where thresholds decide about loans, also as a bar with both. */
+function queue(master) {
+  const { waiting, running, startable = waiting, oldest, stale, guestJobs, borrowed_slots: borrowed } = master;
+  const { capacity, release } = master.lends_slots ? {} : master;
   if (waiting === undefined && running === undefined) return undefined;
   const x = jobs => `${Math.min(100, (100 * jobs) / (1.5 * capacity || 1))}%`;
   const mark = jobs => jobs !== undefined && h('line', { x1: x(jobs), x2: x(jobs), y2: '100%' });
   const figure = (jobs, label) => jobs !== undefined && h('span', {}, h('b', {}, number(jobs)), label);
   return h('div', {},
-    h('p.figures', {}, figure(waiting, ' waiting'), figure(running, ' running')),
+    h('p.figures', {}, figure(waiting, ' waiting'), figure(running === undefined ? running : running + guestJobs, ' running')),
     capacity !== undefined && h('svg.gauge', { 'aria-hidden': 'true' },
       h('rect', { width: x(startable ?? 0), height: '100%' }), mark(release), mark(capacity)),
     h('p.thresholds', {},
       h('span', {}, oldest !== undefined && `oldest ${duration((stale ?? cluster.now) - oldest)}`),
+      master.lends_slots && h('span', {}, [guestJobs > 0 && `${number(guestJobs)} for neighbours`, borrowed > 0 && `${count(borrowed, 'slot')} borrowed`].filter(Boolean).join(', ')),
       h('span', {}, release !== undefined && `release <${number(release)}`),
       h('span', {}, capacity !== undefined && `saturate >${number(capacity)}`)));
 }
@@ -123,6 +143,8 @@ function place(worker, master, named) {
     h('b', {}, worker.name),
     h('span', {}, gap ? `→ ${worker.at.name}` : activity(worker)),
     worker.borrowers.length > 0 && h('span', {}, `helps ${partners([worker], 'borrowers')}`),
+    worker.neighbours.length > 0 && h('span', {}, `helps ${worker.neighbours.join(' and ')}`),
+    worker.host && h('span', {}, worker.host),
     guest && h('span', {}, `from ${worker.home.name}`));
 }
 

@@ -5,6 +5,7 @@ import { batchesPanel, queuesPanel } from './batches.js';
 import { h } from './dom.js';
 import { filesPanel } from './files.js';
 import { number } from './format.js';
+import { guestsPanel } from './guests.js';
 import { addAskingView, ago, bytes, facts, gather, hint, masterName, panel, printed, prose, span, state, stateWord, trail } from './parts.js';
 import { batchLink, hasFailed, isOpen, jobButton, jobsPanel, withoutCopies, work } from './records.js';
 import { commandLine, quote } from './shell.js';
@@ -15,8 +16,8 @@ addAskingView('jobs', async (visit, memory) => {
   if (visit.subject) return oneJob(visit.subject, memory);
   const jobs = jobsPanel(visit, hint('No master has a job. Click “Submit jobs”, or run:', 'submit', "sleep.run '{\"ms\":1000}'"));
   if (visit.query.has('service') || visit.query.has('queue')) return jobs;
-  const [batches, queues] = await Promise.all([batchesPanel(visit), queuesPanel()]);
-  return [h('div.beside', { key: 'groups' }, batches, queues), await jobs];
+  const [batches, queues, guests] = await Promise.all([batchesPanel(visit), queuesPanel(), guestsPanel('guest-jobs')]);
+  return [h('div.beside', { key: 'groups' }, batches, queues), guests, await jobs];
 });
 
 /**

@@ -24,7 +24,11 @@ export function load(state, age, lost) {
     // Keys change when the node restarts, so whatever the page remembers refers to `identity`.
     // In a class, however, two teams may report the same id.
     const identity = `${state.viewer ? master.id : key} ${name}`;
-    return [key, { ...master, key, identity, name, stale, status, alive, wasAlive, takesActions, own: [], guests: [] }];
+    const neighbours = Object.values(master.neighbours ?? {});
+    const guestJobs = sum(neighbours, 'running') ?? 0;
+    // A master that listens on all interfaces is reached where this page is.
+    const address = /^(0\.0\.0\.0|\[::\]):/.test(master.address) && key === state.viewer ? location.host : master.address;
+    return [key, { ...master, key, address, neighbours, guestJobs, identity, name, stale, status, alive, wasAlive, takesActions, own: [], guests: [] }];
   }));
   const workers = Object.entries(state.workers ?? {}).flatMap(([key, worker]) => {
     const home = masters.get(worker.home) ?? masters.get(worker.at);
@@ -33,7 +37,7 @@ export function load(state, age, lost) {
     const identity = `${home.identity} ${(state.viewer && worker.id) || key}`;
     // These masters borrow slots of it, while it stays at home.
     const borrowers = Object.keys(worker.borrowers ?? {}).flatMap(borrower => masters.get(borrower) ?? []).sort(byName);
-    return [{ ...worker, key, identity, name, home, at, borrowers, lent: at !== home }];
+    return [{ ...worker, key, identity, name, home, at, borrowers, neighbours: Object.keys(worker.neighbours ?? {}), lent: at !== home }];
   }).sort(byName);
   for (const worker of workers) {
     worker.home.own.push(worker);

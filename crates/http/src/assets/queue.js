@@ -23,6 +23,7 @@ function table(masters) {
   const shares = masters.flatMap(master => Object.entries(master.services ?? {}).map(([name, jobs]) => ({ ...jobs, name, master })));
   const services = [...new Set(shares.sort(byName).map(share => share.name))];
   if (!services.length) {
+    if (sum(masters, 'guestJobs') > 0) return h('p.empty', {}, 'Only jobs of neighbours are running.');
     const idle = sum(masters, 'waiting') === 0 && !sum(masters, 'running');
     return h('p.empty', {}, idle ? 'No job is waiting or running.' : 'No figures by service.');
   }

@@ -4,7 +4,7 @@
 // after a change are placed again, so that a second costs as much as it has brought.
 
 /**
- * @typedef {{ id: string, name: string, colour: string, identity: string }} Master
+ * @typedef {{ id: string, name: string, colour: string, identity: string, neighbours?: unknown[] }} Master
  * @typedef {{ STATE: string, STEM: string, SERVICE: string, METHOD: string, BATCH?: string, SLOTS: number }} Kind
  * @typedef {{ from: number, to: number, now: number }} Period Running bars reach to `now`.
  */
@@ -15,6 +15,8 @@
  * @property {string} job
  * @property {number} attempt
  * @property {Master} master The master that it ran for.
+ * @property {Master} [lender] For a job of a neighbour: the master that reports it.
+ * @property {Record<string, any>} [guest] What that master says about it.
  * @property {Track} track
  * @property {number} start
  * @property {number} end While its end is not known: when it was last seen running.
@@ -217,7 +219,7 @@ export class Bars {
    */
   endUnseen(master, time) {
     for (const bar of this.running) {
-      if (bar.master !== master || bar.end >= time) continue;
+      if ((bar.lender ?? bar.master) !== master || bar.end >= time) continue;
       bar.runs = false;
       bar.track.changed = Math.min(bar.track.changed, bar.end);
       this.running.delete(bar);

@@ -1,7 +1,9 @@
 // Fetches the attempts of one master with TIMELINE: those that run, and those that have ended since the last time.
 
 import { ask } from './api.js';
+import { cluster } from './model.js';
 import { present } from './timeline-bars.js';
+import { GuestFeed } from './timeline-guests.js';
 
 /** @import { Bars, Kind, Master } from './timeline-bars.js' */
 
@@ -37,6 +39,7 @@ export class Feed {
     this.bars = bars;
     this.batch = batch;
     this.signal = signal;
+    this.guests = new GuestFeed(master, bars);
   }
 
   /** Fetches what is new, unless the last round is still under way. It does not throw. */
@@ -47,6 +50,8 @@ export class Feed {
       const { began } = await this.#list(true, undefined);
       const { next, more } = await this.#list(false, this.#next);
       this.#next = next;
+      if (!this.batch) await this.guests.fetchGuests();
+      await this.guests.findLenders(cluster.masters);
       this.isBehind = more;
       this.trouble = '';
       this.bars.endUnseen(this.master, began);

@@ -4,9 +4,11 @@
 import { $, h, render } from './dom.js';
 import { count, duration, number } from './format.js';
 import { byName, cluster as untyped } from './model.js';
+import { bytes, span as timeText } from './parts.js';
 import { Bars, placeAt, present, tally } from './timeline-bars.js';
 import { MARKS, Picture, clockAt } from './timeline-canvas.js';
 import { Feed } from './timeline-feed.js';
+import { neighbours } from './timeline-guests.js';
 import { addView, addressOf, repeat } from './views.js';
 
 /** @import { Bar, Master } from './timeline-bars.js' */
@@ -58,6 +60,7 @@ async function fetchRound(signal) {
     const feed = feeds.get(master.identity) ?? new Feed({ ...master }, bars, batch, signal);
     feeds.set(master.identity, feed);
     feed.master.colour = master.colour;
+    feed.master.neighbours = master.neighbours;
     if (!master.id) return feed.fail('this node cannot ask it');
     if (!master.alive) return feed.fail('it does not answer');
     return master.native ? feed.round() : feed.fail('it runs another program');
@@ -92,7 +95,7 @@ function farms() {
   /** @type {Map<string, Farm>} */
   const all = new Map();
   const others = { identity: '', name: 'Other workers', colour: 'muted' };
-  for (const { identity, name, colour } of [...cluster.masters, others]) {
+  for (const { identity, name, colour } of [...cluster.masters, ...neighbours.values(), others]) {
     all.set(identity, { identity, name, colour, remark: '', tracks: [] });
   }
   for (const track of bars.tracks.values()) {
@@ -102,7 +105,7 @@ function farms() {
     const slots = farm.tracks.reduce((sum, track) => sum + (track.until === Infinity ? Math.max(1, track.slots) : 0), 0);
     const trouble = feeds.get(farm.identity)?.trouble ? ' · does not report its jobs' : '';
     farm.tracks.sort(byName);
-    farm.remark = farm.identity ? count(slots, 'slot') + trouble : 'gone, or of another cluster';
+    farm.remark = farm.identity.startsWith('~') ? 'another cluster' : farm.identity ? count(slots, 'slot') + trouble : 'gone, or of another cluster';
   }
   return [...all.values()].filter(farm => farm.tracks.length);
 }
@@ -170,7 +173,7 @@ function describe() {
     figure(share(borrowed, busy), 'of that borrowed'),
     figure(number(total), `${total === 1 ? 'attempt' : 'attempts'} ${when}${isLoading ? ', still fetching' : ''}`)]);
   render(element('legend'),
-    [...feeds.values()].map(({ master }) => masters.has(master) && h('li', { key: master.identity },
+    [...[...feeds.values()].map(feed => feed.master), ...neighbours.values()].map(master => masters.has(master) && h('li', { key: master.identity },
       h('i', { class: master.colour }), `for ${master.name}`, h('b', {}, share(masters.get(master)?.time ?? 0, busy)))),
     h('li', {}, h('i.borrowed'), 'on a borrowed slot'),
     h('li', {}, h('i.idle'), batch ? 'idle, or other jobs' : 'idle'),
@@ -184,16 +187,19 @@ function describe() {
 }
 
 /** @param {Bar} bar */
-function details({ kind, job, attempt, master, track, start, end, runs }) {
-  const owner = feeds.get(track.home)?.master;
+function details({ kind, job, attempt, master, track, start, end, runs, guest }) {
+  const owner = feeds.get(track.home)?.master ?? neighbours.get(track.home.slice(1));
   const state = kind.STATE === 'running' && !runs ? 'last seen running' : kind.STATE === 'lost' ? 'worker lost' : kind.STATE;
   return [
-    h('p', {}, h('a', { href: addressOf('jobs', job) }, job), ` ${kind.SERVICE}.${kind.METHOD}`),
+    guest ? h('p', {}, h('code', {}, guest.COMMAND))
+      : h('p', {}, h('a', { href: addressOf('jobs', job) }, job), ` ${kind.SERVICE}.${kind.METHOD}`),
     h('p', {}, h('b', { class: MARKS[kind.STATE]?.colour }, state),
       runs ? ` since ${clockAt(start)}` : ` after ${lengthOf(end - start)}, started ${clockAt(start)}`,
       attempt > 1 && `, attempt ${attempt}`),
     h('p', {}, 'for ', h('b.name', { class: master.colour }, master.name), ` on ${track.name}`,
       kind.SLOTS > 1 && `, ${kind.SLOTS} slots`, owner && owner !== master && `, borrowed from ${owner.name}`),
+    guest?.USER && h('p', {}, 'user ', h('bdi', {}, guest.USER)),
+    guest?.CPU_MS !== undefined && h('p', {}, `CPU time ${timeText(guest.CPU_MS)}, memory ${bytes(guest.PEAK_MEMORY)}`),
     kind.BATCH && h('p', {}, 'batch ', h('a', { href: addressOf(batch ? 'batches' : 'timeline', kind.BATCH) }, kind.BATCH)),
   ];
 }
@@ -313,7 +319,7 @@ const KEYS = {
   '+': () => zoom(0.5),
   '=': () => zoom(0.5),
   '-': () => zoom(2),
-  Enter: () => chosen && location.assign(addressOf('jobs', chosen.job)),
+  Enter: () => chosen && !chosen.guest && location.assign(addressOf('jobs', chosen.job)),
   Escape: () => choose(undefined, true),
 };
 

@@ -364,6 +364,12 @@ impl Links {
         self.contacts.iter().any(|((side, _), contact)| *side == Side::Borrower && has_failed(contact))
     }
 
+    /// The neighbours that this master calls, each with the reason if its last link has ended.
+    pub(super) fn neighbours(&self) -> impl Iterator<Item = (&Address, &Grant, Option<&str>)> {
+        let contacts = self.contacts.iter().filter(|((side, _), _)| *side == Side::Lender);
+        contacts.filter_map(|((_, address), it)| Some((address, it.grant.as_ref()?, it.trouble.as_deref())))
+    }
+
     /// The neighbours that cannot be reached, each with the reason.
     pub(super) fn unreached(&self) -> impl Iterator<Item = (&Address, &str)> {
         let neighbours = self.contacts.iter().filter(|((side, _), it)| *side == Side::Borrower && it.grant.is_some());

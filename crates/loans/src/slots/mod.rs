@@ -9,7 +9,7 @@
 //!   records the result <──────────── ENDED, and perhaps the next offer
 //! ```
 //!
-//! The worker never leaves its owner and does not know whose job it runs. So a slot works for one master at a time, a
+//! The worker never leaves its owner, and takes orders only from it. So a slot works for one master at a time, a
 //! worker never exceeds its slots, and the owner decides anew each time a slot becomes free. The job stays in the
 //! queue of the borrower. Whole workers are lent by the crate `loans`.
 //!
@@ -112,6 +112,10 @@ pub enum Notice {
     Printed(LinkId, JobOutput),
     /// An attempt on a borrowed slot has printed this so far.
     Progress(mutirao_wire::Progress),
+    /// A job of a neighbour has ended here.
+    GuestEnded(Box<mutirao_wire::guests::GuestView>),
+    /// A neighbour that calls this master is connected, or is `gone` for this reason.
+    Caller { id: ServerId, name: String, gone: Option<String> },
     /// A worker of another master has this name.
     Named { worker: ServerId, name: String },
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_wire::slots::{Hello, Side, SlotMessage};
-use mutirao_wire::time::Time;
+use mutirao_wire::time::{Time, age_text};
 use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, LoanView, Message, ServerId};
 
 use super::book::Book;
@@ -16,6 +16,9 @@ use super::lender::Lending;
 use super::links::Links;
 use super::shortage::Shortage;
 use super::{Account, Acquaintance, Grant, Neighbour, Notice, Policy};
+
+/// How long a worker is not lent after an operator has had its guests stopped.
+const RESTS_FOR: Duration = Duration::from_secs(600);
 
 /// The slots that a master lends and borrows.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -81,6 +84,7 @@ impl Slots {
     /// Any link has ended, or could not be opened.
     pub fn closed(&mut self, link: LinkId, reason: &str, now: Time) {
         self.is_unsettled |= self.links.has(link);
+        self.note_caller(link, Some(reason));
         let ended = self.links.closed(link, reason, now);
         self.unlink(link, ended, now);
     }
@@ -88,6 +92,7 @@ impl Slots {
     /// A link for slots has brought an error.
     pub fn refused(&mut self, link: LinkId, reason: String, now: Time) {
         self.is_unsettled = true;
+        self.note_caller(link, Some(&reason));
         let ended = self.links.refused(link, reason, now);
         self.unlink(link, ended, now);
     }
@@ -122,6 +127,7 @@ impl Slots {
             Side::Borrower => self.lender_linked(link, partner, now),
             Side::Lender => self.borrower_linked(link, partner, now),
         }
+        self.note_caller(link, None);
     }
 
     /// Handles any later message. One that does not fit its link ends that link.
@@ -194,9 +200,26 @@ impl Slots {
         self.is_unsettled = true;
         if self.is_shared(worker) {
             self.lending.released.insert(worker.clone(), now + self.policy.grace);
-            return Some("is released: its slots are not lent for the grace time, and then its guest jobs are stopped");
+            self.lending.resting.insert(worker.clone(), now + self.policy.grace + RESTS_FOR);
+            return Some(
+                "is released: its guest jobs are stopped after the grace time, and it is lent again 10 minutes later, or \
+                 after `node member resume`",
+            );
         }
         self.spare_worker(worker, now).then_some("is released: it finishes its jobs, and gets no more of them for now")
+    }
+
+    /// Why an own worker is not lent, if an operator has released it a short while ago.
+    pub fn why_rests(&self, worker: &ServerId, now: Time) -> Option<String> {
+        let rest = age_text(self.lending.resting.get(worker)?.since(now));
+        Some(format!("an operator has ended its loans, {rest} to go"))
+    }
+
+    /// Undoes [`Slots::release`] for an own worker.
+    pub fn resume(&mut self, worker: &ServerId) {
+        self.lending.released.remove(worker);
+        self.lending.may_lend |= self.lending.resting.remove(worker).is_some();
+        self.is_unsettled = true;
     }
 
     /// Whether slots of this worker are lent or borrowed, or were within the last second.

@@ -4,6 +4,7 @@
 //! when it is read. `page` searches this history, and `search` merges the pages of all masters. The event loop fetches
 //! new records for the disk, and restores them at the start.
 
+mod neighbours;
 mod page;
 pub mod search;
 #[cfg(test)]
@@ -20,7 +21,7 @@ use mutirao_wire::{EventKind, HistoryKind, JobStatus, LoanId, ServerId, ServiceN
 
 /// The ring buffers of a history, with their capacities. They are separate so that frequent records do not displace
 /// rare ones.
-pub const RINGS: [(&str, usize); 3] = [("jobs", 10_000), ("events", 10_000), ("attempts", 1000)];
+pub const RINGS: [(&str, usize); 4] = [("jobs", 10_000), ("events", 10_000), ("attempts", 1000), ("guests", 10_000)];
 
 /// Each start skips more numbers than a crash can have left unstored.
 const SEQ_GAP: u64 = 1_000_000_000;
@@ -61,6 +62,8 @@ pub enum What {
         kind: IncidentKind,
         app: ServiceName,
     },
+    /// A job of a neighbour has ended here.
+    Guest(Box<mutirao_wire::guests::GuestView>),
 }
 
 /// The records of each ring, oldest first, each with the name of its node.
@@ -148,6 +151,7 @@ impl History {
             What::Event { kind, .. } if kind.is_change() => 1,
             What::Event { .. } => 2,
             What::Incident { .. } => 1,
+            What::Guest(_) => 3,
         };
         let ring = &mut self.rings[index];
         let capacity = RINGS[index].1;

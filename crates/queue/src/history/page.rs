@@ -28,6 +28,7 @@ impl Record {
         match self.what {
             What::Job { status, .. } => (HistoryKind::Job, status.as_str(), true),
             What::Event { kind, .. } => (classify(kind).0, kind.as_str(), classify(kind).1),
+            What::Guest(ref guest) => (HistoryKind::Job, guest.status().as_str(), true),
             What::Incident { kind, .. } => (kind.history_kind(), kind.as_str(), true),
         }
     }
@@ -47,7 +48,7 @@ impl History {
         let mut found = Vec::new();
         let matches = |record: &&Record| record.seq < before && self.matches(record, query, master, job_id);
         if let Some(since) = query.since {
-            for ring in &self.rings[1..] {
+            for ring in &self.rings[1..3] {
                 let first = ring.partition_point(|record| record.seq <= since || record.at < millis(now) - RECENT);
                 found.extend(ring.range(first..).filter(matches).take(limit));
             }
@@ -92,6 +93,9 @@ impl History {
             }
             What::Job { number, .. } => begins(job_id(*number).as_str(), text),
             What::Event { loan, .. } => loan.as_ref().is_some_and(|loan| begins(loan.as_str(), text)),
+            What::Guest(guest) => {
+                guest.attempt.job_id.as_str() == text || guest.neighbour.split([' ', '(', ')']).any(|name| name == text)
+            }
             What::Incident { app, .. } => app.as_str() == text,
         };
         let is_about = |text: &str| is_node(text) || has_id(text);
@@ -101,9 +105,11 @@ impl History {
         };
         query.kind.is_none_or(|wanted| wanted == kind)
             && query.state.is_none_or(|wanted| wanted == state)
-            && query.service.as_ref().is_none_or(
-                |it| matches!(what, What::Job { service, .. } | What::Incident { app: service, .. } if service == it),
-            )
+            && query.service.as_ref().is_none_or(|it| match what {
+                What::Job { service, .. } | What::Incident { app: service, .. } => service == it,
+                What::Guest(guest) => guest.service == *it,
+                What::Event { .. } => false,
+            })
             && query.worker.as_deref().is_none_or(|text| is_worker && is_node(text))
             && query
                 .about
@@ -139,6 +145,10 @@ impl History {
                     (_, None) => text.to_string(),
                 };
                 (named.map(|(id, _)| id.to_owned()), loan.clone(), (None, None), detail)
+            }
+            What::Guest(guest) => {
+                let task = (Some(guest.service.clone()), Some(guest.method.clone()));
+                (Some(guest.attempt.job_id.to_string()), None, task, guest.sentence())
             }
             What::Incident { app, .. } => (Some(app.to_string()), None, (Some(app.clone()), None), text.to_string()),
         };

@@ -119,7 +119,7 @@ fn jobs_and_attempts_displace_only_their_own_kind_and_unused_names_are_dropped()
         history.learn_name(&id(n), "name", |node| *node == id(0));
         history.add_event(EventKind::LoanRefused, Some(id(n)), "", at(0));
     }
-    assert_eq!(history.after(0).map(|ring| ring.len()), [10_000, 1, 1000]);
+    assert_eq!(history.after(0).map(|ring| ring.len()), [10_000, 1, 1000, 0]);
     assert!(history.names.len() < 4000 && history.names.contains_key(&id(0)));
     assert_eq!(find(&history, r#""ABOUT":"beta""#), [1]);
 }

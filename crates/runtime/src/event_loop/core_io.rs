@@ -248,6 +248,9 @@ impl Reactor {
 
     fn start_run(&mut self, run: Run) {
         let id = run.run;
+        if let Some(warden) = self.work.warden.as_ref().filter(|_| self.core.view().has_guests()) {
+            warden.guests_run();
+        }
         self.work.allot(id, self.core.view());
         let Some(run) = self.start_with_files(run) else { return };
         if let Some(outcome) = self.work.run(run, &mut self.core) {

@@ -55,6 +55,7 @@ pub(super) fn startup(
             stock.memory = mutirao_service::usable_memory();
         }
         stock.checkpoints = true;
+        stock.terms = protocols.terms.is_some();
         startup.stock(stock);
         startup.fallback(protocols.fallback.take());
     }

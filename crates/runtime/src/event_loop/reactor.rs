@@ -75,7 +75,9 @@ impl Reactor {
         listener.brake().set(scheduler.post.stopper());
         let observers = Observers::start(&mut settings, protocols.reporting, disk.path(), &mut scheduler)?;
         let sockets = Sockets::new(listener, max_accepted, &mut settings, poller.registry(), &scheduler.post)?;
-        let work = Work::start(settings.services.take(), launcher, &scheduler.post)?;
+        let mut work = Work::start(settings.services.take(), launcher, &scheduler.post)?;
+        work.warden =
+            protocols.terms.map(|terms| terms.enforce(&settings.identity.name, &scheduler.post)).transpose()?;
         disk.start(&mut settings, &scheduler.post)?;
         Ok(Reactor {
             poller,

@@ -1,4 +1,6 @@
-//! Measurements of this machine: its load, and the ports on which its programs listen.
+//! Measurements of this machine: its load, the ports on which its programs listen, and whether it may be lent.
 
+pub(crate) mod activity;
 pub(crate) mod open_ports;
 pub(crate) mod sampler;
+pub mod terms;

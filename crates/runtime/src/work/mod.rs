@@ -28,6 +28,8 @@ pub(crate) struct Work {
     pub(crate) open_calls: OpenCalls,
     pub(crate) run_output: RunOutput,
     pub(crate) processes: Processes,
+    /// `None` if this node follows no terms of its machine.
+    pub(crate) warden: Option<crate::terms::Warden>,
 }
 
 impl Work {
@@ -42,6 +44,7 @@ impl Work {
             open_calls: OpenCalls::default(),
             run_output: RunOutput::default(),
             processes: Processes::new(launcher),
+            warden: None,
         })
     }
 

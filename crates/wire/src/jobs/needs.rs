@@ -110,6 +110,10 @@ declare! {
         pub memory: u64 = "MEMORY",
         /// `NAMED`: what else it has.
         pub named: Amounts<MAX_STOCKED> = "NAMED" as Listed,
+        /// `TERMS`: its owner can set terms, so it wants to be told which jobs are guests.
+        pub terms: bool = "TERMS" as Sparse,
+        /// `NOT_LENT`: why it takes no guests now.
+        pub not_lent: Option<String> = "NOT_LENT",
         /// `CHECKPOINTS`: it obeys `CHECKPOINT` and `STOP_WITHIN_MS`.
         pub checkpoints: bool = "CHECKPOINTS" as Sparse,
     }
@@ -119,6 +123,8 @@ declare! {
     pub struct JobNeeds {
         /// `JOB_ID` and `ATTEMPT`.
         pub attempt: Attempt = "" as Flat,
+        /// `GUEST`: it is a job of another master.
+        pub is_guest: bool = "GUEST" as Sparse,
         /// What it takes.
         pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" as Spread,
     }

@@ -4,6 +4,7 @@ pub mod apps;
 pub(crate) mod control;
 pub(crate) mod farm;
 pub mod favours;
+pub mod guests;
 pub mod inner_call;
 pub(crate) mod loan;
 pub(crate) mod service;

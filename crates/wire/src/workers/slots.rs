@@ -157,6 +157,8 @@ declare! {
             is_alone: bool = "ALONE" as Sparse,
             /// `NEEDS` for which the slot was offered.
             needs: Needs = "NEEDS" as Nested,
+            /// `USER` who has submitted the job. Only a neighbour is told.
+            user: Option<String> = "USER",
             /// The fields of `JOB`.
             order: JobOrder = "" as Flat,
         } = "RUN",
@@ -283,6 +285,8 @@ declare! {
         pub is_command: bool = "COMMAND" as Sparse,
         /// `TIMEOUT_MS`: what is left of its time.
         pub timeout: Duration = "TIMEOUT_MS",
+        /// `SHOWN`: what the owner sees of it, if it is a job of a neighbour.
+        pub shown: Option<crate::guests::GuestView> = "SHOWN",
         /// `ENDED`: its end, if the borrower has not confirmed that.
         pub ended: Option<Ended> = "ENDED",
     }

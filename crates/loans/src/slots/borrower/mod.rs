@@ -49,7 +49,7 @@ struct Borrowed {
     /// The job waits for its files. That time does not count as a favour.
     is_fetching: bool,
     /// Its RUN, while that waits until the number of the attempt is stored, and the link on which the slot was offered.
-    unsent: Option<Box<(LinkId, JobOrder, Gate)>>,
+    unsent: Option<Box<(LinkId, JobOrder, Option<String>, Gate)>>,
 }
 
 /// A master from which this one borrows.
@@ -327,7 +327,7 @@ impl Slots {
 
     /// Uses the next offered slot for an attempt that the queue has started on its worker. If the gate says that the
     /// attempt is unstored, the lender hears of it after [`Slots::stored`].
-    pub fn run(&mut self, lane: Lane, order: JobOrder, gate: Gate, now: Time) {
+    pub fn run(&mut self, lane: Lane, order: JobOrder, user: Option<&str>, gate: Gate, now: Time) {
         let Some(offer) = self.borrowing.offers.front_mut() else { return };
         let id = offer.lender.clone();
         let worker = offer.slots.worker.clone();
@@ -340,7 +340,8 @@ impl Slots {
         }
         let link = self.borrowing.link_of(&id).expect("offers end with their link");
         let attempt = order.attempt.clone();
-        let unsent = Some(Box::new((link, order, gate)));
+        let user = user.filter(|_| self.borrowing.lenders[&id].partner.grant.is_some()).map(str::to_owned);
+        let unsent = Some(Box::new((link, order, user, gate)));
         self.begin(attempt.clone(), Borrowed { lender: id, worker, lane, is_fetching: false, unsent }, &name, now);
         if !gate.is_unstored {
             self.stored(&attempt, now);
@@ -352,7 +353,7 @@ impl Slots {
     /// Sends the RUN of an attempt whose number is stored. Does nothing unless that RUN waits here.
     pub fn stored(&mut self, attempt: &Attempt, now: Time) {
         let Some(borrowed) = self.borrowing.running.get_mut(attempt) else { return };
-        let Some((link, order, gate)) = borrowed.unsent.take().map(|unsent| *unsent) else { return };
+        let Some((link, order, user, gate)) = borrowed.unsent.take().map(|unsent| *unsent) else { return };
         let session = self.borrowing.lenders.get_mut(&borrowed.lender).and_then(|lender| lender.session.as_mut());
         // On another link the lender does not list the attempt, which is then queued again.
         let Some(session) = session.filter(|session| session.link == link) else { return };
@@ -362,7 +363,7 @@ impl Slots {
         let worker = borrowed.worker.clone();
         self.links.send(
             link,
-            SlotMessage::Run { worker, received: session.stored, is_alone: gate.is_alone, needs, order },
+            SlotMessage::Run { worker, received: session.stored, is_alone: gate.is_alone, needs, user, order },
             now,
         );
         // A WANT may have been sent meanwhile, from which this RUN takes one more slot.

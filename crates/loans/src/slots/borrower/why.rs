@@ -56,6 +56,12 @@ impl Slots {
         }
     }
 
+    /// How many jobs run at a lender, and what it refuses.
+    pub(in crate::slots) fn borrowed_from(&self, id: &ServerId) -> (u32, Option<&str>) {
+        let Some(lender) = self.borrowing.lenders.get(id) else { return (0, None) };
+        (lender.running as u32, lender.session.as_ref().and_then(|session| session.refusal.as_deref()))
+    }
+
     /// Whether a lender runs this service, or may: no heartbeat tells what a neighbour offers.
     pub fn may_find(&self, service: &ServiceName) -> bool {
         let has_neighbour = self.borrowing.lenders.values().any(|lender| lender.partner.grant.is_some());

@@ -6,6 +6,7 @@
 mod endings;
 mod offers;
 mod restart;
+mod shown;
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::files::{FileOrder, is_fetching};
+use mutirao_wire::guests::{GuestView, is_measurement};
 use mutirao_wire::slots::{Ended, Ending, MAX_WANTS, Method, RECALLED, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
@@ -44,6 +46,8 @@ struct Guest {
     is_fetching: bool,
     /// The job began before this master restarted, and its worker has not reconnected yet.
     is_awaited: bool,
+    /// What the owner sees, if it is a job of a neighbour. Its duration is that before `begun`.
+    shown: Option<Box<GuestView>>,
 }
 
 /// The jobs for which one borrower has room on one worker.
@@ -116,8 +120,12 @@ pub(super) struct Lending {
     holds: Vec<offers::Hold>,
     /// Set when a slot may have become free or a borrower may want more, so that new offers are considered.
     pub(super) may_lend: bool,
-    /// Workers that an operator has released. They are not lent until this time, when their guests are stopped.
+    /// Workers that an operator has released. Their guests are stopped at this time.
     pub(super) released: SortedMap<ServerId, Time>,
+    /// The same workers are not lent until this time. Otherwise a stopped job would begin anew in the same place.
+    pub(super) resting: SortedMap<ServerId, Time>,
+    /// Why no worker takes guests, if the terms of all their machines say so.
+    withheld: Option<String>,
     /// When the next cool-down ends.
     warms_at: Option<Time>,
     turns: u64,
@@ -146,7 +154,7 @@ impl Lending {
         borrowers
             .chain([self.forget_at, self.warms_at, self.awaited_until])
             .flatten()
-            .chain(self.released.values().copied())
+            .chain(self.released.values().chain(self.resting.values()).copied())
             .min()
     }
 
@@ -237,12 +245,16 @@ impl Slots {
                     self.unreserve(id, worker, *count, needs);
                 }
             }
-            SlotMessage::Run { worker, received, is_alone, needs, order } => {
+            SlotMessage::Run { worker, received, is_alone, needs, user, order } => {
                 borrower.confirm(received);
                 if borrower.results.len() > 2 * MAX_UNCONFIRMED {
                     return false;
                 }
+                let named = user.map(|user| ((order.attempt.clone(), worker.clone()), user));
                 self.start(id, worker, order, needs, is_alone, now);
+                if let Some((key, user)) = named {
+                    self.name_user(id, &key, &user);
+                }
             }
             SlotMessage::Stop { worker, attempt, reason } => {
                 let key = (attempt, worker);
@@ -305,6 +317,7 @@ impl Slots {
             needs: needs.clone(),
             is_fetching: false,
             is_awaited: false,
+            shown: shown::begun(&borrower.partner, (&worker, &name), &order, &method, needs.slots()),
         };
         self.add_guest(key, guest, name, now);
         self.unreserve(id, &worker, 1, &needs);
@@ -383,8 +396,12 @@ impl Slots {
     /// An own worker has said what a job has printed so far. Returns whether that job is a guest.
     pub fn guest_progressed(&mut self, worker: &ServerId, progress: &mutirao_wire::Progress, now: Time) -> bool {
         let Some(guest) = self.lending.guests.get_mut(&(progress.attempt.clone(), worker.clone())) else {
-            return false;
+            return is_measurement(progress);
         };
+        guest.note_usage(&progress.result);
+        if is_measurement(progress) {
+            return true;
+        }
         let waits = is_fetching(progress) == Some(true);
         if std::mem::replace(&mut guest.is_fetching, waits) != waits {
             self.book.count(Side::Lender, &guest.borrower, guest.needs.slots(), !waits, now);
@@ -444,7 +461,10 @@ impl Slots {
     }
 
     fn end_guest(&mut self, key: &GuestKey, ended: Option<Ended>, now: Time) {
-        let Some(guest) = self.lending.guests.remove(key) else { return };
+        let Some(mut guest) = self.lending.guests.remove(key) else { return };
+        if let Some(notice) = guest.farewell(ended.as_ref(), now) {
+            self.links.out.notice(notice);
+        }
         let (attempt, worker) = key;
         let is_ok = ended.as_ref().is_some_and(|ended| ended.ending == Ending::Ok);
         if guest.is_fetching {
@@ -488,6 +508,8 @@ impl Slots {
             self.lending.may_lend = true;
             self.dismiss(Some(&worker), "an operator has released the worker", now);
         }
+        self.lending.may_lend |= self.lending.resting.values().any(|until| *until <= now);
+        self.lending.resting.retain(|_, until| *until > now);
         if self.lending.awaited_until.take_if(|until| *until <= now).is_some() {
             self.stop_awaiting(None, now);
         }

@@ -164,6 +164,11 @@ impl Slots {
         })
     }
 
+    /// Sets why no worker takes guests, for the borrowers. Call it before [`Slots::lend`].
+    pub fn set_withheld(&mut self, why: Option<&str>) {
+        self.lending.withheld = why.map(str::to_owned);
+    }
+
     /// How many guests run on workers that `fits`.
     pub fn guests_on(&self, fits: &dyn Fn(&ServerId) -> bool) -> usize {
         self.lending.guests.keys().filter(|(_, worker)| fits(worker)).count()
@@ -250,7 +255,7 @@ impl Slots {
             _ if now < borrower.cools_until => {
                 Some(format!("pauses after the last loan (cooldown={} s)", Seconds(self.policy.cooldown)))
             }
-            _ => None,
+            _ => self.lending.withheld.as_ref().map(|why| format!("lends no worker now: {why}")),
         }
     }
 
@@ -290,7 +295,7 @@ impl Slots {
     ) -> SortedMap<ServerId, Vec<Offered>> {
         let mut offers: SortedMap<ServerId, Vec<Offered>> = SortedMap::new();
         for (at, spare) in spares.iter().enumerate().filter(|_| !eligible.is_empty()) {
-            if self.is_kept(spare.worker, healthy) || self.lending.released.contains_key(spare.worker) {
+            if self.is_kept(spare.worker, healthy) || self.lending.resting.contains_key(spare.worker) {
                 continue;
             }
             let mut room = spare.room;

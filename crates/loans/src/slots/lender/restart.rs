@@ -26,6 +26,7 @@ impl Slots {
             needs: Needs::default(),
             is_command: false,
             timeout: Duration::ZERO,
+            shown: None,
             ended: None,
         };
         let mut all = Vec::new();
@@ -34,6 +35,7 @@ impl Slots {
             all.push(KeptGuest {
                 needs: guest.needs.clone(),
                 is_command: guest.is_command,
+                shown: guest.view(now),
                 timeout: guest.timeout.saturating_sub(now.since(guest.begun)),
                 ..kept(borrower, attempt, worker, &borrower.shares[worker].worker_name)
             });
@@ -80,6 +82,7 @@ impl Slots {
                     needs: kept.needs,
                     is_fetching: false,
                     is_awaited: true,
+                    shown: kept.shown.map(Box::new),
                 };
                 self.add_guest(key, guest, kept.name, now);
                 self.lending.awaited_until = Some(until);

@@ -443,4 +443,8 @@ fn a_released_worker_is_free_of_guests_after_the_grace() {
     assert_eq!(running(&world, 0, 1), 1);
     world.run(policy().grace);
     assert!(world.masters[0].jobs[1].reason.contains("an operator has released"));
+    world.run(590 * SECOND);
+    assert_eq!(running(&world, 0, 1), 0, "the stopped job does not begin anew");
+    world.run(20 * SECOND);
+    assert_eq!(running(&world, 0, 1), 2);
 }

@@ -398,7 +398,7 @@ impl Master {
             match self.jobs.iter_mut().find(fits) {
                 Some(job) => {
                     let order = job.start(offer.worker());
-                    self.slots.run(job.lane.clone(), order, Gate::default(), now);
+                    self.slots.run(job.lane.clone(), order, None, Gate::default(), now);
                 }
                 None => self.slots.decline(),
             }
@@ -473,6 +473,7 @@ impl Master {
                 self.queue_again(&attempt, detail, false);
             }
             Notice::Lost { attempt, reason, loss } => self.queue_again(&attempt, reason, loss == Loss::Alone),
+            Notice::GuestEnded(_) | Notice::Caller { .. } => {}
             Notice::Taken { .. } | Notice::Printed(..) | Notice::Progress(_) | Notice::Named { .. } => {}
         }
         true

@@ -102,7 +102,12 @@ const OF_LOANS: &[Table] = &[
     ("## The account of favours", 1, &[of::<crate::favours::Favours>()], &[]),
 ];
 
-const OF_SLOTS: &[Table] = &[("## HELLO", 0, &[of::<slots::Hello>()], &[])];
+const OF_SLOTS: &[Table] = &[
+    ("## HELLO", 0, &[of::<slots::Hello>()], &[]),
+    ("## Neighbours and their jobs", 0, &[of::<crate::guests::GuestsAnswer>()], &[]),
+    ("## Neighbours and their jobs", 1, &[of::<crate::guests::NeighbourView>()], &[]),
+    ("## Neighbours and their jobs", 2, &[of::<crate::guests::GuestView>()], &[]),
+];
 
 const OF_BROADCAST: &[Table] = &[
     ("# BROADCAST", 0, &[of::<Broadcast>()], &[]),

@@ -1,0 +1,76 @@
+//! The values of `--lend-hours` and `--lend-when`.
+
+use std::str::FromStr;
+
+use clap::ValueEnum;
+use mutirao_runtime::terms::Terms;
+use mutirao_store::pause::PauseDir;
+use serde::Deserialize;
+
+const MINUTES_PER_DAY: u16 = 24 * 60;
+
+/// From and until which minute of the day a worker is lent.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[serde(try_from = "String")]
+pub(super) struct Hours(u16, u16);
+
+impl FromStr for Hours {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Hours, Self::Err> {
+        let minute = |time: &str| {
+            let (hours, minutes) = time.split_once(':').unwrap_or((time, "0"));
+            let minutes = minutes.parse::<u16>().ok().filter(|minutes| *minutes < 60)?;
+            Some(u16::from(hours.parse::<u8>().ok()?) * 60 + minutes).filter(|sum| *sum <= MINUTES_PER_DAY)
+        };
+        let hours =
+            text.split_once('-').and_then(|(from, to)| Some(Hours(minute(from)? % MINUTES_PER_DAY, minute(to)?)));
+        let expected = "expected two different times of day, such as 19-07 or 18:30-08:00; 0-24 is all day";
+        hours.filter(|Hours(from, to)| from != to).ok_or(expected)
+    }
+}
+
+impl TryFrom<String> for Hours {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Hours, Self::Error> {
+        text.parse()
+    }
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum When {
+    /// Whatever else the machine does
+    Always,
+    /// Not while other programs are busy, or the machine is on battery
+    Idle,
+}
+
+/// The terms of a worker with these options.
+pub(super) fn terms(hours: Option<Hours>, when: Option<When>) -> Terms {
+    let minute_of_day = || {
+        let now = jiff::ZonedDateTime::now();
+        now.hour() as u16 * 60 + now.minute() as u16
+    };
+    Terms {
+        hours: hours.map(|Hours(from, to)| (from, to)),
+        minute_of_day,
+        only_idle: when == Some(When::Idle),
+        pauses: mutirao_os::state_directory().ok().map(|base| PauseDir::under(&base)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hours_are_two_different_times_of_day() {
+        let good = [Hours(1140, 420), Hours(1110, 485), Hours(0, 1440)];
+        assert_eq!(["19-07", "18:30-8:05", "0-24"].map(str::parse), good.map(Ok));
+        for text in ["", "19", "7-7", "24-0", "19-25", "1:60-3", "24:01-3", "1-2-3", "7pm-7am", "9999-1"] {
+            assert!(text.parse::<Hours>().is_err(), "{text}");
+        }
+    }
+}
