@@ -79,6 +79,7 @@ impl Survey {
             Body::Queues(Box::default()),
             Body::Stats,
             Body::Failing(Box::new(FailingQuery { failing: true })),
+            // Only the neighbours are wanted, so the page begins behind all guests.
             Body::Guests(Box::new(GuestsQuery { from: u32::MAX.into(), ..GuestsQuery::RUNNING })),
             Body::Disk(Box::new(DiskQuery { disk: true })),
             Body::Expiry(Box::new(ExpiryQuery { expiry: true, own: Vec::new() })),

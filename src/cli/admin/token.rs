@@ -64,7 +64,7 @@ pub(crate) struct TokenArgs {
     slots: Option<u32>,
 
     /// Allow only this method, such as text.reverse or text.*; can be repeated. Commands need shell.run, unless the
-    /// role is admin [default: all except commands]
+    /// role is admin [default: all, except commands]
     #[arg(long, value_name = "PATTERN")]
     method: Vec<String>,
 

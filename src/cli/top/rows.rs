@@ -158,10 +158,11 @@ impl Source {
         let signed = |sign, count| if count > 0 { format!("{sign}{count}") } else { String::new() };
         let own = master.unlisted.saturating_add((count(true, true) + count(true, false)) as u64);
         let workers = format!("{own}{}{}", signed('-', count(true, false)), signed('+', count(false, true)));
-        let [running, waiting, capacity, release] = [master.running, master.waiting, master.capacity, master.release]
+        let running = master.running.map(|own| own.saturating_add(master.guests()));
+        let [running, waiting, capacity, release] = [running, master.waiting, master.capacity, master.release]
             .map(|number| number.map_or("-".to_owned(), |number| number.to_string()));
         let oldest = master.oldest.map_or("-".to_owned(), |since| age(self.state.now.saturating_sub(since)));
-        let limits = format!("{capacity}/{release}");
+        let limits = if master.lends_slots { "-".to_owned() } else { format!("{capacity}/{release}") };
         let was = if self.lost { "was " } else { "" };
         let mut text = format!("{workers:>7} {running:>4} {waiting:>6} {oldest:>6} {limits:>7} {was}{}", master.status);
         text += &self.staleness(master);

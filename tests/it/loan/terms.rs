@@ -81,11 +81,15 @@ fn a_pause_sends_a_guest_home_with_its_checkpoint_and_outlasts_a_restart() {
 fn a_pause_brings_home_a_worker_that_is_lent_whole() {
     let desk = Desk::new(&["--capacity", "2", "--release", "1", "--hold", "0.1", "--keep", "0", "--cooldown", "0"]);
     let _worker = desk.worker("");
-    let jobs = [(); 4].map(|()| desk.submit());
+    let job = desk.submit();
+    // These saturate alpha.
+    for _ in 0..3 {
+        desk.alpha.submit("shell", json!({"line": "true"}));
+    }
     desk.pause_once_begun();
     desk.wait_explained("the owner has paused");
     assert_eq!(desk.alpha.count("QUEUED"), 4);
-    desk.resume_and_finish(&jobs[0]);
+    desk.resume_and_finish(&job);
 }
 
 #[test]
@@ -106,4 +110,17 @@ fn no_guest_starts_outside_the_hours() {
     wait_why(&desk.alpha, &desk.submit(), "the owner lends only from");
     desk.wait_explained("the owner lends only from");
     assert!(!desk.site.path("began").exists());
+}
+
+#[test]
+fn after_loan_end_a_worker_is_not_lent_until_it_is_resumed() {
+    let desk = Desk::new(&["--grace", "0.1"]);
+    let _worker = desk.worker("");
+    let job = desk.submit();
+    wait_until("the guest to begin", || desk.site.path("began").exists());
+    desk.beta.node.ok("loan end desk");
+    wait_until("the job to be back", || desk.alpha.count("QUEUED") == 1);
+    desk.wait_explained("an operator has ended its loans");
+    desk.beta.node.ok("member resume desk");
+    assert_eq!(desk.alpha.result(&job)["STATUS"], "OK");
 }

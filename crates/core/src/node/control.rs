@@ -56,7 +56,11 @@ impl Operator<'_> {
         };
         let is_drained = if mark.master { self.drains.has_master(&id) } else { self.farm.is_drained(&id) };
         let is_stored = mark.master || self.drains.stored(&id).is_some() || !self.is_strangers_guest(&id);
+        let has_rested =
+            control.action == ControlAction::Resume && self.slots.as_mut().is_some_and(|it| it.resume(&id));
+        let is_stored = is_stored && (is_drained || !has_rested);
         let outcome = match control.action {
+            ControlAction::Resume if has_rested && !is_drained => Ok("is resumed: it may be lent again"),
             ControlAction::Resume | ControlAction::Check if !is_drained => Err(NOT_DRAINED),
             ControlAction::Check => {
                 let check = Check { id, name: mark.name, address };
@@ -75,7 +79,6 @@ impl Operator<'_> {
             ControlAction::Drain => Ok(self.drain(&id, &mark, now)),
             ControlAction::Resume => {
                 self.apply_mark(&id, &mark, false, now);
-                self.slots.iter_mut().for_each(|slots| slots.resume(&id));
                 Ok(if mark.master {
                     "is resumed: it accepts jobs again, and its workers come back"
                 } else {

@@ -3,7 +3,7 @@
 import { $, h, render } from './dom.js';
 import { count, duration, number } from './format.js';
 import { drawArrows, withTravel } from './loans.js';
-import { cluster, selects } from './model.js';
+import { cluster, selects, sum } from './model.js';
 import { prose } from './parts.js';
 
 // Above these numbers, workers are dots until their farm is opened.
@@ -114,19 +114,21 @@ function condition({ alive, stale, saturated, address, cpu }) {
 
 /** The length of the queue as a number. Where thresholds decide about loans, also as a bar with both. */
 function queue(master) {
-  const { waiting, running, startable = waiting, oldest, stale, guestJobs, borrowed_slots: borrowed } = master;
+  const { waiting, running, startable = waiting, oldest, stale, guestJobs } = master;
+  const away = sum(master.neighbours, 'borrowed');
   const { capacity, release } = master.lends_slots ? {} : master;
   if (waiting === undefined && running === undefined) return undefined;
   const x = jobs => `${Math.min(100, (100 * jobs) / (1.5 * capacity || 1))}%`;
   const mark = jobs => jobs !== undefined && h('line', { x1: x(jobs), x2: x(jobs), y2: '100%' });
   const figure = (jobs, label) => jobs !== undefined && h('span', {}, h('b', {}, number(jobs)), label);
   return h('div', {},
-    h('p.figures', {}, figure(waiting, ' waiting'), figure(running === undefined ? running : running + guestJobs, ' running')),
+    h('p.figures', {}, figure(waiting, ' waiting'), figure(running === undefined ? running : running + guestJobs, ' running'),
+      guestJobs > 0 && h('span.muted', {}, `${number(guestJobs)} of them for neighbours`),
+      away > 0 && h('span.muted', {}, `${number(away)} of them at neighbours`)),
     capacity !== undefined && h('svg.gauge', { 'aria-hidden': 'true' },
       h('rect', { width: x(startable ?? 0), height: '100%' }), mark(release), mark(capacity)),
     h('p.thresholds', {},
       h('span', {}, oldest !== undefined && `oldest ${duration((stale ?? cluster.now) - oldest)}`),
-      master.lends_slots && h('span', {}, [guestJobs > 0 && `${number(guestJobs)} for neighbours`, borrowed > 0 && `${count(borrowed, 'slot')} borrowed`].filter(Boolean).join(', ')),
       h('span', {}, release !== undefined && `release <${number(release)}`),
       h('span', {}, capacity !== undefined && `saturate >${number(capacity)}`)));
 }

@@ -16,7 +16,7 @@ import { addView, addressOf, repeat } from './views.js';
 
 /**
  * @typedef {Master & { alive: boolean, native: boolean }} Member
- * @type {{ masters: Member[], workers: { key: string, name: string, slots: number, status?: string, home: Member }[] }}
+ * @type {{ masters: Member[], workers: { key: string, name: string, slots: number, status?: string, host?: string, home: Member }[] }}
  */
 const cluster = untyped;
 
@@ -74,11 +74,11 @@ async function fetchRound(signal) {
   for (const track of bars.tracks.values()) {
     if (track.until === Infinity) track.until = began;
   }
-  for (const { key, name, slots, home, status } of cluster.workers) {
+  for (const { key, name, slots, home, status, host } of cluster.workers) {
     if (status === 'LOST') continue;
     const track = bars.track(key, name);
     // A worker that is draining or on its way to another master tells no slots.
-    Object.assign(track, { name, home: home.identity, until: Infinity, slots: slots || track.slots });
+    Object.assign(track, { name: host ? `${host} ${name}` : name, home: home.identity, until: Infinity, slots: slots || track.slots });
   }
   bars.settle();
   fetched = began;

@@ -215,11 +215,12 @@ impl Slots {
         Some(format!("an operator has ended its loans, {rest} to go"))
     }
 
-    /// Undoes [`Slots::release`] for an own worker.
-    pub fn resume(&mut self, worker: &ServerId) {
+    /// Undoes [`Slots::release`] for an own worker. Returns whether it was released.
+    pub fn resume(&mut self, worker: &ServerId) -> bool {
         self.lending.released.remove(worker);
-        self.lending.may_lend |= self.lending.resting.remove(worker).is_some();
+        self.lending.may_lend = true;
         self.is_unsettled = true;
+        self.lending.resting.remove(worker).is_some()
     }
 
     /// Whether slots of this worker are lent or borrowed, or were within the last second.

@@ -151,7 +151,8 @@ impl Slots {
         }
         for (address, grant, trouble) in self.links.neighbours() {
             if all.iter().all(|(_, it)| !it.is_called || it.address.as_ref() != Some(address)) {
-                let reason = trouble.unwrap_or("it has not answered yet").to_owned();
+                let reason =
+                    trouble.unwrap_or("it has not answered yet").trim_start_matches(&format!("{address}: ")).to_owned();
                 let view = NeighbourView { is_called: true, reason, ..neighbour(grant.name.clone(), address, grant) };
                 all.push((None, view));
             }
