@@ -106,7 +106,7 @@ const OF_SLOTS: &[Table] = &[
     ("## HELLO", 0, &[of::<slots::Hello>()], &[]),
     ("## Neighbours and their jobs", 0, &[of::<crate::guests::GuestsAnswer>()], &[]),
     ("## Neighbours and their jobs", 1, &[of::<crate::guests::NeighbourView>()], &[]),
-    ("## Neighbours and their jobs", 2, &[of::<crate::guests::GuestView>()], &[]),
+    ("## Neighbours and their jobs", 2, &[of::<crate::guests::GuestView>(), of::<crate::Attempt>()], &[]),
 ];
 
 const OF_BROADCAST: &[Table] = &[
