@@ -158,10 +158,11 @@ impl Source {
         let signed = |sign, count| if count > 0 { format!("{sign}{count}") } else { String::new() };
         let own = master.unlisted.saturating_add((count(true, true) + count(true, false)) as u64);
         let workers = format!("{own}{}{}", signed('-', count(true, false)), signed('+', count(false, true)));
-        let [running, waiting, capacity, release] = [master.running, master.waiting, master.capacity, master.release]
+        let running = master.running.map(|own| own.saturating_add(master.guests()));
+        let [running, waiting, capacity, release] = [running, master.waiting, master.capacity, master.release]
             .map(|number| number.map_or("-".to_owned(), |number| number.to_string()));
         let oldest = master.oldest.map_or("-".to_owned(), |since| age(self.state.now.saturating_sub(since)));
-        let limits = format!("{capacity}/{release}");
+        let limits = if master.lends_slots { "-".to_owned() } else { format!("{capacity}/{release}") };
         let was = if self.lost { "was " } else { "" };
         let mut text = format!("{workers:>7} {running:>4} {waiting:>6} {oldest:>6} {limits:>7} {was}{}", master.status);
         text += &self.staleness(master);
@@ -181,8 +182,9 @@ impl Source {
     }
 
     fn worker(&self, key: &str, worker: &Worker) -> Row {
-        let Worker { id, name, home, at, status, running, instances, slots, borrowers } = worker;
-        let helps = at != home || !borrowers.is_empty();
+        let Worker { id, name, home, at, status, running, instances, slots, borrowers, neighbours, not_lent, host } =
+            worker;
+        let helps = worker.is_lent();
         let was = if self.state.masters.get(at).is_some_and(|master| self.is_current(master)) { "" } else { "was " };
         let is_busy = *running > 0 || *instances > 0;
         let (status, colour) = match status.as_str() {
@@ -194,8 +196,11 @@ impl Source {
         let mut text = format!("{load:>12} {:21} {was}{status}", "");
         text.extend((*instances > 0).then(|| format!(", {}", counted(u64::from(*instances), "instance"))));
         text.extend((at != home).then(|| format!(", lent to {}", self.name(at))));
-        let borrowers: Vec<&str> = borrowers.keys().map(|key| self.name(key)).collect();
+        let borrowers: Vec<&str> =
+            borrowers.keys().map(|key| self.name(key)).chain(neighbours.keys().map(String::as_str)).collect();
         text.extend((!borrowers.is_empty()).then(|| format!(", slots lent to {}", borrowers.join(", "))));
+        text.extend(host.as_ref().map(|host| format!(", at {host}")));
+        text.extend(not_lent.as_ref().map(|why| format!(", not lent: {why}")));
         let why = self.target(at, "/tasks/why?worker_uuid", id).into_iter().collect();
         Row { key: (home.clone(), key.to_owned()), name: format!("  {name}"), text, colour, why, ..Row::default() }
     }

@@ -56,7 +56,11 @@ impl Operator<'_> {
         };
         let is_drained = if mark.master { self.drains.has_master(&id) } else { self.farm.is_drained(&id) };
         let is_stored = mark.master || self.drains.stored(&id).is_some() || !self.is_strangers_guest(&id);
+        let has_rested =
+            control.action == ControlAction::Resume && self.slots.as_mut().is_some_and(|it| it.resume(&id));
+        let is_stored = is_stored && (is_drained || !has_rested);
         let outcome = match control.action {
+            ControlAction::Resume if has_rested && !is_drained => Ok("is resumed: it may be lent again"),
             ControlAction::Resume | ControlAction::Check if !is_drained => Err(NOT_DRAINED),
             ControlAction::Check => {
                 let check = Check { id, name: mark.name, address };
