@@ -25,7 +25,7 @@ fn invited(by: &Account, invite: &str, options: &str) -> Account {
 #[test]
 fn a_lab_keeps_its_jobs_through_new_options_crashes_and_down() {
     let ana = lab("alpha");
-    let job = ana.ok("node submit -- echo kept");
+    let job = ana.ok("node submit -- echo kept | cut -d ' ' -f 1");
     let show = format!("node job show --wait {job}");
     assert!(ana.ok(&show).contains("kept"));
 
@@ -132,4 +132,5 @@ fn revoking_a_master_gives_everybody_else_a_new_secret() {
     wait_until("the end of gamma", || gamma.process("up").is_none());
     assert_ne!(read(&gamma, "secret"), read(&alpha, "secret"));
     worker.until("node submit --wait --needs far -- true");
+    assert!(!alpha.ok("node member group").contains("gamma"));
 }

@@ -9,6 +9,8 @@ use mutirao_auth::{Secret, TokenRequest, TokenRole, fingerprint, unauthorized};
 use mutirao_runtime::inside::LabRequest;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{ErrorAnswer, ErrorCode, Iso8601, literal};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -16,6 +18,7 @@ use super::Outcome;
 use super::card::{Addresses, Card};
 use super::home::Home;
 use super::invitation::Offers;
+use super::proof::Proof;
 use super::roster::{Member, Role, Roster, parse_name};
 
 /// In seconds.
@@ -30,13 +33,16 @@ pub(super) const REVOKED: &str = "the lab has revoked this membership; joining a
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Request {
-    pub(super) key: String,
+    pub(super) proof: Proof,
     /// The secret of an invitation.
     pub(super) invitation: String,
     /// The name that a machine would like to have.
     pub(super) name: String,
-    /// The key with which the machine has joined before, so that it keeps its name.
-    pub(super) previous: String,
+    /// Shows as whom the machine has joined before, so that it keeps its name.
+    pub(super) previous: Option<Proof>,
+    /// The private key for `previous`.
+    #[serde(skip)]
+    pub(super) previous_key: Option<String>,
     /// Where a master can be reached.
     pub(super) addresses: Vec<String>,
 }
@@ -76,10 +82,17 @@ pub(super) fn answer(home: &Home, call: &LabRequest) -> Result<Value, ErrorAnswe
 fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcome<Result<Answer, String>> {
     let _editing = home.edit()?;
     let mut roster: Roster = home.load()?;
-    let id = fingerprint(request.key.as_bytes());
+    let certificate = CertificateDer::from_pem_slice(home.read("cert.pem")?.as_bytes())?;
+    let Some(id) = request.proof.member(&certificate) else {
+        return Ok(Err("the proof is not for the current certificate of this master; try again".to_owned()));
+    };
     if !roster.members.contains_key(&id) {
         let mut offers: Offers = home.load()?;
-        match redeem(&mut offers, &mut roster, request, now) {
+        let previous = request.previous.as_ref().and_then(|proof| proof.member(&certificate));
+        if let Some(previous) = previous.and_then(|id| roster.members.get_mut(&id)) {
+            previous.revoked |= previous.role != Role::Master;
+        }
+        match redeem(&mut offers, &roster, request, now) {
             Ok(member) => {
                 log::info!("lab: {} has joined as a {}", member.name, member.role.as_str());
                 roster.members.insert(id.clone(), member);
@@ -117,10 +130,9 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
 }
 
 /// Uses an invitation once.
-fn redeem(offers: &mut Offers, roster: &mut Roster, request: &Request, now: u64) -> Result<Member, String> {
+fn redeem(offers: &mut Offers, roster: &Roster, request: &Request, now: u64) -> Result<Member, String> {
     let refusal = |why: &str| format!("{why}; `node invite` on a master prints a new invitation");
     let offer = match offers.invitations.get_mut(&fingerprint(request.invitation.as_bytes())) {
-        _ if request.key.len() < 32 => return Err("`key` is too short; expected at least 32 bytes".to_owned()),
         None if request.invitation.is_empty() => return Err(refusal("the master does not know this member")),
         None => return Err(refusal("the invitation was revoked, has expired, or comes from another master")),
         Some(offer) if offer.uses == 0 => return Err(refusal("the invitation was already used")),
@@ -130,9 +142,6 @@ fn redeem(offers: &mut Offers, roster: &mut Roster, request: &Request, now: u64)
         Some(offer) => offer,
     };
     offer.uses -= 1;
-    if let Some(previous) = roster.members.get_mut(&fingerprint(request.previous.as_bytes())) {
-        previous.revoked |= previous.role != Role::Master;
-    }
     let name = match offer.role {
         Role::Client | Role::Neighbour => offer.name.clone(),
         Role::Worker | Role::Master => roster.free_name(&parse_name(&request.name)?),
@@ -175,14 +184,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let home = Home(dir.path().to_owned());
         Secret::create(home.path("secret")).unwrap();
+        home.write("cert.pem", "-----BEGIN CERTIFICATE-----\nYWJj\n-----END CERTIFICATE-----\n").unwrap();
         let offer = Offer { role, name: "rui".into(), uses, expires: DAY };
         home.save(&Offers { invitations: [(fingerprint(b"open"), offer)].into_iter().collect() }).unwrap();
         (dir, home)
     }
 
     fn join(home: &Home, key: &str, now: u64) -> Result<Answer, String> {
-        let request =
-            Request { key: key.repeat(32), invitation: "open".into(), name: "pc".into(), ..Request::default() };
+        let request = Request {
+            proof: Proof::new(key, b"abc"),
+            invitation: "open".into(),
+            name: "pc".into(),
+            ..Request::default()
+        };
         admit(home, &request, &[], now).unwrap()
     }
 
@@ -203,7 +217,7 @@ mod tests {
         let later = token(1000 * DAY).unwrap();
         assert!(later.expires() > 1300 * DAY && later.id() == first.id());
         assert!(matches!(later, AnyClaims::Neighbour(claims) if claims.confined && claims.name() == "rui"));
-        let request = Request { key: "a".repeat(32), ..Request::default() };
+        let request = Request { proof: Proof::new("a", b"abc"), ..Request::default() };
         assert!(admit(&home, &request, &[first.id().to_owned()], 0).unwrap().is_err());
         assert_eq!(join(&home, "a", 2000 * DAY).err().unwrap(), REVOKED);
     }

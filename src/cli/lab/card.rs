@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::Outcome;
 use super::admission::{Answer, Request};
 use super::home::Stored;
+use super::proof::{Proof, id_of};
 use super::roster::parse_name;
 
 /// For a connection, and again for its answer.
@@ -40,7 +41,7 @@ pub(super) type Addresses = SortedMap<String, Vec<String>>;
 pub(super) struct Card {
     /// Of the lab's authority.
     pub(super) fingerprint: String,
-    /// Proves the membership. It does not expire.
+    /// The private key of the member. It does not expire.
     pub(super) key: String,
     /// What the masters say about themselves.
     pub(super) masters: Addresses,
@@ -66,7 +67,7 @@ pub(super) enum Unanswered {
 impl Card {
     /// The id of the member.
     pub(super) fn id(&self) -> String {
-        mutirao_auth::fingerprint(self.key.as_bytes())
+        id_of(&self.key)
     }
 
     /// One address for each master other than this member. Those that were reached come first, and the first master
@@ -85,11 +86,10 @@ impl Card {
         let known = addresses.len();
         let told = self.masters.iter().filter(|it| is_wanted(it.0)).flat_map(|it| it.1);
         addresses.extend(told.filter(|address| self.routes.values().all(|route| route != *address)));
-        let body = serde_json::json!(Request { key: self.key.clone(), ..request.clone() }).to_string();
         // A route that is only slow must not be given up, because nodes have connections on it.
-        let (route, answer) = match self.race(&addresses[..known], &body, &is_wanted) {
+        let (route, answer) = match self.race(&addresses[..known], request, &is_wanted) {
             Err(Unanswered::Unreached(_)) if addresses.len() > known => {
-                self.race(&addresses[known..], &body, &is_wanted)
+                self.race(&addresses[known..], request, &is_wanted)
             }
             result => result,
         }?;
@@ -108,7 +108,7 @@ impl Card {
     fn race(
         &self,
         addresses: &[&String],
-        body: &str,
+        request: &Request,
         is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<(String, Answer), Unanswered> {
         let (tell, told) = unbounded();
@@ -117,11 +117,11 @@ impl Card {
         let mut refusal = None;
         while faults.len() < addresses.len() {
             if let Some(address) = waiting.next().map(ToString::to_string) {
-                let fingerprint = self.fingerprint.clone();
-                let body = body.to_owned();
+                let card = self.clone();
+                let request = request.clone();
                 let tell = tell.clone();
                 thread::spawn(move || {
-                    let result = post(&address, &fingerprint, &body).map_err(|error| error.to_string());
+                    let result = post(&address, &card, request).map_err(|error| error.to_string());
                     tell.send((address, result)).is_ok()
                 });
             }
@@ -139,7 +139,7 @@ impl Card {
 }
 
 /// Sends one request. The inner error is a refusal.
-fn post(address: &str, fingerprint: &str, body: &str) -> Outcome<Result<Answer, String>> {
+fn post(address: &str, card: &Card, mut asked: Request) -> Outcome<Result<Answer, String>> {
     let mut connected = Err(io::Error::other("the name has no address"));
     for socket in address.to_socket_addrs().map_err(|_| "the name is unknown here")? {
         connected = connected.or_else(|_| Stream::connect(socket, PATIENCE));
@@ -147,16 +147,20 @@ fn post(address: &str, fingerprint: &str, body: &str) -> Outcome<Result<Answer, 
     let mut stream = connected?;
     stream.socket.set_nodelay(true)?;
     let mut tls =
-        rustls::ClientConnection::new(client_config(Trust::pinned(fingerprint), None), ANY_MASTER.try_into()?)?;
+        rustls::ClientConnection::new(client_config(Trust::pinned(&card.fingerprint), None), ANY_MASTER.try_into()?)?;
     tls.complete_io(&mut stream).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => {
             format!("it has no valid certificate with the lab's fingerprint ({error}), so nothing was sent")
         }
         _ => "it does not answer with TLS, so nothing was sent".to_owned(),
     })?;
+    let certificate = tls.peer_certificates().and_then(<[_]>::first).ok_or("it has shown no certificate")?;
+    asked.proof = Proof::new(&card.key, certificate);
+    asked.previous = asked.previous_key.as_ref().map(|key| Proof::new(key, certificate));
+    let body = serde_json::to_string(&asked)?;
     let mut stream = rustls::StreamOwned::new(tls, stream);
     let fields = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
-    stream.write_all((request("POST", "/lab", address, &fields) + body).as_bytes())?;
+    stream.write_all((request("POST", "/lab", address, &fields) + &body).as_bytes())?;
     let mut reader = BufReader::new(stream);
     let head = Head::read(&mut reader)?.map_err(|_| "the answer is not HTTP")?;
     let mut bytes = Vec::new();

@@ -69,7 +69,7 @@ fn redeem(change: &Change, invitation: &Invitation, previous: Option<&Card>) -> 
     let request = Request {
         invitation: invitation.secret.clone(),
         name: change.machine.shown_name(),
-        previous: previous.map(|card| card.key.clone()).unwrap_or_default(),
+        previous_key: previous.map(|card| card.key.clone()).filter(|key| !key.is_empty()),
         addresses: addresses.map(|address| address.to_string()).collect(),
         ..Request::default()
     };

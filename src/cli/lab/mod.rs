@@ -9,7 +9,7 @@
 //!   stored             lets all other commands find the lab
 //!   home               the directory;  machine: what this machine is, and the command lines of its nodes
 //!   roster             who belongs to the lab;  invitation: the text, and the open ones
-//!   admission          answers POST /lab;  card: asks there;  renewal: stores what it brings
+//!   admission          answers POST /lab;  card: asks there, with a proof;  renewal: stores what it brings
 //!   supervisor         keeps the nodes running;  supervised: their side of that;  autostart: after a reboot
 //! ```
 //!
@@ -24,6 +24,7 @@ pub(super) mod invite;
 pub(super) mod join;
 mod machine;
 mod options;
+mod proof;
 mod renewal;
 mod roster;
 pub(super) mod stored;

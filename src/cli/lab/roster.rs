@@ -1,7 +1,7 @@
 //! Who has joined a lab, and which other labs it has joined. Each master has a copy.
 //!
-//! Copies can be merged in any order, so joining and revoking need no majority. The id of a member is the hash of a key
-//! that the member has chosen. It is also the id of all tokens that the member gets.
+//! Copies can be merged in any order, so joining and revoking need no majority. The id of a member is the hash of its
+//! public key. It is also the id of all tokens that the member gets.
 
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
