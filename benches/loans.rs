@@ -1,7 +1,7 @@
 //! Loans of workers: how soon they help, how much, and what many workers cost. Linux only.
 //!
 //! ```text
-//!   cargo bench --bench loans                      all, about two minutes
+//!   cargo bench --bench loans                      all, about four minutes
 //!   cargo bench --bench loans -- --only help       what has `help` in its name
 //!   cargo bench --bench loans -- --smoke           some seconds: does it work?
 //! ```
@@ -10,6 +10,7 @@
 //! |---|---|---|
 //! | `help` | from `SATURATED` at a master of default settings until the first job was done there by a borrowed worker; from `RELEASED` until the first and the last worker are home | the job itself: 20 ms |
 //! | `gain` | jobs/s that three borrowed workers add to one own | three own workers more, at another master in the same seconds |
+//! | `confinement` | the time of a confined command on a lent slot; an owner's computation while guests fill all slots | the command unconfined; the computation alone |
 //! | `crowd` | what 10,000 native workers cost one master: memory, CPU while nothing happens, a job from SUBMIT to its result, a request for workers | the same master program with one worker, in the same minute |
 //!
 //! Masters and workers are processes on loopback, with their state on disk as it comes. The jobs sleep, since two cores
@@ -60,6 +61,9 @@ fn run(options: &Options, targets: &mut Targets) -> Result<Value, Failure> {
     }
     if options.wants("gain") {
         measured.insert("gain".to_owned(), gain(options, node, targets)?);
+    }
+    if options.wants("confinement") {
+        measured.insert("confinement".to_owned(), support::confinement::measure(options, node, targets)?);
     }
     if options.wants("crowd") {
         // One descriptor for each worker here and at the master, and some beside.

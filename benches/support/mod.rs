@@ -25,6 +25,7 @@ pub(crate) mod batches;
 pub(crate) mod broker;
 pub(crate) mod cluster;
 pub(crate) mod commits;
+pub(crate) mod confinement;
 pub(crate) mod crowd;
 pub(crate) mod everyday;
 pub(crate) mod failover;

@@ -1,6 +1,7 @@
 //! What this machine has for jobs, and how a job is told what it has got of that.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{env, fs};
 
 use mutirao_wire::ServiceName;
@@ -72,6 +73,23 @@ pub fn variables(allotment: Option<&Allotment>) -> Vec<(String, String)> {
         variables.extend((name.as_str() == GPU).then(|| (DEVICES.to_owned(), units.join(","))));
     }
     variables
+}
+
+/// The device files of the GPUs that a run has got, for a command that can open no others. CUDA then counts only these.
+/// Tests name a stand-in for `/dev` in `MUTIRAO_DEVICES`.
+pub(super) fn only_devices(allotment: &Allotment, command: &mut Command) -> Vec<PathBuf> {
+    let gpus = units(allotment).filter(|(name, _)| name.as_str() == GPU).flat_map(|(_, units)| units);
+    let gpus = Vec::from_iter(gpus.filter_map(|unit| unit.parse::<u16>().ok()));
+    if gpus.is_empty() {
+        return Vec::new();
+    }
+    command.env(DEVICES, Vec::from_iter((0..gpus.len()).map(|nth| nth.to_string())).join(","));
+    let dir = PathBuf::from(env::var_os("MUTIRAO_DEVICES").unwrap_or("/dev".into()));
+    let own = gpus.into_iter().map(|gpu| match dir.join(format!("nvidia{gpu}")) {
+        nvidia if nvidia.exists() => nvidia,
+        _ => dir.join(format!("dri/renderD{}", 128 + u32::from(gpu))),
+    });
+    own.chain(["nvidiactl", "nvidia-uvm", "nvidia-uvm-tools", "kfd"].map(|name| dir.join(name))).collect()
 }
 
 /// The fields for the request to a program, each after a comma.

@@ -62,12 +62,14 @@ impl Version {
             let mut copy = to.to_owned();
             copy.extend(path.strip_prefix(&self.0[0].path).map_err(io::Error::other)?);
             if kind.is_dir() {
+                #[cfg(target_os = "linux")]
+                open_without_links(path)?;
                 fs::create_dir(copy)?;
             } else if kind.is_symlink() {
                 #[cfg(unix)]
                 std::os::unix::fs::symlink(fs::read_link(path)?, copy)?;
             } else if kind.is_file() && !(may_link && fs::hard_link(path, &copy).is_ok()) {
-                let mut original = File::open(path)?;
+                let mut original = open_without_links(path)?;
                 let mut copy = File::create_new(copy)?;
                 io::copy(&mut original, &mut copy)?;
                 // Some disks keep neither.
@@ -77,6 +79,25 @@ impl Version {
         }
         Ok(())
     }
+}
+
+/// Opens a path that had no links when it was listed. A confined command could since have put one there, to have the
+/// worker read what the command may not.
+#[cfg(target_os = "linux")]
+fn open_without_links(path: &Path) -> io::Result<File> {
+    use rustix::fs::{Mode, OFlags, open};
+    let file = open(path, OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?;
+    match fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file))) {
+        Ok(real) if real != path => Err(io::Error::other("it was replaced while it was copied")),
+        // Without `/proc`, no command is confined.
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => Ok(file.into()),
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn open_without_links(path: &Path) -> io::Result<File> {
+    File::open(path)
 }
 
 /// The checkpoint of one run.
@@ -237,7 +258,7 @@ impl Checkpoint {
         match &state.end {
             _ if version == state.first && !state.has_reserve => Ok(Version::default()),
             Some(end) if is_whole(end) => Ok(version),
-            _ if state.has_reserve => version_at(self.reserve.clone()),
+            _ if state.has_reserve => version_at(self.reserve.canonicalize()?),
             _ => Err(io::Error::other("the command may have been writing it when it ended")),
         }
     }
@@ -288,4 +309,26 @@ fn handles_term(process: i32) -> Option<bool> {
     let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     let has_handler = u64::from_str_radix(field("SigCgt:")?, 16).ok()? & (1 << (TERM - 1)) != 0;
     (has_handler || !matches!(field("Name:")?, "sh" | "dash" | "bash" | "sleep")).then_some(has_handler)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_that_appears_after_the_look_is_not_followed() {
+        for swapped in ["state", "state/file"] {
+            let place = tempfile::tempdir().unwrap();
+            let [job, owner] = ["job", "owner"].map(|name| place.path().canonicalize().unwrap().join(name));
+            for dir in [&job, &owner] {
+                fs::create_dir_all(dir.join("state")).unwrap();
+                fs::write(dir.join("state/file"), "text").unwrap();
+            }
+            let version = version_at(job.join("state/file")).unwrap();
+            version.copy(&place.path().join("before"), false).unwrap();
+            fs::rename(job.join(swapped), job.join("aside")).unwrap();
+            std::os::unix::fs::symlink(owner.join(swapped), job.join(swapped)).unwrap();
+            assert!(version.copy(&place.path().join("after"), false).is_err(), "{swapped}");
+        }
+    }
 }

@@ -53,7 +53,8 @@ impl Executor {
             return invalid(format!("rescan is {:?}; expected 10 ms to 1 h", config.rescan));
         }
         let mut services = SortedMap::new();
-        let shell: Option<Box<dyn Service>> = if config.allow_exec { Some(Box::new(Shell)) } else { None };
+        let lacks_shell = config.allow_exec && !config.services.iter().any(|it| it.is_shell());
+        let shell: Option<Box<dyn Service>> = if lacks_shell { Some(Box::<Shell>::default()) } else { None };
         let (fallbacks, others): (Vec<_>, Vec<_>) = config.services.into_iter().partition(|it| it.is_fallback());
         for service in fallbacks.into_iter().chain(others).chain(shell) {
             let offer = service.offer();

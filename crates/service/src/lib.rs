@@ -25,6 +25,7 @@ pub mod arenas;
 mod builtin;
 mod cache;
 pub mod checkpoint;
+pub mod confine;
 mod context;
 mod executor;
 mod files;
@@ -97,6 +98,12 @@ pub trait Service: Send + Sync + 'static {
     /// Whether a program or another Rust service of the same name replaces this one. By default, a name can be used
     /// only once.
     fn is_fallback(&self) -> bool {
+        false
+    }
+
+    /// Whether this takes the place of the `shell` that [`ExecutorConfig::allow_exec`] adds.
+    #[doc(hidden)]
+    fn is_shell(&self) -> bool {
         false
     }
 }

@@ -13,10 +13,12 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_state_machine::refusals::is_terminated;
 use mutirao_wire::files::STDIN_FILE;
+use mutirao_wire::slots::GUEST;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::{MAX_JSON_BYTES, ServiceOffer, Stream};
 use serde_json::{Map, Value, json};
 
+use super::confine::{Cell, Confinement, Stay};
 use super::output::Joiner;
 use super::spill::Printed;
 use super::start_error::explain_start_error;
@@ -36,7 +38,7 @@ const PROGRESS_PAUSE_PER_BYTE: Duration = Duration::from_micros(100);
 const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
 
 /// The variables from which numeric libraries take their number of threads.
-const THREAD_VARIABLES: [&str; 9] = [
+pub(super) const THREAD_VARIABLES: [&str; 9] = [
     "OMP_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",
     "MKL_NUM_THREADS",
@@ -61,20 +63,43 @@ const THREAD_VARIABLES: [&str; 9] = [
 ///
 /// Processes that outlive the command are stopped, and named in `PROCESSES_STOPPED` and on standard error. A command
 /// that is stopped fails with what it has printed, without `EXIT` and `SIGNAL`.
-pub(super) struct Shell;
+///
+/// `shell.guest` is the same for the command of a confined neighbour.
+#[derive(Default)]
+pub(super) struct Shell {
+    /// `None`: it confines nothing, and takes no such guests.
+    pub(super) confinement: Option<Confinement>,
+    /// Why this machine cannot confine commands.
+    pub(super) obstacle: Option<String>,
+}
 
 impl Service for Shell {
     fn offer(&self) -> ServiceOffer {
-        super::builtin::offer("shell", &["run"], &[])
+        let takes_guests = self.confinement.as_ref().is_some_and(|it| self.obstacle.is_none() || it.lends_unconfined);
+        if let Some(why) = &self.obstacle {
+            let what = if takes_guests { "run unconfined, because of" } else { "do not run here without" };
+            log::info!(
+                "this worker cannot confine commands: {why}; those of confined neighbours {what} --lend-unconfined"
+            );
+        }
+        super::builtin::offer("shell", if takes_guests { &["run", GUEST] } else { &["run"] }, &[])
     }
 
-    fn call(&self, _: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
+    fn is_shell(&self) -> bool {
+        true
+    }
+
+    fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
         let (mut command, input) = read(params).map_err(Failure::refused)?;
         if let Some(attempt) = context.attempt() {
             set_unless_given(&mut command, "JOB_ID", attempt.job_id.as_str());
             set_unless_given(&mut command, "ATTEMPT", attempt.attempt.to_string());
             command.envs(super::allotment::variables(context.0.allotment.as_deref()));
         }
+        let is_guest = method == GUEST;
+        let terms = self.confinement.as_ref().filter(|it| self.obstacle.is_none() && (is_guest || it.is_for_all));
+        let stay = terms.map(|terms| Stay::new(terms, is_guest, &mut command, context)).transpose();
+        let stay = stay.map_err(|why| Failure::refused(format!("the command cannot run confined: {why}")))?;
         if let Some(files) = context.files() {
             files.named().for_each(|(name, path)| set_unless_given(&mut command, name, path));
             if command.get_current_dir().is_none() {
@@ -86,7 +111,7 @@ impl Service for Shell {
             limit_threads(&mut command, threads);
         }
         set_pwd(&mut command);
-        run(&command, input.as_deref(), context)
+        run(&command, input.as_deref(), stay.as_ref().map(|stay| &stay.cell), context)
     }
 }
 
@@ -194,16 +219,16 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-fn run(command: &Command, input: Option<&str>, context: &Context) -> Result<Value, Failure> {
+fn run(command: &Command, input: Option<&str>, cell: Option<&Cell>, context: &Context) -> Result<Value, Failure> {
     let file = context.files().and_then(|files| files.input.as_ref());
     let file = file.filter(|file| input.is_none() && !names_file(command, file));
     let file = file.map(File::open).transpose();
     let file = file.map_err(|error| Failure::broken(format!("cannot read the input: {error}")))?;
     let mut outputs = Outputs::new(context);
-    let end = execute(command, file, input, &mut outputs);
-    let end = end.map_err(|error| cannot_start(&command.get_program().to_string_lossy(), &error))?;
+    let end = execute(command, file, input, cell, &mut outputs);
+    let end = end.map_err(|error| cannot_start(&command.get_program().to_string_lossy(), &error, cell.is_some()))?;
     outputs.finish(&end.left_behind);
-    let status = end.status.filter(|_| !end.stopped && end.excess.is_none());
+    let status = end.status.filter(|_| !end.stopped && end.excess.is_none() && end.breach.is_none());
     let result = outputs.result(status, &end);
     let lost = outputs.keep_what_is_left_out(&result).filter(|_| context.files().is_some());
     if let Some((used, limit)) = end.excess.zip(context.memory_limit()) {
@@ -211,6 +236,16 @@ fn run(command: &Command, input: Option<&str>, context: &Context) -> Result<Valu
         let limit = bytes_text(limit);
         let detail = format!("killed at {used} of memory, because it has asked for only {limit}; raise --memory");
         return Err(Failure::refused(detail).with(result));
+    }
+    let excess = end.excess.and(cell).map(|cell| format!("it has more than {} of memory", bytes_text(cell.memory)));
+    if let Some(why) = excess.as_ref().or(end.breach.as_ref()) {
+        return Err(Failure::refused(format!("killed, because {why} (--guest-limit of the worker)")).with(result));
+    }
+    // `cat FILE | wc -l` ends with 0 even if it may not read the file.
+    let was_denied = || result["STDERR"].as_str().is_some_and(|text| text.contains("Permission denied"));
+    if cell.is_some_and(|cell| cell.is_guest) && status.is_some_and(|status| status.success()) && was_denied() {
+        let failure = Failure::refused("the command was denied something, so its result may be wrong");
+        return Err(failure.with(outputs.result(None, &end)));
     }
     let failure = match (status, lost) {
         (None, _) => {
@@ -234,7 +269,13 @@ fn run(command: &Command, input: Option<&str>, context: &Context) -> Result<Valu
 }
 
 /// Runs the command to its end. Its standard input is `input`, or else `file`.
-fn execute(command: &Command, file: Option<File>, input: Option<&str>, outputs: &mut Outputs<'_>) -> io::Result<End> {
+fn execute(
+    command: &Command,
+    file: Option<File>,
+    input: Option<&str>,
+    cell: Option<&Cell>,
+    outputs: &mut Outputs<'_>,
+) -> io::Result<End> {
     let (stdin, input) = match input {
         Some(text) => {
             io::pipe().map(|(reader, writer)| (Some(Handle::from(reader)), Some((writer, text.as_bytes()))))?
@@ -243,7 +284,7 @@ fn execute(command: &Command, file: Option<File>, input: Option<&str>, outputs: 
     };
     let (stdout, stdout_writer) = io::pipe()?;
     let (stderr, stderr_writer) = io::pipe()?;
-    let memory = outputs.context.memory_limit();
+    let memory = cell.map(|cell| cell.memory).or(outputs.context.memory_limit());
     let workspace = outputs.context.0.workspace.as_ref();
     let grace = workspace.map_or(STOP_GRACE, |it| it.grace);
     let checkpoint = workspace.and_then(|it| it.checkpoint.clone());
@@ -255,7 +296,11 @@ fn execute(command: &Command, file: Option<File>, input: Option<&str>, outputs: 
         memory,
         ..Rules::with_grace(grace)
     };
-    let (tree, ending) = Tree::spawn(command, [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())], rules)?;
+    let streams = [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())];
+    #[cfg(unix)]
+    let (tree, ending) = Tree::spawn_in(cell, command, streams, rules)?;
+    #[cfg(windows)]
+    let (tree, ending) = Tree::spawn(command, streams, rules)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
     let to_spare = checkpoint.clone().inspect(|checkpoint| checkpoint.started(&tree));
@@ -354,8 +399,12 @@ impl<'a> Outputs<'a> {
     }
 }
 
-fn cannot_start(program: &str, error: &io::Error) -> Failure {
-    let detail = explain_start_error(Path::new(program), error);
+fn cannot_start(program: &str, error: &io::Error, is_confined: bool) -> Failure {
+    let detail = match is_confined {
+        // An explanation would quote a file that the command may not read.
+        true => format!("{program} cannot be started: {error}"),
+        false => explain_start_error(Path::new(program), error),
+    };
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput => {
             Failure::refused(detail)

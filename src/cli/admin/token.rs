@@ -63,6 +63,10 @@ pub(crate) struct TokenArgs {
     #[arg(long, value_name = "COUNT", value_parser = parse_count, allow_negative_numbers = true)]
     slots: Option<u32>,
 
+    /// Confine the commands of a neighbour; without --method, it may then run commands too
+    #[arg(long)]
+    confined: bool,
+
     /// Allow only this method, such as text.reverse or text.*; can be repeated [default: all]
     #[arg(long, value_name = "PATTERN")]
     method: Vec<String>,
@@ -114,6 +118,7 @@ fn issue(args: TokenArgs) -> Outcome {
         }
         Role::User if args.subject.is_none() => return Err("--role user needs --subject NAME".into()),
         Role::Own(_) | Role::User if args.slots.is_some() => return Err("--slots is only for --role neighbour".into()),
+        Role::Own(_) | Role::User if args.confined => return Err("--confined is only for --role neighbour".into()),
         Role::Own(role) => TokenRequest::new(role),
         Role::User => TokenRequest::new(TokenRole::Client),
         Role::Neighbour => literal!(TokenRequest { ttl: NEIGHBOUR_TTL, ..TokenRequest::new(TokenRole::Client) }),
@@ -124,7 +129,7 @@ fn issue(args: TokenArgs) -> Outcome {
     let token = match role {
         Role::Own(_) => secret.issue(&request)?,
         Role::User => secret.issue_to_user(&request, args.prefix)?,
-        Role::Neighbour => secret.issue_to_neighbour(&request, args.slots, false)?,
+        Role::Neighbour => secret.issue_to_neighbour(&request, args.slots, args.confined)?,
     };
     let claims = AnyClaims::inspect(&token)?;
     // The id is what revokes a token that was given away or lost.

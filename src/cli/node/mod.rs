@@ -1,5 +1,6 @@
 //! Runs a master or a worker: its options, its start, and what it writes to the console.
 
+mod confinement;
 pub(super) mod console;
 mod neighbours;
 pub(super) mod option_source;

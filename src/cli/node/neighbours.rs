@@ -14,7 +14,7 @@ use mutirao_wire::{Address, MAX_NAME_BYTES, Token, literal, quote};
 use crate::cli::credentials::{follow_token, read_any_token};
 use crate::cli::path::with_home;
 
-const PARTS: &str = "token-file=FILE, slots=COUNT, method=PATTERN, ca=FILE, cert=FILE or key=FILE";
+const PARTS: &str = "token-file=FILE, slots=COUNT, method=PATTERN, confined=yes, ca=FILE, cert=FILE or key=FILE";
 
 /// An error shows only this much of an unknown part, which may be a token.
 const SHOWN_BYTES: usize = 20;
@@ -25,6 +25,7 @@ struct Parts {
     token_file: Option<PathBuf>,
     slots: Option<u32>,
     methods: Vec<String>,
+    confined: Option<bool>,
     ca: Option<PathBuf>,
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
@@ -56,7 +57,12 @@ pub(super) fn read(
         }
         let parts = Parts::parse(rest).map_err(wrong)?;
         logins.push(parts.login(&address, own).map_err(|error| wrong(error.0))?);
-        let grant = Grant { name: name_of(&address), slots: parts.slots, methods: parts.methods, confined: false };
+        let grant = Grant {
+            name: name_of(&address),
+            slots: parts.slots,
+            methods: parts.methods,
+            confined: parts.confined == Some(true),
+        };
         neighbours.push(Neighbour { address, grant });
     }
     Ok((neighbours, logins))
@@ -88,6 +94,7 @@ impl Parts {
                     let slots = value.parse().map_err(|_| format!("{part}: expected a whole number, 0 or more"))?;
                     parts.slots.replace(slots).is_some()
                 }
+                "confined" if matches!(value, "yes" | "no") => parts.confined.replace(value == "yes").is_some(),
                 "method" => {
                     parts.methods.push(value.to_owned());
                     false
@@ -161,7 +168,9 @@ mod tests {
         let grant =
             Grant { name: "a:1".into(), slots: Some(2), methods: vec!["a.*".into(), "b.c".into()], confined: false };
         assert_eq!(read("a:1,method=a.*,slots=2,token-file=DIR/good,method=b.c").unwrap()[0].grant, grant);
+        assert!(read("a:1,token-file=DIR/good,confined=yes").unwrap()[0].grant.confined);
         for (line, what) in [
+            ("a:1,token-file=DIR/good,confined=1", "confined=yes"),
             ("a,token-file=DIR/good", "has no port"),
             ("a:1", "token-file=FILE is missing"),
             ("a:1,token-file=DIR/absent", "cannot read the file"),

@@ -95,7 +95,7 @@ pub(crate) struct RunArgs {
 
     /// A master of another cluster, with which this one lends and borrows slots; can be repeated. token-file has a
     /// token from there, with the role neighbour. Further parts: slots=COUNT and method=PATTERN limit that cluster
-    /// here; ca=FILE or ca=none, cert=FILE and key=FILE replace the options for TLS
+    /// here; confined=yes confines its commands; ca=FILE or ca=none, cert=FILE and key=FILE replace the options for TLS
     #[arg(long, value_name = "HOST:PORT,token-file=FILE", help_heading = "Loans")]
     #[serde(deserialize_with = "super::shared_options::one_or_more")]
     pub(crate) neighbour: Option<Vec<String>>,

@@ -130,6 +130,12 @@ impl fmt::Debug for Url {
 }
 
 impl SharedArgs {
+    /// The files that no confined command may read.
+    pub(super) fn credentials(&self) -> impl Iterator<Item = &PathBuf> {
+        let of_cluster = [&self.secret_file, &self.seal_key_file, &self.token_file, &self.tls_key];
+        of_cluster.into_iter().chain([&self.redis_password_file, &self.redis_key]).flatten()
+    }
+
     /// Fills options that are not set from a source of lower priority.
     pub(crate) fn or(self, other: SharedArgs) -> SharedArgs {
         macro_rules! each {

@@ -7,6 +7,7 @@ use mutirao_batch::fields::parse_memory;
 use mutirao_builders::worker_defaults;
 use mutirao_cli_support::option_types::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_cli_support::options::{OptionError, check};
+use mutirao_service::confine::Confinement;
 use mutirao_service::{SumRange, check_devices};
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::needs::Stock;
@@ -68,6 +69,29 @@ pub(crate) struct WorkerArgs {
     /// The longest time that a job with --stop-within or --checkpoint gets to stop, whatever it asks for [default: 60]
     #[arg(long, value_name = "SECONDS", help_heading = "Work")]
     max_stop_within: Option<Span>,
+
+    /// Confine all commands of jobs and calls, and not only those of confined neighbours
+    #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
+    confine: Option<bool>,
+
+    /// File or directory that confined commands may read; can be repeated
+    #[arg(long, value_name = "PATH", help_heading = "Confinement", value_parser = path::parser())]
+    #[serde(deserialize_with = "path::toml_list")]
+    share: Option<Vec<PathBuf>>,
+
+    /// Let confined commands use the network, including the ports of this machine
+    #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
+    guest_network: Option<bool>,
+
+    /// What a confined command may use for each slot, as in memory=2G,disk=10G,processes=512. Without memory=, a job
+    /// gets its --memory, or else its slots' share of half the memory [default: disk=10G,processes=512]
+    #[arg(long, value_name = "NAME=AMOUNT", help_heading = "Confinement")]
+    #[serde(deserialize_with = "super::shared_options::one_or_more")]
+    guest_limit: Option<Vec<String>>,
+
+    /// If this machine cannot confine commands, run those of confined neighbours with all rights of this account
+    #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
+    lend_unconfined: Option<bool>,
 
     /// Human-readable name; the worker also finds its state by this name [default: the first eight characters of the
     /// id]
@@ -167,6 +191,7 @@ impl WorkerArgs {
             ($($field:ident),*) => { WorkerArgs { shared: self.shared.or(other.shared), $($field: self.$field.or(other.$field)),* } };
         }
         each! {
+            confine, share, guest_network, guest_limit, lend_unconfined,
             master, slots, has, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
             discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work,
             max_cache_bytes, max_stop_within
@@ -207,6 +232,9 @@ impl WorkerArgs {
         })?;
         let mut shared = self.shared;
         shared.token_file = self.token_file;
+        let slots = worker.slots;
+        let private = shared.credentials().chain(&self.data_dir).cloned().chain(mutirao_os::state_directory());
+        let private = Vec::from_iter(private.chain([std::env::temp_dir()]));
         let args = RunArgs {
             shared,
             port: Some(self.port.unwrap_or(0)),
@@ -232,6 +260,17 @@ impl WorkerArgs {
         options.setup.config.commands_for_anybody = exec_from_anybody;
         options.setup.protocols.stock =
             stock(&self.has.unwrap_or_default()).map_err(|why| OptionError(format!("--has: {why}")))?;
+        let memory = options.setup.protocols.stock.memory;
+        let confinement = Confinement {
+            is_for_all: self.confine == Some(true),
+            shared: self.share.unwrap_or_default(),
+            has_network: self.guest_network == Some(true),
+            lends_unconfined: self.lend_unconfined == Some(true),
+            limits: super::confinement::limits(&self.guest_limit.unwrap_or_default(), memory, slots)?,
+        };
+        if options.setup.services.allow_exec {
+            options.setup.services.services.push(confinement.shell(&private).map_err(OptionError)?);
+        }
         if let Some(Span(work)) = self.work {
             options.setup.services.services.push(Box::new(SumRange(work)));
         }

@@ -1,5 +1,7 @@
 //! `node loan`: lent slots, and the account of favours.
 
+#[cfg(target_os = "linux")]
+mod confinement;
 #[cfg(unix)]
 mod favours;
 #[cfg(unix)]

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use mutirao_wire::Address;
-use mutirao_wire::slots::Method;
+use mutirao_wire::files::WRAPPER;
+use mutirao_wire::slots::{GUEST, Method};
+use mutirao_wire::{Address, ServiceName};
 
 use crate::whole::{Lend, LoanConfig};
 
@@ -63,10 +64,19 @@ impl Grant {
     pub(super) fn may_run(&self, method: &Method) -> bool {
         match (method.service.as_str(), method.method.as_str()) {
             ("system", "invalidate") => false,
+            // This master could not unwrap the job. A worker of another release might, and find a command in it.
+            (WRAPPER, _) => false,
+            ("shell", _) if self.confined && self.methods.is_empty() => true,
             // A command can read the secret of its worker, so the pattern must name `shell`.
             ("shell", _) => self.patterns_for(method).any(|pattern| pattern.starts_with("shell.")),
             _ => self.may_see(method),
         }
+    }
+
+    /// The method that a worker runs in place of this one, if the job must be confined.
+    pub(super) fn confining(&self, method: &Method) -> Option<ServiceName> {
+        (self.confined && method.service.as_str() == "shell")
+            .then(|| ServiceName::new(GUEST).expect("a name of letters"))
     }
 
     fn patterns_for(&self, method: &Method) -> impl Iterator<Item = &String> {

@@ -12,6 +12,8 @@ pub(super) const MAX_LENGTH: usize = 2048;
 pub(super) const AND: &str = ", and ";
 
 pub(super) const NO_COMMANDS: &str = "runs no commands for a master that anybody can reach";
+pub(super) const CANNOT_CONFINE: &str =
+    "has no worker that can confine commands (that needs a recent release on Linux, or --lend-unconfined)";
 const TOO_OLD: &str = "has no worker that is new enough for the options of a job";
 const TOO_SMALL: &str = "has no worker for a job that needs ";
 const NOT_ALLOWED: &str = "does not allow ";
@@ -32,7 +34,7 @@ pub(super) fn concerning<'a>(refusal: &'a str, lane: &Lane) -> Option<&'a str> {
         } else if clause.starts_with(TOO_SMALL) || *clause == TOO_OLD {
             !lane.needs.is_plain() && *clause == of_needs(&lane.needs)
         } else {
-            *clause != NO_COMMANDS || lane.method.service.as_str() == "shell"
+            ![NO_COMMANDS, CANNOT_CONFINE].contains(clause) || lane.method.service.as_str() == "shell"
         }
     })
 }

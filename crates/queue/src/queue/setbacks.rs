@@ -12,6 +12,7 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::{Filter, Loss, Reach};
 use mutirao_state_machine::refusals::{DISK_IS_FULL, last_error};
 use mutirao_state_machine::{JobNumber, LogLevel, Outcome};
+use mutirao_wire::slots::RAN_CONFINED;
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{Attempt, FailingWorker, JobStatus, ServerId};
@@ -165,6 +166,13 @@ impl Queue {
                 self.set_reach(number, Reach::Undecided);
                 return Finish::Recorded(number);
             }
+        }
+        // Only a run at home shows whether the confinement was the cause.
+        if is_borrowed && may_repeat && detail.ends_with(RAN_CONFINED) && self.has_home(pair, others) {
+            let error = last_error(detail, result.as_ref());
+            self.fail(number, nth, Failure::OfPlace, format!("on worker {}: {error}", site.label()), now);
+            self.set_reach(number, Reach::Home);
+            return Finish::Recorded(number);
         }
         let finish = self.finish(attempt, site.worker, outcome, now);
         if is_borrowed {

@@ -20,6 +20,7 @@ use super::members::{self, Members};
 use super::meter::Meter;
 use super::this_process::{TIED, myself, take_term};
 use super::{Rules, children};
+use crate::confine::Confined;
 
 /// How long processes may outlive the first one before they count as left behind. The reader of a pipe needs a moment.
 const LINGER: Duration = Duration::from_millis(100);
@@ -69,6 +70,8 @@ struct Kept {
     killed_at: Option<Time>,
     left_behind: Vec<String>,
     meter: Option<Meter>,
+    confined: Option<Confined>,
+    breach: Option<String>,
     /// The first process, while the owner has not been told of it.
     unreported: Option<Pid>,
 }
@@ -103,7 +106,8 @@ impl Guard {
                 self.report(&Report::FirstEnded);
                 tree.stop_the_rest(now());
             }
-            let is_needed = tree.rules.lease.is_some() && self.has_owner;
+            // The worker must not read the outputs of a confined tree while that can turn them into links.
+            let is_needed = (tree.rules.lease.is_some() && self.has_owner) || tree.confined.is_some();
             if !is_needed && tree.killed_at.is_some_and(|at| now() >= at + KILL_TAKES) {
                 survivors = tree.members.running();
                 // They would pass for members of the next tree.
@@ -113,7 +117,8 @@ impl Guard {
                 break;
             }
         }
-        let Kept { status, stopped, left_behind, killed_at, meter, .. } = tree;
+        let Kept { status, stopped, left_behind, killed_at, meter, confined, breach, .. } = tree;
+        drop(confined);
         let usage = meter.as_ref().and_then(Meter::usage);
         let excess = meter.as_ref().and_then(Meter::excess);
         self.report(&Report::Ended {
@@ -124,6 +129,7 @@ impl Guard {
             survivors,
             usage,
             excess,
+            breach,
         });
     }
 
@@ -146,7 +152,11 @@ impl Guard {
         let mut command = command_of(&start, is_process);
         command.stdin(input).stdout(output).stderr(errors);
         let meter = rules.is_measured.then(|| Meter::new(rules.memory, is_process));
-        let first = Pid::from_child(&children::start(&mut command)?);
+        let mut spawn = move || children::start(&mut command).map(|child| Pid::from_child(&child));
+        let (first, confined) = match start.cell {
+            Some(cell) => Confined::start(cell, spawn).map(|(first, confined)| (first, Some(confined)))?,
+            None => (spawn()?, None),
+        };
         #[cfg(target_os = "linux")]
         if rules.address_space.is_some() {
             let limit = rustix::process::Rlimit { current: rules.address_space, maximum: rules.address_space };
@@ -174,6 +184,8 @@ impl Guard {
             killed_at: None,
             left_behind: Vec::new(),
             meter,
+            confined,
+            breach: None,
             unreported: Some(first),
         };
         if !rules.is_measured {
@@ -262,7 +274,10 @@ impl Kept {
     fn measure_if_due(&mut self, now: Time) {
         let Some(meter) = self.meter.as_mut().filter(|meter| now >= meter.next_look) else { return };
         meter.look(&self.members);
-        if meter.excess().is_some() {
+        if let Some(confined) = self.confined.as_mut().filter(|_| self.breach.is_none()) {
+            self.breach = confined.breach(&self.members.ids());
+        }
+        if meter.excess().is_some() || self.breach.is_some() {
             self.deadlines.stop(now, now);
         }
     }
@@ -335,6 +350,9 @@ impl Kept {
         } else if self.deadlines.taken == Some(Step::Kill) {
             // KILL is repeated, for the processes that were started while it was sent.
             self.killed_at.get_or_insert(now);
+            if let Some(confined) = &self.confined {
+                confined.kill(&self.members.ids());
+            }
             self.members.signal(&[Signal::KILL]);
         }
     }

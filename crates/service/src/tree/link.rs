@@ -23,6 +23,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Rules;
+use crate::confine::Cell;
 
 /// `Command` stores this text in place of a word that contains a null byte.
 const NULL_BYTE: &str = "<string-with-nul>";
@@ -47,6 +48,7 @@ pub(super) struct Start {
     pub(super) dir: Option<Word>,
     pub(super) mark: String,
     pub(super) rules: Rules,
+    pub(super) cell: Option<Cell>,
 }
 
 /// A text of the system. Most are UTF-8, which is much shorter in JSON than a list of bytes.
@@ -73,14 +75,14 @@ impl AsRef<OsStr> for Word {
 
 impl Start {
     /// Fails if the command contains a null byte.
-    pub(super) fn of(command: &Command, rules: Rules) -> io::Result<Start> {
+    pub(super) fn of(command: &Command, rules: Rules, cell: Option<Cell>) -> io::Result<Start> {
         let words: Vec<Word> = [command.get_program()].into_iter().chain(command.get_args()).map(Word::of).collect();
         if words.iter().any(|word| word.as_ref() == NULL_BYTE) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the command contains a null byte"));
         }
         let variables = command.get_envs().map(|(name, value)| (Word::of(name), value.map(Word::of))).collect();
         let dir = command.get_current_dir().map(|dir| Word::of(dir.as_os_str()));
-        Ok(Start { words, variables, dir, mark: uuid::Uuid::new_v4().simple().to_string(), rules })
+        Ok(Start { words, variables, dir, mark: uuid::Uuid::new_v4().simple().to_string(), rules, cell })
     }
 }
 
@@ -102,6 +104,7 @@ pub(super) enum Report {
         survivors: Vec<String>,
         usage: Option<Usage>,
         excess: Option<u64>,
+        breach: Option<String>,
     },
 }
 

@@ -138,6 +138,8 @@ pub struct End {
     pub usage: Option<Usage>,
     /// The memory for which the tree was killed, in bytes.
     pub excess: Option<u64>,
+    /// How a confined tree has passed its limit of disk or processes, for which it was killed.
+    pub breach: Option<String>,
 }
 
 mod micros {

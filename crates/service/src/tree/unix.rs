@@ -23,6 +23,7 @@ use super::link::{Link, Order, Report, Start, line};
 use super::members::Members;
 use super::this_process::{GUARD, myself};
 use super::{End, Lease, Rules, Streams, children, guard, meter};
+use crate::confine::Cell;
 
 /// How long a dropped tree is waited for.
 const DROP_TAKES: Duration = Duration::from_secs(1);
@@ -32,8 +33,16 @@ const DROP_TAKES: Duration = Duration::from_secs(1);
 const LAST_BYTES: usize = 2 << 20;
 
 thread_local! {
-    /// A guard without a tree, which this thread uses for its next one. It ends with the thread.
-    static SPARE: RefCell<Option<Guard>> = const { RefCell::new(None) };
+    /// The guards without a tree, by [`Kind`], which this thread uses for its next ones. They end with the thread.
+    static SPARES: RefCell<[Option<Guard>; 3]> = const { RefCell::new([None, None, None]) };
+}
+
+/// Which trees a guard keeps. It cannot get back the variables and the priority that it gives up for them.
+#[derive(Clone, Copy)]
+enum Kind {
+    Free,
+    Confined,
+    Guest,
 }
 
 /// A guard, as its owner sees it. Dropping it kills it.
@@ -44,10 +53,13 @@ struct Guard {
 }
 
 impl Guard {
-    fn start(is_detached: bool) -> io::Result<Guard> {
+    fn start(is_detached: bool, cell: Option<&Cell>) -> io::Result<Guard> {
         let (ours, theirs) = UnixStream::pair()?;
         let link = Link::new(ours);
         let Some(mut command) = myself(GUARD) else {
+            if cell.is_some() {
+                return Err(io::Error::other("only a guard process can confine it"));
+            }
             thread::Builder::new().name("guard".to_owned()).spawn(move || guard::serve(theirs, None))?;
             return Ok(Guard { link, process: None });
         };
@@ -55,7 +67,9 @@ impl Guard {
         // In its own group, the guard gets neither Ctrl-C nor a KILL that is meant for the group of its owner. If it
         // gets none here, it begins a whole session. That is avoided where no terminal is to be left, because Linux may
         // share the CPU among sessions without regard to `nice`.
-        if !is_detached || File::open("/dev/tty").is_err() {
+        if let Some(cell) = cell {
+            cell.clear_variables(&mut command);
+        } else if !is_detached || File::open("/dev/tty").is_err() {
             command.process_group(0);
         }
         let started = children::start(&mut command);
@@ -104,7 +118,18 @@ impl Tree {
     /// Has a guard start the program with the arguments, variables and directory of `command`. This does not wait for
     /// the start, so the [`Ending`] tells if the program cannot be started. Some thread must wait for that.
     pub fn spawn(command: &Command, streams: Streams, rules: Rules) -> io::Result<(Tree, Ending)> {
-        let start = Start::of(command, rules)?;
+        Tree::spawn_in(None, command, streams, rules)
+    }
+
+    /// Like [`Tree::spawn`], and confined if there is a cell.
+    pub(crate) fn spawn_in(
+        cell: Option<&Cell>,
+        command: &Command,
+        streams: Streams,
+        rules: Rules,
+    ) -> io::Result<(Tree, Ending)> {
+        let kind = cell.map_or(Kind::Free, |cell| if cell.is_guest { Kind::Guest } else { Kind::Confined });
+        let start = Start::of(command, rules, cell.cloned())?;
         let mark = start.mark.clone();
         let order = Order::Start(Box::new(start));
         let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
@@ -119,9 +144,11 @@ impl Tree {
             extensions = Some(writer);
         }
         let sent: Vec<BorrowedFd<'_>> = streams.iter().map(AsFd::as_fd).collect();
-        let guard = match SPARE.take().filter(|spare| rules.is_detached && spare.link.send(&order, &sent).is_ok()) {
+        let spare = SPARES.with_borrow_mut(|spares| spares[kind as usize].take());
+        let guard = match spare.filter(|spare| rules.is_detached && spare.link.send(&order, &sent).is_ok()) {
             Some(spare) => spare,
-            None => Guard::start(rules.is_detached).and_then(|guard| guard.link.send(&order, &sent).map(|()| guard))?,
+            None => Guard::start(rules.is_detached, cell)
+                .and_then(|guard| guard.link.send(&order, &sent).map(|()| guard))?,
         };
         let id = guard.process.as_ref().map(|process| process.id().cast_signed());
         let members = Members { guard: id, first: None, group: None, mark };
@@ -131,6 +158,7 @@ impl Tree {
         let ending = Ending {
             shared: Arc::clone(&shared),
             guard: Some(guard),
+            kind,
             leads_group,
             id: None,
             has_first: true,
@@ -225,6 +253,7 @@ pub struct Ending {
     shared: Arc<Shared>,
     /// `None` if the guard is lost.
     guard: Option<Guard>,
+    kind: Kind,
     leads_group: bool,
     id: Option<u32>,
     /// Whether the first process has not ended.
@@ -306,7 +335,8 @@ impl Ending {
             input = input.filter(|_| self.end.is_none()).and_then(write_some);
         }
         let usage = self.end.as_ref().and_then(|end| end.as_ref().ok()?.usage);
-        SPARE.set(self.guard.take().filter(|_| usage.is_none_or(meter::leaves_guard_usable)));
+        let spare = self.guard.take().filter(|_| usage.is_none_or(meter::leaves_guard_usable));
+        SPARES.with_borrow_mut(|spares| spares[self.kind as usize] = spare);
         self.wait()
     }
 
@@ -324,12 +354,12 @@ impl Ending {
                 Report::FirstEnded => self.has_first = false,
                 Report::Failed { code: Some(code), .. } => self.conclude(Err(io::Error::from_raw_os_error(code))),
                 Report::Failed { text, .. } => self.conclude(Err(io::Error::new(io::ErrorKind::InvalidInput, text))),
-                Report::Ended { status, stopped, killed, left_behind, survivors, usage, excess } => {
+                Report::Ended { status, stopped, killed, left_behind, survivors, usage, excess, breach } => {
                     if !survivors.is_empty() {
                         log::warn!("these processes cannot be stopped and go on: {}", survivors.join(", "));
                     }
                     let status = status.map(ExitStatus::from_raw);
-                    self.conclude(Ok(End { status, stopped, killed, left_behind, usage, excess }));
+                    self.conclude(Ok(End { status, stopped, killed, left_behind, usage, excess, breach }));
                 }
             }
         }

@@ -56,7 +56,7 @@ pub const MAX_TREE_ENTRIES: usize = 100_000;
 pub const FILE_NAME: &str = "a file name of 1 to 180 bytes, without slashes and control characters";
 
 /// No worker has this service, so one that knows no files fails the attempt instead of running it without them.
-const WRAPPER: &str = "with-files";
+pub const WRAPPER: &str = "with-files";
 const WRAPPED: &str = r#"{"with-files":"#;
 
 /// Whether a name stays inside its directory, and leaves room for the name of its folder.

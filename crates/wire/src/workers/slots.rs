@@ -42,6 +42,13 @@ pub const MAX_OFFERED_AGAIN: usize = 4;
 /// of such workers are lent.
 pub const FEATURES: &str = "features";
 
+/// The method of `shell` under which a lender gives its worker the command of a confined neighbour. A worker that cannot
+/// confine it lacks this method, whereas it would ignore a new field.
+pub const GUEST: &str = "guest";
+
+/// How the `DETAIL` of such a command ends if it has failed.
+pub const RAN_CONFINED: &str = "; it ran confined";
+
 /// How the failure of a job begins if its worker cannot exchange its files with the borrower.
 pub const FILES_OUT_OF_REACH: &str = "the worker cannot exchange files with the master of the job";
 

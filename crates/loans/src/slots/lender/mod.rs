@@ -15,7 +15,7 @@ use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::files::{FileOrder, is_fetching};
-use mutirao_wire::slots::{Ended, Ending, MAX_WANTS, Method, RECALLED, Side, SlotMessage, Unused, Want};
+use mutirao_wire::slots::{Ended, Ending, MAX_WANTS, Method, RAN_CONFINED, RECALLED, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
 pub use offers::Spare;
@@ -82,6 +82,8 @@ struct Borrower {
     dealt: SortedMap<Needs, u64>,
     /// Needs that it wants, but that no worker here could meet.
     unmet: Vec<Needs>,
+    /// Whether it has commands that workers here could run, but not confine.
+    lacks_confinement: bool,
     /// When its offers are withdrawn if it says nothing.
     offers_end: Time,
     /// It has let offers end, and gets no more until it speaks.
@@ -278,6 +280,7 @@ impl Slots {
         });
         let wrapped = FileOrder::of(&order.service, &order.params).and_then(|(it, _)| ServiceName::new(it.service));
         let method = Method { service: wrapped.unwrap_or_else(|| order.service.clone()), method: order.method.clone() };
+        order.method = borrower.confining(&method).unwrap_or(order.method);
         use_want(&mut borrower.wants, &method, &needs);
         let share = borrower.shares.get(&worker).filter(|share| share.offers(&needs) > 0);
         let name = share.map_or(worker.short(), |share| &share.worker_name).to_owned();
@@ -356,7 +359,12 @@ impl Slots {
         let key = (attempt, worker.clone());
         let Some(guest) = self.lending.guests.get(&key) else { return };
         let cannot_have_timed_out = now.since(guest.begun) < guest.timeout;
-        let ended = endings::of_outcome(key.clone(), outcome, guest.is_command, cannot_have_timed_out);
+        let mut ended = endings::of_outcome(key.clone(), outcome, guest.is_command, cannot_have_timed_out);
+        let is_confined =
+            || self.lending.borrowers[&guest.borrower].partner.grant.as_ref().is_some_and(|it| it.confined);
+        if ended.ending == Ending::Nok && guest.is_command && is_confined() {
+            ended.detail.get_or_insert_default().push_str(RAN_CONFINED);
+        }
         self.end_guest(&key, Some(ended), now);
     }
 
@@ -512,6 +520,7 @@ impl Borrower {
             further_slots: 0,
             dealt: SortedMap::new(),
             unmet: Vec::new(),
+            lacks_confinement: false,
             offers_end: now,
             is_silent: false,
             results: VecDeque::new(),

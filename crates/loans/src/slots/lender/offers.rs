@@ -10,7 +10,7 @@ use mutirao_state_machine::LinkId;
 use mutirao_state_machine::room::Room;
 use mutirao_wire::slots::{Hello, MAX_OFFERED_AGAIN, Method, Offered, SlotMessage, Want};
 use mutirao_wire::time::{Seconds, Time};
-use mutirao_wire::{Needs, ServerId, ServiceOffer};
+use mutirao_wire::{Needs, ServerId, ServiceName, ServiceOffer};
 
 use super::{Borrower, MAX_UNCONFIRMED};
 use crate::slots::links::Links;
@@ -67,6 +67,11 @@ impl Borrower {
         !would_expose && self.partner.grant.as_ref().is_none_or(|grant| grant.may_run(method))
     }
 
+    /// The method that a worker runs in place of this one, if its job must be confined.
+    pub(super) fn confining(&self, method: &Method) -> Option<ServiceName> {
+        self.partner.grant.as_ref()?.confining(method)
+    }
+
     /// What it wants with these needs that a worker may run.
     fn wants_of<'a>(
         &'a self,
@@ -75,7 +80,8 @@ impl Borrower {
         own: &'a Hello,
     ) -> impl Iterator<Item = &'a Want> {
         self.wants.iter().filter(move |want| want.needs == *needs).filter(move |Want { method, except, .. }| {
-            let is_offered = spare.services.iter().any(|it| it.name == method.service && it.has(&method.method));
+            let has = |name: &ServiceName| spare.services.iter().any(|it| it.name == method.service && it.has(name));
+            let is_offered = has(&method.method) && self.confining(method).as_ref().is_none_or(has);
             is_offered && !except.contains(spare.worker) && self.may_run(method, own)
         })
     }
@@ -180,6 +186,11 @@ impl Slots {
         for borrower in self.lending.borrowers.values_mut() {
             let unmet = borrower.wants.iter().filter(|want| !want.needs.is_plain() && !could_take(None, want));
             borrower.unmet = unmet.map(|want| want.needs.clone()).collect();
+            borrower.lacks_confinement = borrower.wants.iter().any(|want| {
+                let confined = borrower.confining(&want.method).map(|method| Method { method, ..want.method.clone() });
+                confined
+                    .is_some_and(|method| could_take(None, want) && !could_take(None, &Want { method, ..want.clone() }))
+            });
         }
         self.lending.holds.retain(|Hold { borrower, needs, worker }| {
             let mut wants = self.lending.borrowers.get(borrower).into_iter().flat_map(|borrower| &borrower.wants);
@@ -264,6 +275,8 @@ impl Slots {
                 refusals::of_method(method)
             } else if !borrower.may_run(method, &self.links.own) {
                 refusals::NO_COMMANDS.to_owned()
+            } else if borrower.lacks_confinement && borrower.confining(method).is_some() {
+                refusals::CANNOT_CONFINE.to_owned()
             } else if borrower.unmet.contains(needs) {
                 refusals::of_needs(needs)
             } else {

@@ -408,7 +408,7 @@ fn each_job_is_told_the_refusal_that_concerns_it() {
 }
 
 #[test]
-fn a_grant_allows_commands_only_by_name() {
+fn a_grant_allows_commands_only_by_name_or_confined() {
     let grant = |methods: &[&str]| Grant {
         confined: false,
         name: "lab".into(),
@@ -420,6 +420,9 @@ fn a_grant_allows_commands_only_by_name() {
     assert!(!grant(&["text.*"]).may_run(&method("sleep")) && !grant(&["text.*"]).may_see(&method("sleep")));
     assert!(!grant(&[]).may_run(&method("shell")) && !grant(&["*"]).may_run(&method("shell")));
     assert!(grant(&["shell.*"]).may_run(&method("shell")) && grant(&[]).may_see(&method("shell")));
+    let confined = |methods| Grant { confined: true, ..grant(methods) };
+    assert!(confined(&[]).may_run(&method("shell")) && !confined(&["text.*"]).may_run(&method("shell")));
+    assert!(!confined(&[]).may_run(&method("with-files")));
 }
 
 #[test]

@@ -1,0 +1,68 @@
+//! What confinement costs a command, and what guests cost the owner of a machine.
+//!
+//! Each figure comes from a script for bash, as in [`super::everyday`].
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::Failure;
+use super::everyday::round;
+use super::options::Options;
+use super::report::{Targets, median, rounded};
+
+/// `lend SLOTS OPTION` starts a lender with one worker, and a neighbour of it without any.
+const LEND: &str = r#"
+lend() {
+    "$NODE" admin secret secret
+    "$NODE" admin token --secret-file secret --role neighbour --method shell.run $2 >token
+    "$NODE" master --port $DESK --secret-file secret --cpu-threshold 0 --log-level error &
+    await "$NODE" jobs --to 127.0.0.1:$DESK --secret-file secret
+    "$NODE" worker --master 127.0.0.1:$DESK --secret-file secret --slots $1 --allow-exec --grace 0 --log-level error &
+    NODE_NEIGHBOUR=127.0.0.1:$DESK,token-file=token master
+    "$NODE" submit --wait=60 shell.run -- true
+}
+"#;
+
+const COMMANDS: &str = r#"began=$EPOCHREALTIME; seq $N | "$NODE" each --workdir . true 2>err
+    echo $began $EPOCHREALTIME >&3; grep "^$N OK" err"#;
+
+/// The owner computes on all cores in a session of its own, before, beside and after guests that try to leave theirs.
+const OWNER: &str = r#"
+compute() {
+    local began=$(date +%s%N)
+    seq $(nproc) | setsid -w xargs -P 0 -I {} awk "BEGIN { for (i = 0; i < $N; i++) sum += i }"
+    echo $(($(date +%s%N) - began))
+}
+spinning() { test $(pgrep -cf "^awk .* guest-$PORT") = $1; }
+lend $(nproc) --confined
+before=$(compute)
+spin="awk 'BEGIN { while (1); }' guest-$PORT"
+guests=$(for n in $(seq $(nproc)); do "$NODE" submit shell.run -- sh -c "setsid -w $spin || $spin"; done)
+await spinning $(nproc)
+beside=$(compute)
+spinning $(nproc)
+"$NODE" job cancel $guests
+await spinning 0
+echo 0 $((2000 * beside / (before + $(compute)))) >&3"#;
+
+/// Runs both measurements, and returns their figures.
+pub(crate) fn measure(options: &Options, node: &Path, targets: &mut Targets) -> Result<Value, Failure> {
+    let run = |size, script: &str| round(node, size, &format!("DESK={}{LEND}{script}", super::ports::free_port()));
+    let jobs = if options.smoke { 20 } else { 1000 };
+    let each_ms = |option| run(jobs, &format!("lend 1 {option}\n{COMMANDS}")).map(|all| all * 1000.0 / jobs as f64);
+    let mut pairs = Vec::new();
+    let mut ratios = Vec::new();
+    for _ in 0..if options.smoke { 1 } else { 5 } {
+        pairs.push((each_ms("")?, each_ms("--confined")?));
+        ratios.push(run(if options.smoke { 1_000_000 } else { 50_000_000 }, OWNER)? / 1000.0);
+    }
+    let free = rounded(median(pairs.iter().map(|(free, _)| *free)));
+    let added = rounded(median(pairs.iter().map(|(free, confined)| confined - free)));
+    let ratio = rounded(median(ratios.iter().copied()));
+    println!("confinement: a command on a lent slot takes {free} ms, and {added} ms more if it is confined");
+    println!("confinement: beside guests, the owner's computation takes {ratio} times as long; rounds: {ratios:?}");
+    targets.note("confinement adds at most 2 ms to a command", added <= 2.0, format!("{added} ms"));
+    targets.note("guests slow an owner down by at most 1.05", ratio <= 1.05, format!("{ratio}"));
+    Ok(json!({"unconfined_ms": free, "added_ms": added, "owner_ratio": ratio}))
+}

@@ -1,0 +1,121 @@
+//! The worker's side of one confined command: its directories, its variables and its limits.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs, io};
+
+use mutirao_wire::files::OUTPUT_FILE;
+use mutirao_wire::text::bytes_text;
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+
+use super::{Confinement, place_of_homes};
+use crate::{Context, allotment, set_unless_given};
+
+/// What one command may use. The paths of directories have no links.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Cell {
+    /// Its home and its place for temporary files. The guard deletes it.
+    pub(super) home: PathBuf,
+    /// All directories in which it may write.
+    pub(super) own: Vec<PathBuf>,
+    /// Holds its inputs, its outputs and what it has printed.
+    pub(super) workspace: Option<PathBuf>,
+    pub(super) shared: Vec<PathBuf>,
+    pub(super) devices: Vec<PathBuf>,
+    pub(super) has_network: bool,
+    /// Whether it gets only the time that nobody else wants.
+    pub(crate) is_guest: bool,
+    /// In bytes.
+    pub(crate) memory: u64,
+    /// In bytes.
+    pub(super) disk: u64,
+    pub(super) processes: u64,
+}
+
+impl Cell {
+    /// Takes the owner's variables from a new guard, whose commands inherit the rest.
+    #[cfg(unix)]
+    pub(crate) fn clear_variables(&self, guard: &mut Command) {
+        let harmless = ["LANG", "LC_ALL", "TZ", "LD_LIBRARY_PATH", "MUTIRAO_LANDLOCK_ABI"];
+        let kept = harmless.into_iter().chain(crate::shell::THREAD_VARIABLES);
+        guard.env_clear().envs(kept.filter_map(|name| Some((name, env::var_os(name)?))));
+        let open = || super::PROGRAMS.iter().map(Path::new).chain(self.shared.iter().map(AsRef::as_ref));
+        let is_open = |dir: &PathBuf| dir.canonicalize().is_ok_and(|dir| open().any(|open| dir.starts_with(open)));
+        let path = env::var_os("PATH").unwrap_or_default();
+        let dirs = env::split_paths(&path).filter(is_open).chain(["/usr/bin".into(), "/bin".into()]);
+        guard.envs(env::join_paths(dirs).map(|path| ("PATH", path)));
+    }
+}
+
+/// A cell whose directories exist. Drop it when the command has ended.
+pub(crate) struct Stay {
+    pub(crate) cell: Cell,
+    _home: TempDir,
+    /// Where the command writes its only output and where that belongs, if an input has the usual name.
+    output: Option<(TempDir, PathBuf)>,
+}
+
+impl Stay {
+    /// Makes the cell, and sets the directory and the variables of the command. Fails if it cannot run in there.
+    pub(crate) fn new(terms: &Confinement, is_guest: bool, command: &mut Command, run: &Context) -> io::Result<Stay> {
+        let for_slots = |limit: u64| limit.saturating_mul(run.slots().into());
+        let memory = run.memory_limit().unwrap_or(for_slots(terms.limits.usual_memory));
+        if memory > for_slots(terms.limits.memory) {
+            let limit = bytes_text(for_slots(terms.limits.memory));
+            return Err(io::Error::other(format!("it asks for more memory than {limit} (--guest-limit)")));
+        }
+        let home = private_dir_in(&place_of_homes())?;
+        let files = run.files().map(|files| files.dir.canonicalize()).transpose()?;
+        let is_shared = |dir: PathBuf| terms.shared.iter().any(|shared| dir.starts_with(shared));
+        match command.get_current_dir().filter(|dir| *dir != Path::new(".")) {
+            None => _ = command.current_dir(files.as_deref().unwrap_or(home.path())),
+            Some(dir) if dir.canonicalize().is_ok_and(is_shared) => {}
+            // In any other directory, a command such as `ls` would succeed with a wrong result.
+            Some(dir) => {
+                let advice = "send its files with --input, or use `--workdir .` if it needs none";
+                return Err(io::Error::other(format!("its directory {} is not shared; {advice}", dir.display())));
+            }
+        }
+        let mut own = Vec::from_iter(files.into_iter().chain([home.path().to_owned()]));
+        let workspace = run.0.workspace.as_ref().map(|workspace| workspace.root.clone());
+        let mut output = None;
+        if let Some((files, root)) = run.files().filter(|it| !it.output.starts_with(&it.dir)).zip(workspace.as_ref()) {
+            // The worker writes in `root`, so the command must not be able to put links there.
+            let place = private_dir_in(&root.canonicalize()?)?;
+            set_unless_given(command, "OUTPUT", place.path().join(OUTPUT_FILE));
+            own.push(place.path().to_owned());
+            output = Some((place, files.output.clone()));
+        }
+        command.env("HOME", home.path()).env("TMPDIR", home.path());
+        let cell = Cell {
+            home: home.path().to_owned(),
+            own,
+            workspace,
+            shared: terms.shared.clone(),
+            devices: run.0.allotment.as_ref().map(|it| allotment::only_devices(it, command)).unwrap_or_default(),
+            has_network: terms.has_network,
+            is_guest,
+            memory,
+            disk: for_slots(terms.limits.disk),
+            processes: for_slots(terms.limits.processes),
+        };
+        Ok(Stay { cell, _home: home, output })
+    }
+}
+
+impl Drop for Stay {
+    fn drop(&mut self) {
+        if let Some((place, output)) = &self.output {
+            // This fails if the command has written no such output.
+            let _: io::Result<()> = fs::rename(place.path().join(OUTPUT_FILE), output);
+        }
+    }
+}
+
+fn private_dir_in(place: &Path) -> io::Result<TempDir> {
+    let mut builder = tempfile::Builder::new();
+    #[cfg(unix)]
+    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    builder.prefix("mutirao-").rand_bytes(12).tempdir_in(place)
+}

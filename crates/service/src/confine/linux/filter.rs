@@ -1,0 +1,145 @@
+//! The seccomp filter: which system calls of a confined command wait for the broker. All others run at full speed.
+//!
+//! Calls that need a capability are not listed, because the command has none. Those of another architecture kill it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::OnceLock;
+
+use libc::*;
+use seccompiler::SeccompCmpOp::{self, Eq, MaskedEq, Ne};
+use seccompiler::{
+    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCondition, SeccompFilter, SeccompRule,
+};
+use seccompy::{FilterWithListenerFlags, set_filter_with_listener};
+
+use super::paths;
+
+/// The last call of Linux 5.16. Later ones may do anything, so they seem not to exist, and programs use older ones.
+const LAST_KNOWN: c_long = 449;
+
+/// These seem not to exist either. They hide their arguments from a filter, or reach what all processes of a user share.
+#[rustfmt::skip]
+const ABSENT: &[c_long] = &[
+    SYS_clone3, SYS_openat2, SYS_io_uring_setup, SYS_pidfd_send_signal, SYS_inotify_init1, SYS_inotify_add_watch,
+    SYS_fanotify_init, SYS_add_key, SYS_request_key, SYS_keyctl, SYS_mq_open, SYS_mq_unlink,
+    SYS_shmget, SYS_shmat, SYS_shmctl, SYS_semget, SYS_semop, SYS_semtimedop, SYS_semctl,
+    SYS_msgget, SYS_msgsnd, SYS_msgrcv, SYS_msgctl,
+];
+
+/// The disk seems not to support these. `fallocate` could fill it between two looks.
+#[rustfmt::skip]
+const UNSUPPORTED: &[c_long] = &[
+    SYS_setxattr, SYS_lsetxattr, SYS_fsetxattr, SYS_removexattr, SYS_lremovexattr, SYS_fremovexattr,
+    SYS_getxattr, SYS_lgetxattr, SYS_listxattr, SYS_llistxattr, SYS_fallocate,
+];
+
+#[rustfmt::skip]
+const FORBIDDEN: &[c_long] = &[
+    SYS_ptrace, SYS_process_vm_readv, SYS_process_vm_writev, SYS_process_madvise, SYS_pidfd_getfd, SYS_kcmp,
+    SYS_perf_event_open, SYS_bpf, SYS_userfaultfd, SYS_syslog, SYS_unshare, SYS_setns, SYS_open_by_handle_at,
+    SYS_setsid, SYS_sched_setscheduler, SYS_sched_setattr, SYS_ioprio_set,
+];
+
+/// The first argument of these is a process, or 0 for the caller.
+#[rustfmt::skip]
+pub(super) const ON_A_PROCESS: &[c_long] = &[
+    SYS_kill, SYS_tkill, SYS_tgkill, SYS_rt_sigqueueinfo, SYS_rt_tgsigqueueinfo, SYS_pidfd_open, SYS_prlimit64,
+    SYS_sched_setaffinity, SYS_sched_setparam, SYS_migrate_pages, SYS_move_pages, SYS_get_robust_list,
+];
+
+#[rustfmt::skip]
+const BROKERED: &[c_long] = &[
+    SYS_fchmod, SYS_fchmodat, SYS_fchown, SYS_fchownat, SYS_utimensat, SYS_truncate, SYS_linkat,
+    SYS_socket, SYS_connect, SYS_listen, SYS_setpgid, SYS_setpriority,
+];
+
+/// The kinds of `ioctl` with which file systems change a file that is open only for reading.
+const DISK_IOCTLS: [u8; 7] = [b'f', b'v', b'r', b'X', 0x94, 0xbc, 0xf5];
+
+/// These have signals sent to a process of the caller's choice.
+const F_SETOWN_EX: c_int = 15;
+const FIOSETOWN: c_int = 0x8901;
+const SIOCSPGRP: c_int = 0x8902;
+
+/// The crate `libc` does not name it for every architecture.
+pub(super) const RENAMEAT: c_long = if cfg!(target_arch = "x86_64") { 264 } else { 38 };
+
+/// Filters this thread, and all that it starts. Returns the descriptor for the broker.
+pub(super) fn install(has_devices: bool) -> io::Result<OwnedFd> {
+    static PROGRAMS: [OnceLock<Result<Vec<sock_filter>, BackendError>>; 2] = [const { OnceLock::new() }; 2];
+    let program = PROGRAMS[usize::from(has_devices)].get_or_init(|| program(has_devices));
+    let program = program.as_ref().map_err(io::Error::other)?;
+    rustix::thread::set_no_new_privs(true)?;
+    // From Linux 5.19 on, a signal need not interrupt a call at which the broker is working.
+    let patient = FilterWithListenerFlags { ignore_non_fatal_signals: paths::version() > 1, ..Default::default() };
+    set_filter_with_listener(patient, program)
+        .or_else(|_| set_filter_with_listener(FilterWithListenerFlags::default(), program))
+        .map_err(|error| io::Error::other(format!("seccomp: {error}")))
+}
+
+/// A filter of `seccompiler` has one answer, and that cannot be the broker. So the refusals are put before it, and its
+/// answer is replaced.
+fn program(has_devices: bool) -> Result<Vec<sock_filter>, BackendError> {
+    let step = |code: u32, k: u32, jf: u8| sock_filter { code: code as u16, jt: 0, jf, k };
+    let refuse = |test: u32, call: c_long, error: c_int| {
+        [step(BPF_JMP | test, call as u32, 1), step(BPF_RET, SECCOMP_RET_ERRNO | error as u32, 0)]
+    };
+    let mut program = vec![step(BPF_LD | BPF_W | BPF_ABS, 0, 0)];
+    program.extend(refuse(BPF_JGT, LAST_KNOWN, ENOSYS));
+    for (calls, error) in [(ABSENT, ENOSYS), (UNSUPPORTED, EOPNOTSUPP), (FORBIDDEN, EPERM)] {
+        program.extend(calls.iter().flat_map(|call| refuse(BPF_JEQ, *call, error)));
+    }
+    let architecture = std::env::consts::ARCH.try_into()?;
+    let filter = SeccompFilter::new(held(has_devices)?, SeccompAction::Allow, SeccompAction::Trap, architecture)?;
+    program.extend(BpfProgram::try_from(filter)?.into_iter().map(|it| match (u32::from(it.code), it.k) {
+        (BPF_RET, SECCOMP_RET_TRAP) => step(BPF_RET, SECCOMP_RET_USER_NOTIF, 0),
+        _ => sock_filter { code: it.code, jt: it.jt, jf: it.jf, k: it.k },
+    }));
+    Ok(program)
+}
+
+/// The calls for the broker. One that has rules goes there only if any of them fits.
+fn held(has_devices: bool) -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
+    #[cfg(target_arch = "x86_64")]
+    let [older, renames]: [&[c_long]; 2] = [
+        &[SYS_chmod, SYS_chown, SYS_lchown, SYS_utime, SYS_utimes, SYS_futimesat, SYS_link, SYS_unlink],
+        &[SYS_rename, RENAMEAT, SYS_renameat2],
+    ];
+    #[cfg(target_arch = "aarch64")]
+    let [older, renames]: [&[c_long]; 2] = [&[SYS_unlinkat], &[RENAMEAT, SYS_renameat2]];
+    let always = BROKERED.iter().chain(older).chain(renames.iter().filter(|_| paths::version() == 1));
+    let mut held = BTreeMap::from_iter(always.map(|call| (*call, Vec::new())));
+    let mut hold = |call: c_long, argument: u8, test: SeccompCmpOp, values: &[c_int]| {
+        values.iter().try_for_each(|value| {
+            let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, test.clone(), *value as u64)?;
+            SeccompRule::new(vec![condition]).map(|rule| held.entry(call).or_default().push(rule))
+        })
+    };
+    let bits = |mask: c_int| MaskedEq(mask as u64);
+    ON_A_PROCESS.iter().try_for_each(|call| hold(*call, 0, Ne, &[0]))?;
+    hold(SYS_clone, 0, bits(CLONE_NEWUSER), &[CLONE_NEWUSER])?;
+    // Even a connected socket for datagrams can send to any address.
+    hold(SYS_socketpair, 1, bits(0xf), &[SOCK_DGRAM, SOCK_RAW])?;
+    hold(SYS_socketpair, 0, Ne, &[AF_UNIX])?;
+    hold(SYS_fcntl, 1, Eq, &[F_SETOWN, F_SETOWN_EX, F_SETLEASE])?;
+    hold(SYS_ioctl, 1, Eq, &[FIOSETOWN, SIOCSPGRP])?;
+    hold(SYS_ioctl, 1, bits(0xff00), &DISK_IOCTLS.map(|kind| c_int::from(kind) << 8))?;
+    let opens = [
+        (SYS_openat, 2),
+        #[cfg(target_arch = "x86_64")]
+        (SYS_open, 1),
+    ];
+    let access = O_WRONLY | O_RDWR;
+    for (call, flags) in opens {
+        // The first two get past Landlock. The others are how the C library opens semaphores and shared memory.
+        for wanted in [O_TRUNC, access, O_RDWR | O_EXCL, O_RDWR | O_NOFOLLOW] {
+            hold(call, flags, bits(access | wanted), &[wanted])?;
+        }
+        if has_devices {
+            hold(call, flags, bits(O_PATH), &[0])?;
+        }
+    }
+    Ok(held)
+}

@@ -1,0 +1,80 @@
+//! Counts the threads and the files of a confined command, and removes its files afterwards.
+
+use std::collections::HashSet;
+use std::fs::{self, Metadata, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::time::Duration;
+
+use mutirao_wire::text::bytes_text;
+
+use crate::confine::Cell;
+
+/// Looks at the disk take at most this part of the time, unless they would then be more than [`SELDOM`] apart.
+pub(super) const COST_DIVISOR: u32 = 50;
+pub(super) const SELDOM: Duration = Duration::from_secs(10);
+
+/// An empty file counts as this many bytes, because a disk can also run out of files.
+const LEAST_BYTES: u64 = 4096;
+
+/// The value behind `name` in a file of `/proc`.
+pub(super) fn field(file: &Path, name: &str) -> Option<String> {
+    let bytes = fs::read(file).ok()?;
+    String::from_utf8_lossy(&bytes).lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
+}
+
+pub(super) fn threads(members: &[i32]) -> u64 {
+    members.iter().filter_map(|id| field(format!("/proc/{id}/status").as_ref(), "Threads:")?.parse::<u64>().ok()).sum()
+}
+
+/// The largest number if it is unknown.
+pub(super) fn threads_of_machine() -> u64 {
+    let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    load.split([' ', '/']).nth(4).and_then(|count| count.parse().ok()).unwrap_or(u64::MAX)
+}
+
+/// Fails with the reason if the files of the command are too large. Those that are open but have no name count too.
+pub(super) fn check_disk(cell: &Cell, members: &[i32]) -> Result<(), String> {
+    let mut seen = HashSet::new();
+    let mut bytes: u64 = 0;
+    let mut count = |file: &Metadata| {
+        let is_new = file.nlink() == 1 || seen.insert((file.dev(), file.ino()));
+        bytes = bytes.saturating_add(if is_new { LEAST_BYTES.max(file.blocks() * 512) } else { LEAST_BYTES });
+        if bytes > cell.disk { Err(format!("it has more than {} on the disk", bytes_text(cell.disk))) } else { Ok(()) }
+    };
+    let open = members.iter().flat_map(|id| fs::read_dir(format!("/proc/{id}/fd"))).flatten().flatten();
+    open.flat_map(|it| it.path().metadata())
+        .filter(|it| it.is_file() && it.nlink() == 0)
+        .try_for_each(|it| count(&it))?;
+    let mut dirs = Vec::from_iter(cell.workspace.iter().chain([&cell.home]).cloned());
+    while let Some(dir) = dirs.pop() {
+        for entry in unless_gone(fs::read_dir(dir))?.into_iter().flatten().flatten() {
+            if let Some(found) = unless_gone(entry.metadata())? {
+                count(&found)?;
+                dirs.extend(found.is_dir().then(|| entry.path()));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A directory that is locked or too deep could hold any amount.
+fn unless_gone<T>(found: io::Result<T>) -> Result<Option<T>, String> {
+    match found {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        found => found.map(Some).map_err(|error| format!("its files cannot be measured: {error}")),
+    }
+}
+
+/// Removes the directory of a command that has ended, also if parts of it are locked.
+pub(super) fn remove(home: &Path) {
+    let mut dirs = Vec::from_iter(fs::remove_dir(home).is_err().then(|| home.to_owned()));
+    while let Some(dir) = dirs.pop() {
+        // What these errors leave behind, the system removes with other old temporary files.
+        let _: io::Result<()> = fs::set_permissions(&dir, Permissions::from_mode(0o700));
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        dirs.extend(entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir())).map(|it| it.path()));
+    }
+    let _: io::Result<()> = fs::remove_dir_all(home);
+}

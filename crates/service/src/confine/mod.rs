@@ -1,0 +1,98 @@
+//! Confines commands, so that they cannot read, change or disturb what belongs to the owner of the machine.
+//!
+//! A [`Confinement`] holds the owner's terms. The worker makes a [`Cell`] of them for each command, and the guard of the
+//! command starts it in there. A command that is to be confined either starts with all restrictions or not at all.
+
+mod cell;
+#[cfg_attr(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")), path = "linux/mod.rs")]
+mod system;
+
+use std::env;
+use std::path::{Path, PathBuf};
+
+pub(crate) use cell::{Cell, Stay};
+#[cfg(unix)]
+pub(crate) use system::Confined;
+
+use crate::Service;
+use crate::shell::Shell;
+
+/// The directories with the system's programs and libraries.
+const PROGRAMS: [&str; 7] = ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/nix/store"];
+
+/// The terms on which a worker runs confined commands.
+#[derive(Clone, Debug, Default)]
+pub struct Confinement {
+    /// Whether all commands are confined, and not only those of confined neighbours.
+    pub is_for_all: bool,
+    /// What confined commands may read besides the system's files.
+    pub shared: Vec<PathBuf>,
+    /// Whether they may use the network.
+    pub has_network: bool,
+    /// Whether the commands of confined neighbours run unconfined if this machine cannot confine them.
+    pub lends_unconfined: bool,
+    pub limits: Limits,
+}
+
+/// What a confined command may use for each of its slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Bytes of memory, whatever the job asks for.
+    pub memory: u64,
+    /// Bytes of memory for a job that names no amount.
+    pub usual_memory: u64,
+    /// Bytes in its files, including its inputs and what it has printed.
+    pub disk: u64,
+    /// Processes and threads.
+    pub processes: u64,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits { memory: u64::MAX, usual_memory: u64::MAX, disk: 10 << 30, processes: 512 }
+    }
+}
+
+impl Confinement {
+    /// The service `shell` on these terms. It needs [`crate::use_guards`]. `private`: the paths of the worker's state
+    /// and credentials.
+    ///
+    /// # Errors
+    /// One sentence that names the option, if a shared path is missing or holds a private one, or if all commands are to
+    /// be confined and this machine cannot do that.
+    pub fn shell(mut self, private: &[PathBuf]) -> Result<Box<dyn Service>, String> {
+        let private = Vec::from_iter(private.iter().chain([&place_of_homes()]).filter_map(|path| real(path)));
+        let exposed_by = |open: &Path| private.iter().find(|path| path.starts_with(open)).map(|path| path.display());
+        for path in &mut self.shared {
+            *path = path.canonicalize().map_err(|error| format!("--share {}: {error}", path.display()))?;
+            if let Some(exposed) = exposed_by(path) {
+                let path = path.display();
+                return Err(format!("--share {path}: guests could read credentials or jobs in {exposed}; share less"));
+            }
+        }
+        let exposed = PROGRAMS.iter().find_map(|open| exposed_by(open.as_ref()));
+        let exposed = exposed.map(|path| format!("{path} is among the system's files, which every command can read"));
+        let obstacle = exposed.or_else(|| system::check().err().map(|error| error.to_string()));
+        match obstacle {
+            Some(why) if self.is_for_all => Err(format!("--confine: this worker cannot confine commands: {why}")),
+            obstacle => Ok(Box::new(Shell { confinement: Some(self), obstacle })),
+        }
+    }
+}
+
+/// Where confined commands get their homes. The path is short, because that of a socket in there has at most 108 bytes.
+/// `/tmp` is the last choice, because it is often in memory.
+fn place_of_homes() -> PathBuf {
+    let chosen = env::var_os("TMPDIR").map(PathBuf::from).into_iter().chain(["/var/tmp".into()]);
+    chosen.into_iter().find_map(|path| path.canonicalize().ok()).unwrap_or_else(env::temp_dir)
+}
+
+/// A path without links, also if its end does not exist yet.
+fn real(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    path.ancestors().find_map(|above| {
+        let mut real = above.canonicalize().ok()?;
+        real.extend(path.strip_prefix(above).ok()?);
+        Some(real)
+    })
+}
