@@ -38,11 +38,11 @@ spinning() { test $(pgrep -cf "^awk .* guest-$PORT") = $1; }
 lend $(nproc) --confined
 before=$(compute)
 spin="awk 'BEGIN { while (1); }' guest-$PORT"
-guests=$(for n in $(seq $(nproc)); do "$NODE" submit shell.run -- sh -c "setsid -w $spin || $spin"; done)
+guests=$(for n in $(seq $(nproc)); do "$NODE" submit shell.run -- sh -c "setsid -w $spin || $spin"; done | cut -d " " -f 1)
 await spinning $(nproc)
 beside=$(compute)
 spinning $(nproc)
-"$NODE" job cancel $guests
+for guest in $guests; do "$NODE" job cancel $guest; done
 await spinning 0
 echo 0 $((2000 * beside / (before + $(compute)))) >&3"#;
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::support::farm::{Master, worker};
-use crate::support::process::{Process, command, fails, succeeds};
+use crate::support::process::{Process, command, exits, fails, succeeds};
 use crate::support::slots::wait_why;
 use crate::support::wait::{wait_for, wait_until};
 
@@ -149,7 +149,8 @@ fn files_come_back_but_not_those_behind_links() {
     let desk = Desk::start("1", "");
     fs::write(desk.path("output"), "abc").unwrap();
     let line = format!("tr a-z A-Z <$INPUT >$OUTPUT; ln -s {} stolen; touch ~/cache", desk.path("private/diary"));
-    desk.guest("--input output --output-dir back", &line);
+    let (_, error) = exits(1, &mut desk.submit(&desk.borrower, "--input output --output-dir back", &line));
+    assert!(error.contains("left behind: \"stolen\""), "{error}");
     let back = fs::read_dir(desk.path("back")).unwrap().map(|file| fs::read_to_string(file.unwrap().path()).unwrap());
     assert_eq!(Vec::from_iter(back), ["ABC"]);
 }

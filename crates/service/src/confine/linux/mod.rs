@@ -110,7 +110,9 @@ impl Confined {
 
 impl Drop for Confined {
     fn drop(&mut self) {
-        usage::remove(&self.cell.home);
+        self.cell.own.iter().for_each(|dir| usage::make_removable(dir));
+        // The worker tries again, unless it has died.
+        let _: io::Result<()> = fs::remove_dir_all(&self.cell.home);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Counts the threads and the files of a confined command, and removes its files afterwards.
+//! Counts the threads and the files of a confined command, and makes its files removable afterwards.
 
 use std::collections::HashSet;
 use std::fs::{self, Metadata, Permissions};
@@ -17,6 +17,10 @@ pub(super) const SELDOM: Duration = Duration::from_secs(10);
 
 /// An empty file counts as this many bytes, because a disk can also run out of files.
 const LEAST_BYTES: u64 = 4096;
+
+/// How deep outputs can be, and the longest path to which any name can still be added.
+const MAX_DEPTH: usize = 256;
+const MAX_PATH_BYTES: usize = 3800;
 
 /// The value behind `name` in a file of `/proc`.
 pub(super) fn field(file: &Path, name: &str) -> Option<String> {
@@ -67,14 +71,39 @@ fn unless_gone<T>(found: io::Result<T>) -> Result<Option<T>, String> {
     }
 }
 
-/// Removes the directory of a command that has ended, also if parts of it are locked.
-pub(super) fn remove(home: &Path) {
-    let mut dirs = Vec::from_iter(fs::remove_dir(home).is_err().then(|| home.to_owned()));
-    while let Some(dir) = dirs.pop() {
-        // What these errors leave behind, the system removes with other old temporary files.
-        let _: io::Result<()> = fs::set_permissions(&dir, Permissions::from_mode(0o700));
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        dirs.extend(entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir())).map(|it| it.path()));
+/// Makes the directory of a command that has ended removable. It unlocks what is locked, and moves to the top what is
+/// too deep to be an output, because the standard library would overflow its stack there.
+pub(super) fn make_removable(top: &Path) {
+    let mut dirs = vec![(top.to_owned(), 0)];
+    // The command has ended, so nothing turns a directory into a link meanwhile.
+    let unlock = |dir: &Path| -> io::Result<()> {
+        let mode = dir.symlink_metadata()?.mode();
+        if mode & 0o700 == 0o700 { Ok(()) } else { fs::set_permissions(dir, Permissions::from_mode(mode | 0o700)) }
+    };
+    while let Some((dir, depth)) = dirs.pop() {
+        let _ = unlock(&dir);
+        if depth > MAX_DEPTH || (depth > 1 && dir.as_os_str().len() > MAX_PATH_BYTES) {
+            let moved = top.join(format!("too-deep-{}", uuid::Uuid::new_v4()));
+            dirs.extend(fs::rename(dir, &moved).map(|()| (moved, 1)));
+        } else {
+            let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+            let below = entries.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir()));
+            dirs.extend(below.map(|it| (it.path(), depth + 1)));
+        }
     }
-    let _: io::Result<()> = fs::remove_dir_all(home);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deep_and_locked_directory_is_cut_into_pieces() {
+        let top = tempfile::tempdir().unwrap();
+        fs::create_dir_all(top.path().join("a/".repeat(2 * MAX_DEPTH + 1))).unwrap();
+        fs::set_permissions(top.path().join("a"), Permissions::from_mode(0o000)).unwrap();
+        make_removable(top.path());
+        assert_eq!(fs::read_dir(&top).unwrap().count(), 3);
+        top.close().unwrap();
+    }
 }
