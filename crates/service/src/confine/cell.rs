@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{env, fs, io};
+use std::{fs, io};
 
 use mutirao_wire::files::OUTPUT_FILE;
 use mutirao_wire::text::bytes_text;
@@ -37,6 +37,7 @@ impl Cell {
     /// Takes the owner's variables from a new guard, whose commands inherit the rest.
     #[cfg(unix)]
     pub(crate) fn clear_variables(&self, guard: &mut Command) {
+        use std::env;
         let harmless = ["LANG", "LC_ALL", "TZ", "LD_LIBRARY_PATH", "MUTIRAO_LANDLOCK_ABI"];
         let kept = harmless.into_iter().chain(crate::shell::THREAD_VARIABLES);
         guard.env_clear().envs(kept.filter_map(|name| Some((name, env::var_os(name)?))));

@@ -5,17 +5,21 @@
 #![allow(non_upper_case_globals, reason = "the names of system calls are those of `libc`")]
 
 use std::net::{SocketAddrV4, SocketAddrV6};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
 
 use libc::*;
-use rustix::event::{self, PollFd, PollFlags};
 use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags, ResolveFlags, Timespec, Timestamps};
-use rustix::io::{Errno, Result, retry_on_intr};
+use rustix::io::{Errno, Result};
 use rustix::net::{self, SocketAddrUnix};
 use rustix::process;
-use seccompy::{AddDescriptorOptions, add_descriptor_to_target, continue_syscall, fail_syscall, return_syscall};
+use seccompy::{
+    AddDescriptorOptions, ReceiveNotificationError, add_descriptor_to_target, continue_syscall, fail_syscall,
+    return_syscall,
+};
 
 use super::caller::{Caller, path_in, path_of};
 use super::filter::{ON_A_PROCESS, RENAMEAT};
@@ -32,32 +36,61 @@ enum Answer {
     Opened(OwnedFd),
 }
 
-/// Answers calls until the last process of the command has ended.
-pub(super) fn serve(calls: &OwnedFd, cell: &Cell, is_killed: &AtomicBool) {
-    let mut ready = [PollFd::new(calls, PollFlags::IN)];
+/// The cell of the command that this guard keeps. It is locked while the broker changes a file.
+static CELL: Mutex<Option<Arc<Cell>>> = Mutex::new(None);
+
+/// Set while the command is being killed.
+pub(super) static REFUSES_ALL: AtomicBool = AtomicBool::new(false);
+
+/// Turns to the next command, or to none. After that, no file of the last one is changed any more.
+pub(super) fn work_for(cell: Option<Arc<Cell>>) {
+    *CELL.lock().unwrap_or_else(PoisonError::into_inner) = cell;
+    REFUSES_ALL.store(false, Ordering::SeqCst);
+}
+
+/// Answers calls for as long as the guard lives.
+pub(super) fn serve(calls: OwnedFd) {
     let calls = calls.as_raw_fd();
-    while retry_on_intr(|| event::poll(&mut ready, None)).is_ok() && !ready[0].revents().contains(PollFlags::HUP) {
-        // Receiving and answering fail if a signal has interrupted the call. So does `poll`, with ERR.
-        let is_waiting = ready[0].revents().contains(PollFlags::IN);
-        let Some(Ok(call)) = is_waiting.then(|| seccompy::receive_notification(calls)) else { continue };
-        let (number, arguments) = in_newest_form(call.data.nr.into(), call.data.args);
-        let answer = match is_killed.load(Ordering::SeqCst) {
-            true => Err(Errno::PERM),
-            false => decide(&Caller { thread: call.pid, cell }, number, arguments),
-        };
-        let response = match answer {
-            Ok(Answer::GoOn) => continue_syscall(call),
-            Ok(Answer::Done) => return_syscall(call, 0),
-            Ok(Answer::Opened(file)) => {
-                let set_descriptor_close_on_exec = arguments[2] as c_int & O_CLOEXEC != 0;
-                let options = AddDescriptorOptions { set_descriptor_close_on_exec, ..Default::default() };
-                let added = add_descriptor_to_target(calls, &call, file.as_raw_fd(), options);
-                added.map_or(fail_syscall(call, EMFILE as u16), |number| return_syscall(call, number.into()))
+    thread::scope(|threads| {
+        loop {
+            let call = match seccompy::receive_notification(calls) {
+                Ok(call) => call,
+                Err(ReceiveNotificationError::Interrupted | ReceiveNotificationError::Unknown(EINTR)) => continue,
+                Err(_) => return,
+            };
+            let (number, arguments) = in_newest_form(call.data.nr.into(), call.data.args);
+            let locked = CELL.lock().unwrap_or_else(PoisonError::into_inner);
+            let cell = locked.clone().filter(|_| !REFUSES_ALL.load(Ordering::SeqCst)).ok_or(Errno::PERM);
+            let answer = move || {
+                respond(
+                    calls,
+                    call,
+                    cell.and_then(|cell| decide(&Caller { thread: call.pid, cell: &cell }, number, arguments)),
+                );
+            };
+            // Only connecting can take long.
+            if number != SYS_connect {
+                answer();
+            } else if thread::Builder::new().spawn_scoped(threads, answer).is_err() {
+                respond(calls, call, Err(Errno::AGAIN));
             }
-            Err(error) => fail_syscall(call, error.raw_os_error() as u16),
-        };
-        let _ = seccompy::send_response(calls, response);
-    }
+        }
+    });
+}
+
+fn respond(calls: RawFd, call: seccomp_notif, answer: Result<Answer>) {
+    let response = match answer {
+        Ok(Answer::GoOn) => continue_syscall(call),
+        Ok(Answer::Done) => return_syscall(call, 0),
+        Ok(Answer::Opened(file)) => {
+            let options = AddDescriptorOptions { set_descriptor_close_on_exec: true, ..Default::default() };
+            let added = add_descriptor_to_target(calls, &call, file.as_raw_fd(), options);
+            added.map_or(fail_syscall(call, EMFILE as u16), |number| return_syscall(call, number.into()))
+        }
+        Err(error) => fail_syscall(call, error.raw_os_error() as u16),
+    };
+    // This fails if a signal has interrupted the call.
+    let _ = seccompy::send_response(calls, response);
 }
 
 /// The most general call that does the same.

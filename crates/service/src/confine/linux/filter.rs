@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::OnceLock;
 
 use libc::*;
 use seccompiler::SeccompCmpOp::{self, Eq, MaskedEq, Ne};
@@ -68,9 +67,7 @@ pub(super) const RENAMEAT: c_long = if cfg!(target_arch = "x86_64") { 264 } else
 
 /// Filters this thread, and all that it starts. Returns the descriptor for the broker.
 pub(super) fn install(has_devices: bool) -> io::Result<OwnedFd> {
-    static PROGRAMS: [OnceLock<Result<Vec<sock_filter>, BackendError>>; 2] = [const { OnceLock::new() }; 2];
-    let program = PROGRAMS[usize::from(has_devices)].get_or_init(|| program(has_devices));
-    let program = program.as_ref().map_err(io::Error::other)?;
+    let program = &program(has_devices).map_err(io::Error::other)?;
     rustix::thread::set_no_new_privs(true)?;
     // From Linux 5.19 on, a signal need not interrupt a call at which the broker is working.
     let patient = FilterWithListenerFlags { ignore_non_fatal_signals: paths::version() > 1, ..Default::default() };

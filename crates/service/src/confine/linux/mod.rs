@@ -1,9 +1,8 @@
 //! The guard's side of a confined command. It needs Landlock of any version, but no namespaces and no privileges.
 //!
 //! ```text
-//!   guard ──> broker thread ──> a thread that restricts itself, starts the command and ends
-//!                  ^                                                     │
-//!                  └───── the system calls that `filter` holds back ─────┘
+//!   guard ──> launcher ──> a thread that takes on Landlock and ends ──> command
+//!             broker <──── the system calls that `filter` holds back ─────┘
 //! ```
 //!
 //! Landlock decides which files can be opened (`paths`). What its first version does not cover goes to the `broker`.
@@ -12,20 +11,18 @@
 mod broker;
 mod caller;
 mod filter;
+mod launcher;
 mod paths;
 mod usage;
 
-use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::Instant;
 use std::{fs, io, thread};
 
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getpgid, getpid, getrlimit, getsid, kill_process_group, setrlimit,
 };
-use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
-use thread_priority::{NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy};
 
 use super::Cell;
 
@@ -48,7 +45,6 @@ pub(super) fn check() -> io::Result<()> {
 /// A confined command that has started. Drop it after its last process has ended.
 pub(crate) struct Confined {
     cell: Arc<Cell>,
-    is_killed: Arc<AtomicBool>,
     next_look_at_disk: Instant,
 }
 
@@ -62,16 +58,10 @@ impl Confined {
             prepare_guard(&cell)?;
             IS_PREPARED.store(true, Ordering::Relaxed);
         }
-        let confined = Confined { cell: Arc::new(cell), is_killed: Arc::default(), next_look_at_disk: Instant::now() };
+        let confined = Confined { cell: Arc::new(cell), next_look_at_disk: Instant::now() };
         confined.let_session_yield();
-        let cell = Arc::clone(&confined.cell);
-        let is_killed = Arc::clone(&confined.is_killed);
-        let (tell_start, started) = mpsc::sync_channel(1);
-        thread::Builder::new().name("broker".into()).spawn(move || match launch(&cell, spawn, tell_start.clone()) {
-            Ok(calls) => broker::serve(&calls, &cell, &is_killed),
-            Err(error) => drop(tell_start.send(Err(io::Error::other(format!("it cannot be confined: {error}"))))),
-        })?;
-        Ok((started.recv().map_err(io::Error::other)??, confined))
+        broker::work_for(Some(Arc::clone(&confined.cell)));
+        Ok((launcher::launch(&confined.cell, spawn)?, confined))
     }
 
     /// Linux may share the CPU among sessions before it looks at the priority of a process. It lets ordinary users
@@ -99,7 +89,7 @@ impl Confined {
     /// Kills the groups of these processes, and allows no new groups. One by one, a process that keeps forking and
     /// ending would get away.
     pub(crate) fn kill(&self, members: &[i32]) {
-        self.is_killed.store(true, Ordering::SeqCst);
+        broker::REFUSES_ALL.store(true, Ordering::SeqCst);
         let members = members.iter().filter(|id| broker::check_member(**id).is_ok());
         for group in members.filter_map(|id| getpgid(Pid::from_raw(*id)).ok()) {
             // This fails if the group has ended.
@@ -110,6 +100,7 @@ impl Confined {
 
 impl Drop for Confined {
     fn drop(&mut self) {
+        broker::work_for(None);
         self.cell.own.iter().for_each(|dir| usage::make_removable(dir));
         // The worker tries again, unless it has died.
         let _: io::Result<()> = fs::remove_dir_all(&self.cell.home);
@@ -142,45 +133,4 @@ fn prepare_guard(cell: &Cell) -> io::Result<()> {
         let _: io::Result<()> = fs::write("/proc/self/oom_score_adj", "1000");
     }
     Ok(())
-}
-
-/// Has another thread start the command. Returns the descriptor on which its system calls arrive.
-fn launch<T: Send + 'static>(
-    cell: &Cell,
-    spawn: impl FnOnce() -> io::Result<T> + Send + 'static,
-    tell_start: mpsc::SyncSender<io::Result<T>>,
-) -> io::Result<OwnedFd> {
-    let rules = paths::rules(cell).map_err(io::Error::other)?;
-    // This thread will act for the command, so it has no more privileges than that.
-    let none = CapabilitySet::empty();
-    set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
-    let is_guest = cell.is_guest;
-    let has_devices = !cell.devices.is_empty();
-    let restrict = move || {
-        paths::enforce(rules)?;
-        if is_guest {
-            become_idle()?;
-        }
-        filter::install(has_devices)
-    };
-    let (tell_calls, calls) = mpsc::sync_channel(1);
-    thread::Builder::new().spawn(move || {
-        let calls = restrict();
-        let is_restricted = calls.is_ok();
-        if tell_calls.send(calls).is_ok() && is_restricted {
-            drop(tell_start.send(spawn()));
-        }
-    })?;
-    calls.recv().map_err(io::Error::other)?
-}
-
-/// Gives this thread SCHED_IDLE, from which Linux also derives the idle class for the disk.
-fn become_idle() -> io::Result<()> {
-    let idle = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Idle);
-    let thread = thread_priority::thread_native_id();
-    match thread_priority::set_thread_priority_and_policy(thread, ThreadPriority::Min, idle) {
-        // After the policy it resets the nice value, which fails for a worker under `nice` and does not matter.
-        Err(error) if thread_priority::thread_schedule_policy() != Ok(idle) => Err(io::Error::other(error)),
-        _ => Ok(()),
-    }
 }

@@ -1,0 +1,71 @@
+//! The two threads that a guard keeps for its confined commands: the broker, and one that has the filter and passes it
+//! on. Installing the filter for each command would take about as long as starting the command.
+
+use std::sync::mpsc::{self, Sender};
+use std::sync::{Mutex, PoisonError};
+use std::{io, thread};
+
+use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
+use thread_priority::{NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy};
+
+use super::{broker, filter, paths};
+use crate::confine::Cell;
+
+type Launch = Box<dyn FnOnce() + Send>;
+
+/// For commands without devices and with them. The commands of one guard are all guests, or none is.
+static LAUNCHERS: Mutex<[Option<Sender<Launch>>; 2]> = Mutex::new([None, None]);
+
+/// Calls `spawn` on a new thread that has all restrictions of the cell.
+pub(super) fn launch<T: Send + 'static>(
+    cell: &Cell,
+    spawn: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let rules = paths::rules(cell).map_err(io::Error::other)?;
+    let has_devices = !cell.devices.is_empty();
+    let mut launchers = LAUNCHERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let launcher = match &mut launchers[usize::from(has_devices)] {
+        Some(launcher) => launcher,
+        none => none.insert(start(cell.is_guest, has_devices)?),
+    };
+    let (tell, started) = mpsc::channel();
+    // A launch that gets no thread is dropped, which closes the channel.
+    let _ = launcher.send(Box::new(move || drop(tell.send(paths::enforce(rules).and_then(|()| spawn())))));
+    started.recv().map_err(|_| io::Error::other("the system has no thread left for it"))?
+}
+
+fn start(is_guest: bool, has_devices: bool) -> io::Result<Sender<Launch>> {
+    let (launcher, launches) = mpsc::channel::<Launch>();
+    let (tell, ready) = mpsc::channel();
+    thread::Builder::new().name("launcher".into()).spawn(move || {
+        // After an error the other channel is closed, so nothing is launched.
+        let _ = tell.send(restrict(is_guest, has_devices));
+        for launch in launches {
+            drop(thread::Builder::new().spawn(launch));
+        }
+    })?;
+    ready.recv().map_err(io::Error::other)?.map(|()| launcher)
+}
+
+/// Starts the broker, which inherits the loss of privileges but not the filter, and then filters this thread.
+fn restrict(is_guest: bool, has_devices: bool) -> io::Result<()> {
+    let none = CapabilitySet::empty();
+    set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
+    let (tell, calls) = mpsc::channel();
+    thread::Builder::new().name("broker".into()).spawn(move || calls.recv().map(broker::serve))?;
+    if is_guest {
+        become_idle()?;
+    }
+    tell.send(filter::install(has_devices)?).map_err(io::Error::other)
+}
+
+/// Gives this thread SCHED_IDLE, from which Linux also derives the idle class for the disk.
+fn become_idle() -> io::Result<()> {
+    let idle = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Idle);
+    let thread = thread_priority::thread_native_id();
+    match thread_priority::set_thread_priority_and_policy(thread, ThreadPriority::Min, idle) {
+        // After the policy it resets the nice value, which fails for a worker under `nice` and does not matter.
+        Err(error) if thread_priority::thread_schedule_policy() != Ok(idle) => Err(io::Error::other(error)),
+        _ => Ok(()),
+    }
+}
