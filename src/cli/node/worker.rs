@@ -349,7 +349,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 42);
+        assert_eq!(count, 47);
     }
 
     #[test]
