@@ -99,6 +99,7 @@ const ROUTES: &[(&str, &str, &str)] = &[
     ("GET", "/cluster/state /cluster/stream", "aclo"),
     ("POST", "/jobs /rpc/system/echo /local/call/system/echo", "aclou"),
     ("POST", "/rpc/shell/run /local/call/%73hell/run /jobs?service=shell /auth/revoke", "a"),
+    ("POST", "/lab", "aclwnofu"),
     ("POST", "/register", "awo"),
     ("POST", "/admin/broadcast", "ao"),
     ("POST", "/auth/token", "aclw"),
