@@ -33,6 +33,8 @@ struct Difference {
 }
 
 const DIFFERENCES: &[Difference] = &[
+    // The file of a token still wins over a member with its name.
+    Difference { commands: &["admin revoke", "token revoke"], recorded: "[FILE]", now: Some("[NAME|FILE]") },
     // The address can be left out, and `--to` has its default. `tests/it` runs these commands with their old arguments.
     Difference {
         commands: &["status", "call", "send", "loans"],
@@ -142,6 +144,8 @@ impl<'a> Item<'a> {
 /// The definitions with which the program parses a command line that begins with these words.
 fn definitions(words: &str) -> Option<Command> {
     static DECLARED: LazyLock<Command> = LazyLock::new(super::declared);
+    // Without any argument of its old meaning, `join` takes an invitation.
+    let words = if words == "join" { "join --json" } else { words };
     let mut words: Vec<OsString> = words.split_whitespace().map(OsString::from).collect();
     let old = old_spellings::rewrite(&mut words, &DECLARED);
     // Finishing the whole tree for each command would take seconds in all.

@@ -53,7 +53,7 @@ fn problem(detail: impl Display, solution: &'static str) -> Finding {
 pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = Finding> + use<> {
     let (reconnect, confine) = match view.is_called {
         true => (
-            "check that it runs and can be reached; if it refuses this master, ask its owner for a new token",
+            "check that it runs and can be reached; if it refuses this master, ask its owner for a new invitation or token",
             "add `,confined=yes` to its --neighbour",
         ),
         false => (

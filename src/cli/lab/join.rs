@@ -30,13 +30,15 @@ pub(crate) struct JoinArgs {
     up: UpArgs,
 }
 
-/// Whether these arguments of `node join` have an address and no invitation, and so are for `node member join`.
+/// Whether these arguments of `node join` are for `node member join`: an address or its options, and no invitation.
 pub(crate) fn names_a_group(arguments: &[OsString]) -> bool {
     let is_address = |word: &str| word.parse::<Address>().is_ok();
     let is_invitation =
         |word: &str| word == "-" || word.split_once('/').is_some_and(|(address, _)| is_address(address));
     let words = || arguments.iter().filter_map(|word| word.to_str());
-    words().any(is_address) && !words().any(is_invitation)
+    let options =
+        ["--to", "--patience", "--json", "--token-file", "--secret-file", "--tls-ca", "--tls-cert", "--tls-key"];
+    words().any(|word| is_address(word) || options.contains(&word)) && !words().any(is_invitation)
 }
 
 pub(crate) fn run(args: &JoinArgs) -> Outcome<String> {
@@ -160,7 +162,7 @@ fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own
     let name = roster.free_name(&answer.lab);
     let news = format!(
         "The lab {name} is now a neighbour, and knows you as {}. You lend to each other.\n\
-         Its commands run confined here. `node loan pause` frees this machine, and `node admin revoke {name}` ends it.\n",
+         Its commands run here only confined. `node loan pause` frees this machine, and `node admin revoke {name}` ends it.\n",
         answer.name
     );
     roster.inviters.insert(invitation.fingerprint.clone(), Inviter { name, version, card: Some(card.clone()) });

@@ -162,6 +162,12 @@ impl Change {
                 ))?;
             }
         }
+        if machine.role == Role::Worker && ["lend-hours", "lend-when"].iter().any(|it| machine.worker.contains_key(*it))
+        {
+            eprintln!(
+                "note: the terms of lending do not limit the jobs of its own master; for that, join as a neighbour"
+            );
+        }
         if before.exists() && before.role == Role::Master && before.bind().port() != machine.bind().port() {
             eprintln!("warning: the port has changed, so machines that know only this master must join again");
         }

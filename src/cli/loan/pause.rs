@@ -95,7 +95,7 @@ fn report(answers: &[Answer], silent: &[(u32, bool)], pause: Option<&String>) ->
         (None, _) => format!("{name} may be lent again"),
         (Some(why), None) => format!("{name} is still not lent: {why}"),
         (Some(_), Some(_)) if *has_guests => format!("{name} takes no new guests, but some are still stopping"),
-        (Some(_), Some(_)) => format!("{name} is free of guests"),
+        (Some(_), Some(_)) => format!("{name} is free of guests; the jobs of its own master go on"),
     };
     let mut lines: Vec<String> = answers.iter().map(|answer| one_line(&line(answer))).collect();
     if answers.is_empty() {
