@@ -39,5 +39,5 @@ fn five_lines_make_a_lab_with_a_desktop_behind_nat() {
     }
     let sweep = format!("DESK={}{SWEEP}", desk.path("").display());
     assert_eq!(open[1].within(|| second.ok(&sweep)), "desk 0\nlab-1 0\nlab-2 0");
-    assert_eq!(hidden[0].within(|| desk.ok(&sweep)), "desk 4\nlab-1 0\nlab-2 0");
+    assert_eq!(hidden[0].within(|| desk.ok(&sweep)), "desk 5\nlab-1 0\nlab-2 0");
 }

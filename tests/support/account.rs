@@ -40,7 +40,8 @@ impl Account {
     /// An ordinary account with this user id, on a machine with this host name. It needs root.
     pub(crate) fn ordinary(host: &str, id: u32) -> Account {
         let mut account = Account::new();
-        account.ok(&format!("cp --remove-destination '{PROGRAM}' bin/node; chmod 700 .; chown -R {id}:{id} ."));
+        let program = env!("CARGO_BIN_EXE_mutirao");
+        account.ok(&format!("cp --remove-destination '{PROGRAM}' '{program}' bin; chmod 700 .; chown -R {id}:{id} ."));
         let enter = format!("hostname {host}; exec setpriv --reuid {id} --regid {id} --clear-groups sh \"$@\"");
         account.shell = ["unshare", "--uts", "sh", "-ec", &enter, "sh"].map(str::to_owned).into();
         account

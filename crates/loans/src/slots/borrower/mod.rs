@@ -40,6 +40,9 @@ impl Offer {
     }
 }
 
+/// A `RUN` that waits for the disk: its link, its order, the user of the job, and the write that it waits for.
+type Unsent = (LinkId, JobOrder, Option<String>, Gate);
+
 /// An attempt on a borrowed slot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Borrowed {
@@ -49,7 +52,7 @@ struct Borrowed {
     /// The job waits for its files. That time does not count as a favour.
     is_fetching: bool,
     /// Its RUN, while that waits until the number of the attempt is stored, and the link on which the slot was offered.
-    unsent: Option<Box<(LinkId, JobOrder, Option<String>, Gate)>>,
+    unsent: Option<Box<Unsent>>,
 }
 
 /// A master from which this one borrows.
