@@ -12,7 +12,7 @@ use crate::support::netns::two_labs;
 /// Each job writes where it has run, and whether it could see the home directory of the desktop's owner.
 const SWEEP: &str = r#"
 for n in $(seq 24); do seq $n 20000 > $n.in; done
-node each --input {}.in --output {}.out "sleep 1; (uname -n; ls $DESK/bin/ | wc -l; cat {}.in) > {}.out" ::: 1..24
+node each --input {}.in --output {}.out "sleep 1; (uname -n; ls $DESK/bin/ 2>/dev/null | wc -l; cat {}.in) > {}.out" ::: 1..24
 for n in $(seq 24); do tail -n +3 $n.out | cmp - $n.in; done
 for n in $(seq 24); do echo $(head -n 2 $n.out); done | sort -u"#;
 

@@ -98,6 +98,9 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
 
     let mut addresses = machine.addresses();
     let address = addresses.remove(0);
+    if address.is_loopback() {
+        eprintln!("warning: the master has only the address {address}, which other machines cannot reach");
+    }
     let ips = addresses.iter().filter(|it| it.port == address.port).filter_map(|it| Some(it.socket()?.ip())).collect();
     let invitation =
         Invitation { address, ips, role, fingerprint: home.load::<Card>()?.fingerprint, secret }.to_string();

@@ -166,9 +166,9 @@ impl Machine {
 /// The IP addresses of this machine that others could call.
 fn interfaces(with_ipv6: bool) -> Vec<IpAddr> {
     let mut found = Vec::new();
-    for (name, interface) in &sysinfo::Networks::new_with_refreshed_list() {
-        let is_bridge = BRIDGES.iter().any(|beginning| name.starts_with(beginning));
-        found.extend(interface.ip_networks().iter().map(|network| (is_bridge, network.addr)));
+    // `sysinfo` lists /sys, which may show the interfaces of another network namespace.
+    for interface in if_addrs::get_if_addrs().unwrap_or_default() {
+        found.push((BRIDGES.iter().any(|beginning| interface.name.starts_with(beginning)), interface.ip()));
     }
     found.retain(|(_, ip)| match ip {
         IpAddr::V4(ip) => !ip.is_loopback(),
