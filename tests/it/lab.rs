@@ -131,6 +131,8 @@ fn revoking_a_master_gives_everybody_else_a_new_secret() {
     wait_until("the new secret", || read(&beta, "secret") == read(&alpha, "secret") && read(&worker, "token") != token);
     wait_until("the end of gamma", || gamma.process("up").is_none());
     assert_ne!(read(&gamma, "secret"), read(&alpha, "secret"));
-    worker.until("node submit --wait --needs far -- true");
+    for account in [&alpha, &beta, &worker] {
+        account.until("node submit --wait --needs far -- true");
+    }
     assert!(!alpha.ok("node member group").contains("gamma"));
 }

@@ -32,6 +32,8 @@ pub(crate) struct Supervised {
     home: Home,
     node: Role,
     revision: String,
+    /// The id in the lab of the master that the worker was started for, if that is on another machine.
+    owner: Option<String>,
     /// The neighbours that the master calls, with the name of each and the fingerprint of its authority.
     called: SortedMap<Address, (String, String)>,
 }
@@ -51,7 +53,10 @@ impl Supervised {
         let home = Home(dir.into());
         let node = if is_worker { Role::Worker } else { Role::Master };
         let claim = home.claim(node.as_str())?;
-        Ok(Some((Supervised { home, node, revision: revision.to_owned(), called: SortedMap::new() }, claim)))
+        Ok(Some((
+            Supervised { home, node, revision: revision.to_owned(), owner: None, called: SortedMap::new() },
+            claim,
+        )))
     }
 
     /// Starts the threads, which end with the process.
@@ -81,10 +86,21 @@ impl Supervised {
         controls.stop();
     }
 
-    /// Whether this is a worker without a master, which would try another address after a restart. One that has a
-    /// master keeps it, because a restart would interrupt its jobs.
-    fn has_lost_its_way(&self, controls: &Controls) -> Outcome<bool> {
-        if self.node != Role::Worker || controls.is_ready() {
+    /// Whether this is a worker that needs a restart: its master has left the lab, so that nobody would adopt it, or it
+    /// has no master and would then try another address. A new address alone is no reason to interrupt its jobs.
+    fn has_lost_its_way(&mut self, controls: &Controls) -> Outcome<bool> {
+        if self.node != Role::Worker {
+            return Ok(false);
+        }
+        let card: Card = self.home.load()?;
+        if self.owner.is_none() {
+            let first = env::args_os().find_map(|word| Some(word.to_str()?.strip_prefix("--master=")?.to_owned()));
+            self.owner = card.routes.iter().find(|(_, route)| Some(*route) == first.as_ref()).map(|(id, _)| id.clone());
+        }
+        if self.owner.as_ref().is_some_and(|id| !card.masters.contains_key(id)) {
+            return Ok(true);
+        }
+        if controls.is_ready() {
             return Ok(false);
         }
         let preferred = self.home.load::<Machine>()?.masters(&self.home)?.into_iter().next();
