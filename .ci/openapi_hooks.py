@@ -40,6 +40,9 @@ RULES = [
 
 @schemathesis.hook
 def filter_failure(context, failure, case, response):
+    # `FROM` and `ENDED` count only for the list of guests. Otherwise they are unknown fields, and those are ignored.
+    if "request accepted" in failure.title and case.operation.label == "GET /tasks/loans":
+        return "GUESTS" in response.json() or not {"from", "ended"} & set(case.query or ())
     if not isinstance(failure, RejectedPositiveData) or response.status_code != 400:
         return True
     detail = response.json()["detail"]

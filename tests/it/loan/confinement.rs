@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
@@ -12,7 +13,7 @@ use tempfile::{NamedTempFile, TempDir};
 use crate::support::farm::{Master, worker};
 use crate::support::process::{Process, command, exits, fails, succeeds};
 use crate::support::slots::wait_why;
-use crate::support::wait::{wait_for, wait_until};
+use crate::support::wait::{wait_for, wait_until, wait_within};
 
 const PYTHON: &str = "/usr/bin/python3";
 const NOBODY: u32 = 65534;
@@ -136,7 +137,11 @@ fn a_guest_is_stopped_above_each_limit() {
         ] {
             let params = json!({"line": format!("{line}; sleep 1000")});
             let job = desk.borrower.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params}));
-            let end = desk.borrower.result(job["JOB_ID"].as_str().unwrap()).to_string();
+            // Guests get only the CPU time that other tests leave, so this waits as long as `Desk::submit`.
+            let end = wait_within(Duration::from_secs(120), line, || {
+                let answer = desk.borrower.ask(&json!({"TASK": "RESULT", "JOB_ID": job["JOB_ID"], "WAIT_MS": 1000}));
+                (answer["STATUS"] != "QUEUED" && answer["STATUS"] != "RUNNING").then(|| answer.to_string())
+            });
             assert!(end.contains(why) && end.contains("--guest-limit"), "{line}: {end}");
         }
         assert_eq!(fs::read_dir(desk.path("tmp")).unwrap().count(), 0);
