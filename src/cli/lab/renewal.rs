@@ -112,7 +112,7 @@ pub(super) fn renew_from(home: &Home, role: Role, master: Option<&str>, request:
     if home.load::<Card>()?.key == card.key { store(home, role, &mut card, answer) } else { Ok(()) }
 }
 
-/// Asks every master, to keep a route to each. Fails if none has answered, with a refusal if there was one.
+/// Asks every master, so that all routes stay current. If all fail, it reports a refusal before a network error.
 pub(super) fn renew(home: &Home, role: Role, request: &Request) -> Outcome<()> {
     let card = current_card(home, role)?;
     let others = card.masters.keys().filter(|id| **id != card.id());

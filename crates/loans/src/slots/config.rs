@@ -50,7 +50,7 @@ pub struct Grant {
     /// The only methods of which jobs are exchanged with it: `service.method`, or a beginning with `*` behind it.
     /// Empty: all.
     pub methods: Vec<String>,
-    /// Whether its commands must be confined.
+    /// Whether this neighbour's commands must run confined.
     pub confined: bool,
 }
 

@@ -164,7 +164,7 @@ struct Guests {
 }
 
 impl Guests {
-    /// Tells the master what they have used, if that is due. Returns whether there are any, or `None` if the event loop
+    /// Reports the guests' usage to the master when due. Returns whether there are any, or `None` if the event loop
     /// has ended. With `must_ask`, it waits for the loop even if there were none.
     fn measure(&mut self, must_ask: bool) -> Option<bool> {
         if !must_ask && !self.are_there.load(Ordering::Relaxed) {

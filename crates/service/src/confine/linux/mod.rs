@@ -74,7 +74,7 @@ impl Confined {
         }
     }
 
-    /// Looks at the command, which has these processes. Returns how it is above its limit of processes or disk.
+    /// Measures the command's processes and disk use. Returns the reason if it exceeds either limit.
     pub(crate) fn breach(&mut self, members: &[i32]) -> Option<String> {
         self.let_session_yield();
         if usage::threads(members) > self.cell.processes {

@@ -11,7 +11,7 @@ use mutirao_wire::text::bytes_text;
 
 use crate::confine::Cell;
 
-/// Looks at the disk take at most this part of the time, unless they would then be more than [`SELDOM`] apart.
+/// Measuring disk use takes at most this share of the time, but the pause after it is at most [`SELDOM`].
 pub(super) const COST_DIVISOR: u32 = 50;
 pub(super) const SELDOM: Duration = Duration::from_secs(10);
 
