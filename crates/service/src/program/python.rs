@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::manifest::Manifest;
 
 /// The text of `mutirao.py`.
-pub const PYTHON_MODULE: &str = include_str!("../../python/mutirao.py");
+pub const PYTHON_MODULE: &str = include_str!("../../../../python/mutirao/_service.py");
 
 /// If the command names a Python file that imports the module, writes the module into a new directory and appends that
 /// to `PYTHONPATH`. A copy beside the program comes first, and so a failure here is only logged.
