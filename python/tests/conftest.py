@@ -1,0 +1,75 @@
+import os
+import signal
+import socket
+from pathlib import Path
+
+import pytest
+from nodes import PATIENCE, Nodes, find_program, free_port
+
+
+@pytest.fixture(scope="session")
+def program():
+    return find_program()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def own_account(tmp_path_factory):
+    """Keeps the account's options, state and caches from the tests, except the caches of pip and uv."""
+    home = tmp_path_factory.mktemp("account")
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    with pytest.MonkeyPatch.context() as patch:
+        for key in [key for key in os.environ if key.startswith("NODE_")]:
+            patch.delenv(key)
+        patch.setenv("PIP_CACHE_DIR", os.environ.get("PIP_CACHE_DIR", str(cache / "pip")))
+        patch.setenv("UV_CACHE_DIR", os.environ.get("UV_CACHE_DIR", str(cache / "uv")))
+        patch.setenv("XDG_STATE_HOME", str(home / "state"))
+        patch.setenv("XDG_CACHE_HOME", str(home / "cache"))
+        # Tests start programs in other directories.
+        for key in {"MUTIRAO_PROGRAM", "PYTHONPATH"} & os.environ.keys():
+            patch.setenv(key, os.pathsep.join(map(os.path.abspath, os.environ[key].split(os.pathsep))))
+        yield
+
+
+def default_port_is_taken():
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(("127.0.0.1", 9101))
+        except OSError:
+            return True
+    return False
+
+
+@pytest.fixture(autouse=True)
+def isolation(own_account, request, monkeypatch, tmp_path_factory):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+    if "cluster" in request.fixturenames:
+        monkeypatch.setenv("NODE_TO", request.getfixturevalue("cluster").address)
+    elif default_port_is_taken():
+        # A test that names no master then fails, instead of sending its jobs to that of somebody else.
+        monkeypatch.setenv("NODE_TO", f"127.0.0.1:{free_port()}")
+
+
+@pytest.fixture(autouse=True)
+def time_limit():
+    """Fails a test that hangs, and again if it then hangs while it cleans up."""
+    before = signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test hangs"))
+    signal.setitimer(signal.ITIMER_REAL, 3 * PATIENCE, 10)
+    yield
+    signal.setitimer(signal.ITIMER_REAL, 0)
+    signal.signal(signal.SIGALRM, before)
+
+
+@pytest.fixture
+def nodes(program):
+    with Nodes(program) as nodes:
+        yield nodes
+
+
+@pytest.fixture(scope="session")
+def cluster(program, own_account):
+    """The master of one worker with eight slots."""
+    with Nodes(program) as nodes:
+        master = nodes.master("master")
+        nodes.worker(master, "worker", "--slots=8")
+        yield master
