@@ -72,6 +72,8 @@ pub(super) struct ToArgs {
     masters: Masters,
     /// Whether `--to` was on the command line.
     is_typed: bool,
+    /// Whether nothing has named a master: neither `--to`, nor its variable, nor a lab.
+    is_usual: bool,
 }
 
 impl Args for ToArgs {
@@ -88,7 +90,10 @@ impl FromArgMatches for ToArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ToArgs, clap::Error> {
         let TypedTo { to, patience } = TypedTo::from_arg_matches(matches)?;
         let named = Named(to.into_iter().flat_map(|named| named.0).collect());
-        Ok(ToArgs { is_typed: is_typed(matches, "to"), ..ToArgs::of(named, patience) })
+        let is_default =
+            matches.try_contains_id("to").is_ok() && matches.value_source("to") == Some(ValueSource::DefaultValue);
+        let is_usual = is_default && !super::lab::stored::names_masters();
+        Ok(ToArgs { is_typed: is_typed(matches, "to"), is_usual, ..ToArgs::of(named, patience) })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -99,7 +104,12 @@ impl FromArgMatches for ToArgs {
 impl ToArgs {
     pub(super) fn of(Named(all): Named, patience: Span) -> ToArgs {
         let to = all[0].clone();
-        ToArgs { masters: Masters::new(to.clone(), all), to, patience, is_typed: false }
+        ToArgs { masters: Masters::new(to.clone(), all), to, patience, is_typed: false, is_usual: false }
+    }
+
+    /// Whether the address is only the usual one, which nobody has chosen.
+    pub(super) fn is_usual(&self) -> bool {
+        self.is_usual
     }
 
     /// For a command whose arguments may begin with the address: removes that, and returns the node to ask.

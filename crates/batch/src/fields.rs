@@ -2,7 +2,8 @@
 
 use mutirao_auth::nonce;
 use mutirao_cli_support::option_types::Bytes;
-use mutirao_wire::needs::MAX_MEMORY;
+use mutirao_wire::needs::{MAX_MEMORY, MAX_NEEDED, Needs};
+use mutirao_wire::setup::{self, Setup};
 use mutirao_wire::text::typographic_quote;
 use mutirao_wire::{JobOptions, Json, MAX_JSON_BYTES, ServiceName, Submit, is_shell};
 use uuid::Uuid;
@@ -72,6 +73,30 @@ pub fn add_env(submit: &mut Submit, variables: &[(String, String)]) -> Result<()
         }
         _ => Ok(()),
     }
+}
+
+/// Gives a command a setup.
+pub fn add_setup(submit: &mut Submit, setup: Option<&Setup>) -> Result<(), String> {
+    let Some(setup) = setup else { return Ok(()) };
+    if !is_shell(&submit.service, &submit.method) {
+        return Err(format!("--setup is only for shell.run, not for {}.{}", submit.service, submit.method));
+    }
+    let mut params = submit.params.value();
+    let members = params.as_object_mut().ok_or("--setup needs a command, after `--` or in PARAMS")?;
+    members.insert("setup".to_owned(), serde_json::json!(setup));
+    submit.params = Json::of(&params);
+    match submit.params.as_str().len() {
+        length if length > MAX_JSON_BYTES => {
+            Err(format!("PARAMS with --setup is {length} bytes; expected at most {MAX_JSON_BYTES}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The needs of a job that has a setup.
+pub fn needs_with_setup(needs: &Needs) -> Result<Needs, String> {
+    let too_many = || format!("a job with --setup can need at most {} names", MAX_NEEDED - 1);
+    needs.with_name(setup::NEED).ok_or_else(too_many)
 }
 
 /// Parses the memory of a job or a worker, in bytes.

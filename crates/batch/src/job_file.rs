@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
 
-use crate::fields::{add_env, json_fault, parse_batch, parse_key, parse_name};
+use crate::fields::{add_env, add_setup, json_fault, needs_with_setup, parse_batch, parse_key, parse_name};
 use crate::results::Awaited;
 use crate::submitter::Job;
 
@@ -90,6 +90,8 @@ pub struct Settings<'a> {
     pub options: &'a JobOptions,
     /// Variables for the commands.
     pub env: &'a [(String, String)],
+    /// What runs before them, once on each worker.
+    pub setup: Option<&'a mutirao_wire::setup::Setup>,
 }
 
 /// A job of a file with its service and needs, or else what is wrong with it and on which line.
@@ -158,7 +160,12 @@ impl<R: Read> Reader<R> {
             let fields = Fields::new(entries)?;
             let mut submit = job(&fields, settings.defaults)?;
             add_env(&mut submit, settings.env)?;
+            add_setup(&mut submit, settings.setup)?;
             let mut options = job_options(&fields, settings.options)?;
+            if settings.setup.is_some() {
+                // The line may have names of its own.
+                options.needs = needs_with_setup(&options.needs)?;
+            }
             review(&submit, &mut options)?;
             if self.batches.len() < MAX_AFTER {
                 self.batches.extend(options.batch.clone());
@@ -530,7 +537,8 @@ mod tests {
 
     /// Returns the positions and services of the jobs in a file, and its errors.
     fn found(text: &[u8]) -> (Vec<String>, Vec<(usize, String)>) {
-        let settings = Settings { run: "run", defaults: &defaults, options: &JobOptions::default(), env: &[] };
+        let settings =
+            Settings { run: "run", defaults: &defaults, options: &JobOptions::default(), env: &[], setup: None };
         let mut reader = Reader::new(text);
         let mut jobs = Vec::new();
         let mut bad = Vec::new();

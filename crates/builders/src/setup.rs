@@ -281,6 +281,13 @@ impl Setup {
         config.commands_for_anybody |= !services.allow_exec;
         if let Some(worker) = &config.worker {
             services.threads = services.threads.max(worker.slots as usize + CALL_THREADS).min(4096);
+            if services.allow_exec {
+                for name in [mutirao_wire::setup::NEED.to_owned()].into_iter().chain(mutirao_service::pythons::names())
+                {
+                    // This fails if the owner has given the name already, or too many others.
+                    let _: Result<(), String> = protocols.stock.named.add(&name);
+                }
+            }
         }
         if dir.is_none() {
             config.queue.durability = Durability::Memory;

@@ -3,6 +3,7 @@
 //! It connects when there is something to send and no open connection. Only [`Connection::ask`] repeats a line, so it
 //! is only for queries; the module `ask` decides which other requests may be repeated.
 
+mod duplex;
 mod http;
 mod opening;
 

@@ -2,9 +2,11 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+pub use mutirao_os::remove_all;
 
 use crate::listing::Listings;
 use crate::{FileEntry, Name, Object, Source, refused};
@@ -183,7 +185,7 @@ pub fn make_link(text: &[u8], path: &Path) -> io::Result<()> {
 /// Creates a symbolic link. Fails where the disk or the system has none.
 #[cfg(not(unix))]
 pub fn make_link(_: &[u8], _: &Path) -> io::Result<()> {
-    Err(ErrorKind::Unsupported.into())
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Whether links can be made in this directory.
@@ -201,39 +203,6 @@ pub fn set_mode(file: &File, mode: u32) {
 /// This system has no such bits.
 #[cfg(not(unix))]
 pub fn set_mode(_: &File, _: u32) {}
-
-/// Deletes a file, a link, or a directory with everything in it, also where a job has taken the permissions away.
-/// Links are not followed. It is no error if nothing is there.
-pub fn remove_all(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {}
-        _ => return Ok(()),
-    }
-    fs::remove_dir_all(path).or_else(|_| {
-        path.parent().into_iter().for_each(unlock);
-        let mut dirs = vec![path.to_owned()];
-        while let Some(dir) = dirs.pop() {
-            if dir.symlink_metadata().is_ok_and(|it| it.is_dir()) {
-                unlock(&dir);
-                dirs.extend(fs::read_dir(&dir).into_iter().flatten().flatten().map(|entry| entry.path()));
-            }
-        }
-        fs::remove_file(path).or_else(|_| fs::remove_dir_all(path))
-    })
-}
-
-/// Gives the owner of a directory all permissions.
-#[cfg(unix)]
-fn unlock(dir: &Path) {
-    use std::os::unix::fs::PermissionsExt;
-    if let Some(mode) = dir.metadata().ok().map(|it| it.permissions().mode()).filter(|mode| mode & 0o700 != 0o700) {
-        let _: io::Result<()> = fs::set_permissions(dir, fs::Permissions::from_mode(mode | 0o700));
-    }
-}
-
-/// On this system, the standard library deletes read-only files by itself.
-#[cfg(not(unix))]
-fn unlock(_: &Path) {}
 
 /// Whether stamps show every change below `dir`. In a tmpfs, writing through mapped memory can leave the times as they
 /// are. FAT, exFAT and many disks behind FUSE have no time that programs cannot set.

@@ -4,11 +4,13 @@
 
 mod clocks;
 mod directories;
+mod removal;
 #[cfg(unix)]
 mod signals;
 
 pub use clocks::{now, wall_clock};
 pub use directories::{create_dir, create_scratch_dir, is_on_network, state_directory, sync_dir};
+pub use removal::remove_all;
 #[cfg(unix)]
 pub use signals::is_ignored;
 

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mutirao_wire::Stream;
 use mutirao_wire::checkpoint::time_to_stop;
 use mutirao_wire::files::OUTPUT_FILE;
 
@@ -49,6 +48,9 @@ pub struct Workspace {
     has_spilled: AtomicBool,
     #[doc(hidden)]
     pub checkpoint: Option<Arc<Checkpoint>>,
+    /// For a command with a setup.
+    #[doc(hidden)]
+    pub setups: Option<super::setup::Access>,
     /// The time between TERM and KILL, and the time from the request to stop until KILL.
     pub(super) grace: Duration,
     pub(super) time_to_stop: Duration,
@@ -64,6 +66,7 @@ impl Workspace {
             files: OnceLock::new(),
             has_spilled: AtomicBool::new(false),
             checkpoint: None,
+            setups: None,
             grace: STOP_GRACE,
             time_to_stop: STOP_GRACE,
         }
@@ -106,13 +109,13 @@ impl Workspace {
         self.files().is_some() || self.has_spilled.load(Ordering::SeqCst)
     }
 
-    /// Creates the file for all that a command prints on a stream.
-    pub(super) fn spill(&self, stream: Stream) -> io::Result<File> {
+    /// Creates the file for something that is too long for the result, such as all that a command prints on a stream.
+    pub(super) fn create_beside(&self, name: &str) -> io::Result<File> {
         self.has_spilled.store(true, Ordering::SeqCst);
         let mut builder = DirBuilder::new();
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
         builder.recursive(true).create(&self.root)?;
-        File::create(self.root.join(stream.as_str()))
+        File::create(self.root.join(name))
     }
 }

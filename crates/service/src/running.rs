@@ -6,7 +6,7 @@
 //! the positions.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use mutirao_state_machine::{Outcome, Run};
@@ -18,6 +18,7 @@ use super::cache::{Cache, Ticket};
 use super::output::pieces;
 use super::pool::Pool;
 use super::runs::Runs;
+use super::tree::Tree;
 use super::{Answer, Failure, JobFiles, Report, Workspace, within_limits};
 
 /// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the
@@ -95,7 +96,7 @@ pub(super) struct Running {
     /// The threads of Rust services.
     pool: Pool,
     /// The processes of its command, once they are started.
-    pub(super) tree: OnceLock<std::sync::Weak<super::tree::Tree>>,
+    tree: Mutex<Option<Weak<Tree>>>,
     /// Set if the result is to be cached.
     ticket: OnceLock<Box<Ticket>>,
     report: Arc<dyn Report>,
@@ -154,7 +155,7 @@ impl Running {
             counts,
             is_inner: false,
             pool: runs.pool.clone(),
-            tree: OnceLock::new(),
+            tree: Mutex::default(),
             ticket: OnceLock::new(),
             report,
             state: Mutex::default(),
@@ -201,6 +202,20 @@ impl Running {
     /// Time of the forced end, if the run shall stop.
     pub(super) fn kill_at(&self) -> Option<Instant> {
         self.state().kill_at
+    }
+
+    /// The time until the forced end. Zero if none is planned.
+    pub(super) fn time_until_kill(&self) -> Duration {
+        self.kill_at().map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
+    }
+
+    /// Notes the processes that work for the run from now on.
+    pub(super) fn follow(&self, tree: &Arc<Tree>) {
+        *self.tree.lock().expect("no holder of this lock panics") = Some(Arc::downgrade(tree));
+    }
+
+    pub(super) fn tree(&self) -> Option<Weak<Tree>> {
+        self.tree.lock().expect("no holder of this lock panics").clone()
     }
 
     /// Why the run shall stop; `None` if it may continue.

@@ -144,7 +144,7 @@ impl Runs {
 
     /// The processes of a run, if it is a command that has started.
     pub(super) fn tree(&self, run: RunId) -> Option<std::sync::Weak<super::tree::Tree>> {
-        self.state().runs.get(&run)?.running.tree.get().cloned()
+        self.state().runs.get(&run)?.running.tree()
     }
 
     /// Stops all runs, by force after `grace`, and gives up those that are left at `until`. Then ends all threads.

@@ -62,7 +62,9 @@ impl Printed {
         }
         match &mut self.file {
             Some(file) => file.write_all(more),
-            none => none.insert(workspace.spill(self.stream)?).write_all(&[&self.tail.end(self.kept).0, more].concat()),
+            none => none
+                .insert(workspace.create_beside(self.stream.as_str())?)
+                .write_all(&[&self.tail.end(self.kept).0, more].concat()),
         }
     }
 }

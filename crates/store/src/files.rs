@@ -31,6 +31,9 @@ pub const FILES: &str = "files";
 /// The directory of the files of running jobs. They are never sealed, because other programs use them.
 pub const WORK: &str = "work";
 
+/// The directory with what the setups of commands have made. A sealed worker has none.
+pub const SETUPS: &str = "setups";
+
 /// An upload is synced after this many bytes, because the sync of the job log may have to wait for them.
 const SYNC_EVERY: u64 = 1 << 20;
 

@@ -18,6 +18,7 @@ use mutirao_files::local::at;
 use mutirao_files::{Name, Node};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
+use mutirao_wire::setup::SETUP_FAILED;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, BatchName, JobId, Json, Stream};
 use serde_json::json;
@@ -70,6 +71,8 @@ pub(crate) struct Collector<'a> {
     links: Links,
     /// How many jobs have written files that stay on the master.
     with_files: usize,
+    /// How many jobs have not run because their setup has failed.
+    unprepared: usize,
 }
 
 impl<'a> Collector<'a> {
@@ -94,6 +97,7 @@ impl<'a> Collector<'a> {
             can_retry: false,
             links: Links::default(),
             with_files: 0,
+            unprepared: 0,
         })
     }
 
@@ -109,6 +113,10 @@ impl<'a> Collector<'a> {
     pub(crate) fn show(&mut self, job: &Outcome<'_, Work>) -> io::Result<()> {
         self.bar.inc(1);
         self.has_failure |= job.status != "OK";
+        let is_unprepared = job.reason.is_some_and(|reason| reason.starts_with(SETUP_FAILED));
+        self.unprepared += usize::from(is_unprepared);
+        // All jobs have the output of the same setup.
+        let is_repeated = is_unprepared && self.unprepared > 1;
         let is_saved = self.dir.is_some() || !job.about.outputs.is_empty();
         self.with_files += usize::from(!is_saved && job.result.and_then(Attached::of).is_some_and(|it| it.count > 0));
         if self.json {
@@ -123,7 +131,7 @@ impl<'a> Collector<'a> {
             let named = if job.status == "OK" { save_named(&outputs, &job.about.outputs) } else { Ok(()) };
             let written = match self.dir {
                 Some(dir) => save(job, &outputs, dir),
-                None if self.json => Ok(()),
+                None if self.json || is_repeated => Ok(()),
                 None => print(job, &outputs, &mut out),
             };
             out.0.map_or_else(|| io::stdout().flush(), Err)?;
@@ -135,7 +143,7 @@ impl<'a> Collector<'a> {
                 eprintln!("error: job {}: its RESULT has only a part of its output; --output-dir saves all", job.id);
                 self.is_incomplete = true;
             }
-            if job.status != "OK" {
+            if job.status != "OK" && !is_repeated {
                 eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
                 self.lacks_dir |= job.reason.is_some_and(|reason| reason.contains("PARAMS `dir`"));
                 self.can_retry |= matches!(job.status, "NOK" | "BURIED");
@@ -171,6 +179,9 @@ impl<'a> Collector<'a> {
                 exit::error(error.exit_code(), format!("{error}; to try again: node batch results {batch} --wait"))
             }
         };
+        if self.unprepared > 1 {
+            eprintln!("{} jobs have not run, because their setup has failed on every worker", self.unprepared);
+        }
         if self.with_files > 0 {
             eprintln!(
                 "note: {} of the jobs wrote files, which stay on the master. To save them: node batch results {batch} \

@@ -56,6 +56,8 @@ pub(super) fn work_by_position(args: &EachArgs, first: &Submit, shared: &mut Inp
 /// The record of the run that these inputs continue, or a new one. `shared` stands for the files of all jobs.
 pub(super) fn record(args: &EachArgs, dir: Option<&str>, shared: &str, inputs: &mut Arriving) -> Record {
     let work = format!("each {:?}", (&args.inputs.command, &args.shell, dir, &args.job, &args.files, shared));
+    // Earlier releases have no such option.
+    let work = work.replace(", setup: None", "");
     let mut has_any =
         |known: &HashSet<u64>| inputs.look_ahead().any(|input| known.contains(&digest([values_of(&input)])));
     submitting::record_where(&args.request.to, work.as_bytes(), args.again, &mut has_any)

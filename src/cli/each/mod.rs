@@ -22,7 +22,7 @@ use clap::Args;
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, unbounded};
 use indicatif::ProgressBar;
 use mutirao_batch::exchange::Exchange;
-use mutirao_batch::fields::{add_env, new_key, parse_name};
+use mutirao_batch::fields::{add_env, add_setup, new_key, parse_name};
 use mutirao_batch::inputs::{Input, Shell};
 use mutirao_batch::pipeline::WINDOW;
 use mutirao_batch::record::Record;
@@ -117,6 +117,7 @@ Examples:
   find . -name '*.log' -print0 | node each -0 gzip
   node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..100
   node each --batch sweep --update --input model.py 'python3 model.py {}' ::: 1..9
+  node each --input . --setup 'uv sync' '.venv/bin/python fit.py {}' ::: 1..100
   node each --input {} --output {.}.png 'convert {} {.}.png' ::: photos/*.jpg
   node each --after split --take {} 'sort {} > {}.sorted' ::: part-aa part-ab
   node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
@@ -219,6 +220,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     }
     let sharing = args.files.are_given().then(|| Sharing::begin(shared, &record.run, &mut master, &mut options));
     let (sharing, hold) = sharing.transpose()?.unzip();
+    args.job.name_run(&mut options);
     master.require(options.newer_option(&first))?;
     run.mark(&master, std::slice::from_ref(&batch), &record, total)?;
     if !record.masters.is_empty() {
@@ -389,6 +391,7 @@ impl EachArgs {
             true => Err(format!("the command takes {length} bytes; expected at most {MAX_JSON_BYTES}")),
             false => add_env(&mut submit, &self.job.env),
         };
+        let fits = fits.and_then(|()| add_setup(&mut submit, self.job.setup(self.shell())?.as_ref()));
         fits.map(|()| submit).map_err(|what| format!("input {}: {what}", input.number))
     }
 }

@@ -43,6 +43,11 @@ pub(crate) fn load() {
     }
 }
 
+/// Whether the lab is the default of `--to`.
+pub(crate) fn names_masters() -> bool {
+    LAB.get().is_some_and(|lab| lab.to.is_some())
+}
+
 /// Sets the defaults of the command at `path`.
 pub(crate) fn set_defaults(path: &str, command: &mut Command) {
     let Some(Lab { home, machine, to: Some(to) }) = LAB.get() else { return };

@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_batch::fields::{parse_batch, parse_checkpoint, parse_env, parse_name};
+use mutirao_batch::fields::{for_long_output, needs_with_setup, parse_batch, parse_checkpoint, parse_env, parse_name};
+use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::{JobTimeout, Span};
 use mutirao_client::ask::Conversation;
 use mutirao_client::batches::Keep;
 use mutirao_client::waiting::record_of;
+use mutirao_wire::batch::digest;
+use mutirao_wire::setup::Setup;
 use mutirao_wire::time::exact_text;
 use mutirao_wire::{
     After, BatchName, DEFAULT_PRIORITY, JobId, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY,
@@ -65,6 +68,11 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
     pub(crate) env: Vec<(String, String)>,
 
+    /// Run this line once on each worker before its first job, in a directory that has the inputs and is kept for the
+    /// next run. The jobs find what it has made
+    #[arg(long, value_name = "COMMAND")]
+    setup: Option<String>,
+
     /// The queue in which the jobs wait; queues share the workers [default: the batch, or else default]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     queue: Option<QueueName>,
@@ -120,6 +128,23 @@ impl JobSettings {
         Mode::Update(if again { Keep::Nothing } else { Keep::Good })
     }
 
+    /// What `--setup` says. Each directory of the user is a project of its own, and so gets its own setups.
+    pub(crate) fn setup(&self, shell: Shell) -> Result<Option<Setup>, String> {
+        let Some(line) = &self.setup else { return Ok(None) };
+        needs_with_setup(&self.needs.0)?;
+        let command = shell.words().iter().copied().chain([line.as_str()]).map(str::to_owned).collect();
+        let project = std::env::current_dir().unwrap_or_default();
+        let name = format!("{:x}", digest([project.as_os_str().as_encoded_bytes()]));
+        Ok(Some(Setup { command, name, ..Setup::default() }))
+    }
+
+    /// Workers tell the runs of a setup apart by their sets, so jobs without inputs share an empty one.
+    pub(crate) fn name_run(&self, options: &mut JobOptions) {
+        if self.setup.is_some() {
+            options.files.get_or_insert_with(for_long_output);
+        }
+    }
+
     /// Finds a wrong pattern of `--take` before any job is sent.
     pub(crate) fn check_take(&self) -> Result<(), String> {
         check_patterns(&self.take)
@@ -143,6 +168,7 @@ impl JobSettings {
         let any = self.after_any.iter().filter(|name| !self.after.contains(name));
         let mut after = After::with_any(self.after.iter().cloned(), any.cloned());
         after.iter_mut().for_each(|after| after.take.clone_from(&self.take));
+        let needs = self.setup.as_ref().and_then(|_| needs_with_setup(&self.needs.0).ok());
         literal!(JobOptions {
             batch,
             queue,
@@ -152,7 +178,7 @@ impl JobSettings {
             checkpoint: self.checkpoint.clone(),
             stop_within: self.stop_within.map(|span| span.0),
             after,
-            needs: self.needs.0.clone(),
+            needs: needs.unwrap_or_else(|| self.needs.0.clone()),
             ..JobOptions::default()
         })
     }

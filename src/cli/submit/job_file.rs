@@ -92,11 +92,13 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
         if file.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(file).map_err(unread)?) };
     let defaults = |target: &_| args.job.defaults(target);
     let env = &args.job.env;
+    let setup = args.job.setup(args.shell.unwrap_or(mutirao_batch::inputs::Shell::Sh))?;
+    let setup = setup.as_ref();
     let exclusions = args.files.exclude.exclusions(args.to.open(), None)?;
     let mut files = Inputs::for_many(&args.files.input, Naming::LastPart, &exclusions)?;
     let mut options = args.job.options();
     let mut text = Copying::new(Decoder::new(source));
-    let settings = Settings { run: &new_key(), defaults: &defaults, options: &options, env };
+    let settings = Settings { run: &new_key(), defaults: &defaults, options: &options, env, setup };
     let twice = WrittenTwice::find(&args.to, &options, &args.files.paths());
     let named = options.batch.clone();
     let review = |submit: &Submit, options: &mut JobOptions| {
@@ -125,6 +127,7 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
     if !env.is_empty() {
         work.extend(format!("{env:?}").bytes());
     }
+    work.extend(setup.iter().flat_map(|setup| format!("{setup:?}").into_bytes()));
     if args.job.update && total == 0 {
         return Ok(exit::error(exit::USAGE, super::update::NO_JOBS));
     }
@@ -176,6 +179,7 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
     let mut hold = None;
     if before < total {
         hold = files.share(&record.run, &mut master, &mut options)?;
+        args.job.name_run(&mut options);
         // Directories among the inputs are a newer option, too.
         master.require(newer_option.or(options.newer_option(&defaults(&"shell".parse()?))))?;
     }
@@ -190,7 +194,7 @@ pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error
     let watch = Watch::start(Some(total), rest.to_owned(), &record, bar, batch.open.share())?;
     batch.compare(&options, args.wait.map(|wait| wait.0))?;
     let run = record.run.clone();
-    let settings = Settings { run: &run, defaults: &defaults, options: &options, env };
+    let settings = Settings { run: &run, defaults: &defaults, options: &options, env, setup };
     // With `--wait`, standard output is reserved for the results.
     let exchange = Exchange::new(0, &master, args.json && args.wait.is_none());
     let mut submitter = Submitter::new(exchange, record, GIVE_UP);

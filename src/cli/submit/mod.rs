@@ -17,7 +17,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_batch::fields::{add_env, for_long_output, keeping_output, new_key, parse_key};
+use mutirao_batch::fields::{add_env, add_setup, for_long_output, keeping_output, new_key, parse_key};
 use mutirao_batch::inputs::{Shell, bash_warning, quoted};
 use mutirao_batch::record::Record;
 use mutirao_client::ask::{self, AskError, Conversation, Reply, follow};
@@ -177,6 +177,7 @@ pub(crate) fn run(args: &SubmitArgs) -> u8 {
         // Nobody reads its output now, and a successor would fail on one that is cut.
         options.files.get_or_insert_with(for_long_output);
     }
+    args.job.name_run(&mut options);
     let options = keeping_output(&submit, options);
     let mut open = |address: &Address| {
         let mut talk = args.to.open();
@@ -292,6 +293,7 @@ impl SubmitArgs {
             follow: self.follow,
             ..self.job.defaults(target)
         };
+        add_setup(&mut submit, self.job.setup(self.shell.unwrap_or(Shell::Sh))?.as_ref())?;
         add_env(&mut submit, &self.job.env).map(|()| submit)
     }
 

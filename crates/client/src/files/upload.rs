@@ -15,7 +15,7 @@ use mutirao_files::sets::{Holding, Parcel, Remote};
 use mutirao_files::store::Folder;
 use mutirao_files::{MAX_ENTRIES, Node, Object, Source, Tree, listing, refused, too_large};
 use mutirao_os::{create_dir, state_directory};
-use mutirao_wire::files::{FOR_ONE_JOB, MAX_TREE_ENTRIES, STDIN_FILE};
+use mutirao_wire::files::{FOR_ONE_JOB, MAX_TREE_ENTRIES, OWN_LETTERS, STDIN_FILE};
 use mutirao_wire::{JobOptions, ServiceName};
 
 use super::inputs::Inputs;
@@ -31,10 +31,9 @@ const FULL_PAUSE: Duration = Duration::from_secs(1);
 /// Inputs of this many bytes are sent without asking whether they are missing. That saves a round trip.
 const SENT_AT_ONCE: u64 = 16 << 10;
 
-/// The letters of the name of a set that many jobs share, and those that follow for the set of one of these jobs. With
-/// the name of a user, that is all that a name may have.
+/// The letters of the name of a set that many jobs share. With [`OWN_LETTERS`] and the name of a user, that is all that a
+/// name may have.
 const SHARED_LETTERS: usize = 18;
-const OWN_LETTERS: usize = 19;
 
 /// Keeps a set on its master even while no job uses it, until this is dropped. If the command is killed, the master
 /// keeps the set for 24 hours.

@@ -220,7 +220,7 @@ impl Jobs<'_> {
             // Until that is stored, a restart could count the attempt.
             changed = self.queue.number(&attempt.job_id);
         }
-        if let Finish::Recorded(number) = self.finish(&attempt, &ack.worker, outcome, now) {
+        if let Finish::Recorded(number) = self.finish(&attempt, (&ack.worker, None), outcome, now) {
             changed = Some(number);
         }
         match changed {
@@ -270,7 +270,8 @@ impl Waits<'_> {
                 "waits: no worker{whose} can run it, because those that offer `{service}` are too old for its options"
             ),
             _ if outlook.large_enough == 0 => format!(
-                "waits: no worker{whose} can run it, because none that offers `{service}` has what it needs: {needs}"
+                "waits: no worker{whose} can run it, because none that offers `{service}` has what it needs: {needs}{}",
+                self.farm.pythons_for(needs)
             ),
             _ if outlook.able == 0 => {
                 "waits: the workers that could run it are away, draining, quarantined or promised to other masters"

@@ -11,8 +11,9 @@ use mutirao_queue::queue::{Finish, Others, Pair, Queue, Site};
 use mutirao_state_machine::attempts::{Admission, Filter, Reach};
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::files::is_fetching;
+use mutirao_wire::setup::{has_answer, with_origin};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, BEFORE_FAILING, Progress, ServerId, quote};
+use mutirao_wire::{Attempt, BEFORE_FAILING, Progress, ServerId, is_shell, quote};
 
 use super::dispatch::demand_of;
 use super::slots::{lane_of, offering};
@@ -58,9 +59,23 @@ impl Jobs<'_> {
         Site { worker, name: self.farm.name_of(worker).to_owned(), owner }
     }
 
-    /// Records the outcome of an attempt on an own or a borrowed worker.
+    /// Records the outcome of an attempt on an own or a borrowed worker, which may be that of a `neighbour`.
     #[inline]
-    pub(super) fn finish(&mut self, attempt: &Attempt, worker: &ServerId, outcome: Outcome, now: Time) -> Finish {
+    pub(super) fn finish(
+        &mut self,
+        attempt: &Attempt,
+        (worker, neighbour): (&ServerId, Option<&str>),
+        mut outcome: Outcome,
+        now: Time,
+    ) -> Finish {
+        if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = &mut outcome
+            && has_answer(result)
+            && let Some(number) = self.queue.number(&attempt.job_id)
+            && self.queue.pair_of(number).is_some_and(|(_, service, method)| is_shell(service, method))
+            && let Some(marked) = self.queue.key_of(number).and_then(|key| with_origin(result, key, neighbour))
+        {
+            *result = marked;
+        }
         if matches!(outcome, Outcome::Ok(_)) || self.farm.may_quarantine(worker) {
             return self.queue.finish(attempt, worker, outcome, now);
         }

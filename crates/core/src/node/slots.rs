@@ -161,7 +161,9 @@ impl Jobs<'_> {
                 let lane = lane.filter(may_go_on).filter(|_| self.queue.claim(&attempt, &worker, now));
                 slots.claimed(&lender, (worker, &name), attempt, lane, now);
             }
-            Notice::Finished { worker, attempt, outcome } => _ = self.finish(&attempt, &worker, outcome, now),
+            Notice::Finished { worker, attempt, outcome, neighbour } => {
+                self.finish(&attempt, (&worker, neighbour.as_deref()), outcome, now);
+            }
             Notice::Unfit { worker, attempt, detail } => self.unfit(&attempt, &worker, &detail, now),
             Notice::Lost { attempt, reason, loss } => {
                 let others = self.others(&attempt);
@@ -220,7 +222,7 @@ impl Sharing<'_> {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         self.farm.settle_loose();
         slots.set_withheld(self.farm.none_is_lent());
-        slots.review_wants(&|worker, Want { method, needs, .. }| {
+        slots.review_wants(&|needs| self.farm.pythons_for(needs), &|worker, Want { method, needs, .. }| {
             worker.is_none_or(|worker| self.farm.not_lent(worker).is_none())
                 && self.farm.could_take(
                     worker,

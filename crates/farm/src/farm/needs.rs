@@ -6,10 +6,12 @@
 
 use std::sync::Arc;
 
+use mutirao_sorted::SortedSet;
 use mutirao_state_machine::attempts::{Filter, Loss};
 use mutirao_state_machine::room::Room;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::needs::{JobNeeds, Stock};
+use mutirao_wire::setup::{PYTHONS_FOUND, describes_python, needs_python};
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
 
 use super::state_machine::Farm;
@@ -21,6 +23,9 @@ pub const HAS: &str = "; it has ";
 
 /// Maximum number of holds. Further large jobs get theirs when these have started.
 const MAX_HOLDS: usize = 16;
+
+/// The most combinations of Pythons and platform that one sentence names.
+const MAX_NAMED_KINDS: usize = 8;
 
 /// What the jobs of one lane ask of a worker.
 #[derive(Clone, Copy, Debug)]
@@ -258,6 +263,20 @@ impl Farm {
         !held.any(|hold| self.workers.get(&hold.worker).is_some_and(can_be_cleared))
             && worker.room().is_helped_by(needs, &worker.needs_of(guest))
             && can_be_cleared(worker)
+    }
+
+    /// For a job that needs a Python: which ones the workers have, as the end of a sentence. Empty for other jobs.
+    pub fn pythons_for(&self, needs: &Needs) -> String {
+        if !needs_python(needs) {
+            return String::new();
+        }
+        let of_worker = |worker: &Worker| {
+            let names = worker.stock()?.named.all().iter().map(|(name, _)| name.as_str());
+            Some(Vec::from_iter(names.filter(|name| describes_python(name))).join(" ")).filter(|it| !it.is_empty())
+        };
+        let kinds = SortedSet::from_iter(self.workers.values().filter_map(of_worker));
+        let kinds = Vec::from_iter(kinds.into_iter().take(MAX_NAMED_KINDS)).join(", ");
+        format!("{PYTHONS_FOUND}{})", if kinds.is_empty() { "no Python 3.9 or later" } else { &kinds })
     }
 
     /// Counts the workers for a job with needs.

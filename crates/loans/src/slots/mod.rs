@@ -102,8 +102,8 @@ pub enum Notice {
     Taken { worker: ServerId, taken: OutputTaken },
     /// A lender runs an attempt that this master does not know. Answer at once with [`Slots::claimed`].
     Claim { lender: ServerId, worker: ServerId, name: String, attempt: Attempt },
-    /// An attempt on a borrowed slot has ended.
-    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome },
+    /// An attempt on a borrowed slot has ended. `neighbour`: what this cluster calls the lender, if that is one.
+    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, neighbour: Option<String> },
     /// A borrowed worker lacks what an attempt needs.
     Unfit { worker: ServerId, attempt: Attempt, detail: String },
     /// An attempt on a borrowed slot has no result.

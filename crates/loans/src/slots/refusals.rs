@@ -1,6 +1,7 @@
 //! The clauses in which a lender refuses some kinds of jobs, and by which a borrower finds the one for a given job.
 
 use mutirao_wire::Needs;
+use mutirao_wire::setup::PYTHONS_FOUND;
 use mutirao_wire::slots::Method;
 
 use super::Lane;
@@ -32,7 +33,7 @@ pub(super) fn concerning<'a>(refusal: &'a str, lane: &Lane) -> Option<&'a str> {
         if clause.starts_with(NOT_ALLOWED) {
             *clause == of_method(&lane.method)
         } else if clause.starts_with(TOO_SMALL) || *clause == TOO_OLD {
-            !lane.needs.is_plain() && *clause == of_needs(&lane.needs)
+            !lane.needs.is_plain() && clause.split(PYTHONS_FOUND).next() == Some(&of_needs(&lane.needs))
         } else {
             ![NO_COMMANDS, CANNOT_CONFINE].contains(clause) || lane.method.service.as_str() == "shell"
         }

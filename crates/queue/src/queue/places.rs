@@ -67,6 +67,8 @@ pub(super) enum Fault {
     Unfit,
     /// Its disk is full.
     Full,
+    /// The setup of the job has failed there.
+    Setup,
 }
 
 impl Fault {
@@ -74,6 +76,7 @@ impl Fault {
         match self {
             Fault::Unclear => Backoff::new(seconds(10), seconds(600)),
             Fault::Unfit => Backoff::new(seconds(30), seconds(600)),
+            Fault::Setup => Backoff::new(seconds(2), seconds(600)),
             Fault::Full => Backoff::new(seconds(2), seconds(15)),
         }
     }
@@ -427,7 +430,7 @@ impl Places {
         let has_proof = self.is_batch && self.has_failures && self.has_proof();
         let is_broken = move |place: &Place, it: &Trouble| match it.fault {
             Fault::Unclear => !place.is_proved && !it.is_excused && (has_proof || place.streak() >= AVOIDED_AFTER),
-            Fault::Unfit | Fault::Full => true,
+            Fault::Unfit | Fault::Full | Fault::Setup => true,
         };
         let recent = self.troubles().filter(move |(.., it)| it.streak > 0 && now.since(it.failed_at) < REPORTED_FOR);
         recent.filter(move |(_, place, it)| is_broken(place, it)).map(|(worker, _, trouble)| (worker, trouble))

@@ -12,6 +12,7 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::{Filter, Loss, Reach};
 use mutirao_state_machine::refusals::{DISK_IS_FULL, last_error};
 use mutirao_state_machine::{JobNumber, LogLevel, Outcome};
+use mutirao_wire::setup::{RAISED, SETUP_FAILED};
 use mutirao_wire::slots::RAN_CONFINED;
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::timeline::AttemptState;
@@ -133,6 +134,15 @@ impl Queue {
         }
         let pair = job.pair;
         let is_borrowed = site.owner.is_some();
+        if self.names.service(pair).as_str() == "shell" {
+            if detail.starts_with(SETUP_FAILED) && self.setup_may_work_elsewhere(pair, site, others) {
+                self.unfit(attempt, site, &last_error(detail, result.as_ref()), now);
+                return Finish::Recorded(number);
+            }
+            if detail.starts_with(SETUP_FAILED) || detail.starts_with(RAISED) {
+                return self.finish(attempt, site.worker, outcome, now);
+            }
+        }
         let places = self.names.places(pair);
         let is_compared = places.is_batch || places.is_loose && is_borrowed && !*retry && !others.own.is_empty();
         let took = job.last_run(Moment::at(now)).map(|(_, took)| took).unwrap_or_default();
@@ -181,13 +191,33 @@ impl Queue {
         finish
     }
 
+    /// Whether a job whose setup has failed on a worker should wait for another one. If not, it ends with that failure.
+    fn setup_may_work_elsewhere(&self, pair: Pair, site: &Site<'_>, others: &Others) -> bool {
+        let places = self.names.places(pair);
+        let has_failed = |worker: &ServerId| places.trouble(worker).is_some_and(|it| it.fault == Fault::Setup);
+        let is_hope = |worker: &ServerId| worker != site.worker && !has_failed(worker);
+        let runs_elsewhere = || {
+            let running = self.table.after(None, Some(JobStatus::Running));
+            let mut same = running.filter(|(_, job)| job.pair.work() == pair.work());
+            same.any(|(_, job)| matches!(&job.state, State::Running(run) if is_hope(&run.worker)))
+        };
+        // The first pause of a worker gives the lenders time to offer others.
+        let is_early =
+            places.trouble(site.worker).is_none_or(|it| it.fault != Fault::Setup || it.paused_until.is_some());
+        others.own.iter().any(is_hope) || others.may_borrow && (is_early || places.has_proof() || runs_elsewhere())
+    }
+
     /// Reports that a worker could not start an attempt for want of something. The attempt does not count.
     pub fn unfit(&mut self, attempt: &Attempt, site: &Site<'_>, detail: &str, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         let Some(job) = self.table.get(number).filter(|job| job.is_run_by(attempt.attempt, site.worker)) else {
             return;
         };
-        let fault = if detail.starts_with(DISK_IS_FULL) { Fault::Full } else { Fault::Unfit };
+        let fault = match detail {
+            _ if detail.starts_with(DISK_IS_FULL) => Fault::Full,
+            _ if detail.starts_with(SETUP_FAILED) => Fault::Setup,
+            _ => Fault::Unfit,
+        };
         let error = last_error(detail, None);
         self.note_failure(job.pair, site, (fault, &error), Duration::ZERO, now);
         let why = format!("{} handed it back, which does not count: {error}", site.label());

@@ -48,12 +48,14 @@ use mutirao_files::store::{Pin, Store};
 use mutirao_files::worker::Spares;
 use mutirao_files::{Object, Recent};
 use mutirao_os::wall_clock;
+use mutirao_service::setup::Setups;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, LinkId, RunId};
-use mutirao_store::files::{FILES, FileStore, WORK};
+use mutirao_store::files::{FILES, FileStore, SETUPS, WORK};
 use mutirao_store::{Dir, Seal};
 use mutirao_transport::Certificates;
 use mutirao_wire::files::{FileOrder, INPUTS, attempt_of, folder_of};
+use mutirao_wire::setup::Preparation;
 use mutirao_wire::slots::{Side, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, Body, Durability, JobOrder, JobStatus, Role, ServerId, ServiceName};
@@ -162,6 +164,7 @@ pub(super) struct Files {
     trim_at: Time,
     is_trimming: bool,
     runs: SortedMap<RunId, worker::FileRun>,
+    setups: Arc<Setups>,
     prefetching: usize,
     savers: checkpoints::Savers,
     /// On a worker: how many runs may still save a checkpoint.
@@ -216,7 +219,11 @@ impl Files {
             spares: Spares::default(),
             is_sealed: storage.is_sealed,
         };
+        // What a setup makes is plain text, so a sealed worker keeps it only while it runs.
+        let kept = storage.dir.as_ref().filter(|_| !storage.is_sealed);
+        let setups = kept.and(scratch.parent()).unwrap_or(&scratch).join(SETUPS);
         Files {
+            setups: Arc::new(Setups::new(setups, storage.max_cache_bytes)),
             shared: Arc::new(shared),
             dir: storage.dir.clone(),
             scratch,
@@ -308,6 +315,7 @@ impl Reactor {
             next: view.has_own_inputs(&job.job_id),
             checkpoint: options.checkpoint.clone(),
             stop_within_ms: options.time_after_term().map(|time| time.as_millis() as u64),
+            owner: Preparation::may_be_in(&order.params).then(|| options.owner.clone().unwrap_or_default()),
             ..FileOrder::default()
         };
         let has_directory = files.has_directory();

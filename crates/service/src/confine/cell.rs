@@ -29,11 +29,32 @@ pub(crate) struct Cell {
     /// In bytes.
     pub(crate) memory: u64,
     /// In bytes.
-    pub(super) disk: u64,
+    pub(crate) disk: u64,
     pub(super) processes: u64,
 }
 
 impl Cell {
+    pub(crate) fn home(&self) -> &Path {
+        &self.home
+    }
+
+    /// Lets the command read a further directory.
+    pub(crate) fn let_read(&mut self, dir: &Path) {
+        self.shared.push(dir.to_owned());
+    }
+
+    /// Takes the files of its job from the command.
+    pub(crate) fn write_only_at_home(&mut self) {
+        self.own = vec![self.home.clone()];
+        self.workspace = None;
+    }
+
+    /// Gives the command this directory in place of the files of its job.
+    pub(crate) fn write_only_in(&mut self, dir: &Path) {
+        self.own = vec![self.home.clone(), dir.to_owned()];
+        self.workspace = Some(dir.to_owned());
+    }
+
     /// Takes the owner's variables from a new guard, whose commands inherit the rest.
     #[cfg(unix)]
     pub(crate) fn clear_variables(&self, guard: &mut Command) {

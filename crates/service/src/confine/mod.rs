@@ -75,8 +75,15 @@ impl Confinement {
         let obstacle = exposed.or_else(|| system::check().err().map(|error| error.to_string()));
         match obstacle {
             Some(why) if self.is_for_all => Err(format!("--confine: this worker cannot confine commands: {why}")),
-            obstacle => Ok(Box::new(Shell { confinement: Some(self), obstacle })),
+            obstacle => Ok(Box::new(Shell::confining(self, obstacle))),
         }
+    }
+
+    /// Whether a confined command can read this program, and the environment in which it is installed.
+    pub(crate) fn lets_run(&self, program: &Path) -> bool {
+        let open = || PROGRAMS.iter().map(Path::new).chain(self.shared.iter().map(AsRef::as_ref));
+        let is_open = |path: &Path| path.canonicalize().is_ok_and(|real| open().any(|open| real.starts_with(open)));
+        is_open(program) && program.parent().is_some_and(is_open)
     }
 }
 

@@ -148,4 +148,5 @@ fn follow(from: impl Read + Send + 'static, stream: Stream, most: usize, tell: S
         read_lines(from, most, |line| tell.send(Note::Line(stream, line)).is_ok());
         let _ = tell.send(Note::Closed(stream));
     })
+    .map(drop)
 }

@@ -157,6 +157,9 @@ mod micros {
 }
 
 /// Starts a thread with a small stack.
-pub(super) fn small_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    thread::Builder::new().name(name.to_owned()).stack_size(128 * 1024).spawn(work).map(drop)
+pub(super) fn small_thread<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<thread::JoinHandle<T>> {
+    thread::Builder::new().name(name.to_owned()).stack_size(128 * 1024).spawn(work)
 }

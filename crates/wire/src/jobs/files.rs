@@ -96,6 +96,15 @@ pub fn parent_of(set: &str) -> Option<&str> {
     set.rsplit_once('-').map(|(parent, _)| parent)
 }
 
+/// How many hexadecimal digits follow the name of a shared set, in the set of a job with inputs of its own.
+pub const OWN_LETTERS: usize = 19;
+
+/// The set that all jobs of one run share. Unlike [`parent_of`], it takes no other name with a hyphen for such a set.
+pub fn shared_set_of(set: &str) -> &str {
+    let is_own = |end: &str| end.len() == OWN_LETTERS && end.bytes().all(|byte| byte.is_ascii_hexdigit());
+    set.rsplit_once('-').filter(|(_, end)| is_own(end)).map_or(set, |(shared, _)| shared)
+}
+
 /// The folder for the outputs of the last attempt. It depends on the worker, because a master that has crashed may give
 /// the same number of an attempt to a second one.
 pub fn folder_of(job: &JobView) -> String {
@@ -171,6 +180,9 @@ pub struct FileOrder {
     /// The time between SIGTERM and SIGKILL that the job asks for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_within_ms: Option<u64>,
+    /// For a command with a setup: stands for the owner of the job. The worker keeps the setups of each apart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
 }
 
 impl FileOrder {

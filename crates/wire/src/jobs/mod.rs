@@ -12,6 +12,7 @@ pub mod needs;
 mod newer;
 pub(crate) mod records;
 pub(crate) mod retry;
+pub mod setup;
 pub(crate) mod stats;
 pub(crate) mod target;
 pub mod timeline;

@@ -187,8 +187,15 @@ impl Needs {
     /// The same with [`checkpoint::NEED`]. `None` if it has too many names for that.
     #[doc(hidden)]
     pub fn with_checkpoints(&self) -> Option<Needs> {
+        self.with_name(checkpoint::NEED)
+    }
+
+    /// The same with this name too. `None` if it has too many names for that.
+    #[doc(hidden)]
+    pub fn with_name(&self, name: &str) -> Option<Needs> {
         let mut fields = self.fields();
-        (self.has_checkpoints() || fields.named.add(checkpoint::NEED).is_ok()).then(|| Needs::of(fields))
+        let has_it = self.named().iter().any(|(it, _)| it.as_str() == name);
+        (has_it || fields.named.add(name).is_ok()).then(|| Needs::of(fields))
     }
 
     fn has_checkpoints(&self) -> bool {
@@ -261,7 +268,7 @@ impl fmt::Display for Needs {
 impl fmt::Display for Stock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "memory={}", size_text(self.memory))?;
-        self.named.texts().try_for_each(|text| write!(f, " {text}"))
+        self.named.texts().filter(|text| text != super::setup::NEED).try_for_each(|text| write!(f, " {text}"))
     }
 }
 

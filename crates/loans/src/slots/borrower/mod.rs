@@ -284,6 +284,7 @@ impl Slots {
             session.unstored.push_back(attempt.clone());
         }
         let owner = lender.partner.name.clone();
+        let neighbour = lender.partner.grant.as_ref().map(|grant| grant.name.clone());
         let name = self.book.borrowed(id, &worker).unwrap_or(worker.short()).to_owned();
         if !methods.is_empty() {
             self.offered(
@@ -298,8 +299,12 @@ impl Slots {
         let detail = detail.unwrap_or_default();
         let detail_quoted = || abridge(&detail, 2 * MAX_QUOTE);
         let notice = match ending {
-            Ending::Ok => Notice::Finished { worker, attempt, outcome: Outcome::Ok(result.unwrap_or_else(Json::null)) },
-            Ending::Nok => Notice::Finished { worker, attempt, outcome: Outcome::Failed { detail, result, retry } },
+            Ending::Ok => {
+                Notice::Finished { worker, attempt, outcome: Outcome::Ok(result.unwrap_or_else(Json::null)), neighbour }
+            }
+            Ending::Nok => {
+                Notice::Finished { worker, attempt, outcome: Outcome::Failed { detail, result, retry }, neighbour }
+            }
             Ending::Lost => Notice::Lost {
                 attempt,
                 reason: format!("{name} of {owner} is lost: {}", detail_quoted()),

@@ -85,7 +85,7 @@ struct Borrower {
     /// How many slots it has got for each of the needs that it wants, so that they take turns.
     dealt: SortedMap<Needs, u64>,
     /// Needs that it wants, but that no worker here could meet.
-    unmet: Vec<Needs>,
+    unmet: Vec<(Needs, String)>,
     /// Whether it has commands that workers here could run, but not confine.
     lacks_confinement: bool,
     /// When its offers are withdrawn if it says nothing.

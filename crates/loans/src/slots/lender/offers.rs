@@ -186,11 +186,15 @@ impl Slots {
     }
 
     /// Checks the wants with needs against the own workers. Call it before [`Slots::lend`]. `could_take`: whether this
-    /// worker, or else any, would start such a job if it ran nothing else.
-    pub fn review_wants(&mut self, could_take: &dyn Fn(Option<&ServerId>, &Want) -> bool) {
+    /// worker, or else any, would start such a job if it ran nothing else. `remark`: what to add to a refusal of needs.
+    pub fn review_wants(
+        &mut self,
+        remark: &dyn Fn(&Needs) -> String,
+        could_take: &dyn Fn(Option<&ServerId>, &Want) -> bool,
+    ) {
         for borrower in self.lending.borrowers.values_mut() {
             let unmet = borrower.wants.iter().filter(|want| !want.needs.is_plain() && !could_take(None, want));
-            borrower.unmet = unmet.map(|want| want.needs.clone()).collect();
+            borrower.unmet = unmet.map(|want| (want.needs.clone(), remark(&want.needs))).collect();
             borrower.lacks_confinement = borrower.wants.iter().any(|want| {
                 let confined = borrower.confining(&want.method).map(|method| Method { method, ..want.method.clone() });
                 confined
@@ -282,8 +286,8 @@ impl Slots {
                 refusals::NO_COMMANDS.to_owned()
             } else if borrower.lacks_confinement && borrower.confining(method).is_some() {
                 refusals::CANNOT_CONFINE.to_owned()
-            } else if borrower.unmet.contains(needs) {
-                refusals::of_needs(needs)
+            } else if let Some((_, remark)) = borrower.unmet.iter().find(|(it, _)| it == needs) {
+                refusals::of_needs(needs) + remark
             } else {
                 wanted = wanted.saturating_add(count.saturating_mul(needs.slots().into()));
                 continue;

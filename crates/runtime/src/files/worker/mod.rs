@@ -18,11 +18,13 @@ use mutirao_files::sets::Remote;
 use mutirao_files::store::Scope;
 use mutirao_files::worker::Checkout;
 use mutirao_files::{Name, STALLED, is_passing, stopped};
+use mutirao_service::setup::{Access, Lease};
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
-use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE};
+use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, shared_set_of};
+use mutirao_wire::setup::Preparation;
 use mutirao_wire::slots::FILES_OUT_OF_REACH;
 use mutirao_wire::{Address, Json, ServiceName};
 
@@ -108,6 +110,8 @@ pub(super) struct FileRun {
     /// Dropped to stop the transfers.
     wanted: Option<Sender<()>>,
     saving: Option<checkpoint::Saving>,
+    /// Keeps the directory of its setup, if the run relies on that and has fetched no inputs.
+    _prepared: Option<Lease>,
 }
 
 impl Reactor {
@@ -128,8 +132,15 @@ impl Reactor {
         };
         let borrower = order.master.as_deref().filter(|_| order.pass.is_none()).and_then(|it| borrower_at(it, own));
         let master = borrower.unwrap_or_else(|| own.clone());
-        let has_directory = order.has_directory();
         let mut workspace = Workspace::new(self.files.scratch.join(nonce()), order.max_bytes);
+        workspace.setups = Preparation::may_be_in(&params).then(|| Access {
+            setups: Arc::clone(&self.files.setups),
+            // An earlier release does not pass the owner on. No two users have the same set.
+            owner: format!("{:?}", (&master, &order.scope, &run.method, order.owner.as_ref().ok_or(&order.set))),
+            run: shared_set_of(&order.set).to_owned(),
+        });
+        let prepared = workspace.setups.as_ref().and_then(|setups| setups.without_inputs(&params));
+        let has_directory = order.has_directory() && prepared.is_none();
         if let Some(asked) = order.stop_within_ms.map(Duration::from_millis) {
             let checkpoint = order.checkpoint.as_ref().and_then(|path| Name::parse(path)?.to_path().ok());
             workspace.set_stop(asked, self.files.max_stop_within, checkpoint);
@@ -155,6 +166,7 @@ impl Reactor {
             expected: expected.clone(),
             wanted: Some(wanted),
             saving: None,
+            _prepared: prepared,
         };
         self.files.runs.insert(id, entry);
         let run = Run { service, params, ..run };
@@ -200,7 +212,8 @@ impl Reactor {
         if !services.is_some_and(|services| services.run_in(run, Arc::clone(&entry.workspace))) {
             return self.end_with_files(id, Failure::broken("this worker cannot give files to its services").into());
         }
-        if entry.supply.order.next && entry.supply.order.pass.is_some() && self.files.prefetching < MAX_PREFETCHING {
+        let has_next = entry.supply.order.next && entry.checkout.is_some();
+        if has_next && entry.supply.order.pass.is_some() && self.files.prefetching < MAX_PREFETCHING {
             let supply = Arc::clone(&entry.supply);
             self.files.prefetching += 1;
             // Whatever it fails to fetch, the next job fetches itself.

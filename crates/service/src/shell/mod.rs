@@ -1,38 +1,30 @@
 //! `shell`: runs any command of the operating system, if the owner of this node allows it.
 
-use std::borrow::Cow;
+mod outputs;
+mod prepared;
+mod residents;
+
 use std::ffi::OsStr;
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{env, io};
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use mutirao_state_machine::refusals::is_terminated;
+use mutirao_wire::ServiceOffer;
 use mutirao_wire::files::STDIN_FILE;
 use mutirao_wire::slots::GUEST;
 use mutirao_wire::text::bytes_text;
-use mutirao_wire::{MAX_JSON_BYTES, ServiceOffer, Stream};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
+use self::outputs::Outputs;
+use self::residents::Residents;
 use super::confine::{Cell, Confinement, Stay};
-use super::output::Joiner;
-use super::spill::Printed;
 use super::start_error::explain_start_error;
 use super::tree::{End, Handle, Rules, Tree};
 use super::{Context, Failure, STOP_GRACE, Service, set_pwd, set_unless_given};
-
-/// How many bytes of each output are kept in the result of a job, which the master stores. This is enough for an error
-/// message with a stack trace, and both outputs usually fit into one line.
-const KEPT: usize = 16 * 1024;
-
-/// The pause before the master is told what a job has printed so far. It grows with each byte of the last report, so
-/// that the reports of a job need at most 10 kB a second.
-const PROGRESS_PAUSE: Duration = Duration::from_millis(50);
-const PROGRESS_PAUSE_PER_BYTE: Duration = Duration::from_micros(100);
 
 /// How long the end of a job by SIGTERM is held back. If the signal reaches the worker meanwhile, it hands the job back.
 const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
@@ -64,13 +56,35 @@ pub(super) const THREAD_VARIABLES: [&str; 9] = [
 /// Processes that outlive the command are stopped, and named in `PROCESSES_STOPPED` and on standard error. A command
 /// that is stopped fails with what it has printed, without `EXIT` and `SIGNAL`.
 ///
+/// With `setup`, another command runs first, once for all jobs of a run. With `resident` too, the process stays for the
+/// next job. See [`mutirao_wire::setup`].
+///
 /// `shell.guest` is the same for the command of a confined neighbour.
 #[derive(Default)]
 pub(super) struct Shell {
     /// `None`: it confines nothing, and takes no such guests.
-    pub(super) confinement: Option<Confinement>,
+    confinement: Option<Confinement>,
     /// Why this machine cannot confine commands.
-    pub(super) obstacle: Option<String>,
+    obstacle: Option<String>,
+    residents: Residents,
+}
+
+/// A command that is ready to start.
+struct Start {
+    command: Command,
+    /// `Some` if it is confined.
+    stay: Option<Stay>,
+}
+
+impl Start {
+    fn cell(&self) -> Option<&Cell> {
+        self.stay.as_ref().map(|stay| &stay.cell)
+    }
+
+    /// Lets it start in another directory.
+    fn move_to(&mut self, dir: &Path) {
+        self.command.current_dir(dir).env("PWD", dir);
+    }
 }
 
 impl Service for Shell {
@@ -90,15 +104,35 @@ impl Service for Shell {
     }
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
-        let (mut command, input) = read(params).map_err(Failure::refused)?;
+        if !params["setup"].is_null() || !params["resident"].is_null() {
+            return self.run_prepared(method, params, context);
+        }
+        let (command, input) = read(params).map_err(Failure::refused)?;
+        let start = self.equip(command, method, params, context)?;
+        run(&start.command, input.as_deref(), start.cell(), context)
+    }
+}
+
+impl Shell {
+    /// `obstacle`: why this machine cannot confine commands.
+    pub(super) fn confining(confinement: Confinement, obstacle: Option<String>) -> Shell {
+        Shell { confinement: Some(confinement), obstacle, residents: Residents::default() }
+    }
+
+    /// The terms on which a command of this method is confined, if it is.
+    fn terms(&self, method: &str) -> Option<&Confinement> {
+        self.confinement.as_ref().filter(|it| self.obstacle.is_none() && (method == GUEST || it.is_for_all))
+    }
+
+    /// Gives a command the variables, the directory and the confinement of its job.
+    fn equip(&self, mut command: Command, method: &str, params: &Value, context: &Context) -> Result<Start, Failure> {
+        self.residents.make_room_for(context);
         if let Some(attempt) = context.attempt() {
             set_unless_given(&mut command, "JOB_ID", attempt.job_id.as_str());
             set_unless_given(&mut command, "ATTEMPT", attempt.attempt.to_string());
-            command.envs(super::allotment::variables(context.0.allotment.as_deref()));
+            command.envs(crate::allotment::variables(context.0.allotment.as_deref()));
         }
-        let is_guest = method == GUEST;
-        let terms = self.confinement.as_ref().filter(|it| self.obstacle.is_none() && (is_guest || it.is_for_all));
-        let stay = terms.map(|terms| Stay::new(terms, is_guest, &mut command, context)).transpose();
+        let stay = self.terms(method).map(|terms| Stay::new(terms, method == GUEST, &mut command, context)).transpose();
         let stay = stay.map_err(|why| Failure::refused(format!("the command cannot run confined: {why}")))?;
         if let Some(files) = context.files() {
             files.named().for_each(|(name, path)| set_unless_given(&mut command, name, path));
@@ -111,7 +145,7 @@ impl Service for Shell {
             limit_threads(&mut command, threads);
         }
         set_pwd(&mut command);
-        run(&command, input.as_deref(), stay.as_ref().map(|stay| &stay.cell), context)
+        Ok(Start { command, stay })
     }
 }
 
@@ -231,15 +265,8 @@ fn run(command: &Command, input: Option<&str>, cell: Option<&Cell>, context: &Co
     let status = end.status.filter(|_| !end.stopped && end.excess.is_none() && end.breach.is_none());
     let result = outputs.result(status, &end);
     let lost = outputs.keep_what_is_left_out(&result).filter(|_| context.files().is_some());
-    if let Some((used, limit)) = end.excess.zip(context.memory_limit()) {
-        let used = bytes_text(used);
-        let limit = bytes_text(limit);
-        let detail = format!("killed at {used} of memory, because it has asked for only {limit}; raise --memory");
-        return Err(Failure::refused(detail).with(result));
-    }
-    let excess = end.excess.and(cell).map(|cell| format!("it has more than {} of memory", bytes_text(cell.memory)));
-    if let Some(why) = excess.as_ref().or(end.breach.as_ref()) {
-        return Err(Failure::refused(format!("killed, because {why} (--guest-limit of the worker)")).with(result));
+    if let Some(why) = limit_passed(&end, cell, context) {
+        return Err(Failure::refused(why).with(result));
     }
     // `cat FILE | wc -l` ends with 0 even if it may not read the file.
     let was_denied = || result["STDERR"].as_str().is_some_and(|text| text.contains("Permission denied"));
@@ -268,6 +295,28 @@ fn run(command: &Command, input: Option<&str>, cell: Option<&Cell>, context: &Co
     Err(failure.with(result))
 }
 
+/// Why a command was killed, if that was for a limit.
+fn limit_passed(end: &End, cell: Option<&Cell>, context: &Context) -> Option<String> {
+    if let Some((used, limit)) = end.excess.zip(context.memory_limit()) {
+        let used = bytes_text(used);
+        let limit = bytes_text(limit);
+        return Some(format!("killed at {used} of memory, because it has asked for only {limit}; raise --memory"));
+    }
+    let excess = end.excess.and(cell).map(|cell| format!("it has more than {} of memory", bytes_text(cell.memory)));
+    excess.as_ref().or(end.breach.as_ref()).map(|why| format!("killed, because {why} (--guest-limit of the worker)"))
+}
+
+fn rules_for(cell: Option<&Cell>, context: &Context) -> Rules {
+    // When a worker dies, the next attempt may begin at once, and must not find this one still at work.
+    Rules {
+        grace_without_owner: Duration::ZERO,
+        is_measured: true,
+        is_detached: true,
+        memory: cell.map(|cell| cell.memory).or(context.memory_limit()),
+        ..Rules::with_grace(context.0.workspace.as_ref().map_or(STOP_GRACE, |it| it.grace))
+    }
+}
+
 /// Runs the command to its end. Its standard input is `input`, or else `file`.
 fn execute(
     command: &Command,
@@ -284,18 +333,9 @@ fn execute(
     };
     let (stdout, stdout_writer) = io::pipe()?;
     let (stderr, stderr_writer) = io::pipe()?;
-    let memory = cell.map(|cell| cell.memory).or(outputs.context.memory_limit());
+    let rules = rules_for(cell, outputs.context);
     let workspace = outputs.context.0.workspace.as_ref();
-    let grace = workspace.map_or(STOP_GRACE, |it| it.grace);
-    let checkpoint = workspace.and_then(|it| it.checkpoint.clone());
-    // When a worker dies, the next attempt may begin at once, and must not find this one still at work.
-    let rules = Rules {
-        grace_without_owner: Duration::ZERO,
-        is_measured: true,
-        is_detached: true,
-        memory,
-        ..Rules::with_grace(grace)
-    };
+    let checkpoint = workspace.and_then(|it| it.checkpoint.clone()).filter(|_| !outputs.is_of_setup);
     let streams = [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())];
     #[cfg(unix)]
     let (tree, ending) = Tree::spawn_in(cell, command, streams, rules)?;
@@ -303,101 +343,19 @@ fn execute(
     let (tree, ending) = Tree::spawn(command, streams, rules)?;
     let tree = Arc::new(tree);
     let to_stop = Arc::clone(&tree);
-    outputs.context.0.tree.get_or_init(|| Arc::downgrade(&tree));
+    outputs.context.0.follow(&tree);
     let to_spare = checkpoint.clone().inspect(|checkpoint| checkpoint.started(&tree));
     let running = Arc::downgrade(&outputs.context.0);
     outputs.context.0.on_stop(move || {
-        let kill_at = running.upgrade().and_then(|running| running.kill_at());
-        let limit = kill_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
+        let limit = running.upgrade().map_or(Duration::ZERO, |running| running.time_until_kill());
         match to_spare {
-            Some(checkpoint) => checkpoint.begin_to_stop(to_stop, grace, limit),
+            Some(checkpoint) => checkpoint.begin_to_stop(to_stop, rules.grace, limit),
             None => to_stop.stop(limit),
         }
     });
     let end = ending.follow(input, [stdout, stderr], |printed| outputs.take(printed))?;
     checkpoint.inspect(|checkpoint| checkpoint.ended(&end));
     Ok(end)
-}
-
-/// What a command has printed on its two streams.
-struct Outputs<'a> {
-    context: &'a Context,
-    kept: usize,
-    streams: [(Printed, Joiner); 2],
-    /// Whether there is output that the master has not been told of.
-    has_news: bool,
-    /// The earliest time at which it is told again.
-    tell_at: Instant,
-}
-
-impl<'a> Outputs<'a> {
-    fn new(context: &'a Context) -> Outputs<'a> {
-        let kept = if context.attempt().is_some() { KEPT } else { MAX_JSON_BYTES };
-        let stream = |stream| (Printed::new(stream, kept, context.0.workspace.clone()), Joiner::default());
-        let streams = [Stream::Out, Stream::Err].map(stream);
-        Outputs { context, kept, streams, has_news: false, tell_at: Instant::now() + PROGRESS_PAUSE }
-    }
-
-    /// Takes new output, if any, and tells the master when that is due. Returns the time for the next call.
-    fn take(&mut self, printed: Option<(Stream, &[u8])>) -> Option<Instant> {
-        if let Some((stream, bytes)) = printed {
-            self.push(stream, bytes);
-            self.has_news = self.context.attempt().is_some();
-        }
-        let now = Instant::now();
-        if self.has_news && now >= self.tell_at {
-            self.context.0.progress(&self.result(None, &End::default()));
-            let bytes: u32 = self.streams.iter().map(|(printed, _)| printed.in_memory()).sum();
-            let next = now + PROGRESS_PAUSE + PROGRESS_PAUSE_PER_BYTE * bytes;
-            // The master waits only a moment beyond the time limit, so it must be up to date by then.
-            let deadline = self.context.deadline();
-            self.tell_at = if now < deadline { next.min(deadline) } else { next };
-            self.has_news = false;
-        }
-        self.has_news.then_some(self.tell_at)
-    }
-
-    fn push(&mut self, stream: Stream, bytes: &[u8]) {
-        let (printed, joiner) = &mut self.streams[usize::from(stream == Stream::Err)];
-        printed.push(bytes);
-        self.context.print_bytes(stream, &joiner.whole(bytes));
-    }
-
-    /// Ends the output, with a note about the processes that the command has left behind.
-    fn finish(&mut self, left_behind: &[String]) {
-        if !left_behind.is_empty() {
-            let names = left_behind.join(", ");
-            let note = format!("[the command ended before its background processes, which were stopped: {names}]\n");
-            self.push(Stream::Err, note.as_bytes());
-        }
-        for (stream, (_, joiner)) in [Stream::Out, Stream::Err].into_iter().zip(&mut self.streams) {
-            self.context.print_bytes(stream, &joiner.rest());
-        }
-    }
-
-    fn result(&self, status: Option<ExitStatus>, end: &End) -> Value {
-        let [(out, _), (err, _)] = &self.streams;
-        fitting(self.kept, |most| {
-            let mut result = result_of(status, out.tail.end(most), err.tail.end(most));
-            if !end.left_behind.is_empty() {
-                result["PROCESSES_STOPPED"] = end.left_behind.as_slice().into();
-            }
-            if let Some(usage) = end.usage.filter(|_| self.context.attempt().is_some()) {
-                usage.add_to(&mut result);
-            }
-            result
-        })
-    }
-
-    /// Writes the streams that are too long for `result` to files. Returns the error if that has failed.
-    fn keep_what_is_left_out(&mut self, result: &Value) -> Option<&io::Error> {
-        for ((printed, _), field) in self.streams.iter_mut().zip(["STDOUT_LEFT_OUT", "STDERR_LEFT_OUT"]) {
-            if result.get(field).is_some() {
-                printed.spill(&[]);
-            }
-        }
-        self.streams.iter().find_map(|(printed, _)| printed.lost.as_ref())
-    }
 }
 
 fn cannot_start(program: &str, error: &io::Error, is_confined: bool) -> Failure {
@@ -412,44 +370,6 @@ fn cannot_start(program: &str, error: &io::Error, is_confined: bool) -> Failure 
         }
         _ => Failure::broken(detail),
     }
-}
-
-/// Builds the result from the exit status, and the end and number of omitted bytes of each output.
-fn result_of(status: Option<ExitStatus>, stdout: (Vec<u8>, u64), stderr: (Vec<u8>, u64)) -> Value {
-    let mut result = json!({});
-    for (name, (kept, left_out)) in [("STDOUT", stdout), ("STDERR", stderr)] {
-        let text = String::from_utf8_lossy(&kept);
-        if let Cow::Owned(_) = text {
-            result[format!("{name}_BASE64")] = BASE64_STANDARD.encode(&kept).into();
-        }
-        result[name] = text.into();
-        if left_out > 0 {
-            result[format!("{name}_LEFT_OUT")] = left_out.into();
-        }
-    }
-    match (status.and_then(|status| status.code()), status.and_then(signal_of)) {
-        (Some(code), _) => result["EXIT"] = code.into(),
-        (None, Some(signal)) => result["SIGNAL"] = signal.into(),
-        (None, None) => {}
-    }
-    result
-}
-
-/// Builds the largest result that fits into a line, with at most `kept` bytes of each output.
-fn fitting(kept: usize, result: impl Fn(usize) -> Value) -> Value {
-    let fits = |result: &Value| result.to_string().len() <= MAX_JSON_BYTES;
-    let whole = result(kept);
-    if fits(&whole) {
-        return whole;
-    }
-    // Binary search between a size that fits and one that does not.
-    let mut fitting = 0;
-    let mut too_much = kept;
-    while too_much - fitting > 64 {
-        let most = fitting.midpoint(too_much);
-        if fits(&result(most)) { fitting = most } else { too_much = most }
-    }
-    result(fitting)
 }
 
 /// Describes how a process ended.
@@ -473,6 +393,8 @@ pub(super) fn signal_of(_: ExitStatus) -> Option<i32> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -509,13 +431,5 @@ mod tests {
             assert!(!names(line, "a.mp3"), "{line}");
         }
         assert!(names(r"_in0='it'\''s'; cat $_in0", "it's") && !names("cat - stdin", "stdin") && !names("cat", "sh"));
-    }
-
-    #[test]
-    fn tails_are_cut_until_the_result_fits() {
-        let noisy = "\u{1}".repeat(KEPT);
-        let result = fitting(KEPT, |most| json!({ "STDOUT": noisy[..most], "STDERR": noisy[..most] }));
-        let bytes = result.to_string().len();
-        assert!((MAX_JSON_BYTES - 2000..=MAX_JSON_BYTES).contains(&bytes), "{bytes} bytes");
     }
 }

@@ -1,0 +1,109 @@
+//! Finds the Pythons of this machine, once. Most are known by the name of their file, so that a worker starts quickly.
+
+use std::env::consts::{ARCH, EXE_SUFFIX, OS};
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::LazyLock;
+use std::time::Duration;
+use std::{env, fs, thread};
+
+use mutirao_sorted::SortedSet;
+use mutirao_wire::setup::PYTHON;
+
+/// The oldest minor version in which the package `mutirao` runs.
+const OLDEST: u32 = 9;
+
+/// How long a Python may take to tell its version.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+
+/// Each with its minor version, the preferred ones first.
+static FOUND: LazyLock<Vec<(u32, PathBuf)>> = LazyLock::new(|| {
+    // A wheel puts this program beside the Python of its environment.
+    let beside = env::current_exe().ok().and_then(|path| Some(path.parent()?.to_owned()));
+    let path = env::var_os("PATH").unwrap_or_default();
+    find(beside.into_iter().chain(env::split_paths(&path)).chain(["/usr/bin".into()]))
+});
+
+/// What a worker has because of them, such as `python3-11` and `linux-x86_64`.
+pub fn names() -> Vec<String> {
+    let versions = SortedSet::from_iter(FOUND.iter().map(|(minor, _)| *minor));
+    let mut names = Vec::from_iter(versions.iter().map(|minor| format!("{PYTHON}{minor}")));
+    names.extend((!names.is_empty()).then(|| format!("{OS}-{ARCH}")));
+    names
+}
+
+/// The Pythons of a `version` such as `3.11`. The one that a job has `named` comes first, if this machine has it.
+pub(super) fn of_version(version: &str, named: &Path) -> Vec<PathBuf> {
+    let Some(minor) = minor_of(&format!("python{version}")) else { return Vec::new() };
+    let fits = named.is_absolute() && named.is_file() && version_by_name(named) == Some(minor);
+    let own = FOUND.iter().filter(|(it, _)| *it == minor).map(|(_, path)| path.clone());
+    fits.then(|| named.to_owned()).into_iter().chain(own).collect()
+}
+
+fn find(dirs: impl Iterator<Item = PathBuf>) -> Vec<(u32, PathBuf)> {
+    let mut found = Vec::new();
+    let mut seen = SortedSet::new();
+    for dir in dirs.filter(|dir| dir.is_absolute() && dir.canonicalize().is_ok_and(|real| seen.insert(real))) {
+        let usual = dir.join(if cfg!(windows) { format!("python{EXE_SUFFIX}") } else { "python3".to_owned() });
+        if usual.is_file() {
+            found.extend(version_by_name(&usual).map(|minor| (minor, usual.clone())).or_else(|| ask(&usual)));
+        }
+        let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
+        let numbered = entries.filter(|entry| entry.file_name().to_str().and_then(minor_of).is_some());
+        found.extend(numbered.filter_map(|entry| Some((version_by_name(&entry.path())?, entry.path()))));
+    }
+    found.retain(|(minor, _)| *minor >= OLDEST);
+    found
+}
+
+fn minor_of(name: &str) -> Option<u32> {
+    name.strip_prefix("python3.")?.parse().ok()
+}
+
+/// `None` for a script, because pyenv and its like have one for each version, also for those that are not selected.
+fn version_by_name(path: &Path) -> Option<u32> {
+    let real = path.canonicalize().ok()?;
+    let minor = minor_of(real.file_name()?.to_str()?)?;
+    let mut start = [0; 2];
+    File::open(&real).and_then(|mut file| file.read_exact(&mut start)).ok()?;
+    (start != *b"#!").then_some(minor)
+}
+
+/// Runs a Python, and returns its minor version and the program that it stands for.
+fn ask(path: &Path) -> Option<(u32, PathBuf)> {
+    let mut command = super::child_command(path);
+    command.args(["-S", "-c", "import sys; print(sys.version_info[1]); print(sys.executable)"]);
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+    let output = child.stdout.take()?;
+    let (tell, told) = crossbeam_channel::bounded(1);
+    let reading = thread::Builder::new().spawn(move || tell.send(io::read_to_string(output)).is_ok());
+    let text = reading.ok().and_then(|_| told.recv_timeout(ANSWERS_WITHIN).ok()?.ok());
+    // Both fail only if the process has been reaped.
+    let _ = child.kill().and_then(|()| child.wait());
+    let mut lines = text.as_deref()?.lines();
+    Some((lines.next()?.parse().ok()?, lines.next()?.into()))
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn programs_count_by_their_names_and_scripts_of_version_managers_do_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        for (name, content) in [("python3.12", "ELF"), ("python3.8", "ELF"), ("python3.10", "#!/bin/sh")] {
+            fs::write(path(name), content).unwrap();
+        }
+        fs::write(path("python3.12-config"), "ELF").unwrap();
+        symlink("python3.12", path("python3")).unwrap();
+        let twice = [dir.path().to_owned(), dir.path().to_owned()];
+        assert_eq!(find(twice.into_iter()), [(12, path("python3")), (12, path("python3.12"))]);
+        assert_eq!(of_version("3.12", &path("python3")).first(), Some(&path("python3")));
+        assert!(!of_version("3.13", &path("python3")).contains(&path("python3")));
+    }
+}

@@ -1,0 +1,331 @@
+//! Brings the inputs of a setup into its directory, finds what it has made there, and shows that to jobs.
+//!
+//! A confined command may have put links anywhere in these directories, so none is followed. Nothing else writes in a
+//! directory while these functions work on it.
+
+use std::collections::HashMap;
+use std::fs::{self, File, Metadata};
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use mutirao_os::remove_all;
+use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
+
+pub(super) const FILES: &str = "files";
+const RECORD: &str = "inputs.json";
+
+/// What a file counts as at least, in bytes.
+const BLOCK: u64 = 4096;
+
+#[derive(Default, Deserialize, Serialize)]
+struct Record {
+    /// By their paths in the directory.
+    inputs: HashMap<String, Input>,
+    /// The size of the directory after the last setup.
+    bytes: u64,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Input {
+    /// Stands for its kind and content. It is empty for a directory.
+    digest: String,
+    bytes: u64,
+    modified: SystemTime,
+}
+
+impl Input {
+    fn is_untouched(&self, found: &Metadata) -> bool {
+        match self.digest.is_empty() {
+            true => found.is_dir(),
+            false => {
+                !found.is_dir() && found.len() == self.bytes && found.modified().is_ok_and(|it| it == self.modified)
+            }
+        }
+    }
+}
+
+impl Record {
+    fn read(root: &Path) -> Option<Record> {
+        serde_json::from_slice(&fs::read(root.join(RECORD)).ok()?).ok()
+    }
+
+    fn write(&self, root: &Path) -> io::Result<()> {
+        fs::write(root.join(RECORD), serde_json::to_vec(self)?)
+    }
+}
+
+/// 32 hexadecimal digits.
+pub(super) fn digest_of(bytes: &[u8]) -> String {
+    digits(ring::digest::digest(&SHA256, bytes))
+}
+
+fn digits(digest: ring::digest::Digest) -> String {
+    format!("{:032x}", u128::from_be_bytes(*digest.as_ref().first_chunk().expect("a hash has 32 bytes")))
+}
+
+fn digest_at(path: &Path, found: &Metadata) -> io::Result<String> {
+    if found.is_dir() {
+        return Ok(String::new());
+    }
+    if found.is_symlink() {
+        return Ok(format!("link {:?}", fs::read_link(path)?));
+    }
+    let mut file = File::open(path)?;
+    let mut hash = Context::new(&SHA256);
+    let mut piece = vec![0; 64 << 10];
+    while let count @ 1.. = file.read(&mut piece)? {
+        hash.update(&piece[..count]);
+    }
+    Ok(format!("{} {:?}", digits(hash.finish()), found.permissions()))
+}
+
+fn key_of(path: &Path) -> String {
+    format!("{path:?}")
+}
+
+/// Visits everything below `top` by its relative path, a directory before its entries. `visit` says whether to enter it.
+fn walk(top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<bool>) -> io::Result<()> {
+    let mut dirs = vec![PathBuf::new()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(top.join(&dir))?.collect::<io::Result<Vec<_>>>()? {
+            let path = dir.join(entry.file_name());
+            let found = entry.metadata()?;
+            if visit(&path, &found)? && found.is_dir() {
+                dirs.push(path);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Makes the inputs in the directory of a setup those in `from`. What the setup has made stays.
+///
+/// An unchanged input keeps its time, and a changed one gets the present time. So `make` rebuilds the right things,
+/// whatever the clock of the client says.
+pub(super) fn update(root: &Path, from: Option<&Path>, only: Option<&[String]>) -> io::Result<()> {
+    let dir = root.join(FILES);
+    let old = match Record::read(root) {
+        Some(record) => record,
+        // Without the record, nobody knows which files are inputs.
+        None => remove_all(&dir).and_then(|()| mutirao_os::create_scratch_dir(&dir)).map(|()| Record::default())?,
+    };
+    remove_all(&root.join(RECORD))?;
+    let mut wanted = Vec::new();
+    if let Some(from) = from {
+        walk(from, |path, found| {
+            let is_wanted = only.is_none_or(|names| names.iter().any(|name| path.starts_with(name)));
+            if is_wanted {
+                wanted.push((path.to_owned(), found.clone(), digest_at(&from.join(path), found)?));
+            }
+            Ok(is_wanted)
+        })?;
+    }
+    let digests: HashMap<String, &String> = wanted.iter().map(|(path, _, digest)| (key_of(path), digest)).collect();
+    walk(&dir, |path, found| {
+        let before = old.inputs.get(&key_of(path));
+        let stays = match digests.get(&key_of(path)) {
+            Some(digest) if digest.is_empty() => found.is_dir(),
+            Some(digest) => before.is_some_and(|it| it.digest == **digest && it.is_untouched(found)),
+            None if before.is_none() => return Ok(false),
+            None => false,
+        };
+        if stays { Ok(true) } else { remove_all(&dir.join(path)).map(|()| false) }
+    })?;
+    // The directories stay in their order, before all files.
+    wanted.sort_by_key(|(_, found, _)| found.modified().ok().filter(|_| !found.is_dir()));
+    let mut record = Record { bytes: old.bytes, ..Record::default() };
+    for (path, found, digest) in wanted {
+        let source = from.unwrap_or(root).join(&path);
+        let target = dir.join(&path);
+        match target.symlink_metadata() {
+            Ok(_) => {}
+            Err(_) if found.is_dir() => fs::create_dir(&target)?,
+            Err(_) if found.is_symlink() => link(&fs::read_link(source)?, &target)?,
+            Err(_) => {
+                let before = old.inputs.get(&key_of(&path)).filter(|it| it.digest == digest);
+                copy(&source, &target, before.map_or_else(SystemTime::now, |it| it.modified))?;
+            }
+        }
+        let placed = target.symlink_metadata()?;
+        record.inputs.insert(key_of(&path), Input { digest, bytes: placed.len(), modified: placed.modified()? });
+    }
+    record.write(root)
+}
+
+fn copy(source: &Path, target: &Path, modified: SystemTime) -> io::Result<()> {
+    let mut source = File::open(source)?;
+    let mut file = File::create_new(target)?;
+    io::copy(&mut source, &mut file)?;
+    file.set_permissions(source.metadata()?.permissions())?;
+    file.set_modified(modified)?;
+    // A process that another thread is just starting has the file open for writing too, and until it has closed it the
+    // file cannot be executed. It also shares this lock, so the second lock waits for that.
+    if file.lock().is_ok() {
+        drop(file);
+        File::open(target)?.lock_shared()?;
+    }
+    Ok(())
+}
+
+#[cfg(unix)]
+fn link(to: &Path, path: &Path) -> io::Result<()> {
+    std::os::unix::fs::symlink(to, path)
+}
+
+#[cfg(windows)]
+fn link(to: &Path, path: &Path) -> io::Result<()> {
+    use std::os::windows::fs::{symlink_dir, symlink_file};
+    if path.with_file_name(to).is_dir() { symlink_dir(to, path) } else { symlink_file(to, path) }
+}
+
+/// What a setup has created or changed, without what is below these paths. Each with whether it was an input.
+#[derive(Debug, Default)]
+pub(crate) struct Made(Vec<(PathBuf, bool)>);
+
+/// Looks at the directory of a setup that has ended, and notes its size.
+pub(super) fn survey(root: &Path) -> io::Result<Made> {
+    let mut record = Record::read(root).ok_or(ErrorKind::NotFound)?;
+    let mut made = Made::default();
+    let mut bytes: u64 = 0;
+    let is_input_directory = |path: &Path| record.inputs.get(&key_of(path)).is_some_and(|it| it.digest.is_empty());
+    walk(&root.join(FILES), |path, found| {
+        bytes = bytes.saturating_add(found.len().max(BLOCK));
+        if path.parent().is_none_or(|above| above.as_os_str().is_empty() || is_input_directory(above)) {
+            match record.inputs.get(&key_of(path)) {
+                Some(input) if input.is_untouched(found) => {}
+                input => made.0.push((path.to_owned(), input.is_some())),
+            }
+        }
+        Ok(true)
+    })?;
+    record.bytes = bytes;
+    record.write(root).map(|()| made)
+}
+
+/// The time since the last setup in a directory, and its size then. Both are highest if it has no record.
+pub(super) fn age_and_bytes(root: &Path) -> (Duration, u64) {
+    let age = || Some(root.join(RECORD).metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default());
+    age().zip(Record::read(root).map(|record| record.bytes)).unwrap_or((Duration::MAX, 0))
+}
+
+/// The links in the directory of a job to what its setup has made. Dropping this removes them, so they are no outputs.
+#[derive(Default)]
+pub(crate) struct Links(Vec<(PathBuf, PathBuf)>);
+
+impl Made {
+    /// Shows what is in `from` in the directory of a job. An own input of the job wins over a file of the same name.
+    pub(crate) fn link(&self, from: &Path, job: &Path) -> io::Result<Links> {
+        let job = job.canonicalize()?;
+        let mut links = Links::default();
+        let mut open = self.0.clone();
+        while let Some((path, was_input)) = open.pop() {
+            let source = from.join(&path);
+            let target = job.join(&path);
+            let Some(made) = source.symlink_metadata().ok().filter(|_| is_reached_without_links(&target)) else {
+                continue;
+            };
+            let entries = || fs::read_dir(&source).into_iter().flatten().flatten();
+            match target.symlink_metadata() {
+                Ok(found) if found.is_dir() && made.is_dir() => {
+                    open.extend(entries().map(|entry| (path.join(entry.file_name()), false)));
+                }
+                Ok(_) if !was_input => {}
+                // Such a directory is meant for the outputs of the job.
+                Err(_) if made.is_dir() && entries().next().is_none() => fs::create_dir(&target)?,
+                _ => {
+                    remove_all(&target).and_then(|()| link(&source, &target))?;
+                    links.0.push((source, target));
+                }
+            }
+        }
+        Ok(links)
+    }
+}
+
+fn is_reached_without_links(path: &Path) -> bool {
+    path.parent().is_some_and(|above| above.canonicalize().is_ok_and(|real| real == above))
+}
+
+impl Drop for Links {
+    fn drop(&mut self) {
+        for (source, target) in &self.0 {
+            if is_reached_without_links(target) && fs::read_link(target).is_ok_and(|to| to == *source) {
+                // A link that stays is named among what the job has left behind.
+                let _: io::Result<()> = remove_all(target);
+            }
+        }
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    fn write(dir: &Path, files: &[(&str, &str)]) {
+        for (name, text) in files {
+            fs::create_dir_all(dir.join(name).parent().unwrap()).unwrap();
+            fs::write(dir.join(name), text).unwrap();
+        }
+    }
+
+    fn inputs(files: &[(&str, &str)]) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), files);
+        dir
+    }
+
+    #[test]
+    fn the_next_run_finds_its_own_inputs_and_what_was_made() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join(FILES);
+        let modified = |name: &str| dir.join(name).metadata().unwrap().modified().unwrap();
+        let first = inputs(&[("src/a.c", "a"), ("src/b.c", "b"), ("old/c.c", "c"), ("config", "plain")]);
+        update(root.path(), Some(first.path()), None).unwrap();
+        let before = modified("src/a.c");
+        write(&dir, &[("src/a.o", "made"), ("config", "patched by the setup")]);
+        let second = inputs(&[("src/a.c", "a"), ("src/b.c", "B"), ("config", "plain")]);
+        File::open(second.path().join("src/b.c")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        update(root.path(), Some(second.path()), None).unwrap();
+        let texts = ["src/a.o", "src/b.c", "config"].map(|name| fs::read_to_string(dir.join(name)).unwrap());
+        assert_eq!(texts, ["made", "B", "plain"]);
+        assert!(!dir.join("old").exists());
+        assert!(modified("src/a.c") == before && modified("src/b.c") >= modified("src/a.o"));
+    }
+
+    #[test]
+    fn a_job_sees_what_was_made_or_changed_and_keeps_no_link() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join(FILES);
+        let sent = [("src/a.c", "a"), ("program", "stale")];
+        update(root.path(), Some(inputs(&sent).path()), None).unwrap();
+        write(&dir, &[("src/a.o", "o"), ("program", "rebuilt"), (".venv/bin/python", "p"), ("own", "made")]);
+        fs::create_dir(dir.join("out")).unwrap();
+        let job = inputs(&[sent[0], sent[1], ("own", "input")]);
+        let links = survey(root.path()).unwrap().link(&dir, job.path()).unwrap();
+        let read = |name: &str| fs::read_to_string(job.path().join(name)).ok();
+        let texts = ["src/a.o", "program", ".venv/bin/python", "own"].map(|name| read(name).unwrap());
+        assert_eq!(texts, ["o", "rebuilt", "p", "input"]);
+        write(job.path(), &[("out/result", "1")]);
+        drop(links);
+        assert_eq!([read("src/a.o"), read(".venv/bin/python"), read("out/result")], [None, None, Some("1".into())]);
+    }
+
+    #[test]
+    fn no_link_of_a_command_leads_the_worker_out_of_its_directories() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join(FILES);
+        let outside = inputs(&[("a.c", "the owner's")]);
+        let sent = inputs(&[("src/a.c", "a")]);
+        update(root.path(), Some(sent.path()), None).unwrap();
+        remove_all(&dir.join("src")).and_then(|()| link(outside.path(), &dir.join("src"))).unwrap();
+        update(root.path(), Some(sent.path()), None).unwrap();
+        write(&dir, &[("src/a.o", "o")]);
+        let job = inputs(&[]);
+        link(outside.path(), &job.path().join("src")).unwrap();
+        let _links = survey(root.path()).unwrap().link(&dir, job.path()).unwrap();
+        assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 1);
+        assert_eq!(fs::read_to_string(outside.path().join("a.c")).unwrap(), "the owner's");
+    }
+}

@@ -1,0 +1,149 @@
+//! Runs the job of a command that has a setup: first the setup, unless it has run for this run already, then the command.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use mutirao_wire::setup::{Preparation, SETUP_FAILED, Setup};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{Outputs, Shell, Start, execute, read, run, said};
+use crate::running::Why;
+use crate::setup::Lease;
+use crate::{Context, Failure, pythons, set_unless_given};
+
+/// The variable that names the directory of the setup.
+const SETUP_DIR: &str = "SETUP_DIR";
+
+fn failed(why: impl std::fmt::Display) -> Failure {
+    Failure::refused(format!("{SETUP_FAILED}: {why}"))
+}
+
+fn unusable(error: io::Error) -> Failure {
+    failed(format!("cannot use its directory: {error}"))
+}
+
+impl Shell {
+    pub(super) fn run_prepared(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
+        let preparation = Preparation::deserialize(params);
+        let preparation = preparation.map_err(|error| Failure::refused(format!("PARAMS is wrong: {error}")))?;
+        let Preparation { setup: Some(setup), resident, python } = &preparation else {
+            return Err(Failure::refused("PARAMS has `resident` without `setup`; expected both"));
+        };
+        let python = python.as_deref();
+        let Some(access) = context.0.workspace.as_ref().and_then(|workspace| workspace.setups.as_ref()) else {
+            return Err(Failure::refused("a command with `setup` must be a job with FILES; `_` and any name will do"));
+        };
+        // A mistake in the command is reported before the setup has taken its time.
+        let (command, input) = read(params).map_err(Failure::refused)?;
+        let lease = access.take(setup, python, || context.is_stopped())?;
+        let mut lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
+        if lease.made.is_none() {
+            self.residents.end_those_in(&lease.dir());
+            let outcome = self.set_up(setup, python, method, params, &lease, context);
+            match context.0.why() {
+                Some(Why::Stopped) if outcome.is_err() => return Err(context.0.stopped(Why::Stopped)),
+                _ => lease.conclude(outcome, unusable)?,
+            }
+        }
+        if let Some(resident) = resident {
+            let start = || self.start_resident(command, python, method, params, &lease, context);
+            return self.residents.serve(resident, params, &lease, context, start);
+        }
+        let dir = lease.dir().canonicalize().map_err(unusable)?;
+        let mut command = self.with_python(command, python, method)?;
+        let own_dir = command.get_current_dir().filter(|dir| *dir != Path::new(".")).map(Path::to_owned);
+        let files = context.files().filter(|_| own_dir.is_none());
+        let links = files.zip(lease.made.as_ref()).map(|(files, made)| made.link(&dir, &files.dir));
+        let _links = links.transpose().map_err(unusable)?;
+        set_unless_given(&mut command, SETUP_DIR, own_dir.as_ref().unwrap_or(&dir));
+        let mut start = self.equip(command, method, params, context)?;
+        if own_dir.is_none() {
+            start.move_to(files.map_or(&dir, |files| &files.dir));
+        }
+        start.stay.iter_mut().for_each(|stay| stay.cell.let_read(&dir));
+        run(&start.command, input.as_deref(), start.cell(), context)
+    }
+
+    /// Runs the setup with the variables of the job. If the job names a directory, the setup runs there too.
+    fn set_up(
+        &self,
+        setup: &Setup,
+        python: Option<&str>,
+        method: &str,
+        params: &Value,
+        lease: &Lease,
+        context: &Context,
+    ) -> Result<(), Failure> {
+        lease.update(context.files().map(|files| &*files.dir), setup.inputs.as_deref()).map_err(unusable)?;
+        let dir = lease.dir().canonicalize().map_err(unusable)?;
+        let own_dir = params["dir"].as_str().filter(|dir| *dir != ".");
+        let (command, _) = read(&json!({"command": setup.command, "env": params["env"], "dir": own_dir}))
+            .map_err(|why| failed(format!("in `setup`, {why}")))?;
+        let mut command = self.with_python(command, python, method)?;
+        set_unless_given(&mut command, SETUP_DIR, own_dir.map_or(&*dir, Path::new));
+        let mut start = self.equip(command, method, params, context).map_err(|failure| failed(failure.detail))?;
+        // These belong to one job.
+        for name in ["FILES", "INPUT", "OUTPUT"].into_iter().filter(|name| params["env"].get(name).is_none()) {
+            start.command.env_remove(name);
+        }
+        if own_dir.is_none() {
+            start.move_to(&dir);
+        }
+        start.stay.iter_mut().for_each(|stay| stay.cell.write_only_in(&dir));
+        let mut outputs = Outputs::of_setup(context);
+        let end = execute(&start.command, None, None, start.cell(), &mut outputs);
+        let end =
+            end.map_err(|error| failed(format!("{:?} cannot be started: {error}", start.command.get_program())))?;
+        let status = end.status.filter(|_| !end.stopped);
+        let why = match (super::limit_passed(&end, start.cell(), context), status) {
+            (Some(why), _) => why,
+            (None, Some(status)) if status.success() => return Ok(()),
+            (None, Some(status)) => said(status),
+            (None, None) => context.0.stopped(context.0.why().unwrap_or(Why::Stopped)).detail,
+        };
+        let mut result = outputs.result(status.filter(|status| !status.success()), &end);
+        // No file has the rest of its output.
+        result.as_object_mut().into_iter().for_each(|members| members.retain(|name, _| !name.ends_with("_LEFT_OUT")));
+        Err(failed(why).with(result))
+    }
+
+    /// A resident command starts in the directory of its setup, and has no part in the files of the first job.
+    fn start_resident(
+        &self,
+        command: Command,
+        python: Option<&str>,
+        method: &str,
+        params: &Value,
+        lease: &Lease,
+        context: &Context,
+    ) -> Result<Start, Failure> {
+        let dir = lease.dir().canonicalize().map_err(unusable)?;
+        let mut start = self.equip(self.with_python(command, python, method)?, method, params, context)?;
+        start.command.env(SETUP_DIR, &dir).env_remove("FILES").env_remove("INPUT").env_remove("OUTPUT");
+        start.move_to(&dir);
+        if let Some(stay) = &mut start.stay {
+            stay.cell.write_only_at_home();
+            stay.cell.let_read(&dir);
+        }
+        Ok(start)
+    }
+
+    /// Replaces the program by a Python of this `version` that the command can use.
+    fn with_python(&self, command: Command, version: Option<&str>, method: &str) -> Result<Command, Failure> {
+        let Some(version) = version else { return Ok(command) };
+        let all = pythons::of_version(version, command.get_program().as_ref());
+        let is_usable = |path: &&PathBuf| self.terms(method).is_none_or(|terms| terms.lets_run(path));
+        let python = all.iter().find(is_usable).ok_or_else(|| match all.is_empty() {
+            true => failed(format!("the worker has no Python {version}")),
+            false => {
+                failed(format!("confined commands cannot read the worker's Python {version}; its owner can --share it"))
+            }
+        })?;
+        let mut new = crate::child_command(python);
+        new.args(command.get_args()).envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        command.get_current_dir().into_iter().for_each(|dir| _ = new.current_dir(dir));
+        Ok(new)
+    }
+}

@@ -1,0 +1,355 @@
+//! Keeps the processes of resident commands between their jobs. Each serves one job at a time.
+//!
+//! A process reads a line of JSON for each job. It writes *frames*: a letter, a length of 8 bytes with the lowest first,
+//! and so many bytes. `docs/protocol/setup.md` lists them. A process that ends, is stopped or writes anything else fails
+//! only its own job.
+
+use std::fs;
+use std::io::{self, BufReader, ErrorKind, PipeReader, PipeWriter, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use mutirao_state_machine::refusals::is_terminated;
+use mutirao_wire::files::OUTPUT_FILE;
+use mutirao_wire::setup::{ANSWER, ORIGIN_BYTES, RAISED, Resident};
+use mutirao_wire::{Stream, abridge};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::outputs::KEPT;
+use super::{Outputs, SHUTDOWN_SPREADS, Start, cannot_start, limit_passed, rules_for, said};
+use crate::output::Tail;
+use crate::setup::Lease;
+use crate::tree::{End, Tree, small_thread};
+use crate::{Context, Failure};
+
+/// A longer answer becomes the file `output`. In Base64 this leaves room for the ends of both streams.
+const MAX_INLINE: u64 = 18 << 10;
+
+/// A process without a job is ended after this time.
+const IDLE_FOR: Duration = Duration::from_secs(60);
+
+/// How often idle processes are looked at. A guest that was idle for this long is suspended.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// How long a process may take to end by itself, once its input is closed.
+const ENDS_WITHIN: Duration = Duration::from_millis(500);
+
+/// The idle processes of a worker.
+#[derive(Default)]
+pub(super) struct Residents(Arc<Mutex<Pool>>);
+
+#[derive(Default)]
+struct Pool {
+    /// The one that was used last is at the end.
+    idle: Vec<Process>,
+    busy: usize,
+    /// The most that were busy at a time, which is about the number of slots.
+    most_busy: usize,
+    is_watched: bool,
+}
+
+struct Process {
+    /// Stands for all that two jobs must have in common to share it.
+    key: String,
+    setup_dir: PathBuf,
+    /// Whether it may hold memory or devices that were set aside for its jobs.
+    has_allotment: bool,
+    is_suspended: bool,
+    idle_since: Instant,
+    requests: Option<PipeWriter>,
+    frames: BufReader<PipeReader>,
+    /// What it has written to its real standard error, such as the reason for a crash.
+    errors: Arc<Mutex<Tail>>,
+    threads: Option<(JoinHandle<io::Result<End>>, JoinHandle<()>)>,
+    /// The directories below are deleted only after this has ended the process.
+    tree: Arc<Tree>,
+    start: Start,
+    /// Without confinement: a directory to work in. With it: where it can read the inputs of its job.
+    scratch: TempDir,
+}
+
+/// How a process has ended its job.
+struct Reply {
+    /// `None` if it is in the file `output`.
+    answer: Option<Vec<u8>>,
+    failure: Option<String>,
+}
+
+fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
+    value.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Residents {
+    /// Gives a job to an idle process with its key, or to a new one.
+    pub(super) fn serve(
+        &self,
+        resident: &Resident,
+        params: &Value,
+        lease: &Lease,
+        context: &Context,
+        start: impl FnOnce() -> Result<Start, Failure>,
+    ) -> Result<Value, Failure> {
+        let key = format!("{:?}", (lease.number, &resident.key, &params["env"], &context.0.allotment));
+        let mut pool = locked(&self.0);
+        let found = pool.idle.iter().rposition(|it| it.key == key && !it.tree.has_ended());
+        let idle = found.map(|at| pool.idle.remove(at));
+        pool.busy += 1;
+        pool.most_busy = pool.most_busy.max(pool.busy);
+        drop(pool);
+        let process = idle.map_or_else(|| Process::start(key, start()?, lease, context), Ok);
+        let served = process.map(|process| process.serve(resident, context));
+        let (outcome, survivor) = served.unwrap_or_else(|failure| (Err(failure), None));
+        let mut pool = locked(&self.0);
+        pool.busy -= 1;
+        pool.idle.extend(survivor);
+        let excess = pool.idle.len().saturating_sub(2 * pool.most_busy + 2);
+        let _oldest = Vec::from_iter(pool.idle.drain(..excess));
+        if !pool.is_watched {
+            let watched = Arc::downgrade(&self.0);
+            pool.is_watched = thread::Builder::new().name("residents".into()).spawn(move || watch(&watched)).is_ok();
+        }
+        drop(pool);
+        outcome
+    }
+
+    /// Ends the idle processes that use a directory, before that is prepared anew.
+    pub(super) fn end_those_in(&self, setup_dir: &Path) {
+        self.end_where(|process| process.setup_dir == setup_dir);
+    }
+
+    /// Ends the idle processes that may hold what a new command has got.
+    pub(super) fn make_room_for(&self, context: &Context) {
+        if has_allotment(context) {
+            self.end_where(|process| process.has_allotment);
+        }
+    }
+
+    fn end_where(&self, is_over: impl Fn(&Process) -> bool) {
+        // They are dropped after the lock, because that takes time.
+        let _ended = Vec::from_iter(locked(&self.0).idle.extract_if(.., |process| is_over(process)));
+    }
+}
+
+fn has_allotment(context: &Context) -> bool {
+    context.0.allotment.as_ref().is_some_and(|it| it.needs.memory().is_some() || !it.units.is_empty())
+}
+
+/// Ends the processes that have been idle for long, until none is left.
+fn watch(pool: &Weak<Mutex<Pool>>) {
+    loop {
+        thread::sleep(LOOK_EVERY);
+        let Some(residents) = pool.upgrade().map(Residents) else { return };
+        residents.end_where(|process| process.idle_since.elapsed() >= IDLE_FOR || process.tree.has_ended());
+        let mut pool = locked(&residents.0);
+        for process in pool.idle.iter_mut().filter(|it| !it.is_suspended && it.idle_since.elapsed() >= LOOK_EVERY) {
+            // Its threads must not go on computing where the owner sees no job.
+            if process.start.cell().is_some_and(|cell| cell.is_guest) {
+                process.tree.suspend(true);
+                process.is_suspended = true;
+            }
+        }
+        if pool.idle.is_empty() {
+            pool.is_watched = false;
+            return;
+        }
+    }
+}
+
+impl Process {
+    fn start(key: String, start: Start, lease: &Lease, context: &Context) -> Result<Process, Failure> {
+        let program = start.command.get_program().to_string_lossy().into_owned();
+        let is_confined = start.stay.is_some();
+        Process::spawn(key, start, lease, context).map_err(|error| cannot_start(&program, &error, is_confined))
+    }
+
+    fn spawn(key: String, mut start: Start, lease: &Lease, context: &Context) -> io::Result<Process> {
+        let place = context.0.workspace.as_ref().and_then(|it| it.root.parent()).ok_or(ErrorKind::NotFound)?;
+        mutirao_os::create_scratch_dir(place)?;
+        let scratch = tempfile::Builder::new().prefix("resident-").tempdir_in(place.canonicalize()?)?;
+        start.stay.iter_mut().for_each(|stay| stay.cell.let_read(scratch.path()));
+        let work_dir = start.cell().map_or(scratch.path(), |cell| cell.home()).to_owned();
+        start.command.env("RESIDENT_DIR", work_dir).env_remove("JOB_ID").env_remove("ATTEMPT");
+        let (their_requests, requests) = io::pipe()?;
+        let (frames, their_frames) = io::pipe()?;
+        let (mut error_pipe, their_errors) = io::pipe()?;
+        let streams = [Some(their_requests.into()), Some(their_frames.into()), Some(their_errors.into())];
+        let rules = rules_for(start.cell(), context);
+        #[cfg(unix)]
+        let (tree, ending) = Tree::spawn_in(start.cell(), &start.command, streams, rules)?;
+        #[cfg(windows)]
+        let (tree, ending) = Tree::spawn(&start.command, streams, rules)?;
+        let errors = Arc::new(Mutex::new(Tail::new(KEPT)));
+        let tail = Arc::clone(&errors);
+        let collect = move || {
+            let mut piece = [0; 4096];
+            while let Ok(count @ 1..) = error_pipe.read(&mut piece) {
+                locked(&tail).push(&piece[..count]);
+            }
+        };
+        let waiting = small_thread("resident", move || ending.wait())?;
+        let collecting = small_thread("resident", collect)?;
+        Ok(Process {
+            key,
+            setup_dir: lease.dir(),
+            has_allotment: has_allotment(context),
+            is_suspended: false,
+            idle_since: Instant::now(),
+            requests: Some(requests),
+            frames: BufReader::with_capacity(64 << 10, frames),
+            errors,
+            threads: Some((waiting, collecting)),
+            tree: Arc::new(tree),
+            start,
+            scratch,
+        })
+    }
+
+    /// Returns the outcome of a job, and the process if it can serve another one.
+    fn serve(mut self, resident: &Resident, context: &Context) -> (Result<Value, Failure>, Option<Process>) {
+        if std::mem::take(&mut self.is_suspended) {
+            self.tree.suspend(false);
+        }
+        // A stop that comes after the answer must not hit the next job.
+        let serving = Arc::new(Mutex::new(Some(Arc::downgrade(&self.tree))));
+        let to_stop = Arc::clone(&serving);
+        let running = Arc::downgrade(&context.0);
+        context.0.follow(&self.tree);
+        context.0.on_stop(move || {
+            if let Some(tree) = locked(&to_stop).take().and_then(|tree| tree.upgrade()) {
+                tree.stop(running.upgrade().map_or(Duration::ZERO, |running| running.time_until_kill()));
+            }
+        });
+        let mut outputs = Outputs::new(context);
+        let inputs = context.files().filter(|_| resident.has_inputs).map(|files| &*files.dir);
+        let reply = self.showing(inputs, |process, inputs| process.exchange(resident, inputs, &mut outputs));
+        let was_stopped = locked(&serving).take().is_none();
+        match reply {
+            Ok(reply) => {
+                self.idle_since = Instant::now();
+                (conclude(reply, outputs), Some(self).filter(|_| !was_stopped))
+            }
+            Err(error) => (Err(self.explain(&error, outputs)), None),
+        }
+    }
+
+    /// Lets the process read the `inputs` of its job during `work`. The rights of a confined process cannot grow, so
+    /// the directory is moved to where it can read already. That leaves the files as they are.
+    fn showing<T>(
+        &mut self,
+        inputs: Option<&Path>,
+        work: impl FnOnce(&mut Process, Option<&Path>) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let Some(inputs) = inputs.filter(|_| self.start.stay.is_some()) else { return work(self, inputs) };
+        let shown = self.scratch.path().join("files");
+        fs::rename(inputs, &shown)?;
+        let outcome = work(self, Some(&shown));
+        fs::rename(&shown, inputs).and(outcome)
+    }
+
+    fn exchange(&mut self, resident: &Resident, inputs: Option<&Path>, outputs: &mut Outputs<'_>) -> io::Result<Reply> {
+        let context = outputs.context;
+        let attempt = context.attempt().ok_or(ErrorKind::InvalidInput)?;
+        let request = json!({
+            "REQUEST": resident.request,
+            "JOB_ID": attempt.job_id.as_str(),
+            "ATTEMPT": attempt.attempt,
+            "FILES": inputs.map(Path::to_string_lossy),
+        });
+        self.requests.as_mut().ok_or(ErrorKind::BrokenPipe)?.write_all(format!("{request}\n").as_bytes())?;
+        let mut failure = None;
+        loop {
+            let mut head = [0; 9];
+            self.frames.read_exact(&mut head)?;
+            let [kind, length @ ..] = head;
+            let length = u64::from_le_bytes(length);
+            if kind == b'A' && length > MAX_INLINE {
+                return self.save_answer(length, context).map(|()| Reply { answer: None, failure });
+            }
+            if length > MAX_INLINE || !b"AOERF".contains(&kind) {
+                return Err(io::Error::new(ErrorKind::InvalidData, "it has written something that is no frame"));
+            }
+            let mut bytes = vec![0; length as usize];
+            self.frames.read_exact(&mut bytes)?;
+            let text = || abridge(&String::from_utf8_lossy(&bytes), 300);
+            match kind {
+                b'O' => _ = outputs.take(Some((Stream::Out, &bytes))),
+                b'E' => _ = outputs.take(Some((Stream::Err, &bytes))),
+                b'R' => failure = Some(format!("{RAISED}{}", text())),
+                b'F' => failure = Some(format!("failed with {}", text())),
+                _ => return Ok(Reply { answer: Some(bytes), failure }),
+            }
+        }
+    }
+
+    fn save_answer(&mut self, length: u64, context: &Context) -> io::Result<()> {
+        let workspace = context.0.workspace.as_ref().ok_or(ErrorKind::InvalidInput)?;
+        if length > workspace.max_bytes {
+            let detail =
+                format!("its answer has more than {} bytes, the master's --max-file-bytes", workspace.max_bytes);
+            return Err(io::Error::other(detail));
+        }
+        if self.start.cell().is_some_and(|cell| length > cell.disk) {
+            return Err(io::Error::other("its answer is larger than the worker's --guest-limit allows"));
+        }
+        let copied = io::copy(&mut (&mut self.frames).take(length), &mut workspace.create_beside(OUTPUT_FILE)?)?;
+        if copied == length { Ok(()) } else { Err(ErrorKind::UnexpectedEof.into()) }
+    }
+
+    /// Ends a process that has not answered, and returns the failure of its job.
+    fn explain(mut self, error: &io::Error, mut outputs: Outputs<'_>) -> Failure {
+        let context = outputs.context;
+        let has_ended = matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe);
+        self.tree.wait(if has_ended { ENDS_WITHIN } else { Duration::ZERO });
+        self.tree.stop(Duration::ZERO);
+        let end = self.threads.take().and_then(|(waiting, collecting)| collecting.join().and(waiting.join()).ok());
+        let end = match end.unwrap_or_else(|| Ok(End::default())) {
+            Ok(end) => end,
+            Err(error) => {
+                let program = self.start.command.get_program().to_string_lossy();
+                return cannot_start(&program, &error, self.start.stay.is_some());
+            }
+        };
+        outputs.push(Stream::Err, &locked(&self.errors).end(KEPT).0);
+        outputs.finish(&[]);
+        let status = end.status.filter(|status| !end.stopped && !status.success());
+        let result = outputs.result(status, &End::default());
+        outputs.keep_what_is_left_out(&result);
+        let failure = match (limit_passed(&end, self.start.cell(), context), context.0.why(), status) {
+            (Some(why), ..) => Failure::refused(why),
+            (None, Some(why), _) => context.0.stopped(why),
+            _ if !has_ended => Failure::refused(format!("the process was stopped: {error}")),
+            (None, None, Some(status)) => Failure::refused(said(status)),
+            (None, None, None) => Failure::refused("the process has ended without an answer"),
+        };
+        if is_terminated(&failure.detail) {
+            context.0.wait(SHUTDOWN_SPREADS);
+        }
+        failure.with(result)
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.requests = None;
+        self.tree.wait(if self.is_suspended { Duration::ZERO } else { ENDS_WITHIN });
+    }
+}
+
+fn conclude(Reply { answer, failure }: Reply, mut outputs: Outputs<'_>) -> Result<Value, Failure> {
+    outputs.finish(&[]);
+    let answer = answer.map(|bytes| BASE64_STANDARD.encode(bytes));
+    outputs.reserved = ORIGIN_BYTES + answer.as_ref().map_or(0, String::len);
+    let mut result = outputs.result(None, &End::default());
+    outputs.keep_what_is_left_out(&result);
+    result[ANSWER] = answer.into();
+    result["EXIT"] = u8::from(failure.is_some()).into();
+    match failure {
+        Some(detail) => Err(Failure::refused(detail).with(result)),
+        None => Ok(result),
+    }
+}

@@ -1,0 +1,113 @@
+//! Commands with a *setup*, which runs once on each worker, and *resident* commands, whose process serves one job after
+//! the other. Both are members of the `PARAMS` of `shell.run`; `docs/protocol/setup.md` describes them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Json, MAX_JSON_BYTES, Needs};
+
+/// The name that a job with a setup needs. It keeps the job from workers that would ignore the setup.
+pub const NEED: &str = "mutirao-setup";
+
+/// A worker has a name with this beginning for each version of Python, such as `python3-11`.
+pub const PYTHON: &str = "python3-";
+
+/// Begins the list of the Pythons of workers, in the reason why a job waits. The list ends with `)`.
+pub const PYTHONS_FOUND: &str = " (the workers have: ";
+
+/// How the `DETAIL` of a job begins whose setup has failed. Its command has not started.
+pub const SETUP_FAILED: &str = "the setup has failed";
+
+/// How the `DETAIL` begins if a resident command says that the job itself has caused its failure.
+pub const RAISED: &str = "raised ";
+
+/// The member of a result that holds the answer of a resident command. It is the first one.
+pub const ANSWER: &str = "ANSWER";
+
+/// The bytes that a worker leaves free in such a result, for [`with_origin`].
+pub const ORIGIN_BYTES: usize = 1024;
+
+/// `setup` in the `PARAMS` of a command.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Setup {
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// Setups with different names never share a directory.
+    #[serde(default)]
+    pub name: String,
+    /// Jobs with the same value share one execution of the setup. By default, that is all jobs with the same shared set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<String>,
+    /// The inputs that it gets, by their names at the top. `None`: all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inputs: Option<Vec<String>>,
+}
+
+/// `resident` in the `PARAMS` of a command.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub struct Resident {
+    /// Jobs with the same key may be served by the same process.
+    pub key: String,
+    /// What the process is asked.
+    pub request: String,
+    /// Whether the job has inputs beside those of its setup.
+    #[serde(default)]
+    pub has_inputs: bool,
+}
+
+/// The members of `PARAMS` that this module is about.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub struct Preparation {
+    pub setup: Option<Setup>,
+    pub resident: Option<Resident>,
+    /// A version such as `3.11`. The programs of the command and of its setup are then Pythons of that version.
+    pub python: Option<String>,
+}
+
+impl Preparation {
+    /// False only if the parameters have no setup. It is much quicker than parsing them.
+    pub fn may_be_in(params: &Json) -> bool {
+        params.as_str().contains("\"setup\"")
+    }
+}
+
+/// Whether a name of a worker says which Python it has, or for which platform.
+pub fn describes_python(name: &str) -> bool {
+    [PYTHON, "linux-", "macos-", "windows-"].iter().any(|start| name.starts_with(start))
+}
+
+/// Whether a job needs some Python.
+pub fn needs_python(needs: &Needs) -> bool {
+    needs.named().iter().any(|(name, _)| name.as_str().starts_with(PYTHON))
+}
+
+/// Says in the result of a resident command which neighbour has made it, if any. `None` for other results.
+///
+/// The client trusts a result only if this has the `key` of its job. No neighbour ever sees that key, so none can forge
+/// the member, not even through a master that is too old to write it.
+pub fn with_origin(result: &Json, key: &str, neighbour: Option<&str>) -> Option<Json> {
+    let members = result.as_str().strip_prefix('{').filter(|_| has_answer(result))?;
+    let origin = serde_json::json!({"KEY": key, "NEIGHBOUR": neighbour});
+    let text = format!("{{\"mutirao.origin\":{origin},{members}");
+    (text.len() <= MAX_JSON_BYTES).then(|| Json::trusted(text))
+}
+
+/// Whether this is the result of a resident command, as its worker has written it.
+#[inline]
+pub fn has_answer(result: &Json) -> bool {
+    result.as_str().starts_with("{\"ANSWER\":")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_answer_gets_an_origin_and_only_if_that_fits() {
+        let origin = |text: String| with_origin(&Json::new(text).unwrap(), "k", Some("rui")).map(|it| it.value());
+        let marked = origin(r#"{"ANSWER":"a","EXIT":0}"#.to_owned()).unwrap();
+        assert_eq!(marked["mutirao.origin"], serde_json::json!({"KEY": "k", "NEIGHBOUR": "rui"}));
+        assert_eq!(marked[ANSWER], "a");
+        assert_eq!(origin(r#"{"EXIT":0}"#.to_owned()), None);
+        assert_eq!(origin(format!(r#"{{"ANSWER":"{}"}}"#, "a".repeat(MAX_JSON_BYTES - 20))), None);
+    }
+}

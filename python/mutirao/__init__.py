@@ -1,0 +1,48 @@
+"""Runs Python functions and commands on the workers of a mutirao cluster, and writes services for it.
+
+    import mutirao
+
+    with mutirao.Executor(packages=["scikit-learn"]) as pool:
+        scores = list(pool.map(fit, grid))
+
+Importing this package also gives joblib the backend "mutirao".
+"""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Any
+
+from . import _joblib_hook
+from ._errors import ClusterError, JobError, NoWorkerError, RemoteError, SetupError, UntrustedResultError
+from ._service import Error, Request, call, method, request, serve
+
+if TYPE_CHECKING:
+    from ._client import Client
+    from ._executor import Executor
+
+__all__ = [
+    "Client",
+    "ClusterError",
+    "Error",
+    "Executor",
+    "JobError",
+    "NoWorkerError",
+    "RemoteError",
+    "Request",
+    "SetupError",
+    "UntrustedResultError",
+    "call",
+    "method",
+    "request",
+    "serve",
+]
+
+_joblib_hook.install()
+
+
+def __getattr__(name: str) -> Any:
+    # Services and the processes on workers need neither class, and should start quickly.
+    if name in ("Client", "Executor"):
+        return getattr(importlib.import_module(f"._{name.lower()}", __name__), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

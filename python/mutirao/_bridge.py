@@ -1,0 +1,128 @@
+"""A conversation with a master, through `mutirao tool bridge`. That repeats each request until it has an answer."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import subprocess
+import tempfile
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any
+
+from . import _local
+from ._errors import ClusterError
+from ._program import APART, note, program
+
+Fields = dict[str, Any]
+
+# It holds the longest line, so that Ctrl-C never leaves half of one behind.
+_BUFFER = 256 << 10
+
+_encode = json.JSONEncoder(separators=(",", ":")).encode
+
+
+class Bridge:
+    """Callbacks run on the thread that reads. Each request gets exactly one final answer, unless it is withdrawn."""
+
+    def __init__(self, to: str | None, batch: str | None = None) -> None:
+        """Starts a cluster on this machine if none is named, configured or running. Raises `ClusterError`."""
+        self.local: _local.Cluster | None = None
+        self._options = [f"--batch={batch}"] if batch else []
+        self._numbers = itertools.count()
+        self._open: dict[str, Callable[[Fields], None]] = {}
+        self._writing = threading.Lock()
+        self._failure: str | None = None
+        self._errors = tempfile.TemporaryFile()  # noqa: SIM115
+        first = self._start([f"--to={to}"] if to else [], None)
+        if first.get("EVENT") == "NO_CLUSTER":
+            self.local = _local.cluster()
+            first = self._start([], self.local.variables)
+        if first.get("EVENT") != "READY":
+            raise ClusterError(f"{first.get('DETAIL') or self._last_words()}; nothing was submitted")
+        self._reader = threading.Thread(target=self._read, name="mutirao", daemon=True)
+        self._reader.start()
+
+    def _start(self, options: list[str], variables: dict[str, str] | None) -> Fields:
+        command = [program(), "tool", "bridge", *self._options, *options]
+        pipe = subprocess.PIPE
+        self._process = subprocess.Popen(command, _BUFFER, None, pipe, pipe, self._errors, env=variables, **APART)
+        assert self._process.stdin and self._process.stdout
+        self._requests = self._process.stdin
+        self._answers = self._process.stdout
+        first: Fields = json.loads(self._answers.readline() or "{}")
+        if first.get("EVENT") != "READY":
+            self._process.communicate()
+        return first
+
+    def _last_words(self) -> str:
+        with self._errors as errors:
+            errors.seek(0)
+            text = errors.read().decode(errors="replace").strip().removeprefix("error: ")
+        return text.partition("\n\n")[0] or "the connection to the master has ended"
+
+    def send(self, request: Fields, on_answer: Callable[[Fields], None] = lambda _: None) -> None:
+        """`on_answer` also gets the output of a job. If the bridge has failed, the answer has `"ERROR":"BROKEN"`."""
+        request_id = request.setdefault("ID", str(next(self._numbers)))
+        line = _encode(request).encode() + b"\n"
+        with self._writing:
+            failure = self._failure
+            if failure is None:
+                self._open[request_id] = on_answer
+                # If the process has ended, the thread that reads answers this request too.
+                with contextlib.suppress(OSError, ValueError):
+                    self._requests.write(line)
+                    self._requests.flush()
+        if failure is not None:
+            on_answer({"ERROR": "BROKEN", "DETAIL": failure})
+
+    def ask(self, request: Fields) -> Future[Fields]:
+        answer: Future[Fields] = Future()
+        self.send(request, answer.set_result)
+        return answer
+
+    def withdraw(self, key: str) -> None:
+        """Cancels a job. Its SUBMIT gets no answer."""
+        self._open.pop(key, None)
+        self.send({"TASK": "CANCEL", "KEY": key})
+
+    def may_wait(self) -> bool:
+        """False in a callback, where no answer can arrive."""
+        return threading.current_thread() is not self._reader
+
+    def _read(self) -> None:
+        failure = None
+        for line in self._answers:
+            fields = json.loads(line) if line.endswith(b"\n") else {}
+            event = fields.get("EVENT")
+            if event == "FAILED" or event == "AWAY" and self.local:
+                failure = fields["DETAIL"]
+                self.end()
+                break
+            if event == "AWAY":
+                note(f"waiting for the master; the calls go on when it is back: {fields['DETAIL']}")
+            on_answer = self._open.get(fields.get("ID", "")) if event else self._open.pop(fields.get("ID", ""), None)
+            if on_answer:
+                on_answer(fields)
+            del on_answer, fields
+        self.end()
+        self._answers.close()
+        self._process.wait()
+        last_words = self._last_words()
+        with self._writing:
+            self._failure = failure or last_words
+        while self._open:
+            with contextlib.suppress(KeyError):
+                self._open.popitem()[1]({"ERROR": "BROKEN", "DETAIL": self._failure})
+
+    def end(self) -> None:
+        """Cancels the jobs that are still awaited. It does not wait."""
+        # A forked child may have the pipe open too, so an empty line says that nothing follows.
+        with self._writing, contextlib.suppress(OSError, ValueError), self._requests:
+            self._requests.write(b"\n")
+
+    def join(self) -> None:
+        if self.may_wait():
+            self._reader.join()

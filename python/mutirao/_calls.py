@@ -1,0 +1,290 @@
+"""The open calls of one executor, from their pickles to their futures. Each call is one job.
+
+It outlives its executor until these calls have ended.
+"""
+
+from __future__ import annotations
+
+import atexit
+import base64
+import collections
+import concurrent.futures
+import contextlib
+import functools
+import itertools
+import os
+import re
+import secrets
+import shutil
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Collection
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+from . import _results
+from ._bridge import Bridge, Fields
+from ._errors import NoWorkerError
+from ._program import note
+
+# The most calls that wait at the master. The others wait here.
+_MAX_SENT = 20_000
+
+# The time between two questions why no call ends, in seconds: before the first one has, and afterwards.
+_ASK_FIRST = 0.25
+_ASK_LATER = 5
+
+# Words in the reason of a job that only waits for its turn, or for somebody who may still come.
+_IN_LINE = re.compile(" busy|kept for|about to get it|is at its limit|is stored|is to try it| asked, and ha")
+_MAY_COME = re.compile(" asked, and ha|is not connected|lends no worker now|pauses after")
+
+_unfinished: set[Calls] = set()
+
+
+class Call(Future[Any]):
+    """It stays pending until it has ended, because a call that runs can be cancelled too."""
+
+    def __init__(self, calls: Calls, key: str) -> None:
+        super().__init__()
+        self.key = key
+        self.is_sent = False
+        self.output = _results.Output()
+        self._calls = calls
+
+    def cancel(self) -> bool:
+        self._calls.cancel([self])
+        return self.cancelled()
+
+    def running(self) -> bool:
+        """Asks the master."""
+        if self.done() or not self.is_sent or not self._calls.bridge.may_wait():
+            return False
+        with contextlib.suppress(concurrent.futures.TimeoutError):
+            return self._calls.bridge.ask({"TASK": "RESULT", "KEY": self.key}).result(_ASK_LATER).get("STATUS") == "RUNNING"
+        return False
+
+    def set_cancelled(self) -> None:
+        super().cancel()
+        # Only this wakes `wait` and `as_completed`.
+        self.set_running_or_notify_cancel()
+
+
+class Calls:
+    def __init__(self, to: str | None, batch: str, trusted: Collection[str]) -> None:
+        self.bridge = Bridge(to, batch)
+        self.is_local = self.bridge.local is not None
+        self.directory = Path(tempfile.mkdtemp(prefix="mutirao-calls-"))
+        # What a worker must have to run this Python at all.
+        self.python_needs: list[str] = []
+        self._batch = batch
+        self._trusted = trusted
+        # Neighbours must not be able to guess the keys. See `_results.outcome_of`.
+        self._keys = (f"{secret}-{number}" for secret in [secrets.token_hex(16)] for number in itertools.count(1))
+        self._lock = threading.RLock()
+        # Whoever takes a call out of here ends its future.
+        self._open: dict[str, Call] = {}
+        self._unsent: collections.OrderedDict[Call, Fields] = collections.OrderedDict()
+        self._sent = 0
+        self._limit = _MAX_SENT
+        self._ended = 0
+        self._is_closed = False
+        self._is_over = threading.Event()
+        self._process = os.getpid()
+        _unfinished.add(self)
+        threading.Thread(target=self._watch, name="mutirao-watch", daemon=True).start()
+
+    def set_limit(self, limit: int | None) -> None:
+        """Lets at most so many calls run at a time."""
+        self._limit = min(limit or _MAX_SENT, _MAX_SENT)
+        if self.bridge.local and limit:
+            self.bridge.local.provide(limit)
+
+    def workers(self) -> list[Fields]:
+        """Those of the master. It is empty if the token may not list them."""
+        workers: list[Fields] = []
+        page: Fields = {"MORE": True}
+        while page.get("MORE"):
+            page = self.bridge.ask({"TASK": "WORKERS", "AFTER": workers[-1]["WORKER_UUID"] if workers else None}).result()
+            workers += page.get("WORKERS", [])
+        return workers
+
+    def own_slots(self) -> int:
+        return sum(worker["SLOTS"] for worker in self.workers())
+
+    def begin(self) -> Call:
+        with self._lock:
+            if self._is_closed:
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            call = Call(self, next(self._keys))
+            self._open[call.key] = call
+        return call
+
+    def submit(self, call: Call, job: Fields) -> None:
+        with self._lock:
+            if call.key in self._open:
+                self._unsent[call] = job
+        self._send_due()
+
+    def _send_due(self) -> None:
+        with self._lock:
+            while self._unsent and self._sent < self._limit:
+                call, job = self._unsent.popitem(last=False)
+                call.is_sent = True
+                self._sent += 1
+                self.bridge.send({**job, "ID": call.key, "KEY": call.key}, functools.partial(self._hear, call))
+
+    def _take(self, call: Call) -> bool:
+        """Returns whether the call was still open. If so, the caller must end its future and then call `_go_on`."""
+        with self._lock:
+            if self._open.pop(call.key, None) is None:
+                return False
+            self._unsent.pop(call, None)
+            self._sent -= call.is_sent
+            return True
+
+    def _go_on(self) -> None:
+        self._send_due()
+        if self._is_closed and not self._open:
+            self.bridge.end()
+            self._is_over.set()
+
+    def fail(self, call: Call, error: BaseException) -> None:
+        self._end(call, lambda: (None, error))
+
+    def _end(self, call: Call, outcome: Callable[[], tuple[Any, BaseException | None]]) -> None:
+        try:
+            value, error = outcome()
+        except BaseException as unreadable:
+            value, error = None, unreadable
+        if self._take(call):
+            self._ended += 1
+            self._send_due()
+            try:
+                call.set_result(value) if error is None else call.set_exception(error)
+            finally:
+                self._go_on()
+
+    def _hear(self, call: Call, job: Fields) -> None:
+        # A neighbour can write anything into these, and that must not end the thread that reads.
+        with contextlib.suppress(Exception):
+            call.output.add(job) if "EVENT" in job else call.output.complete(job)
+        if "EVENT" in job:
+            return
+        if job.get("STATUS") == "CANCELLED":
+            self.cancel([call])
+        elif not _results.has_answer(job):
+            self._end(call, lambda: (None, _results.failure_of(job)))
+        elif (answer := job["RESULT"]["ANSWER"]) is not None:
+            self._end(call, lambda: _results.outcome_of(job, base64.b64decode(answer), self._trusted))
+        else:
+            path = self.directory / call.key
+            request = {"TASK": "DOWNLOAD", "JOB_ID": job["JOB_ID"], "NAME": "output", "PATH": str(path)}
+            self.bridge.send(request, lambda saved: self._end(call, lambda: self._load(job, saved, path)))
+
+    def _load(self, job: Fields, saved: Fields, path: Path) -> tuple[Any, BaseException | None]:
+        try:
+            if "ERROR" in saved:
+                return None, _results.failure_of(saved)
+            return _results.outcome_of(job, path.read_bytes(), self._trusted)
+        finally:
+            path.unlink(missing_ok=True)
+
+    def open_calls(self) -> list[Call]:
+        with self._lock:
+            return list(self._open.values())
+
+    def cancel(self, calls: list[Call]) -> None:
+        """The newest goes first, so that no waiting call takes the slot of a cancelled one."""
+        with self._lock:
+            taken = [call for call in reversed(calls) if self._take(call)]
+            for call in taken:
+                if call.is_sent:
+                    self.bridge.withdraw(call.key)
+        for call in taken:
+            call.set_cancelled()
+        self._go_on()
+
+    def cancel_waiting(self) -> None:
+        """Cancels the calls that have not started."""
+        self.cancel([call for call in self.open_calls() if not call.is_sent and call in self._unsent])
+        if not self.bridge.may_wait():
+            return
+        started = set()
+        page: Fields = {"MORE": True, "JOBS": [{"JOB_ID": None}]}
+        # This answer comes when the master has stored all jobs before it, and so has started those that can start.
+        for call in self.open_calls()[-1:]:
+            self.bridge.ask({"TASK": "RESULT", "KEY": call.key}).result()
+        while page.get("MORE"):
+            after = page["JOBS"][-1]["JOB_ID"]
+            page = self.bridge.ask({"TASK": "RECORDS", "BATCH": self._batch, "AFTER": after}).result()
+            started |= {job.get("KEY") for job in page.get("JOBS", []) if job["STATUS"] not in ("QUEUED", "DELAYED")}
+        self.cancel([call for call in self.open_calls() if call.key not in started])
+
+    def close(self) -> None:
+        """Takes no more calls, and ends the bridge after the last one."""
+        if os.getpid() == self._process:
+            self._is_closed = True
+            self._go_on()
+
+    def join(self) -> None:
+        """Waits for the end after `close`. Ctrl-C cancels the calls."""
+        if not self.bridge.may_wait():
+            return
+        try:
+            self._is_over.wait()
+        finally:
+            self.cancel(self.open_calls())
+            self.bridge.join()
+            self._clean_up()
+
+    def _clean_up(self) -> None:
+        shutil.rmtree(self.directory, ignore_errors=True)
+        _unfinished.discard(self)
+
+    def _watch(self) -> None:
+        """Tells the caller why nothing happens, and fails the calls if no worker has its Python."""
+        ended = 0
+        previous = told = None
+        while not self._is_over.wait(_ASK_LATER if self._ended else _ASK_FIRST):
+            oldest = self.open_calls()[:1] if ended == self._ended else []
+            ended = self._ended
+            job = self.bridge.ask({"TASK": "RESULT", "KEY": oldest[0].key}).result() if oldest else {}
+            reason = job.get("REASON", "") if job.get("STATUS") == "QUEUED" else ""
+            # The first answer may come before the neighbours have answered, or before the workers have reconnected.
+            if reason and reason == previous and not _IN_LINE.search(reason):
+                if not self._ended and self._lacks_python(reason):
+                    self._fail_all(reason.removeprefix("waits: "))
+                elif reason != told:
+                    note(f"job {job['JOB_ID']} {told if (told := reason).isprintable() else ascii(told)}")
+            previous = reason
+        self.bridge.join()
+        self._clean_up()
+
+    def _lacks_python(self, reason: str) -> bool:
+        kinds = [kind.split() for found in re.findall(r"workers have: ([^)]*)", reason) for kind in found.split(", ")]
+        return bool(kinds) and not any({*self.python_needs} <= {*kind} for kind in kinds) and not _MAY_COME.search(reason)
+
+    def _fail_all(self, reason: str) -> None:
+        wanted = " on ".join(self.python_needs)
+        with self._lock:
+            taken = [call for call in self.open_calls() if self._take(call)]
+        for call in taken:
+            if call.is_sent:
+                self.bridge.withdraw(call.key)
+            call.set_exception(NoWorkerError(f"this program needs workers with {wanted}, but {reason}"))
+        self._go_on()
+
+
+@atexit.register
+def _finish_all() -> None:
+    """As with other executors, the program ends after its calls, unless Ctrl-C has ended it."""
+    own = [calls for calls in list(_unfinished) if calls._process == os.getpid()]
+    is_interrupted = isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)
+    for calls in own:
+        if is_interrupted:
+            calls.cancel(calls.open_calls())
+        calls.close()
+    for calls in own:
+        calls.join()

@@ -1,0 +1,315 @@
+"""`Executor`: makes a job of each call, and sends the files that it needs."""
+
+from __future__ import annotations
+
+import base64
+import concurrent.futures
+import functools
+import itertools
+import os
+import pickle
+import re
+import secrets
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from pathlib import Path
+from types import TracebackType
+from typing import Any, TypeVar
+
+from . import _packages, _results, _unpack
+from ._arguments import Arguments, File
+from ._bridge import Fields
+from ._calls import Call, Calls
+from ._kit import Kit
+
+_T = TypeVar("_T")
+
+_DAY_MS = 24 * 3600 * 1000
+_NAME = re.compile(r"[\w-]{1,64}", re.ASCII)
+
+# How many sets of large arguments are remembered, so that they are not uploaded again.
+_MAX_SETS = 1024
+
+
+class Executor(concurrent.futures.Executor):
+    """Runs functions on the workers of a cluster, and on those that its neighbours lend.
+
+    It finds the cluster and the credentials as the commands do. If none is configured or running, it starts one on this
+    machine, which ends with the program.
+
+    Args:
+        max_workers: The most calls that run at a time. By default, as many as the workers take.
+        initializer: Is called with `initargs` in each process, before its first call.
+        packages: What the functions need, as pip takes it, such as `"numpy"` or `"./mylib"`.
+        requirements: A file that lists more of that.
+        trust: The neighbours whose results may hold any object, and so may run code in this program.
+        to: The master, as `HOST:PORT`.
+        batch: The name of the batch. By default it is made of the name of the script.
+        slots: How many slots of one worker each call takes, and so how many threads its libraries start.
+        memory: What each call may use, in bytes or as in `"2G"`.
+        needs: What its worker must have, such as `"gpu=1"`.
+        timeout: The time limit of one attempt, in seconds. By default there is none.
+        attempts: How often a call is begun at most, if its worker is lost or may be at fault.
+        local: Whether the calls stay on the master's own workers.
+        env: Variables for the processes.
+
+    Raises:
+        ClusterError: The master cannot be reached, or refuses the credentials.
+        SetupError: pip cannot collect the packages.
+    """
+
+    def __init__(
+        self,
+        max_workers: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        *,
+        packages: Iterable[str] = (),
+        requirements: str | os.PathLike[str] | None = None,
+        trust: Iterable[str] = (),
+        to: str | None = None,
+        batch: str | None = None,
+        slots: int | None = None,
+        memory: int | str | None = None,
+        needs: Iterable[str] = (),
+        timeout: float | None = None,
+        attempts: int | None = None,
+        local: bool = False,
+        env: Mapping[str, str] | None = None,
+    ) -> None:
+        if max_workers is not None and max_workers <= 0:
+            raise ValueError("max_workers must be greater than 0")
+        if initializer is not None and not callable(initializer):
+            raise TypeError("initializer must be a callable")
+        if batch is not None and not _NAME.fullmatch(batch):
+            raise ValueError(f"batch is {batch!r}; expected 1 to 64 letters, digits, _ and -")
+        self.batch = batch or new_batch()
+        self._job: Fields = {
+            "TASK": "SUBMIT",
+            "SERVICE": "shell",
+            "BATCH": self.batch,
+            "WAIT_MS": _DAY_MS,
+            "OUTPUT": True,
+            "BASE64": True,
+            "SLOTS": 1 if slots is None else slots,
+            "TIMEOUT_MS": 365 * _DAY_MS if timeout is None else round(timeout * 1000),
+        }
+        optional = {"MEMORY": _bytes_of(memory), "ATTEMPTS": attempts, "LOCAL": local or None}
+        self._job.update({name: value for name, value in optional.items() if value is not None})
+        self._variables = dict(env or {})
+        self._process_key = secrets.token_hex(8)
+        self._lock = threading.RLock()
+        self._sets: dict[tuple[str, ...], Future[Fields]] = {}
+        self._kits = itertools.count(1)
+        self._calls = Calls(to, self.batch, listed(trust))
+        weakref.finalize(self, self._calls.close).atexit = False
+        try:
+            self._calls.set_limit(max_workers)
+            wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
+            self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
+            self._wheels_digest = _unpack.digest_of(wheels)
+            self._kit = Kit(wheels)
+            self._arguments = Arguments(self._kit, self._calls.directory)
+            if initializer is not None:
+                self._kit.initializer = self._arguments.whole((initializer, tuple(initargs)))
+        except BaseException:
+            self.shutdown()
+            raise
+
+    def _choose_wheels(self, packages: list[str], requirements: Path | None) -> list[Path]:
+        """Returns those that have to travel, and notes what they need of a worker."""
+        self._calls.python_needs = [_packages.PYTHON]
+        if not packages and requirements is None:
+            return []
+        target = _packages.platform_for([worker["REASON"].split() for worker in self._calls.workers()])
+        wheels = _packages.wheels_for(packages, requirements, target)
+        if wheels and self._calls.is_local:
+            self._variables["MUTIRAO_SITE"] = str(_packages.installed_here(wheels))
+            return []
+        if not all(wheel.name.endswith("-any.whl") for wheel in wheels):
+            self._calls.python_needs.append(target)
+        return wheels
+
+    def submit(self, fn: Callable[..., _T], /, *args: Any, **kwargs: Any) -> Future[_T]:
+        """Schedules `fn(*args, **kwargs)`, with the values that the arguments have now.
+
+        Cancelling the future also stops a call that runs.
+        """
+        return self._submit(fn, args, kwargs, (fn, *args, *kwargs.values()))
+
+    def _submit(self, fn: object, args: tuple[Any, ...], kwargs: dict[str, Any], parts: Iterable[object]) -> Call:
+        """`parts`: the objects that other calls may have too, and that then travel only once."""
+        call = self._calls.begin()
+        try:
+            with self._lock:
+                pickled, files = self._arguments.call((fn, args, kwargs), parts)
+                uploaded = self._upload(files)
+                setup = self._setup
+            request = base64.b64encode(pickle.dumps((_directory(), pickled), 5)).decode()
+            params = {
+                "command": [sys.executable, "lib/run.py", _title(fn, parts)],
+                "python": _packages.VERSION,
+                "env": self._variables,
+                "setup": setup,
+                "resident": {"key": self._process_key, "request": request, "has_inputs": bool(files)},
+            }
+            uploaded.add_done_callback(functools.partial(_send, self._calls, call, {**self._job, "PARAMS": params}))
+            # Otherwise a loop could fill the disk with arguments.
+            if files and self._calls.bridge.may_wait():
+                uploaded.result()
+        except Exception as error:
+            self._calls.fail(call, error)
+        except BaseException:
+            call.cancel()
+            raise
+        return call
+
+    def _upload(self, files: list[File]) -> Future[Fields]:
+        """The answer names a set with the kit and these files."""
+        bridge = self._calls.bridge
+        if self._kit.has_changed or _has_failed(self._sets[()]):
+            paths, digest = self._kit.write(self._calls.directory / f"kit-{next(self._kits)}")
+            self._sets = {(): bridge.ask({"TASK": "UPLOAD", "PATHS": list(map(str, paths))})}
+            self._setup = {
+                "command": [sys.executable, "lib/prepare.py"],
+                "name": self._wheels_digest,
+                "run": digest,
+                "inputs": [path.name for path in paths],
+            }
+        names = tuple(sorted(file.path.name for file in files))
+        if names not in self._sets or _has_failed(self._sets[names]):
+            if len(self._sets) > _MAX_SETS:
+                self._sets = {(): self._sets[()]}
+            uploaded = self._sets[names] = Future()
+
+            def finish(answer: Fields) -> None:
+                # The files are deleted when nothing refers to them, so this keeps them until now.
+                waiting.clear()
+                uploaded.set_result(answer)
+
+            def add_to(kit: Future[Fields]) -> None:
+                if _has_failed(kit):
+                    return finish(kit.result())
+                paths = [str(file.path) for file in waiting]
+                bridge.send({"TASK": "UPLOAD", "PATHS": paths, "WITH": kit.result()["SET"]}, finish)
+
+            waiting = list(files)
+            self._sets[()].add_done_callback(add_to)
+        return self._sets[names]
+
+    def map(
+        self,
+        fn: Callable[..., _T],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 1,
+        buffersize: int | None = None,
+    ) -> Iterator[_T]:
+        """Like the built-in `map`. If the iterator is left early, as by an exception or Ctrl-C, the rest is cancelled.
+
+        Args:
+            timeout: How long all results may take together, in seconds.
+            chunksize: How many calls make one job.
+            buffersize: How many jobs are submitted ahead of the results that were taken. By default, all.
+        """
+        if chunksize < 1:
+            raise ValueError("chunksize must be >= 1.")
+        if buffersize is not None and buffersize < 1:
+            raise ValueError("buffersize must be None or > 0")
+        until = None if timeout is None else time.monotonic() + timeout
+        items = zip(*iterables)
+        chunks = iter(lambda: list(itertools.islice(items, chunksize)), [])
+        unsent = (
+            self._submit(fn, chunk[0], {}, (fn, *chunk[0]))
+            if chunksize == 1
+            else self._submit(_call_each, (fn, chunk), {}, (fn, *itertools.chain(*chunk)))
+            for chunk in chunks
+        )
+        calls: dict[int, Call] = {}
+        try:
+            calls.update(enumerate(itertools.islice(unsent, buffersize)))
+        except BaseException:
+            self._calls.cancel(list(calls.values()))
+            raise
+        results = _in_order(self._calls, calls, unsent if buffersize else iter(()), until)
+        return results if chunksize == 1 else (value for chunk in results for value in chunk)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Takes no more calls. `cancel_futures` cancels those that have not started."""
+        if cancel_futures:
+            self._calls.cancel_waiting()
+        self._calls.close()
+        if wait:
+            self._calls.join()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if isinstance(error, KeyboardInterrupt):
+            self._calls.cancel(self._calls.open_calls())
+        self.shutdown()
+
+
+def _send(calls: Calls, call: Call, job: Fields, uploaded: Future[Fields]) -> None:
+    if _has_failed(uploaded):
+        calls.fail(call, _results.failure_of(uploaded.result()))
+    else:
+        # A future keeps its callbacks, and with them the job, unless that is emptied.
+        calls.submit(call, {**job, "FILES": uploaded.result()["SET"]})
+    job.clear()
+
+
+def _has_failed(uploaded: Future[Fields]) -> bool:
+    return uploaded.done() and "ERROR" in uploaded.result()
+
+
+def _in_order(owner: Calls, calls: dict[int, Call], unsent: Iterator[Call], until: float | None) -> Iterator[Any]:
+    try:
+        for place in itertools.count():
+            if place not in calls:
+                return
+            calls[place].exception(None if until is None else until - time.monotonic())
+            calls.update(enumerate(itertools.islice(unsent, 1), place + len(calls)))
+            yield calls.pop(place).result()
+    finally:
+        owner.cancel(list(calls.values()))
+
+
+def _call_each(fn: Callable[..., _T], chunk: list[tuple[Any, ...]]) -> list[_T]:
+    return [fn(*args) for args in chunk]
+
+
+def _title(fn: object, parts: Iterable[object]) -> str:
+    """What lists of jobs show of a call."""
+    first = next(iter(parts), fn)
+    return str(getattr(first, "__qualname__", type(first).__name__))[:100]
+
+
+def _directory() -> str:
+    try:
+        return os.getcwd()
+    except OSError:
+        return ""
+
+
+def listed(values: Iterable[str]) -> list[str]:
+    """One string alone is not taken for a list of letters."""
+    return [values] if isinstance(values, str) else [os.fspath(value) for value in values]
+
+
+def new_batch() -> str:
+    script = Path(getattr(sys.modules["__main__"], "__file__", "python")).stem
+    return f"{re.sub('[^A-Za-z0-9]+', '-', script).strip('-')[:16] or 'python'}-{secrets.token_hex(4)}"
+
+
+def _bytes_of(size: int | str | None) -> int | None:
+    if size is None or isinstance(size, int):
+        return size
+    found = re.fullmatch(r"(\d+(?:\.\d+)?) ?([KMGT])(?:I?B)?", size.upper())
+    if not found:
+        raise ValueError(f"memory is {size!r}; expected bytes, or a size such as '512M' or '2G'")
+    return int(float(found[1]) * 1024 ** ("KMGT".index(found[2]) + 1))

@@ -1,0 +1,79 @@
+"""The backend "mutirao" of joblib. Its options are those of `Executor`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any
+
+from joblib._parallel_backends import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
+
+if TYPE_CHECKING:
+    from ._executor import Executor
+
+# Nobody knows how many slots the neighbours would lend, and they lend only for calls that wait.
+_FEWEST_JOBS = 64
+
+
+class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
+    """Keeps one executor for all its `Parallel` calls, so that the processes on the workers stay warm."""
+
+    supports_retrieve_callback = True
+    default_n_jobs = -1
+
+    def __init__(self, nesting_level: int | None = None, **options: Any) -> None:
+        super().__init__(nesting_level=nesting_level)
+        self._options = options
+        self._executor: Executor | None = None
+        self._all_jobs: int | None = None
+        self._open: set[Future[Any]] = set()
+        self._lock = threading.Lock()
+
+    def _pool(self) -> Executor:
+        from ._executor import Executor
+
+        with self._lock:
+            if self._executor is None:
+                self._executor = Executor(**self._options)
+            return self._executor
+
+    def effective_n_jobs(self, n_jobs: int | None) -> int:
+        if n_jobs == 0:
+            raise ValueError("n_jobs == 0 in Parallel has no meaning")
+        if n_jobs is None or n_jobs > 0:
+            return n_jobs or 1
+        if self._all_jobs is None:
+            calls = self._pool()._calls
+            self._all_jobs = calls.own_slots() if calls.is_local else max(calls.own_slots(), _FEWEST_JOBS)
+        return max(self._all_jobs + 1 + n_jobs, 1)
+
+    def configure(self, n_jobs: int | None = 1, parallel: Any = None, **_: Any) -> int:
+        count = self.effective_n_jobs(n_jobs)
+        if count == 1:
+            raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
+        self._pool()._calls.set_limit(self._options.get("max_workers") or (count if n_jobs == count else None))
+        self.parallel = parallel
+        return count
+
+    def submit(self, func: Any, callback: Callable[[Future[Any]], None] | None = None) -> Future[Any]:
+        parts = [part for call, args, kwargs in getattr(func, "items", ()) for part in (call, *args, *kwargs.values())]
+        future = self._pool()._submit(func, (), {}, parts)
+        self._open.add(future)
+        future.add_done_callback(self._open.discard)
+        if callback is not None:
+            future.add_done_callback(callback)
+        return future
+
+    # This is its name before joblib 1.5.
+    apply_async = submit
+
+    def retrieve_result_callback(self, out: Future[Any]) -> Any:
+        return out.result()
+
+    def abort_everything(self, ensure_ready: bool = True) -> None:
+        for future in list(self._open):
+            future.cancel()
+
+    def terminate(self) -> None:
+        self.reset_batch_stats()

@@ -1,0 +1,112 @@
+"""A cluster on this machine, for a program that has found none. It listens on loopback, and has a secret of its own.
+
+A further process keeps its nodes. That ends them, and deletes their files, when the pipe from this program closes. So
+nothing stays behind even if the program is killed.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+from ._errors import ClusterError
+from ._program import APART, note, program
+
+# How long a node may take to start, in seconds.
+_STARTS_WITHIN = 60
+
+_KEEPER = """
+import shutil, subprocess, sys
+nodes = []
+for line in iter(lambda: sys.stdin.readline().strip(), ""):
+    with open(line.split()[0] + ".log", "a") as log:
+        nodes.append(subprocess.Popen([sys.argv[1], *line.split()[1:]], stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+for node in reversed(nodes):
+    node.kill()
+    node.wait()
+shutil.rmtree(sys.argv[2], ignore_errors=True)
+"""
+
+_lock = threading.RLock()
+_clusters: dict[int, Cluster] = {}
+
+
+def cluster() -> Cluster:
+    """The one of this process, which is started on the first call."""
+    with _lock:
+        if os.getpid() not in _clusters:
+            _clusters[os.getpid()] = Cluster()
+        return _clusters[os.getpid()]
+
+
+@atexit.register
+def _end() -> None:
+    # This is registered before the function that waits for the open calls, and so runs after it.
+    if own := _clusters.get(os.getpid()):
+        own.end()
+
+
+class Cluster:
+    def __init__(self) -> None:
+        self.slots = 0
+        self._directory = Path(tempfile.mkdtemp(prefix="mutirao-local-"))
+        # The environment of the commands that use this cluster.
+        self.variables = {name: value for name, value in os.environ.items() if not name.startswith("NODE_")}
+        self.variables["NODE_SECRET_FILE"] = str(self._directory / "secret")
+        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", "")])
+        subprocess.run([program(), "admin", "secret", str(self._directory / "secret")], capture_output=True, check=True)
+        self._keeper = subprocess.Popen(
+            [sys.executable, "-I", "-S", "-c", _KEEPER, program(), str(self._directory)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            cwd=self._directory,
+            env={**self.variables, "PATH": path},
+            **APART,
+        )
+        try:
+            with socket.socket() as probe:
+                probe.bind(("127.0.0.1", 0))
+                port = probe.getsockname()[1]
+            self._address = self.variables["NODE_TO"] = f"127.0.0.1:{port}"
+            options = f"--port={port} --discovery=false --durability=memory --max-file-bytes=1T --job-timeout=none"
+            self._start("master", f"master {options}", "Listening on")
+            self.provide(len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1)
+        except BaseException:
+            self.end()
+            raise
+        note(f"no cluster is configured or running, so this program has started its own, with {self.slots} slots")
+
+    def provide(self, slots: int) -> None:
+        """Adds a worker unless there are so many slots."""
+        with _lock:
+            if (missing := min(slots - self.slots, 1024)) > 0:
+                options = f"--master={self._address} --allow-exec --slots={missing}"
+                self._start(f"local-{self.slots}", f"worker {options}", "WORKER_JOINED")
+                self.slots += missing
+
+    def _start(self, name: str, words: str, ready: str) -> None:
+        assert self._keeper.stdin
+        log = self._directory / f"{name}.log"
+        log.touch()
+        self._keeper.stdin.write(f"{name} {words} --name={name} --data-dir=state\n".encode())
+        self._keeper.stdin.flush()
+        until = time.monotonic() + _STARTS_WITHIN
+        while ready not in (text := log.read_text(errors="replace")):
+            if "error:" in text or time.monotonic() > until:
+                raise ClusterError(f"no cluster is configured or running, and none could be started here: {text}")
+            time.sleep(0.005)
+
+    def end(self) -> None:
+        with contextlib.suppress(OSError, ValueError):
+            self._keeper.communicate(b"\n")
+        shutil.rmtree(self._directory, ignore_errors=True)

@@ -1,0 +1,104 @@
+"""Turns what a master says about the job of a call into its output, its value or its exception."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import sys
+from collections.abc import Collection
+from typing import Any
+
+from . import _data
+from ._bridge import Fields
+from ._errors import ClusterError, JobError, RemoteTraceback, SetupError, UntrustedResultError, remote_error
+
+_SETUP_FAILED = "the setup has failed"
+
+
+class Output:
+    """Prints what a call prints, each byte of an attempt once."""
+
+    def __init__(self) -> None:
+        self._attempt = 0
+        self._shown = {"stdout": 0, "stderr": 0}
+
+    def _begin(self, attempt: int) -> None:
+        if attempt != self._attempt:
+            self._attempt = attempt
+            self._shown = dict.fromkeys(self._shown, 0)
+
+    def add(self, event: Fields) -> None:
+        self._begin(event["ATTEMPT"])
+        data = base64.b64decode(event["DATA_BASE64"]) if "DATA_BASE64" in event else event["DATA"].encode()
+        # After a lost connection there may be a gap. What follows it is then taken from the result.
+        repeated = sum(self._shown.values()) - event.get("AT", sum(self._shown.values()))
+        if repeated >= 0:
+            self._show(event["STREAM"], data[repeated:])
+
+    def complete(self, answer: Fields) -> None:
+        result = answer.get("RESULT")
+        if not isinstance(result, dict) or answer.get("REASON", "").startswith(_SETUP_FAILED):
+            return
+        self._begin(answer["ATTEMPT"])
+        for stream, shown in self._shown.items():
+            name = stream.upper()
+            end = base64.b64decode(result.get(f"{name}_BASE64", "")) or result.get(name, "").encode()
+            missed = result.get(f"{name}_LEFT_OUT", 0) - shown
+            if missed > 0:
+                self._show("stderr", f"[{missed} bytes are left out; see: mutirao job show {answer['JOB_ID']}]\n".encode())
+            self._show(stream, end[max(-missed, 0) :])
+
+    def _show(self, stream: str, data: bytes) -> None:
+        if data:
+            self._shown[stream] += len(data)
+            # A closed stream must not keep the result from the caller.
+            with contextlib.suppress(Exception):
+                getattr(sys, stream).write(data.decode(errors="replace"))
+                getattr(sys, stream).flush()
+
+
+def has_answer(job: Fields) -> bool:
+    """Whether the function has returned or raised."""
+    return job.get("STATUS") in ("OK", "NOK") and isinstance(job.get("RESULT"), dict) and "ANSWER" in job["RESULT"]
+
+
+def failure_of(job: Fields) -> Exception:
+    """The exception for a job without an answer."""
+    if "ERROR" in job:
+        return ClusterError(job["DETAIL"])
+    reason = job.get("REASON", "it has no answer")
+    if reason.startswith(_SETUP_FAILED):
+        result = job.get("RESULT") or {}
+        return SetupError(f"{reason}\n{result.get('STDOUT', '')}{result.get('STDERR', '')}".strip())
+    return JobError(f"job {job['JOB_ID']} is {job['STATUS']}: {reason}")
+
+
+def outcome_of(job: Fields, pickled: bytes, trusted: Collection[str]) -> tuple[Any, BaseException | None]:
+    """The value or the exception in the answer of a job."""
+    origin = job["RESULT"].get("mutirao.origin")
+    # Only the master of the job knows its key, so no neighbour can have written this.
+    is_known = isinstance(origin, dict) and str(origin.get("KEY")).endswith(job["ID"])
+    neighbour = origin.get("NEIGHBOUR") if is_known else None
+    is_trusted = is_known and (neighbour is None or neighbour in trusted)
+    try:
+        value = _data.load(pickled) if is_trusted else _data.load_data(pickled)
+    except _data.NotData as what:
+        if not is_known:
+            advice = "its master does not say whose worker has made it; upgrade that master, or return plain data"
+            return None, UntrustedResultError(f"the result of job {job['JOB_ID']} holds {what}, and {advice}")
+        return None, UntrustedResultError(
+            f"the result of job {job['JOB_ID']} comes from the neighbour {neighbour} and holds {what}, whose loading "
+            f"could run code here. Return plain data, such as numbers, lists, dictionaries and numeric arrays; or pass "
+            f"trust=[{neighbour!r}] to allow that, or local=True to use no neighbour"
+        )
+    if job["STATUS"] == "OK":
+        return value, None
+    name, text, trace, exception = value
+    error: BaseException = remote_error(str(name), str(text))
+    if is_trusted and exception is not None:
+        # Many exceptions cannot be built again from their `args`.
+        with contextlib.suppress(Exception):
+            error = loaded if isinstance(loaded := _data.load(exception), BaseException) else error
+    where = f" at the neighbour {neighbour}" if neighbour else ""
+    error.__cause__ = RemoteTraceback(f"in job {job['JOB_ID']}{where}\n{trace}".rstrip())
+    return None, error

@@ -1,0 +1,272 @@
+"""The process on a worker that runs one call after the other. `docs/protocol/setup.md` describes what it reads and writes.
+
+It starts in the directory of its setup, which `_kit` has filled and `_unpack` has completed.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import faulthandler
+import io
+import json
+import mmap
+import os
+import pickle
+import site
+import sys
+import tempfile
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from typing import IO, Any
+
+from . import _data
+
+# The most bytes of output in one frame.
+_PIECE = 8192
+
+# The time between two looks at what libraries and child processes have printed, in seconds.
+_LOOK_EVERY = 0.1
+
+# These may be the fault of the machine, so the master may try another one.
+_OF_THE_MACHINE = (ImportError, MemoryError, OSError)
+
+
+class _Channel:
+    """The standard streams of the process belong to the worker. All that is printed goes there as frames."""
+
+    def __init__(self) -> None:
+        self.requests = os.fdopen(os.dup(0), "rb")
+        self._frames = os.dup(1)
+        self._lock = threading.RLock()
+        self._process = os.getpid()
+        faulthandler.enable(os.dup(2))
+        with open(os.devnull, "rb") as nothing:
+            os.dup2(nothing.fileno(), 0)
+        # A pipe would block a library that prints much while it holds the interpreter's lock.
+        self._files = {descriptor: self._redirect(descriptor) for descriptor in (1, 2)}
+        self._read = dict.fromkeys(self._files, 0)
+        sys.stdout = sys.__stdout__ = _text(_Printer(self, 1))  # type: ignore[misc]
+        sys.stderr = sys.__stderr__ = _text(_Printer(self, 2))  # type: ignore[misc]
+        self._streams = (sys.stdout, sys.stderr)
+
+    @staticmethod
+    def _redirect(descriptor: int) -> IO[bytes]:
+        file = tempfile.TemporaryFile("a+b", buffering=0)  # noqa: SIM115
+        os.dup2(file.fileno(), descriptor)
+        return file
+
+    def send(self, frames: bytes) -> None:
+        rest = memoryview(frames)
+        with self._lock:
+            while rest:
+                rest = rest[os.write(self._frames, rest) :]
+
+    def print(self, descriptor: int, data: bytes) -> None:
+        if not self.is_owner():
+            os.write(descriptor, data)
+            return
+        with self._lock:
+            self._pass_on_files()
+            self._send_output(descriptor, data)
+
+    def is_owner(self) -> bool:
+        """False in a process that a call has forked."""
+        return os.getpid() == self._process
+
+    def _send_output(self, descriptor: int, data: bytes) -> None:
+        for start in range(0, len(data), _PIECE):
+            self.send(_frame(b"O" if descriptor == 1 else b"E", data[start : start + _PIECE]))
+
+    def _pass_on_files(self) -> None:
+        for descriptor, file in self._files.items():
+            while os.fstat(file.fileno()).st_size > self._read[descriptor]:
+                file.seek(self._read[descriptor])
+                data = file.read(_PIECE)
+                self._read[descriptor] += len(data)
+                self._send_output(descriptor, data)
+
+    def watch(self) -> None:
+        def look() -> None:
+            while True:
+                time.sleep(_LOOK_EVERY)
+                with self._lock:
+                    self._pass_on_files()
+
+        threading.Thread(target=look, name="output", daemon=True).start()
+
+    def answer(self, frames: bytes, answer: bytes) -> None:
+        for stream in self._streams:
+            with contextlib.suppress(ValueError):
+                stream.flush()
+        with self._lock:
+            self._pass_on_files()
+            for descriptor in [descriptor for descriptor, read in self._read.items() if read]:
+                self._files[descriptor].truncate(0)
+                self._read[descriptor] = 0
+            if len(answer) > _PIECE:
+                self.send(frames + _head(b"A", answer))
+                self.send(answer)
+            else:
+                self.send(frames + _frame(b"A", answer))
+
+
+class _Printer(io.RawIOBase):
+    def __init__(self, channel: _Channel, descriptor: int) -> None:
+        self._channel = channel
+        self._descriptor = descriptor
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def write(self, data: Any) -> int:
+        self._channel.print(self._descriptor, bytes(data))
+        return len(data)
+
+
+def _text(printer: _Printer) -> io.TextIOWrapper:
+    return io.TextIOWrapper(io.BufferedWriter(printer), "utf-8", "backslashreplace", line_buffering=True)
+
+
+def _head(kind: bytes, data: bytes) -> bytes:
+    return kind + len(data).to_bytes(8, "little")
+
+
+def _frame(kind: bytes, data: bytes) -> bytes:
+    return _head(kind, data) + data
+
+
+class _Loader(pickle.Unpickler):
+    """Loads what `_arguments` has pickled."""
+
+    def __init__(self, pickled: tuple[bytes | str, list[str]], files: str) -> None:
+        body, buffers = pickled
+        self._files = files
+        self._parts: dict[str, Any] = {}
+        if isinstance(body, str):
+            with open(os.path.join(files, body), "rb") as file:
+                body = file.read()
+        super().__init__(io.BytesIO(body), buffers=[self._map(name) for name in buffers])
+
+    def _map(self, name: str) -> Any:
+        """The call may change its copy, and pays only for the pages that it touches."""
+        with open(os.path.join(self._files, name), "rb") as file:
+            # Windows would not let the worker move a file that is still mapped.
+            return bytearray(file.read()) if os.name == "nt" else mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+
+    def persistent_load(self, part: tuple[str, tuple[bytes | str, list[str]]]) -> Any:
+        name, pickled = part
+        if name not in self._parts:
+            self._parts[name] = _Loader(pickled, self._files).load()
+        return self._parts[name]
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return _with_initial_globals(found) if name == "_function_setstate" and _initial_globals else found
+
+
+# What the initializer has left in its globals, if it has travelled by value.
+_initial_globals: dict[str, Any] = {}
+
+
+def _with_initial_globals(restore: Callable[[Any, Any], None]) -> Callable[[Any, Any], None]:
+    """Each function that travels by value has globals of its own, and would not see what the initializer has set."""
+
+    def restore_and_share(function: Any, state: Any) -> None:
+        restore(function, state)
+        if function.__globals__.get("__name__") == _initial_globals["__name__"]:
+            function.__globals__.update(_initial_globals)
+
+    return restore_and_share
+
+
+def _initialize(path: str) -> None:
+    with open(path, "rb") as file:
+        initializer, arguments = pickle.load(file)
+    initializer(*arguments)
+    names = getattr(initializer, "__globals__", {})
+    if names is not getattr(sys.modules.get(names.get("__name__", "")), "__dict__", None):
+        _initial_globals.update(names)
+
+
+def _describe(error: BaseException) -> tuple[bytes, bytes]:
+    """The frame that says that the call has failed, and its answer."""
+    kind = type(error)
+    name = kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
+    try:
+        text = str(error)
+    except Exception:
+        text = "its text cannot be shown"
+    frames = error.__traceback__
+    while frames and frames.tb_frame.f_code.co_filename == __file__:
+        frames = frames.tb_next
+    trace = "".join(traceback.format_exception(kind, error, frames))
+    if isinstance(error, ModuleNotFoundError):
+        trace += "The worker lacks this module. To send a package: mutirao.Executor(packages=[...])\n"
+    try:
+        pickled = _data.dump(error)
+    except Exception:
+        pickled = None
+    summary = f"{name}: {text}"[:1000].encode(errors="replace")
+    return _frame(b"F" if isinstance(error, _OF_THE_MACHINE) else b"R", summary), _data.dump((name, text, trace, pickled))
+
+
+def _prepare(setup: str) -> None:
+    # The caller's modules may change between two runs, within the precision of the times in compiled files.
+    sys.dont_write_bytecode = True
+    own = sys.path[:]
+    sys.path[:] = [os.path.join(setup, "modules"), own[0]]
+    standard = [path for path in own[1:] if not path.endswith("-packages")]
+    sys.path.extend(standard)
+    site.addsitedir(os.environ.pop("MUTIRAO_SITE", "") or os.path.join(setup, "site"))
+    sent = [path for path in sys.path if path not in standard]
+    sys.path.extend(path for path in own if path not in sys.path)
+    # Child processes, such as those of a nested joblib, need the same modules.
+    os.environ["PYTHONPATH"] = os.pathsep.join([*sent, *filter(None, [os.environ.get("PYTHONPATH")])])
+
+
+def _enter(directory: str) -> None:
+    """Calls run in the caller's directory if this machine has it, and otherwise in an empty one."""
+    try:
+        os.scandir(directory).close()
+        os.chdir(directory)
+    except OSError:
+        os.chdir(os.environ["RESIDENT_DIR"])
+    os.environ["PWD"] = os.getcwd()
+
+
+def main() -> None:
+    channel = _Channel()
+    channel.watch()
+    setup = os.environ["SETUP_DIR"]
+    _prepare(setup)
+    initializer = os.path.join(setup, "initializer")
+    is_initialized = not os.path.exists(initializer)
+    directory = None
+    for line in channel.requests:
+        request = json.loads(line)
+        os.environ.update(JOB_ID=request["JOB_ID"], ATTEMPT=str(request["ATTEMPT"]))
+        try:
+            wanted, pickled = pickle.loads(base64.b64decode(request["REQUEST"]))
+            if wanted != directory:
+                _enter(directory := wanted)
+            if not is_initialized:
+                _initialize(initializer)
+                is_initialized = True
+            reply = b"", _call(pickled, request["FILES"])
+        except BaseException as error:
+            reply = _describe(error)
+        if not channel.is_owner():
+            os._exit(0)
+        channel.answer(*reply)
+        del reply
+
+
+def _call(pickled: tuple[bytes | str, list[str]], files: str) -> bytes:
+    function, args, kwargs = _Loader(pickled, files).load()
+    return _data.dump(function(*args, **kwargs))
