@@ -12,6 +12,7 @@ import pickle
 import weakref
 from collections.abc import Iterable
 from pathlib import Path
+from types import CodeType
 from typing import Any, Union
 
 import cloudpickle
@@ -54,6 +55,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     kit: Kit
 
     def reducer_override(self, value: object) -> Any:
+        if isinstance(value, CodeType):
+            # cloudpickle leaves out the name of the file, which tracebacks should show.
+            rebuild, parts = self.dispatch_table[CodeType](value)
+            return rebuild, tuple(value.co_filename if part == "<dynamic-code>" else part for part in parts)
         self.kit.notice(value)
         return super().reducer_override(value)
 
@@ -92,7 +97,7 @@ class Arguments:
             return self._pickle(call, _Short(), files), list(files)
         except _TooLong:
             files.clear()
-        large = {}
+        large: dict[int, tuple[str, Pickled]] = {}
         for part in {id(part): part for part in parts}.values():
             own: dict[File, None] = {}
             pickled = self._pickle(part, io.BytesIO(), own)
@@ -102,7 +107,11 @@ class Arguments:
         return self._pickle(call, io.BytesIO(), files, large), list(files)
 
     def _pickle(
-        self, value: object, out: io.BytesIO, files: dict[File, None], parts: dict[int, tuple[str, Pickled]] | None = None
+        self,
+        value: object,
+        out: io.BytesIO,
+        files: dict[File, None],
+        parts: dict[int, tuple[str, Pickled]] | None = None,
     ) -> Pickled:
         buffers: list[memoryview] = []
 

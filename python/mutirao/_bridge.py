@@ -33,7 +33,8 @@ class Bridge:
         self._options = [f"--batch={batch}"] if batch else []
         self._numbers = itertools.count()
         self._open: dict[str, Callable[[Fields], None]] = {}
-        self._writing = threading.Lock()
+        # The garbage collector may cancel calls on a thread that holds it. With two locks, that could deadlock.
+        self.lock = threading.RLock()
         self._failure: str | None = None
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115
         first = self._start([f"--to={to}"] if to else [], None)
@@ -67,7 +68,7 @@ class Bridge:
         """`on_answer` also gets the output of a job. If the bridge has failed, the answer has `"ERROR":"BROKEN"`."""
         request_id = request.setdefault("ID", str(next(self._numbers)))
         line = _encode(request).encode() + b"\n"
-        with self._writing:
+        with self.lock:
             failure = self._failure
             if failure is None:
                 self._open[request_id] = on_answer
@@ -111,7 +112,7 @@ class Bridge:
         self._answers.close()
         self._process.wait()
         last_words = self._last_words()
-        with self._writing:
+        with self.lock:
             self._failure = failure or last_words
         while self._open:
             with contextlib.suppress(KeyError):
@@ -120,7 +121,7 @@ class Bridge:
     def end(self) -> None:
         """Cancels the jobs that are still awaited. It does not wait."""
         # A forked child may have the pipe open too, so an empty line says that nothing follows.
-        with self._writing, contextlib.suppress(OSError, ValueError), self._requests:
+        with self.lock, contextlib.suppress(OSError, ValueError), self._requests:
             self._requests.write(b"\n")
 
     def join(self) -> None:

@@ -41,6 +41,7 @@ _IN_LINE = re.compile(" busy|kept for|about to get it|is at its limit|is stored|
 _MAY_COME = re.compile(" asked, and ha|is not connected|lends no worker now|pauses after")
 
 _unfinished: set[Calls] = set()
+_is_exiting = threading.Event()
 
 
 class Call(Future[Any]):
@@ -62,7 +63,10 @@ class Call(Future[Any]):
         if self.done() or not self.is_sent or not self._calls.bridge.may_wait():
             return False
         with contextlib.suppress(concurrent.futures.TimeoutError):
-            return self._calls.bridge.ask({"TASK": "RESULT", "KEY": self.key}).result(_ASK_LATER).get("STATUS") == "RUNNING"
+            return (
+                self._calls.bridge.ask({"TASK": "RESULT", "KEY": self.key}).result(_ASK_LATER).get("STATUS")
+                == "RUNNING"
+            )
         return False
 
     def set_cancelled(self) -> None:
@@ -81,8 +85,9 @@ class Calls:
         self._batch = batch
         self._trusted = trusted
         # Neighbours must not be able to guess the keys. See `_results.outcome_of`.
-        self._keys = (f"{secret}-{number}" for secret in [secrets.token_hex(16)] for number in itertools.count(1))
-        self._lock = threading.RLock()
+        self._secret = secrets.token_hex(16)
+        self._numbers = itertools.count(1)
+        self._lock = self.bridge.lock
         # Whoever takes a call out of here ends its future.
         self._open: dict[str, Call] = {}
         self._unsent: collections.OrderedDict[Call, Fields] = collections.OrderedDict()
@@ -106,7 +111,9 @@ class Calls:
         workers: list[Fields] = []
         page: Fields = {"MORE": True}
         while page.get("MORE"):
-            page = self.bridge.ask({"TASK": "WORKERS", "AFTER": workers[-1]["WORKER_UUID"] if workers else None}).result()
+            page = self.bridge.ask(
+                {"TASK": "WORKERS", "AFTER": workers[-1]["WORKER_UUID"] if workers else None}
+            ).result()
             workers += page.get("WORKERS", [])
         return workers
 
@@ -115,9 +122,10 @@ class Calls:
 
     def begin(self) -> Call:
         with self._lock:
-            if self._is_closed:
-                raise RuntimeError("cannot schedule new futures after shutdown")
-            call = Call(self, next(self._keys))
+            if self._is_closed or _is_exiting.is_set():
+                when = "interpreter shutdown" if _is_exiting.is_set() else "shutdown"
+                raise RuntimeError(f"cannot schedule new futures after {when}")
+            call = Call(self, f"{self._secret}-{next(self._numbers)}")
             self._open[call.key] = call
         return call
 
@@ -169,7 +177,8 @@ class Calls:
     def _hear(self, call: Call, job: Fields) -> None:
         # A neighbour can write anything into these, and that must not end the thread that reads.
         with contextlib.suppress(Exception):
-            call.output.add(job) if "EVENT" in job else call.output.complete(job)
+            show = call.output.add if "EVENT" in job else call.output.complete
+            show(job)
         if "EVENT" in job:
             return
         if job.get("STATUS") == "CANCELLED":
@@ -257,14 +266,17 @@ class Calls:
                 if not self._ended and self._lacks_python(reason):
                     self._fail_all(reason.removeprefix("waits: "))
                 elif reason != told:
-                    note(f"job {job['JOB_ID']} {told if (told := reason).isprintable() else ascii(told)}")
+                    told = reason
+                    note(f"job {job['JOB_ID']} {reason if reason.isprintable() else ascii(reason)}")
             previous = reason
         self.bridge.join()
         self._clean_up()
 
     def _lacks_python(self, reason: str) -> bool:
         kinds = [kind.split() for found in re.findall(r"workers have: ([^)]*)", reason) for kind in found.split(", ")]
-        return bool(kinds) and not any({*self.python_needs} <= {*kind} for kind in kinds) and not _MAY_COME.search(reason)
+        return (
+            bool(kinds) and not any({*self.python_needs} <= {*kind} for kind in kinds) and not _MAY_COME.search(reason)
+        )
 
     def _fail_all(self, reason: str) -> None:
         wanted = " on ".join(self.python_needs)
@@ -280,6 +292,7 @@ class Calls:
 @atexit.register
 def _finish_all() -> None:
     """As with other executors, the program ends after its calls, unless Ctrl-C has ended it."""
+    _is_exiting.set()
     own = [calls for calls in list(_unfinished) if calls._process == os.getpid()]
     is_interrupted = isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)
     for calls in own:

@@ -63,7 +63,7 @@ class Client:
         return batch
 
     def rows(self, batch: str, *, timeout: float | None = None) -> list[dict[str, Any]]:
-        """Waits for a batch, and returns a row for each job in the order of the inputs, as `pandas.DataFrame` takes them.
+        """Waits for a batch, and returns a row for each job in the order of the inputs, for `pandas.DataFrame`.
 
         A row has the inputs, `status`, `exit`, `duration`, `worker`, and the fields of the JSON object that the job has
         printed, or else its `output`. Jobs that have failed have their rows too.

@@ -1,7 +1,8 @@
 """Pickles results so that plain data can be loaded without trusting its sender.
 
-A worker writes each type of a fixed list as a call of `build` with numbers, strings and bytes. `load_data` knows no other
-global name, so a pickle can neither call nor change anything here. Everything else is pickled as usual, and needs `load`.
+A worker writes each type of a fixed list as a call of `build` with numbers, strings and bytes. `load_data` knows no
+other global name, so a pickle can neither call nor change anything here. All other types are pickled as usual, and
+need `load`.
 """
 
 from __future__ import annotations
@@ -97,7 +98,12 @@ def _reduce_numpy(value: Any) -> tuple[Any, ...] | None:
     is_scalar = isinstance(value, numpy.generic)
     if not (is_scalar or type(value) is numpy.ndarray):
         return None
-    if value.dtype.hasobject or value.dtype.metadata or value.dtype.isbuiltin == 2 or value.dtype.kind not in "biufcmMSUV":
+    if (
+        value.dtype.hasobject
+        or value.dtype.metadata
+        or value.dtype.isbuiltin == 2
+        or value.dtype.kind not in "biufcmMSUV"
+    ):
         return None
     description = importlib.import_module("numpy.lib.format").dtype_to_descr(value.dtype)
     if _dtype(description) != value.dtype:

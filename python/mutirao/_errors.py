@@ -51,10 +51,10 @@ def remote_error(name: str, text: str) -> RemoteError:
     """If the name is that of a built-in exception, `except` catches this like one, wherever the call has run."""
     kind = vars(builtins).get(name)
     if isinstance(kind, type) and issubclass(kind, Exception) and name not in ("Exception", "ExceptionGroup"):
-        return _like(kind)(name, text)
+        return _like(name)(name, text)
     return RemoteError(name, text)
 
 
 @functools.cache
-def _like(kind: type) -> type[RemoteError]:
-    return type("RemoteError", (RemoteError, kind), {})
+def _like(name: str) -> type[RemoteError]:
+    return type("RemoteError", (RemoteError, vars(builtins)[name]), {})

@@ -48,7 +48,11 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             self._all_jobs = calls.own_slots() if calls.is_local else max(calls.own_slots(), _FEWEST_JOBS)
         return max(self._all_jobs + 1 + n_jobs, 1)
 
-    def configure(self, n_jobs: int | None = 1, parallel: Any = None, **_: Any) -> int:
+    def configure(self, n_jobs: int | None = 1, parallel: Any = None, **options: Any) -> int:
+        given: dict[str, Any] = {name: options[name] for name in ("initializer", "initargs") if name in options}
+        if any(self._options.get(name) is not value for name, value in given.items()):
+            self._options = {**self._options, **given}
+            self._executor = None
         count = self.effective_n_jobs(n_jobs)
         if count == 1:
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))

@@ -1,4 +1,4 @@
-"""Registers the backend with joblib as soon as that is imported. Importing it here would slow down all other programs."""
+"""Registers the backend when joblib is imported. Importing joblib here would slow down all other programs."""
 
 from __future__ import annotations
 

@@ -29,7 +29,8 @@ import shutil, subprocess, sys
 nodes = []
 for line in iter(lambda: sys.stdin.readline().strip(), ""):
     with open(line.split()[0] + ".log", "a") as log:
-        nodes.append(subprocess.Popen([sys.argv[1], *line.split()[1:]], stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+        command = [sys.argv[1], *line.split()[1:]]
+        nodes.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
 for node in reversed(nodes):
     node.kill()
     node.wait()

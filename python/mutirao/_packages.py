@@ -39,7 +39,7 @@ _TAGS = {
 # How many collections of wheels the cache keeps.
 _KEPT = 16
 
-# A line that names a package of an index, or an option of one, or nothing. Any other may name something that was edited.
+# A line that is empty, or is about a package of an index. Any other may name something that was edited.
 _UNCHANGING = re.compile(r"\s*(#.*|--(hash|index-url|extra-index-url|no-index).*|-i .*|(?!.*\.(whl|zip|gz))\w[^/@]*)?$")
 
 
@@ -114,7 +114,9 @@ def _collect(wanted: list[str], target: str, work: Path) -> None:
         if ran.returncode == 0:
             break
     else:
-        raise SetupError(f"pip cannot collect the packages, so nothing was submitted:\n{ran.stdout}{ran.stderr}".strip())
+        raise SetupError(
+            f"pip cannot collect the packages, so nothing was submitted:\n{ran.stdout}{ran.stderr}".strip()
+        )
     for name, version, _ in (wheel.name.split("-", 2) for wheel in wheels.iterdir()):
         if versions.get(_plain(name), version) != version:
             note(f"the workers get {name} {version}, while this program has {versions[_plain(name)]}")

@@ -13,9 +13,11 @@ from typing import Any
 from ._errors import ClusterError
 
 # Ctrl-C must not reach our child processes: they have to cancel the jobs afterwards.
-APART: dict[str, Any] = (
-    {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP} if sys.platform == "win32" else {"start_new_session": True}
-)
+APART: dict[str, Any]
+if sys.platform == "win32":
+    APART = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
+else:
+    APART = {"start_new_session": True}
 
 
 def program() -> str:

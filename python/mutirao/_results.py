@@ -45,7 +45,9 @@ class Output:
             end = base64.b64decode(result.get(f"{name}_BASE64", "")) or result.get(name, "").encode()
             missed = result.get(f"{name}_LEFT_OUT", 0) - shown
             if missed > 0:
-                self._show("stderr", f"[{missed} bytes are left out; see: mutirao job show {answer['JOB_ID']}]\n".encode())
+                self._show(
+                    "stderr", f"[{missed} bytes are left out; see: mutirao job show {answer['JOB_ID']}]\n".encode()
+                )
             self._show(stream, end[max(-missed, 0) :])
 
     def _show(self, stream: str, data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""The process on a worker that runs one call after the other. `docs/protocol/setup.md` describes what it reads and writes.
+"""The process on a worker that runs one call after the other. `docs/protocol/setup.md` describes its streams.
 
 It starts in the directory of its setup, which `_kit` has filled and `_unpack` has completed.
 """
@@ -197,7 +197,9 @@ def _initialize(path: str) -> None:
 def _describe(error: BaseException) -> tuple[bytes, bytes]:
     """The frame that says that the call has failed, and its answer."""
     kind = type(error)
-    name = kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
+    name = (
+        kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
+    )
     try:
         text = str(error)
     except Exception:
@@ -213,7 +215,9 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
     except Exception:
         pickled = None
     summary = f"{name}: {text}"[:1000].encode(errors="replace")
-    return _frame(b"F" if isinstance(error, _OF_THE_MACHINE) else b"R", summary), _data.dump((name, text, trace, pickled))
+    return _frame(b"F" if isinstance(error, _OF_THE_MACHINE) else b"R", summary), _data.dump(
+        (name, text, trace, pickled)
+    )
 
 
 def _prepare(setup: str) -> None:

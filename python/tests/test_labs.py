@@ -1,0 +1,95 @@
+"""Two labs whose workers are confined, and so have only the system's Python and no network."""
+
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import joblib
+import mutirao
+import numpy as np
+import pytest
+from nodes import PATIENCE
+from sklearn.datasets import load_digits
+from sklearn.model_selection import GridSearchCV, cross_val_score
+from sklearn.svm import SVC
+
+pytestmark = pytest.mark.skipif(
+    not Path(f"/usr/bin/python3.{sys.version_info[1]}").exists(), reason="the system has another Python"
+)
+
+
+@pytest.fixture
+def labs(nodes, program, monkeypatch):
+    """The master of the caller, which has no worker yet. Its neighbour `rui` has one."""
+
+    def admin(*words):
+        return subprocess.run([program, "admin", *words], check=True, capture_output=True, text=True).stdout
+
+    own, other, token = (nodes.directory / name for name in ("own.secret", "other.secret", "token"))
+    admin("secret", own)
+    admin("secret", other)
+    token.write_text(admin("token", f"--secret-file={own}", "--role=neighbour", "--subject=rui", "--confined"))
+    home = nodes.master("home", f"--secret-file={own}")
+    away = nodes.master("away", f"--secret-file={other}", f"--neighbour={home.address},token-file={token},confined=yes")
+    nodes.worker(away, "guest-room", f"--secret-file={other}", "--slots=1")
+    monkeypatch.setenv("NODE_TO", home.address)
+    monkeypatch.setenv("NODE_SECRET_FILE", str(own))
+    home.add_worker = lambda: nodes.worker(home, "own-room", f"--secret-file={own}", "--slots=1", "--confine")
+    return home
+
+
+def test_a_function_at_a_neighbour_is_confined_and_returns_only_data_unless_it_is_trusted(labs, tmp_path):
+    (tmp_path / "private").touch()
+    with mutirao.Executor() as pool:
+        assert pool.submit(lambda data: len(data), bytes(1 << 20)).result() == 1 << 20
+        for forbidden in (lambda: open(tmp_path / "private").close(), lambda: socket.socket().close()):  # noqa: SIM115
+            error = pool.submit(forbidden).exception()
+            assert isinstance(error, PermissionError) and isinstance(error, mutirao.RemoteError)
+        error = pool.submit(lambda: {}["k"]).exception()
+        assert (error.name, error.text) == ("KeyError", "'k'") and "at the neighbour rui" in str(error.__cause__)
+        with pytest.raises(mutirao.UntrustedResultError, match=r"neighbour rui and holds 'pathlib.*trust=\['rui'\]"):
+            pool.submit(Path, "a").result()
+    with mutirao.Executor(trust=["rui"]) as pool:
+        assert pool.submit(Path, "a").result() == Path("a")
+        assert type(pool.submit(lambda: {}["k"]).exception()) is KeyError
+
+
+def test_the_caller_is_told_which_pythons_both_labs_have(labs, monkeypatch):
+    labs.add_worker()
+    monkeypatch.setattr("mutirao._packages.PYTHON", "python3-99")
+    with mutirao.Executor() as pool, pytest.raises(mutirao.NoWorkerError) as raised:
+        pool.submit(abs, 1).result(PATIENCE)
+    assert str(raised.value).count("the workers have: ") == 2
+
+
+def test_a_confined_setup_keeps_its_directory_and_its_jobs_cannot_change_that(labs):
+    client = mutirao.Client()
+    for expected in ("1", "2"):
+        batch = client.each("wc -l < runs; echo {} 2>&- >> runs || true", "ab", setup="echo >> runs", workdir=".")
+        assert [str(row["output"]) for row in client.rows(batch)] == [expected] * 2
+
+
+def test_scikit_learn_runs_in_both_labs_with_the_scores_of_one_machine(labs):
+    features, labels = load_digits(return_X_y=True)
+
+    def fit(penalty):
+        import sklearn
+
+        is_sent = sklearn.__file__.startswith(os.environ.get("SETUP_DIR", "nowhere"))
+        return cross_val_score(SVC(C=penalty), features, labels, cv=2), sklearn.__file__ if is_sent else None
+
+    def search():
+        grid = GridSearchCV(SVC(), {"C": [0.1, 1, 10], "gamma": [0.001, 0.01]}, n_jobs=-1, cv=3)
+        return grid.fit(features, labels).cv_results_["mean_test_score"]
+
+    with joblib.parallel_config(backend="sequential"):
+        expected = search()
+    with mutirao.Executor(packages=["scikit-learn"]) as pool:
+        [(scores, place)] = pool.map(fit, [1])
+        assert np.array_equal(scores, fit(1)[0]) and "guest-room" in place
+    with joblib.parallel_config(backend="mutirao", packages=["scikit-learn"]):
+        assert np.array_equal(search(), expected)
+        labs.add_worker()
+        assert np.array_equal(search(), expected)
