@@ -28,6 +28,9 @@ _MAX_INLINE = 32 << 10
 _MAX_KNOWN = 32
 _MAX_KNOWN_BYTES = 2 << 30
 
+# The files and the cells of notebooks from which code has travelled.
+sources: set[str] = set()
+
 
 class File:
     """It is deleted when nothing refers to it."""
@@ -57,6 +60,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: object) -> Any:
         if isinstance(value, CodeType):
             # cloudpickle leaves out the name of the file, which tracebacks should show.
+            sources.add(value.co_filename)
             rebuild, parts = self.dispatch_table[CodeType](value)
             return rebuild, tuple(value.co_filename if part == "<dynamic-code>" else part for part in parts)
         self.kit.notice(value)

@@ -102,7 +102,7 @@ class Bridge:
                 failure = fields["DETAIL"]
                 self.end()
                 break
-            if event == "AWAY":
+            if event == "AWAY" and self._open:
                 note(f"waiting for the master; the calls go on when it is back: {fields['DETAIL']}")
             on_answer = self._open.get(fields.get("ID", "")) if event else self._open.pop(fields.get("ID", ""), None)
             if on_answer:

@@ -41,8 +41,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
-        if n_jobs is None or n_jobs > 0:
-            return n_jobs or 1
+        n_jobs = self.default_n_jobs if n_jobs is None else n_jobs
+        if n_jobs > 0:
+            return n_jobs
         if self._all_jobs is None:
             calls = self._pool()._calls
             self._all_jobs = calls.own_slots() if calls.is_local else max(calls.own_slots(), _FEWEST_JOBS)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import linecache
+import re
 import sys
 from collections.abc import Collection
 from typing import Any
 
 from . import _data
+from ._arguments import sources
 from ._bridge import Fields
 from ._errors import ClusterError, JobError, RemoteTraceback, SetupError, UntrustedResultError, remote_error
 
@@ -102,5 +105,15 @@ def outcome_of(job: Fields, pickled: bytes, trusted: Collection[str]) -> tuple[A
         with contextlib.suppress(Exception):
             error = loaded if isinstance(loaded := _data.load(exception), BaseException) else error
     where = f" at the neighbour {neighbour}" if neighbour else ""
-    error.__cause__ = RemoteTraceback(f"in job {job['JOB_ID']}{where}\n{trace}".rstrip())
+    error.__cause__ = RemoteTraceback(f"in job {job['JOB_ID']}{where}\n{_with_source(trace)}".rstrip())
     return None, error
+
+
+def _with_source(trace: str) -> str:
+    """Adds the lines of code that the worker could not show, because it lacks their file."""
+
+    def complete(place: re.Match[str]) -> str:
+        line = linecache.getline(place[1], int(place[2])).strip() if place[1] in sources else ""
+        return f"{place[0]}    {line}\n" if line else place[0]
+
+    return re.sub(r'(?m)^  File "(.*)", line (\d+), in .*\n(?!    )', complete, trace)

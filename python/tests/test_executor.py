@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import json
+import linecache
 import os
 import signal
 import subprocess
@@ -96,6 +97,10 @@ def test_an_exception_has_its_traceback_also_if_it_cannot_be_rebuilt(pool):
     error = pool.submit(fail, lambda: KeyError("k")).exception()
     assert type(error) is KeyError and f'"{__file__}", line' in str(error.__cause__)
     assert "raise error()" in str(error.__cause__)
+    linecache.cache["a cell"] = (0, None, ["lambda: 1 / 0\n"], "a cell")
+    assert "    lambda: 1 / 0\n" in str(
+        pool.submit(eval(compile("lambda: 1 / 0", "a cell", "eval"))).exception().__cause__
+    )
     error = pool.submit(fail, lambda: Odd(1, 2)).exception()
     assert isinstance(error, mutirao.RemoteError) and error.text == "1 2"
 
