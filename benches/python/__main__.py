@@ -1,0 +1,254 @@
+"""What does a call of a Python function cost, beside Dask and a local pool of processes?
+
+Each system has two worker processes and default options. They take turns in each round, and only one of them runs at
+a time. Start-up is not counted, except in the last row. The figures are medians, and the results of calls are checked.
+It needs the packages mutirao, numpy and dask[distributed], and pip must be able to fetch scikit-learn.
+
+Exit code: 0; 1 if a target is missed; 2 if something could not be measured.
+"""
+
+import argparse
+import contextlib
+import functools
+import logging
+import multiprocessing
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
+from statistics import median
+from typing import Any
+
+sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../support"))
+
+import distributed
+import mutirao
+import numpy
+from labs import LONGEST, Lab
+
+WORKERS = 2
+
+# A process of its own, so that it has only what the first run has left on disk and on the worker.
+RUN_WITH_PACKAGES = """
+import importlib, sys, time, mutirao
+package, module = sys.argv[1:]
+began = time.perf_counter()
+with mutirao.Executor(packages=[package]) as pool:
+    assert pool.submit(lambda: importlib.import_module(module).__name__).result() == module
+    print(time.perf_counter() - began)
+"""
+
+
+@dataclass(frozen=True)
+class Sizes:
+    calls: int = 5000
+    round_trips: int = 200
+    sharing_calls: int = 200
+    megabytes: int = 100
+    package: str = "scikit-learn"
+    module: str = "sklearn"
+
+
+SMOKE = Sizes(calls=50, round_trips=5, sharing_calls=4, megabytes=2, package="threadpoolctl", module="threadpoolctl")
+
+
+@dataclass(frozen=True)
+class Pool:
+    submit: Callable[..., Any]
+    # Waits for a list of futures, and returns their results.
+    gather: Callable[[list[Any]], list[Any]] = lambda futures: [future.result() for future in futures]
+    # Turns an array into the argument that the calls share. Without it, that row is not measured.
+    share: Callable[[Any], Any] | None = None
+
+
+@contextlib.contextmanager
+def ours() -> Iterator[Pool]:
+    with mutirao.Executor() as pool:
+        yield Pool(pool.submit, share=lambda array: array)
+
+
+@contextlib.contextmanager
+def dask() -> Iterator[Pool]:
+    untyped: Any = distributed
+    options = {"host": "127.0.0.1", "dashboard_address": "127.0.0.1:0", "silence_logs": logging.CRITICAL}
+    with untyped.LocalCluster(n_workers=WORKERS, threads_per_worker=1, **options) as cluster:
+        client = untyped.Client(cluster)
+        with client:
+            # Otherwise Dask hashes the arguments, and answers a repeated call without running it.
+            submit = functools.partial(client.submit, pure=False)
+            yield Pool(submit, client.gather, functools.partial(client.scatter, broadcast=True, hash=False))
+
+
+@contextlib.contextmanager
+def processes() -> Iterator[Pool]:
+    """It shares nothing: it would send the array with every call."""
+    with ProcessPoolExecutor(WORKERS, multiprocessing.get_context("fork")) as pool:
+        yield Pool(pool.submit)
+
+
+SYSTEMS = {"mutirao": ours, "Dask": dask, "processes": processes}
+
+
+def increment(number: int) -> int:
+    return number + 1
+
+
+def pick(array: Any, index: int) -> float:
+    time.sleep(0.05)
+    return float(array[index])
+
+
+def expect(results: list[Any], expected: list[Any]) -> None:
+    if results != expected:
+        raise RuntimeError("the calls have returned wrong results")
+
+
+def rate(pool: Pool, calls: int) -> float:
+    began = time.perf_counter()
+    results = pool.gather([pool.submit(increment, number) for number in range(calls)])
+    seconds = time.perf_counter() - began
+    expect(results, list(range(1, calls + 1)))
+    return calls / seconds
+
+
+def round_trip(pool: Pool, calls: int) -> float:
+    """In milliseconds."""
+    times = []
+    for number in range(calls):
+        began = time.perf_counter()
+        result = pool.submit(increment, number).result()
+        times.append(time.perf_counter() - began)
+        expect([result], [number + 1])
+    return 1000 * median(times)
+
+
+def sharing(pool: Pool, share: Callable[[Any], Any], calls: int, megabytes: int) -> float:
+    # New numbers each time, so that no cache has them.
+    array = numpy.random.default_rng().random(megabytes * 1_000_000 // 8)
+    began = time.perf_counter()
+    shared = share(array)
+    results = pool.gather([pool.submit(pick, shared, index) for index in range(calls)])
+    seconds = time.perf_counter() - began
+    expect(results, list(array[:calls]))
+    return seconds
+
+
+def first_result(sizes: Sizes) -> float:
+    command = [sys.executable, "-c", RUN_WITH_PACKAGES, sizes.package, sizes.module]
+    return float(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=LONGEST).stdout)
+
+
+def measure(sizes: Sizes, rounds: int) -> dict[tuple[str, str], float]:
+    """The median for each row and system."""
+    values = defaultdict(list)
+    for _ in range(rounds):
+        for name, system in SYSTEMS.items():
+            with system() as pool:
+                # Both processes start, and import numpy.
+                pool.gather([pool.submit(pick, numpy.zeros(1), 0) for _ in range(4 * WORKERS)])
+                values["rate", name].append(rate(pool, sizes.calls))
+                values["trip", name].append(round_trip(pool, sizes.round_trips))
+                if pool.share:
+                    values["share", name].append(sharing(pool, pool.share, sizes.sharing_calls, sizes.megabytes))
+    values["first", "mutirao"] = [first_result(sizes)]
+    values["second", "mutirao"] = [first_result(sizes) for _ in range(rounds)]
+    return {key: median(figures) for key, figures in values.items()}
+
+
+def report(figures: dict[tuple[str, str], float], sizes: Sizes, has_targets: bool) -> bool:
+    """Prints the table, and says whether every target is met."""
+    verdicts = []
+
+    def row(key: str, title: str, digits: int) -> None:
+        cells = (f"{figures[key, name]:,.{digits}f}" if (key, name) in figures else "-" for name in SYSTEMS)
+        print(f"{title:58}" + "".join(f"{cell:>11}" for cell in cells))
+
+    def ratio(key: str, other: str) -> float:
+        return figures[key, "mutirao"] / figures[key, other]
+
+    def target(text: str, value: float, least: float = 0, most: float = float("inf")) -> None:
+        if has_targets:
+            verdicts.append(least <= value <= most)
+            print(f"  target: {text}; it is {value:.2f}: {'met' if verdicts[-1] else 'MISSED'}")
+
+    print(" " * 58 + "".join(f"{name:>11}" for name in SYSTEMS))
+    row("rate", f"{sizes.calls:,} trivial calls, submitted one by one, calls/s", 0)
+    target("at least 5 times the rate of Dask", ratio("rate", "Dask"), least=5)
+    target("at least 0.33 times that of ProcessPoolExecutor", ratio("rate", "processes"), least=1 / 3)
+    row("trip", "round trip of one call, ms", 2)
+    target("at most 0.25 times that of Dask", ratio("trip", "Dask"), most=0.25)
+    row("share", f"{sizes.sharing_calls} calls of 50 ms that share {sizes.megabytes} MB, s", 2)
+    target("at most 1 times the time of Dask with scatter", ratio("share", "Dask"), most=1)
+    row("first", f"first run with {sizes.package}, until the first result, s", 2)
+    row("second", "second run with the same packages, s", 2)
+    target("at most 2 s", figures["second", "mutirao"], most=2)
+    return all(verdicts)
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        "python3 benches/python", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--node", metavar="PATH", default=os.environ.get("NODE", "mutirao"), help="the program [default: $NODE]")
+    add("--rounds", metavar="COUNT", type=int, help="timed rounds [default: 5, or 1 with --smoke]")
+    add("--smoke", action="store_true", help="tiny sizes and no targets, to see that everything runs")
+    arguments = parser.parse_args()
+    if arguments.rounds is None:
+        arguments.rounds = 1 if arguments.smoke else 5
+    if arguments.rounds < 1:
+        parser.error("--rounds: expected 1 or more")
+    node = shutil.which(arguments.node)
+    if not node:
+        parser.error(f"{arguments.node} is not a program; give its path with --node or NODE")
+    arguments.node = os.path.abspath(node)
+    return arguments
+
+
+def keep_state_in(directory: str) -> None:
+    """Hides the account's options, state and caches, except the cache of pip."""
+    for key in [key for key in os.environ if key.startswith("NODE_")]:
+        del os.environ[key]
+    if "PYTHONPATH" in os.environ:
+        os.environ["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, os.environ["PYTHONPATH"].split(os.pathsep)))
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    os.environ.setdefault("PIP_CACHE_DIR", os.path.join(cache, "pip"))
+    os.environ.update(XDG_STATE_HOME=directory, XDG_CACHE_HOME=os.path.join(directory, "cache"))
+
+
+def main() -> int:
+    arguments = parse_arguments()
+    sizes = SMOKE if arguments.smoke else Sizes()
+    # The worker takes the first Python on its PATH.
+    os.environ["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+    with tempfile.TemporaryDirectory(prefix="python-", ignore_cleanup_errors=True) as directory:
+        keep_state_in(directory)
+        with contextlib.chdir(directory):
+            lab = Lab(arguments.node)
+            try:
+                lab.start(workers=1, slots=WORKERS)
+                os.environ.update(MUTIRAO_PROGRAM=arguments.node, NODE_TO=f"127.0.0.1:{lab.port}")
+                figures = measure(sizes, arguments.rounds)
+            finally:
+                lab.stop()
+    return 0 if report(figures, sizes, has_targets=not arguments.smoke) else 1
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    signal.signal(signal.SIGHUP, signal.default_int_handler)
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(2)
+    except Exception:
+        traceback.print_exc()
+        sys.exit(2)
