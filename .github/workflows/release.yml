@@ -1,4 +1,4 @@
-# Makes a release from a tag such as v0.2.0: an archive for each system, and Debian packages for Linux.
+# Makes a release from a tag such as v0.2.0: an archive and a wheel for each system, and Debian packages for Linux.
 name: release
 on:
   push:
@@ -62,6 +62,34 @@ jobs:
       - name: Run the demo from the installed package
         if: runner.os == 'Linux'
         run: dpkg -i target/packages/*.deb && cd / && mutirao demo
+      - if: runner.os == 'Linux'
+        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends python3-venv
+      - name: Make the wheel, and run a function with it
+        run: |
+          packages=$PWD/target/packages
+          work=$(mktemp -d)
+          if [ "$RUNNER_OS" = Windows ]; then
+            python -m venv "$work/venv"
+            PATH=$work/venv/Scripts:$PATH
+            unzip -q "$packages"/*.zip -d "$work"
+          else
+            python3 -m venv "$work/venv"
+            PATH=$work/venv/bin:$PATH
+            tar -xzf "$packages"/*.tar.gz -C "$work"
+          fi
+          pip install --quiet maturin==1.17.1
+          cp "$work"/mutirao-*/THIRD-PARTY.txt python/mutirao
+          if [ "$RUNNER_OS" = Windows ]; then
+            maturin build --profile dist --out "$packages"
+          else
+            packaging/wheel.sh "$work"/mutirao-*/mutirao "$packages"
+          fi
+          cd "$packages"
+          wheel=$(echo mutirao-*.whl)
+          if [ "$RUNNER_OS" = macOS ]; then shasum -a 256 "$wheel"; else sha256sum "$wheel"; fi >"$wheel.sha256"
+          pip install --quiet "$wheel"
+          cd "$work"
+          python -c 'import mutirao; assert mutirao.Executor().submit(lambda: 6 * 7).result(120) == 42'
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.system }}
