@@ -1,14 +1,16 @@
 #!/bin/sh
-# Makes the wheel for Python from a program that is already built: packaging/wheel.sh PROGRAM [OUTPUT]
+# Makes the wheel for Python from a program that is already built: packaging/wheel.sh PROGRAM OUTPUT [OPTION OF MATURIN]...
 #
-# It needs maturin and cargo, and compiles nothing. OUTPUT is target/packages by default. On Linux, the name of the
-# wheel says which C library the program needs. On Windows, use `maturin build` instead.
+# It needs maturin and cargo, and compiles nothing. On Linux, the name of the wheel says which C library the program
+# needs. On Windows, use `maturin build` instead.
 set -eu
 root=$(cd "$(dirname -- "$0")/.." && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 # A copy, because maturin moves the file.
 cp "${1:?expected the path of the program mutirao}" "$work/mutirao"
+output=${2:?expected a directory for the wheel}
+shift 2
 
 # maturin has no option for a program that exists. So its cargo answers `cargo rustc` as if it had just built that one.
 cat >"$work/artifact.json" <<END
@@ -25,4 +27,4 @@ tr -d '\n' <"$(dirname "$0")/artifact.json" && echo
 END
 chmod +x "$work/cargo"
 CARGO=$work/cargo maturin build --manifest-path "$root/Cargo.toml" --target-dir "$work/target" --auditwheel check \
-    --out "${2:-$root/target/packages}"
+    --out "$output" "$@"
