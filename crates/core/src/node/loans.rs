@@ -46,6 +46,15 @@ impl Lending<'_> {
             return self.no_loans(&reply, &body);
         }
         let speaker = self.directory().speaker(reply.link);
+        // A new member proves its identity a moment after its admission, and then asks again. Until then it would get
+        // the terms of a stranger, on which neither side can end the loan in order.
+        if let Body::LoanRequest(request) = &body
+            && request.native.is_some()
+            && speaker.is_none()
+            && request.master.as_ref().is_some_and(|master| self.directory().is_member(master))
+        {
+            return self.no_loans(&reply, &body);
+        }
         match body {
             Body::LoanRequest(request) => {
                 let (known, trusted) = self.directory().borrower(&request, from, speaker);
