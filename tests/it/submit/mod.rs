@@ -16,6 +16,8 @@ mod own_files;
 #[cfg(unix)]
 mod pipeline;
 #[cfg(unix)]
+mod setup;
+#[cfg(unix)]
 mod store;
 #[cfg(unix)]
 mod trees;

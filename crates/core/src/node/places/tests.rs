@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
+use mutirao_wire::setup::{RAISED, SETUP_FAILED};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Durability, JobStatus, ServerId, decode};
 use serde_json::{Value, json};
@@ -19,6 +20,8 @@ enum End {
     Ok,
     Fails,
     NoRoom,
+    SetupFails,
+    Raises,
 }
 
 /// A master with workers `w0`, `w1`, ... of two slots each.
@@ -65,6 +68,8 @@ impl Lab {
                 End::Ok => (20, json!({"STATUS": "OK"})),
                 End::Fails => (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "exit code 1", "RESULT": printed})),
                 End::NoRoom => (1, json!({"STATUS": "NOK", "RETRY": true, "DETAIL": DISK_IS_FULL})),
+                End::SetupFails => (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": SETUP_FAILED})),
+                End::Raises => (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": format!("{RAISED}KeyError")})),
             };
             report["TASK"] = "JOB".into();
             report["WORKER_UUID"] = format!("w{worker}").into();
@@ -196,4 +201,29 @@ fn many_commands_without_a_batch_count_as_one_and_a_few_are_believed() {
         lab.now = lab.now + Duration::from_secs(3);
         lab.give(Input::Tick);
     }
+}
+
+#[test]
+fn a_setup_that_fails_on_some_workers_costs_no_attempt() {
+    let mut lab = Lab::new(3, |worker, _| if worker < 2 { End::SetupFails } else { End::Ok });
+    lab.submit("py", 20, 1);
+    assert_eq!(lab.run(30), (20, 0));
+    assert_eq!(lab.failing().len(), 2);
+}
+
+#[test]
+fn a_setup_that_fails_everywhere_ends_all_jobs_at_once() {
+    for workers in 1..=3 {
+        let mut lab = Lab::new(workers, |_, _| End::SetupFails);
+        lab.submit("py", 20, 3);
+        assert_eq!(lab.run(1), (0, 20), "{workers} workers");
+    }
+}
+
+#[test]
+fn a_function_that_raises_is_not_called_again_elsewhere() {
+    let mut lab = Lab::new(3, |_, _| End::Raises);
+    lab.submit("py", 12, 3);
+    assert_eq!(lab.run(1), (0, 12));
+    assert_eq!((lab.starts.len(), lab.failing().len()), (12, 0));
 }

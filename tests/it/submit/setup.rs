@@ -1,0 +1,108 @@
+//! `--setup` of `node each` and `node submit`, on real workers.
+
+use std::fs;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::support::farm::{Master, worker_command};
+use crate::support::process::{Process, command, exits};
+use crate::support::slots::Pair;
+
+/// A user's directory. Each setup adds a line to `$LOG` in there.
+struct Project(TempDir);
+
+impl Project {
+    fn new() -> Project {
+        let project = Project(tempfile::tempdir().unwrap());
+        project.write("source", "first\n");
+        project
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.0.path().join(name), text).unwrap();
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.0.path().join(name)).unwrap()
+    }
+
+    /// `words` are the command and its options; `rest` follows the setup.
+    fn command(&self, master: &Master, words: &str, setup: &str, rest: &[&str]) -> Command {
+        let mut command = command(words.split(' '));
+        command.args(["--env", "LOG", "--setup", &format!("echo $WHO >> $LOG; {setup}")]).args(rest);
+        command.env("NODE_TO", master.address()).env("LOG", self.0.path().join("log")).current_dir(&self.0);
+        command
+    }
+}
+
+fn worker(master: &Master, name: &str) -> Process {
+    let process =
+        Process::spawn(worker_command(&master.address(), name, &["--allow-exec", "--slots", "2"]).env("WHO", name));
+    master.wait_worker(name, "IDLE");
+    process
+}
+
+#[test]
+fn a_setup_runs_once_for_each_run_in_a_kept_directory_and_the_jobs_find_what_it_has_made() {
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w");
+    let project = Project::new();
+    let setup = "mkdir -p made; cat source >> made/all";
+    let jobs = ["tr '\\n' ' ' < made/all > {}.out", ":::", "1..4"];
+    let run = |options: &str| {
+        let words = format!("each --batch b --input source --output {{}}.out {options}");
+        exits(0, &mut project.command(&master, &words, setup, &jobs)).1
+    };
+    run("--update");
+    assert_eq!([project.read("log"), project.read("4.out")], ["w\n", "first "]);
+    run("--update");
+    assert_eq!(project.read("log"), "w\n", "unchanged jobs are kept");
+    project.write("source", "second\n");
+    let said = run("--update");
+    assert_eq!([project.read("log"), project.read("1.out")], ["w\nw\n", "first second "], "{said}");
+
+    let other = Project::new();
+    let (printed, _) =
+        exits(0, &mut other.command(&master, "submit --wait --input source", setup, &["--", "cat", "made/all"]));
+    assert_eq!(printed, "first\n", "another project has a directory of its own");
+}
+
+#[test]
+fn jobs_without_inputs_run_where_their_setup_has_run() {
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w");
+    let project = Project::new();
+    let run = |words: &str, rest: &[&str]| exits(0, &mut project.command(&master, words, "echo $WHO > made", rest)).0;
+    assert_eq!(run("submit --wait", &["--", "cat", "made"]), "w\n");
+    project.write("jobs", &"{\"SERVICE\":\"shell\",\"PARAMS\":{\"line\":\"cat made\"},\"NEEDS\":[]}\n".repeat(3));
+    assert_eq!(run("submit --wait --file jobs", &[]).matches(r#""STDOUT":"w\n""#).count(), 3);
+    assert!(!project.0.path().join("made").exists());
+    assert_eq!(run("each", &["cat made # {}", ":::", "1..3"]), "w\nw\nw\n");
+    assert_eq!([project.read("log"), project.read("made")], ["w\nw\nw\n", "w\n"]);
+}
+
+#[test]
+fn a_worker_on_which_the_setup_fails_runs_none_of_the_jobs() {
+    let master = Master::start(&[]);
+    let _workers = ["bad", "good"].map(|name| worker(&master, name));
+    let project = Project::new();
+    let words = "each --attempts 1 --input source";
+    let (printed, _) =
+        exits(0, &mut project.command(&master, words, "test $WHO = good", &["echo $WHO # {}", ":::", "1..9"]));
+    assert_eq!(printed, "good\n".repeat(9));
+}
+
+#[test]
+fn a_setup_that_fails_everywhere_shows_its_output_once() {
+    let pair = Pair::start(1, &[]);
+    let _workers = [worker(&pair.alpha, "own"), worker(&pair.beta, "borrowed")];
+    let project = Project::new();
+    let setup = "echo no such $((1 + 1)) packages >&2; echo giving up >&2; exit 3";
+    let (printed, said) =
+        exits(1, &mut project.command(&pair.alpha, "each --input source", setup, &["echo", ":::", "1..9"]));
+    assert_eq!((printed.as_str(), said.matches("no such 2 packages").count()), ("", 1), "{said}");
+    assert!(said.contains("the setup has failed: exit status 3") && said.contains("9 jobs have not run"), "{said}");
+    let (_, said) = exits(3, &mut project.command(&pair.alpha, "submit --wait", setup, &["--", "true"]));
+    assert_eq!(said.matches("no such 2 packages").count(), 1, "{said}");
+}
