@@ -34,6 +34,7 @@ pub(super) struct Head {
     event: Option<String>,
     status: Option<String>,
     error: Option<String>,
+    retry: bool,
 }
 
 impl Head {
@@ -139,11 +140,16 @@ impl Requests {
 
     /// Notes a line of the master. Returns whether the program gets it.
     pub(super) fn takes_answer(&mut self, line: &[u8], now: Instant) -> bool {
-        let Ok(Head { id, event, status, error, .. }) = serde_json::from_slice(line) else { return false };
+        let Ok(Head { task, id, event, status, error, retry, .. }) = serde_json::from_slice(line) else { return false };
         if id == PROBE_ID {
             self.open_probes = self.open_probes.saturating_sub(1);
         }
         let Some(request) = self.open.get(&id) else { return false };
+        // A job cannot be cancelled until it is stored. It may start right then, so there is no pause.
+        if task == "CANCEL" && error.as_deref() == Some("WRONG_STATE") && retry {
+            self.unsent.push_back(id);
+            return false;
+        }
         let goes_on = request.awaits_job && matches!(status.as_deref(), Some("DELAYED" | "QUEUED" | "RUNNING"));
         if goes_on || error.is_some_and(|error| PASSING.contains(&error.as_str())) {
             self.deferred.push_back((now + REPEAT_AFTER, id));
@@ -210,6 +216,9 @@ mod tests {
         }
         add(&mut requests, &json!({"TASK": "CANCEL", "ID": "x", "KEY": "b"}));
         assert_eq!(sent(&mut requests), ["SUBMIT a", "SUBMIT c", "CANCEL b"]);
+        let too_early = json!({"TASK": "CANCEL", "ID": "x", "ERROR": "WRONG_STATE", "RETRY": true});
+        assert!(!requests.takes_answer(too_early.to_string().as_bytes(), Instant::now()));
+        assert_eq!(sent(&mut requests), ["CANCEL b"]);
         requests.cancel_awaited();
         requests.repeat_all();
         assert_eq!(sent(&mut requests), ["CANCEL b", "CANCEL c", "CANCEL a"]);
