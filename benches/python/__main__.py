@@ -1,7 +1,9 @@
 """What does a call of a Python function cost, beside Dask and a local pool of processes?
 
-Each system has two worker processes and default options. They take turns in each round, and only one of them runs at
-a time. Start-up is not counted, except in the last row. The figures are medians, and the results of calls are checked.
+"mutirao" has a master that stores its jobs on disk, and "own" is the cluster that a program starts for itself if it
+finds none. Each system has two worker processes and default options. They take turns in each round, and only one of
+them runs at a time. Start-up is not counted, except in the rows for packages. The figures are medians, and the results
+of calls are checked.
 It needs the packages mutirao, numpy and dask[distributed], and pip must be able to fetch scikit-learn.
 
 Exit code: 0; 1 if a target is missed; 2 if something could not be measured.
@@ -15,6 +17,7 @@ import multiprocessing
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -26,6 +29,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from statistics import median
 from typing import Any
+from unittest import mock
 
 sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../support"))
 
@@ -44,6 +48,13 @@ began = time.perf_counter()
 with mutirao.Executor(packages=[package]) as pool:
     assert pool.submit(lambda: importlib.import_module(module).__name__).result() == module
     print(time.perf_counter() - began)
+"""
+
+IMPORT_HERE = """
+import sys, time
+began = time.perf_counter()
+__import__(sys.argv[1])
+print(time.perf_counter() - began)
 """
 
 
@@ -76,6 +87,15 @@ def ours() -> Iterator[Pool]:
 
 
 @contextlib.contextmanager
+def own() -> Iterator[Pool]:
+    """It has a slot for each core, so a larger machine needs a limit."""
+    with mock.patch.dict(os.environ):
+        del os.environ["NODE_TO"]
+        with mutirao.Executor(None if os.cpu_count() == WORKERS else WORKERS) as pool:
+            yield Pool(pool.submit, share=lambda array: array)
+
+
+@contextlib.contextmanager
 def dask() -> Iterator[Pool]:
     untyped: Any = distributed
     options = {"host": "127.0.0.1", "dashboard_address": "127.0.0.1:0", "silence_logs": logging.CRITICAL}
@@ -94,7 +114,7 @@ def processes() -> Iterator[Pool]:
         yield Pool(pool.submit)
 
 
-SYSTEMS = {"mutirao": ours, "Dask": dask, "processes": processes}
+SYSTEMS = {"mutirao": ours, "own": own, "Dask": dask, "processes": processes}
 
 
 def increment(number: int) -> int:
@@ -141,16 +161,23 @@ def sharing(pool: Pool, share: Callable[[Any], Any], calls: int, megabytes: int)
     return seconds
 
 
-def first_result(sizes: Sizes) -> float:
-    command = [sys.executable, "-c", RUN_WITH_PACKAGES, sizes.package, sizes.module]
+def time_of(script: str, *arguments: str) -> float:
+    command = [sys.executable, "-c", script, *arguments]
     return float(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=LONGEST).stdout)
 
 
 def measure(sizes: Sizes, rounds: int) -> dict[tuple[str, str], float]:
     """The median for each row and system."""
     values = defaultdict(list)
+    systems = dict(SYSTEMS)
+    with socket.socket() as probe:
+        try:
+            probe.bind(("127.0.0.1", 9101))
+        except OSError:
+            # The program would use the master that is there.
+            del systems["own"]
     for _ in range(rounds):
-        for name, system in SYSTEMS.items():
+        for name, system in systems.items():
             with system() as pool:
                 # Both processes start, and import numpy.
                 pool.gather([pool.submit(pick, numpy.zeros(1), 0) for _ in range(4 * WORKERS)])
@@ -158,8 +185,11 @@ def measure(sizes: Sizes, rounds: int) -> dict[tuple[str, str], float]:
                 values["trip", name].append(round_trip(pool, sizes.round_trips))
                 if pool.share:
                     values["share", name].append(sharing(pool, pool.share, sizes.sharing_calls, sizes.megabytes))
-    values["first", "mutirao"] = [first_result(sizes)]
-    values["second", "mutirao"] = [first_result(sizes) for _ in range(rounds)]
+    values["first", "mutirao"] = [time_of(RUN_WITH_PACKAGES, sizes.package, "sys")]
+    for _ in range(rounds):
+        values["second", "mutirao"].append(time_of(RUN_WITH_PACKAGES, sizes.package, "sys"))
+        values["import", "mutirao"].append(time_of(RUN_WITH_PACKAGES, sizes.package, sizes.module))
+        values["import", "processes"].append(time_of(IMPORT_HERE, sizes.module))
     return {key: median(figures) for key, figures in values.items()}
 
 
@@ -190,6 +220,7 @@ def report(figures: dict[tuple[str, str], float], sizes: Sizes, has_targets: boo
     row("first", f"first run with {sizes.package}, until the first result, s", 2)
     row("second", "second run with the same packages, s", 2)
     target("at most 2 s", figures["second", "mutirao"], most=2)
+    row("import", f"the same if the call imports {sizes.module}, beside the import, s", 2)
     return all(verdicts)
 
 

@@ -6,8 +6,10 @@ loads it.
 
 from __future__ import annotations
 
+import inspect
 import io
 import itertools
+import marshal
 import pickle
 import weakref
 from collections.abc import Iterable
@@ -27,6 +29,9 @@ _MAX_INLINE = 32 << 10
 # How many contents are remembered, and how many bytes of them beyond the newest.
 _MAX_KNOWN = 32
 _MAX_KNOWN_BYTES = 2 << 30
+
+# Each function that travels by value brings some of these. They go by name, and need no examination.
+_HELPERS = {id(it) for it in (marshal.loads, *vars(cloudpickle.cloudpickle).values()) if inspect.isroutine(it)}
 
 # The files and the cells of notebooks from which code has travelled.
 sources: set[str] = set()
@@ -59,10 +64,11 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, value: object) -> Any:
         if isinstance(value, CodeType):
-            # cloudpickle leaves out the name of the file, which tracebacks should show.
+            # Unlike cloudpickle's own way, this keeps the name of the file for tracebacks. It is quicker too.
             sources.add(value.co_filename)
-            rebuild, parts = self.dispatch_table[CodeType](value)
-            return rebuild, tuple(value.co_filename if part == "<dynamic-code>" else part for part in parts)
+            return marshal.loads, (marshal.dumps(value),)
+        if id(value) in _HELPERS:
+            return NotImplemented
         self.kit.notice(value)
         return super().reducer_override(value)
 

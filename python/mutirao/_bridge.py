@@ -21,6 +21,10 @@ Fields = dict[str, Any]
 # It holds the longest line, so that Ctrl-C never leaves half of one behind.
 _BUFFER = 256 << 10
 
+# With so many requests open, further ones are gathered for so many seconds. The master then stores them together.
+_GATHER_FROM = 256
+_GATHER_FOR = 0.02
+
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 
@@ -35,6 +39,7 @@ class Bridge:
         self._open: dict[str, Callable[[Fields], None]] = {}
         # The garbage collector may cancel calls on a thread that holds it. With two locks, that could deadlock.
         self.lock = threading.RLock()
+        self._is_gathering = False
         self._failure: str | None = None
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115
         first = self._start([f"--to={to}"] if to else [], None)
@@ -75,9 +80,25 @@ class Bridge:
                 # If the process has ended, the thread that reads answers this request too.
                 with contextlib.suppress(OSError, ValueError):
                     self._requests.write(line)
-                    self._requests.flush()
+                    if len(self._open) < _GATHER_FROM:
+                        self._requests.flush()
+                    elif not self._is_gathering:
+                        self._flush_soon()
         if failure is not None:
             on_answer({"ERROR": "BROKEN", "DETAIL": failure})
+
+    def _flush_soon(self) -> None:
+        def flush() -> None:
+            with self.lock, contextlib.suppress(OSError, ValueError):
+                self._is_gathering = False
+                self._requests.flush()
+
+        try:
+            threading.Timer(_GATHER_FOR, flush).start()
+            self._is_gathering = True
+        except RuntimeError:
+            # No thread can start while the interpreter ends.
+            flush()
 
     def ask(self, request: Fields) -> Future[Fields]:
         answer: Future[Fields] = Future()

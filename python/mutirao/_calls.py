@@ -51,6 +51,8 @@ class Call(Future[Any]):
         super().__init__()
         self.key = key
         self.is_sent = False
+        # What its worker reads on this machine. That is deleted when no open call needs it.
+        self.files: Collection[object] = ()
         self.output = _results.Output()
         self._calls = calls
 
@@ -136,12 +138,15 @@ class Calls:
         self._send_due()
 
     def _send_due(self) -> None:
+        if not self._unsent:
+            return
         with self._lock:
             while self._unsent and self._sent < self._limit:
                 call, job = self._unsent.popitem(last=False)
                 call.is_sent = True
                 self._sent += 1
-                self.bridge.send({**job, "ID": call.key, "KEY": call.key}, functools.partial(self._hear, call))
+                job["ID"] = job["KEY"] = call.key
+                self.bridge.send(job, functools.partial(self._hear, call))
 
     def _take(self, call: Call) -> bool:
         """Returns whether the call was still open. If so, the caller must end its future and then call `_go_on`."""
@@ -150,6 +155,7 @@ class Calls:
                 return False
             self._unsent.pop(call, None)
             self._sent -= call.is_sent
+            call.files = ()
             return True
 
     def _go_on(self) -> None:

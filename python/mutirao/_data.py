@@ -121,6 +121,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def dump(value: Any) -> bytes:
+    if type(value) in (type(None), bool, int, float, str, bytes):
+        return pickle.dumps(value, 5)
     file = io.BytesIO()
     _Pickler(file, protocol=5).dump(value)
     return file.getvalue()

@@ -104,6 +104,7 @@ class Executor(concurrent.futures.Executor):
         self._process_key = secrets.token_hex(8)
         self._lock = threading.RLock()
         self._sets: dict[tuple[str, ...], Future[Fields]] = {}
+        self._last_upload: Future[Fields] | None = None
         self._kits = itertools.count(1)
         self._calls = Calls(to, self.batch, listed(trust))
         weakref.finalize(self, self._calls.close).atexit = False
@@ -147,9 +148,15 @@ class Executor(concurrent.futures.Executor):
         try:
             with self._lock:
                 pickled, files = self._arguments.call((fn, args, kwargs), parts)
+                place = None
+                if files and self._calls.is_local:
+                    # The workers of this program read its files where they are.
+                    place = str(self._calls.directory)
+                    call.files = files
+                    files = []
                 uploaded = self._upload(files)
                 setup = self._setup
-            request = base64.b64encode(pickle.dumps((_directory(), pickled), 5)).decode()
+            request = base64.b64encode(pickle.dumps((_directory(), place, pickled), 5)).decode()
             params = {
                 "command": [sys.executable, "lib/run.py", _title(fn, parts)],
                 "python": _packages.VERSION,
@@ -157,10 +164,12 @@ class Executor(concurrent.futures.Executor):
                 "setup": setup,
                 "resident": {"key": self._process_key, "request": request, "has_inputs": bool(files)},
             }
-            uploaded.add_done_callback(functools.partial(_send, self._calls, call, {**self._job, "PARAMS": params}))
-            # Otherwise a loop could fill the disk with arguments.
-            if files and self._calls.bridge.may_wait():
-                uploaded.result()
+            uploaded.add_done_callback(functools.partial(_send, self._calls, [(call, {**self._job, "PARAMS": params})]))
+            # One upload may be open. Otherwise a loop could fill the disk with arguments.
+            if files and uploaded is not self._last_upload and self._calls.bridge.may_wait():
+                if self._last_upload:
+                    self._last_upload.result()
+                self._last_upload = uploaded
         except Exception as error:
             self._calls.fail(call, error)
         except BaseException:
@@ -180,6 +189,8 @@ class Executor(concurrent.futures.Executor):
                 "run": digest,
                 "inputs": [path.name for path in paths],
             }
+        if not files:
+            return self._sets[()]
         names = tuple(sorted(file.path.name for file in files))
         if names not in self._sets or _has_failed(self._sets[names]):
             if len(self._sets) > _MAX_SETS:
@@ -254,13 +265,15 @@ class Executor(concurrent.futures.Executor):
         self.shutdown()
 
 
-def _send(calls: Calls, call: Call, job: Fields, uploaded: Future[Fields]) -> None:
-    if _has_failed(uploaded):
-        calls.fail(call, _results.failure_of(uploaded.result()))
+def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fields]) -> None:
+    # A future keeps its callbacks, and would keep the call and its result with them.
+    call, job = waiting.pop()
+    answer = uploaded.result()
+    if "ERROR" in answer:
+        calls.fail(call, _results.failure_of(answer))
     else:
-        # A future keeps its callbacks, and with them the job, unless that is emptied.
-        calls.submit(call, {**job, "FILES": uploaded.result()["SET"]})
-    job.clear()
+        job["FILES"] = answer["SET"]
+        calls.submit(call, job)
 
 
 def _has_failed(uploaded: Future[Fields]) -> bool:

@@ -27,7 +27,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         self._options = options
         self._executor: Executor | None = None
         self._all_jobs: int | None = None
-        self._open: set[Future[Any]] = set()
+        self._open: dict[Any, None] = {}
         self._lock = threading.Lock()
 
     def _pool(self) -> Executor:
@@ -64,8 +64,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def submit(self, func: Any, callback: Callable[[Future[Any]], None] | None = None) -> Future[Any]:
         parts = [part for call, args, kwargs in getattr(func, "items", ()) for part in (call, *args, *kwargs.values())]
         future = self._pool()._submit(func, (), {}, parts)
-        self._open.add(future)
-        future.add_done_callback(self._open.discard)
+        self._open[future] = None
+        future.add_done_callback(self._open.pop)
         if callback is not None:
             future.add_done_callback(callback)
         return future
@@ -77,8 +77,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return out.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        for future in list(self._open):
-            future.cancel()
+        if self._executor is not None:
+            self._executor._calls.cancel(list(self._open))
 
     def terminate(self) -> None:
         self.reset_batch_stats()

@@ -10,8 +10,8 @@ initializer
 
 from __future__ import annotations
 
-import contextlib
 import dis
+import functools
 import hashlib
 import importlib.util
 import os
@@ -43,7 +43,7 @@ class Kit:
         # Whether `write` would give something new.
         self.has_changed = True
         self._wheels = wheels
-        self._seen: weakref.WeakSet[object] = weakref.WeakSet()
+        self._seen: dict[int, weakref.ref[object]] = {}
         # For each module at the top, its files by their paths in the kit. It has none if workers have their own.
         self._modules: dict[str, dict[str, bytes]] = {}
         self._places: dict[str, list[Path]] = {}
@@ -54,10 +54,9 @@ class Kit:
         """Call it for each object that is pickled."""
         subject = value if isinstance(value, (FunctionType, type, ModuleType)) else type(value)
         mark = subject.__code__ if isinstance(subject, FunctionType) else subject
-        with contextlib.suppress(TypeError):
-            if mark in self._seen:
-                return
-            self._seen.add(mark)
+        if id(mark) in self._seen:
+            return
+        self._seen[id(mark)] = weakref.ref(mark, functools.partial(self._seen.pop, id(mark)))
         module = subject.__name__ if isinstance(subject, ModuleType) else getattr(subject, "__module__", None)
         # A function or class that is new may come from a module that was edited and reloaded.
         for name in [str(module), *(_imported(mark) if isinstance(mark, CodeType) else ())]:

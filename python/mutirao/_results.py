@@ -42,6 +42,8 @@ class Output:
         result = answer.get("RESULT")
         if not isinstance(result, dict) or answer.get("REASON", "").startswith(_SETUP_FAILED):
             return
+        if not result.get("STDOUT") and not result.get("STDERR"):
+            return
         self._begin(answer["ATTEMPT"])
         for stream, shown in self._shown.items():
             name = stream.upper()

@@ -256,13 +256,13 @@ def main() -> None:
         request = json.loads(line)
         os.environ.update(JOB_ID=request["JOB_ID"], ATTEMPT=str(request["ATTEMPT"]))
         try:
-            wanted, pickled = pickle.loads(base64.b64decode(request["REQUEST"]))
+            wanted, files, pickled = pickle.loads(base64.b64decode(request["REQUEST"]))
             if wanted != directory:
                 _enter(directory := wanted)
             if not is_initialized:
                 _initialize(initializer)
                 is_initialized = True
-            reply = b"", _call(pickled, request["FILES"])
+            reply = b"", _call(pickled, request["FILES"] or files)
         except BaseException as error:
             reply = _describe(error)
         if not channel.is_owner():
@@ -271,6 +271,9 @@ def main() -> None:
         del reply
 
 
-def _call(pickled: tuple[bytes | str, list[str]], files: str) -> bytes:
-    function, args, kwargs = _Loader(pickled, files).load()
+def _call(pickled: tuple[bytes | str, list[str]], files: str | None) -> bytes:
+    if files or _initial_globals or isinstance(pickled[0], str):
+        function, args, kwargs = _Loader(pickled, files or "").load()
+    else:
+        function, args, kwargs = pickle.loads(pickled[0])
     return _data.dump(function(*args, **kwargs))
