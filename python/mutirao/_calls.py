@@ -38,6 +38,7 @@ _ASK_LATER = 5
 
 # Words in the reason of a job that only waits for its turn, or for somebody who may still come.
 _IN_LINE = re.compile(" busy|kept for|about to get it|is at its limit|is stored|is to try it| asked, and ha")
+_STARTING = re.compile("about to get it|is stored")
 _MAY_COME = re.compile(" asked, and ha|is not connected|lends no worker now|pauses after")
 
 _unfinished: set[Calls] = set()
@@ -234,7 +235,7 @@ class Calls:
         while page.get("MORE"):
             after = page["JOBS"][-1]["JOB_ID"]
             page = self.bridge.ask({"TASK": "RECORDS", "BATCH": self._batch, "AFTER": after}).result()
-            started |= {job.get("KEY") for job in page.get("JOBS", []) if job["STATUS"] not in ("QUEUED", "DELAYED")}
+            started |= {job.get("KEY") for job in page.get("JOBS", []) if _has_started(job)}
         self.cancel([call for call in self.open_calls() if call.key not in started])
 
     def close(self) -> None:
@@ -293,6 +294,11 @@ class Calls:
                 self.bridge.withdraw(call.key)
             call.set_exception(NoWorkerError(f"this program needs workers with {wanted}, but {reason}"))
         self._go_on()
+
+
+def _has_started(job: Fields) -> bool:
+    """A job that has got its slot is still listed as queued until its start is stored."""
+    return job["STATUS"] not in ("QUEUED", "DELAYED") or bool(_STARTING.search(job.get("REASON", "")))
 
 
 @atexit.register

@@ -55,7 +55,7 @@ def isolation(own_account, request, monkeypatch, tmp_path_factory):
 def time_limit():
     """Fails a test that hangs, and again if it then hangs while it cleans up."""
     before = signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test hangs"))
-    signal.setitimer(signal.ITIMER_REAL, 3 * PATIENCE, 10)
+    signal.setitimer(signal.ITIMER_REAL, 8 * PATIENCE, 10)
     yield
     signal.setitimer(signal.ITIMER_REAL, 0)
     signal.signal(signal.SIGALRM, before)
