@@ -11,7 +11,6 @@ import collections
 import concurrent.futures
 import contextlib
 import functools
-import itertools
 import os
 import re
 import secrets
@@ -87,9 +86,6 @@ class Calls:
         self.python_needs: list[str] = []
         self._batch = batch
         self._trusted = trusted
-        # Neighbours must not be able to guess the keys. See `_results.outcome_of`.
-        self._secret = secrets.token_hex(16)
-        self._numbers = itertools.count(1)
         self._lock = self.bridge.lock
         # Whoever takes a call out of here ends its future.
         self._open: dict[str, Call] = {}
@@ -128,7 +124,8 @@ class Calls:
             if self._is_closed or _is_exiting.is_set():
                 when = "interpreter shutdown" if _is_exiting.is_set() else "shutdown"
                 raise RuntimeError(f"cannot schedule new futures after {when}")
-            call = Call(self, f"{self._secret}-{next(self._numbers)}")
+            # No neighbour may be able to guess a key, not even from another one. See `_results.outcome_of`.
+            call = Call(self, secrets.token_hex(16))
             self._open[call.key] = call
         return call
 

@@ -19,6 +19,9 @@ const RECORD: &str = "inputs.json";
 /// What a file counts as at least, in bytes.
 const BLOCK: u64 = 4096;
 
+/// The most entries below a directory that is shown to a job entry by entry.
+const MAX_MIRRORED: usize = 256;
+
 #[derive(Default, Deserialize, Serialize)]
 struct Record {
     /// By their paths in the directory.
@@ -212,7 +215,23 @@ pub(super) fn age_and_bytes(root: &Path) -> (Duration, u64) {
 
 /// The links in the directory of a job to what its setup has made. Dropping this removes them, so they are no outputs.
 #[derive(Default)]
-pub(crate) struct Links(Vec<(PathBuf, PathBuf)>);
+pub(crate) struct Links {
+    /// Each with where it leads.
+    links: Vec<(PathBuf, PathBuf)>,
+    /// The directories that were made for them, each before those in it.
+    dirs: Vec<PathBuf>,
+}
+
+/// Whether a job gets a directory of its own in place of this one, so that the files that it adds there are outputs.
+/// Environments are too large for that, or hidden.
+fn is_mirrored(dir: &Path) -> bool {
+    let mut entries = 0;
+    let count = |_: &Path, _: &Metadata| {
+        entries += 1;
+        if entries <= MAX_MIRRORED { Ok(true) } else { Err(ErrorKind::FileTooLarge.into()) }
+    };
+    dir.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")) && walk(dir, count).is_ok()
+}
 
 impl Made {
     /// Shows what is in `from` in the directory of a job. An own input of the job wins over a file of the same name.
@@ -226,19 +245,20 @@ impl Made {
             let Some(made) = source.symlink_metadata().ok().filter(|_| is_reached_without_links(&target)) else {
                 continue;
             };
-            let entries = || fs::read_dir(&source).into_iter().flatten().flatten();
             match target.symlink_metadata() {
-                Ok(found) if found.is_dir() && made.is_dir() => {
-                    open.extend(entries().map(|entry| (path.join(entry.file_name()), false)));
+                Ok(found) if found.is_dir() && made.is_dir() => {}
+                Ok(_) if !was_input => continue,
+                Err(_) if made.is_dir() && is_mirrored(&source) => {
+                    fs::create_dir(&target)?;
+                    links.dirs.push(target);
                 }
-                Ok(_) if !was_input => {}
-                // Such a directory is meant for the outputs of the job.
-                Err(_) if made.is_dir() && entries().next().is_none() => fs::create_dir(&target)?,
                 _ => {
                     remove_all(&target).and_then(|()| link(&source, &target))?;
-                    links.0.push((source, target));
+                    links.links.push((source, target));
+                    continue;
                 }
             }
+            open.extend(fs::read_dir(&source)?.flatten().map(|entry| (path.join(entry.file_name()), false)));
         }
         Ok(links)
     }
@@ -250,11 +270,15 @@ fn is_reached_without_links(path: &Path) -> bool {
 
 impl Drop for Links {
     fn drop(&mut self) {
-        for (source, target) in &self.0 {
+        for (source, target) in &self.links {
             if is_reached_without_links(target) && fs::read_link(target).is_ok_and(|to| to == *source) {
                 // A link that stays is named among what the job has left behind.
                 let _: io::Result<()> = remove_all(target);
             }
+        }
+        for dir in self.dirs.iter().rev().filter(|dir| is_reached_without_links(dir)) {
+            // This fails if the job has put outputs there.
+            let _: io::Result<()> = fs::remove_dir(dir);
         }
     }
 }
@@ -301,14 +325,16 @@ mod tests {
         let sent = [("src/a.c", "a"), ("program", "stale")];
         update(root.path(), Some(inputs(&sent).path()), None).unwrap();
         write(&dir, &[("src/a.o", "o"), ("program", "rebuilt"), (".venv/bin/python", "p"), ("own", "made")]);
-        fs::create_dir(dir.join("out")).unwrap();
+        write(&dir, &[("out/deep/table", "t"), ("unused/table", "t")]);
         let job = inputs(&[sent[0], sent[1], ("own", "input")]);
         let links = survey(root.path()).unwrap().link(&dir, job.path()).unwrap();
         let read = |name: &str| fs::read_to_string(job.path().join(name)).ok();
         let texts = ["src/a.o", "program", ".venv/bin/python", "own"].map(|name| read(name).unwrap());
         assert_eq!(texts, ["o", "rebuilt", "p", "input"]);
+        assert_eq!(read("out/deep/table").unwrap(), "t");
         write(job.path(), &[("out/result", "1")]);
         drop(links);
+        assert!(!job.path().join("out/deep").exists() && !job.path().join("unused").exists());
         assert_eq!([read("src/a.o"), read(".venv/bin/python"), read("out/result")], [None, None, Some("1".into())]);
     }
 
