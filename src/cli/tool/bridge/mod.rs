@@ -38,6 +38,7 @@ const LAST_WORDS: Duration = Duration::from_secs(5);
 
 /// Options of `node tool bridge`.
 #[derive(Args, Debug)]
+#[command(after_long_help = EXAMPLES)]
 #[command(mut_arg("json", |arg| arg.help("Has no effect, because all lines are JSON")))]
 pub(crate) struct BridgeArgs {
     /// Mark this batch as still getting jobs, until standard input ends
@@ -47,6 +48,13 @@ pub(crate) struct BridgeArgs {
     #[command(flatten)]
     request: RequestArgs,
 }
+
+const EXAMPLES: &str = "\
+Examples:
+  node tool bridge --to lab-1 --batch sweep
+
+A program starts this as its child process, and writes requests with an ID. When
+standard input ends, the jobs that the program still waits for are cancelled.";
 
 /// What the threads for the two directions share.
 struct State {
