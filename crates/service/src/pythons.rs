@@ -45,6 +45,7 @@ pub(super) fn of_version(version: &str, named: &Path) -> Vec<PathBuf> {
 fn find(dirs: impl Iterator<Item = PathBuf>) -> Vec<(u32, PathBuf)> {
     let mut found = Vec::new();
     let mut seen = SortedSet::new();
+    let dirs = dirs.flat_map(|dir| behind_shims(&dir).unwrap_or_else(|| vec![dir]));
     for dir in dirs.filter(|dir| dir.is_absolute() && dir.canonicalize().is_ok_and(|real| seen.insert(real))) {
         let usual = dir.join(if cfg!(windows) { format!("python{EXE_SUFFIX}") } else { "python3".to_owned() });
         if usual.is_file() {
@@ -56,6 +57,14 @@ fn find(dirs: impl Iterator<Item = PathBuf>) -> Vec<(u32, PathBuf)> {
     }
     found.retain(|(minor, _)| *minor >= OLDEST);
     found
+}
+
+/// The directories with the real programs, if this one has the scripts of pyenv, asdf or mise. Those are slow to start.
+fn behind_shims(dir: &Path) -> Option<Vec<PathBuf>> {
+    let manager = dir.parent().filter(|_| dir.ends_with("shims") && cfg!(unix))?;
+    let versions = ["versions", "installs/python"].into_iter().find_map(|all| fs::read_dir(manager.join(all)).ok())?;
+    let dirs = SortedSet::from_iter(versions.flatten().map(|version| version.path().join("bin")));
+    Some(dirs.into_iter().filter(|dir| version_by_name(&dir.join("python3")).is_some()).collect())
 }
 
 fn minor_of(name: &str) -> Option<u32> {
@@ -105,5 +114,17 @@ mod tests {
         assert_eq!(find(twice.into_iter()), [(12, path("python3")), (12, path("python3.12"))]);
         assert_eq!(of_version("3.12", &path("python3")).first(), Some(&path("python3")));
         assert!(!of_version("3.13", &path("python3")).contains(&path("python3")));
+    }
+
+    #[test]
+    fn the_pythons_of_a_version_manager_are_found_without_its_scripts() {
+        let manager = tempfile::tempdir().unwrap();
+        let real = manager.path().join("versions/3.12.1/bin");
+        for dir in [&real, &manager.path().join("shims")] {
+            fs::create_dir_all(dir).unwrap();
+        }
+        fs::write(real.join("python3.12"), "ELF").unwrap();
+        symlink("python3.12", real.join("python3")).unwrap();
+        assert_eq!(find([manager.path().join("shims")].into_iter()).first(), Some(&(12, real.join("python3"))));
     }
 }
