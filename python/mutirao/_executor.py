@@ -6,6 +6,7 @@ import base64
 import concurrent.futures
 import functools
 import itertools
+import math
 import os
 import pickle
 import re
@@ -29,6 +30,10 @@ from ._kit import Kit
 _T = TypeVar("_T")
 
 _DAY_MS = 24 * 3600 * 1000
+
+# The process of a call enforces its time limit. That of its job is longer by this much, for files and packages.
+_SETUP_MS = 3600 * 1000
+
 _NAME = re.compile(r"[\w-]{1,64}", re.ASCII)
 
 # How many sets of large arguments are remembered, so that they are not uploaded again.
@@ -85,6 +90,8 @@ class Executor(concurrent.futures.Executor):
             raise ValueError("max_workers must be greater than 0")
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
+        if timeout is not None and not 0 < timeout <= 365 * _DAY_MS / 1000:
+            raise ValueError(f"timeout is {timeout}; expected a number of seconds above 0, up to 365 days")
         if batch is not None and not _NAME.fullmatch(batch):
             raise ValueError(f"batch is {batch!r}; expected 1 to 64 letters, digits, _ and -")
         self.batch = batch or new_batch()
@@ -96,11 +103,13 @@ class Executor(concurrent.futures.Executor):
             "OUTPUT": True,
             "BASE64": True,
             "SLOTS": 1 if slots is None else slots,
-            "TIMEOUT_MS": 365 * _DAY_MS if timeout is None else round(timeout * 1000),
+            "TIMEOUT_MS": min(365 * _DAY_MS, math.inf if timeout is None else round(timeout * 1000) + _SETUP_MS),
         }
         optional = {"MEMORY": _bytes_of(memory), "ATTEMPTS": attempts, "LOCAL": local or None}
         self._job.update({name: value for name, value in optional.items() if value is not None})
         self._variables = dict(env or {})
+        if timeout is not None:
+            self._variables["MUTIRAO_TIME_LIMIT"] = str(timeout)
         self._process_key = secrets.token_hex(8)
         self._lock = threading.RLock()
         self._sets: dict[tuple[str, ...], Future[Fields]] = {}

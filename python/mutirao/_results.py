@@ -74,8 +74,10 @@ def failure_of(job: Fields) -> Exception:
     if "ERROR" in job:
         return ClusterError(job["DETAIL"])
     reason = job.get("REASON", "it has no answer")
+    result = job.get("RESULT") or {}
+    if limit := re.search(r"Timeout \(([\d:.]+)\)!\n", result.get("STDERR", "")):
+        return JobError(f"job {job['JOB_ID']} had no result within its timeout of {limit[1]}, and was stopped")
     if reason.startswith(_SETUP_FAILED):
-        result = job.get("RESULT") or {}
         return SetupError(f"{reason}\n{result.get('STDOUT', '')}{result.get('STDERR', '')}".strip())
     return JobError(f"job {job['JOB_ID']} is {job['STATUS']}: {reason}")
 

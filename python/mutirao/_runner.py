@@ -42,7 +42,8 @@ class _Channel:
         self._frames = os.dup(1)
         self._lock = threading.RLock()
         self._process = os.getpid()
-        faulthandler.enable(os.dup(2))
+        self.last_words = os.dup(2)
+        faulthandler.enable(self.last_words)
         with open(os.devnull, "rb") as nothing:
             os.dup2(nothing.fileno(), 0)
         # A pipe would block a library that prints much while it holds the interpreter's lock.
@@ -251,10 +252,14 @@ def main() -> None:
     _prepare(setup)
     initializer = os.path.join(setup, "initializer")
     is_initialized = not os.path.exists(initializer)
+    time_limit = float(os.environ.pop("MUTIRAO_TIME_LIMIT", 0))
     directory = None
     for line in channel.requests:
         request = json.loads(line)
         os.environ.update(JOB_ID=request["JOB_ID"], ATTEMPT=str(request["ATTEMPT"]))
+        if time_limit:
+            # This also ends a call that holds the interpreter's lock, and shows where it was.
+            faulthandler.dump_traceback_later(time_limit, exit=True, file=channel.last_words)
         try:
             wanted, files, pickled = pickle.loads(base64.b64decode(request["REQUEST"]))
             if wanted != directory:
@@ -267,6 +272,8 @@ def main() -> None:
             reply = _describe(error)
         if not channel.is_owner():
             os._exit(0)
+        if time_limit:
+            faulthandler.cancel_dump_traceback_later()
         channel.answer(*reply)
         del reply
 

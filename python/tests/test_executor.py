@@ -305,7 +305,7 @@ def test_the_caller_is_told_which_pythons_the_workers_have(cluster, monkeypatch)
 
 
 def test_limits_of_jobs_apply_to_calls(cluster):
-    with mutirao.Executor(timeout=1, attempts=1) as pool, pytest.raises(mutirao.JobError, match="within 1"):
+    with mutirao.Executor(timeout=1, attempts=1) as pool, pytest.raises(mutirao.JobError, match="timeout of 0:00:01"):
         pool.submit(time.sleep, 600).result()
     with mutirao.Executor(memory="100M") as pool, pytest.raises(mutirao.JobError, match="of memory"):
         pool.submit(lambda: (b"x" * (300 << 20), time.sleep(600))).result()
