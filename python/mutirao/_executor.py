@@ -113,7 +113,6 @@ class Executor(concurrent.futures.Executor):
         self._process_key = secrets.token_hex(8)
         self._lock = threading.RLock()
         self._sets: dict[tuple[str, ...], Future[Fields]] = {}
-        self._last_upload: Future[Fields] | None = None
         self._kits = itertools.count(1)
         self._calls = Calls(to, self.batch, listed(trust))
         weakref.finalize(self, self._calls.close).atexit = False
@@ -152,7 +151,10 @@ class Executor(concurrent.futures.Executor):
         return self._submit(fn, args, kwargs, (fn, *args, *kwargs.values()))
 
     def _submit(self, fn: object, args: tuple[Any, ...], kwargs: dict[str, Any], parts: Iterable[object]) -> Call:
-        """`parts`: the objects that other calls may have too, and that then travel only once."""
+        """`parts`: the objects that other calls may have too, and that then travel only once.
+
+        It never waits for the bridge. The caller may hold a lock that a callback on the bridge's thread needs.
+        """
         call = self._calls.begin()
         try:
             with self._lock:
@@ -174,11 +176,6 @@ class Executor(concurrent.futures.Executor):
                 "resident": {"key": self._process_key, "request": request, "has_inputs": bool(files)},
             }
             uploaded.add_done_callback(functools.partial(_send, self._calls, [(call, {**self._job, "PARAMS": params})]))
-            # One upload may be open. Otherwise a loop could fill the disk with arguments.
-            if files and uploaded is not self._last_upload and self._calls.bridge.may_wait():
-                if self._last_upload:
-                    self._last_upload.result()
-                self._last_upload = uploaded
         except Exception as error:
             self._calls.fail(call, error)
         except BaseException:

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
 import time
 import zipfile
 from pathlib import Path
@@ -212,6 +213,19 @@ def test_a_callback_can_submit_a_large_argument(pool, tmp_path):
     first.add_done_callback(lambda _: second.set_result(pool.submit(len, bytes(1 << 20))))
     (tmp_path / "open").touch()
     assert second.result(PATIENCE).result(PATIENCE) == 1 << 20
+
+
+def test_submit_returns_while_a_callback_waits_for_its_caller(pool, tmp_path):
+    is_called = threading.Event()
+    has_submitted = threading.Event()
+    pool.submit(gated(tmp_path), "first").add_done_callback(lambda _: (is_called.set(), has_submitted.wait()))
+    (tmp_path / "open").touch()
+    assert is_called.wait(PATIENCE)
+    try:
+        futures = [pool.submit(len, bytes(size << 20)) for size in (1, 2, 3)]
+    finally:
+        has_submitted.set()
+    assert [future.result() >> 20 for future in futures] == [1, 2, 3]
 
 
 def test_modules_beside_the_script_travel_as_they_are_now_and_others_stay(cluster, tmp_path):
