@@ -105,7 +105,9 @@ impl Farm {
         if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref()) {
             self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
         }
-        let has_other_stock = native.stock != stock;
+        // A long stock follows the first ALIVE. The orders that fitted without one still do.
+        self.changed |= native.stock.is_none() && stock.is_some();
+        let has_other_stock = native.stock.is_some() && native.stock != stock;
         native.stock = stock;
         let before = native.welcome.take();
         let process = match reply.id.as_ref().map(|id| id.as_str()) {
