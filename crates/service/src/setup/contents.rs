@@ -234,7 +234,7 @@ fn is_mirrored(dir: &Path) -> bool {
 }
 
 impl Made {
-    /// Shows what is in `from` in the directory of a job. An own input of the job wins over a file of the same name.
+    /// Links the files that the setup has made in `from` into the directory of a job. Its own inputs take precedence.
     pub(crate) fn link(&self, from: &Path, job: &Path) -> io::Result<Links> {
         let job = job.canonicalize()?;
         let mut links = Links::default();

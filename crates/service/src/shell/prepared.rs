@@ -104,7 +104,7 @@ impl Shell {
             (None, None) => context.0.stopped(context.0.why().unwrap_or(Why::Stopped)).detail,
         };
         let mut result = outputs.result(status.filter(|status| !status.success()), &end);
-        // No file has the rest of its output.
+        // The cut part of a setup's output is not saved, so clients must not try to download it.
         result.as_object_mut().into_iter().for_each(|members| members.retain(|name, _| !name.ends_with("_LEFT_OUT")));
         Err(failed(why).with(result))
     }

@@ -14,7 +14,7 @@ pub const PYTHON: &str = "python3-";
 /// Begins the list of the Pythons of workers, in the reason why a job waits. The list ends with `)`.
 pub const PYTHONS_FOUND: &str = " (the workers have: ";
 
-/// How the `DETAIL` of a job begins whose setup has failed. Its command has not started.
+/// The start of `DETAIL` when the setup of a job has failed. The command of the job has not run.
 pub const SETUP_FAILED: &str = "the setup has failed";
 
 /// How the `DETAIL` begins if a resident command says that the job itself has caused its failure.
