@@ -54,7 +54,7 @@ fn check(backend: &Arc<Backend>, address: &Address, checks: &Checks) -> io::Resu
     if path == DEFAULT_HEALTH_PATH && !checks.client.prefix.is_empty() && status >= 400 && status != 503 {
         let below = format!("{}{path}", checks.client.prefix);
         let second = TcpStream::connect_timeout(&to, checks.timeout).and_then(|it| ask(backend, it, &below, checks));
-        if let Ok(answer @ (..400 | 503, _)) = second {
+        if let Ok(answer @ (200..400 | 503, _)) = second {
             (status, body) = answer;
             path = below;
         }
@@ -105,7 +105,7 @@ fn locate(backend: &Backend, mut found: Vec<SocketAddr>, checks: &Checks) -> io:
 /// Whether a server that answers a check of `path` with this status is healthy. It need not have the default path,
 /// but must have any other that was chosen.
 pub fn is_healthy(status: u16, path: &str) -> bool {
-    status < 400 || (status < 500 && path == DEFAULT_HEALTH_PATH)
+    (200..400).contains(&status) || ((400..500).contains(&status) && path == DEFAULT_HEALTH_PATH)
 }
 
 #[cfg(test)]
@@ -117,6 +117,12 @@ mod tests {
 
     use super::super::health::Health;
     use super::*;
+
+    #[test]
+    fn a_backend_that_switches_protocols_unasked_is_not_healthy() {
+        let healthy = [101, 200, 302, 404, 500].map(|status| is_healthy(status, DEFAULT_HEALTH_PATH));
+        assert_eq!(healthy, [false, true, true, true, false]);
+    }
 
     #[test]
     fn a_backend_moves_to_the_address_that_accepts_connections() {

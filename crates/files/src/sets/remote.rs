@@ -282,7 +282,8 @@ impl Remote {
 
     /// Reads the head of a response with the expected status, and returns the length of its body.
     fn response(&self, link: &mut Link, expected: u16) -> Result<u64, Fault> {
-        let Ok(Head { status, length: Some(Length::Fixed(length)), .. }) = Head::read(link)? else {
+        let head = if expected == 100 { Head::read_or_continue(link) } else { Head::read(link) };
+        let Ok(Head { status, length: Some(Length::Fixed(length)), .. }) = head? else {
             return Err(strange());
         };
         self.is_known.set(true);

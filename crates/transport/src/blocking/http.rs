@@ -1,5 +1,7 @@
 //! The HTTP/1.1 client: writes requests, and reads responses with the framing of the server.
 //!
+//! Interim responses (1xx, except 101) are skipped, however many there are; the deadline of the stream limits that.
+//!
 //! The outer error of a read is that of the connection. An inner one is the first line of an answer that is not HTTP.
 
 use std::fmt::Display;
@@ -34,9 +36,40 @@ pub fn read_short(mut from: BufReader<Stream>) -> io::Result<(u16, Vec<u8>)> {
     Ok((head.status, body))
 }
 
-/// Reads only the first line of a response, for callers that accept whatever follows it.
+/// Reads only the first line of the final response, for callers that accept whatever follows it.
 pub fn read_status(from: &mut dyn BufRead) -> io::Result<Result<u16, String>> {
-    status_line(from, &mut Vec::new())
+    first_line_of(from, &mut Vec::new(), is_final)
+}
+
+/// After 101 the connection speaks another protocol, so no further response follows.
+fn is_final(status: u16) -> bool {
+    !matches!(status, 100 | 102..200)
+}
+
+/// Skips heads until one has a status that `is_wanted`, and leaves its first line in `text`.
+fn first_line_of(
+    from: &mut dyn BufRead,
+    text: &mut Vec<u8>,
+    is_wanted: fn(u16) -> bool,
+) -> io::Result<Result<u16, String>> {
+    loop {
+        match status_line(from, text)? {
+            Ok(status) if !is_wanted(status) => read_fields(from, text)?,
+            first => return Ok(first),
+        }
+        text.clear();
+    }
+}
+
+/// Appends the rest of a head to its first line, or as much of it as a head may have.
+fn read_fields(from: &mut dyn BufRead, text: &mut Vec<u8>) -> io::Result<()> {
+    let mut limited = from.take(MAX_HEAD_BYTES as u64);
+    while !text.ends_with(b"\n\r\n") && !text.ends_with(b"\n\n") && limited.limit() > 0 {
+        if limited.read_until(b'\n', text)? == 0 {
+            return Err(closed());
+        }
+    }
+    Ok(())
 }
 
 fn status_line(from: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<Result<u16, String>> {
@@ -73,19 +106,23 @@ pub struct Head {
 }
 
 impl Head {
-    /// Reads a head, and nothing behind it. If its fields are invalid, only its status counts.
+    /// Reads the head of the final response, and nothing behind it. If its fields are invalid, only its status counts.
     pub fn read(from: &mut dyn BufRead) -> io::Result<Result<Head, String>> {
+        Head::read_first(from, is_final)
+    }
+
+    /// Like [`Head::read`], but also stops at the status 100, for a request with `Expect: 100-continue`.
+    pub fn read_or_continue(from: &mut dyn BufRead) -> io::Result<Result<Head, String>> {
+        Head::read_first(from, |status| status == 100 || is_final(status))
+    }
+
+    fn read_first(from: &mut dyn BufRead, is_wanted: fn(u16) -> bool) -> io::Result<Result<Head, String>> {
         let mut text = Vec::new();
-        let mut head = match status_line(from, &mut text)? {
+        let mut head = match first_line_of(from, &mut text, is_wanted)? {
             Ok(status) => Head { status, ..Head::default() },
             Err(line) => return Ok(Err(line)),
         };
-        let mut limited = from.take(MAX_HEAD_BYTES as u64);
-        while !text.ends_with(b"\n\r\n") && !text.ends_with(b"\n\n") && limited.limit() > 0 {
-            if limited.read_until(b'\n', &mut text)? == 0 {
-                return Err(closed());
-            }
-        }
+        read_fields(from, &mut text)?;
         if let Ok(Some(parsed)) = ResponseHead::parse(&text, &mut field_space()) {
             let value = |name| {
                 let field = parsed.fields.iter().find(|field| field.name.eq_ignore_ascii_case(name))?;
@@ -141,6 +178,30 @@ mod tests {
         ] {
             assert_eq!(read(response.as_bytes()).unwrap(), (200, "hi".to_owned()), "{response}");
         }
+    }
+
+    const HINTS: &str = "HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n";
+
+    #[test]
+    fn the_final_status_counts_after_any_interim_responses_in_pieces_of_any_size() {
+        let interim = format!("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 102 Processing\n\n{}", HINTS.repeat(1000));
+        let response = format!("{interim}HTTP/1.1 500 Broken\r\nContent-Length: 2\r\n\r\nno");
+        assert_eq!(read(response.as_bytes()).unwrap(), (500, "no".to_owned()));
+        for size in [1, 7, 4096] {
+            let pieces = || BufReader::with_capacity(size, response.as_bytes());
+            assert_eq!(read_status(&mut pieces()).unwrap(), Ok(500));
+            let head = Head::read(&mut pieces()).unwrap().unwrap();
+            assert_eq!((head.status, head.link), (500, None));
+        }
+        assert_eq!(read(HINTS.as_bytes()).unwrap_err().to_string(), "the connection was closed");
+    }
+
+    #[test]
+    fn an_upgrade_and_an_awaited_continue_are_not_skipped() {
+        let upgrade = format!("{HINTS}HTTP/1.1 101 Switching Protocols\r\n\r\n");
+        assert_eq!(Head::read(&mut upgrade.as_bytes()).unwrap().unwrap().status, 101);
+        let go_on = format!("{HINTS}HTTP/1.1 100 Continue\r\n\r\n");
+        assert_eq!(Head::read_or_continue(&mut go_on.as_bytes()).unwrap().unwrap().status, 100);
     }
 
     #[test]
