@@ -381,6 +381,25 @@ fn tls_and_passwords_work_on_a_protected_master_and_mistakes_are_explained() {
 }
 
 #[test]
+#[ignore = "needs mosquitto"]
+fn a_broker_without_retained_messages_and_qos_serves_jobs_and_the_last_will() {
+    let broker = Broker::with(Site::new(), "retain_available false\nmax_qos 0\n");
+    let heard = Heard(Process::spawn(broker.client("mosquitto_sub").args(["-t", "#", "-F", "%t %p"])));
+    wait_until("the subscriber", || {
+        broker.send("ready", "yes", &["-q", "0"]);
+        !heard.on("ready").is_empty()
+    });
+    let mut master = Master::start(&["--mqtt", &broker.url()]);
+    let _w1 = worker(&master, "w1", &[]);
+    heard.wait_last(STATUS, "online");
+    says(&master.node.process, "the broker retains no messages");
+    broker.send(JOBS, &echo("plain"), &["-q", "0"]);
+    heard.find(RESULTS, json!({"KEY": "plain", "STATUS": "OK"}));
+    master.node.process.kill();
+    heard.wait_last(STATUS, "offline");
+}
+
+#[test]
 fn a_broker_of_the_older_version_is_used_and_a_refused_subscription_is_named() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();

@@ -177,8 +177,10 @@ impl Devices {
             } else if worker.seen.elapsed() > self.forget {
                 outbox.remove(self.config_topic(&object));
                 outbox.remove(format!("{topic}/state"));
+                outbox.unfollow(&format!("{topic}/set"));
                 return false;
             }
+            outbox.follow(format!("{topic}/set"));
             if let Some(view) = view {
                 worker.name.clone_from(&view.name);
             }

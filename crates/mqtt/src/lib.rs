@@ -16,7 +16,10 @@ mod link;
 mod options;
 mod outbox;
 mod packet;
+mod pings;
 mod refused;
+mod subscriptions;
+mod terms;
 
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -163,8 +166,10 @@ impl Bridge {
         if arrived >= LULL || !(is_done || self.outbox.is_stalled(Instant::now())) {
             return;
         }
-        let is_v5 = self.outbox.client.as_ref().is_some_and(|client| client.terms.is_v5);
-        if std::mem::take(&mut self.burst) >= BURST && is_v5 {
+        // A broker that ends the session with the connection would discard the jobs that it still has.
+        let terms = self.outbox.client.as_ref().map(|client| client.terms);
+        let may_reconnect = terms.is_some_and(|terms| terms.is_v5 && terms.expiry != Some(Duration::ZERO));
+        if std::mem::take(&mut self.burst) >= BURST && may_reconnect {
             self.jobs.settle_all();
             self.outbox.close(Order::Reconnect);
         }

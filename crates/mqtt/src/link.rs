@@ -13,14 +13,19 @@ use mutirao_transport::stream::Stream;
 use mutirao_wire::time::Backoff;
 
 use crate::options::Broker;
-use crate::packet::{self, Delivery, Packet, Terms, reason};
+use crate::packet::{self, Delivery, Packet, reason};
+use crate::pings::Pings;
+use crate::subscriptions::{Filter, Subscriptions};
+use crate::terms::{Terms, Will};
 
 /// The first and the longest pause between two attempts to connect.
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-const PING_EVERY: Duration = Duration::from_secs(5);
 const PONG_WITHIN: Duration = Duration::from_secs(20);
+
+/// How often the time limits are checked at least.
+const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// What happens on the connection.
 pub(super) enum News {
@@ -45,6 +50,10 @@ pub(super) enum News {
 
 pub(super) enum Order {
     Send(Vec<u8>),
+    /// Sends a publication with QoS 0, and reports it as confirmed under this number when the broker has read it.
+    SendUnconfirmed(u16, Vec<u8>),
+    /// Subscribes to one more topic, with QoS 0.
+    Subscribe(String),
     /// Ends the connection without the last will, and opens the next one at once.
     Reconnect,
     /// Ends the connection without the last will, and the thread.
@@ -72,14 +81,29 @@ pub(super) struct Session {
     pub(super) persistent: bool,
     /// The beginning of its topics.
     pub(super) base: String,
-    /// The subscriptions, each with its QoS.
-    pub(super) filters: Vec<(String, u8)>,
+    /// The subscriptions. Those with wildcards are left out if the broker has none.
+    pub(super) filters: Vec<Filter>,
+}
+
+impl Session {
+    /// How long it should outlive a connection. Even that of a master without a lasting name must survive an outage.
+    pub(super) fn expiry_seconds(&self) -> u32 {
+        if self.persistent { u32::MAX } else { 600 }
+    }
 }
 
 /// Starts the thread. It stops reading from the broker while the receiver is behind.
 pub(super) fn start(broker: Broker, session: Session) -> io::Result<Receiver<News>> {
     let (sender, news) = bounded(64);
-    let mut link = Link { broker, session, news: sender, told: String::new(), now: Attempt::default() };
+    let mut link = Link {
+        broker,
+        session,
+        news: sender,
+        told: String::new(),
+        terms: Terms::UNLIMITED,
+        is_changing_will: false,
+        now: Attempt::default(),
+    };
     thread::Builder::new().name("mqtt-link".into()).spawn(move || link.run())?;
     Ok(news)
 }
@@ -90,6 +114,10 @@ struct Link {
     news: Sender<News>,
     /// The last line about the connection in the log.
     told: String,
+    /// Those of the latest connection that the broker has accepted.
+    terms: Terms,
+    /// Whether that connection was ended at once, because its last will did not fit its terms.
+    is_changing_will: bool,
     now: Attempt,
 }
 
@@ -97,7 +125,7 @@ struct Link {
 #[derive(Default)]
 struct Attempt {
     is_v5: bool,
-    has_will: bool,
+    will: Option<Will>,
     is_open: bool,
     is_up: bool,
     is_subscribed: bool,
@@ -107,8 +135,29 @@ struct Attempt {
     /// The order that ends it.
     end: Option<Order>,
     output: Vec<u8>,
-    /// When the ping was sent that is not answered yet.
-    ping: Option<Instant>,
+    /// Until when the broker must answer CONNECT, or close the connection after DISCONNECT.
+    deadline: Option<Instant>,
+    pings: Pings,
+    subscriptions: Subscriptions,
+}
+
+impl Attempt {
+    /// Asks the broker to close the connection. Closing it here could discard what the broker has not read.
+    fn disconnect(&mut self, end: Order) {
+        self.output.extend(packet::DISCONNECT);
+        self.end = Some(end);
+        self.deadline = Some(Instant::now() + PONG_WITHIN);
+    }
+
+    /// Asks for the next subscriptions, if any wait.
+    fn subscribe(&mut self, terms: Terms) {
+        self.output.extend(self.subscriptions.next_packet(terms).unwrap_or_default());
+    }
+
+    /// When to send the next ping. Nothing may follow DISCONNECT.
+    fn ping_at(&self) -> Option<Instant> {
+        self.pings.due().filter(|_| self.end.is_none())
+    }
 }
 
 impl Link {
@@ -116,14 +165,16 @@ impl Link {
         let mut failures = 0_u32;
         loop {
             let began = Instant::now();
-            let mut error = self.attempt(true, true);
+            let mut error = self.attempt(true, Some(self.terms.will()));
             let is_closed = self.now.is_open && self.now.code.is_none() && error.kind() != ErrorKind::InvalidData;
             if !self.now.is_up && (is_closed || matches!(self.now.code, Some(1 | 2 | 0x81..=0x84))) {
-                error = self.attempt(false, true);
+                error = self.attempt(false, Some(self.terms.will()));
             }
             // Some brokers refuse a client whose last will they would refuse.
-            if !self.now.is_up && matches!(self.now.code, Some(5 | 0x87 | 0x90 | 0x9a | 0x9b)) {
-                error = self.attempt(self.now.is_v5, false);
+            while !self.now.is_up
+                && let Some((will, code @ (5 | 0x87 | 0x90 | 0x9a | 0x9b))) = self.now.will.zip(self.now.code)
+            {
+                error = self.attempt(self.now.is_v5, will.after_refusal(code));
             }
             if matches!(self.now.end, Some(Order::Leave)) || self.news.send(News::Down(self.now.code)).is_err() {
                 return;
@@ -145,9 +196,9 @@ impl Link {
     }
 
     /// Serves one connection, and returns why it has ended.
-    fn attempt(&mut self, is_v5: bool, has_will: bool) -> io::Error {
-        let output = packet::connect(&self.broker, &self.session, is_v5, has_will);
-        self.now = Attempt { is_v5, has_will, output, ..Attempt::default() };
+    fn attempt(&mut self, is_v5: bool, will: Option<Will>) -> io::Error {
+        let output = packet::connect(&self.broker, &self.session, is_v5, will);
+        self.now = Attempt { is_v5, will, output, ..Attempt::default() };
         let Err(error) = self.open().and_then(|stream| self.serve(stream));
         error
     }
@@ -177,9 +228,9 @@ impl Link {
         let mut input = Vec::new();
         // Where the next packet begins. That is beyond the input while a huge one is skipped.
         let mut next = 0;
-        let mut pinged = Instant::now();
+        self.now.deadline = Some(Instant::now() + CONNECT_WITHIN);
         loop {
-            self.take_orders(&orders, &mut pinged)?;
+            self.take_orders(&orders)?;
             // If the broker has closed the connection, its last packets are still to be read, and may say why.
             let written = stream.write(&self.now.output).unwrap_or(0);
             self.now.output.drain(..written);
@@ -188,7 +239,9 @@ impl Link {
                 Ok(0) => return Err(io::Error::new(ErrorKind::UnexpectedEof, "it closed the connection")),
                 Ok(count) => input.extend_from_slice(&buffer[..count]),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    let _ = poll.poll(&mut events, Some(Duration::from_secs(if written > 0 { 0 } else { 1 })));
+                    let ping_in = self.now.ping_at().map(|at| at.saturating_duration_since(Instant::now()));
+                    let wait = if written > 0 { Duration::ZERO } else { ping_in.unwrap_or(LOOK_AGAIN).min(LOOK_AGAIN) };
+                    let _ = poll.poll(&mut events, Some(wait));
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
@@ -201,50 +254,76 @@ impl Link {
         }
     }
 
-    /// Adds what is to be sent to the output. `pinged`: when the last ping or DISCONNECT was sent, or else the
-    /// connection opened.
-    fn take_orders(&mut self, orders: &Receiver<Order>, pinged: &mut Instant) -> io::Result<()> {
+    /// Adds what is to be sent to the output. Fails if the broker has been silent for too long.
+    fn take_orders(&mut self, orders: &Receiver<Order>) -> io::Result<()> {
         let now = &mut self.now;
         while now.end.is_none()
             && let Ok(order) = orders.try_recv()
         {
             match order {
                 Order::Send(bytes) => now.output.extend(bytes),
-                // The broker closes the connection then. Closing it here could discard what the broker has not read.
-                end => {
-                    now.output.extend(packet::DISCONNECT);
-                    now.end = Some(end);
-                    *pinged = Instant::now();
+                Order::SendUnconfirmed(packet, bytes) => {
+                    now.output.extend(bytes);
+                    now.pings.follow(packet);
                 }
+                Order::Subscribe(topic) => now.subscriptions.add((topic, 0), self.terms),
+                end @ (Order::Reconnect | Order::Leave) => now.disconnect(end),
             }
         }
-        let is_awaited = now.ping.is_some() || now.end.is_some();
-        if pinged.elapsed() < if is_awaited { PONG_WITHIN } else { PING_EVERY } {
-            return Ok(());
+        if now.end.is_none() {
+            now.subscribe(self.terms);
         }
-        if is_awaited || !now.is_up {
+        let time = Instant::now();
+        let deadline = now.deadline.or(now.pings.awaited_since().map(|since| since + PONG_WITHIN));
+        if deadline.is_some_and(|deadline| deadline <= time) {
             return Err(ErrorKind::TimedOut.into());
         }
-        *pinged = Instant::now();
-        now.ping = Some(*pinged);
-        now.output.extend(packet::PING);
+        if now.ping_at().is_some_and(|at| at <= time) {
+            now.pings.sent(time);
+            now.output.extend(packet::PING);
+        }
         Ok(())
+    }
+
+    /// Begins to use a connection that the broker has accepted.
+    fn accepted(&mut self, terms: Terms) {
+        self.now.is_up = true;
+        self.now.is_v5 = terms.is_v5;
+        self.now.deadline = None;
+        self.now.pings = Pings::new(terms.keep_alive, Instant::now());
+        let before = std::mem::replace(&mut self.terms, terms);
+        if terms != before {
+            let losses = terms.losses(Duration::from_secs(self.session.expiry_seconds().into()));
+            losses.iter().for_each(|loss| log::warn!("mqtt: the broker {loss}"));
+        }
+        // The will was sent before the terms were known. Changing it never happens twice in a row, because several
+        // brokers with different terms may share one address.
+        let is_outdated = terms.will() != before.will() && self.now.will.is_some_and(|will| will != terms.will());
+        self.is_changing_will = is_outdated && !self.is_changing_will;
+        if self.is_changing_will {
+            return self.now.disconnect(Order::Reconnect);
+        }
+        for filter in &self.session.filters {
+            self.now.subscriptions.add(filter.clone(), terms);
+        }
+        self.now.subscribe(terms);
+        let base = &self.session.base;
+        if self.now.will.is_none() {
+            log::warn!("mqtt: the broker refuses a last will on {base}/status; check its access list");
+        }
+        let version = if terms.is_v5 { "5" } else { "3.1.1" };
+        let line = format!("connected to {} with MQTT {version}; the topics begin with {base}/", self.broker.address);
+        self.tell(log::Level::Info, line);
     }
 
     fn receive(&mut self, packet: Packet, client: &dyn Fn(Terms) -> Client) -> io::Result<()> {
         let news = match (packet, self.now.is_up) {
-            (Packet::Connected { code: 0, resumed, terms }, false) => {
-                self.now.is_up = true;
-                self.now.is_v5 = terms.is_v5;
-                self.now.output.extend(packet::subscribe(&self.session.filters, terms.is_v5));
-                let base = &self.session.base;
-                let version = if terms.is_v5 { "5" } else { "3.1.1" };
-                let line =
-                    format!("connected to {} with MQTT {version}; the topics begin with {base}/", self.broker.address);
-                if !self.now.has_will {
-                    log::warn!("mqtt: the broker refuses a last will on {base}/status; check its access list");
+            (Packet::Connected { code: 0, resumed, terms, assigned }, false) => {
+                // The broker keeps the session under that id.
+                if let Some(id) = assigned {
+                    self.session.id = id;
                 }
-                self.tell(log::Level::Info, line);
+                self.accepted(terms);
                 News::Up { client: client(terms), resumed }
             }
             (Packet::Connected { code, .. } | Packet::Disconnected { code }, _) => {
@@ -253,12 +332,9 @@ impl Link {
             }
             (_, false) => return Err(io::Error::other("it sent something else")),
             (Packet::Subscribed { codes }, _) => {
-                for ((topic, qos), code) in self.session.filters.iter().zip(codes) {
-                    if code >= 0x80 {
-                        log::warn!("mqtt: the broker refuses a subscription to {topic}; check its access list");
-                    } else if code < *qos {
-                        log::warn!("mqtt: the broker grants only QoS 0 for {topic}, so jobs can be lost");
-                    }
+                self.now.subscriptions.answered(&codes);
+                if self.now.is_subscribed || !self.now.subscriptions.are_answered() {
+                    return Ok(());
                 }
                 self.now.is_subscribed = true;
                 News::Subscribed
@@ -269,18 +345,24 @@ impl Link {
             }
             (Packet::Confirmed { packet, code }, _) => News::Confirmed { packet, code },
             (Packet::Pong, _) => {
-                let Some(sent) = self.now.ping.take() else { return Ok(()) };
+                let Some(ping) = self.now.pings.answered() else { return Ok(()) };
+                ping.confirms.into_iter().try_for_each(|packet| self.report(News::Confirmed { packet, code: 0 }))?;
                 if std::mem::replace(&mut self.now.is_subscribed, true) {
-                    News::HasRead(sent)
+                    News::HasRead(ping.sent)
                 } else {
                     // Mosquitto may drop the answer while it repeats a burst of jobs.
                     if !self.now.has_messages {
                         log::warn!("mqtt: the broker does not answer {}", self.subscription());
                     }
+                    self.now.subscriptions.answered(&[]);
                     News::Subscribed
                 }
             }
         };
+        self.report(news)
+    }
+
+    fn report(&self, news: News) -> io::Result<()> {
         self.news.send(news).map_err(|_| ErrorKind::BrokenPipe.into())
     }
 
@@ -316,3 +398,6 @@ impl Link {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

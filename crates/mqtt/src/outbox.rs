@@ -84,6 +84,8 @@ pub(super) struct Outbox {
     /// How often the broker has confirmed such a packet after all.
     late: u32,
     last_packet: u16,
+    /// The topics that [`Outbox::follow`] has subscribed to on this connection.
+    followed: SortedSet<String>,
     /// By the kind of topic, of which there are about ten.
     refused: SortedMap<String, Refused>,
     is_dropping: bool,
@@ -139,6 +141,20 @@ impl Outbox {
 
     pub(super) fn error(&mut self, key: Option<&str>, error: ErrorAnswer) {
         self.tell("errors", key, Body::Error(Box::new(error)));
+    }
+
+    /// Subscribes to a topic that a wildcard would cover, if the broker has no wildcards.
+    pub(super) fn follow(&mut self, topic: String) {
+        if let Some(client) = self.client.as_ref().filter(|client| !client.terms.has_wildcards)
+            && self.followed.insert(topic.clone())
+        {
+            client.order(Order::Subscribe(topic));
+        }
+    }
+
+    /// Forgets a topic of [`Outbox::follow`]. Its subscription ends with the session.
+    pub(super) fn unfollow(&mut self, topic: &str) {
+        self.followed.remove(topic);
     }
 
     /// Tells the broker that it need not send a message again.
@@ -199,6 +215,7 @@ impl Outbox {
         let is_lost = self.client.take().is_some();
         self.is_subscribed = false;
         self.abandoned.clear();
+        self.followed.clear();
         if self.unconfirmed.front().is_some_and(|sent| is_lost && sent.item.is_suspect)
             && let Some(Sent { item, .. }) = self.unconfirmed.pop_front()
         {
@@ -266,13 +283,17 @@ impl Outbox {
             packet = packet.wrapping_add(1);
         }
         self.last_packet = packet;
-        let is_retained = item.kind == Kind::Retained;
-        let bytes = packet::publish(packet, &item.topic, self.payload(&item), is_retained, client.terms.is_v5);
+        let is_retained = item.kind == Kind::Retained && client.terms.retains;
+        let has_qos = client.terms.qos > 0;
+        let bytes = match has_qos {
+            true => packet::publish(packet, &item.topic, self.payload(&item), is_retained, client.terms.is_v5),
+            false => packet::publish_unconfirmed(&item.topic, self.payload(&item), is_retained),
+        };
         if bytes.len() > client.terms.largest {
             let how = format!("the broker takes packets of at most {} bytes", client.terms.largest);
             return self.refuse(Item { is_suspect: false, ..item }, &how, now);
         }
-        client.order(Order::Send(bytes));
+        client.order(if has_qos { Order::Send(bytes) } else { Order::SendUnconfirmed(packet, bytes) });
         self.unconfirmed.push_back(Sent { packet, at: now, item });
     }
 

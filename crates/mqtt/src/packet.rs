@@ -1,15 +1,19 @@
 //! The packets of MQTT 5 and 3.1.1 that a client with QoS 0 and 1 needs. In these packets, version 5 differs only by
 //! lists of properties and by reason codes. Reading never panics, whatever the bytes are.
 
+use std::time::Duration;
+
 use mutirao_wire::MAX_LINE_BYTES;
 
 use crate::link::Session;
 use crate::options::Broker;
+use crate::subscriptions::Filter;
+use crate::terms::{Terms, Will};
 
 pub(super) const PING: [u8; 2] = [0xc0, 0];
 pub(super) const DISCONNECT: [u8; 2] = [0xe0, 0];
 
-/// The packet number of the one SUBSCRIBE of a connection.
+/// The packet number of every SUBSCRIBE. Only one is unanswered at a time.
 pub(super) const SUBSCRIPTION: u16 = 1;
 
 const KEEP_ALIVE_SECONDS: u16 = 20;
@@ -31,20 +35,11 @@ pub(super) struct Delivery {
     pub(super) ack: Option<u16>,
 }
 
-/// What a connection allows.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Terms {
-    pub(super) is_v5: bool,
-    /// Publications that may be unconfirmed at a time.
-    pub(super) window: usize,
-    /// The size of the largest packet, in bytes.
-    pub(super) largest: usize,
-}
-
-/// A packet from the broker. From 0x80 on, a `code` is a refusal; so is any but 0 in `Connected`.
+/// A packet from the broker. From 0x80 on, a `code` is a refusal; so is any but 0 in `Connected`. `assigned` is
+/// the client id that the broker has chosen.
 #[derive(Debug, PartialEq)]
 pub(super) enum Packet {
-    Connected { code: u8, resumed: bool, terms: Terms },
+    Connected { code: u8, resumed: bool, terms: Terms, assigned: Option<String> },
     Subscribed { codes: Vec<u8> },
     Message(Delivery),
     Confirmed { packet: u16, code: u8 },
@@ -60,32 +55,32 @@ pub(super) fn reason(code: u8) -> String {
         0x95 => "the message is too large".to_owned(),
         0x96 | 0x97 => "a quota is used up".to_owned(),
         0x9a => "it retains no messages".to_owned(),
+        0x9b => "it has only QoS 0".to_owned(),
+        0x9c | 0x9d => "it says to use another server".to_owned(),
         _ => format!("reason code {code:#04x}"),
     }
 }
 
-pub(super) fn connect(broker: &Broker, session: &Session, is_v5: bool, has_will: bool) -> Vec<u8> {
+pub(super) fn connect(broker: &Broker, session: &Session, is_v5: bool, will: Option<Will>) -> Vec<u8> {
     let flag = |is_set: bool, bits: u8| if is_set { bits } else { 0 };
     let mut flags = flag(broker.user.is_some(), 0x80) | flag(broker.password.is_some(), 0x40);
-    // The will is retained and has QoS 1.
-    flags |= flag(has_will, 0x2c) | flag(!is_v5 && !session.persistent, 0x02);
+    flags |= will.map_or(0, |will| 0x04 | will.qos << 3 | flag(will.is_retained, 0x20));
+    flags |= flag(!is_v5 && !session.persistent, 0x02);
     let mut body = [&text("MQTT")[..], &[if is_v5 { 5 } else { 4 }, flags], &KEEP_ALIVE_SECONDS.to_be_bytes()].concat();
     if is_v5 {
-        // Even the session of a master without a lasting name must outlive a lost connection.
-        let expiry_seconds = if session.persistent { u32::MAX } else { 600 };
         // The highest Receive Maximum: jobs that the broker may send at once do not count against the limit of its
         // queue.
-        body.extend([&[8, 0x11][..], &expiry_seconds.to_be_bytes(), &[0x21, 0xff, 0xff]].concat());
+        body.extend([&[8, 0x11][..], &session.expiry_seconds().to_be_bytes(), &[0x21, 0xff, 0xff]].concat());
     }
     body.extend(text(&session.id));
-    if has_will {
+    if will.is_some() {
         body.extend([no_properties(is_v5), &text(&format!("{}/status", session.base)), &text("offline")].concat());
     }
     body.extend(broker.user.iter().chain(&broker.password).flat_map(|it| text(it)));
     frame(0x10, &[&body])
 }
 
-pub(super) fn subscribe(filters: &[(String, u8)], is_v5: bool) -> Vec<u8> {
+pub(super) fn subscribe(filters: &[Filter], is_v5: bool) -> Vec<u8> {
     let filters: Vec<u8> = filters.iter().flat_map(|(topic, qos)| text(topic).into_iter().chain([*qos])).collect();
     frame(0x82, &[&SUBSCRIPTION.to_be_bytes(), no_properties(is_v5), &filters])
 }
@@ -93,6 +88,11 @@ pub(super) fn subscribe(filters: &[(String, u8)], is_v5: bool) -> Vec<u8> {
 /// A publication with QoS 1.
 pub(super) fn publish(packet: u16, topic: &str, payload: &str, retained: bool, is_v5: bool) -> Vec<u8> {
     frame(0x32 | u8::from(retained), &[&text(topic), &packet.to_be_bytes(), no_properties(is_v5), payload.as_bytes()])
+}
+
+/// A publication with QoS 0, which only a broker of MQTT 5 can demand.
+pub(super) fn publish_unconfirmed(topic: &str, payload: &str, retained: bool) -> Vec<u8> {
+    frame(0x30 | u8::from(retained), &[&text(topic), no_properties(true), payload.as_bytes()])
 }
 
 pub(super) fn acknowledge(packet: u16) -> Vec<u8> {
@@ -109,7 +109,7 @@ fn text(text: &str) -> Vec<u8> {
     [&length.to_be_bytes(), &text.as_bytes()[..length.into()]].concat()
 }
 
-fn frame(first: u8, parts: &[&[u8]]) -> Vec<u8> {
+pub(super) fn frame(first: u8, parts: &[&[u8]]) -> Vec<u8> {
     let mut bytes = vec![first];
     let mut length: usize = parts.iter().map(|part| part.len()).sum();
     while length >= 0x80 {
@@ -137,25 +137,7 @@ pub(super) fn read(input: &[u8], is_v5: bool) -> Option<(Option<Packet>, usize)>
 fn decode(first: u8, body: &[u8], is_v5: bool) -> Option<Packet> {
     let mut reader = Reader(body);
     Some(match first >> 4 {
-        2 => {
-            let resumed = reader.number(1)? & 1 == 1;
-            let code = reader.number(1)? as u8;
-            // A broker that knows only 3.1.1 answers without properties, whichever version it was asked for.
-            let mut terms = Terms { is_v5: is_v5 && !reader.0.is_empty(), window: usize::MAX, largest: usize::MAX };
-            let mut properties = Reader(reader.properties(terms.is_v5)?);
-            while let Some(property) = properties.number(1) {
-                match property {
-                    0x21 => terms.window = properties.number(2)?.max(1),
-                    0x27 => terms.largest = properties.number(4)?,
-                    0x24 | 0x25 | 0x28..=0x2a => _ = properties.take(1)?,
-                    0x13 | 0x22 => _ = properties.take(2)?,
-                    0x11 => _ = properties.take(4)?,
-                    0x26 => _ = (properties.text()?, properties.text()?),
-                    _ => _ = properties.text()?,
-                }
-            }
-            Packet::Connected { code, resumed, terms }
-        }
+        2 => connected(reader, is_v5)?,
         3 => {
             let topic = String::from_utf8_lossy(reader.text()?).into_owned();
             let ack = if first & 6 == 0 { None } else { Some(reader.number(2)? as u16) };
@@ -174,6 +156,35 @@ fn decode(first: u8, body: &[u8], is_v5: bool) -> Option<Packet> {
         13 => Packet::Pong,
         _ => Packet::Disconnected { code: reader.number(1).unwrap_or(0) as u8 },
     })
+}
+
+/// Reads the body of a CONNACK.
+fn connected(mut reader: Reader<'_>, is_v5: bool) -> Option<Packet> {
+    let resumed = reader.number(1)? & 1 == 1;
+    let code = reader.number(1)? as u8;
+    // A broker that knows only 3.1.1 answers without properties, whichever version it was asked for.
+    let mut terms = Terms { is_v5: is_v5 && !reader.0.is_empty(), ..Terms::UNLIMITED };
+    let mut assigned = None;
+    let seconds = |count: usize| Duration::from_secs(count as u64);
+    let mut properties = Reader(reader.properties(terms.is_v5)?);
+    while let Some(property) = properties.number(1) {
+        match property {
+            0x11 => terms.expiry = Some(seconds(properties.number(4)?)),
+            0x12 => assigned = String::from_utf8(properties.text()?.to_vec()).ok().filter(|id| !id.is_empty()),
+            // 0 turns the keep alive off.
+            0x13 => terms.keep_alive = Some(seconds(properties.number(2)?)).filter(|it| !it.is_zero()),
+            0x21 => terms.window = properties.number(2)?.max(1),
+            0x24 => terms.qos = u8::from(properties.number(1)? > 0),
+            0x25 => terms.retains = properties.number(1)? > 0,
+            0x27 => terms.largest = properties.number(4)?,
+            0x28 => terms.has_wildcards = properties.number(1)? > 0,
+            0x29 | 0x2a => _ = properties.take(1)?,
+            0x22 => _ = properties.take(2)?,
+            0x26 => _ = (properties.text()?, properties.text()?),
+            _ => _ = properties.text()?,
+        }
+    }
+    Some(Packet::Connected { code, resumed, terms, assigned })
 }
 
 /// The bytes that are not read yet. Each method returns `None` if they are too few.
@@ -216,6 +227,23 @@ mod tests {
         assert_eq!(terms(b"\x20\x02\0\0"), (false, usize::MAX, usize::MAX));
         let properties = b"\x22\0\x0a\x26\0\x01a\0\x01b\x25\x01\x12\0\x01c\x21\0\x14\x27\0\0\x01\0";
         assert_eq!(terms(&frame(0x20, &[&[0, 0, properties.len() as u8], properties])), (true, 20, 256));
+    }
+
+    #[test]
+    fn every_announcement_of_a_broker_is_read() {
+        let properties = b"\x11\0\0\0\x3c\x12\0\x02id\x13\0\x02\x24\0\x25\0\x28\0\x29\0\x2a\0\x22\0\0\x1f\0\x02hi";
+        let terms = Terms {
+            qos: 0,
+            retains: false,
+            has_wildcards: false,
+            keep_alive: Some(Duration::from_secs(2)),
+            expiry: Some(Duration::from_secs(60)),
+            ..Terms::UNLIMITED
+        };
+        let (packet, _) = read(&frame(0x20, &[&[0, 0, properties.len() as u8], properties]), true).unwrap();
+        assert_eq!(packet, Some(Packet::Connected { code: 0, resumed: false, terms, assigned: Some("id".into()) }));
+        assert_eq!(terms.losses(Duration::from_secs(600)).len(), 4);
+        assert!(Terms::UNLIMITED.losses(Duration::MAX).is_empty());
     }
 
     #[test]

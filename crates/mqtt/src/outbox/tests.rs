@@ -5,7 +5,8 @@ use mio::{Poll, Token, Waker};
 use mutirao_wire::ErrorCode;
 
 use super::*;
-use crate::packet::{Delivery, Packet, Terms};
+use crate::packet::{Delivery, Packet};
+use crate::terms::Terms;
 
 /// The ways in which a broker refuses a message.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +40,8 @@ impl Stage {
         self.outbox.disconnected(code, self.now);
         let (orders, receiver) = unbounded();
         let waker = Arc::new(Waker::new(Poll::new().unwrap().registry(), Token(0)).unwrap());
-        self.outbox.client = Some(Client { orders, waker, terms: Terms { is_v5: true, window: 20, largest: 50_000 } });
+        self.outbox.client =
+            Some(Client { orders, waker, terms: Terms { window: 20, largest: 50_000, ..Terms::UNLIMITED } });
         self.outbox.is_subscribed = true;
         self.outbox.repeat();
         self.orders = receiver;
@@ -169,4 +171,30 @@ fn results_outlast_a_broker_that_fails_again_and_again() {
     stage.run(10_000, Way::Closing, |_, _| true);
     stage.run(601, Way::Closing, |_, _| false);
     assert_eq!(stage.count("m/results"), 100);
+}
+
+#[test]
+fn a_broker_without_retain_and_qos_gets_neither_and_what_it_has_not_read_comes_again() {
+    let mut stage = Stage::new();
+    stage.outbox.client.as_mut().unwrap().terms = Terms { retains: false, qos: 0, ..Terms::UNLIMITED };
+    stage.outbox.retain("m/status".into(), "online".into());
+    stage.result("unread");
+    stage.outbox.flush(stage.now);
+    let Ok(Order::SendUnconfirmed(packet, bytes)) = stage.orders.try_recv() else { panic!("QoS 0 is expected") };
+    assert_eq!(bytes, b"\x30\x11\0\x08m/status\0online");
+    stage.outbox.confirmed(packet, 0, stage.now);
+    stage.connect(None);
+    stage.run(1, Way::Code, |_, _| false);
+    assert_eq!(stage.count("m/results"), 1);
+}
+
+#[test]
+fn a_topic_is_followed_once_on_each_connection_without_wildcards() {
+    let mut stage = Stage::new();
+    for (has_wildcards, subscriptions) in [(true, 0), (false, 1), (false, 1)] {
+        stage.connect(None);
+        stage.outbox.client.as_mut().unwrap().terms.has_wildcards = has_wildcards;
+        (0..3).for_each(|_| stage.outbox.follow("m/workers/a/set".into()));
+        assert_eq!(stage.orders.try_iter().filter(|it| matches!(it, Order::Subscribe(_))).count(), subscriptions);
+    }
 }
