@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use mutirao_service::tree::{Rules, Tree};
+use mutirao_service::tree::{self, Rules, Tree};
 
 use crate::plan::NodeIndex;
 use crate::runner::{END, Note};
@@ -38,7 +38,7 @@ impl Child {
         let mut command = Command::new(program()?);
         command.args(options);
         remove_node_variables(&mut command);
-        let (errors, writer) = io::pipe()?;
+        let (errors, writer) = tree::pipe()?;
         let (tree, ending) = Tree::spawn(&command, [None, None, Some(writer.into())], Rules::with_grace(END))?;
         let (tell_status, status) = bounded(1);
         thread::Builder::new().name("log".to_owned()).spawn(move || {

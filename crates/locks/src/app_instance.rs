@@ -9,7 +9,7 @@ use std::{env, io, thread};
 use crossbeam_channel::bounded;
 use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews};
 use mutirao_runtime::instances::{Guarded, Tell};
-use mutirao_service::tree::{End, Lease, Rules, Tree};
+use mutirao_service::tree::{self, End, Lease, Rules, Tree};
 use mutirao_wire::time::Time;
 
 use crate::holder::output::pass_lines;
@@ -76,7 +76,7 @@ pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, tell: Tell) -> i
     command.env("PYTHONUNBUFFERED", env::var_os("PYTHONUNBUFFERED").unwrap_or("1".into()));
     command.envs(spec.env.pairs()).envs(launch.variables.iter().cloned()).env("PORT", port.to_string());
     command.envs(launch.allotment.iter().flat_map(|allotment| mutirao_service::allotment_variables(Some(allotment))));
-    let (output, writer) = io::pipe()?;
+    let (output, writer) = tree::pipe()?;
     let streams = [None, Some(writer.try_clone()?.into()), Some(writer.into())];
     let lease = (launch.limits != Limits::NONE).then(|| lease_of(launch.limits));
     let memory = spec.needs.memory();

@@ -236,6 +236,12 @@ fn set_unless_given(command: &mut Command, name: &str, value: impl AsRef<OsStr>)
     }
 }
 
+/// The absolute path of a directory in which commands work. On Windows links stay, because resolving them would turn a
+/// drive letter into a network path, in which `cmd.exe` cannot work.
+fn real_dir(dir: &std::path::Path) -> std::io::Result<std::path::PathBuf> {
+    if cfg!(windows) { std::path::absolute(dir) } else { dir.canonicalize() }
+}
+
 /// Lets `PWD` name the directory of the command, as a shell does. `make` believes it without a check.
 fn set_pwd(command: &mut Command) {
     let dir = match command.get_current_dir() {

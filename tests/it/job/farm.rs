@@ -612,17 +612,18 @@ fn jobs_have_the_limit_of_open_files_that_the_worker_was_started_with() {
     let master = Master::start(&[]);
     let plain = worker_command(&master.address(), "w1", &["--allow-exec"]);
     let mut limited = std::process::Command::new("sh");
-    limited.args(["-c", "ulimit -Sn 700; exec \"$0\" \"$@\""]).arg(plain.get_program()).args(plain.get_args());
+    // As on macOS, the limit is too low for the worker to return to it while it starts a child.
+    limited.args(["-c", "ulimit -Sn 256; exec \"$0\" \"$@\""]).arg(plain.get_program()).args(plain.get_args());
     let worker = Process::spawn(&mut limited);
     master.wait_worker("w1", "IDLE");
     let own = std::fs::read_to_string(format!("/proc/{}/limits", worker.id())).unwrap();
     let own = own.lines().find(|line| line.starts_with("Max open files")).unwrap().to_owned();
-    assert!(!own.contains(" 700 "), "the worker itself has raised it: {own}");
+    assert!(!own.contains(" 256 "), "the worker itself has raised it: {own}");
     // Descriptors of the node are not for its jobs: they have those that this test hands on to any command.
     let line = "ls /proc/self/fd | wc -l";
     let outside = std::process::Command::new("sh").args(["-c", line]).output().unwrap();
     let job = master.submit("shell.run", json!({"line": format!("ulimit -Sn; {line}")}));
-    assert_eq!(master.result(&job)["RESULT"]["STDOUT"], format!("700\n{}", text(&outside.stdout)));
+    assert_eq!(master.result(&job)["RESULT"]["STDOUT"], format!("256\n{}", text(&outside.stdout)));
 }
 
 #[test]

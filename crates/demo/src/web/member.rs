@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, bounded};
 use mutirao_proxy::checker::is_healthy;
 use mutirao_runtime::Listener;
-use mutirao_service::tree::{Rules, Tree};
+use mutirao_service::tree::{self, Rules, Tree};
 use mutirao_transport::blocking::{Stream, http, is_timeout};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::Backoff;
@@ -150,7 +150,7 @@ impl<'a> Member<'a> {
     fn spawn(&mut self, output: Output) -> io::Result<Process> {
         // Otherwise another program could pass the health checks in its place.
         Listener::bind((Ipv4Addr::LOCALHOST, self.port).into()).map_err(io::Error::other)?;
-        let (lines, writer) = io::pipe()?;
+        let (lines, writer) = tree::pipe()?;
         let streams = [None, Some(writer.try_clone()?.into()), Some(writer.into())];
         let (tree, mut ending) = Tree::spawn(&self.command, streams, Rules::with_grace(self.options.grace.0))?;
         if let Some(id) = ending.started() {

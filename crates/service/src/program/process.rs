@@ -12,7 +12,7 @@ use super::python;
 use crate::STOP_GRACE;
 use crate::output::{Tail, head};
 use crate::shell::said;
-use crate::tree::{End, Rules, Tree, small_thread};
+use crate::tree::{self, End, Rules, Tree, small_thread};
 
 /// Maximum number of lines that have been read but not processed. Beyond it, the program blocks when it writes to its
 /// pipe.
@@ -61,9 +61,9 @@ impl Process {
         if manifest.memory.is_some() && !cfg!(target_os = "linux") {
             log::warn!("service {}: memory limits are only supported on Linux", manifest.offer.name);
         }
-        let (input, mut stdin) = io::pipe()?;
-        let (stdout, output) = io::pipe()?;
-        let (stderr, errors) = io::pipe()?;
+        let (input, mut stdin) = tree::pipe()?;
+        let (stdout, output) = tree::pipe()?;
+        let (stderr, errors) = tree::pipe()?;
         let streams = [Some(input.into()), Some(output.into()), Some(errors.into())];
         let rules = Rules { address_space: manifest.memory, is_detached: true, ..Rules::with_grace(STOP_GRACE) };
         let mut command = manifest.command();

@@ -23,7 +23,7 @@ use self::outputs::Outputs;
 use self::residents::Residents;
 use super::confine::{Cell, Confinement, Stay};
 use super::start_error::explain_start_error;
-use super::tree::{End, Handle, Rules, Tree};
+use super::tree::{self, End, Handle, Rules, Tree};
 use super::{Context, Failure, STOP_GRACE, Service, set_pwd, set_unless_given};
 
 /// How long the end of a job by SIGTERM is held back. If the signal reaches the worker meanwhile, it hands the job back.
@@ -327,12 +327,12 @@ fn execute(
 ) -> io::Result<End> {
     let (stdin, input) = match input {
         Some(text) => {
-            io::pipe().map(|(reader, writer)| (Some(Handle::from(reader)), Some((writer, text.as_bytes()))))?
+            tree::pipe().map(|(reader, writer)| (Some(Handle::from(reader)), Some((writer, text.as_bytes()))))?
         }
         None => (file.map(Handle::from), None),
     };
-    let (stdout, stdout_writer) = io::pipe()?;
-    let (stderr, stderr_writer) = io::pipe()?;
+    let (stdout, stdout_writer) = tree::pipe()?;
+    let (stderr, stderr_writer) = tree::pipe()?;
     let rules = rules_for(cell, outputs.context);
     let workspace = outputs.context.0.workspace.as_ref();
     let checkpoint = workspace.and_then(|it| it.checkpoint.clone()).filter(|_| !outputs.is_of_setup);

@@ -51,7 +51,7 @@ impl Shell {
             let start = || self.start_resident(command, python, method, params, &lease, context);
             return self.residents.serve(resident, params, &lease, context, start);
         }
-        let dir = lease.dir().canonicalize().map_err(unusable)?;
+        let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
         let mut command = self.with_python(command, python, method)?;
         let own_dir = command.get_current_dir().filter(|dir| *dir != Path::new(".")).map(Path::to_owned);
         let files = context.files().filter(|_| own_dir.is_none());
@@ -77,7 +77,7 @@ impl Shell {
         context: &Context,
     ) -> Result<(), Failure> {
         lease.update(context.files().map(|files| &*files.dir), setup.inputs.as_deref()).map_err(unusable)?;
-        let dir = lease.dir().canonicalize().map_err(unusable)?;
+        let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
         let own_dir = params["dir"].as_str().filter(|dir| *dir != ".");
         let (command, _) = read(&json!({"command": setup.command, "env": params["env"], "dir": own_dir}))
             .map_err(|why| failed(format!("in `setup`, {why}")))?;
@@ -119,7 +119,7 @@ impl Shell {
         lease: &Lease,
         context: &Context,
     ) -> Result<Start, Failure> {
-        let dir = lease.dir().canonicalize().map_err(unusable)?;
+        let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
         let mut start = self.equip(self.with_python(command, python, method)?, method, params, context)?;
         start.command.env(SETUP_DIR, &dir).env_remove("FILES").env_remove("INPUT").env_remove("OUTPUT");
         start.move_to(&dir);

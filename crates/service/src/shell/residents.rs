@@ -24,7 +24,7 @@ use super::outputs::KEPT;
 use super::{Outputs, SHUTDOWN_SPREADS, Start, cannot_start, limit_passed, rules_for, said};
 use crate::output::Tail;
 use crate::setup::Lease;
-use crate::tree::{End, Tree, small_thread};
+use crate::tree::{self, End, Tree, small_thread};
 use crate::{Context, Failure};
 
 /// A longer answer becomes the file `output`. In Base64 this leaves room for the ends of both streams.
@@ -170,13 +170,13 @@ impl Process {
     fn spawn(key: String, mut start: Start, lease: &Lease, context: &Context) -> io::Result<Process> {
         let place = context.0.workspace.as_ref().and_then(|it| it.root.parent()).ok_or(ErrorKind::NotFound)?;
         mutirao_os::create_scratch_dir(place)?;
-        let scratch = tempfile::Builder::new().prefix("resident-").tempdir_in(place.canonicalize()?)?;
+        let scratch = tempfile::Builder::new().prefix("resident-").tempdir_in(crate::real_dir(place)?)?;
         start.stay.iter_mut().for_each(|stay| stay.cell.let_read(scratch.path()));
         let work_dir = start.cell().map_or(scratch.path(), |cell| cell.home()).to_owned();
         start.command.env("RESIDENT_DIR", work_dir).env_remove("JOB_ID").env_remove("ATTEMPT");
-        let (their_requests, requests) = io::pipe()?;
-        let (frames, their_frames) = io::pipe()?;
-        let (mut error_pipe, their_errors) = io::pipe()?;
+        let (their_requests, requests) = tree::pipe()?;
+        let (frames, their_frames) = tree::pipe()?;
+        let (mut error_pipe, their_errors) = tree::pipe()?;
         let streams = [Some(their_requests.into()), Some(their_frames.into()), Some(their_errors.into())];
         let rules = rules_for(start.cell(), context);
         #[cfg(unix)]

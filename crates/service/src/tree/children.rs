@@ -1,7 +1,9 @@
 //! Manages the child processes of this process: restores their original limits, and reaps orphans.
 //!
 //! A node raises its limit of open files for its connections. Its children must not inherit this limit: programs that
-//! use `select` fail with more than 1024 descriptors, and others close every possible descriptor when they start.
+//! use `select` fail with more than 1024 descriptors, and others close every possible descriptor when they start. A
+//! guard process therefore lowers its own limit before it starts anything. Without one, the node lowers its limit while
+//! it starts a child.
 //!
 //! When the parent of a process ends, the process becomes a child of process 1, or of a process that has asked to adopt
 //! orphans. In a container, process 1 may be this node. Ended orphans stay zombies until they are reaped, and a system
@@ -58,6 +60,37 @@ pub fn raise_descriptor_limit() -> usize {
         }
     }
     usize::try_from(own().current.unwrap_or(u64::MAX)).unwrap_or(usize::MAX)
+}
+
+/// The soft limit of open files that children should have. `None` if this process has not raised its own.
+pub(super) fn original_limit() -> Option<u64> {
+    ORIGINAL.get().copied().flatten()
+}
+
+/// Sets the soft limit of open files of this process, and so of its future children.
+pub(super) fn set_descriptor_limit(limit: u64) {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // This fails only if the hard limit is lower still.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
+}
+
+/// Opens pipes or sockets that no child may inherit. A guard that inherited one would keep it open, and the other end
+/// would never learn that its partner is gone.
+pub(super) fn open_privately<T>(open: impl FnOnce() -> T) -> T {
+    // Linux marks a descriptor as private in the call that opens it. macOS needs a second call.
+    if cfg!(target_os = "linux") { open() } else { between_starts(open) }
+}
+
+/// Runs `work` while no child is being started.
+fn between_starts<T>(work: impl FnOnce() -> T) -> T {
+    let _starts = STARTS.write().unwrap_or_else(PoisonError::into_inner);
+    work()
+}
+
+/// Like [`start`], but the child inherits the raised limit of open files.
+pub(super) fn start_guard(command: &mut Command) -> io::Result<Child> {
+    let _starts = STARTS.read().unwrap_or_else(PoisonError::into_inner);
+    command.spawn().inspect(|guard| _ = children().awaited.insert(guard.id()))
 }
 
 /// Starts a child and adds it to the awaited children until it is [forgotten](forget).
@@ -161,9 +194,35 @@ pub fn adopt_orphans() {
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use std::os::unix::net::UnixStream;
     use std::process::Stdio;
+    use std::time::Duration;
+
+    use rustix::io::{FdFlags, fcntl_setfd};
 
     use super::*;
+
+    #[test]
+    fn no_child_inherits_a_socket_that_becomes_private_in_a_second_step() {
+        let (started, has_started) = crossbeam_channel::bounded(1);
+        let (socket, starting) = between_starts(|| {
+            let (socket, _) = UnixStream::pair().unwrap();
+            fcntl_setfd(&socket, FdFlags::empty()).unwrap();
+            let starting = std::thread::spawn(move || {
+                let child = start_guard(Command::new("ls").args(["-l", "/proc/self/fd"]).stdout(Stdio::piped()));
+                started.send(()).unwrap();
+                child.unwrap()
+            });
+            assert!(has_started.recv_timeout(Duration::from_millis(100)).is_err(), "the start waits");
+            fcntl_setfd(&socket, FdFlags::CLOEXEC).unwrap();
+            (socket, starting)
+        });
+        let child = starting.join().unwrap();
+        forget(child.id());
+        let inherited = String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap();
+        let name = format!("socket:[{}]", rustix::fs::fstat(&socket).unwrap().st_ino);
+        assert!(inherited.contains("pipe:[") && !inherited.contains(&name), "{inherited}");
+    }
 
     #[test]
     fn children_have_the_limit_that_this_process_was_started_with() {

@@ -149,6 +149,9 @@ impl Guard {
             return Err(io::Error::other("the lease was about to expire"));
         }
         let is_process = self.children.is_some();
+        if let Some(limit) = start.open_files.filter(|_| is_process) {
+            children::set_descriptor_limit(limit);
+        }
         let mut command = command_of(&start, is_process);
         command.stdin(input).stdout(output).stderr(errors);
         let meter = rules.is_measured.then(|| Meter::new(rules.memory, is_process));

@@ -22,7 +22,7 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::Rules;
+use super::{Rules, children};
 use crate::confine::Cell;
 
 /// `Command` stores this text in place of a word that contains a null byte.
@@ -49,6 +49,8 @@ pub(super) struct Start {
     pub(super) mark: String,
     pub(super) rules: Rules,
     pub(super) cell: Option<Cell>,
+    /// The soft limit of open files for the tree, if the owner has raised its own.
+    pub(super) open_files: Option<u64>,
 }
 
 /// A text of the system. Most are UTF-8, which is much shorter in JSON than a list of bytes.
@@ -82,7 +84,8 @@ impl Start {
         }
         let variables = command.get_envs().map(|(name, value)| (Word::of(name), value.map(Word::of))).collect();
         let dir = command.get_current_dir().map(|dir| Word::of(dir.as_os_str()));
-        Ok(Start { words, variables, dir, mark: uuid::Uuid::new_v4().simple().to_string(), rules, cell })
+        let mark = uuid::Uuid::new_v4().simple().to_string();
+        Ok(Start { words, variables, dir, mark, rules, cell, open_files: children::original_limit() })
     }
 }
 

@@ -24,6 +24,8 @@
 
 #[cfg(unix)]
 mod children;
+#[cfg(any(windows, test))]
+mod cmd_directory;
 #[cfg(unix)]
 mod deadlines;
 #[cfg(unix)]
@@ -69,6 +71,18 @@ pub use windows::{Ending, Tree};
 pub fn use_guards() {
     #[cfg(unix)]
     this_process::use_guards();
+}
+
+/// A pipe for a stream of a tree. No other tree inherits it, even if it starts at the same moment.
+pub fn pipe() -> io::Result<(io::PipeReader, io::PipeWriter)> {
+    #[cfg(unix)]
+    {
+        children::open_privately(io::pipe)
+    }
+    #[cfg(not(unix))]
+    {
+        io::pipe()
+    }
 }
 
 /// Standard input, output and error of a new tree. `None` is the null device.

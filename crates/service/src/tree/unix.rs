@@ -54,7 +54,7 @@ struct Guard {
 
 impl Guard {
     fn start(is_detached: bool, cell: Option<&Cell>) -> io::Result<Guard> {
-        let (ours, theirs) = UnixStream::pair()?;
+        let (ours, theirs) = children::open_privately(UnixStream::pair)?;
         let link = Link::new(ours);
         let Some(mut command) = myself(GUARD) else {
             if cell.is_some() {
@@ -72,7 +72,7 @@ impl Guard {
         } else if !is_detached || File::open("/dev/tty").is_err() {
             command.process_group(0);
         }
-        let started = children::start(&mut command);
+        let started = children::start_guard(&mut command);
         let process = started.map_err(|error| io::Error::other(format!("cannot start a guard process: {error}")))?;
         Ok(Guard { link, process: Some(process) })
     }
@@ -137,7 +137,7 @@ impl Tree {
             streams.into_iter().map(|it| it.map_or_else(null, Ok)).collect::<Result<_, _>>()?;
         let mut extensions = None;
         if rules.lease.is_some() {
-            let (reader, writer) = io::pipe()?;
+            let (reader, writer) = super::pipe()?;
             rustix::io::ioctl_fionbio(&reader, true)?;
             rustix::io::ioctl_fionbio(&writer, true)?;
             streams.push(reader.into());

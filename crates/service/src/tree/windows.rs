@@ -18,7 +18,7 @@ use mutirao_wire::time::Time;
 use process_wrap::std::resume_process;
 use win32job::{ExtendedLimitInfo, Job};
 
-use super::{End, Lease, Rules, Streams, small_thread};
+use super::{End, Lease, Rules, Streams, cmd_directory, small_thread};
 
 /// How often to check whether a command that prints nothing has ended.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
@@ -86,7 +86,7 @@ impl Tree {
             };
         }
         if let Some(dir) = command.get_current_dir() {
-            first.current_dir(dir);
+            first.current_dir(cmd_directory::usable(command.get_program(), dir)?);
         }
         copy_arguments(command, &mut first);
         let [input, output, errors] = streams.map(|stream| stream.map_or_else(Stdio::null, Stdio::from));
