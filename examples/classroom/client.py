@@ -1,5 +1,6 @@
 """Sends a heartbeat, then submits one task for each USER. Usage: python3 client.py HOST:PORT [USER...]"""
 import json
+import signal
 import socket
 import sys
 
@@ -8,6 +9,7 @@ if len(sys.argv) < 2 or ":" not in sys.argv[1]:
 host, port = sys.argv[1].rsplit(":", 1)
 requests = [{"TASK": "HEARTBEAT"}] + [{"TASK": "QUERY", "USER": user} for user in sys.argv[2:]]
 
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the program without a traceback.
 try:
     with socket.create_connection((host, int(port)), timeout=5) as link, link.makefile("rb") as lines:
         for request in requests:

@@ -1,6 +1,7 @@
 """A master for sprints 1 and 2 of 2026/1. Usage: python3 master.py [PORT [TASKS [HOST]]]"""
 import json
 import logging
+import signal
 import socket
 import sys
 import threading
@@ -49,6 +50,7 @@ def serve(link):
                 waiting.appendleft(running.pop(link))
 
 
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the program without a traceback.
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
 with socket.create_server((host, int(port))) as server:
     logging.info("listening on %s:%s", *server.getsockname())

@@ -1,6 +1,7 @@
 """A worker for sprints 1 and 2 of 2026/1. Usage: python3 worker.py HOST:PORT"""
 import json
 import logging
+import signal
 import socket
 import sys
 import time
@@ -33,6 +34,7 @@ def ask(stream, request, key, *values):
     raise ConnectionError("the master closed the connection")
 
 
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends the program without a traceback.
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
 pause = 0.5
 while True:

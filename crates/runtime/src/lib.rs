@@ -188,6 +188,11 @@ pub trait Watcher {
     /// Says that somebody uses agreement. From then on it is called in each turn, before the events.
     #[doc(hidden)]
     fn agreement_is_used(&mut self) {}
+    /// Whether it shows the present state, and so also wants the registry right after the start and after each change.
+    #[doc(hidden)]
+    fn is_live(&self) -> bool {
+        false
+    }
     /// Reports an event.
     fn event(&mut self, event: &Event);
 }

@@ -190,3 +190,8 @@ pub(super) const DISCOVERY_INTERFACES: usize = 16;
 
 /// Longest time until the registry is first shown; otherwise after one interval.
 pub(super) const FIRST_REGISTRY: Duration = Duration::from_secs(1);
+
+/// How often, and with which pause, a live watcher gets the registry after the start and after a change. Once is not
+/// enough: the calls that follow a change have no event of their own.
+pub(super) const LIVE_REGISTRIES: u8 = 10;
+pub(super) const LIVE_REGISTRY_PAUSE: Duration = Duration::from_millis(50);

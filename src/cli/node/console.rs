@@ -14,6 +14,7 @@ use mutirao_runtime::Watcher;
 use mutirao_state_machine::{FarmView, Identity};
 use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry, Status};
 
+use super::detail::Detail;
 use super::options::{LogLevel, Output};
 use super::screen::{Form, Item, Screen};
 use super::view::{self, Sightings, View};
@@ -24,6 +25,9 @@ const WAITING: usize = 4096;
 
 /// Time limit for writing the remaining lines at the end.
 const FLUSH_WITHIN: Duration = Duration::from_millis(300);
+
+/// With more peers, the line of text for a registry would fill a terminal, so only the table is shown.
+const MAX_PEERS_IN_A_LINE: usize = 8;
 
 /// Short id of the node for log lines, once it is known. A process runs one node.
 static SHORT_ID: OnceLock<String> = OnceLock::new();
@@ -53,7 +57,10 @@ pub(crate) struct Console {
     registry: bool,
     /// Whether it is shown only when a peer or its status has changed, so that it does not fill a log file.
     only_changes: bool,
-    /// The peers as they were last shown in that way.
+    /// Whether the line of text stands above the live table after each such change.
+    adds_line: bool,
+    detail: Detail,
+    /// The peers as they were last shown in one of these ways.
     shown: Option<Vec<(String, Status)>>,
     sightings: Sightings,
     /// The workers of a master, to be shown with its registry.
@@ -88,7 +95,9 @@ impl Console {
         };
         let shows_group = form == Form::Json || level >= LogLevel::Debug;
         let only_changes = output == Output::Auto && is_logged();
-        Ok(Console { worker, registry, only_changes, shows_group, ..console })
+        let adapts = live && output == Output::Auto;
+        let detail = if adapts { Detail::Heartbeats } else { Detail::Fixed };
+        Ok(Console { worker, registry, only_changes, adds_line: adapts && !worker, detail, shows_group, ..console })
     }
 
     fn over<O, E>(screen: Screen<O, E>, form: Form, waiting: usize) -> io::Result<Console>
@@ -113,6 +122,8 @@ impl Console {
             worker: false,
             registry: true,
             only_changes: false,
+            adds_line: false,
+            detail: Detail::Fixed,
             shown: None,
             sightings,
             farm: None,
@@ -133,6 +144,12 @@ impl Console {
             Form::Text | Form::Table { .. } => format!("[{short}] Listening on {address}\n"),
         };
         self.feed.offer(Item::Out(line));
+    }
+
+    /// Whether a peer or its status has changed since the last call.
+    fn have_changed(&mut self, nodes: &[NodeEntry]) -> bool {
+        let peers = Some(nodes.iter().map(|node| (node.key.clone(), node.status)).collect());
+        std::mem::replace(&mut self.shown, peers) != self.shown
     }
 
     /// Whether an event is about the group. Keeps the one that tells how the group stands now.
@@ -158,17 +175,11 @@ impl Console {
 
 impl Watcher for Console {
     fn registry(&mut self, identity: &Identity, load: &LoadAnswer, group: Option<GroupStanding>, nodes: &[NodeEntry]) {
-        if !self.registry {
+        if !self.registry || (self.only_changes && !self.have_changed(nodes)) {
             return;
         }
-        if self.only_changes {
-            let peers = Some(nodes.iter().map(|node| (node.key.clone(), node.status)).collect());
-            if std::mem::replace(&mut self.shown, peers) == self.shown {
-                return;
-            }
-        }
         let unix = view::unix_now();
-        self.feed.offer(Item::Registry(Box::new(View {
+        let mut view = View {
             identity: identity.clone(),
             load: load.clone(),
             group: group.filter(|_| self.shows_group),
@@ -177,11 +188,25 @@ impl Watcher for Console {
             seen: self.sightings.of(nodes, unix),
             taken: Instant::now(),
             unix,
-        })));
+            detail: self.detail,
+        };
+        self.detail = self.detail.grown(&view);
+        view.detail = self.detail;
+        let has_line = self.adds_line && nodes.len() <= MAX_PEERS_IN_A_LINE && self.have_changed(nodes);
+        let line = has_line.then(|| format!("{}\n", view::text_line(&view)));
+        self.feed.offer(Item::Registry(Box::new(view)));
+        // The line comes second, so that the previous table is never drawn below it.
+        if let Some(line) = line {
+            self.feed.offer(Item::Out(line));
+        }
     }
 
     fn farm(&mut self, farm: FarmView) {
         self.farm = Some(farm);
+    }
+
+    fn is_live(&self) -> bool {
+        matches!(self.form, Form::Table { live: true, .. })
     }
 
     fn agreement_is_used(&mut self) {
@@ -195,7 +220,10 @@ impl Watcher for Console {
         if self.form == Form::Json {
             return self.feed.offer(Item::Out(format!("{}\n", view::event_json(event, view::unix_now()))));
         }
-        if event.kind == EventKind::JobEnded {
+        let is_idle = self.detail == Detail::Heartbeats;
+        // Without work the load has no consequences, and a new peer is announced again when it answers.
+        let is_noise = is_idle && matches!(event.kind, EventKind::Hot | EventKind::Cool | EventKind::PeerLearnt);
+        if event.kind == EventKind::JobEnded || is_noise {
             return log::debug!("{}", view::event_text(event));
         }
         if !self.shows_group && self.withhold(event) {
@@ -210,6 +238,10 @@ impl Watcher for Console {
         }
         // Without a majority the operator has to act.
         let level = if event.kind == EventKind::QuorumLost { log::Level::Warn } else { log::Level::Info };
+        // Two nodes that greet each other need not explain through which protocol.
+        if is_idle && event.kind == EventKind::PeerAlive && event.detail.contains("gossip") {
+            return log::info!("{}", view::event_text(&Event { detail: String::new(), ..event.clone() }));
+        }
         log::log!(level, "{}", view::event_text(event));
     }
 }
@@ -316,7 +348,7 @@ mod tests {
     use mutirao_wire::ServerId;
 
     use super::*;
-    use crate::cli::node::view::tests::view;
+    use crate::cli::node::view::tests::{entry, view};
 
     /// A stream that blocks until it is opened.
     #[derive(Clone, Default)]
@@ -385,6 +417,23 @@ mod tests {
             text.lines().filter_map(|line| line.split_once(" lines were left out")?.0.parse::<usize>().ok()).sum();
         assert!(shown >= 4 && left_out > 900, "{text}");
         assert_eq!(shown + left_out, 1000, "{text}");
+    }
+
+    #[test]
+    fn above_a_live_table_the_line_of_the_registry_comes_once_for_each_change() {
+        let gate = Gate::default();
+        gate.open();
+        let room = || Room { width: 80, height: 24, colour: false };
+        let form = Form::Table { live: true, shared: true };
+        let screen = Screen::new(form, String::new(), gate.clone(), gate.clone(), room);
+        let mut console = Console { adds_line: true, ..Console::over(screen, form, 64).unwrap() };
+        for status in [Status::Alive, Status::Alive, Status::Left, Status::Left] {
+            let view = view(vec![entry("S1", "a:1", status)]);
+            console.registry(&view.identity, &view.load, view.group, &view.nodes);
+        }
+        console.feed.items.send(None).unwrap();
+        assert!(console.ended.recv().is_err());
+        assert_eq!(gate.text().matches("[ab12cd34] registry: {").count(), 2, "{}", gate.text());
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod confinement;
 pub(super) mod console;
+pub(super) mod detail;
 mod neighbours;
 pub(super) mod option_source;
 pub(super) mod options;

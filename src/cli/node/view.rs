@@ -8,6 +8,8 @@ use mutirao_state_machine::{FarmView, Identity};
 use mutirao_wire::{Event, LoadAnswer, LoadReport, NodeEntry, Permille, Score};
 use serde::ser::{Serialize, Serializer};
 
+use super::detail::Detail;
+
 /// The registry and the load of a node at one moment.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
@@ -27,6 +29,8 @@ pub(crate) struct View {
     pub(crate) taken: Instant,
     /// The same time on the wall clock, in seconds since 1970.
     pub(crate) unix: f64,
+    /// How much a table says of it.
+    pub(crate) detail: Detail,
 }
 
 /// Keeps the displayed "last seen" time of a peer stable. Each view calculates it from an age, with small rounding
@@ -324,6 +328,7 @@ pub(crate) mod tests {
             nodes,
             taken: Instant::now(),
             unix: 1_769_000_001.75,
+            detail: Detail::Fixed,
         }
     }
 

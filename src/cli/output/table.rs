@@ -10,6 +10,7 @@ use mutirao_wire::time::age_text;
 use mutirao_wire::{GroupRole, NodeEntry, Permille, Status};
 
 use crate::cli::member::workers;
+use crate::cli::node::detail::{self, Detail};
 use crate::cli::node::view::{View, millis};
 
 /// Available space and whether to use colours.
@@ -67,6 +68,14 @@ const PEERS: Columns = Columns {
     coloured: Some((3, colour)),
 };
 
+/// Columns of the peer table of a node that only exchanges heartbeats.
+const HEARTBEATS: Columns = Columns {
+    titles: &["NAME/ID", "ADDRESS", "STATUS", "SEEN"],
+    numbers: &[3],
+    dispensable: &[3],
+    coloured: Some((2, colour)),
+};
+
 /// The row for an entry. `since` is added to its ages.
 pub(crate) fn peer_row(entry: &NodeEntry, since: Duration) -> PeerRow {
     let load = entry.load.as_ref();
@@ -103,15 +112,56 @@ pub(crate) fn rtt_text(rtt: Duration) -> String {
     if millis < 100.0 { format!("{millis:.2} ms") } else { format!("{millis:.0} ms") }
 }
 
-/// The live table of a node: identity, load, peers, and the workers of a master. At most `room.height - 1` lines.
+/// The live table of a node, with as much as its [`Detail`] says. At most `room.height - 1` lines.
 pub(crate) fn live(view: &View, address: &str, room: Room) -> Vec<String> {
-    let since = view.taken.elapsed();
-    let mut lines = vec![fit(&header(view, address), room.width), load_text(view, room.width)];
+    let is_fixed = view.detail == Detail::Fixed;
+    let mut notes = if is_fixed { Vec::new() } else { detail::reasons(view, room.width) };
+    // The reasons and an empty line before them get at most a third of the terminal.
+    notes.truncate(usize::from(room.height / 3).saturating_sub(1));
+    let taken = if notes.is_empty() { 0 } else { notes.len() as u16 + 1 };
+    let rest = Room { height: room.height - taken, ..room };
+    let mut lines = match view.detail {
+        Detail::Heartbeats => heartbeats(view, address, rest),
+        Detail::Work | Detail::Fixed => everything(view, address, rest),
+    };
     if room.colour {
         // Bold text separates the table from the log above it.
         lines[0] = format!("\x1b[1m{}\x1b[0m", lines[0]);
     }
-    let nodes: Vec<PeerRow> = view.nodes.iter().map(|entry| peer_row(entry, since)).collect();
+    if !is_fixed {
+        notes.extend(detail::legend(view, &lines));
+    }
+    if !notes.is_empty() {
+        lines.push(String::new());
+        lines.extend(notes.iter().map(|note| fit(&one_line(note), room.width)));
+    }
+    // If the terminal is too low for everything, keep what comes first.
+    lines.truncate(usize::from(room.height).saturating_sub(1).max(1));
+    lines
+}
+
+/// The identity of a node, and which of its peers answer.
+fn heartbeats(view: &View, address: &str, room: Room) -> Vec<String> {
+    let row = |entry| {
+        let [name, address, _, status, seen, ..] = peer_row(entry, view.taken.elapsed());
+        [name, address, status, seen]
+    };
+    let rows: Vec<[String; 4]> = view.nodes.iter().map(row).collect();
+    // Reserve rows for the header, the titles and the cursor.
+    let space = usize::from(room.height).saturating_sub(3);
+    let table = if rows.is_empty() { peers(&[], room) } else { some(&HEARTBEATS, &rows, rows.len(), space, room) };
+    [fit(&header(view, address), room.width)].into_iter().chain(table).collect()
+}
+
+/// The identity of a node, its load, its peers, and the workers of a master.
+fn everything(view: &View, address: &str, room: Room) -> Vec<String> {
+    let since = view.taken.elapsed();
+    let is_fixed = view.detail == Detail::Fixed;
+    let mut lines = vec![fit(&header(view, address), room.width), load_text(view, room.width)];
+    // Who leads is of no interest until somebody uses agreement.
+    let shows_leader = is_fixed || view.group.is_some();
+    let row = |entry: &NodeEntry| peer_row(&NodeEntry { leads: entry.leads && shows_leader, ..entry.clone() }, since);
+    let nodes: Vec<PeerRow> = view.nodes.iter().map(row).collect();
     let Some(farm) = &view.farm else {
         if nodes.is_empty() {
             lines.push(fit("no master yet: name one with --master HOST:PORT", room.width));
@@ -133,15 +183,13 @@ pub(crate) fn live(view: &View, address: &str, room: Room) -> Vec<String> {
     } else {
         lines.extend(some(&PEERS, &nodes, nodes.len(), space - for_workers, room));
     }
-    lines.push(String::new());
-    if workers.is_empty() {
-        let text = format!("no workers yet: start one with node worker --master {address}");
-        lines.push(fit(&text, room.width));
-    } else {
+    if !workers.is_empty() {
+        lines.push(String::new());
         lines.extend(some(&workers::LIVE, &workers, count, for_workers, room));
+    } else if is_fixed || (view.load.load.pending > 0 && farm.lent == 0) {
+        lines.push(String::new());
+        lines.push(fit(&format!("no workers yet: start one with node worker --master {address}"), room.width));
     }
-    // If the terminal is too low for both lists, keep the first one.
-    lines.truncate(usize::from(room.height).saturating_sub(1).max(1));
     lines
 }
 
@@ -339,6 +387,71 @@ mod tests {
         let mut leader = many(1);
         leader.nodes[0].leads = true;
         assert!(live(&leader, "x", ROOM)[3].contains("master, leads"));
+    }
+
+    /// The lines of a node that has just been started on a terminal.
+    fn adapted(view: View) -> Vec<String> {
+        let view = View { detail: Detail::Heartbeats.grown(&view), ..view };
+        live(&view, "h:1", ROOM).iter().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+    }
+
+    /// A hot node without work, whose only peer leads a group that nobody uses.
+    fn idle() -> View {
+        let mut view = View { group: None, ..many(1) };
+        view.load.load.pending = 0;
+        view.load.hot = true;
+        view.nodes[0].leads = true;
+        view
+    }
+
+    #[test]
+    fn without_work_the_table_says_only_who_answers_and_why_not() {
+        let mut view = idle();
+        view.nodes.push(entry("lab:9103", "lab:9103", Status::Unknown));
+        view.nodes[1].reason = "has never answered; lab:9103: connection refused".to_owned();
+        view.nodes[0].last_seen = None;
+        let expected = [
+            "alpha ab12cd34 h:1",
+            "NAME/ID ADDRESS STATUS SEEN",
+            "beta 2f1e0000 host-0.lab:9102 ALIVE",
+            "lab:9103 UNKNOWN",
+            "",
+            "lab:9103: has never answered; connection refused",
+        ];
+        assert_eq!(adapted(view.clone()), expected);
+        assert_eq!(detail::reasons(&view, 40), ["lab:9103: has never answered;", "  connection refused"]);
+    }
+
+    #[test]
+    fn with_work_the_other_words_appear_and_are_explained() {
+        let text = adapted(with_workers(idle(), 1)).join("\n");
+        assert!(["\nHOT: ", "\nSCORE: ", "\nLEARNT: ", "\nw0"].iter().all(|it| text.contains(it)), "{text}");
+        assert!(!text.contains("leads"), "{text}");
+        let text = adapted(View { group: many(0).group, ..with_workers(idle(), 1) }).join("\n");
+        assert!(text.contains("master, leads") && text.contains("\nleads: "), "{text}");
+    }
+
+    #[test]
+    fn a_worker_is_suggested_only_when_jobs_wait() {
+        let mut view = idle();
+        view.nodes[0].load.as_mut().unwrap().workers = 1;
+        let text = adapted(view.clone()).join("\n");
+        assert!(text.contains("PENDING") && !text.contains("no workers"), "{text}");
+        view.load.load.pending = 1;
+        assert!(adapted(view).join("\n").contains("no workers yet"));
+    }
+
+    #[test]
+    fn notes_never_make_the_table_higher_or_wider_than_the_terminal() {
+        let mut view = with_workers(many(9), 9);
+        view.nodes.iter_mut().for_each(|entry| entry.status = Status::Timeout);
+        for detail in [Detail::Heartbeats, Detail::Work] {
+            for height in 2..40 {
+                let lines = live(&View { detail, ..view.clone() }, "x", Room { width: 20, height, colour: false });
+                assert!(lines.len() < usize::from(height), "{lines:#?}");
+                assert!(lines.iter().all(|line| line.chars().count() <= 20), "{lines:#?}");
+            }
+        }
     }
 
     #[test]

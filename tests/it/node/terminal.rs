@@ -1,6 +1,9 @@
 //! The live table, in a real pseudo-terminal.
 
+use std::net::TcpListener;
 use std::process::Command;
+
+use rustix::process::Signal;
 
 use crate::support::NodeProcess;
 use crate::support::ports::free_port;
@@ -149,4 +152,49 @@ fn ctrl_c_leaves_the_cursor_on_a_fresh_line_and_ends_with_zero() {
     assert!(screen.wraps, "the terminal wraps again");
     assert_eq!(tables(&screen), 1, "{rows:#?}");
     assert!(rows.iter().any(|row| row.contains("STOPPING")), "{rows:#?}");
+}
+
+#[test]
+fn the_first_table_and_a_goodbye_do_not_wait_for_the_interval_and_need_no_further_words() {
+    let port = free_port();
+    let address = format!("127.0.0.1:{port}");
+    let slow = ["--interval", "600", "--timeout", "1800"];
+    let mut command = command([&slow[..], &["--port", "0", "--peer", &address, "--ephemeral"]].concat());
+    let terminal = Terminal::start(command.env("TERM", "xterm").env_remove("NODE_LOG_LEVEL"), 250, HEIGHT);
+    let shows = |text: &str| wait_until(text, || terminal.screen().rows().iter().any(|row| row.contains(text)));
+    shows(&format!("{address}: has never answered"));
+    shows("] registry: {");
+    let own = terminal.screen().rows().iter().find_map(|row| Some(row.split_once("Listening on ")?.1.to_owned()));
+    let peer = NodeProcess::start_on(port, &["--ephemeral", "--peer", &own.expect("it has said where it listens")]);
+    let shown = Shown { terminal, peer };
+    shown.wait_status("ALIVE");
+    shown.peer.process.signal(Signal::INT);
+    shown.wait_status("LEFT");
+    let text = wait_for("the line of the registry", || {
+        Some(shown.terminal.screen().rows().join("\n")).filter(|text| text.contains(r#""status":"LEFT""#))
+    });
+    for word in ["SCORE", "LEARNT", "HOT", "leads", "workers", "gossip"] {
+        assert!(!text.contains(word), "{word}: {text}");
+    }
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn ctrl_c_ends_the_starter_programs_without_a_traceback() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    silent.set_nonblocking(true).unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    for (name, argument) in [("master.py", "0"), ("client.py", &address), ("worker.py", &address)] {
+        let mut python = Command::new("python3");
+        python.arg(format!("{}/examples/classroom/{name}", env!("CARGO_MANIFEST_DIR"))).arg(argument);
+        let mut terminal = Terminal::start(&python, 120, HEIGHT);
+        let _call = wait_for("the program to run", || match name {
+            "master.py" => terminal.screen().rows().concat().contains("listening").then_some(None),
+            _ => silent.accept().ok().map(Some),
+        });
+        terminal.press(b"\x03");
+        terminal.wait();
+        let text = terminal.screen().rows().concat();
+        assert!(!text.contains("KeyboardInterrupt"), "{name}: {text}");
+    }
 }

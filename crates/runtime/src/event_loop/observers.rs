@@ -12,7 +12,7 @@ use super::inside::InsideSender;
 use super::scheduler::Scheduler;
 use super::timers::TimerOwner;
 use crate::host::sampler::Sampler;
-use crate::limits::FIRST_REGISTRY;
+use crate::limits::{FIRST_REGISTRY, LIVE_REGISTRIES, LIVE_REGISTRY_PAUSE};
 use crate::supervisor::Reporter;
 use crate::{Reporting, Settings, Watcher};
 
@@ -28,6 +28,9 @@ pub(super) struct Observers {
     registry_at: Time,
     /// Intervals in which the registry is not shown if nothing happens.
     registry_skips: usize,
+    /// How often a live watcher will still get the registry out of turn, and when next.
+    live_left: u8,
+    live_at: Time,
 }
 
 impl Observers {
@@ -52,6 +55,8 @@ impl Observers {
             interval,
             registry_at,
             registry_skips: 0,
+            live_left: LIVE_REGISTRIES,
+            live_at: scheduler.now + LIVE_REGISTRY_PAUSE,
         })
     }
 
@@ -74,7 +79,23 @@ impl Observers {
         for event in self.events.drain(..) {
             watcher.event(&event);
             self.registry_skips = 0;
+            if event.kind.is_change() {
+                self.live_left = LIVE_REGISTRIES;
+            }
         }
+    }
+
+    /// Shows a live watcher the registry without waiting for the interval, if something has changed.
+    pub(super) fn show_changes(&mut self, watcher: &mut dyn Watcher, node: CoreView<'_>, scheduler: &mut Scheduler) {
+        if self.live_left == 0 || !watcher.is_live() {
+            return;
+        }
+        if self.live_at <= scheduler.now {
+            self.live_left -= 1;
+            self.live_at = scheduler.now + LIVE_REGISTRY_PAUSE;
+            self.show_registry(watcher, node, scheduler.now);
+        }
+        scheduler.timers.arm(self.live_at, TimerOwner::Registry);
     }
 
     /// Begins the next interval if it is due. Returns whether to show the registry now.

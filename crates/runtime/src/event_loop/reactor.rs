@@ -172,6 +172,7 @@ impl Reactor {
             self.pass_heartbeats();
             self.observers.show_registry(watcher, self.core.view(), self.scheduler.now);
         }
+        self.observers.show_changes(watcher, self.core.view(), &mut self.scheduler);
         self.poller.end_turn(&mut self.scheduler);
         if self.shutdown.is_flushing() && self.files.are_being_saved() {
             return Ok(None);
