@@ -80,6 +80,8 @@ pub(crate) struct Heartbeat {
     mute: u32,
     /// Whether heartbeats are paused. An open connection then counts as a sign of life.
     quiet: bool,
+    /// Whether a request waits for its answer without a limit, so that the connection is not closed.
+    is_patient: bool,
     /// `Some` while gossip watches the peer, with whether it is alive. Only wanted heartbeats are sent then.
     spared: Option<bool>,
     /// Whether the next heartbeat has a reason other than the interval.
@@ -98,6 +100,7 @@ impl Heartbeat {
             sequence: 0,
             mute: 0,
             quiet: false,
+            is_patient: false,
             spared: None,
             wanted: false,
         }
@@ -126,6 +129,7 @@ impl Heartbeat {
             Channel::Open { asked: None, answered: true, .. } if self.is_spared() && !self.wanted => Time::FAR,
             Channel::Idle { due } => due,
             Channel::Dialling { .. } => Time::FAR,
+            Channel::Open { asked: Some(_), .. } if self.is_patient => Time::FAR,
             Channel::Open { asked: Some(asked), .. } => asked + self.timeout,
             Channel::Open { asked: None, .. } if self.quiet => Time::FAR,
             Channel::Open { asked: None, .. } => self.next,
@@ -171,6 +175,7 @@ impl Heartbeat {
     pub(crate) fn refused(&mut self, now: Time, rng: &mut Rng) {
         // The port may belong to another program next time.
         self.quiet = false;
+        self.is_patient = false;
         self.mute = 0;
         self.back_off(now, rng);
     }
@@ -197,7 +202,18 @@ impl Heartbeat {
         self.channel = Channel::Open { link, asked: None, answered: true };
         self.failures = 0;
         self.mute = 0;
+        self.is_patient = false;
         Some(now.since(asked))
+    }
+
+    /// Keeps connections open although their request is not answered, until an answer comes or a connection is refused.
+    pub(crate) fn be_patient(&mut self) {
+        self.is_patient = true;
+    }
+
+    /// How many attempts have failed since the last answer.
+    pub(crate) fn failures(&self) -> u32 {
+        self.failures
     }
 
     /// How long the pending request has waited.

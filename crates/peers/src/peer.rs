@@ -60,6 +60,10 @@ pub struct Peer {
     pub trouble: Option<String>,
     /// Whether it accepted the last connection but did not answer the heartbeat.
     pub(crate) mute: bool,
+    /// Whether it has closed a connection instead of answering the heartbeat.
+    pub(crate) has_hung_up: bool,
+    /// What it has done that shows that it works, such as "gives this worker tasks".
+    pub(crate) deed: Option<&'static str>,
     /// The label of a master of generation 2026/2.
     pub(crate) label: Option<String>,
     /// Why loans with such a master will fail, although it answers.
@@ -89,6 +93,8 @@ impl Peer {
             rtt_us: None,
             trouble: None,
             mute: false,
+            has_hung_up: false,
+            deed: None,
             label: None,
             remark: None,
             beat,
@@ -140,6 +146,12 @@ impl Peer {
         self.mute && self.learnt == Learnt::Configured && self.server_id.is_none() && !self.is_self
     }
 
+    /// Whether a worker may name itself in its heartbeats to this peer. Some masters learn only there where it listens.
+    /// But one that neither answers nor hangs up may take the connection for another worker, and push tasks into it.
+    pub fn may_hear_worker(&self) -> bool {
+        self.is_stranger() && (self.seen.is_some() || self.has_hung_up)
+    }
+
     /// Records that the peer is gone, with this status.
     pub(crate) fn lost(&mut self, status: Status, now: Time) {
         debug_assert_ne!(status, Status::Alive);
@@ -183,7 +195,7 @@ impl Peer {
             group_id: presence.and_then(|presence| presence.group_presence.group_id.clone()),
             leads: self.status == Status::Alive
                 && presence.is_some_and(|it| it.group_presence.leader.as_ref() == Some(&it.server_id)),
-            status: self.status,
+            status: if self.deed_without_answer().is_some() { Status::Alive } else { self.status },
             last_seen: self.seen.map(|seen| now.since(seen)),
             rtt,
             load,
@@ -193,10 +205,18 @@ impl Peer {
         }
     }
 
+    /// What shows that it is alive, if it has never answered a heartbeat.
+    fn deed_without_answer(&self) -> Option<&'static str> {
+        self.deed.filter(|_| self.status == Status::Unknown && self.is_stranger())
+    }
+
     /// Explains its status in one sentence.
     fn reason(&self, timeout: Duration, now: Time) -> String {
         if let Some((_, reason)) = &self.refusal {
             return reason.clone();
+        }
+        if let Some(deed) = self.deed_without_answer() {
+            return format!("it has answered no heartbeat, but it {deed}");
         }
         let since = self.seen.map(|seen| Seconds(now.since(seen)));
         let trouble = match (&self.trouble, self.beat.link()) {

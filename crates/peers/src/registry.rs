@@ -5,6 +5,7 @@
 //! another cluster (`occupants`). If a discovered node turns out to be at a configured address, only the configured row
 //! remains. So the table contains no outdated rows.
 
+mod deeds;
 mod occupants;
 mod sparing;
 
@@ -169,6 +170,9 @@ impl Registry {
                 Some(Step::HangUp { link }) => {
                     peer.mute = true;
                     peer.trouble.get_or_insert_with(|| "it accepted the connection but did not answer".to_owned());
+                    if !self.is_master && peer.deed.is_some() && peer.beat.failures() >= deeds::OTHER_FORMS {
+                        peer.keep_connection();
+                    }
                     self.hang_up(Some(link));
                 }
                 Some(Step::Dial { within }) => {
@@ -194,6 +198,7 @@ impl Registry {
         self.on_link(link, |peer, rng| {
             peer.beat.refused(now, rng);
             peer.mute = false;
+            peer.deed = None;
             peer.trouble = Some(reason);
             peer.refusal = None;
         });
@@ -208,6 +213,7 @@ impl Registry {
             }
             if peer.beat.closed(now, rng) {
                 peer.mute = true;
+                peer.has_hung_up = true;
                 peer.trouble.get_or_insert_with(|| format!("it accepted the connection but did not answer: {reason}"));
             }
         });
@@ -254,6 +260,7 @@ impl Registry {
     pub fn pause(&mut self, link: LinkId) -> Option<Address> {
         self.on_link(link, |peer, _| {
             peer.beat.fall_quiet();
+            peer.keep_connection();
             peer.address.clone()
         })
     }

@@ -14,6 +14,7 @@
 //! - A borrower may always send the worker home. Running jobs are finished, or stopped after a grace period.
 //! - The worker enforces its lease itself. It counts the lease from when it *asked*, so it stops before its owner
 //!   expects it to.
+//! - A worker that gets no task from a foreign borrower for long goes home, because many borrowers never release it.
 //!
 //! What a worker obeys and believes depends on where it is:
 //!
@@ -44,6 +45,13 @@ use super::session::ANSWER;
 
 /// How long a worker may finish its jobs after its lease has ended, so that jobs that are almost done are not repeated.
 const GRACE: Duration = Duration::from_secs(10);
+
+/// How long a worker of an owner of 2025/2 or 2026/1 waits for a task at a foreign borrower.
+const IDLE: Duration = Duration::from_secs(30);
+
+/// The same for other workers, unless their lease is longer. It matters at borrowers of 2026/2, whose heartbeats renew
+/// a lease, and which may keep a worker idle for a minute before they use it again.
+const IDLE_ON_NAMED_LOAN: Duration = Duration::from_secs(120);
 
 /// How many loans of a foreign owner may follow each other closely before the worker pauses between them.
 const HASTY_LOANS: u32 = 2;
@@ -80,6 +88,8 @@ pub(super) struct Assignment {
     pub(super) moving: Option<Moving>,
     /// The master to connect to next, before all others.
     pub(super) next: Option<Address>,
+    /// It has left a borrower unasked, and still has to tell its foreign owner of the return.
+    pub(super) reports_return: bool,
 }
 
 /// A loan, as the worker sees it.
@@ -87,7 +97,7 @@ pub(super) struct Assignment {
 pub(super) struct Loan {
     /// `None` if the owner is foreign.
     pub(super) id: Option<LoanId>,
-    /// The length of each lease. `None` if the owner is foreign: then the loan does not end by itself.
+    /// The length of each lease. `None` if the owner is foreign.
     lease: Option<Duration>,
     /// When the lease ends. [`Time::FAR`]: never.
     pub(super) until: Time,
@@ -99,6 +109,22 @@ pub(super) struct Loan {
     pub(super) at: Address,
     /// The worker still has to register there before it asks for work.
     pub(super) registers: bool,
+    /// Since when the worker has had no task. `None` if the borrower is native, and so releases it.
+    idle_since: Option<Time>,
+    /// The owner is of generation 2026/1, and expects `notify_worker_returned`.
+    needs_notice: bool,
+}
+
+impl Loan {
+    /// How long the worker waits for a task.
+    fn patience(&self) -> Duration {
+        if self.id.is_some() { IDLE_ON_NAMED_LOAN.max(self.lease.unwrap_or_default()) } else { IDLE }
+    }
+
+    /// When the worker goes home for want of tasks. [`Time::FAR`]: never.
+    fn idle_until(&self) -> Time {
+        self.idle_since.map_or(Time::FAR, |since| since + self.patience())
+    }
 }
 
 /// A move that waits for the running jobs.
@@ -113,7 +139,8 @@ pub(super) struct Moving {
 impl Assignment {
     /// When the lease ends or a move is due.
     pub(super) fn deadline(&self) -> Time {
-        let loan = self.loan.as_ref().filter(|_| self.moving.is_none()).map_or(Time::FAR, |loan| loan.until);
+        let loan = self.loan.as_ref().filter(|_| self.moving.is_none());
+        let loan = loan.map_or(Time::FAR, |loan| loan.until.min(loan.idle_until()));
         loan.min(self.moving.as_ref().map_or(Time::FAR, |moving| moving.until))
     }
 
@@ -139,6 +166,20 @@ impl Assignment {
     pub(super) fn has_registered(&mut self) {
         if let Some(loan) = &mut self.loan {
             loan.registers = false;
+        }
+    }
+
+    /// The borrower has given a task, or one has ended.
+    pub(super) fn is_needed(&mut self, now: Time) {
+        if let Some(since) = self.loan.as_mut().and_then(|loan| loan.idle_since.as_mut()) {
+            *since = now;
+        }
+    }
+
+    /// The master is native, so it sends the worker home when it does not need it.
+    pub(super) fn has_native_master(&mut self) {
+        if let Some(loan) = &mut self.loan {
+            loan.idle_since = None;
         }
     }
 
@@ -217,6 +258,7 @@ impl Worker {
             let id = loan.id.as_ref().map_or(String::new(), |id| format!(" {id}"));
             let rest = match self.assignment.rest_of_lease(now) {
                 Some(rest) => format!("{} s of its lease left", Seconds(rest)),
+                None if loan.idle_since.is_some() => format!("until it has no task for {} s", Seconds(loan.patience())),
                 None => "open-ended".to_owned(),
             };
             why.push_str(&format!("; lent to {} on loan{id}, {rest}", loan.at));
@@ -367,7 +409,7 @@ impl Worker {
             let lease = native.lease;
             let at = target.clone();
             let registers = order.registers;
-            Loan { id: Some(id), lease, until, last, stranger, at, registers }
+            Loan { id: Some(id), lease, until, last, stranger, at, registers, idle_since: None, needs_notice: false }
         });
         let is_hosted = is_home && order.target_id.is_some_and(|host| host != native.owner);
         let (home, why) = match &loan {
@@ -462,7 +504,9 @@ impl Worker {
                 let last = Time::FAR;
                 let stranger = false;
                 let at = target.clone();
-                let loan = Loan { id: None, lease, until, last, stranger, at, registers };
+                let idle_since = None;
+                let needs_notice = registers;
+                let loan = Loan { id: None, lease, until, last, stranger, at, registers, idle_since, needs_notice };
                 self.begin_move(target, Some(loan), Time::FAR, "its master lends it", now);
             }
             // Some borrowers give a worker back with REDIRECT. Wherever it points, they have stopped using the worker.
@@ -490,8 +534,11 @@ impl Worker {
         let id = Some(id);
         let until = Time::FAR;
         let last = Time::FAR;
-        let loan = Loan { id, lease: None, until, last, stranger: true, at: at.clone(), registers: true };
-        self.begin_move(at, Some(loan), Time::FAR, "its master lends it", now);
+        let target = at.clone();
+        let idle_since = None;
+        let needs_notice = false;
+        let loan = Loan { id, lease: None, until, last, stranger: true, at, registers: true, idle_since, needs_notice };
+        self.begin_move(target, Some(loan), Time::FAR, "its master lends it", now);
     }
 
     /// Follows the order of a foreign borrower to go home.
@@ -534,7 +581,9 @@ impl Worker {
             }
             return false;
         }
-        let Some(loan) = self.assignment.loan.as_ref().filter(|loan| loan.until <= now) else { return false };
+        let Some(loan) = self.assignment.loan.as_ref().filter(|loan| loan.until <= now) else {
+            return self.leave_if_idle(now);
+        };
         let lease = Seconds(loan.lease.unwrap_or_default());
         let at_borrower = matches!(&self.place, Place::Tied(tie) if tie.address == loan.at);
         let Some(home) = self.assignment.home.clone() else {
@@ -556,10 +605,32 @@ impl Worker {
         true
     }
 
+    /// Goes home if a foreign borrower has given no task for long. Returns whether the time for that had come.
+    fn leave_if_idle(&mut self, now: Time) -> bool {
+        let here = self.tied().map(|tie| tie.address.clone());
+        let Some(loan) = self.assignment.loan.as_mut().filter(|loan| loan.idle_until() <= now) else { return false };
+        let is_idle_there = here.as_ref() == Some(&loan.at) && self.jobs.is_idle();
+        loan.idle_since = Some(now);
+        if let Some(home) = self.assignment.home.clone().filter(|_| is_idle_there) {
+            let why = format!("{} has had no task for it for {} s", loan.at, Seconds(loan.patience()));
+            self.assignment.reports_return = loan.needs_notice;
+            self.begin_move(home, None, Time::FAR, &why, now);
+        }
+        true
+    }
+
+    /// Begins the loan of a move, or ends the current one if the move leads home.
+    fn take_up(&mut self, mut loan: Option<Loan>, now: Time) {
+        if let Some(loan) = loan.as_mut().filter(|loan| loan.stranger || loan.id.is_none()) {
+            loan.idle_since = Some(now);
+        }
+        self.assignment.loan = loan;
+    }
+
     /// Leaves the current master, and connects to the target of the move.
     fn go(&mut self, now: Time) {
         let Some(Moving { target, loan, .. }) = self.assignment.moving.take() else { return };
-        self.assignment.loan = loan;
+        self.take_up(loan, now);
         self.say_goodbye(Place::Nowhere { due: now }, format!("goes to {target}"));
         if self.assignment.is_lent_by_stranger(&target) {
             // An owner may repeat its order each time that the worker comes back from a borrower that does not take it.
@@ -579,9 +650,9 @@ impl Worker {
 
     /// Decides where to go after a master was given up. If it was the borrower, the loan is over. A move that waited
     /// for jobs starts now.
-    pub(super) fn lost_master(&mut self, address: &Address) {
+    pub(super) fn lost_master(&mut self, address: &Address, now: Time) {
         if let Some(moving) = self.assignment.moving.take() {
-            self.assignment.loan = moving.loan;
+            self.take_up(moving.loan, now);
             self.assignment.next = Some(moving.target);
             return;
         }

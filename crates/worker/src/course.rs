@@ -18,10 +18,10 @@ use mutirao_wire::course::{Assignment, Envelope, Loan, Master, Party, Payload, R
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Json, MAX_QUOTE, ServiceName, quote};
 
+use super::Notice;
 use super::jobs::Held;
 use super::phases::Worker;
 use super::session::Stage;
-use super::{Effect, Notice};
 
 /// The limits of the pause after `no_task`.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), BEAT);
@@ -144,7 +144,7 @@ impl Worker {
         let was_watched = std::mem::take(&mut tie.watched);
         tie.beats = None;
         if let Some(link) = link {
-            self.out.push(Effect::Close { link });
+            self.close(link);
         }
         if was_watched {
             self.out.notice(Notice::Unwatch(address.clone()));
@@ -358,6 +358,7 @@ impl Worker {
                 return self.registration_refused(&request.payload, refusal, now);
             }
             (Payload::TaskRequest { .. }, Payload::Assignment(task)) => {
+                self.assignment.is_needed(now);
                 return self.begin_task(task, request.request_id, now);
             }
             (Payload::TaskRequest { .. }, Payload::NoTask { retry_after_ms }) => {

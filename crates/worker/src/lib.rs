@@ -32,9 +32,11 @@ mod phases;
 mod search;
 mod session;
 mod small_dialects;
+mod strangers;
 mod terms;
 #[cfg(test)]
 mod tests;
+mod tie;
 
 pub use assignment::AssignmentView;
 pub use phases::Worker;
@@ -51,6 +53,10 @@ pub enum Notice {
     Start(Box<Run>),
     /// Send heartbeats to this master, and call `master_alive` and `master_timeout`.
     Watch(Address),
+    /// The foreign master at this address has accepted the worker.
+    Served(Address),
+    /// The foreign master at this address pushes tasks, perhaps into any connection. None of them may be closed.
+    Pushes(Address),
     /// Stop the heartbeats to this master.
     Unwatch(Address),
     /// The worker has drained: nothing runs, it has said goodbye, and nothing more is due. The node stops.

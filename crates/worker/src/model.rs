@@ -25,8 +25,9 @@ use mutirao_wire::{
 use stateright::{Checker, Model, Property};
 
 use super::masters::Masters;
-use super::phases::{Line, Place, Source};
+use super::phases::{Place, Source};
 use super::session::Stage;
+use super::tie::Line;
 use super::{Effect, Notice, Worker};
 
 /// The model has only this moment.
@@ -206,7 +207,8 @@ impl World {
                     let outcome = Outcome::Failed { detail: String::new(), result: None, retry: true };
                     self.worker.finished(run, outcome, NOW);
                 }
-                Effect::Notice(Notice::Watch(_)) | Effect::Notice(Notice::Unwatch(_)) | Effect::Event { .. } => {}
+                Effect::Notice(Notice::Watch(_) | Notice::Unwatch(_) | Notice::Served(_) | Notice::Pushes(_))
+                | Effect::Event { .. } => {}
                 Effect::Decision { .. } | Effect::Output(Output::Log { .. }) => {}
                 _ => panic!("{effect:?}"),
             }

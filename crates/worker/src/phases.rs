@@ -5,19 +5,18 @@
 //! same master until that is TIMEOUT: at once, and then at a fixed pace, or with growing pauses if the master is
 //! foreign.
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::refusals::{DRAINING, is_terminated};
 use mutirao_state_machine::rng::Rng;
-use mutirao_state_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after};
+use mutirao_state_machine::worker_timing::{AGAIN, DIAL, lost_after};
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, Outcome, Output, RunId, StateMachine, WorkerConfig};
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::{
-    Address, Attempt, Body, Datagram, EventKind, JobOutput, Json, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId,
-    ServiceOffer, Stream, quote,
+    Address, Attempt, Body, Datagram, EventKind, JobOutput, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId, ServiceOffer,
+    Stream, quote,
 };
 
 use super::assignment::Assignment;
@@ -27,6 +26,7 @@ use super::discovery::Discovery;
 use super::jobs::{Ended, Held, Jobs};
 use super::masters::{Masters, ROUND_FIRST, backoff};
 use super::session::Stage;
+use super::tie::{Line, Tie};
 use super::{Effect, Notice, Phase, Standing};
 
 /// The longest time for an attempt to connect. A SYN is repeated after 1 s and 3 s.
@@ -73,66 +73,6 @@ pub(super) enum Place {
     /// It has chosen a master.
     Tied(Box<Tie>),
     Gone,
-}
-
-/// The master that the worker has chosen.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Tie {
-    pub(super) address: Address,
-    /// The name under which it was elected.
-    pub(super) elected: Option<String>,
-    /// The master has not been told of its election yet.
-    pub(super) tell_election: bool,
-    pub(super) line: Line,
-    /// The master has accepted this worker, and so owns its jobs.
-    pub(super) joined: bool,
-    /// One link may close without counting as a failure, because it was only used to report the election.
-    pub(super) spare: bool,
-    /// Ask for a task first on the next link: the master closed the last one after it had acknowledged ALIVE.
-    pub(super) ask_task: bool,
-    /// Tasks that a foreign master has pushed on this link and that wait for the running one. Each is the `USER` of a
-    /// task.
-    pub(super) pushed: VecDeque<Json>,
-    /// ALIVE did not name all services, to keep its line short.
-    pub(super) abridged: bool,
-    /// When the master last sent something on a session link.
-    pub(super) contact: Time,
-    /// Since when there is no session although the worker wants one.
-    pub(super) away: Option<Time>,
-    /// How many links in a row have dropped.
-    pub(super) drops: u32,
-    /// The master pushes tasks and answers little: it did not acknowledge a STATUS, or sent KEEPALIVE.
-    pub(super) pushes: bool,
-    /// How many links in a row brought no answer from the native master.
-    pub(super) unanswered: u32,
-    /// When the oldest unanswered ALIVE was sent.
-    pub(super) said: Option<Time>,
-    /// How long the last answer to an ALIVE took. Each new value is at most twice the one before.
-    pub(super) rtt: Option<Duration>,
-    /// The node sends it heartbeats.
-    pub(super) watched: bool,
-    /// Whether it answers heartbeats. `None`: it has not answered any yet.
-    pub(super) beats: Option<bool>,
-    pub(super) variant: Option<crate::small_dialects::Variant>,
-}
-
-/// The link to the chosen master.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Line {
-    /// No link. The worker connects at `due`; [`Time::FAR`]: when the task is done.
-    Down {
-        due: Time,
-    },
-    /// The worker started to connect at `since`.
-    Dialling {
-        link: LinkId,
-        since: Time,
-    },
-    Up {
-        link: LinkId,
-        since: Time,
-        stage: Stage,
-    },
 }
 
 /// The state machine of a worker. See the documentation of the module.
@@ -279,6 +219,9 @@ impl Worker {
 
     /// A session link is closed.
     pub fn closed(&mut self, link: LinkId, reason: &str, now: Time) {
+        if self.tie().and_then(|tie| tie.registered_on.take_if(|kept| *kept == link)).is_some() {
+            self.hang_up_calls(link);
+        }
         let Some(tie) = self.tie_of(link) else { return };
         let line = std::mem::replace(&mut tie.line, Line::Down { due: Time::FAR });
         // Pushed tasks count as lost with their link: the master gives them to another worker.
@@ -313,9 +256,9 @@ impl Worker {
         self.tick(now);
     }
 
-    /// Whether this is the session link, open or not yet.
+    /// Whether this is the session link, open or not yet, or the link on which the worker has registered.
     pub fn is_session(&self, link: LinkId) -> bool {
-        self.tied().and_then(Tie::link) == Some(link)
+        self.tied().is_some_and(|tie| tie.link() == Some(link) || tie.registered_on == Some(link))
     }
 
     /// Handles a datagram. Only answers to a running discovery matter.
@@ -337,6 +280,7 @@ impl Worker {
         {
             outcome = Outcome::Failed { detail: DRAINING.to_owned(), result: None, retry: true };
         }
+        self.assignment.is_needed(now);
         match self.jobs.finished(run, outcome) {
             Ended::Job(status) => {
                 if let Some(link) = self.native_link() {
@@ -395,6 +339,7 @@ impl Worker {
     pub fn master_alive(&mut self, address: &Address, now: Time) {
         if let Some(tie) = self.tie().filter(|tie| tie.address == *address && tie.watched) {
             tie.beats = Some(true);
+            self.end_silence(now);
         }
         self.detour.heard(address, Some(now));
         self.renewed_by_life(address, now);
@@ -517,28 +462,7 @@ impl Worker {
         let shown = elected.as_ref().map(|name| format!("{} at ", quote(name, MAX_NAME_BYTES))).unwrap_or_default();
         self.log_search(LogLevel::Info, format!("CONNECTING to {shown}{address}"));
         self.reason = format!("it is connecting to {address}");
-        let tell_election = elected.is_some();
-        self.place = Place::Tied(Box::new(Tie {
-            address,
-            elected,
-            tell_election,
-            line: Line::Down { due: now },
-            joined: false,
-            spare: tell_election,
-            ask_task: false,
-            pushed: VecDeque::new(),
-            abridged: false,
-            contact: now,
-            away: None,
-            drops: 0,
-            pushes: false,
-            unanswered: 0,
-            said: None,
-            rtt: None,
-            watched: false,
-            beats: None,
-            variant: None,
-        }));
+        self.place = Place::Tied(Box::new(Tie::new(address, elected, now)));
         self.dial(now);
     }
 
@@ -589,7 +513,7 @@ impl Worker {
         tie.unanswered = tie.unanswered.saturating_add(1);
         let first = tie.away.is_none();
         self.hang_up_calls(link);
-        self.out.push(Effect::Close { link });
+        self.close(link);
         self.redial_later(now, now);
         if let Some(tie) = self.tie().filter(|_| first) {
             // The master was already gone when it last answered.
@@ -617,7 +541,7 @@ impl Worker {
         if is_lost_now || self.awaited.as_ref().is_some_and(|(address, _)| *address == tie.address) {
             self.awaited = Some((tie.address.clone(), now + DIAL / 2));
         }
-        self.lost_master(&tie.address);
+        self.lost_master(&tie.address, now);
         if let (Source::Discovery(discovery), Some(name), false) = (&mut self.source, &tie.elected, tie.joined) {
             discovery.shun(name.clone());
         }
@@ -626,7 +550,8 @@ impl Worker {
 
     /// Releases a master: closes its link, stops its calls, and ends the heartbeats.
     fn untie(&mut self, tie: Tie, kind: EventKind, detail: String) {
-        if let Some(link) = tie.link() {
+        let kept = tie.registered_on.filter(|link| tie.link() != Some(*link));
+        for link in tie.link().into_iter().chain(kept) {
             self.hang_up_calls(link);
             self.out.push(Effect::Close { link });
         }
@@ -638,6 +563,14 @@ impl Worker {
             let server_id = self.native_owner().cloned();
             self.out.push(Effect::Event { kind, server_id, address: Some(tie.address), detail });
         }
+    }
+
+    /// Closes a link to the chosen master.
+    pub(super) fn close(&mut self, link: LinkId) {
+        if let Some(tie) = self.tie() {
+            tie.registered_on.take_if(|kept| *kept == link);
+        }
+        self.out.push(Effect::Close { link });
     }
 
     /// A link is gone, so the calls from it are stopped.
@@ -685,37 +618,6 @@ impl Worker {
             body => body,
         };
         self.out.send(link, Message::plain(body));
-    }
-}
-
-impl Tie {
-    /// The link, open or not yet.
-    pub(super) fn link(&self) -> Option<LinkId> {
-        match self.line {
-            Line::Down { .. } => None,
-            Line::Dialling { link, .. } | Line::Up { link, .. } => Some(link),
-        }
-    }
-
-    /// How long to wait for the answer to an ALIVE: [`ANSWER`], or longer if answers take long. The time doubles with
-    /// each link that brought no answer, so that a slow master is not flooded with links. It is at most
-    /// [`super::session::ANSWER`].
-    pub(super) fn patience(&self) -> Duration {
-        Backoff::new(self.usual(), super::session::ANSWER).pause(self.unanswered)
-    }
-
-    /// The time to wait without that doubling.
-    fn usual(&self) -> Duration {
-        self.rtt.map_or(ANSWER, |rtt| (rtt * 4).clamp(ANSWER, super::session::ANSWER))
-    }
-
-    /// The master has answered an ALIVE.
-    pub(super) fn answered(&mut self, now: Time) {
-        self.unanswered = 0;
-        if let Some(said) = self.said.take() {
-            let rtt = now.since(said);
-            self.rtt = Some(self.rtt.map_or(rtt, |before| rtt.min((before * 2).max(ANSWER / 4))));
-        }
     }
 }
 

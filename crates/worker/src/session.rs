@@ -22,16 +22,15 @@ use std::time::Duration;
 use mutirao_state_machine::refusals::{DRAINING, MOVING, NO_GUESTS};
 use mutirao_state_machine::worker_timing::refresh_within;
 use mutirao_state_machine::{LinkId, LogLevel, Output, StateMachine};
-use mutirao_wire::needs::Stock;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, Json, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE,
-    MAX_SERVICES, Message, NativeWorker, Piggyback, Registration, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome,
-    quote,
+    Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, Json, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE,
+    MAX_SERVICES, Message, NativeWorker, Piggyback, RequestId, ServiceOffer, WorkerAlive, WorkerWelcome, quote,
 };
 
 use super::jobs::{Held, Taken};
-use super::phases::{Line, Owner, Place, Source, Worker};
+use super::phases::{Owner, Place, Source, Worker};
+use super::tie::Line;
 use super::{Effect, Notice};
 use crate::small_dialects::{Beat, Variant};
 
@@ -41,13 +40,6 @@ pub(super) const ANSWER: Duration = Duration::from_secs(5);
 /// Pause between a STATUS and the next task if the master has already pushed that one. Such masters often send no ACK,
 /// and the next STATUS must not arrive together with this one.
 const BETWEEN: Duration = Duration::from_millis(250);
-
-/// How long to wait for the answer to a registration. Many masters never send one. The others wait a quarter of a
-/// second for an ALIVE before they answer. A later answer does not matter, because ALIVE brings another one.
-const REGISTERED: Duration = Duration::from_secs(1);
-
-/// How long a master that only pushes may be silent. It sends KEEPALIVE every 10 s, so two of them may be late.
-const PUSHES_WITHIN: Duration = Duration::from_secs(30);
 
 /// Maximum number of pushed tasks that wait for the running one. More than one is rare.
 const MAX_PUSHED: usize = 64;
@@ -59,7 +51,7 @@ const MAX_SERVICES_BYTES: usize = 16 * 1024;
 /// take them for a line. A native master is told the rest after its welcome.
 const FIRST_SERVICES_BYTES: usize = 520;
 
-/// The same for `HAS`.
+/// The same for `HAS`, which is otherwise sent without its names.
 const FIRST_STOCK_BYTES: usize = 128;
 
 /// What a session waits for.
@@ -69,7 +61,7 @@ pub(super) enum Stage {
     Fresh,
     /// Waits for the master to accept its election.
     Electing { until: Time },
-    /// Waits for an answer to the registration of a borrowed worker, if there is one.
+    /// Waits for an answer to the registration of a borrowed worker or to the notice of its return, if there is one.
     Registering { until: Time },
     /// Waits for the answer to ALIVE.
     Asked { until: Time },
@@ -123,11 +115,11 @@ enum Said {
 }
 
 impl Worker {
-    /// Handles a message. Returns false, without any change, if the message is not for a session or did not come on the
-    /// session link.
+    /// Handles a message. Returns false, without any change, if the message is not for a session or did not come on a
+    /// link to the master.
     pub fn message(&mut self, link: LinkId, id: Option<RequestId>, body: Body, now: Time) -> bool {
         if self.session().is_none_or(|(session, _)| session != link) {
-            return false;
+            return self.beside_session(link, body, now);
         }
         if let Some((_, Stage::Course { .. })) = self.session() {
             return false;
@@ -189,9 +181,7 @@ impl Worker {
                 self.heard(now);
                 let pong = Body::Pong { worker: Some(self.me.clone()) };
                 self.out.send(link, Message { id, body: pong });
-                if let Some(tie) = self.tie() {
-                    tie.pushes = true;
-                }
+                self.note_pushes();
                 self.foreign(link, Said::KeepAlive, now);
             }
             Body::ElectionAccepted { master } => {
@@ -233,7 +223,7 @@ impl Worker {
         if tie.variant != Some(Variant::Piggyback) && !std::mem::replace(&mut tie.watched, true) {
             self.out.notice(Notice::Watch(address));
         }
-        if self.register(link, now) {
+        if self.register(link, now) || self.report_return(link, now) {
             return;
         }
         match self.jobs.task() {
@@ -245,7 +235,7 @@ impl Worker {
     }
 
     /// Sends ALIVE to a master that is foreign, or not known yet on this link.
-    fn say_alive(&mut self, link: LinkId, now: Time) {
+    pub(super) fn say_alive(&mut self, link: LinkId, now: Time) {
         let joined = self.tie().is_some_and(|tie| tie.joined);
         let room = match &self.owner {
             Some(Owner::Foreign(_)) if joined && self.is_foreign_owner() => None,
@@ -262,42 +252,6 @@ impl Worker {
         self.send_alive(link, services, now);
         let wait = if self.is_native_owner() { self.answer_due() } else { ANSWER };
         self.turn(Stage::Asked { until: now + wait });
-    }
-
-    /// Registers a borrowed worker if its order says so. The answer is not specified: ACK, QUERY, NO_TASK, or none.
-    /// Returns false if the worker need not register, or has done so.
-    fn register(&mut self, link: LinkId, now: Time) -> bool {
-        let Place::Tied(tie) = &self.place else { return false };
-        if !self.assignment.loan.as_ref().is_some_and(|loan| loan.at == tie.address && loan.registers) {
-            return false;
-        }
-        let home = self.assignment.home.clone();
-        let owner = self.assignment.owner_said_at(&tie.address);
-        let worker = self.me.clone();
-        let listens = self.listens.clone();
-        // All kinds of masters are understood, but one that is asked for an ACK answers sooner.
-        let wants_ack = owner.is_some() || listens.is_some();
-        let body = Body::Register(Box::new(Registration { worker, home, owner, listens, wants_ack }));
-        let id = Some(self.mark());
-        self.out.send(link, Message { id, body });
-        self.turn(Stage::Registering { until: now + REGISTERED });
-        true
-    }
-
-    /// A request id for strangers: a uuid v4.
-    fn mark(&mut self) -> RequestId {
-        let mut bytes = [0; 16];
-        bytes[..8].copy_from_slice(&self.rng.next().to_be_bytes());
-        bytes[8..].copy_from_slice(&self.rng.next().to_be_bytes());
-        RequestId::new(uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()).expect("36 characters")
-    }
-
-    /// The worker has registered and asks for work on a new connection. Many masters take one message for each
-    /// connection, and some never answer a registration.
-    fn registered(&mut self, link: LinkId, now: Time) {
-        self.assignment.has_registered();
-        self.out.push(Effect::Close { link });
-        self.set_due(now);
     }
 
     /// Sends TASK REQUEST. `first`: this is the first line on the link.
@@ -352,16 +306,14 @@ impl Worker {
         }
         let room = self.jobs.bookings.for_jobs(self.jobs.slots);
         let slots = if self.takes_nothing() { 0 } else { room.slots() };
-        if let Some((services, stock)) = services.as_mut().zip(room.stock().as_ref().map(Stock::as_offer)) {
-            if self.is_native_owner() || self.native_link().is_some() || stock.name.as_str().len() <= FIRST_STOCK_BYTES
-            {
-                services.push(stock);
-            } else if let Some(tie) = self.tie() {
+        if let Some((services, mut stock)) = services.as_mut().zip(room.stock().clone()) {
+            let is_native = self.is_native_owner() || self.native_link().is_some();
+            let is_too_long = !is_native && stock.as_offer().name.as_str().len() > FIRST_STOCK_BYTES;
+            if let Some(tie) = self.tie().filter(|_| is_too_long) {
                 tie.abridged = true;
-                // No guest may arrive before the master has the rest.
-                let not_lent = self.withheld.as_ref().map(|it| it.reason.clone());
-                services.extend(not_lent.is_some().then(|| Stock { not_lent, ..Stock::default() }.as_offer()));
+                stock.named = Default::default();
             }
+            services.push(stock.as_offer());
         }
         let here = self.tied().map(|tie| &tie.address);
         let native = services.map(|services| NativeWorker {
@@ -392,22 +344,14 @@ impl Worker {
             Stage::Version1(beat) => self.version1_tick(link, beat, now),
             Stage::Electing { .. } => self.begin_cycle(link, now),
             Stage::Registering { .. } => self.registered(link, now),
-            Stage::Asked { .. } => match self.may_only_push(now) {
-                Some(until) => {
-                    self.join_foreign();
-                    self.turn(Stage::Listening { until });
-                }
-                None if self.is_native_owner() => self.suspect(now),
-                None => self.give_up("did not answer ALIVE within 5 s", now),
-            },
+            Stage::Asked { .. } if self.is_native_owner() => self.suspect(now),
+            Stage::Asked { .. } => self.alive_unanswered(link, now),
             Stage::Native { asked: Some(late), .. } if late <= now => self.suspect(now),
             Stage::Native { .. } => self.refresh(now),
             Stage::Requested { .. } => self.rest(now),
             Stage::Resting { .. } | Stage::Listening { .. } => self.say_alive(link, now),
             Stage::Reported { .. } => {
-                if let Some(tie) = self.tie() {
-                    tie.pushes = tie.variant != Some(Variant::Piggyback);
-                }
+                self.note_pushes();
                 self.go_on(false, link, now);
             }
         }
@@ -466,6 +410,7 @@ impl Worker {
         let name = quote(&welcome.name, MAX_NAME_BYTES);
         let said = self.tie().and_then(|tie| tie.said).unwrap_or(now);
         self.assignment.has_registered();
+        self.assignment.has_native_master();
         // A borrower's failover list does not say where to go when the owner is gone.
         let lent = self.tied().is_some_and(|tie| self.assignment.is_lent_to(&tie.address));
         let failover = Some(&welcome.failover[..]).filter(|_| !lent);
@@ -565,9 +510,13 @@ impl Worker {
         // Many masters close each link after one answer. Those links do not count as dropped.
         if let (Said::Query(_) | Said::NoTask | Said::Ack, Some(tie)) = (&said, self.tie()) {
             tie.drops = 0;
+            tie.declines |= said == Said::NoTask;
         }
-        if let (Said::Query(_), Some(address)) = (&said, self.tied().map(|tie| tie.address.clone())) {
-            self.renewed_by_life(&address, now);
+        if let Said::Query(_) = said {
+            self.got_task(now);
+            if matches!(stage, Stage::Resting { .. } | Stage::Listening { .. } | Stage::Working) {
+                self.note_pushes();
+            }
         }
         match (stage, said) {
             (_, Said::Query(_)) if self.takes_nothing() => {
@@ -607,7 +556,7 @@ impl Worker {
             Some((_, Stage::Asked { .. })) => {
                 let joined = self.tie().is_some_and(|tie| tie.joined);
                 if joined && error.retry {
-                    self.out.push(Effect::Close { link });
+                    self.close(link);
                     self.redial_later(now, now);
                     self.reason = format!("its master answered ALIVE with {code}: {detail}");
                 } else {
@@ -662,36 +611,6 @@ impl Worker {
         self.turn(Stage::Resting { until });
     }
 
-    /// Whether a master that did not answer ALIVE may be one that only pushes, and how long to wait before the next
-    /// ALIVE. Either it answers heartbeats, and has given a task before or is the only known master; or it has pushed
-    /// something recently.
-    fn may_only_push(&mut self, now: Time) -> Option<Time> {
-        let single = matches!(&self.source, Source::List(masters) if masters.is_single());
-        let foreign = self.is_foreign_owner();
-        let native = self.native_owner().is_some();
-        let tie = self.tie()?;
-        let here = tie.joined && foreign;
-        if tie.beats == Some(true) && (here || (single && !native)) {
-            return Some(Time::FAR);
-        }
-        Some(tie.contact + PUSHES_WITHIN).filter(|until| here && tie.pushes && *until > now)
-    }
-
-    /// Takes a task that a foreign master at `address` gives after its answer to a heartbeat, on that link. The STATUS
-    /// is sent there. Returns false if the task is not taken and no STATUS will follow.
-    pub fn task_after_heartbeat(&mut self, link: LinkId, address: &Address, user: &Json) -> bool {
-        if self.tied().is_none_or(|tie| tie.address != *address) || self.native_owner().is_some() {
-            return false;
-        }
-        let run = if self.takes_nothing() { None } else { self.jobs.take_task_on(link, user) };
-        match run {
-            Some(run) => self.out.notice(Notice::Start(Box::new(run))),
-            // The master may give the task to another worker.
-            None => self.send(link, Body::WorkerStatus(self.jobs.refusal(None, "the worker takes no jobs now"))),
-        }
-        true
-    }
-
     pub(super) fn join_foreign(&mut self) {
         if let Some(address) = self.tie().map(|tie| tie.address.clone()) {
             let elected = self.tie().and_then(|tie| tie.elected.as_ref()).map(|name| quote(name, MAX_NAME_BYTES));
@@ -740,7 +659,10 @@ impl Worker {
             }
             let (server_id, form) = match owner {
                 Owner::Native(id) => (Some(id), "native"),
-                Owner::Foreign(_) => (None, "foreign"),
+                Owner::Foreign(address) => {
+                    self.out.notice(Notice::Served(address));
+                    (None, "foreign")
+                }
             };
             let name = name.map(|name| format!("{name}, ")).unwrap_or_default();
             let detail = format!("works for {name}a {form} master at {address}");
@@ -758,7 +680,7 @@ impl Worker {
     }
 
     /// Whether the chosen master is foreign and owns what the worker holds.
-    fn is_foreign_owner(&self) -> bool {
+    pub(super) fn is_foreign_owner(&self) -> bool {
         let Place::Tied(tie) = &self.place else { return false };
         matches!(&self.owner, Some(Owner::Foreign(address)) if *address == tie.address)
     }

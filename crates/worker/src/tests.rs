@@ -10,6 +10,7 @@ use mutirao_wire::*;
 use super::*;
 
 mod assignment;
+mod links;
 mod outages;
 mod strangers;
 
@@ -576,7 +577,7 @@ fn tasks_that_are_pushed_while_one_runs_wait_and_are_all_done() {
     for _ in 0..2 {
         harness.say(link, query());
     }
-    assert_eq!(harness.take(), [], "one at a time");
+    assert_eq!(harness.take(), [Effect::Notice(Notice::Pushes(at(1)))], "one at a time");
     for acknowledges in [true, false] {
         harness.finish(run, true);
         assert!(matches!(harness.said().as_slice(), [Body::WorkerStatus(_)]));
@@ -782,6 +783,24 @@ fn the_first_alive_is_one_read_of_a_classroom_program_and_the_rest_is_told_after
     harness.close(link);
     harness.open();
     assert_eq!(services(&harness.said()[0]), 100, "a master that is known to be native is told all at once");
+}
+
+#[test]
+fn a_stock_with_many_names_comes_without_them_in_the_first_alive_and_whole_after_the_welcome() {
+    let names: Vec<String> = (0..20).map(|nth| format!("python3-{nth}=1")).collect();
+    let has = serde_json::json!({"MEMORY": 1024, "NAMED": names, "CHECKPOINTS": true});
+    let line = serde_json::json!({"WORKER": "ALIVE", "WORKER_UUID": "W", "SLOTS": 1, "SERVICES": [], "HAS": has});
+    let stock_in = |body: &Body| {
+        let Body::WorkerAlive(alive) = body else { panic!("{body:?}") };
+        alive.native.clone().unwrap().take_stock().unwrap()
+    };
+    let stock = stock_in(&decode(line.to_string().as_bytes()).unwrap().body);
+    let mut harness = Harness::new(&[1]);
+    harness.worker.set_stock(stock.clone());
+    let link = harness.open();
+    assert_eq!(stock_in(&harness.said()[0]), needs::Stock { named: Default::default(), ..stock.clone() });
+    harness.say(link, welcome("M1", Vec::new()));
+    assert_eq!(stock_in(&harness.said()[0]), stock);
 }
 
 #[test]

@@ -144,7 +144,8 @@ fn merged(parts: &[Part<View>], service: Option<&ServiceName>) -> Vec<Member> {
     let mut masters = masters(parts, service.is_none());
     let name_of = |word: &str| {
         let master = masters.iter().find(|it| it.server_id == word || it.address.as_deref() == Some(word));
-        master.map_or_else(|| word.to_owned(), |master| master.name.clone())
+        // A master of the classroom has only an id.
+        master.map(|master| master.name.as_str()).filter(|name| !name.is_empty()).unwrap_or(word).to_owned()
     };
     let mut workers = SortedMap::<&ServerId, Member>::new();
     for Part { name, answer, .. } in parts {

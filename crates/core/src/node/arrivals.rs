@@ -74,7 +74,8 @@ impl Arrivals<'_> {
                     return None;
                 }
                 if alive.native.is_none() {
-                    alive.owner = self.owner_of(&alive.worker, alive.owner.take(), reply.link, now);
+                    let said = alive.owner.take().filter(|owner| !self.stays(&alive.worker, owner, now));
+                    alive.owner = self.owner_of(&alive.worker, said, reply.link, now);
                 }
                 let seen = self.worker_seen(reply.link, &alive, None, now);
                 Some(Arrival { reply, host, alive: *alive, wish: Wish::Welcome, seen })
@@ -93,6 +94,13 @@ impl Arrivals<'_> {
                 None
             }
         }
+    }
+
+    /// Whether a foreign worker that names this owner has shown that it is at home here. An address is no fixed id, and
+    /// is believed.
+    fn stays(&self, worker: &ServerId, owner: &str, now: Time) -> bool {
+        let is_own = self.farm.is_borrowed(worker) == Some(false);
+        self.loans.as_ref().is_some_and(|loans| loans.stays(worker, is_own, now)) && owner.parse::<Address>().is_err()
     }
 
     /// The owner of a foreign worker, or `None` if it is this master's own. `said`: the owner that it names.
@@ -295,10 +303,10 @@ mod tests {
     use std::time::Duration;
 
     use mutirao_loans::whole::{Counts, LoanConfig};
-    use mutirao_state_machine::{Config, Identity, Input, Output, PeerHint};
+    use mutirao_state_machine::{Config, Identity, Input, Output, PeerHint, QueueConfig};
     use mutirao_wire::{
-        HeartbeatAnswer, LoanAnswer, LoanForm, LoanRequest, LoanState, Message, MoveKind, NativeWorker, Registration,
-        Release, RequestId, ServiceName, ServiceOffer,
+        Durability, HeartbeatAnswer, LoanAnswer, LoanForm, LoanRequest, LoanState, Message, MoveKind, NativeWorker,
+        Registration, Release, RequestId, ServiceName, ServiceOffer,
     };
 
     use super::*;
@@ -327,12 +335,17 @@ mod tests {
 
         /// Like `new`, with this hint about SERVER_2.
         fn knowing(hint: PeerHint) -> Fixture {
+            Fixture::with(hint, Duration::from_secs(60))
+        }
+
+        fn with(hint: PeerHint, timeout: Duration) -> Fixture {
             let identity = Identity { server_id: id("A"), name: "ana".to_owned() };
             let config = Config {
                 bind: OWN.parse().unwrap(),
                 peers: vec![PEER.parse().unwrap()],
                 hints: [(PEER.parse().unwrap(), hint)].into(),
-                timeout: Duration::from_secs(60),
+                timeout,
+                queue: QueueConfig { durability: Durability::Memory, ..QueueConfig::default() },
                 forget_owner: Duration::from_secs(120),
                 ..Config::default()
             };
@@ -585,6 +598,83 @@ mod tests {
         fixture.say(10, None, Body::Register(Box::new(body)));
         fixture.pass(10_000);
         assert_eq!(fixture.loans(), [], "it has registered at home");
+    }
+
+    #[test]
+    fn a_worker_that_names_a_fixed_owner_and_stays_after_its_release_is_an_own_one() {
+        for (owner, releases) in [("Master_A", 1), ("SERVER_2", 2)] {
+            let mut fixture = Fixture::new();
+            fixture.link(6, "10.0.0.9:40000");
+            let mut orders = 0;
+            for _ in 0..100 {
+                orders += fixture.alive(6, "W", Some(owner)).iter().filter(|it| matches!(it, Body::Move(_))).count();
+                fixture.pass(2_000);
+            }
+            assert_eq!(orders, releases, "{owner}");
+            assert_eq!(fixture.node.roster().counts(), Counts { local: 1, lent: 0, borrowed: 0 }, "{owner}");
+        }
+    }
+
+    #[test]
+    fn a_worker_that_is_called_and_falls_silent_is_lent_and_one_that_asks_again_is_told_again() {
+        for asks_again in [false, true] {
+            let mut fixture = Fixture::new();
+            let listens: Address = "10.0.0.9:7001".parse().unwrap();
+            let alive = WorkerAlive { worker: id("W"), owner: None, listens: Some(listens.into()), native: None };
+            fixture.link(6, "10.0.0.9:40000");
+            fixture.say(6, None, Body::WorkerAlive(Box::new(alive)));
+            fixture.close(6);
+            fixture.link(8, "10.0.0.2:50000");
+            fixture.asked(8, "SERVER_2");
+            let (call, _) = fixture.opened.pop().expect("the worker is called");
+            fixture.link(call.0, "10.0.0.9:7001");
+            fixture.pass(7_000);
+            if asks_again {
+                fixture.link(10, "10.0.0.9:40001");
+                assert!(matches!(&fixture.alive(10, "W", None)[..], [Body::Move(_)]));
+            }
+            fixture.pass(13_000);
+            assert_eq!(fixture.loans(), [("SERVER_2".to_owned(), LoanState::Active)]);
+            assert_eq!(fixture.node.roster().counts(), Counts { local: 0, lent: 1, borrowed: 0 });
+        }
+    }
+
+    /// Queues this many jobs of `query`, and returns what LOANS then says about asking for workers.
+    fn asks_with(fixture: &mut Fixture, jobs: usize) -> String {
+        fixture.link(20, "10.0.0.7:40000");
+        for _ in 0..jobs {
+            let submit = mutirao_wire::decode(br#"{"TASK":"SUBMIT","SERVICE":"query","PARAMS":{"USER":"ana"}}"#);
+            fixture.say(20, None, submit.unwrap().body);
+        }
+        fixture.say(20, None, Body::Loans { after: None });
+        let Some(Body::LoansAnswer(answer)) = fixture.told(20).pop() else { panic!("LOANS has no answer") };
+        fixture.close(20);
+        answer.asks
+    }
+
+    #[test]
+    fn a_master_below_its_capacity_names_it_as_the_reason_not_to_ask_a_classroom_neighbour() {
+        let mut fixture = Fixture::new();
+        assert!(!asks_with(&mut fixture, 0).contains("--capacity"));
+        let asks = asks_with(&mut fixture, 10);
+        let reason = "SERVER_2, a program of the classroom, is asked for workers only above the capacity of 100 waiting \
+                      jobs; --capacity N lowers it";
+        assert!(asks.ends_with(reason), "{asks}");
+    }
+
+    #[test]
+    fn a_guest_that_has_stopped_asking_for_work_is_not_enough_for_any_job() {
+        let mut fixture = Fixture::with(PeerHint::default(), Duration::from_secs(6));
+        asks_with(&mut fixture, 110);
+        fixture.link(6, "10.0.0.9:40000");
+        fixture.alive(6, "W", Some("SERVER_2"));
+        let done = mutirao_wire::decode(br#"{"STATUS":"OK","TASK":"QUERY","WORKER_UUID":"W"}"#);
+        fixture.say(6, None, done.unwrap().body);
+        fixture.close(6);
+        fixture.pass(5_500);
+        assert!(asks_with(&mut fixture, 0).contains("are enough for 109 jobs"));
+        fixture.pass(2_000);
+        assert!(!asks_with(&mut fixture, 0).contains("are enough"));
     }
 
     #[test]

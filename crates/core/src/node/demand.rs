@@ -44,7 +44,8 @@ impl Demand<'_> {
         let Some(borrowing) = self.loans.as_ref().map(|loans| loans.is_borrowing()) else { return };
         // The waiting services matter only when they decide which master is asked or which guest goes home.
         let counts = borrowing || self.load.report().saturated;
-        let load = self.saturation(if counts { self.needs() } else { Vec::new() });
+        let mut load = self.saturation(if counts { self.needs() } else { Vec::new() });
+        load.absent = self.farm.absent_guests(now).cloned().collect();
         let Some(loans) = &mut self.loans else { return };
         let told = ReportedLoad { load: load.clone(), at: now, borrowing };
         self.load_report.due = None;
@@ -66,6 +67,7 @@ impl Demand<'_> {
             hold: config.hold,
             workers: self.farm.own_and_borrowed().0,
             needs,
+            absent: Vec::new(),
         }
     }
 

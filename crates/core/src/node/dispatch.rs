@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use mutirao_farm::farm::{Demand, Ended, WorkerKey};
 use mutirao_loans::slots::{Lane, Rule};
+use mutirao_loans::whole::FOREIGN_SERVICE;
 use mutirao_queue::queue;
 use mutirao_queue::queue::{Cause, Finish, Pair, Queue};
 use mutirao_sorted::SortedMap;
@@ -14,6 +15,7 @@ use mutirao_state_machine::attempts::{Gate, Loss, Reach};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::refusals::{DISK_IS_FULL, is_refusal};
 use mutirao_state_machine::{JobNumber, Outcome};
+use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
 
@@ -309,6 +311,9 @@ impl Waits<'_> {
             clauses.push(format!(
                 "{name} offers it, but its workers are borrowed only when more than {capacity} jobs wait (threshold rule)"
             ));
+        }
+        if self.loans.is_some() && [FOREIGN_SERVICE, SUM_RANGE].contains(&service.as_str()) {
+            clauses.extend(super::loans::why_no_stranger(self.registry, self.load));
         }
         clauses
     }

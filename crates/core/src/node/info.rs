@@ -84,9 +84,12 @@ impl Peers<'_> {
         if self.registry.row_on(link).is_some_and(|row| row.is_masked) {
             presence.role = Role::Worker;
         }
+        let is_named = self.worker.is_some() && self.registry.row_on(link).is_some_and(|row| row.may_hear_worker());
+        let listens = (is_named && presence.address.port != 0)
+            .then(|| Box::new((presence.server_id.clone(), presence.address.clone().into())));
         let presence = Some(Box::new(presence));
         let sender = Some(self.own.identity.server_id.clone());
-        let body = Body::Heartbeat(Heartbeat { sender, presence, listens: None });
+        let body = Body::Heartbeat(Heartbeat { sender, presence, listens });
         self.comm.send(link, Message { id: RequestId::new(sequence.to_string()), body });
     }
 

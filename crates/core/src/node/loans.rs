@@ -4,19 +4,21 @@ use std::time::Duration;
 
 use mutirao_loans::slots::{Rule, Slots};
 use mutirao_loans::whole::{Asked, Candidate, Loans, Proposal, Unagreed};
+use mutirao_peers::registry::Registry;
 use mutirao_sorted::SortedSet;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, StateMachine};
-use mutirao_wire::time::Time;
+use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
-    Body, Epoch, ErrorAnswer, ErrorCode, LoanAction, LoanAnswer, MAX_QUOTE, ReleaseAnswer, RequestId, ServerId,
-    StatusAck, quote,
+    Body, Epoch, ErrorAnswer, ErrorCode, LoanAction, LoanAnswer, MAX_NAME_BYTES, MAX_QUOTE, ReleaseAnswer, RequestId,
+    ServerId, StatusAck, quote,
 };
 
 use super::comm::stopping;
 use super::ownership::ADOPTION;
 use super::subjects::Lending;
 use super::work::not_a_master;
+use crate::load::Load;
 
 /// Time from a change of the loans in the ledger until they are checked. Changes come in bursts, and the leader may
 /// confirm an entry before this member has applied it.
@@ -31,6 +33,21 @@ pub(super) fn why_asks(loans: &Loans, slots: Option<&Slots>, now: Time) -> Strin
         Some(slots) => slots.why_asks(),
         None => loans.why_asks(now),
     }
+}
+
+/// Why a master with waiting jobs asks no neighbour of the classroom, as a clause. `None` if it has none, or asks.
+pub(super) fn why_no_stranger(registry: &Registry, load: &Load) -> Option<String> {
+    let report = load.report();
+    if report.saturated || report.pending == 0 {
+        return None;
+    }
+    let stranger = registry.neighbours().into_iter().find(|it| it.alive && !it.native)?;
+    let capacity = load.config().capacity;
+    let rule = match report.pending > capacity {
+        true => format!("when more than {capacity} jobs have waited for {} s (--hold)", Seconds(load.config().hold)),
+        false => format!("only above the capacity of {capacity} waiting jobs; --capacity N lowers it"),
+    };
+    Some(format!("{}, a program of the classroom, is asked for workers {rule}", quote(&stranger.name, MAX_NAME_BYTES)))
 }
 
 impl Lending<'_> {
@@ -58,6 +75,9 @@ impl Lending<'_> {
         match body {
             Body::LoanRequest(request) => {
                 let (known, trusted) = self.directory().borrower(&request, from, speaker);
+                if let Some(known) = &known {
+                    self.registry.saw(&known.address, "asks for workers");
+                }
                 let candidates = self.candidates(known.as_ref().map(|it| &it.peer));
                 let Some(loans) = &mut self.loans else { return };
                 loans.asked(Asked { reply, from, request: *request, known, trusted, candidates }, now);
@@ -95,6 +115,7 @@ impl Lending<'_> {
                 let slots = self.slots.iter().flat_map(|slots| slots.views(now)).collect();
                 let mut answer = loans.answer_with(slots, after.as_ref(), counts, now);
                 answer.asks = why_asks(loans, self.slots.as_deref(), now);
+                answer.asks.extend(why_no_stranger(self.registry, self.load).map(|why| format!("; {why}")));
                 // A borrower that was restarted does not know whether the group agreed. The ledger does.
                 if let Some(group) = &self.group {
                     let guests = answer.loans.iter_mut().filter(|view| !view.out && !view.agreed);

@@ -68,7 +68,7 @@ impl Node {
                 }
             }
             Notice::Call { worker, address, order } => self.lending().call_worker(worker, address, *order, now),
-            Notice::HangUp { worker } => self.lending().cancel_outgoing(&AnswerTo::Worker(worker), now),
+            Notice::HangUp { worker } => self.lending().hang_up_on(worker, now),
             Notice::Lost { attempt, worker, reason, loss } => {
                 match self.slots.as_deref_mut().filter(|slots| slots.is_guest(&worker, &attempt)) {
                     Some(slots) => slots.guest_lost(&worker, attempt, &reason, loss, now),
@@ -128,6 +128,8 @@ impl Node {
             Notice::Start(run) => self.work().run_for_master(run, now),
             Notice::Watch(address) => self.registry.watch(&address, now),
             Notice::Unwatch(address) => self.registry.unwatch(&address),
+            Notice::Served(address) => self.registry.saw(&address, "serves this worker"),
+            Notice::Pushes(address) => self.registry.keep_connection_to(&address),
             Notice::Stands(standing) => self.course.edit().standing = standing,
             Notice::Say(link, envelope) => self.course.send(link, *envelope),
             Notice::Deliver(to, result) => self.course.ask(to, *result, course::Purpose::Tell, now),

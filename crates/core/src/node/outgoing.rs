@@ -36,6 +36,9 @@ impl Lending<'_> {
         }
         // On a connection of its own it can only be this answer. Some programs give each message a new ID.
         let marked_anew = matches!(body, Body::LoanAnswer(_)) && self.outgoing.is_dialled(link);
+        if let Some(remote) = self.comm.links.get(link).map(|link| link.remote).filter(|_| marked_anew) {
+            self.registry.saw(&Address::of(remote), "answers requests for workers");
+        }
         let answer = Message { id: id.filter(|_| !marked_anew).cloned(), body: body.clone() };
         let was_awaited = self.outgoing.answered(link, answer, now);
         self.carry_out_outgoing(now);
@@ -138,6 +141,20 @@ impl Lending<'_> {
         mark_order(self.loans.as_deref_mut(), &mut message.id, &message.body);
         if let Err(why) = self.dial(AnswerTo::Worker(worker.clone()), address, message, now) {
             self.farm.called(&worker, Err(why), now);
+        }
+    }
+
+    /// Ends the call to a foreign worker. If the order was written, the worker may have followed it without an answer.
+    pub(super) fn hang_up_on(&mut self, worker: ServerId, now: Time) {
+        let call = AnswerTo::Worker(worker.clone());
+        let link = self.outgoing.purposes().find(|(_, purpose)| **purpose == call).map(|(link, _)| link);
+        let was_written = link.is_some_and(|link| self.comm.links.get(link).is_some());
+        self.cancel_outgoing(&call, now);
+        if was_written
+            && self.farm.order_unanswered(&worker, now)
+            && let Some(loans) = &mut self.loans
+        {
+            loans.told(&worker, now);
         }
     }
 

@@ -170,8 +170,8 @@ subjects! {
         }
         /// Connects the loans with other masters and with the ledger.
         Lending as lending {
-            reads: own, registry, worker, group, slots, drains, maintenance, course;
-            changes: comm, farm, loans, outgoing;
+            reads: own, load, worker, group, slots, drains, maintenance, course;
+            changes: comm, registry, farm, loans, outgoing;
             uses: availability, directory, roster;
         }
         /// Drains, resumes and stops workers and masters.

@@ -11,7 +11,7 @@ use mutirao_wire::{
     WhyQuery, quote,
 };
 
-use super::loans::why_asks;
+use super::loans::{why_asks, why_no_stranger};
 use super::subjects::Explainer;
 
 /// Ids of at least this many bytes are replaced by names in sentences. A shorter one could be a part of any word.
@@ -256,9 +256,15 @@ impl Explainer<'_> {
         let Some(entry) = entry else {
             return Err(format!("no peer `{}` is known here; NODES lists them", quote(peer, MAX_QUOTE)));
         };
-        let asks = self.loans.as_ref().map(|loans| why_asks(loans, self.slots.as_deref(), now)).unwrap_or_default();
-        let asks = if asks.is_empty() { asks } else { format!("; for workers this master {asks}") };
+        let asks = self.whom_it_asks(now).map(|asks| format!("; for workers this master {asks}")).unwrap_or_default();
         Ok((entry.key.clone(), format!("{}: {}{asks}", entry.status.as_str(), entry.reason)))
+    }
+
+    /// Whom this master asks for help, or why it asks nobody. `None`: it borrows nothing.
+    fn whom_it_asks(&self, now: Time) -> Option<String> {
+        let mut asks = why_asks(self.loans.as_ref()?, self.slots.as_deref(), now);
+        asks.extend(why_no_stranger(self.registry, self.load).map(|why| format!("; {why}")));
+        Some(asks)
     }
 
     /// Whether `peer` means this master: by its id, its address, or its name if no peer has the same.
@@ -281,10 +287,7 @@ impl Explainer<'_> {
         let pending = report.pending;
         let capacity = config.capacity;
         let release = config.release;
-        let asks = self.loans.as_ref().map_or_else(
-            || "neither lends nor borrows".to_owned(),
-            |loans| why_asks(loans, self.slots.as_deref(), now),
-        );
+        let asks = self.whom_it_asks(now).unwrap_or_else(|| "neither lends nor borrows".to_owned());
         let drained = self.duties().why_retiring().map(|why| format!("{why}; ")).unwrap_or_default();
         format!(
             "{drained}it is this master itself, {saturated}: {pending} jobs waiting, capacity={capacity}, release={release}; \

@@ -22,7 +22,7 @@ impl Work<'_> {
             return;
         };
         let Some(address) = self.registry.pause(link) else { return };
-        if !worker.task_after_heartbeat(link, &address, user) {
+        if !worker.task_after_heartbeat(link, &address, user, now) {
             self.registry.go_on(link, now);
         }
     }

@@ -105,7 +105,13 @@ impl Farm {
         if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref()) {
             self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
         }
-        // A long stock follows the first ALIVE. The orders that fitted without one still do.
+        // A long list of names follows the first ALIVE. The orders that fitted without it still do.
+        if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref())
+            && old.named == Default::default()
+        {
+            self.changed |= old.named != new.named;
+            old.named = new.named.clone();
+        }
         self.changed |= native.stock.is_none() && stock.is_some();
         let has_other_stock = native.stock.is_some() && native.stock != stock;
         native.stock = stock;

@@ -138,16 +138,39 @@ impl Farm {
         }
     }
 
-    /// Gives up a connection that took too long.
+    /// Gives up a connection that took too long, or stops waiting for a worker that has not answered on it.
     pub(super) fn call_unanswered(&mut self, key: WorkerKey) {
         let now = self.now;
-        let Some(worker) = self.workers.get_mut(&key) else { return };
+        let Some(worker) = self.workers.get(&key) else { return };
         let id = worker.id.clone();
-        let late = worker.foreign().is_some_and(|it| matches!(it.call, Call::UnderWay { until } if until <= now));
-        if late {
-            self.out.notice(Notice::HangUp { worker: id.clone() });
-            self.called(&id, Err("it did not answer"), now);
+        match worker.foreign().map(|foreign| foreign.call) {
+            Some(Call::UnderWay { until }) if until <= now => {
+                self.out.notice(Notice::HangUp { worker: id.clone() });
+                self.called(&id, Err("it did not answer"), now);
+            }
+            Some(Call::Unanswered { until }) if until <= now => {
+                self.remove(key, Some(EventKind::WorkerLeft), "it was sent to another master");
+            }
+            _ => {}
         }
+    }
+
+    /// Notes that the order was written to a worker that has not answered. Many read it and go. Returns whether the
+    /// worker counts as gone unless it soon asks for work.
+    pub fn order_unanswered(&mut self, worker: &ServerId, now: Time) -> bool {
+        self.advance(now);
+        let Some(key) = self.key_of(worker) else { return false };
+        let foreign = self.workers.get_mut(&key).filter(|it| it.ordered.is_some()).and_then(Worker::foreign_mut);
+        let Some(foreign) = foreign.filter(|foreign| foreign.call == Call::Failed) else { return false };
+        foreign.call = Call::Unanswered { until: now + ANSWERS_WITHIN };
+        self.settle(key);
+        true
+    }
+
+    /// The foreign guests that have no connection and have not asked for work for the timeout.
+    pub fn absent_guests(&self, now: Time) -> impl Iterator<Item = &ServerId> {
+        let guests = self.guests.iter().filter_map(|key| self.workers.get(key));
+        guests.filter(move |guest| guest.is_left_behind() && now.since(guest.seen) >= self.timeout).map(|it| &it.id)
     }
 
     /// Updates `guests` after the worker's owner may have changed.

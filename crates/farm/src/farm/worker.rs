@@ -153,8 +153,11 @@ pub(super) enum Call {
     None,
     /// It is under way. The worker must answer before `until`.
     UnderWay { until: Time },
-    /// The worker did not answer. It gets its order when it asks for work.
+    /// The worker could not be reached. It gets its order when it asks for work.
     Failed,
+    /// The worker was sent its order and did not answer. It gets the order again if it asks for work before `until`.
+    /// Otherwise it has gone.
+    Unanswered { until: Time },
 }
 
 impl Foreign {
@@ -347,6 +350,7 @@ impl Worker {
         let own = match &self.kind {
             Kind::Native(_) => Some(self.seen + lost_after(timeout)),
             Kind::Foreign(Foreign { call: Call::UnderWay { until }, .. }) => Some(*until),
+            Kind::Foreign(Foreign { call: Call::Unanswered { until }, .. }) => Some(*until),
             Kind::Foreign(_) if self.is_left_behind() => Some(self.seen + timeout * FORGET_AFTER),
             Kind::Foreign(foreign) if self.link.is_none() => foreign.reports_until(),
             Kind::Foreign(foreign) => foreign.pushable().filter(|from| *from > now),

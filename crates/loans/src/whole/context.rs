@@ -10,7 +10,7 @@ use mutirao_wire::{Address, Epoch, EventKind, LoanId, RequestId, ServerId};
 use super::{Effect, LoanConfig, LocalMaster, Notice, Proposal, Token};
 
 /// The low bits of an epoch's counter count the orders since the last start.
-const ORDER_BITS: u32 = 24;
+const ORDER_BITS: u32 = Epoch::ORDER_BITS;
 
 /// The largest number in the protocol is 2^53 - 1.
 const MAX_BOOT: u64 = (1 << (53 - ORDER_BITS)) - 1;

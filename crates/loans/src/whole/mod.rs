@@ -215,6 +215,8 @@ pub struct Saturation {
     /// The pending jobs of each service, sorted by name, at most [`MAX_NEEDS`] services. Empty if this master neither
     /// borrows workers nor needs to.
     pub needs: Vec<Need>,
+    /// The guests that have stopped asking for work. They help with no job.
+    pub absent: Vec<ServerId>,
 }
 
 impl Saturation {

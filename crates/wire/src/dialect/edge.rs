@@ -476,6 +476,8 @@ impl Edge {
         match &message.body {
             Body::Heartbeat(_) => self.asked = shape,
             Body::HeartbeatAnswer(_) => {}
+            // Native masters acknowledge a registration in the same words, and need the native fields of the ALIVE.
+            Body::StatusAck(_) if self.is_outbound() && self.loan_form.is_some() && self.form.is_none() => {}
             body => {
                 self.form = cycle::shown(self.form, body, shape);
                 self.loan_form = LoanForm::of(shape).or(self.loan_form);
@@ -519,14 +521,10 @@ impl Edge {
         match (self.ours.or(self.spoken), &heartbeat.presence, speaker) {
             // Foreign programs do not know `ID`, and some compare whole lines, so leave it out.
             (Some(Dialect::Seed), _, _) => seed::heartbeat(out),
-            (Some(Dialect::Gen2025_2), _, Some(speaker)) => {
-                gen2025_2::heartbeat(speaker, heartbeat.presence.as_deref(), out)
-            }
-            (Some(Dialect::Gen2026_1), _, Some(speaker)) => {
-                gen2026_1::heartbeat(speaker, heartbeat.presence.as_deref(), out)
-            }
+            (Some(Dialect::Gen2025_2), _, Some(speaker)) => gen2025_2::heartbeat(speaker, heartbeat, out),
+            (Some(Dialect::Gen2026_1), _, Some(speaker)) => gen2026_1::heartbeat(speaker, heartbeat, out),
             (Some(Dialect::Native), Some(presence), _) => native::heartbeat(presence, id, out),
-            (None, Some(presence), _) => native::first_heartbeat(presence, id, out),
+            (None, Some(presence), _) => native::first_heartbeat(heartbeat, presence, id, out),
             _ => native::plain_heartbeat(heartbeat, id, out),
         }
     }

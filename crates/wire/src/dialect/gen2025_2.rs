@@ -1,15 +1,12 @@
 //! The heartbeats of 2025/2, in which `SERVER_UUID` comes first, and their answers. 2026/1 has the same.
 
 use crate::encode::Object;
-use crate::{Presence, RequestId, ServerId};
+use crate::{Heartbeat, RequestId, ServerId};
 
-/// Appends a heartbeat. A worker's heartbeat also says where the worker listens.
-pub(super) fn heartbeat(server_id: &ServerId, presence: Option<&Presence>, out: &mut Vec<u8>) {
+/// Appends a heartbeat. That of a worker may also say where the worker listens.
+pub(super) fn heartbeat(server_id: &ServerId, heartbeat: &Heartbeat, out: &mut Vec<u8>) {
     let line = Object::begin(out).text("SERVER_UUID", server_id.as_str()).text("TASK", "HEARTBEAT");
-    match presence {
-        Some(presence) => line.worker_listens(presence).end(),
-        None => line.end(),
-    }
+    line.worker_listens(heartbeat).end();
 }
 
 /// Appends the answer to a heartbeat. It repeats the request ID, if there is one.

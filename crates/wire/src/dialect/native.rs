@@ -16,11 +16,11 @@ const ONE_READ: usize = 1024;
 ///
 /// If it is longer than [`ONE_READ`], the services are left out, and then the state of the group, too. If the answer
 /// shows that the other node is native, the next heartbeat has them.
-pub(super) fn first_heartbeat(presence: &Presence, id: Option<&RequestId>, out: &mut Vec<u8>) {
+pub(super) fn first_heartbeat(heartbeat: &Heartbeat, presence: &Presence, id: Option<&RequestId>, out: &mut Vec<u8>) {
     let start = out.len();
     let render = |presence: &Presence, out: &mut Vec<u8>| {
         let line = Object::begin(out).text("TASK", "HEARTBEAT").id(id);
-        line.text("SERVER_UUID", presence.server_id.as_str()).all(presence).worker_listens(presence).end();
+        line.text("SERVER_UUID", presence.server_id.as_str()).all(presence).worker_listens(heartbeat).end();
     };
     render(presence, out);
     if out.len() - start > ONE_READ {

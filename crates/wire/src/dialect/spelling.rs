@@ -1,6 +1,7 @@
-//! Writes the keys inside `payload` in the letter case in which the other side writes them.
+//! Writes the official keys inside `payload`, and beside them those in the letter case of the other side.
 //!
-//! Until a foreign program has sent an envelope on a link, it gets the official keys in both cases.
+//! A program may write one case and read the other. Until it has sent an envelope on a link, it gets the official keys
+//! in both cases.
 
 use super::loans::recase;
 use crate::Body;
@@ -24,6 +25,12 @@ const OFFICIAL: [&str; 12] = [
     "worker_id",
 ];
 
+/// The keys that the plan names in answers.
+const OF_ANSWERS: [&str; 3] = ["workers_offered", "worker_details", "reason"];
+
+/// The longest value that is written twice. Many programs read only 1024 bytes of a line.
+const MAX_REPEATED_BYTES: usize = 300;
+
 /// Respells the envelope of `body` that begins at `start` and ends `out`. `heard`: the last envelope on this link.
 pub(super) fn respell(body: &Body, heard: Option<Shape>, start: usize, out: &mut Vec<u8>) {
     const KEY: &[u8] = b"\"payload\":";
@@ -34,13 +41,21 @@ pub(super) fn respell(body: &Body, heard: Option<Shape>, start: usize, out: &mut
         Body::Returned(returned) => returned.loan_id.is_none(),
         body => matches!(body, Body::Register(_)),
     };
-    if heard == Some(Shape::UpperPayload) {
+    let writes_upper_case = heard == Some(Shape::UpperPayload);
+    let is_unheard_stranger = heard.is_none() && is_for_stranger;
+    if !writes_upper_case && !is_unheard_stranger {
+        return;
+    }
+    // The payload is the last field of the line.
+    let end = out.len() - "}\n".len();
+    let Some(payload) = str::from_utf8(&out[begin..end]).ok().and_then(|it| Parts::read(it).ok()) else { return };
+    let is_official = |key: &str| OFFICIAL.contains(&key) || OF_ANSWERS.contains(&key);
+    let official = payload.all().iter().filter(|(key, json)| is_official(key) && json.len() <= MAX_REPEATED_BYTES);
+    if writes_upper_case {
+        let kept: String = official.map(|(key, json)| format!("\"{key}\":{json},")).collect();
         recase(&mut out[begin..], <[u8]>::make_ascii_uppercase, &[]);
-    } else if heard.is_none() && is_for_stranger {
-        // The payload is the last field of the line.
-        let end = out.len() - "}\n".len();
-        let Some(payload) = str::from_utf8(&out[begin..end]).ok().and_then(|it| Parts::read(it).ok()) else { return };
-        let official = payload.all().iter().filter(|(key, _)| OFFICIAL.contains(&key.as_ref()));
+        out.splice(begin + 1..begin + 1, kept.into_bytes());
+    } else {
         let again: String = official.map(|(key, json)| format!(",\"{}\":{json}", key.to_ascii_uppercase())).collect();
         out.splice(end - 1..end - 1, again.into_bytes());
     }
@@ -63,11 +78,11 @@ mod tests {
     }
 
     #[test]
-    fn a_payload_has_the_letter_case_that_was_heard_or_else_both() {
+    fn a_payload_has_the_official_keys_and_beside_them_the_letter_case_that_was_heard() {
         let order = decode(br#"{"type":"command_redirect","payload":{"new_master_address":"lab:1"}}"#).unwrap().body;
         for (heard, has_lower, has_upper) in [
             (r#"{"type":"notify_worker_returned","payload":{"worker_id":"W"}}"#, true, false),
-            (r#"{"type":"notify_worker_returned","payload":{"WORKER_ID":"W"}}"#, false, true),
+            (r#"{"type":"notify_worker_returned","payload":{"WORKER_ID":"W"}}"#, true, true),
             (r#"{"WORKER":"ALIVE","WORKER_UUID":"W"}"#, true, true),
         ] {
             let said = said_after(heard, order.clone());

@@ -1,7 +1,7 @@
 //! Writes what workers and masters say to each other, in native form.
 
 use super::object::Object;
-use crate::{Address, Presence, RequestId, Role, ServerId, StatusAck, WorkerAlive, WorkerStatus};
+use crate::{Address, Heartbeat, Listens, RequestId, ServerId, StatusAck, WorkerAlive, WorkerStatus};
 
 /// Appends the result of an attempt or of a query.
 pub(super) fn worker_status(status: &WorkerStatus, id: Option<&RequestId>, out: &mut Vec<u8>) {
@@ -74,10 +74,9 @@ impl<'o> Object<'o> {
     /// The worker's ID and where the worker listens, for its heartbeat to a master that is foreign or not known.
     ///
     /// Some masters know their workers only by these fields.
-    pub(crate) fn worker_listens(self, presence: &Presence) -> Object<'o> {
-        if presence.role != Role::Worker || presence.address.port == 0 {
-            return self;
-        }
-        self.worker_uuid(Some(&presence.server_id)).host_and_port("WORKER_HOST", "WORKER_PORT", &presence.address)
+    pub(crate) fn worker_listens(self, heartbeat: &Heartbeat) -> Object<'o> {
+        let Some((worker, Listens { host: Some(host), port })) = heartbeat.listens.as_deref() else { return self };
+        let address = Address { host: host.clone(), port: *port };
+        self.worker_uuid(Some(worker)).host_and_port("WORKER_HOST", "WORKER_PORT", &address)
     }
 }

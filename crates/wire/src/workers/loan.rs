@@ -71,9 +71,20 @@ pub struct Epoch {
     pub counter: u64,
 }
 
+impl Epoch {
+    /// A native owner counts its orders in this many low bits of the counter, and its starts in the bits above them.
+    #[doc(hidden)]
+    pub const ORDER_BITS: u32 = 24;
+}
+
+/// `GENERATION.START.ORDER`, such as `0.1.5`, or `GENERATION.COUNTER` if the counter holds no start.
 impl fmt::Display for Epoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.generation, self.counter)
+        let order = self.counter % (1 << Epoch::ORDER_BITS);
+        match self.counter >> Epoch::ORDER_BITS {
+            0 => write!(f, "{}.{order}", self.generation),
+            start => write!(f, "{}.{start}.{order}", self.generation),
+        }
     }
 }
 

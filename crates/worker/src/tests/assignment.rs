@@ -1,6 +1,6 @@
 //! Tests of where a worker belongs, and where it goes.
 
-use mutirao_state_machine::{Output, StateMachine};
+use mutirao_state_machine::Output;
 
 use super::*;
 
@@ -424,7 +424,7 @@ fn registering() -> (Harness, LinkId, Body) {
 }
 
 #[test]
-fn a_borrowed_worker_of_2026_1_registers_and_then_asks_on_a_new_link() {
+fn a_borrowed_worker_of_2026_1_registers_and_then_asks_for_work() {
     let (mut harness, link, said) = registering();
     let Body::Register(registration) = &said else { panic!("{said:?}") };
     assert_eq!((registration.home.clone(), registration.wants_ack), (Some(at(1)), true));
@@ -432,11 +432,6 @@ fn a_borrowed_worker_of_2026_1_registers_and_then_asks_on_a_new_link() {
     let worker = registration.worker.clone();
     harness.take();
     harness.say(link, Body::StatusAck(Box::new(StatusAck { worker: Some(worker), attempt: None })));
-    let (second, address) = harness.dialled();
-    assert_eq!(address, at(7));
-    harness.take();
-    harness.worker.opened(second, harness.now);
-    harness.collect();
     let said = harness.said();
     assert_eq!(alive(&said).owner.as_deref(), Some("10.0.0.1:9101"), "once is enough");
 }
@@ -454,8 +449,7 @@ fn who_answers_a_registration_with_a_task_has_it_done_and_who_says_nothing_is_as
         if closes {
             harness.worker.closed(link, "closed by the other end", harness.now);
         } else {
-            harness.now = harness.now + Duration::from_secs(1);
-            harness.worker.tick(harness.now);
+            harness.pass(Duration::from_secs(3));
         }
         harness.collect();
         let (second, address) = harness.dialled();

@@ -9,6 +9,7 @@ use super::{alive, status, submit};
 use crate::support::fake_peer::{FakePeer, Talk};
 use crate::support::farm::Master;
 use crate::support::ports::free_port;
+use crate::support::process::{command, succeeds};
 use crate::support::student::{Heard, Student, one_shot};
 use crate::support::wait::sleep;
 use crate::support::{wait_for, wait_until, watch};
@@ -24,6 +25,19 @@ fn needs_one(master: &Master) {
 
 fn loans(master: &Master) -> Value {
     master.ask(&json!({"TASK": "LOANS"}))
+}
+
+#[test]
+fn the_list_of_members_names_a_borrower_of_the_classroom_by_its_id() {
+    let borrower = FakePeer::master("Master_A", |_, _| ());
+    let master = Master::start(&["--keep", "0", "--peer", &borrower.address()]);
+    master.node.wait_status(&borrower.address(), "ALIVE");
+    one_shot(master.node.port, &alive("W"));
+    let payload = json!({"master_id": "Master_A", "master_address": borrower.address(), "current_load": 9});
+    one_shot(master.node.port, &json!({"type": "request_help", "request_id": "r1", "payload": payload}));
+    wait_until("the order", || one_shot(master.node.port, &alive("W"))["type"] == "command_redirect");
+    let members = succeeds(&mut command(["member", "ls", &master.node.address()]));
+    assert!(members.contains("worker, lent to Master_A"), "{members}");
 }
 
 #[test]

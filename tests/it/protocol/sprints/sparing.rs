@@ -163,7 +163,10 @@ fn a_worker_says_where_it_listens_in_heartbeats_and_in_alive_and_can_be_called_t
     let alive = noted.iter().map(|noted| &noted.line).find(|line| is_alive(line)).expect("it was heard");
     let port = alive["port"].as_u64().and_then(|port| u16::try_from(port).ok()).expect("a port");
     assert_eq!(alive["WORKER_PORT"], port);
-    for beat in noted.iter().map(|noted| &noted.line).filter(|line| is_beat(line)) {
+    let mut beats = noted.iter().map(|noted| &noted.line).filter(|line| is_beat(line));
+    let first = beats.next().expect("it was heard");
+    assert!(first["WORKER_UUID"].is_null(), "a master that answers none would take it for a worker: {first}");
+    for beat in beats {
         assert_eq!(beat["WORKER_UUID"], alive["WORKER_UUID"], "{beat}");
         assert_eq!((&beat["WORKER_HOST"], &beat["WORKER_PORT"]), (&json!("127.0.0.1"), &json!(port)), "{beat}");
     }

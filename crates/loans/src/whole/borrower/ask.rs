@@ -509,8 +509,7 @@ impl Loans {
             return format!("asks nobody: {} on the way", workers(self.borrower.unnamed.count() as usize));
         }
         if !self.borrower.lacks() {
-            let useful = |visit: &&Visit| visit.stage == Stage::Active && visit.is_useful();
-            let here = workers(self.borrower.guests.values().filter(useful).count());
+            let here = workers(self.borrower.helping().filter(|visit| visit.is_useful()).count());
             let recalled = workers(self.borrower.recalled as usize);
             return format!(
                 "asks nobody: {here} borrowed and {recalled} called back from loans are enough for {} jobs, capacity={}",

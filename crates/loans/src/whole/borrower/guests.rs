@@ -388,6 +388,9 @@ impl Loans {
         let asked_back = visit.asks_back;
         let unasked = visit.stage == Stage::Active;
         let unheard = self.borrower.silent.contains(&owner.peer);
+        if !unasked {
+            self.note_sent_home(worker, now);
+        }
         match unasked {
             true => self.forget(worker, EventKind::LoanEnded, "its link is gone", now),
             false => self.forget(worker, EventKind::WorkerReturned, "it has gone home", now),

@@ -20,6 +20,7 @@ mod force;
 mod guests;
 mod leave;
 mod need;
+mod stayers;
 mod surplus;
 
 use std::time::Duration;
@@ -31,6 +32,7 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::slots::Side;
 use mutirao_wire::time::Time;
 use mutirao_wire::{LoanId, LoanView, ServerId, Terms};
+use stayers::Stayer;
 
 use super::agenda::{Agenda, keys_where};
 use super::show::History;
@@ -81,6 +83,8 @@ pub(super) struct Borrower {
     request_forms: SortedMap<ServerId, RequestForm>,
     /// Masters that are TIMEOUT. No guest is sent home to them.
     silent: SortedSet<ServerId>,
+    /// Foreign workers that nobody had promised, and that were sent home. At most [`MAX_LOANS`].
+    stayers: SortedMap<ServerId, Stayer>,
     pub(super) over: History,
 }
 
@@ -96,9 +100,14 @@ impl Borrower {
 
     /// How many workers were promised, plus the active guests that match.
     fn coming(&self, fits: impl Fn(&Visit) -> bool) -> u32 {
-        let here = self.guests.values().filter(|visit| visit.stage == Stage::Active && fits(visit)).count();
-        let coming = here + self.awaits();
+        let coming = self.helping().filter(|visit| fits(visit)).count() + self.awaits();
         u32::try_from(coming).unwrap_or(u32::MAX)
+    }
+
+    /// The guests that take jobs.
+    fn helping(&self) -> impl Iterator<Item = &Visit> {
+        let here = self.guests.iter().filter(|(worker, _)| !self.load.absent.contains(worker));
+        here.map(|(_, visit)| visit).filter(|visit| visit.stage == Stage::Active)
     }
 
     /// When [`Loans::tick_borrower`] is due, or when [`Loans::wants_neighbours`] may become true.

@@ -14,7 +14,7 @@ use mutirao_wire::{
 
 use super::{Lent, OrderForm, Renewal, Stage, margin};
 use crate::whole::agenda::keys_where;
-use crate::whole::context::{Context, workers};
+use crate::whole::context::{Context, span, workers};
 use crate::whole::{Lend, Loans, MAX_LOANS, MAX_RELEASES, Notice, longest_stay};
 
 /// A `COMMAND_RELEASE` whose workers have not all come home.
@@ -111,6 +111,9 @@ impl Loans {
         loan.stage = Stage::Active;
         loan.here = false;
         loan.reason = format!("it works for {}", loan.name);
+        if loan.native && loan.renewal != Renewal::Lease {
+            loan.reason += &format!(", and comes home after {} without a task", span(loan.term));
+        }
         let text = format!("it is at {} on loan {}", loan.name, loan.loan_id);
         self.ctx.record_decision(worker.as_str(), text);
         self.owner.settle(worker);

@@ -9,7 +9,7 @@ use mutirao_wire::{LoanState, LoanView, ServerId, ServiceName};
 use super::{Lent, Owner, Record, Renewal, Stage};
 use crate::whole::WholeLoan;
 use crate::whole::context::Context;
-use crate::whole::{Loans, MAX_DEALS, MAX_LOANS};
+use crate::whole::{Loans, MAX_DEALS, MAX_LOANS, longest_stay};
 
 impl Owner {
     /// The number of lent workers: reserved, on their way, or at a borrower.
@@ -87,6 +87,14 @@ impl Lent {
         }
     }
 
+    /// When the loan ends unless it is renewed. `None`: it is open-ended.
+    fn ends(&self) -> Option<Time> {
+        match self.renewal {
+            Renewal::Lease | Renewal::Heartbeats => Some(self.lease),
+            Renewal::Unheard => self.native.then(|| self.since + longest_stay(self.term)),
+        }
+    }
+
     pub(super) fn view(&self, worker: &ServerId, now: Time) -> LoanView {
         let peer = self.borrower.peer.to_string();
         LoanView {
@@ -96,7 +104,7 @@ impl Lent {
             peer,
             status: self.state(),
             epoch: (self.stage != Stage::Offered).then_some(self.epoch),
-            lease: (self.renewal != Renewal::Unheard).then(|| self.lease.since(now)),
+            lease: self.ends().map(|end| end.since(now)),
             agreed: self.record == Record::Agreed,
             age: now.since(self.since),
             done: 0,

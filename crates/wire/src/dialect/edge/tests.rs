@@ -680,3 +680,18 @@ fn the_shortcut_writes_jobs_in_the_form_of_the_link() {
         }
     }
 }
+
+#[test]
+fn the_ack_of_a_registration_does_not_take_the_native_fields_from_the_next_alive() {
+    let registration = br#"{"type":"register_temporary_worker","request_id":"r","payload":{"worker_id":"W"}}"#;
+    let alive = br#"{"WORKER":"ALIVE","WORKER_UUID":"W","SLOTS":2,"SERVICES":["render"]}"#;
+    let prepared = Prepared::new(&ServerId::new("W").unwrap());
+    let mut edge = Edge::outbound(None);
+    let mut out = Vec::new();
+    edge.render(&crate::decode(registration).unwrap(), &mut out);
+    let mut ack: &[u8] = b"{\"STATUS\":\"ACK\",\"WORKER_UUID\":\"W\",\"request_id\":\"r\"}\n";
+    assert!(edge.poll(&prepared, &mut ack, Time::ZERO, &mut out).is_some());
+    out.clear();
+    edge.render(&crate::decode(alive).unwrap(), &mut out);
+    assert!(String::from_utf8(out).unwrap().contains(r#""SLOTS":2"#));
+}

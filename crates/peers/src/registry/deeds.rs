@@ -1,0 +1,92 @@
+//! Foreign masters that answer no heartbeats, but show in other ways that they work.
+//!
+//! Such a master is shown as ALIVE until it refuses a connection. A worker keeps its connection for heartbeats to it
+//! open, because many masters do not notice a closed connection and go on pushing tasks into it.
+
+use mutirao_wire::Address;
+
+use super::Registry;
+use crate::peer::Peer;
+
+/// How many other forms of the heartbeat a worker tries, each on a new connection, before it keeps the last one.
+pub(super) const OTHER_FORMS: u32 = 2;
+
+impl Registry {
+    /// Notes what the peer at this address has done. `deed` continues the sentence "it ...".
+    pub fn saw(&mut self, address: &Address, deed: &'static str) {
+        if let Some(key) = self.find(|peer| peer.address == *address) {
+            self.on_row(key, |peer, _| peer.deed = Some(deed));
+        }
+    }
+
+    /// The master at this address pushes tasks, so this worker closes no connection to it for want of an answer.
+    pub fn keep_connection_to(&mut self, address: &Address) {
+        if let Some(key) = self.find(|peer| peer.address == *address) {
+            self.on_row(key, |peer, _| peer.keep_connection());
+        }
+    }
+}
+
+impl Peer {
+    /// Waits for the first answer without a limit. The silence of a peer that has answered before is a failure.
+    pub(super) fn keep_connection(&mut self) {
+        if self.seen.is_none() {
+            self.beat.be_patient();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use mutirao_state_machine::{Config, Effect, Output, StateMachine};
+    use mutirao_wire::time::Time;
+    use mutirao_wire::{Role, ServerId, Status};
+
+    use super::*;
+
+    fn master() -> Address {
+        "10.0.0.1:9101".parse().unwrap()
+    }
+
+    /// The registry of a worker whose master accepts connections and says nothing, and how many it opens in a minute.
+    fn watch_silent_master(prepare: impl Fn(&mut Registry)) -> (Registry, usize) {
+        let config = Config { role: Role::Worker, ..Config::default() };
+        let mut registry = Registry::new(&config, ServerId::new("W").unwrap(), 1, Time::ZERO);
+        registry.watch(&master(), Time::ZERO);
+        prepare(&mut registry);
+        let mut connections = 0;
+        for second in 0..60 {
+            let now = Time::ZERO + Duration::from_secs(second);
+            registry.tick(now);
+            while let Some(effect) = registry.poll_effect() {
+                if let Effect::Output(Output::Open { link, .. }) = effect {
+                    connections += 1;
+                    registry.opened(link, now);
+                    assert!(!registry.row_on(link).unwrap().may_hear_worker());
+                }
+            }
+        }
+        (registry, connections)
+    }
+
+    #[test]
+    fn a_worker_leaves_no_closed_connections_at_a_master_that_pushes_tasks() {
+        assert!(watch_silent_master(|_| ()).1 > 5, "nothing shows that this one works");
+        assert_eq!(watch_silent_master(|registry| registry.saw(&master(), "works")).1, 3, "one for each form");
+        assert_eq!(watch_silent_master(|registry| registry.keep_connection_to(&master())).1, 1);
+    }
+
+    #[test]
+    fn a_master_that_works_is_alive_without_answers_until_it_refuses_a_connection() {
+        let (mut registry, _) = watch_silent_master(|registry| registry.saw(&master(), "serves this worker"));
+        let now = Time::ZERO + Duration::from_secs(60);
+        let entry = registry.view(now).remove(0);
+        assert_eq!(entry.status, Status::Alive);
+        assert_eq!(entry.reason, "it has answered no heartbeat, but it serves this worker");
+        let link = *registry.by_link.keys().next().unwrap();
+        registry.refused(link, "connection refused".to_owned(), now);
+        assert_eq!(registry.view(now)[0].status, Status::Unknown);
+    }
+}

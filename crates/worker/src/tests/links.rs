@@ -1,0 +1,148 @@
+//! Tests of which links a worker keeps at a foreign master, and of its return from a borrower that forgets it.
+
+use super::*;
+
+impl Harness {
+    /// A worker that a master of 2026/1 at host 1 has lent to host 7, and the link on which it has registered there.
+    fn registering() -> (Harness, LinkId) {
+        let mut harness = Harness::new(&[1]);
+        let link = harness.open();
+        harness.say(link, Body::NoTask);
+        let redirect = decode(br#"{"type":"command_redirect","payload":{"new_master_address":"10.0.0.7:9101"}}"#);
+        harness.say(link, redirect.unwrap().body);
+        let link = harness.open();
+        assert!(matches!(harness.said().last(), Some(Body::Register(_))));
+        (harness, link)
+    }
+
+    fn has_closed(&self, link: LinkId) -> bool {
+        self.seen.contains(&Effect::Close { link })
+    }
+
+    fn has_dialled(&self) -> bool {
+        self.seen.iter().any(|effect| matches!(effect, Effect::Output(Output::Open { .. })))
+    }
+
+    /// Answers NO_TASK for this many seconds, or until the worker leaves.
+    fn decline(&mut self, link: LinkId, seconds: u64) {
+        for _ in 0..seconds {
+            if !self.has_closed(link) {
+                self.say(link, Body::NoTask);
+                self.pass(Duration::from_secs(1));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_lent_worker_asks_for_work_on_the_link_of_its_registration() {
+    for answer in [None, Some(ack(None))] {
+        let (mut harness, link) = Harness::registering();
+        match answer {
+            Some(answer) => harness.say(link, answer),
+            None => harness.pass(Duration::from_secs(1)),
+        }
+        assert!(!harness.has_closed(link) && !harness.has_dialled());
+        assert!(matches!(&harness.said()[..], [Body::WorkerAlive(alive)] if alive.owner.is_some()));
+    }
+}
+
+#[test]
+fn a_borrower_that_closes_after_its_ack_is_asked_on_a_new_link() {
+    let (mut harness, link) = Harness::registering();
+    harness.say(link, ack(None));
+    harness.take();
+    harness.close(link);
+    assert_eq!(harness.worker.master().map(|(address, _)| address), Some(&at(7)));
+    harness.open();
+    assert!(matches!(&harness.said()[..], [Body::WorkerAlive(_)]));
+}
+
+#[test]
+fn tasks_and_orders_count_on_the_link_of_the_registration_after_a_second_one_is_open() {
+    let (mut harness, first) = Harness::registering();
+    harness.pass(Duration::from_secs(3));
+    let second = harness.open();
+    harness.say(second, Body::NoTask);
+    assert!(!harness.has_closed(first));
+
+    harness.say(first, query());
+    let run = harness.started()[0];
+    harness.take();
+    harness.finish(run, true);
+    let is_report = |effect: &Effect| matches!(effect, Effect::Output(Output::Send { link, .. }) if *link == first);
+    assert!(harness.seen.iter().any(is_report), "{:?}", harness.seen);
+
+    harness.say(first, decode(br#"{"type":"command_release","payload":{}}"#).unwrap().body);
+    assert!(harness.has_closed(first) && harness.has_closed(second));
+    assert_eq!(harness.dialled().1, at(1));
+}
+
+#[test]
+fn a_worker_keeps_its_link_to_its_only_master_however_seldom_that_pushes_a_task() {
+    let mut harness = Harness::new(&[1]);
+    let link = harness.open();
+    for _ in 0..3 {
+        harness.pass(Duration::from_secs(300));
+        assert!(!harness.has_closed(link) && !harness.has_dialled());
+        harness.take();
+        harness.say(link, query());
+        let run = harness.started()[0];
+        harness.finish(run, true);
+    }
+}
+
+#[test]
+fn a_silent_link_is_replaced_when_the_master_begins_to_answer_heartbeats() {
+    let mut harness = Harness::new(&[1]);
+    let link = harness.open();
+    harness.pass(Duration::from_secs(20));
+    harness.worker.master_alive(&at(1), harness.now);
+    harness.collect();
+    assert!(harness.has_closed(link));
+    assert_eq!(harness.dialled().1, at(1));
+}
+
+#[test]
+fn a_worker_without_tasks_leaves_its_borrower_and_tells_its_owner() {
+    let (mut harness, link) = Harness::registering();
+    harness.decline(link, 25);
+    harness.say(link, query());
+    let run = harness.started()[0];
+    harness.pass(Duration::from_secs(100));
+    harness.finish(run, true);
+    harness.decline(link, 29);
+    assert!(!harness.has_closed(link), "the time counts from the end of the last task");
+
+    harness.decline(link, 2);
+    assert!(harness.has_closed(link));
+    assert_eq!(harness.worker.master().map(|(address, _)| address), Some(&at(1)));
+    let home = harness.open();
+    assert!(matches!(harness.said().last(), Some(Body::Returned(returned)) if returned.worker.as_str() == "W-1"));
+    harness.pass(Duration::from_secs(1));
+    assert!(harness.has_closed(home), "the owner takes that link for a master's");
+    harness.open();
+    assert!(matches!(&harness.said()[..], [Body::WorkerAlive(alive)] if alive.owner.is_none()));
+}
+
+#[test]
+fn a_worker_leaves_a_borrower_that_never_says_anything() {
+    let (mut harness, _) = Harness::registering();
+    harness.pass(Duration::from_secs(3));
+    harness.open();
+    harness.pass(Duration::from_secs(9));
+    assert!(!harness.has_dialled());
+    harness.pass(Duration::from_secs(1));
+    assert_eq!(harness.dialled().1, at(1));
+}
+
+#[test]
+fn a_native_borrower_keeps_an_idle_worker_of_a_foreign_owner() {
+    let (mut harness, link) = Harness::registering();
+    harness.say(link, ack(None));
+    for _ in 0..100 {
+        harness.say(link, welcome("M7", Vec::new()));
+        harness.pass(Duration::from_secs(1));
+    }
+    assert!(!harness.has_closed(link));
+}
