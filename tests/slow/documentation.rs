@@ -7,6 +7,8 @@
 //! What a block of `console` shows is compared with what is printed. Numbers, ids and the order of lines may differ,
 //! and `...` stands for anything. A block of `text output` shows some lines of what the command before it prints.
 //!
+//! `MUTIRAO_PAGE=docs/jobs.md` runs only that page.
+//!
 //! A block behind a line `<!-- not run: REASON -->` is left out. Of its commands, and of commands and options within
 //! sentences and tables, `tests/it/documentation.rs` checks only the names, against docs/commands.md, which the program
 //! writes.
@@ -303,6 +305,9 @@ fn run_page(page: &Path) -> usize {
 #[test]
 #[ignore = "needs nc and python3"]
 fn every_command_runs_as_written() {
+    if let Some(page) = std::env::var_os("MUTIRAO_PAGE") {
+        return assert!(run_page(Path::new(&page)) > 0, "the page has no command that is run");
+    }
     let is_run_in_order = |page: &Path| page.starts_with(LESSONS) || page == Path::new("README.md");
     let count: usize = pages().iter().filter(|page| !is_run_in_order(page)).map(|page| run_page(page)).sum();
     assert!(count >= AT_LEAST, "the pages have {count} commands");
