@@ -12,8 +12,6 @@ use mutirao_wire::Address;
 
 use crate::cli::exit;
 
-const TIME_LIMIT: Duration = Duration::from_secs(180);
-
 const WARNING: &str = "\
 The checker takes waiting tasks, reports invented results and borrows workers.
 Do not use it on a master with real jobs. The exit code is 1 if a case failed,
@@ -134,7 +132,7 @@ pub(crate) fn run(args: CheckArgs) -> u8 {
     let seed = args.seed.unwrap_or_else(|| uuid::Uuid::new_v4().as_fields().0.into());
     let neighbours = args.neighbour;
     let worker_port = args.worker_port;
-    let time_limit = args.time_limit.unwrap_or(TIME_LIMIT.max(wait.max(timeout) * 6));
+    let time_limit = args.time_limit;
     let options = Options {
         target,
         worker_port,
@@ -158,15 +156,21 @@ pub(crate) fn run(args: CheckArgs) -> u8 {
     idle_names.retain(|name| !chosen.iter().any(|case| applies(case) && case.is_named(name)));
     chosen.retain(|case| applies(case) || idle_names.iter().any(|name| case.is_named(name)));
     let progress = move |text: String| print(if format == Format::Text { &text } else { "" });
-    progress(lang.heading(&run) + "\n\n");
+    let first_heading = lang.heading(&run);
+    progress(format!("{first_heading}\n\n"));
     let results = run.check_all(&chosen, move |run, result, earlier| {
         progress(lang.text(run, result, if verbose { &[] } else { earlier }, verbose));
     });
+    // A worker shows its generation only during a loan, long after the first line.
+    if lang.heading(&run) != first_heading {
+        progress(format!("\n{}\n", lang.heading(&run)));
+    }
     print(&lang.report(format, &run, &results, verbose));
     let count = |verdict| results.iter().filter(|result| result.verdict == verdict).count();
     if count(Verdict::Failed) > 0 {
         exit::FAILURE
-    } else if count(Verdict::NotReached) > count(Verdict::Passed) + count(Verdict::Differs) {
+    } else if count(Verdict::NotReached) + count(Verdict::Undecided) > count(Verdict::Passed) + count(Verdict::Differs)
+    {
         exit::NOT_REACHED
     } else {
         exit::OK

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Output};
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 use std::{fs, thread};
@@ -200,8 +200,11 @@ fn other_cases_run_and_are_reported_while_the_supervisor_waits() {
     let args = format!("check {} R-SILENCE S4 S2-CT01 --supervisor {supervisor} --timeout 20 --wait 600", node.port);
     let checker = Process::spawn(&mut command(args.split(' ')));
     wait_until("the later case", || checker.stdout.text().contains("S2-CT01       passed"));
-    TcpStream::connect(("127.0.0.1", supervisor)).unwrap().write_all(b"{}").unwrap();
-    wait_until("the verdict on the report", || checker.stdout.text().contains("> received #1 {}"));
+    wait_until("the verdict on the report, which takes two of them", || {
+        let _ = TcpStream::connect(("127.0.0.1", supervisor)).and_then(|mut stream| stream.write_all(b"{}"));
+        checker.stdout.text().contains("S4            FAILED")
+    });
+    wait_until("the report that it is about", || checker.stdout.text().contains("> received #"));
 }
 
 #[test]
@@ -245,6 +248,41 @@ fn a_failure_that_does_not_happen_again_is_no_failure() {
     // The case passes if the checker has noticed a stall of the machine, which explains the first run.
     assert!(!findings(&output).iter().any(|one| one.contains("failed")), "{:?}", findings(&output));
     assert!(matches!(output.status.code(), Some(0 | 7)));
+}
+
+#[test]
+fn a_failure_that_cannot_be_repeated_is_undecided_and_names_the_fresh_start() {
+    static TASKS: AtomicUsize = AtomicUsize::new(0);
+    let server = answering(|line| match line {
+        _ if line.contains("HEARTBEAT") => ALIVE,
+        _ if line.contains("STATUS") => "{\"STATUS\":\"ACK\"}\n",
+        _ if line.contains("ALIVE") && TASKS.fetch_add(1, SeqCst) == 0 => "{\"TASK\":\"QUERY\"}\n",
+        _ => "{\"TASK\":\"NO_TASK\"}\n",
+    });
+    let output = check(&format!("{} S1 S2-CT01 --generation 2026-1 {LIMITS}", server.address()));
+    let report = String::from_utf8_lossy(&output.stdout);
+    let fresh_start = format!("then run: node class check {} S2-CT01 --generation 2026-1", server.address());
+    assert!(report.contains("S2-CT01       undecided") && report.contains(&fresh_start), "{report}");
+    assert_eq!(output.status.code(), Some(0));
+}
+
+#[test]
+fn a_worker_that_obeys_only_the_older_redirect_is_reported_as_of_2025_2() {
+    let home = free_port();
+    let checker = Process::spawn(&mut command(format!("check {home} --as worker S3-CT04 --timeout 2").split(' ')));
+    let mut master = home;
+    wait_until("the end of the report", || {
+        let ask = || {
+            let mut stream = TcpStream::connect(("127.0.0.1", master)).ok()?;
+            stream.write_all(b"{\"WORKER\":\"ALIVE\",\"WORKER_UUID\":\"W\"}\n").ok()?;
+            BufReader::new(stream).lines().next()?.ok()?.parse::<Value>().ok()
+        };
+        let answer = ask().unwrap_or_default();
+        let port = answer["SERVER_REDIRECT"]["port"].as_u64().or(answer["SERVER_RETURN"]["port"].as_u64());
+        master = port.map_or(master, |port| port.try_into().unwrap());
+        checker.stdout.text().contains("not applicable:")
+    });
+    assert!(checker.stdout.text().contains("--generation 2025-2"), "{}", checker.stdout.text());
 }
 
 #[test]
@@ -311,7 +349,11 @@ fn a_master_that_serves_workers_is_not_of_the_seed() {
 
 #[test]
 fn a_worker_of_the_checker_keeps_its_port_as_long_as_its_id() {
-    let server = answering(|_| "{\"TASK\":\"NO_TASK\"}\n");
+    let server = answering(|line| match line {
+        _ if line.contains("HEARTBEAT") => ALIVE,
+        _ if line.contains("WORKER_PORT") => "{\"TASK\":\"NO_TASK\"}\n",
+        _ => "",
+    });
     let [first, second] = [(); 2].map(|()| {
         let output = check(&format!("{} S2-CT03 --generation 2026-1 {LIMITS} --format json", server.address()));
         cases(&output)[0]["steps"][0]["text"].as_str().unwrap().parse::<Value>().unwrap()
@@ -373,11 +415,11 @@ fn cases_and_findings_have_texts_in_both_languages() {
     english.lines().zip(portuguese.lines()).for_each(|(a, b)| assert_ne!(a, b));
     let read = |name: &str| fs::read_to_string(format!("{ROOT}/crates/classroom/src/check/{name}")).unwrap();
     let texts: Value = toml::from_str(&read("texts.toml")).unwrap();
-    let code = "mod caller detect dialect doubt master peer stage worker"
+    let code = "mod caller crew detect dialect doubt guest health master peer stage worker"
         .split(' ')
         .map(|name| read(&format!("{name}.rs")))
         .collect::<String>();
-    for call in ["failed(\"", "differs(\"", "not_reached(\"", "not_applicable(\"", "2026(\"", "blame(\""] {
+    for call in ["failed(\"", "differs(\"", "not_reached(\"", "not_applicable(\"", "2026(\"", "blame(\"", "flaw(\""] {
         for key in code.split(call).skip(1).filter_map(|rest| rest.split('"').next()) {
             assert!(["en", "pt"].iter().all(|language| texts["findings"][key][language][1].is_string()), "{key}");
         }

@@ -1,11 +1,12 @@
 //! `node class check` against generated programs, whose mistakes are known.
 //!
-//! `MUTIRAO_PARTNERS=300 cargo test --test it generated_programs -- --nocapture` tries that many teams with all cases,
-//! and `MUTIRAO_FIRST_PARTNER` is the seed of the first.
+//! `MUTIRAO_PARTNERS=300 cargo test --test it generated_programs -- --ignored --nocapture` tries that many teams with
+//! all cases. `MUTIRAO_FIRST_PARTNER` is the seed of the first, and `MUTIRAO_CHECKER` names another build to compare.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Mutex, mpsc};
 use std::thread;
@@ -22,7 +23,7 @@ use crate::support::process::command;
 mod partner;
 
 /// How many checks run at once. They mostly wait.
-const AT_ONCE: usize = 48;
+const AT_ONCE: usize = 64;
 const GENERATIONS: [&str; 3] = ["2025-2", "2026-1", "2026-2"];
 
 /// A habit, the case that must show it, and the findings that describe it. Without a case, it need not be shown.
@@ -65,6 +66,7 @@ const OF_MASTERS: &[Row] = &[
     (Habit::NeverReleases, "S3-CT06", "no-release"),
     (Habit::NoNotice, "S3-CT06", "no-notice"),
     (Habit::NoNotice, "CT_08-LEND", "ct-no-notice"),
+    (Habit::HangsAtRegistration, "S3-CT04", "crashed"),
 ];
 
 const OF_WORKERS: &[Row] = &[
@@ -94,8 +96,17 @@ const OF_WORKERS: &[Row] = &[
     (Habit::StaysWithDeadBorrower, "CT_13", "ct-stays-away"),
 ];
 
-/// Runs a program on real sockets until `is_over`.
-fn serve(mut partner: Partner, listener: &TcpListener, is_over: &AtomicBool) {
+/// Whether the plan of this generation sends these bytes to the port for workers.
+fn is_for_workers(bytes: &[u8], generation: Generation) -> bool {
+    let text = String::from_utf8_lossy(bytes).to_lowercase();
+    let is_of_master =
+        ["request_help", "worker_request", "notify_worker", "command_release"].map(|it| text.contains(it));
+    let is_of_worker = text.contains("worker") || generation == Generation::Of2026_1;
+    is_of_worker && !is_of_master.contains(&true)
+}
+
+/// Runs a program on real sockets until `is_over`. With a second listener, it hears only what comes to the right one.
+fn serve(mut partner: Partner, generation: Generation, listeners: &[TcpListener], is_over: &AtomicBool) {
     let start = Instant::now();
     let (tell, heard) = mpsc::channel::<(Link, Vec<u8>)>();
     let mut streams = BTreeMap::new();
@@ -114,16 +125,22 @@ fn serve(mut partner: Partner, listener: &TcpListener, is_over: &AtomicBool) {
             }
         });
     };
-    listener.set_nonblocking(true).unwrap();
+    listeners.iter().for_each(|listener| listener.set_nonblocking(true).unwrap());
+    // For each connection to one of two ports, whether that is the one for workers.
+    let mut doors = BTreeMap::new();
     while !is_over.load(SeqCst) {
-        while let Ok((stream, from)) = listener.accept() {
-            let link = partner.accept(from);
-            watch(link, &stream);
-            streams.insert(link, stream);
+        for (door, listener) in listeners.iter().enumerate() {
+            while let Ok((stream, from)) = listener.accept() {
+                let link = partner.accept(from);
+                watch(link, &stream);
+                streams.insert(link, stream);
+                doors.extend((listeners.len() > 1).then_some((link, door == 1)));
+            }
         }
         let next = heard.recv_timeout(Duration::from_millis(10));
         let mut events = vec![match &next {
             Ok((link, bytes)) if bytes.is_empty() => Event::Closed(*link),
+            Ok((link, bytes)) if doors.get(link) == Some(&!is_for_workers(bytes, generation)) => continue,
             Ok((link, bytes)) => Event::Read(*link, bytes),
             Err(_) if partner.deadline() <= start.elapsed() => Event::Tick,
             Err(_) => continue,
@@ -150,15 +167,19 @@ fn serve(mut partner: Partner, listener: &TcpListener, is_over: &AtomicBool) {
 
 /// Checks the master or the worker of a team, without telling its generation. Returns the report.
 fn check(habits: &Habits, is_worker: bool, is_thorough: bool) -> Value {
-    let [me, other] = [(); 2].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
-    let listener = TcpListener::bind(me).unwrap();
-    let (partner, target) = match is_worker {
+    let [me, other, second] = [(); 3].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
+    let mut listeners = vec![TcpListener::bind(me).unwrap()];
+    let (partner, mut target) = match is_worker {
         true => (Partner::worker(habits.clone(), me, other), format!("{other} --as worker")),
         false => (
             Partner::master(habits.clone(), me, Some(other), if is_thorough { 20 } else { 6 }),
             format!("{me} --neighbour {other}"),
         ),
     };
+    if habits.has(Habit::PortForWorkers) && !is_worker {
+        listeners.push(TcpListener::bind(second).unwrap());
+        target += &format!(" --worker-port {}", second.port());
+    }
     // The programs of 2026/2 know only a part of their plan.
     let cases = match (habits.generation == Generation::Of2026_2, is_worker, is_thorough) {
         (true, true, true) => "R CT_01 CT_02 CT_03 CT_04 CT_08 CT_13",
@@ -171,8 +192,10 @@ fn check(habits: &Habits, is_worker: bool, is_thorough: bool) -> Value {
     let wait = if is_thorough { 12 } else { 6 };
     let is_over = AtomicBool::new(false);
     let output = thread::scope(|scope| {
-        scope.spawn(|| serve(partner, &listener, &is_over));
-        let output = command(format!("check {target} {cases} --wait {wait} --format json").split_whitespace()).output();
+        scope.spawn(|| serve(partner, habits.generation, &listeners, &is_over));
+        let mut checker = std::env::var("MUTIRAO_CHECKER").map_or_else(|_| command([""; 0]), Command::new);
+        let output =
+            checker.args(format!("check {target} {cases} --wait {wait} --format json").split_whitespace()).output();
         is_over.store(true, SeqCst);
         output.unwrap()
     });
@@ -194,10 +217,22 @@ fn judge(habits: &Habits, is_worker: bool, report: &Value) -> Vec<(&'static str,
         marks.push(("WRONG generations", report["generation"].to_string()));
     }
     for case in cases {
-        if ["unsteady", "machine-busy", "out-of-time"].iter().any(|key| case["findings"][0]["key"] == *key) {
+        if ["unsteady", "machine-busy", "not-repeated", "out-of-time"]
+            .iter()
+            .any(|key| case["findings"][0]["key"] == *key)
+        {
             marks.push(("cases that it could not judge", format!("{} {}", case["id"], case["findings"][0]["what"])));
         }
-        for finding in findings(case).iter().filter(|finding| finding["verdict"] == "failed") {
+        if case["id"] == "S3-CT06" && !is_worker {
+            let is_reached = case["verdict"] != "not_reached";
+            let heading = if is_reached { "releases reached" } else { "releases not reached" };
+            marks.push((heading, case["findings"][0]["key"].to_string()));
+        }
+        // Every generated worker obeys some form of redirect.
+        let accuses = |finding: &&Value| {
+            finding["verdict"] == "failed" || finding["key"] == "stays-home" && case["id"] == "S3-CT04"
+        };
+        for finding in findings(case).iter().filter(accuses) {
             // Every generated master of 2026/2 forgets a loan when it is closed.
             let forgets_loan = finding["what"].as_str().unwrap().contains(r#""closed" -> "unknown""#);
             if !forgets_loan && !rows.iter().any(|row| describes(row, finding)) {
@@ -209,6 +244,10 @@ fn judge(habits: &Habits, is_worker: bool, report: &Value) -> Vec<(&'static str,
         let Some(case) = cases.iter().find(|case| case["id"] == row.1) else { continue };
         // A worker that does not register sends no envelope at all.
         let is_unseen = is_worker && habits.has(Habit::NamesNoOwner) && row.1 == "S3-CT04";
+        // Another habit may undo this one.
+        let undoing =
+            [(Habit::KeepsLentMark, Habit::ForgetsClosedWorkers), (Habit::ClosesOnUnknown, Habit::OnlySprintOne)];
+        let is_unseen = is_unseen || undoing.iter().any(|(habit, other)| row.0 == *habit && habits.has(*other));
         let heading = if cases.iter().flat_map(findings).any(|finding| describes(row, &finding)) {
             "mistakes named"
         } else if !is_unseen && (case["verdict"] == "passed" || case["verdict"] == "differs") {
@@ -233,7 +272,8 @@ fn generated_programs_get_the_right_verdicts() {
     let counts = Mutex::new(BTreeMap::new());
     let try_programs = || {
         for number in std::iter::repeat_with(|| next.fetch_add(1, SeqCst)).take_while(|it| it / 2 < end) {
-            let mut habits = Habits::draw(number / 2);
+            let seed = number / 2;
+            let mut habits = Habits::draw(seed).with_some(seed, Habit::PushesToEveryName..=Habit::LosesFirstOrder, 4);
             // On a busy machine, the bytes that one read returns are a matter of chance.
             habits.list.retain(|it| asked.is_some() || ![Habit::OneReadOneMessage, Habit::FirstLineOnly].contains(it));
             let is_worker = number % 2 == 1;
@@ -241,11 +281,15 @@ fn generated_programs_get_the_right_verdicts() {
             let start = Instant::now();
             let report = check(&habits, is_worker, asked.is_some());
             let group = format!("{role}s of {}", GENERATIONS[habits.generation as usize]);
-            times.lock().unwrap().entry(group).or_default().push(start.elapsed());
+            let table = if is_worker { OF_WORKERS } else { OF_MASTERS };
+            let is_correct = !table.iter().any(|row| habits.has(row.0) && row.0.is_mistake());
+            for group in [format!("all {role}s")].into_iter().chain(is_correct.then(|| format!("correct {group}"))) {
+                times.lock().unwrap().entry(group).or_default().push(start.elapsed());
+            }
             for (heading, detail) in judge(&habits, is_worker, &report) {
                 *counts.lock().unwrap().entry(heading).or_insert(0) += 1;
-                if heading != "programs" && heading != "mistakes named" {
-                    println!("{heading}: {detail} in the {role} of seed {}, {habits}", number / 2);
+                if !["programs", "mistakes named", "releases reached"].contains(&heading) {
+                    println!("{heading}: {detail} in the {role} of seed {seed}, {habits}");
                 }
             }
         }
@@ -255,7 +299,7 @@ fn generated_programs_get_the_right_verdicts() {
     println!("{counts:#?}");
     for (group, mut times) in times.into_inner().unwrap() {
         times.sort();
-        println!("{group}: median {:.0?}, longest {:.0?}", times[times.len() / 2], times[times.len() - 1]);
+        println!("{group}: median {:.1?}, longest {:.0?}", times[times.len() / 2], times[times.len() - 1]);
     }
     assert!(counts["mistakes named"] > 0);
     for heading in ["FALSE failures", "MISSED mistakes", "WRONG generations"] {

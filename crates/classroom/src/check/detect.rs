@@ -1,12 +1,13 @@
 //! Finds out which generation and style a program speaks. Unusual lines are sent only if the official one gets no quick
 //! answer.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
 use super::caller::Caller;
-use super::dialect::{Style, field, kind};
+use super::dialect::{Keys, Style, field, kind};
 use super::{Generation, MOMENT, Outcome, Role, Run, course, failed, master, object, peer, stage, within};
 use crate::socket::{Link, TICK};
 
@@ -14,6 +15,7 @@ use crate::socket::{Link, TICK};
 /// the answer that `counts` to the earliest line, with the index of that line.
 pub(super) fn probe(
     run: &Run,
+    port: SocketAddr,
     lines: &[Value],
     counts: impl Fn(usize, &Value) -> bool,
 ) -> Outcome<Option<(usize, Value)>> {
@@ -34,7 +36,7 @@ pub(super) fn probe(
         })
         .map(|_| found.is_some())
     };
-    let send = |at: usize| run.connect().inspect(|link| link.send(&lines[at])).map(|link| (at, link));
+    let send = |at: usize| run.connect_to(port).inspect(|link| link.send(&lines[at])).map(|link| (at, link));
     links.push(send(0)?);
     if !listen(&mut links, timeout / 5, true)? {
         let start = Instant::now();
@@ -58,26 +60,45 @@ pub(super) fn is_strict(message: &Value) -> bool {
     message.get("version").is_some() && message.get("source").is_some()
 }
 
+/// The smallest number of workers for which the master answers a request for help, if it answers any.
+struct Smallest(Option<usize>);
+
+/// What [`loans`] has found, if it has been called and has found loans.
+pub(super) fn known_loans(run: &Run) -> Option<usize> {
+    run.keep::<Smallest>(|| Err(failed("no-loans"))).ok()?.0
+}
+
 /// Sets the style of loans, and returns the smallest number of workers for which a request is answered.
 pub(super) fn loans(run: &Run) -> Outcome<usize> {
-    struct Smallest(Option<usize>);
     let smallest = run.keep(|| {
         let from = peer::desk(run)?.address(run);
         let own = run.style.get();
         // A request for no workers moves none at most masters.
-        let mut tries = vec![(own, 0), (own, 1), (Style::Upper, 1), (Style::Older, 1)];
-        tries.truncate(if run.guessed.get() { 4 } else { 3 - usize::from(own == Style::Older) });
-        let lines: Vec<_> = tries.iter().map(|(style, count)| style.help(run.uuid(), from, *count, 150)).collect();
+        let mut tries = vec![(own, 0, Keys::OfPlan), (own, 1, Keys::OfPlan), (own, 1, Keys::OfTeams)];
+        if own.is_older() {
+            // Its request has no number.
+            tries.remove(0);
+        } else {
+            tries.push((Style::Upper, 1, Keys::OfTeams));
+        }
+        if run.guessed.get() {
+            tries.extend([Keys::OfPlan, Keys::OfTeams].map(|keys| (own.older(), 1, keys)));
+        }
+        let lines: Vec<_> =
+            tries.iter().map(|(style, count, keys)| style.help(*keys, run.uuid(), from, *count, 150)).collect();
         // A refusal in another form is how some programs answer every line that they do not know.
-        let keys = |at: usize| if tries[at].0 == Style::Older { "response task" } else { "type" };
+        let keys = |at: usize| if tries[at].0.is_older() { "response task" } else { "type" };
         let counts =
             |at, answer: &Value| matches!(kind(answer), "accepted" | "rejected") && !field(answer, keys(at)).is_null();
-        if let Some((at, answer)) = probe(run, &lines, counts)? {
+        if let Some((at, answer)) = probe(run, run.options.target, &lines, counts)? {
             if !field(&answer, "worker_details workers_uuid")[0].is_null() {
                 // A real worker is on its way, and must find somebody who sends it home.
                 peer::desk(run)?.next("alive", "", run.options.timeout);
             }
             run.style.set(tries[at].0);
+            if tries[at].2 == Keys::OfTeams {
+                run.keys.set(Keys::OfTeams);
+            }
             return Ok(Smallest(Some(tries[at].1)));
         }
         Ok(Smallest(None))
@@ -88,7 +109,7 @@ pub(super) fn loans(run: &Run) -> Outcome<usize> {
 /// Later programs may have kept the seed's key, but they also serve workers or answer a request for help.
 fn knows_only_heartbeats(run: &Run) -> Outcome<bool> {
     let mut worker = Caller::worker(run, 1)?;
-    worker.link.send(&run.style.get().write(worker.signed("WORKER", "ALIVE")));
+    worker.seat.link.send(&run.style.get().write(worker.signed("WORKER", "ALIVE")));
     let mut is_served = |limit| {
         let answer = worker.hear(&["ack", "idle", "task", "redirect", "release"], limit);
         // The confirmation has cases of its own.
@@ -101,6 +122,22 @@ fn knows_only_heartbeats(run: &Run) -> Outcome<bool> {
     };
     // One wait covers both questions.
     Ok(!is_served(MOMENT) && loans(run).is_err() && !is_served(Duration::ZERO))
+}
+
+/// Sends a heartbeat in each known form to this port, and adopts the form that is answered. Returns the answer, or null.
+fn greet(run: &Run, port: SocketAddr) -> Outcome<Value> {
+    let counts = |_, answer: &Value| kind(answer) == "heartbeat" || is_strict(answer);
+    let mut lines = vec![master::heartbeat(run)];
+    lines.extend(course::greetings());
+    lines.extend([Style::Lower.write(master::heartbeat(run)), json!({"TASK": "HEARTBEAT"})]);
+    let Some((line, answer)) = probe(run, port, &lines, counts)? else { return Ok(Value::Null) };
+    run.heartbeat_port.set(port);
+    run.has_beaten.set(kind(&answer) == "heartbeat");
+    run.wants_no_name.set(line == lines.len() - 1);
+    if Style::of(&answer) == Style::Lower {
+        run.style.set(run.style.get().lower());
+    }
+    Ok(answer)
 }
 
 pub(super) fn generation(run: &Run) -> Outcome<Generation> {
@@ -117,14 +154,13 @@ pub(super) fn generation(run: &Run) -> Outcome<Generation> {
     if let Some(given @ (Generation::Seed | Generation::G2026_2)) = given {
         return Ok(given);
     }
-    let counts = |_, answer: &Value| kind(answer) == "heartbeat" || is_strict(answer);
-    let mut lines = vec![master::heartbeat(run)];
-    lines.extend(course::greetings());
-    lines.extend([Style::Lower.write(master::heartbeat(run)), json!({"TASK": "HEARTBEAT"})]);
-    let (line, answer) = probe(run, &lines, counts)?.unwrap_or_default();
-    run.wants_no_name.set(line == lines.len() - 1);
-    if Style::of(&answer) == Style::Lower {
-        run.style.set(Style::Lower);
+    // In 2026/1 it is the workers that send heartbeats, and before that the masters.
+    let [of_masters, of_workers] = [run.options.target, run.options.for_workers()];
+    let ports = if given == Some(Generation::G2026_1) { [of_workers, of_masters] } else { [of_masters, of_workers] };
+    run.heartbeat_port.set(ports[0]);
+    let mut answer = greet(run, ports[0])?;
+    if answer.is_null() && of_masters != of_workers {
+        answer = greet(run, ports[1])?;
     }
     let has_seed_key = answer.get("SERVER_ID").is_some() && answer.get("SERVER_UUID").is_none();
     Ok(match given {
@@ -134,7 +170,7 @@ pub(super) fn generation(run: &Run) -> Outcome<Generation> {
         None => {
             peer::desk(run)?;
             run.guessed.set(loans(run).is_err());
-            if run.style.get() == Style::Older { Generation::G2025_2 } else { Generation::G2026_1 }
+            if run.style.get().is_older() { Generation::G2025_2 } else { Generation::G2026_1 }
         }
     })
 }

@@ -120,6 +120,32 @@ pub(super) fn usable(run: &Run, own: &Address) -> Outcome {
     require(!useless, failed("own-address").with(own))
 }
 
+/// Which keys the checker's messages have.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum Keys {
+    /// Only those of the plan's examples.
+    #[default]
+    OfPlan,
+    /// Also those that some teams add, for a program that has not got on without them.
+    OfTeams,
+}
+
+impl Keys {
+    /// The object `of_plan`, with the keys of `of_teams` if these are wanted.
+    pub(super) fn join(self, mut of_plan: Value, of_teams: Value) -> Value {
+        if let (Keys::OfTeams, Some(fields), Value::Object(more)) = (self, of_plan.as_object_mut(), of_teams) {
+            fields.extend(more);
+        }
+        of_plan
+    }
+
+    /// [`Keys::join`] for the payload of an envelope, whose keys some teams read only in upper case.
+    pub(super) fn payload(self, of_plan: Value, of_teams: Value) -> Value {
+        let payload = self.join(of_plan, of_teams);
+        self.join(payload.clone(), Style::Upper.write(payload))
+    }
+}
+
 /// How a program wants its messages.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Style {
@@ -130,12 +156,36 @@ pub(super) enum Style {
     Upper,
     /// The loans of 2025/2.
     Older,
+    OlderLower,
 }
 
 impl Style {
+    pub(super) fn is_older(self) -> bool {
+        matches!(self, Style::Older | Style::OlderLower)
+    }
+
+    pub(super) fn is_lower(self) -> bool {
+        matches!(self, Style::Lower | Style::OlderLower)
+    }
+
+    /// The same letter case, with the loans of 2025/2.
+    pub(super) fn older(self) -> Style {
+        if self.is_lower() { Style::OlderLower } else { Style::Older }
+    }
+
+    /// The same letter case, with the loans of 2026/1.
+    pub(super) fn newer(self) -> Style {
+        if self.is_lower() { Style::Lower } else { Style::Official }
+    }
+
+    /// The same loans, in lower case.
+    pub(super) fn lower(self) -> Style {
+        if self.is_older() { Style::OlderLower } else { Style::Lower }
+    }
+
     pub(super) fn write(self, message: Value) -> Value {
         match (self, message) {
-            (Style::Lower, message) => message.to_string().to_lowercase().parse().unwrap_or(message),
+            (_, message) if self.is_lower() => message.to_string().to_lowercase().parse().unwrap_or(message),
             (Style::Upper, Value::Object(mut fields)) => {
                 fields.entry("type").and_modify(|word| *word = word.as_str().map(str::to_uppercase).into());
                 fields.into_iter().map(|(key, value)| (key.to_uppercase(), self.write(value))).collect()
@@ -157,31 +207,49 @@ impl Style {
     /// A message about loans: the envelope, or else `older`.
     pub(super) fn loan(self, name: &str, id: impl Into<Value>, payload: Value, older: Value) -> Value {
         let envelope = json!({"type": name, "request_id": id.into(), "payload": payload});
-        if self == Style::Older { older } else { self.write(envelope) }
+        self.write(if self.is_older() { older } else { envelope })
     }
 
-    pub(super) fn help(self, id: String, from: SocketAddr, workers: usize, load: u32) -> Value {
-        let payload = json!({"master_id": NAME, "current_load": load, "capacity": 100, "workers_needed": workers,
-            "master_address": from, "master_host": from.ip(), "master_port": from.port(), "master_uuid": NAME,
-            "master_name": NAME, "saturation_threshold": 100, "release_threshold": 60});
-        let older = json!({"TASK": "WORKER_REQUEST", "SERVER_UUID": NAME, "WORKERS_NEEDED": workers,
-            "REQUESTOR_INFO": {"ip": from.ip(), "port": from.port(), "needed": workers}});
+    pub(super) fn help(self, keys: Keys, id: String, from: SocketAddr, workers: usize, load: u32) -> Value {
+        let payload = keys.payload(
+            json!({"master_id": NAME, "current_load": load, "capacity": 100, "workers_needed": workers}),
+            json!({"master_address": from, "master_host": from.ip(), "master_port": from.port(), "master_uuid": NAME,
+                "master_name": NAME, "saturation_threshold": 100, "release_threshold": 60}),
+        );
+        let asker = keys.join(json!({"ip": from.ip(), "port": from.port()}), json!({"needed": workers}));
+        let older = keys.join(
+            json!({"TASK": "WORKER_REQUEST", "REQUESTOR_INFO": asker}),
+            json!({"SERVER_UUID": NAME, "WORKERS_NEEDED": workers}),
+        );
         self.loan("request_help", id, payload, older)
     }
 
-    pub(super) fn redirect(self, id: String, to: SocketAddr) -> Value {
-        let payload = json!({"new_master_address": to, "new_master_host": to.ip(), "new_master_port": to.port(),
-            "new_master_id": "BORROWER", "new_master_uuid": "BORROWER", "new_master_name": "BORROWER"});
-        let older = json!({"TASK": "REDIRECT", "SERVER_REDIRECT": {"ip": to.ip(), "port": to.port()},
-            "TARGET_MASTER": {"IP": to.ip(), "PORT": to.port()}});
+    pub(super) fn redirect(self, keys: Keys, id: String, to: SocketAddr) -> Value {
+        let payload = keys.payload(
+            json!({"new_master_address": to}),
+            json!({"new_master_host": to.ip(), "new_master_port": to.port(), "new_master_id": "BORROWER",
+                "new_master_uuid": "BORROWER", "new_master_name": "BORROWER"}),
+        );
+        let older = keys.join(
+            json!({"TASK": "REDIRECT", "SERVER_REDIRECT": {"ip": to.ip(), "port": to.port()}}),
+            json!({"TARGET_MASTER": {"IP": to.ip(), "PORT": to.port()}}),
+        );
         self.loan("command_redirect", id, payload, older)
     }
 
-    pub(super) fn release(self, id: String, to: SocketAddr) -> Value {
-        let payload = json!({"original_master_address": to, "return_to_master_host": to.ip(), "return_to_master_port": to.port()});
+    pub(super) fn release(self, keys: Keys, id: String, to: SocketAddr) -> Value {
+        let payload = keys.payload(
+            json!({"original_master_address": to}),
+            json!({"return_to_master_host": to.ip(), "return_to_master_port": to.port()}),
+        );
         let older = json!({"TASK": "RETURN", "SERVER_RETURN": {"ip": to.ip(), "port": to.port()}});
         self.loan("command_release", id, payload, older)
     }
+}
+
+/// Where a redirect sends a worker.
+pub(super) fn destination(redirect: &Value) -> Option<Address> {
+    address(redirect, "new_master server_redirect target_master")
 }
 
 pub(super) fn ack(message: &Value) -> Value {

@@ -28,20 +28,20 @@ pub(super) const CASES: &[Case] = &[
     case("S3-CT03", ONLY_2026_1, Peer, peer::two_requests),
     case("S3-CT07", SINCE_2025_2, Peer, peer::silent_neighbour),
     case("S2-CT01", SINCE_2025_2, Master, |run| gives_task(run, Caller::worker(run, 1)?)),
-    case("S2-CT02", SINCE_2025_2, Master, |run| gives_task(run, peer::guest(run)?)),
     case("S2-CT04", SINCE_2025_2, Master, |run| confirms(run, "OK").map(drop)),
     case("S2-CT05", SINCE_2025_2, Master, |run| confirms(run, "NOK").map(drop)),
     case("R-DUPLICATE", SINCE_2025_2, Master, duplicate),
-    case("S3-CT04", SINCE_2025_2, Peer, |run| peer::registered(run)?.work(|_| true).map(drop)),
-    case("S3-CT05", SINCE_2025_2, Peer, peer::employs),
+    case("S3-CT04", SINCE_2025_2, Peer, |run| guest::registered(run)?.work(|_| true).map(drop)),
+    case("S3-CT05", SINCE_2025_2, Peer, guest::employs),
+    case("S2-CT02", SINCE_2025_2, Master, |run| gives_task(run, guest::borrowed(run)?)),
     case("R-LOST-TASK", SINCE_2025_2, Master, lost_task),
-    case("S3-CT06", SINCE_2025_2, Peer, peer::releases),
+    case("S3-CT06", SINCE_2025_2, Peer, guest::releases),
     case("S2-CT03", SINCE_2025_2, Master, empty_queue),
-    case("S3-CT01", SINCE_2025_2, Peer, |run| peer::loan(run, 2, true).map(drop)),
+    case("S3-CT01", SINCE_2025_2, Peer, peer::lends),
     case("S3-CT08", SINCE_2025_2, Peer, peer::dead_borrower),
     case("R-IDLE", SINCE_2025_2, Peer, peer::stays_quiet),
     // These may end a fragile program.
-    case("S3-CT09", ONLY_2026_1, Peer, |run| survives(run, &unknown_type(run).to_string(), "unknown-type")),
+    case("S3-CT09", ONLY_2026_1, Peer, ignores_unknown),
     case("R-CASE", SINCE_SEED, Master, |run| survives(run, r#"{"Task":"Heartbeat"}"#, "closes-on-error")),
     case("R-MISSING", SINCE_SEED, Master, |run| survives(run, r#"{"WORKER":"ALIVE"}"#, "closes-on-error")),
     case("R-GARBAGE", SINCE_SEED, Master, |run| survives(run, "this is not JSON", "closes-on-error")),
@@ -70,13 +70,14 @@ fn beat(run: &Run, caller: &mut Caller) -> Outcome {
 
 /// A connection on which a heartbeat has been answered.
 pub(super) fn living(run: &Run) -> Outcome<Caller<'_>> {
-    let mut caller = Caller::client(run)?;
+    let mut caller = run.beating()?;
     beat(run, &mut caller).map_err(Finding::blocks)?;
+    run.has_beaten.set(true);
     Ok(caller)
 }
 
 fn heartbeats(run: &Run) -> Outcome {
-    let ask = |message| Caller::client(run)?.ask(message, &["heartbeat"]);
+    let ask = |message| run.beating()?.ask(message, &["heartbeat"]);
     let answers_nameless = || ask(json!({"TASK": "HEARTBEAT"})).is_ok();
     let answer = ask(official_heartbeat(run)).map_err(|finding| match finding.key {
         "closed" | "no-answer" if run.generation() != Generation::Seed && answers_nameless() => {
@@ -113,8 +114,8 @@ fn insert(line: &str, text: &str) -> String {
 fn framed(run: &Run, mistake: &'static str, answers: usize, shape: fn(&str) -> String) -> Outcome {
     living(run)?;
     run.log.take();
-    let mut caller = Caller::client(run)?;
-    caller.link.send_raw(&shape(&format!("{}\n", heartbeat(run))));
+    let mut caller = run.beating()?;
+    caller.seat.link.send_raw(&shape(&format!("{}\n", heartbeat(run))));
     for count in 0..answers {
         let cause = |end: Finding| {
             if count > 0 && end.key == "closed" { differs("one-per-connection") } else { failed(mistake) }
@@ -126,9 +127,10 @@ fn framed(run: &Run, mistake: &'static str, answers: usize, shape: fn(&str) -> S
 
 fn silence(run: &Run) -> Outcome {
     living(run)?;
-    let _silent = [run.connect()?, run.connect().inspect(|link| link.send_raw("{"))?];
-    let mut caller = Caller::client(run)?;
-    caller.link.send(&heartbeat(run));
+    let silent = [run.beating()?, run.beating()?];
+    silent[1].seat.link.send_raw("{");
+    let mut caller = run.beating()?;
+    caller.seat.link.send(&heartbeat(run));
     let is_answered = caller.hear(&["heartbeat"], run.repeated_wait()).is_ok();
     run.serves_many.set(Some(is_answered));
     require(is_answered, failed("one-at-a-time"))
@@ -136,18 +138,18 @@ fn silence(run: &Run) -> Outcome {
 
 /// The precondition of the cases in which several workers keep their connections open.
 pub(super) fn serves_many(run: &Run) -> Outcome {
-    let port = run.options.for_workers();
-    if run.serves_many.get().is_none() && port == run.options.target && living(run).is_ok() {
-        let _silent = run.connect()?;
+    let is_same_port = run.options.for_workers() == run.heartbeat_port.get();
+    if run.serves_many.get().is_none() && is_same_port && living(run).is_ok() {
+        let _silent = run.beating()?;
         run.serves_many.set(Some(living(run).is_ok()));
         run.log.take();
     }
-    require(run.serves_many.get() != Some(false) || port != run.options.target, not_reached("one-at-a-time"))
+    require(run.serves_many.get() != Some(false) || !is_same_port, not_reached("one-at-a-time"))
 }
 
 fn reconnect(run: &Run) -> Outcome {
     let mut caller = living(run)?;
-    caller.link.send_raw("{\"TASK\":");
+    caller.seat.link.send_raw("{\"TASK\":");
     caller.reconnect()?;
     beat(run, &mut caller)
 }
@@ -155,22 +157,39 @@ fn reconnect(run: &Run) -> Outcome {
 /// The program must outlive `line`. No plan demands that of the connection, so its end is only the `habit`.
 fn survives(run: &Run, line: &str, habit: &'static str) -> Outcome {
     let lasts = |mut caller: Caller| {
-        caller.link.send(&heartbeat(run));
+        caller.seat.link.send(&heartbeat(run));
         caller.hear(&["heartbeat"], run.options.timeout).is_ok()
     };
     let keeps_connections = lasts(living(run)?);
     run.log.take();
-    let caller = Caller::client(run)?;
-    caller.link.send_raw(&format!("{line}\n"));
-    caller.link.receive(MOMENT);
+    let caller = run.beating()?;
+    caller.seat.link.send_raw(&format!("{line}\n"));
+    caller.seat.link.receive(MOMENT);
     let lasted = lasts(caller);
     living(run).map_err(|_| failed("crashed"))?;
     require(lasted, differs(if keeps_connections { habit } else { "one-per-connection" }))
 }
 
+/// An envelope goes to the port for masters, which need not answer heartbeats.
+fn ignores_unknown(run: &Run) -> Outcome {
+    if run.heartbeat_port.get() == run.options.target {
+        return survives(run, &unknown_type(run).to_string(), "unknown-type");
+    }
+    detect::loans(run).map_err(Finding::blocks)?;
+    let link = run.connect()?;
+    link.send(&unknown_type(run));
+    link.receive(MOMENT);
+    drop(link);
+    let silence = peer::sounds_out(run).and_then(Result::err).filter(health::is_unanswered);
+    require(silence.is_none(), failed("crashed"))
+}
+
 fn gives_task(run: &Run, mut worker: Caller) -> Outcome {
     let answer = worker.task().or_else(|cause| {
-        if !worker.borrowed || cause.key == "not-loaded" || kind(&Caller::worker(run, 1)?.work(|_| true)?) != "task" {
+        if !worker.is_borrowed()
+            || cause.key == "not-loaded"
+            || kind(&Caller::worker(run, 1)?.work(|_| true)?) != "task"
+        {
             return Err(cause);
         }
         // The local worker has just got a task, so the queue is probably not the cause.
@@ -192,9 +211,7 @@ fn confirms<'a>(run: &'a Run, status: &str) -> Outcome<(Caller<'a>, Value)> {
 
 fn duplicate(run: &Run) -> Outcome {
     let (mut worker, task) = confirms(run, "OK").map_err(Finding::blocks)?;
-    // The plan does not say whether it is confirmed again.
-    worker.link.send(&run.style.get().write(worker.result(&task, "OK")));
-    let _ = worker.hear(&["ack"], MOMENT);
+    worker.report_late(&task);
     worker.work(|_| true).map(drop)
 }
 
@@ -202,56 +219,45 @@ fn duplicate(run: &Run) -> Outcome {
 /// until the queue is empty, and only then die.
 fn lost_task(run: &Run) -> Outcome {
     serves_many(run)?;
+    guest::arrives(run);
     let start = Instant::now();
     let mut victims = [Caller::worker(run, 2)?, Caller::worker(run, 3)?];
     let mut held = vec![victims[0].task().map_err(Finding::blocks)?];
     held.extend(victims[1].task());
     let count =
         |tasks: &[Value], like: &Value| tasks.iter().filter(|it| field(it, "user") == field(like, "user")).count();
-    let mut heir = Caller::worker(run, 1)?;
-    let mut before = Vec::new();
-    let mut timed_out = false;
-    heir.work(|task| {
-        // The master may have given up on the silent workers already.
-        timed_out |= start.elapsed() > 8 * MOMENT && count(&held, task) > 0;
-        before.push(task.clone());
-        false
-    })?;
-    for victim in victims.iter() {
-        victim.link.close();
-    }
-    drop(victims);
+    run.crew.take_finished();
+    // The guest of S3-CT06 works first, so that the load falls during its loan.
+    Caller::worker(run, 1)?.drain()?;
+    let before = run.crew.take_finished();
+    // The master may have given up on the silent workers already.
+    let timed_out = before.iter().any(|(at, task)| *at > start + 8 * MOMENT && count(&held, task) > 0);
+    let before: Vec<_> = before.into_iter().map(|(_, task)| task).collect();
+    victims.into_iter().for_each(Caller::die);
     let mut after = Vec::new();
-    let collect = |heir: &mut Caller, after: &mut Vec<Value>, pause| {
+    let collect = |after: &mut Vec<Value>, pause| {
         let known = after.len();
         sleep(pause);
-        let last = heir.work(|task| {
-            after.push(task.clone());
-            false
-        });
-        last.map(|_| after.len() - known)
+        Caller::worker(run, 1)?.drain()?;
+        after.extend(run.crew.take_finished().into_iter().map(|(_, task)| task));
+        Ok(after.len() - known)
     };
     let missing = |after: &[Value]| held.iter().find(|task| count(after, task) < count(&held, task));
     let name = |task: &Value| (text(task, "task_id id"), text(task, "user"));
     // A task with a name of its own is recognised whichever of our workers gets it, so other cases may run meanwhile.
     let are_named = before.len() >= 6 && before.iter().map(name).collect::<SortedSet<_>>().len() == before.len();
-    let mut heir = Some(heir);
     let last_batch = within(run.options.wait, || {
-        let mut worker = heir.take().map_or_else(|| Caller::worker(run, 1), Ok)?;
-        let batch = collect(&mut worker, &mut after, MOMENT)?;
+        let batch = collect(&mut after, MOMENT)?;
         if missing(&after).is_none() {
-            return collect(&mut worker, &mut after, 4 * MOMENT).map(|_| Some(batch));
+            return collect(&mut after, 4 * MOMENT).map(|_| Some(batch));
         }
         if are_named && run.has_company() {
-            // The other case needs the heir's id and port.
-            drop(worker);
-            after.extend(run.meanwhile()?);
-        } else {
-            heir = Some(worker);
+            run.meanwhile()?;
         }
         Ok(None)
     })?;
     if let Some(task) = missing(&after) {
+        run.crew.abandoned.replace((2..).zip(held.clone()).collect());
         // A master may hand out the head of its queue until somebody has done it.
         let repeats_head = count(&held, task) == 2 && count(&before, task) == 1 && count(&before[..1], task) == 1;
         return Err(if timed_out || repeats_head {
@@ -268,7 +274,7 @@ fn lost_task(run: &Run) -> Outcome {
 }
 
 fn empty_queue(run: &Run) -> Outcome {
-    let answer = Caller::worker(run, 1)?.work(|_| false)?;
+    let answer = Caller::worker(run, 1)?.drain()?;
     if answer.is_null() {
         // Silence is also all that a master without sprint 2 says.
         require(run.served.get() || !run.is_lenient(), not_reached("no-workers"))?;
@@ -289,10 +295,22 @@ fn discovery(run: &Run) -> Outcome {
     });
     let (reply, _) = reply.ok_or(failed("no-discovery").with(port))?;
     compare(run, &reply);
-    usable(run, &address(&reply, "master").ok_or(failed("missing-key").with("MASTER_IP, MASTER_PORT"))?)?;
+    let elected = address(&reply, "master").ok_or(failed("missing-key").with("MASTER_IP, MASTER_PORT"))?;
+    usable(run, &elected)?;
     require(field(&reply, "task").is_null(), differs("other-message").with(field(&reply, "task")))?;
-    let choice = json!({"TYPE": "ELECTION_ACK", "WORKER_UUID": Caller::worker(run, 1)?.id, "SELECTED_MASTER": field(&reply, "master_name")});
-    let answer = Caller::client(run)?.ask(choice, &["elected"])?;
+    // The choice goes to the port of the reply, as the first line of a worker.
+    let mut worker = Caller::worker(run, 1)?;
+    let choice =
+        json!({"TYPE": "ELECTION_ACK", "WORKER_UUID": worker.seat.id, "SELECTED_MASTER": field(&reply, "master_name")});
+    if elected.port != run.options.for_workers().port() {
+        let at = SocketAddr::new(run.options.target.ip(), elected.port);
+        let link =
+            Link::connect(at, run.options.timeout, &run.log).map_err(|_| failed("own-address").with(&elected))?;
+        worker = Caller::client(run, link);
+    }
+    let answer = worker.ask(choice, &["elected"])?;
+    // Some masters read only the choice on that connection.
+    worker.renew()?;
     require(text(&answer, "status") == "accepted", failed("wrong-answer").with(answer))
 }
 

@@ -3,13 +3,16 @@
 //!
 //! A case is a function that talks through a [`Run`] and returns the [`Finding`] that ended it. Each case also
 //! works alone. A known dialect never fails. Nor does a case whose precondition the
-//! checker cannot create: it is not reached.
+//! checker cannot create: it is not reached. A program that hangs or ends during a case has failed that case.
 
 mod caller;
 pub mod course;
+mod crew;
 mod detect;
 mod dialect;
 mod doubt;
+mod guest;
+mod health;
 mod master;
 mod netcat;
 mod peer;
@@ -81,6 +84,8 @@ pub enum Verdict {
     Differs,
     NotApplicable,
     NotReached,
+    /// The case has failed once, and a second run has not confirmed that.
+    Undecided,
     Failed,
 }
 
@@ -106,6 +111,7 @@ impl Finding {
     fn first_in(&self, earlier: &[Checked]) -> Option<&'static Case> {
         // These failures have another cause in each case.
         let is_general = self.verdict == Verdict::Failed && ["no-answer", "closed", "crashed"].contains(&self.key);
+        let is_general = is_general || self.verdict == Verdict::Undecided;
         // After " = " comes a value, such as an id, that changes from message to message.
         let same = |other: &Finding| {
             let about_same = other.detail.contains(" = ") || other.detail == self.detail;
@@ -183,7 +189,7 @@ pub struct Options {
     pub seed: u64,
     pub timeout: Duration,
     pub wait: Duration,
-    pub time_limit: Duration,
+    pub time_limit: Option<Duration>,
 }
 
 impl Options {
@@ -200,11 +206,21 @@ pub struct Run {
     reports: Log,
     schedule: schedule::Schedule,
     doubts: doubt::Doubts,
+    crew: crew::Crew,
     /// The address of this machine that the program reaches.
     ip: Cell<IpAddr>,
     /// The running case, and how many ids it has drawn.
     drawn: Cell<(&'static str, u32)>,
     style: Cell<dialect::Style>,
+    keys: Cell<dialect::Keys>,
+    /// Where the master hears heartbeats.
+    heartbeat_port: Cell<SocketAddr>,
+    /// Whether the master has ever answered a heartbeat.
+    has_beaten: Cell<bool>,
+    /// Whether the master has ever said NO_TASK.
+    has_said_idle: Cell<bool>,
+    /// Whether the master has ignored a worker and still been alive.
+    is_silent_when_idle: Cell<bool>,
     /// Whether nothing has told 2026/1 from 2025/2, which only loans do.
     guessed: Cell<bool>,
     /// Whether the master has ever answered a request for work.
@@ -251,6 +267,7 @@ impl Run {
         schedule::start_clock(&options);
         let mut run = Run {
             ip: Cell::new(options.target.ip()),
+            heartbeat_port: Cell::new(options.target),
             options,
             log: Log::default(),
             reports: Log::default(),
@@ -258,6 +275,11 @@ impl Run {
             doubts: Default::default(),
             drawn: Cell::default(),
             style: Cell::default(),
+            keys: Cell::default(),
+            crew: Default::default(),
+            has_beaten: Cell::default(),
+            has_said_idle: Cell::default(),
+            is_silent_when_idle: Cell::default(),
             guessed: Cell::default(),
             served: Cell::default(),
             empty_since: Cell::default(),
@@ -273,27 +295,28 @@ impl Run {
 
     /// Never `Auto`. A worker turns out to be of 2025/2 only when it obeys a redirect of that generation.
     pub fn generation(&self) -> Generation {
-        if self.guessed.get() && self.style.get() == dialect::Style::Older {
-            Generation::G2025_2
-        } else {
-            self.options.generation
-        }
+        if self.guessed.get() && self.style.get().is_older() { Generation::G2025_2 } else { self.options.generation }
     }
 
     /// Whether the program has shown nothing that tells 2026/1 from 2025/2.
-    fn is_undecided(&self) -> bool {
+    fn is_generation_unknown(&self) -> bool {
         self.guessed.get() && self.generation() == Generation::G2026_1
     }
 
     /// Runs one case.
     pub fn check(&self, case: &'static Case) -> Checked {
-        let start = Instant::now();
         let blocked = self.blocked.borrow().clone();
-        self.drawn.set((case.id, 0));
+        // A master may ignore a request whose id it has seen in the first run.
+        self.drawn.set((case.id, self.repeat_number() << 16));
+        if blocked.is_none() {
+            guest::invite_before(self, case);
+        }
+        let start = Instant::now();
+        let was_blocked = blocked.is_some();
         self.notes.take();
         // What a worker has said meanwhile is answered in this case.
         if case.role != Role::Worker {
-            self.log.take();
+            self.crew.remember(&self.log.take());
         }
         let outcome = match schedule::in_time().err().or(blocked).or_else(|| self.awaited_in_vain(case)) {
             _ if !case.generations.contains(&self.generation()) => Err(not_applicable("other-generation")),
@@ -304,8 +327,11 @@ impl Run {
                 schedule::in_time().inspect_err(|_| drop(self.notes.take())).and(outcome)
             }
         };
-        let ended_by = outcome.clone().err();
+        let took = start.elapsed();
         let mut steps = self.log.take();
+        self.crew.remember(&steps);
+        let outcome = if was_blocked { outcome } else { outcome.map_err(|end| self.cause_of(case, end, &steps)) };
+        let ended_by = outcome.clone().err();
         if !self.is_waiting("S4") {
             steps.extend(self.reports.take());
             steps.order_by_key(|step| step.at);
@@ -317,7 +343,24 @@ impl Run {
             self.note(differs("no-newline"));
         }
         outcome.unwrap_or_else(|finding| self.note(finding));
-        Checked::new(case, self.notes.take(), ended_by, steps, start.elapsed())
+        Checked::new(case, self.notes.take(), ended_by, steps, took)
+    }
+
+    /// `end`, or the failure of a program that has stopped. No further case runs then.
+    fn cause_of(&self, case: &Case, end: Finding, steps: &[Step]) -> Finding {
+        let is_known = self.blocked.borrow().as_ref().is_some_and(|cause| cause.key == "crashed");
+        if is_known || end.verdict < Verdict::NotReached {
+            return end;
+        }
+        let notes = self.notes.take();
+        let has_stopped = health::has_stopped(self, case, &end, steps);
+        self.notes.replace(notes);
+        if !has_stopped {
+            return end;
+        }
+        let crash = Finding { at: end.at, ..failed("crashed") };
+        self.blocked.replace(Some(not_reached("crashed")));
+        crash
     }
 
     /// Records a finding, once for each key. The case goes on.
@@ -375,6 +418,11 @@ impl Run {
     /// Connects to the checked master.
     fn connect(&self) -> Outcome<Link> {
         self.connect_to(self.options.target)
+    }
+
+    /// A client at the port where the master hears heartbeats.
+    fn beating(&self) -> Outcome<caller::Caller<'_>> {
+        Ok(caller::Caller::client(self, self.connect_to(self.heartbeat_port.get())?))
     }
 
     fn connect_to(&self, target: SocketAddr) -> Outcome<Link> {

@@ -1,5 +1,5 @@
-//! The cases of loans before 2026/2. The checker is the neighbour of the checked master, and also the workers that
-//! move.
+//! The checker as the neighbour of a master before 2026/2, and the cases in which that master lends. The checker also
+//! plays the workers that move.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -8,7 +8,7 @@ use std::thread::sleep;
 use serde_json::json;
 
 use super::caller::Caller;
-use super::dialect::{NAME, Style, ack, address, compare, field, kind, routine, text, usable};
+use super::dialect::{Keys, NAME, Style, ack, address, compare, destination, field, kind, routine, text, usable};
 use super::*;
 use crate::socket::{TICK, lock};
 
@@ -23,7 +23,11 @@ pub(super) struct Desk {
     attended: Arc<AtomicBool>,
     /// When the master last asked for help, or else when the ports were opened.
     asked_at: Arc<Mutex<Instant>>,
+    /// Whether a request has come to a case that waited for one, once a case has waited.
+    pub(super) has_been_asked: Cell<Option<bool>>,
     has_lent: Cell<bool>,
+    /// The workers that the master has promised, until it is told of their return.
+    promised: RefCell<Vec<String>>,
     /// The workers that have come home from a loan without a notice.
     unannounced: RefCell<Vec<String>>,
 }
@@ -47,8 +51,10 @@ pub(super) fn desk(run: &Run) -> Outcome<Rc<Desk>> {
                     registers.store(true, SeqCst);
                     link.send(&ack(message));
                 }
-                "alive" if registers.load(SeqCst) => link.send(&Style::Official.release(id.clone(), home)),
-                "alive" => link.send(&Style::Older.release(id.clone(), home)),
+                "alive" if registers.load(SeqCst) => {
+                    link.send(&Style::Official.release(Keys::OfTeams, id.clone(), home))
+                }
+                "alive" => link.send(&Style::Older.release(Keys::OfTeams, id.clone(), home)),
                 _ => routine(link, message),
             }
             false
@@ -56,7 +62,15 @@ pub(super) fn desk(run: &Run) -> Outcome<Rc<Desk>> {
         let given = &run.options.neighbours;
         let servers = (0..given.len().max(1)).map(|at| run.listen(given.get(at).copied(), reflex.clone()));
         let servers = servers.collect::<Outcome<_>>()?;
-        Ok(Desk { servers, attended, asked_at, has_lent: Cell::default(), unannounced: RefCell::default() })
+        Ok(Desk {
+            servers,
+            attended,
+            asked_at,
+            has_been_asked: Cell::default(),
+            has_lent: Cell::default(),
+            promised: RefCell::default(),
+            unannounced: RefCell::default(),
+        })
     })
 }
 
@@ -79,25 +93,29 @@ impl Desk {
     }
 
     /// Waits for a new request for help, and leaves it unanswered.
-    fn request(&self, run: &Run, limit: Duration) -> Outcome<(Link, Value)> {
+    pub(super) fn request(&self, run: &Run, limit: Duration) -> Outcome<(Link, Value)> {
         require(!run.options.neighbours.is_empty(), not_reached("needs-neighbour"))?;
         self.until(Duration::ZERO, |_, _| false);
         self.attended.store(true, SeqCst);
         let request = self.next("help", "", limit);
         self.attended.store(false, SeqCst);
+        if !limit.is_zero() {
+            self.has_been_asked.set(Some(request.is_some()));
+        }
         request.ok_or(not_reached("never-asks"))
     }
 }
 
-/// The answer to a request for help: this worker, or a refusal.
-fn offer(request: &Value, worker: Option<&Caller>) -> Value {
-    let style = if field(request, "type").is_null() { Style::Older } else { Style::of(request) };
+/// The answer to a request for help: the worker with this id and address, or a refusal.
+pub(super) fn offer(request: &Value, worker: Option<(&str, SocketAddr, Keys)>) -> Value {
+    let style = if field(request, "type").is_null() { Style::of(request).older() } else { Style::of(request) };
     let id = field(request, "request_id").clone();
-    let Some(Caller { id: worker, port: Some(port), .. }) = worker else {
+    let Some((worker, at, keys)) = worker else {
         let older = json!({"SERVER_UUID": NAME, "RESPONSE": "UNAVAILABLE"});
         return style.loan("response_rejected", id, json!({"reason": "no_workers_available"}), older);
     };
-    let payload = json!({"workers_offered": 1, "worker_details": [{"id": worker, "worker_uuid": worker, "address": port.address}]});
+    let detail = keys.payload(json!({"id": worker, "address": at}), json!({"worker_uuid": worker}));
+    let payload = keys.payload(json!({"workers_offered": 1, "worker_details": [detail]}), Value::Null);
     let older = json!({"SERVER_UUID": NAME, "RESPONSE": "AVAILABLE", "WORKERS_UUID": [worker]});
     style.loan("response_accepted", id, payload, older)
 }
@@ -124,11 +142,19 @@ pub(super) fn silent_neighbour(run: &Run) -> Outcome {
         None => run.note(differs("no-address")),
     }
     let alone = desk.servers.len() == 1;
+    // The next request may be the last for a long time, so it is kept for S3-CT06.
+    let wants_loan = run.is_queued("S3-CT06");
+    desk.attended.store(wants_loan, SeqCst);
     let moved_on = desk.until(run.options.wait + PLAN_TIMEOUT, |link, heard| match heard {
         Heard::Object(message) => kind(message) == "help" && (alone || link.channel.address != first.channel.address),
         _ => alone && link.channel == first.channel,
     });
-    first.close();
+    desk.attended.store(false, SeqCst);
+    let next = moved_on.as_ref().filter(|(_, message)| wants_loan && kind(message) == "help");
+    next.map_or(Ok(()), |(link, request)| guest::accept(run, link, request))?;
+    if next.is_none_or(|(link, _)| link.channel != first.channel) {
+        first.close();
+    }
     // With nobody else to ask, a master that has given up may look like one that still waits.
     require(moved_on.is_some() || !alone, not_reached("one-neighbour"))?;
     if moved_on.is_some() { Ok(()) } else { run.mistake_of_2026("waits-for-ever") }
@@ -138,7 +164,7 @@ pub(super) fn stays_quiet(run: &Run) -> Outcome {
     require(!run.options.neighbours.is_empty(), not_reached("needs-neighbour"))?;
     let desk = desk(run)?;
     let mut worker = Caller::worker(run, 1)?;
-    worker.work(|_| false).map_err(Finding::blocks)?;
+    worker.drain().map_err(Finding::blocks)?;
     // A master may need a while to notice that its queue is empty. The quiet during earlier cases counts too.
     let empty_since = run.empty_since.get().unwrap_or_else(Instant::now);
     let quiet = within(run.options.wait, || {
@@ -150,128 +176,103 @@ pub(super) fn stays_quiet(run: &Run) -> Outcome {
 }
 
 /// Sends a request for help, and returns its id.
-fn request(run: &Run, workers: usize, load: u32) -> Outcome<(Caller<'_>, String)> {
-    let asker = Caller::client(run)?;
+fn request(run: &Run, workers: usize, load: u32, keys: Keys) -> Outcome<(Caller<'_>, String)> {
+    let asker = Caller::client(run, run.connect()?);
     let id = run.uuid();
-    asker.link.send(&run.style.get().help(id.clone(), desk(run)?.address(run), workers, load));
+    asker.seat.link.send(&run.style.get().help(keys, id.clone(), desk(run)?.address(run), workers, load));
     Ok((asker, id))
 }
 
 fn response<'a>(run: &Run, (mut asker, id): (Caller<'a>, String)) -> Outcome<(Caller<'a>, Value)> {
     let answer = asker.hear(ANSWERS, run.options.timeout)?;
-    require(run.style.get() == Style::Older || text(&answer, "request_id") == id, failed("wrong-request-id").with(id))?;
+    let mut promised = desk(run)?.promised.take();
+    promised.retain(|id| !offered(&answer).contains(id));
+    promised.extend(offered(&answer));
+    promised.truncate(4 * usize::from(CREW));
+    desk(run)?.promised.replace(promised);
+    require(run.style.get().is_older() || text(&answer, "request_id") == id, failed("wrong-request-id").with(id))?;
     Ok((asker, answer))
 }
 
 pub(super) fn refuses(run: &Run) -> Outcome {
-    let (_, answer) = response(run, request(run, detect::loans(run)?, 150)?)?;
+    let workers = detect::loans(run)?;
+    let ask = |keys| response(run, request(run, workers, 150, keys)?).map(|(_, answer)| answer);
+    let mut answer = ask(run.keys())?;
+    // A master may refuse a stranger without an address before it looks at its load.
+    if kind(&answer) == "rejected" && text(&answer, "reason") != "high_load" && keys_to_borrow(run) != run.keys() {
+        answer = ask(Keys::OfTeams)?;
+    }
     require(kind(&answer) == "rejected", not_reached("not-loaded"))?;
     let reason = text(&answer, "reason");
-    require(run.style.get() == Style::Older || reason == "high_load", not_reached("other-reason").with(reason))
+    require(run.style.get().is_older() || reason == "high_load", not_reached("other-reason").with(reason))
 }
 
 pub(super) fn two_requests(run: &Run) -> Outcome {
     let workers = detect::loans(run)?;
-    [request(run, workers, 150)?, request(run, workers, 150)?]
+    [request(run, workers, 150, run.keys())?, request(run, workers, 150, run.keys())?]
         .into_iter()
         .try_for_each(|asked| response(run, asked).map(drop))
 }
 
-/// A worker that belongs to the checker as a neighbour.
-pub(super) fn guest(run: &Run) -> Outcome<Caller<'_>> {
-    let mut worker = Caller::worker(run, 0)?;
-    worker.id = run.uuid();
-    worker.borrowed = true;
-    Ok(worker)
+/// The answer to the smallest request for help, if the master has answered such a one before.
+pub(super) fn sounds_out(run: &Run) -> Option<Outcome<Value>> {
+    let asked = request(run, detect::known_loans(run)?, 150, run.keys.get());
+    Some(asked.and_then(|asked| response(run, asked)).map(|(_, answer)| answer))
 }
 
-fn register(run: &Run, worker: &mut Caller) -> Outcome {
-    if run.style.get() == Style::Older {
+/// Whether a worker that goes to this port comes to the checker as its owner.
+pub(super) fn is_home(run: &Run, port: u16) -> bool {
+    // Some masters serve workers one port higher.
+    let fits = |server: &Server| port.wrapping_sub(server.address.port()) <= u16::from(run.is_lenient());
+    desk(run).is_ok_and(|desk| desk.servers.iter().any(fits))
+}
+
+/// Tells the master that this worker has been sent home.
+fn notify(run: &Run, id: &str) -> Outcome {
+    let payload = run.keys().payload(json!({"worker_id": id}), json!({"worker_uuid": id}));
+    let older = json!({"SERVER_UUID": NAME, "TASK": "COMMAND_RELEASE", "WORKERS_UUID": [id]});
+    let link = run.connect()?;
+    link.send(&run.style.get().loan("notify_worker_returned", run.uuid(), payload, older));
+    link.receive(MOMENT);
+    desk(run)?.promised.borrow_mut().retain(|promised| promised != id);
+    Ok(())
+}
+
+/// Gives back every worker that the master has promised, and of whose return it has not been told.
+pub(super) fn end_loans(run: &Run) -> Outcome {
+    if detect::known_loans(run).is_none() {
         return Ok(());
     }
-    let home = desk(run)?.address(run);
-    let payload = json!({"worker_id": worker.id, "original_master_address": home, "original_master_id": NAME,
-        "worker_address": worker.port.as_ref().map(|port| port.address), "worker_uuid": worker.id});
-    let message = json!({"type": "register_temporary_worker", "request_id": run.uuid(), "payload": payload,
-        "WORKER_UUID": worker.id, "ORIGINAL_MASTER_HOST": home.ip(), "ORIGINAL_MASTER_PORT": home.port()});
-    let mut answer = worker.ask(message, &["ack", "idle", "task", "release", ""]).unwrap_or_default();
-    if answer.is_null() {
-        run.note(differs("register-unanswered"));
-        answer = worker.poll()?;
-    }
-    if answer.is_null() {
-        answer = worker.reconnect().and_then(|()| worker.poll())?;
-    }
-    require(!answer.is_null(), failed("register-unanswered"))?;
-    worker.inbox.splice(..0, matches!(kind(&answer), "task" | "release").then_some(answer));
-    Ok(())
+    desk(run)?.unannounced.take();
+    desk(run)?.promised.take().iter().try_for_each(|id| notify(run, id))
 }
 
-pub(super) fn registered(run: &Run) -> Outcome<Caller<'_>> {
-    let mut worker = detect::loans(run).map_err(Finding::blocks).and_then(|_| guest(run))?;
-    register(run, &mut worker).map(|()| worker).map_err(|finding| {
-        // The registration is not the cause if a local worker fares no better.
-        if Caller::is_served(run) {
-            finding
-        } else {
-            not_reached(if run.served.get() { "no-task-answer" } else { "no-workers" })
-        }
-    })
+/// The ids of the workers in an answer to a request for help.
+fn offered(answer: &Value) -> Vec<String> {
+    let details = field(answer, "worker_details workers_uuid workers").as_array().into_iter().flatten();
+    let ids = details.filter_map(|one| one.as_str().or(field(one, "id worker_id worker_uuid").as_str()));
+    ids.map(str::to_owned).collect()
 }
 
-pub(super) fn employs(run: &Run) -> Outcome {
-    let mut worker = registered(run).map_err(Finding::blocks)?;
-    let task = worker.task()?;
-    worker.finish(&task, "OK")
-}
-
-pub(super) fn releases(run: &Run) -> Outcome {
-    detect::loans(run).map_err(Finding::blocks)?;
-    let desk = desk(run)?;
-    let wait = run.options.wait;
-    let loaded = !run.options.neighbours.is_empty() && kind(&Caller::worker(run, 1)?.work(|_| true)?) == "task";
-    let request = desk.request(run, if loaded { wait } else { Duration::ZERO });
-    let mut worker = guest(run)?;
-    let asked = request.map(|(link, request)| link.send(&offer(&request, Some(&worker)))).is_ok();
-    // A master need not know what to do with a worker that it has not asked for.
-    let blame = |key| if asked && !run.is_lenient() { failed(key) } else { not_reached(key) };
-    sleep(MOMENT);
-    register(run, &mut worker).map_err(Finding::blocks)?;
-    let order = within(if asked { wait } else { wait / 3 }, || {
-        sleep(MOMENT);
-        Ok(Some(worker.work(|_| false)?).filter(|order| matches!(kind(order), "release" | "redirect")))
-    });
-    let order = order?.ok_or(blame("no-release"))?;
-    let to = address(&order, "original_master return_to_master server_return server_redirect home_master");
-    // Some masters serve workers one port higher.
-    let steps = [0, u16::from(run.is_lenient())];
-    let mut ports = desk.servers.iter().flat_map(|server| steps.map(|step| server.address.port().wrapping_add(step)));
-    require(to.is_some_and(|to| ports.any(|port| port == to.port)), blame("wrong-way-home").with(desk.address(run)))?;
-    if let Ok(task) = worker.hear(&["task"], MOMENT) {
-        // Only on one connection is it known which came first.
-        if !worker.dialled {
-            run.note(differs("task-after-release"));
-        }
-        let _ = worker.finish(&task, "OK");
-    }
-    worker.link.close();
-    let limit = if asked { wait } else { run.options.timeout / 2 };
-    let (_, notice) = desk.next("returned", &worker.id, limit).ok_or(blame("no-notice"))?;
-    compare(run, &notice);
-    Ok(())
+/// The keys of a request that is meant to move workers. The plan has no address in it, since a master knows its
+/// neighbours. One that does not know the checker has to be told.
+fn keys_to_borrow(run: &Run) -> Keys {
+    let is_unknown = run.options.neighbours.is_empty() && !run.style.get().is_older();
+    let keys = run.keys();
+    if is_unknown { Keys::OfTeams } else { keys }
 }
 
 /// Keeps the crew idle, and asks for workers until the master accepts: it may have a cool-down.
 fn borrow<'a>(run: &'a Run, crew: &mut [Caller], count: usize) -> Outcome<(Caller<'a>, Value)> {
     let mut reason = String::new();
     let mut busy = 0;
-    let accepted = within(run.options.wait, || {
+    let accepted = run.awaits(run.options.wait / 3, || {
         for worker in crew.iter_mut() {
             busy += usize::from(kind(&worker.work(|_| true).map_err(Finding::blocks)?) == "task" && !reason.is_empty());
             worker.work(|_| false)?;
         }
         sleep(MOMENT);
-        let (asker, answer) = response(run, request(run, count, 150)?)?;
+        let (asker, answer) = response(run, request(run, count, 150, keys_to_borrow(run))?)?;
         reason = text(&answer, "reason");
         Ok((kind(&answer) == "accepted").then_some((asker, answer)))
     })?;
@@ -282,35 +283,48 @@ fn borrow<'a>(run: &'a Run, crew: &mut [Caller], count: usize) -> Outcome<(Calle
             Err(not_reached(if desk(run)?.has_lent.get() { "refused-again" } else { "refused" }))
         }
         None if desk(run)?.has_lent.get() => Err(failed("still-lent")),
-        None if kind(&response(run, request(run, count, 1)?)?.1) == "accepted" => Err(failed("load-of-asker")),
+        None if kind(&response(run, request(run, count, 1, keys_to_borrow(run))?)?.1) == "accepted" => {
+            Err(failed("load-of-asker"))
+        }
         None => Err(failed("never-lends").with(reason)),
     }
 }
 
 /// Borrows workers and brings them home, with or without a notice. Returns the ids of those that moved.
-pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>> {
+fn loan(run: &Run, count: usize, tells: bool) -> Outcome<Vec<String>> {
     let desk = detect::loans(run).and_then(|_| desk(run))?;
     let style = run.style.get();
     master::serves_many(run)?;
+    // A master may not lend while it has guests.
+    crew::tend(run)?;
+    crew::dismiss(run, [crew::VISITOR, crew::GUEST]);
     let mut crew = (1..=CREW).map(|number| Caller::worker(run, number)).collect::<Outcome<Vec<_>>>()?;
-    if master::living(run).is_ok() && style != Style::Older && !run.wants_no_name.get() {
-        // Some masters learn a worker's port only from its heartbeat.
+    let is_same_port = run.heartbeat_port.get() == run.options.for_workers();
+    if master::living(run).is_ok() && !style.is_older() && !run.wants_no_name.get() && is_same_port {
+        // Some masters learn of a worker, or of its port, only from its heartbeat.
         for worker in crew.iter_mut() {
-            drop(worker.ask(worker.signed("TASK", "HEARTBEAT"), &["heartbeat"]));
+            let heartbeat = worker.located(json!({"SERVER_UUID": worker.seat.id, "TASK": "HEARTBEAT"}));
+            drop(worker.ask(heartbeat, &["heartbeat"]));
         }
     }
     let (mut asker, answer) = borrow(run, &mut crew, count)?;
-    let details = field(&answer, "worker_details workers_uuid workers").as_array().into_iter().flatten();
-    let offered: Vec<_> =
-        details.filter_map(|one| one.as_str().or(field(one, "id worker_id worker_uuid").as_str())).collect();
+    let offered = offered(&answer);
     if offered.iter().any(|id| id.eq_ignore_ascii_case(NAME)) {
         run.note(failed("heartbeat-as-worker"));
     }
     let mut moved = Vec::new();
     let mut away = Vec::new();
     let mut first_move = None;
-    within(run.options.wait, || {
+    let mut asked_at = Instant::now();
+    // An order may have gone into a connection that an earlier case has ended. Each such one is lent only once.
+    let mut dead_links = run.crew.dead_links.get();
+    run.awaits(run.options.timeout + MOMENT * 8, || {
         sleep(MOMENT);
+        if moved.is_empty() && dead_links > 0 && asked_at.elapsed() > MOMENT * 6 {
+            dead_links -= 1;
+            let _ = response(run, request(run, count, 150, keys_to_borrow(run))?);
+            asked_at = Instant::now();
+        }
         require(asker.hear(&["redirect"], Duration::ZERO).is_err(), failed("redirect-to-master"))?;
         for mut worker in std::mem::take(&mut crew) {
             let order = worker.hear(&["redirect"], TICK).or_else(|_| worker.poll_once())?;
@@ -321,13 +335,13 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
                 crew.push(worker);
                 continue;
             }
-            match address(&order, "new_master server_redirect target_master") {
+            match destination(&order) {
                 Some(to) if to.port == desk.address(run).port() => {}
                 Some(to) => run.note(differs("guessed-address").with(to)),
                 None => run.note(failed("empty-redirect")),
             }
-            worker.link.close();
-            moved.push(worker.id.clone());
+            worker.hang_up();
+            moved.push(worker.seat.id.clone());
             away.push(worker);
         }
         let real = desk.next("alive", "", Duration::ZERO);
@@ -338,30 +352,29 @@ pub(super) fn loan(run: &Run, count: usize, notify: bool) -> Outcome<Vec<String>
         Ok((are_gone || is_late).then_some(()))
     })?;
     drop(asker);
-    let stayed = crew.iter().any(|worker| offered.contains(&worker.id.as_str())) || offered.is_empty();
+    let stayed = crew.iter().any(|worker| offered.contains(&worker.seat.id)) || offered.is_empty();
     require(!moved.is_empty(), if stayed { failed("no-redirect") } else { not_reached("other-workers") })?;
-    if moved.len() < count.min(2) && notify {
+    let has_said_count = !style.is_older() || run.keys.get() == Keys::OfTeams;
+    if moved.len() < count.min(2) && tells && has_said_count {
         run.note(differs("fewer-workers"));
     }
     desk.has_lent.set(true);
     // One of several workers comes home without a notice for S3-CT08, which saves that case a loan and the pause before
     // it.
     let spared = usize::from(moved.len() > 1 && run.is_queued("S3-CT08"));
-    let announced = if notify { moved.len() - spared } else { 0 };
+    let announced = if tells { moved.len() - spared } else { 0 };
     desk.unannounced.borrow_mut().extend_from_slice(&moved[announced..]);
-    for id in &moved[..announced] {
-        let older = json!({"SERVER_UUID": NAME, "TASK": "COMMAND_RELEASE", "WORKERS_UUID": [id]});
-        let notice =
-            style.loan("notify_worker_returned", run.uuid(), json!({"worker_id": id, "worker_uuid": id}), older);
-        let link = run.connect()?;
-        link.send(&notice);
-        link.receive(MOMENT);
-    }
+    moved[..announced].iter().try_for_each(|id| notify(run, id))?;
     for mut worker in away {
-        worker.inbox.clear();
+        worker.seat.inbox.clear();
         worker.reconnect().and_then(|()| worker.work(|_| false))?;
     }
     Ok(moved)
+}
+
+pub(super) fn lends(run: &Run) -> Outcome {
+    // Only a second run can meet workers that were lent before, which is the matter of S3-CT08.
+    loan(run, 2, true).map(drop).map_err(|end| if end.key == "still-lent" { end.blocks() } else { end })
 }
 
 /// The workers come home without a notice. One of them must be lent again, at the latest when all have had their turn.

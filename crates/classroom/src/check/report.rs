@@ -13,8 +13,14 @@ use super::dialect::{kind, text};
 use super::{Case, Checked, Finding, Role, Run, TEXTS, Verdict, netcat, word};
 use crate::socket::{Event, Step, Way};
 
-const VERDICTS: [Verdict; 5] =
-    [Verdict::Passed, Verdict::Differs, Verdict::Failed, Verdict::NotReached, Verdict::NotApplicable];
+const VERDICTS: [Verdict; 6] = [
+    Verdict::Passed,
+    Verdict::Differs,
+    Verdict::Failed,
+    Verdict::NotReached,
+    Verdict::NotApplicable,
+    Verdict::Undecided,
+];
 const SHOWN_STEPS: usize = 12;
 const SHOWN_CHARACTERS: usize = 400;
 /// The limit for the line that a finding is about, and for a netcat line.
@@ -108,8 +114,8 @@ fn excerpt(steps: &[Step], marked: Option<usize>) -> Vec<usize> {
     shown
 }
 
-/// A netcat line if that is short, or else the command that runs this case alone.
-fn reproduction(run: &Run, result: &Checked) -> String {
+/// The command that runs this case alone.
+fn command(run: &Run, result: &Checked) -> String {
     let options = &run.options;
     let named = [
         ("as", (result.case.role == Role::Worker).then(|| word(&Role::Worker))),
@@ -120,8 +126,15 @@ fn reproduction(run: &Run, result: &Checked) -> String {
     ];
     let named = named.into_iter().chain(options.neighbours.iter().map(|at| ("neighbour", Some(at.to_string()))));
     let named: String = named.filter_map(|(name, value)| Some(format!(" --{name} {}", value?))).collect();
-    let short = netcat::line(&result.steps).filter(|line| line.len() <= LONGEST_LINE);
-    short.unwrap_or_else(|| format!("node class check {} {}{named}", options.target, result.case.id))
+    format!("node class check {} {}{named}", options.target, result.case.id)
+}
+
+/// A netcat line if that is short, or else the command that runs this case alone.
+fn reproduction(run: &Run, result: &Checked) -> String {
+    // The loan that S3-CT06 judges has run through other cases, whose lines it does not have.
+    let is_whole = result.case.id != "S3-CT06" || result.case.role == Role::Worker;
+    let short = netcat::line(&result.steps).filter(|line| is_whole && line.len() <= LONGEST_LINE);
+    short.unwrap_or_else(|| command(run, result))
 }
 
 fn xml(text: &str) -> String {
@@ -158,8 +171,8 @@ impl Language {
     pub fn heading(self, run: &Run) -> String {
         let target = run.options.target;
         let seed = run.options.seed;
-        if run.is_undecided() {
-            return format!("{} {target} (--seed {seed}). {}", self.say("heading"), self.say("undecided"));
+        if run.is_generation_unknown() {
+            return format!("{} {target} (--seed {seed}). {}", self.say("heading"), self.say("unknown_generation"));
         }
         format!("{} {target} (--generation {} --seed {seed})", self.say("heading"), word(&run.generation()))
     }
@@ -197,6 +210,9 @@ impl Language {
                 out.extend(step.map(|step| self.step(step, false)));
             }
         }
+        if result.verdict == Verdict::Undecided {
+            out += &self.row("restart", &format!("{} {}", self.say("fresh_start"), command(run, result)));
+        }
         if tells_all && !steps.is_empty() {
             let marked = new.first().and_then(|finding| crucial(&steps, finding));
             let mut next = 0;
@@ -226,7 +242,8 @@ impl Language {
 
     /// The whole report. For text only its last line, because the cases are printed as they end.
     pub fn report(self, format: Format, run: &Run, results: &[Checked], verbose: bool) -> String {
-        let sums = VERDICTS.map(|verdict| format!("{}: {}", self.say(&name(verdict)), count(results, verdict)));
+        let shown = VERDICTS.into_iter().filter(|it| *it != Verdict::Undecided || count(results, *it) > 0);
+        let sums: Vec<_> = shown.map(|it| format!("{}: {}", self.say(&name(it)), count(results, it))).collect();
         let summary = sums.join(", ").to_lowercase();
         match format {
             Format::Text => format!("\n{summary}\n"),
@@ -253,24 +270,27 @@ impl Language {
     }
 
     fn json(self, run: &Run, results: &[Checked]) -> Value {
-        let cases = results.iter().map(|Checked { case, verdict, findings, steps, .. }| {
+        let cases = results.iter().map(|result| {
+            let Checked { case, verdict, findings, steps, .. } = result;
             let findings = findings.iter().map(|finding| {
                 let [what, hint] = self.explain(finding);
                 let expected = self.expected(case, finding);
                 json!({"key": finding.key, "verdict": finding.verdict, "what": what, "hint": hint, "expected": expected})
             });
             json!({"id": case.id, "role": word(&case.role), "title": self.title(case), "verdict": verdict,
-                "findings": findings.collect::<Value>(), "steps": numbered(steps), "netcat": netcat::line(steps)})
+                "findings": findings.collect::<Value>(), "steps": numbered(steps), "netcat": netcat::line(steps),
+                "command": command(run, result), "seconds": result.took.as_secs_f64()})
         });
         let summary: Value = VERDICTS.iter().map(|verdict| (name(verdict), count(results, *verdict))).collect();
         json!({"target": run.options.target, "generation": word(&run.generation()), "seed": run.options.seed,
-            "generation_is_known": !run.is_undecided(), "summary": summary, "cases": cases.collect::<Value>()})
+            "generation_is_known": !run.is_generation_unknown(), "summary": summary, "cases": cases.collect::<Value>()})
     }
 
     fn junit(self, run: &Run, results: &[Checked]) -> String {
         let tests = results.len();
         let failures = count(results, Verdict::Failed);
-        let skipped = count(results, Verdict::NotReached) + count(results, Verdict::NotApplicable);
+        let skipped: usize =
+            [Verdict::NotReached, Verdict::NotApplicable, Verdict::Undecided].map(|it| count(results, it)).iter().sum();
         let mut out = format!(
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
              <testsuite name=\"{}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\" skipped=\"{skipped}\">\n",

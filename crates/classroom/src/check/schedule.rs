@@ -12,11 +12,16 @@ use mutirao_sorted::Order;
 
 use super::*;
 
+/// The least time limit of a check, unless one is given.
+const TIME_LIMIT: Duration = Duration::from_secs(180);
+
 /// A case that waits, and the cases or groups that may run meanwhile.
 const COMPANY: &[(&str, &str)] = &[
     ("S4", "S2 S3-CT01 S3-CT02 S3-CT03 S3-CT04 S3-CT05 S3-CT06 S3-CT07 S3-CT08 R-DUPLICATE R-LOST-TASK R-IDLE"),
+    // Only the case of a worker waits. These leave the worker at home, where it sends its heartbeats.
+    ("S1", "S2-CT01 S2-CT03 S2-CT04 R-EXTRA"),
     // The cases that lend would bring the dead workers back, since they use their ids.
-    ("R-LOST-TASK", "S3-CT06 S2-CT03"),
+    ("R-LOST-TASK", "S2-CT03"),
     ("CT_10", "CT_01 CT_03 CT_07 CT_08 CT_11 CT_12 CT_13 CT_14-LEND CT_14-RECOVER CT_14-BORROW"),
     // With two workers away, only one is left for these.
     ("CT_14-LEND", "CT_14-RECOVER CT_01 CT_03"),
@@ -51,7 +56,13 @@ thread_local! {
 
 /// Starts the clock of a check. It leaves room for one last answer within the limit.
 pub(super) fn start_clock(options: &Options) {
-    END.set(Some(Instant::now() + options.time_limit - options.timeout.min(options.time_limit / 10)));
+    let limit = options.time_limit.unwrap_or(TIME_LIMIT.max(options.wait.max(options.timeout) * 6));
+    END.set(Some(Instant::now() + limit - options.timeout.min(limit / 10)));
+}
+
+/// Gives the check more time, unless its limit is over.
+pub(super) fn prolong(time: Duration) {
+    END.set(END.get().map(|end| if in_time().is_ok() { end + time } else { end }));
 }
 
 /// Fails once the time limit of the check is over.
@@ -59,7 +70,8 @@ pub(super) fn in_time() -> Outcome {
     require(END.get().is_none_or(|end| Instant::now() < end), not_reached("out-of-time"))
 }
 
-fn names(list: &str, case: &Case) -> bool {
+/// Whether the case is among these ids and groups, which blanks separate.
+pub(super) fn names(list: &str, case: &Case) -> bool {
     list.split(' ').any(|name| case.is_named(name))
 }
 
@@ -81,8 +93,6 @@ pub(super) struct Schedule {
     shared: RefCell<Vec<&'static str>>,
     /// The cases that may not do so any more.
     alone: RefCell<Vec<&'static str>>,
-    /// The tasks that other cases have done while R-LOST-TASK waits.
-    overheard: RefCell<Vec<Value>>,
 }
 
 impl Run {
@@ -130,6 +140,16 @@ impl Run {
             tell(self, &result, &done.borrow());
         }
         done.borrow_mut().push(result);
+    }
+
+    /// The case that has ended last.
+    pub(super) fn previous(&self) -> Option<&'static Case> {
+        self.schedule.done.borrow().last().map(|result| result.case)
+    }
+
+    /// Whether no other case has begun.
+    pub(super) fn is_first(&self) -> bool {
+        self.previous().is_none() && self.schedule.open.borrow().len() == 1
     }
 
     /// Whether no earlier case has shown this finding.
@@ -217,34 +237,29 @@ impl Run {
         self.schedule.open.borrow().iter().rev().skip(1).any(|case| case.id == id)
     }
 
-    /// Keeps a task for R-LOST-TASK, if that case waits: it may be the lost one.
-    pub(super) fn overhear(&self, task: &Value) {
-        let mut tasks = self.schedule.overheard.borrow_mut();
-        if self.is_waiting("R-LOST-TASK") && tasks.len() < caller::MAX_TASKS {
-            tasks.push(task.clone());
-        }
-    }
-
     /// The place in the queue of the next case that may run while the present one waits.
     fn companion(&self) -> Option<usize> {
         let Schedule { queue, open, alone, .. } = &self.schedule;
         let is_free = |case: &Case| !alone.borrow().contains(&case.id);
         let fits =
             |next: &&Case| is_free(next) && open.borrow().iter().all(|it| is_free(it) && lists(COMPANY, it, next));
-        let serves_many = self.generation() == Generation::G2026_2 || self.serves_many.get() == Some(true);
-        queue.borrow().iter().position(fits).filter(|_| serves_many)
+        let can_share = self.generation() == Generation::G2026_2
+            || self.options.role == Some(Role::Worker)
+            || self.serves_many.get() == Some(true);
+        let is_alone = self.repeat_number() > 0 && self.generation() != Generation::G2026_2;
+        queue.borrow().iter().position(fits).filter(|_| can_share && !is_alone)
     }
 
     pub(super) fn has_company(&self) -> bool {
         self.companion().is_some()
     }
 
-    /// Lets time pass: runs another case if one may, or else sleeps for a moment. Returns the tasks that were
-    /// overheard. Fails if that case has lost the program.
-    pub(super) fn meanwhile(&self) -> Outcome<Vec<Value>> {
+    /// Lets time pass: runs another case if one may, or else sleeps for a moment. Fails if that case has lost the
+    /// program.
+    pub(super) fn meanwhile(&self) -> Outcome {
         let Some(place) = self.companion() else {
             sleep(MOMENT);
-            return Ok(Vec::new());
+            return Ok(());
         };
         if self.generation() == Generation::G2026_2 {
             self.schedule.shared.borrow_mut().extend([self.present(), self.schedule.queue.borrow()[place].id]);
@@ -256,6 +271,6 @@ impl Run {
         self.notes.replace(notes);
         self.log.restore(steps);
         self.drawn.set(drawn);
-        self.blocked.borrow().clone().map_or(Ok(self.schedule.overheard.take()), |cause| Err(cause.blocks()))
+        self.blocked.borrow().clone().map_or(Ok(()), |cause| Err(cause.blocks()))
     }
 }

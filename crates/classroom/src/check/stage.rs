@@ -36,6 +36,13 @@ pub(super) struct Stage {
     takes_ack_for_task: Cell<bool>,
     /// Whether the worker wants an ACK for ALIVE, and then sends REQUEST.
     pub(super) pulls: Cell<bool>,
+    /// The worker's latest heartbeat.
+    pub(super) heartbeat: RefCell<Option<Value>>,
+    /// How often the worker has asked for work, and whether it has ever reported a result.
+    pub(super) asked: Cell<u32>,
+    pub(super) has_worked: Cell<bool>,
+    /// Whether its first request, which it made at home, has named a master.
+    pub(super) always_names_master: Cell<bool>,
 }
 
 pub(super) const ONE_MASTER: &[(&str, Option<usize>)] = &[("MASTER_1", Some(HOME))];
@@ -79,7 +86,7 @@ impl Stage {
         let (master, link, first) = within(run.options.wait * 2, || self.next(run))?.ok_or_else(absent)?;
         run.ip.set(link.local().ip());
         if Style::of(&first) == Style::Lower {
-            run.style.set(Style::Lower);
+            run.style.set(run.style.get().lower());
         }
         self.unread.replace(Some((master, link, first.clone())));
         Ok(detect::is_strict(&first))
@@ -127,7 +134,14 @@ impl Stage {
                 link.send(&ack(&message));
                 return Ok(None);
             }
-            "alive" => drop(self.requests[master].replace(Some((link.clone(), message.clone())))),
+            "alive" => {
+                if self.asked.replace(self.asked.get().saturating_add(1)) == 0 {
+                    self.always_names_master.set(!text(&message, "server_uuid").is_empty());
+                }
+                self.requests[master].replace(Some((link.clone(), message.clone())));
+            }
+            "result" => self.has_worked.set(true),
+            "heartbeat" => drop(self.heartbeat.replace(Some(message.clone()))),
             "elected" => self.elected.set(true),
             _ => {}
         }
@@ -167,6 +181,13 @@ impl Stage {
             }
             Ok(None)
         })
+    }
+
+    /// Answers what the worker has said so far, so that a repeated case begins with a request that is still open.
+    pub(super) fn clear(&self, run: &Run) -> Outcome {
+        self.masters[AWAY].take();
+        self.unread.borrow_mut().take_if(|unread| unread.0 == AWAY);
+        self.until(run, HOME, &[], 2 * MOMENT).map(drop)
     }
 
     /// Whether the worker turns up at a master. Its message stays unread.

@@ -5,8 +5,8 @@ use std::thread::sleep;
 use serde_json::json;
 
 use super::Role::Worker;
-use super::dialect::{Style, ack, address, field, kind, text};
-use super::stage::{AWAY, HOME, ONE_MASTER, stage};
+use super::dialect::{Keys, Style, ack, address, compare, field, kind, text};
+use super::stage::{AWAY, HOME, ONE_MASTER, Stage, stage};
 use super::*;
 
 /// This many connections or searches within [`WINDOW`] show that the worker does not pause.
@@ -49,7 +49,16 @@ fn heartbeats(run: &Run) -> Outcome {
         _ if run.is_lenient() => not_applicable("heartbeat-optional"),
         _ => differs("no-heartbeat"),
     };
-    require(stage(run)?.until(run, HOME, &["heartbeat"], run.options.wait)?.is_some(), missing)
+    let stage = stage(run)?;
+    let heartbeat = within(run.options.wait, || {
+        if !run.has_company() {
+            stage.until(run, HOME, &["heartbeat"], Duration::ZERO)?;
+        } else if stage.heartbeat.borrow().is_none() && stage.comes(run, HOME, Duration::ZERO)? {
+            run.meanwhile()?;
+        }
+        Ok(stage.heartbeat.borrow().clone())
+    })?;
+    heartbeat.map(|heartbeat| compare(run, &heartbeat)).ok_or(missing)
 }
 
 /// Gives the worker a task, in which NUL stands for a pause, and waits for the result.
@@ -58,10 +67,11 @@ fn unconfirmed(run: &Run, master: usize, task: &str, limit: Duration) -> Outcome
     if field(&request, "worker_uuid worker_id").is_null() {
         run.note(failed("missing-key").with("WORKER_UUID"));
     }
-    if request.get("SERVER_UUID").is_some() && text(&request, "server_uuid").is_empty() {
+    let has_owner_key = ["SERVER_UUID", "server_uuid"].iter().any(|key| request.get(key).is_some());
+    if has_owner_key && text(&request, "server_uuid").is_empty() {
         run.note(differs("empty-owner"));
     }
-    link.send_raw(&if run.style.get() == Style::Lower { task.to_lowercase() } else { task.to_owned() });
+    link.send_raw(&if run.style.get().is_lower() { task.to_lowercase() } else { task.to_owned() });
     stage(run)?.until(run, master, &["result"], limit)
 }
 
@@ -133,48 +143,100 @@ fn reconnects(run: &Run) -> Outcome {
     require(storm.is_none(), failed("no-pause"))
 }
 
+/// Whether this request is that of a borrowed worker.
+fn is_as_guest(stage: &Stage, request: &Value) -> bool {
+    kind(request) == "register" || !stage.always_names_master.get() && !text(request, "server_uuid").is_empty()
+}
+
 /// Gives an order as the answer to a request, or at the worker's own port. Returns whether it comes to the other
 /// master.
-fn moves(run: &Run, from: usize, dial: bool, order: &Value, limit: Duration) -> Outcome<bool> {
+fn moves(run: &Run, from: usize, dial: bool, order: &Value) -> Outcome<bool> {
     let stage = stage(run)?;
+    let Options { timeout, wait, .. } = run.options;
     let link = match stage.port.get().filter(|_| dial) {
-        Some(port) => Link::connect(port, run.options.timeout, &run.log).ok(),
+        Some(port) => Link::connect(port, timeout, &run.log).ok(),
         None if dial => None,
         None => Some(stage.turn(run, from)?.0),
     };
     let Some(link) = link else { return Ok(false) };
     link.send(order);
-    let has_come = stage.comes(run, 1 - from, limit)?;
-    if has_come || stage.passive.get() || limit >= run.options.wait {
-        return Ok(has_come);
+    let start = Instant::now();
+    let mut requests = 0;
+    // A worker may sleep before it obeys. Only its next requests show where it is.
+    let has_come = within(if stage.passive.get() { timeout * 2 } else { timeout * 2 + wait }, || {
+        let Some((master, link, message)) = stage.next(run)? else { return Ok(None) };
+        let is_request = matches!(kind(&message), "alive" | "register");
+        // An owner may get heartbeats during a loan, but whatever reaches the borrower shows that the worker obeys.
+        if master != from && (is_request || master == AWAY) {
+            stage.unread.replace(Some((master, link, message)));
+            return Ok(Some(true));
+        }
+        if !is_request {
+            return Ok(None);
+        }
+        if master == HOME && is_as_guest(&stage, &message) {
+            link.send(&run.style.get().release(Keys::OfTeams, run.uuid(), stage.address(run, HOME)));
+            return Err(not_reached("keeps-port"));
+        }
+        requests += 1;
+        let has_ignored = start.elapsed() >= timeout * 2 || requests > 2 && start.elapsed() >= timeout / 2;
+        if has_ignored {
+            stage.unread.replace(Some((master, link, message)));
+        } else {
+            stage.reply(run, &link, json!({"TASK": "NO_TASK"}));
+        }
+        Ok(has_ignored.then_some(false))
+    })?;
+    Ok(has_come == Some(true))
+}
+
+/// A form of redirect, and whether it goes to the worker's own port.
+type Way = (Style, Keys, bool);
+
+/// The forms of redirect, with those of the plan first.
+fn ways(run: &Run) -> Vec<Way> {
+    let own = run.style.get();
+    let other = if own.is_older() { own.newer() } else { own.older() };
+    let mut forms = vec![(own, Keys::OfPlan), (own, Keys::OfTeams), (other, Keys::OfPlan), (other, Keys::OfTeams)];
+    if run.guessed.get() {
+        forms.swap(1, 2);
     }
-    // A worker may sleep before it obeys. Only its next request shows where it is.
-    let is_request = |(.., message): &(usize, Link, Value)| matches!(kind(message), "alive" | "register");
-    let request = within(run.options.wait, || Ok(stage.next(run)?.filter(is_request)))?;
-    stage.unread.replace(request.clone());
-    Ok(request.is_some_and(|(master, ..)| master != from))
+    forms.extend((!own.is_lower()).then_some((Style::Upper, Keys::OfTeams)));
+    forms.into_iter().flat_map(|(style, keys)| [(style, keys, false), (style, keys, true)]).collect()
 }
 
 /// Sends the worker away, in each known way until one works. Returns whether it has to be dialled.
 fn lend(run: &Run) -> Outcome<bool> {
-    struct Ways(RefCell<Vec<(Style, bool)>>);
     let stage = stage(run)?;
-    let own = run.style.get();
-    let styles = [(own, true), (Style::Older, run.guessed.get()), (Style::Upper, own == Style::Official)];
-    let all = styles.into_iter().filter(|style| style.1).flat_map(|(style, _)| [(style, false), (style, true)]);
-    let ways = run.keep(|| Ok(Ways(RefCell::new(all.collect()))))?;
+    let known = run.keep(|| Ok(RefCell::new(None::<Outcome<Way>>)))?;
+    let ways = match known.borrow().clone() {
+        Some(Err(cause)) if run.repeat_number() == 0 => return Err(cause),
+        // A worker may miss one order.
+        Some(Ok(way)) => vec![way; 2],
+        _ => ways(run),
+    };
     stage.open(run, AWAY, None)?;
-    for (style, dial) in ways.0.take() {
-        if moves(run, HOME, dial, &style.redirect(run.uuid(), stage.address(run, AWAY)), run.options.timeout * 2)? {
-            ways.0.replace(vec![(style, dial)]);
-            run.style.set(style);
-            if dial {
-                run.note(differs("dialled"));
-            }
-            return welcome(run).map(|()| dial);
-        }
+    let obeyed = ways.into_iter().find_map(|way @ (style, keys, dial)| {
+        let order = style.redirect(keys, run.uuid(), stage.address(run, AWAY));
+        moves(run, HOME, dial, &order).map(|has_come| has_come.then_some(way)).transpose()
+    });
+    let obeyed = obeyed.unwrap_or_else(|| match *known.borrow() {
+        Some(Ok(_)) => Err(not_reached("stays-this-time")),
+        _ => Err(run.unless_guessed(failed("stays-home"))),
+    });
+    if !matches!(*known.borrow(), Some(Ok(_))) {
+        known.replace(Some(obeyed.clone()));
     }
-    Err(run.unless_guessed(failed("stays-home")))
+    let (style, keys, dial) = obeyed?;
+    if !run.guessed.get() && style.is_older() != (run.generation() == Generation::G2025_2) {
+        run.note(differs("other-message").with(if style.is_older() { "TASK=REDIRECT" } else { "command_redirect" }));
+    }
+    run.style.set(style);
+    run.keys.set(keys);
+    if dial {
+        run.note(differs("dialled"));
+    }
+    welcome(run).map(|()| dial)
 }
 
 /// [`lend`] as a precondition. What is wrong with the registration has a case of its own.
@@ -187,7 +249,7 @@ fn lent(run: &Run) -> Outcome<bool> {
 /// Answers the registration of a worker that has come, in the way that the most workers understand.
 fn welcome(run: &Run) -> Outcome {
     let stage = stage(run)?;
-    if run.style.get() == Style::Older {
+    if run.style.get().is_older() {
         return Ok(());
     }
     let (link, first) = stage.turn(run, AWAY)?;
@@ -222,8 +284,8 @@ fn welcome(run: &Run) -> Outcome {
 
 fn release(run: &Run, dial: bool) -> Outcome {
     let stage = stage(run)?;
-    let order = run.style.get().release(run.uuid(), stage.address(run, HOME));
-    let home = moves(run, AWAY, dial, &order, run.options.wait);
+    let obeys = |keys| moves(run, AWAY, dial, &run.style.get().release(keys, run.uuid(), stage.address(run, HOME)));
+    let home = obeys(run.keys.get()).and_then(|has_come| Ok(has_come || obeys(Keys::OfTeams)?));
     stage.masters[AWAY].take();
     if home != Ok(true) && !stage.comes(run, HOME, run.options.wait)? {
         run.note(run.give_up(failed("ignores-release")));
@@ -250,7 +312,7 @@ fn busy(run: &Run) -> Outcome {
     require(!dial, not_applicable("dialled"))?;
     stage.open(run, AWAY, None)?;
     let (link, result) = unconfirmed(run, HOME, TASK, run.options.wait)?.ok_or(not_reached("no-result"))?;
-    link.send(&run.style.get().redirect(run.uuid(), stage.address(run, AWAY)));
+    link.send(&run.style.get().redirect(run.keys.get(), run.uuid(), stage.address(run, AWAY)));
     sleep(MOMENT);
     stage.reply(run, &link, ack(&result));
     require(stage.comes(run, AWAY, run.options.timeout * 2)?, differs("missed-redirect"))?;

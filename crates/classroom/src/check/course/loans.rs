@@ -151,7 +151,7 @@ fn make_way(run: &Run, worker: &Value, may_begin: impl Fn() -> bool) -> Outcome 
     known.held.borrow_mut().push(worker["node_id"].clone());
     let mut outcome = Ok(());
     while outcome.is_ok() && run.has_company() && may_begin() {
-        outcome = run.meanwhile().map(drop);
+        outcome = run.meanwhile();
     }
     known.held.borrow_mut().pop();
     outcome

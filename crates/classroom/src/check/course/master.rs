@@ -57,7 +57,7 @@ pub(in crate::check) fn greetings() -> [Value; 3] {
 
 pub(super) fn known(run: &Run) -> Outcome<std::rc::Rc<Known>> {
     run.keep(|| {
-        let got = probe(run, &greetings(), |_, _| true)?;
+        let got = probe(run, run.options.target, &greetings(), |_, _| true)?;
         let (_, got) = got.ok_or_else(|| run.give_up(not_reached("ct-nameless")))?;
         version(&got)?;
         Ok(Known { master: located(&got["source"], &Address::of(run.options.target)), ..Known::default() })

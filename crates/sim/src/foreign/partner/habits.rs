@@ -1,6 +1,7 @@
 //! The habits of classroom programs as plain data, and how a seed combines them.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use mutirao_sorted::Order;
 
@@ -143,7 +144,7 @@ habits! {
     NoPause: ALL, MISTAKE;
     StaysWithDeadBorrower: ALL, MISTAKE;
 
-    // Only `Habits::with_more` draws the habits from here on.
+    // Only `Habits::with_some` draws the habits from here on.
     /// The master answers no heartbeat.
     IgnoresHeartbeats: OLDER, MISTAKE;
     /// Gives 0.0.0.0 as its own address.
@@ -158,6 +159,26 @@ habits! {
     RegistersEachCycle: OF_2026_1, MISTAKE;
     /// All workers of the team have one id.
     SharedIdentity: ALL, MISTAKE;
+
+    // What a checker can trip over by itself.
+    /// The master has an entry for each connection that names a worker, and pushes tasks into it unasked.
+    PushesToEveryName: OLDER, ALLOWED;
+    /// The master does not notice that the connection of an idle worker has ended. What it pushes there is gone.
+    KeepsDeadSockets: OLDER, ALLOWED;
+    /// The master forgets a worker, and its owner, when the worker's connection ends.
+    ForgetsClosedWorkers: OLDER, ALLOWED;
+    /// The master takes each QUERY with USER for a client's new task.
+    QueryWithUserIsTask: OLDER, ALLOWED;
+    /// The master hears workers on one port and masters on another. Whoever runs it keeps the two apart.
+    PortForWorkers: OLDER, ALLOWED;
+    /// The master asks for help only while more than 14 tasks wait, and releases only workers that it was offered.
+    ReleasesOnlyInvited: OLDER, ALLOWED;
+    /// The master calls an offered worker at its address, and tells it to come.
+    CallsOfferedWorker: OF_2026_1, ALLOWED;
+    /// After a registration, the master answers only heartbeats.
+    HangsAtRegistration: OF_2026_1, MISTAKE;
+    /// The worker loses the first order that it gets.
+    LosesFirstOrder: OLDER, ALLOWED;
 }
 
 const FIRST_OF_MORE: Habit = Habit::IgnoresHeartbeats;
@@ -196,9 +217,14 @@ impl Habits {
         Habits { generation, list }
     }
 
-    /// Adds each of the habits that [`Habits::draw`] leaves out to one team in ten.
-    pub(crate) fn with_more(mut self, seed: u64) -> Habits {
-        let is_drawn = |habit: &Habit| *habit >= FIRST_OF_MORE && mix(mix(!seed) ^ *habit as u64).is_multiple_of(10);
+    /// Adds each of the rarer mistakes, which [`Habits::draw`] leaves out, to one team in ten.
+    pub(crate) fn with_more(self, seed: u64) -> Habits {
+        self.with_some(seed, FIRST_OF_MORE..=Habit::SharedIdentity, 10)
+    }
+
+    /// Adds each of these habits to one team in `teams`.
+    pub(crate) fn with_some(mut self, seed: u64, habits: RangeInclusive<Habit>, teams: u64) -> Habits {
+        let is_drawn = |habit: &Habit| habits.contains(habit) && mix(mix(!seed) ^ *habit as u64).is_multiple_of(teams);
         self.list.extend(known_to(self.generation).filter(is_drawn));
         self
     }

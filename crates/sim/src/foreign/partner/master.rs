@@ -44,6 +44,9 @@ pub(super) struct Master {
     seats: SortedMap<String, Seat>,
     /// The connections that it has opened, and when it gives each up.
     calls: SortedMap<Link, Duration>,
+    /// The workers that its neighbour has offered.
+    invited: Vec<String>,
+    hangs: bool,
 }
 
 impl Master {
@@ -66,10 +69,17 @@ impl Master {
         let payload = &line["payload"];
         let names = [&line["WORKER_UUID"], &line["source"]["node_id"], &payload[wire.worker_key()]];
         let id = names.into_iter().find_map(Value::as_str).unwrap_or_default();
+        // Only a program of 2026/2 looks into `source`.
+        let id = &if line["source"].is_null() { self.seat_name(id, link, wire) } else { id.to_owned() };
         let is_of_sprint_one = ["", "heartbeat", "register_worker"].contains(&kind.as_str());
         match if wire.has(Habit::OnlySprintOne) && !is_of_sprint_one { "unsupported" } else { &kind } {
             "HEARTBEAT" if wire.has(Habit::IgnoresHeartbeats) => {}
             "HEARTBEAT" => self.heartbeat(link, line, wire),
+            _ if self.hangs => {}
+            "register_temporary_worker" if wire.has(Habit::HangsAtRegistration) => self.hangs = true,
+            _ if wire.has(Habit::QueryWithUserIsTask) && line["TASK"] == "QUERY" && line["USER"].is_string() => {
+                self.queue.push_back(1000 + self.rounds);
+            }
             "heartbeat" if wire.has(Habit::HeartbeatsOfWorkersOnly) && line["source"]["node_role"] != "worker" => {
                 wire.close(link);
             }
@@ -120,8 +130,26 @@ impl Master {
         true
     }
 
+    /// The key of a worker's seat: its id, or its id and connection if each connection counts as a worker.
+    fn seat_name(&mut self, id: &str, link: Link, wire: &Wire) -> String {
+        if id.is_empty() || !wire.has(Habit::PushesToEveryName) || wire.has(Habit::ClosesAfterAnswer) {
+            return id.to_owned();
+        }
+        let name = format!("{id} {link}");
+        self.seats.entry(name.clone()).or_insert(Seat { link, is_waiting: true, ..Seat::default() });
+        name
+    }
+
     fn hear_answer(&mut self, kind: &str, line: &Value, wire: &mut Wire) {
         let loan = &line["payload"]["loan"];
+        self.invited.extend(line["WORKERS_UUID"][0].as_str().filter(|_| kind == "AVAILABLE").map(str::to_owned));
+        let offered = &line["payload"]["worker_details"][0];
+        self.invited.extend(offered["id"].as_str().map(str::to_owned));
+        if wire.has(Habit::CallsOfferedWorker) {
+            let payload = wire.with_address(json!({}), "new_master", Some(wire.me));
+            let order = request("command_redirect", payload, &Value::Null, wire);
+            self.call(text(&offered["address"]).parse().ok(), order, wire);
+        }
         if kind == "ALIVE" {
             self.neighbour_id = line["SERVER_UUID"].clone();
         } else if kind == "response_accepted" && loan.is_object() {
@@ -155,7 +183,7 @@ impl Master {
         if wire.habits.generation == Generation::Of2026_1 {
             seat.home = wire.address_in(payload, "original_master");
             if !wire.has(Habit::IgnoresRegistration) {
-                wire.send(link, json!({ "STATUS": "ACK", "WORKER_UUID": id }));
+                wire.send(link, json!({ "STATUS": "ACK", "WORKER_UUID": worker_of(id) }));
             }
             return;
         }
@@ -201,7 +229,9 @@ impl Master {
                 wire.send(seat.link, json!({ "TASK": "QUERY", "USER": "too late" }));
             }
         } else if let Some(task) = self.queue.pop_front() {
-            seat.task = Some((task, wire.now + PATIENCE * 2));
+            let is_gone = wire.has(Habit::KeepsDeadSockets) && !wire.links.contains_key(&seat.link);
+            seat.task = (!is_gone).then_some((task, wire.now + PATIENCE * 2));
+            seat.is_waiting = is_gone;
             if is_strict {
                 let task = json!({
                     "task_id": format!("t{task}"), "task_label": format!("task-{task:04}"),
@@ -215,7 +245,7 @@ impl Master {
         } else if is_strict {
             reply(seat.link, line, "no_task", json!({ "retry_after_ms": 1000 }), wire);
         } else {
-            seat.is_waiting = wire.has(Habit::SilentWhenEmpty) || wire.has(Habit::AsksOnce);
+            seat.is_waiting = wire.has(Habit::SilentWhenEmpty) || pushes_tasks(wire);
             if !wire.has(Habit::SilentWhenEmpty) {
                 wire.send(seat.link, json!({ "TASK": "NO_TASK" }));
             }
@@ -225,7 +255,7 @@ impl Master {
     fn result(&mut self, link: Link, id: &str, line: &Value, wire: &mut Wire) {
         let Some(seat) = self.seats.get_mut(id) else { return };
         seat.task = None;
-        seat.is_waiting = wire.has(Habit::AsksOnce);
+        seat.is_waiting = pushes_tasks(wire);
         let payload = &line["payload"];
         if wire.has(Habit::NoAck) {
             return;
@@ -255,7 +285,7 @@ impl Master {
                 _ => reply(link, line, "response_rejected", json!({ "reason": "no_workers_available" }), wire),
             };
         };
-        let mut ids = vec![id.as_str()];
+        let mut ids = vec![worker_of(id)];
         ids.extend(wire.has(Habit::PromisesMore).then_some("nobody"));
         let to = asker.filter(|_| !wire.has(Habit::EmptyRedirect));
         let order = match generation {
@@ -321,6 +351,12 @@ impl Master {
         for id in self.ids(is_lost) {
             self.take_back(&id, wire);
         }
+        if wire.has(Habit::ForgetsClosedWorkers) && !wire.has(Habit::ClosesAfterAnswer) {
+            self.seats.retain(|_, seat| wire.links.contains_key(&seat.link));
+        }
+        if self.hangs {
+            self.due = Duration::MAX;
+        }
         if wire.now < self.due {
             return;
         }
@@ -332,7 +368,8 @@ impl Master {
         if self.rounds % 6 == 2 && wire.habits.generation != Generation::Of2026_2 {
             self.call(self.neighbour, json!({ "SERVER_UUID": uuid(wire.me, 0), "TASK": "HEARTBEAT" }), wire);
         }
-        if self.rounds % 6 == 4 && !self.queue.is_empty() && !wire.has(Habit::OnlySprintOne) {
+        let capacity = if wire.has(Habit::ReleasesOnlyInvited) { 14 } else { 0 };
+        if self.rounds % 6 == 4 && self.queue.len() > capacity && !wire.has(Habit::OnlySprintOne) {
             self.ask(wire);
         }
         let is_early = wire.has(Habit::ReleasesEarly) && self.rounds == 6;
@@ -342,12 +379,13 @@ impl Master {
             }
         }
         let pushes = wire.has(Habit::PushesOrders) || wire.has(Habit::OrdersOnNewestLink);
+        let keeps_dead = wire.has(Habit::KeepsDeadSockets) && !wire.has(Habit::ClosesAfterAnswer);
         for id in self.ids(|seat| seat.order.is_some() || (seat.is_waiting && !self.queue.is_empty())) {
             let seat = self.seats.get_mut(&id).expect("the id is that of a seat");
             if let Some(port) = seat.port.filter(|_| seat.order.is_some()) {
                 let order = seat.order.take().unwrap_or_default();
                 self.call(Some(port), order, wire);
-            } else if (pushes || seat.is_waiting) && wire.links.contains_key(&seat.link) {
+            } else if (pushes || seat.is_waiting) && (wire.links.contains_key(&seat.link) || keeps_dead) {
                 self.serve(&id, &Value::Null, wire);
             }
         }
@@ -389,6 +427,10 @@ impl Master {
     /// Sends a guest home, and tells its owner.
     fn release(&mut self, id: &str, wire: &mut Wire) {
         let Some(seat) = self.seats.get_mut(id) else { return };
+        let id = worker_of(id);
+        if wire.has(Habit::ReleasesOnlyInvited) && !self.invited.iter().any(|invited| invited == id) {
+            return;
+        }
         let home = seat.home;
         let way = if wire.has(Habit::ReleasesToItself) { Some(wire.me) } else { home };
         let way = way.filter(|_| !wire.has(Habit::EmptyRelease));
@@ -412,6 +454,15 @@ impl Master {
         seat.order = tells_worker.then_some(order);
         self.call(home.filter(|_| !wire.has(Habit::NoNotice)), notice, wire);
     }
+}
+
+/// The id of the worker in the key of a seat.
+fn worker_of(seat: &str) -> &str {
+    seat.split(' ').next().unwrap_or_default()
+}
+
+fn pushes_tasks(wire: &Wire) -> bool {
+    wire.has(Habit::AsksOnce) || wire.has(Habit::PushesToEveryName)
 }
 
 fn reply(link: Link, to: &Value, kind: &str, payload: Value, wire: &mut Wire) {

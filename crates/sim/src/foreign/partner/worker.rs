@@ -37,6 +37,7 @@ pub(super) struct Worker {
     order: Option<SocketAddr>,
     loan: Value,
     epoch: u64,
+    has_had_order: bool,
 }
 
 impl Worker {
@@ -54,6 +55,7 @@ impl Worker {
             order: None,
             loan: Value::Null,
             epoch: 0,
+            has_had_order: false,
         }
     }
 
@@ -92,6 +94,9 @@ impl Worker {
                 wire.send(link, answer);
             }
             "REDIRECT" | "RETURN" | "command_redirect" | "command_release" => {
+                if !std::mem::replace(&mut self.has_had_order, true) && wire.has(Habit::LosesFirstOrder) {
+                    return true;
+                }
                 if Some(link) != self.link {
                     wire.send(link, json!({ "STATUS": "ACK", "WORKER_UUID": uuid(wire.me, 0) }));
                 } else if is_busy && wire.has(Habit::MissesOrders) {
