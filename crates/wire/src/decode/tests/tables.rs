@@ -8,7 +8,7 @@ use crate::declaration::parts::{Fault, Parts};
 use crate::*;
 
 const PROTOCOL: &str = include_str!("../../../../../protocol.md");
-const DOCTOR: &str = include_str!("../../../../../docs/monitoring.md");
+const DOCTOR: &str = include_str!("../../../../../docs/protocol/monitoring.md");
 const GOSSIP: &str = include_str!("../../../../../docs/protocol/gossip.md");
 const AGREEMENT: &str = include_str!("../../../../../docs/protocol/agreement.md");
 const LOANS: &str = include_str!("../../../../../docs/protocol/loans.md");
