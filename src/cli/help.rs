@@ -11,13 +11,16 @@ use mutirao_sorted::Order;
 
 use super::node::options::RunArgs;
 use super::output::command_output::print;
-use super::{exit, old_spellings};
+use super::{everyday, exit, old_spellings};
 
 /// Columns of the smallest terminal.
 const WIDTH: usize = 80;
 
 /// The verbs with which a line of the overview begins, and the headings of these lines.
 const VERBS: [(&str, &str); 3] = [("up", "Start:"), ("status", "Look:"), ("submit", "Work:")];
+
+/// The layout of a command's help, with its first example before the options.
+const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}{all-args}{after-help}";
 
 /// The commands that describe the program.
 #[derive(Debug, Subcommand)]
@@ -84,7 +87,7 @@ fn options(name: ProgramName) -> Command {
         .override_usage(format!("{name} [OPTIONS]"))
         .after_help(format!(
             "Each option can also be set by an environment variable (NODE_PORT for --port), or\n\
-             by a key in the file from --config. {name} --help has examples."
+             by a key in the file from --config. {name} master --help says more."
         ))
 }
 
@@ -122,7 +125,33 @@ pub(super) fn short(tree: &Command) -> String {
     )
 }
 
-/// Part of `--help` before the options.
+/// Output of `--help`: examples, the commands, and the options that two nodes need to watch each other.
+pub(super) fn long(tree: &Command) -> String {
+    let name = tree.get_name();
+    let examples = format!(
+        "\
+Examples:
+  {name} demo                      a guided tour on this machine
+  {name} up                        a protected master and a worker
+  {name} each 'echo {{}}' ::: 1..9   a job for each value
+  {name} --port 9101 --peer 127.0.0.1:9102 --interval 2 --timeout 6"
+    );
+    let more = format!(
+        "{name} master --help has all options of a master, their variables, and the exit codes.\n\
+         {name} COMMAND --help explains a command."
+    );
+    let first = tree.clone().mut_args(|option| match everyday::place(everyday::OF_A_NODE, &option) {
+        Some(place) => option.help_heading(None).display_order(place).hide_env(true).hide_possible_values(true),
+        None => option.hide(true),
+    });
+    let about = "Runs jobs on the machines of labs that lend each other workers. Without a command, it is a master.";
+    let mut first = first.about(about).help_template(TEMPLATE).before_help(examples).after_help(more);
+    first = first.mut_arg("peer", |peer| peer.value_name("HOST:PORT").help("Another master to watch; can be repeated"));
+    // The text is laid out for 100 columns, so that its length does not depend on the terminal.
+    first.term_width(100).render_help().to_string()
+}
+
+/// Part of the man page before the options.
 pub(super) fn long_about() -> &'static str {
     "A master of mutirão: it accepts jobs, distributes them to its workers, and monitors its peers. It keeps a registry \
      of the state, round-trip time and load of each peer. It listens on one TCP port, and clients can query it with lines \
@@ -131,10 +160,10 @@ pub(super) fn long_about() -> &'static str {
      it at once."
 }
 
-/// Part of `--help` after the options.
+/// Part of the man page after the options.
 pub(super) fn after(name: ProgramName) -> String {
+    let reference = reference(name);
     let name = name.as_str();
-    let codes: String = exit::all().iter().map(|(code, meaning)| format!("  {code:>3}  {meaning}\n")).collect();
     format!(
         "\
 Examples:
@@ -193,6 +222,16 @@ Examples:
   A peer that serves its workers on a separate port:
     {name} --peer lab-7:9101,workers=9102
 
+{reference}"
+    )
+}
+
+/// Where options come from, where state is kept, and the exit codes: the end of the man page and of `master --help`.
+fn reference(name: ProgramName) -> String {
+    let name = name.as_str();
+    let codes: String = exit::all().iter().map(|(code, meaning)| format!("  {code:>3}  {meaning}\n")).collect();
+    format!(
+        "\
 Sources of options:
   Each option can also be set by an environment variable (NODE_PORT,
   NODE_DATA_DIR) or by a key in the TOML file from --config (port, data-dir).
@@ -220,23 +259,30 @@ Exit codes:
     )
 }
 
-/// Gives the command at `path` its place in lists, and its examples under the called name. A noun shows the first
-/// example of each of its subcommands, which must have been described before.
+/// Gives the command at `path` its place in lists, the order of its options, and its examples under the called name. A
+/// noun shows the first example of each of its subcommands, which must have been described before.
 pub(super) fn describe(name: ProgramName, path: &str, command: &mut Command) {
-    let first_example = |below: &Command| {
-        let help = below.get_after_long_help()?.to_string();
-        let line = help.split_once("Examples:\n  ")?.1.lines().next()?;
-        Some(format!("\n  {}", line.split("   ").next()?))
-    };
-    let of_subcommands =
-        || format!("Examples:{}", shown(command).into_iter().filter_map(first_example).collect::<String>());
+    let first_of = |below: &Command| Some(format!("\n  {}", first_example(&below.get_after_long_help()?.to_string())?));
+    let of_subcommands = || format!("Examples:{}", shown(command).into_iter().filter_map(first_of).collect::<String>());
     let own = command.get_after_long_help().map(ToString::to_string);
     let text = own.or_else(|| examples(path)).unwrap_or_else(of_subcommands);
+    let mut text = text.replace("  node ", &format!("  {} ", name.as_str()));
+    if path == "master" {
+        text += &format!("\n\n{}", reference(name));
+    }
+    let example = first_example(&text).map(|example| format!("Example: {example}"));
     let first = ["ls", "show"].iter().position(|word| *word == command.get_name());
     let place = first.unwrap_or(command.get_display_order() + 2);
-    *command = mem::take(command)
+    *command = everyday::put_first(path, mem::take(command))
         .display_order(place)
-        .after_long_help(text.replace("  node ", &format!("  {} ", name.as_str())));
+        .help_template(TEMPLATE)
+        .before_help(example.unwrap_or_default())
+        .after_long_help(text);
+}
+
+/// The first command among the examples of a help text, without the remark beside it.
+fn first_example(help: &str) -> Option<&str> {
+    help.split_once("Examples:\n  ")?.1.lines().next()?.split("   ").next()
 }
 
 /// The man page of the command with these words, in roff: `node tool man | man -l -`.
@@ -284,6 +330,20 @@ mod tests {
             }
             let shown = crate::cli::parse(name, ["node", "--port", "1", "-h"].map(OsString::from)).unwrap_err();
             assert_eq!(shown.to_string(), text);
+        }
+    }
+
+    #[test]
+    fn the_long_help_fits_in_80_lines_and_the_help_of_master_has_the_rest() {
+        let help = |line: &str| crate::cli::tests::parsed(line).unwrap_err().to_string();
+        let text = help("node --help");
+        assert!(text.lines().count() <= 80, "{text}");
+        for part in ["\n  each ", "--port <", "--peer <", "--interval <", "--timeout <", "node master --help"] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        let rest = help("node master --help");
+        for part in ["--cpu-threshold", "NODE_PORT", "Sources of options:", "Exit codes:"] {
+            assert!(rest.contains(part) && !text.contains(part), "{part}");
         }
     }
 

@@ -22,6 +22,7 @@ mod credentials;
 mod demo;
 mod doctor;
 mod each;
+mod everyday;
 mod everywhere;
 pub mod exit;
 mod help;
@@ -196,8 +197,13 @@ fn parse(name: ProgramName, args: impl IntoIterator<Item = OsString>) -> Result<
     let typed: Vec<String> = args.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let finish = |tree| {
         let definitions = without_foreign_variables(finished(name, tree, old));
-        // The parser would list all options. Commands show their own short help instead.
-        match typed.iter().any(|word| word == "-h").then(|| help::short(&definitions)) {
+        // The parser would list all options of a master. This does not change the help of the commands.
+        let overview = typed.iter().find_map(|word| match word.as_str() {
+            "-h" => Some(help::short(&definitions)),
+            "--help" => Some(help::long(&definitions)),
+            _ => None,
+        });
+        match overview {
             Some(overview) => definitions.override_help(overview),
             None => definitions,
         }

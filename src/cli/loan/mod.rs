@@ -374,8 +374,8 @@ mod tests {
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(lines[..3], ["local 3, lent 0, borrowed 2", "asks nobody", ""]);
         assert_eq!(lines[3], "LOAN WAY WORKER PEER STATUS EPOCH LEASE AGE DONE REASON");
-        assert_eq!(lines[4], "a-1 IN 22033f58 790ef0b8 ACTIVE 0.16777217 3.8 s 1.2 s 11 it works here");
-        assert_eq!(lines[5], "a-2 OUT 22033f58 790ef0b8 ENDED 0.16777217 1.2 s it works here");
+        assert_eq!(lines[4], "a-1 IN 22033f58 790ef0b8 ACTIVE 0.1.1 3.8 s 1.2 s 11 it works here");
+        assert_eq!(lines[5], "a-2 OUT 22033f58 790ef0b8 ENDED 0.1.1 1.2 s it works here");
         assert!(listing(&answer(Vec::new(), false), PLAIN).contains("--totals"));
         let open = LoanView { lease: None, ..loan("a-1", false, LoanState::Active) };
         assert_eq!(row(&open)[6], "open");

@@ -58,7 +58,7 @@ fn senseless_options_are_refused_without_showing_secrets() {
         let said = site.fails(line, 2, expected);
         assert!(!said.contains("hunter2") && !said.contains(&token), "{said}");
     }
-    let help = succeeds(site.command("--help").env("NODE_REDIS_URL", "redis://:hunter2@localhost"));
+    let help = succeeds(site.command("master --help").env("NODE_REDIS_URL", "redis://:hunter2@localhost"));
     assert!(help.contains("NODE_REDIS_URL") && !help.contains("hunter2"));
 }
 
