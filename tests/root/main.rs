@@ -14,4 +14,5 @@ mod loan_cuts;
 mod nat;
 #[path = "../support/mod.rs"]
 mod support;
+mod tutorial;
 mod year;
