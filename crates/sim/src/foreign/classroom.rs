@@ -2,10 +2,10 @@
 //! their default settings but for the thresholds of the load, and are not told the generation. These laws hold:
 //!
 //! 1. **The work is done**, unless a habit makes that impossible for any program.
-//! 2. **Every worker comes home**, and our master closes its loans.
+//! 2. **Every worker comes home**, and our master closes its loans. Ours do so also from a borrower that keeps them.
 //! 3. **Nothing is repeated without a pause and a limit**, whatever the habits are.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ const TASKS: u64 = 4;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// How long a world runs at most.
-const LONGEST: Duration = Duration::from_secs(180);
+const LONGEST: Duration = Duration::from_secs(300);
 
 /// How long a world runs in which the work cannot be done, and a borrower that cannot return its workers.
 const DEMONSTRATION: Duration = Duration::from_secs(30);
@@ -95,7 +95,10 @@ impl Laws {
             || (has_invalid_ids && (is_loan || they_work));
         // Our master keeps its only worker. In 2026/2 the plan lets two with one id push each other out.
         let is_one_worker = any(&[SharedIdentity]) && (they_borrow || habits.generation == Generation::Of2026_2);
+        // Their master knows a worker by its connection, and their workers keep none.
+        let knows_no_worker = any(&[ConnectionPerCycle]) && any(&[ForgetsClosedWorkers, PushesToEveryName]);
         let is_impossible = (they_lend && never_lends)
+            || (they_lend && they_work && knows_no_worker)
             || misleads
             || is_invalid
             || (they_borrow && dies)
@@ -104,11 +107,13 @@ impl Laws {
             || (they_work && any(&[StatusError]))
             || (they_work && they_borrow && any(&[RegistersEachCycle]))
             || (they_work && is_one_worker);
-        // Our master calls our workers home if it learns of the release. Only the borrower can tell other workers.
-        let is_unheard = any(&[TellsOnlyTheOwner]) && (they_lend || any(&[NoNotice]));
-        let has_no_way = any(&[FindsOwnerById]) && they_lend && any(&[IgnoresHeartbeats, RefusesOtherNames]);
-        let keeps_theirs = any(&[ReleasesToItself, EmptyRelease, TellsOnlyTheOwner, NamesNoOwner, FindsOwnerById]);
-        let keeps = any(&[NeverReleases]) || is_unheard || has_no_way || (they_work && (keeps_theirs || is_impossible));
+        // Our workers go home when they get no more tasks. Theirs stay until the borrower sends them, or is stopped.
+        let loses_track = any(&[FindsOwnerById, ForgetsClosedWorkers, PushesToEveryName]);
+        let forgets = loses_track || any(&[NeverReleases, ReleasesToItself, EmptyRelease, TellsOnlyTheOwner]);
+        let keeps = match they_work {
+            true => forgets || any(&[NamesNoOwner]) || is_impossible,
+            false => forgets && any(&[TaskAfterHeartbeat]),
+        };
         let stop = if dies { Some(SECOND * 5) } else { keeps.then_some(DEMONSTRATION) };
         let stop = stop.filter(|_| they_borrow).map(|after| Time::ZERO + after);
         let is_stranded = they_work && any(&[StaysWithDeadBorrower]) && (stop.is_some() || is_impossible);
@@ -130,6 +135,7 @@ struct Seated {
     unread: SortedMap<Conn, Vec<u8>>,
     next_read: Option<Time>,
     repeats: Repeats,
+    results: Rc<Cell<u64>>,
     is_traced: bool,
 }
 
@@ -212,6 +218,7 @@ impl Seated {
         for (line, from) in String::from_utf8_lossy(&bytes).lines().filter_map(|line| Some((line, from?))) {
             self.trace(conn, "hears", line, context);
             self.repeats.count(from, kind_of(line), context.now)?;
+            self.results.set(self.results.get() + u64::from(kind_of(line) == "query ok"));
             if let Some(loan) = loan_asked_for(line) {
                 self.repeats.count(from, format!("question about {loan}"), context.now)?;
             }
@@ -279,6 +286,10 @@ struct Classroom {
     partners: SortedMap<Host, Rc<RefCell<Partner>>>,
     /// The jobs of our master that have ended well.
     done: u64,
+    /// The results that our workers have reported to partners of 2025/2 and 2026/1.
+    results: Rc<Cell<u64>>,
+    /// The workers that still have to come home.
+    awaited: Vec<Host>,
     is_traced: bool,
 }
 
@@ -315,12 +326,15 @@ fn plan(seed: u64, cast: Cast) -> Plan {
 impl Classroom {
     fn new(seed: u64, is_traced: bool) -> Classroom {
         let habits = Habits::draw(seed).with_more(seed);
+        let habits = habits.with_some(seed, Habit::PushesToEveryName..=Habit::QueryWithUserIsTask, 6);
         let cast = CASTS[(seed / 3) as usize % CASTS.len()];
         let mut world = World::new(plan(seed, cast));
         world.context.calm = Some(Time::ZERO);
         world.watched = Some(Vec::new());
         let laws = Laws::of(&habits, cast, seed / 21 % 6 == 5);
-        Classroom { habits, cast, laws, world, partners: SortedMap::new(), done: 0, is_traced }
+        let partners = SortedMap::new();
+        let awaited = WORKERS.to_vec();
+        Classroom { habits, cast, laws, world, partners, done: 0, results: Rc::default(), awaited, is_traced }
     }
 
     fn start(&mut self, host: Host) -> Check {
@@ -345,6 +359,7 @@ impl Classroom {
             unread: SortedMap::new(),
             next_read: None,
             repeats: Repeats::default(),
+            results: Rc::clone(&self.results),
             is_traced: self.is_traced,
         }));
         self.world.context.network.host_up(host);
@@ -397,7 +412,7 @@ impl Classroom {
     }
 
     /// The first law that does not hold yet.
-    fn missing(&self) -> Option<String> {
+    fn missing(&mut self) -> Option<String> {
         if self.laws.is_work_possible && !self.is_work_done() {
             return Some("the work is not done".to_owned());
         }
@@ -413,7 +428,10 @@ impl Classroom {
             Some(node) => node.master_address() != home || node.away_from_home().is_some(),
             None => self.laws.is_return_possible && !self.partners[host].borrow().is_settled(),
         };
-        if let Some(host) = WORKERS.into_iter().find(is_away) {
+        // While the work is not done, a worker is lent again and again. It need not be at home together with the other.
+        let awaited = if self.is_work_done() { WORKERS.to_vec() } else { self.awaited.clone() };
+        self.awaited = awaited.into_iter().filter(is_away).collect();
+        if let Some(host) = self.awaited.first() {
             return Some(format!("worker {host} is not at home"));
         }
         let counts = self.world.machines[OURS].node().map(|node| node.loan_counts());
@@ -498,6 +516,25 @@ fn a_borrower_closes_the_loans_of_workers_whose_registrations_are_invalid() {
     room.laws = Laws::of(&room.habits, room.cast, false);
     room.run().unwrap();
     assert_eq!(room.world.machines[OURS].node().unwrap().loan_counts(), (0, 0));
+}
+
+#[test]
+fn no_task_is_lost_at_a_master_that_pushes_into_every_connection_that_has_named_a_worker() {
+    use Habit::*;
+    // With this seed, our two workers belong to a master of 2026/1.
+    let mut room = Classroom::new(4, false);
+    assert_eq!((room.habits.generation, room.cast.busy), (Generation::Of2026_1, THEIRS));
+    room.habits.list =
+        vec![PushesToEveryName, KeepsDeadSockets, IgnoresHeartbeats, SilentWhenEmpty, QueryWithUserIsTask];
+    [THEIRS, WORKERS[0], WORKERS[1]].into_iter().try_for_each(|host| room.start(host)).unwrap();
+    let client = room.world.context.call(CLIENT, THEIRS, SECOND);
+    let pauses = [7, 2, 45, 13, 90];
+    for pause in pauses {
+        room.pass(SECOND * pause).unwrap();
+        room.world.context.send(CLIENT, client, b"{\"TASK\":\"QUERY\",\"USER\":\"ana\"}\n".to_vec()).unwrap();
+    }
+    room.pass(WINDOW).unwrap();
+    assert_eq!(room.results.get(), TASKS + pauses.len() as u64);
 }
 
 #[test]
