@@ -24,6 +24,7 @@ pub(super) fn has_stopped(run: &Run, case: &Case, end: &Finding, steps: &[Step])
     let is_lost = |key| run.blocked.borrow().as_ref().is_some_and(|cause| cause.key == key);
     let is_deaf = || Link::connect(run.options.target, run.options.timeout, &Log::default()).is_err();
     let has_stopped = match case.role {
+        Role::Worker if end.key == "no-result" => worker_hangs(run, case, steps),
         Role::Worker => is_lost("no-request") && worker_has_stopped(run, case, steps),
         _ if is_lost("unreachable") => is_deaf(),
         _ if !has_sent || run.generation() == Generation::G2026_2 => false,
@@ -64,6 +65,16 @@ fn ignores_workers(run: &Run, case: &Case, end: &Finding) -> bool {
     run.is_silent_when_idle.set(!would_answer && end.key == "no-task-answer");
     let is_silent = || Caller::worker(run, 1).and_then(|mut worker| worker.renew()).is_ok() && !Caller::is_served(run);
     would_answer && is_silent()
+}
+
+/// Whether a worker that has done tasks keeps its connection, but has said nothing since it got the latest one.
+fn worker_hangs(run: &Run, case: &Case, steps: &[Step]) -> bool {
+    let mut talk = steps.iter().filter(|step| !step.text.is_empty());
+    let last = talk.rfind(|step| kind(&step.text.parse().unwrap_or_default()) != "heartbeat");
+    let is_undisturbed = [Some(case), run.previous()].iter().flatten().all(|it| !schedule::names(LOSE_WORKERS, it));
+    is_undisturbed
+        && last.is_some_and(|step| step.event == Event::Sent)
+        && stage(run).is_ok_and(|it| it.has_worked.get())
 }
 
 /// Whether a worker that has asked for nothing in time is gone, and not slow or sent astray by the checker.

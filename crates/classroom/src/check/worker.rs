@@ -193,7 +193,7 @@ fn moves(run: &Run, from: usize, dial: bool, order: &Value) -> Outcome<bool> {
 /// A form of redirect, and whether it goes to the worker's own port.
 type Way = (Style, Keys, bool);
 
-/// The forms of redirect, with those of the plan first.
+/// The forms of redirect, with those of the plan first. Each style has two, since a worker may miss an order.
 fn ways(run: &Run) -> Vec<Way> {
     let own = run.style.get();
     let other = if own.is_older() { own.newer() } else { own.older() };
@@ -201,7 +201,9 @@ fn ways(run: &Run) -> Vec<Way> {
     if run.guessed.get() {
         forms.swap(1, 2);
     }
-    forms.extend((!own.is_lower()).then_some((Style::Upper, Keys::OfTeams)));
+    if !own.is_lower() {
+        forms.extend([(Style::Upper, Keys::OfPlan), (Style::Upper, Keys::OfTeams)]);
+    }
     forms.into_iter().flat_map(|(style, keys)| [(style, keys, false), (style, keys, true)]).collect()
 }
 
