@@ -68,6 +68,8 @@ pub(crate) struct Collector<'a> {
     json: bool,
     lacks_dir: bool,
     pub(crate) can_retry: bool,
+    /// Whether the jobs come from `each --update`, which runs the failed ones again when it is repeated.
+    pub(crate) is_update: bool,
     links: Links,
     /// How many jobs have written files that stay on the master.
     with_files: usize,
@@ -95,6 +97,7 @@ impl<'a> Collector<'a> {
             has_failure: false,
             lacks_dir: false,
             can_retry: false,
+            is_update: false,
             links: Links::default(),
             with_files: 0,
             unprepared: 0,
@@ -194,6 +197,9 @@ impl<'a> Collector<'a> {
                 "a worker lacks the directory; with `node each --input FILE` the files travel with the jobs, and with \
                  `--workdir .` the commands run in the worker's own directory"
             );
+        } else if self.can_retry && self.is_update {
+            // `batch retry` would run the old files, also after the user has corrected them.
+            eprintln!("to run the failed jobs again, with your files as they are then: repeat this command");
         } else if self.can_retry {
             eprintln!("to run the failed jobs again: node batch retry {batch} --failed");
         }

@@ -212,7 +212,8 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Box<dyn Error>> {
     let unnamed = parse_name(&format!("each-{}", record.run.get(..8).unwrap_or_default()))?;
     let batch = options.batch.get_or_insert(unnamed).clone();
     let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total.unwrap_or_default()) };
-    let collector = Collector::new(&args.request, &batch, args.results.as_deref(), bar.clone())?;
+    let mut collector = Collector::new(&args.request, &batch, args.results.as_deref(), bar.clone())?;
+    collector.is_update = args.job.update;
     let mut master = choose_master(&args.request.to, &record, options.newer_option(&first))?;
     let mut run = Run::new(mode, &mut master, &options, &record)?;
     if is_first_run && args.job.options().batch.is_some() {
