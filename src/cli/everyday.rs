@@ -28,7 +28,7 @@ const EVERYDAY: [(&str, &str); 15] = [
 /// The heading of the other options that have none of their own.
 const MORE: &str = "More options";
 
-/// The place of an option in a list of names.
+/// The position of an option among `names`, which are separated by spaces. `None` if it is not among them.
 pub(super) fn place(names: &str, option: &Arg) -> Option<usize> {
     names.split(' ').position(|name| option.get_long() == Some(name))
 }

@@ -146,8 +146,8 @@ impl Peer {
         self.mute && self.learnt == Learnt::Configured && self.server_id.is_none() && !self.is_self
     }
 
-    /// Whether a worker may name itself in its heartbeats to this peer. Some masters learn only there where it listens.
-    /// But one that neither answers nor hangs up may take the connection for another worker, and push tasks into it.
+    /// Whether a worker may put its id and port into its heartbeats to this peer. Some masters need them there. But a
+    /// master that neither answers nor hangs up may take that connection for a second worker, and push tasks into it.
     pub fn may_hear_worker(&self) -> bool {
         self.is_stranger() && (self.seen.is_some() || self.has_hung_up)
     }

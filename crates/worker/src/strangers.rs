@@ -74,7 +74,7 @@ impl Worker {
         self.turn(Stage::Registering { until: now + REGISTERED });
     }
 
-    /// The wait for the answer to that line is over, so the worker asks for work.
+    /// Asks for work once the registration or the notice of a return was answered, or the wait for that is over.
     pub(super) fn registered(&mut self, link: LinkId, now: Time) {
         self.assignment.has_registered();
         match self.tie().filter(|tie| tie.registered_on == Some(link)) {

@@ -77,7 +77,7 @@ pub(super) enum Line {
 }
 
 impl Tie {
-    /// A tie without a link. `elected`: the name under which discovery has found the master.
+    /// Creates the state for a master that is not connected yet. `elected` is its name if discovery has found it.
     pub(super) fn new(address: Address, elected: Option<String>, now: Time) -> Tie {
         let tell_election = elected.is_some();
         Tie {

@@ -26,7 +26,7 @@ const WAITING: usize = 4096;
 /// Time limit for writing the remaining lines at the end.
 const FLUSH_WITHIN: Duration = Duration::from_millis(300);
 
-/// With more peers, the line of text for a registry would fill a terminal, so only the table is shown.
+/// The most peers for which a terminal shows the line `registry: {...}`. With more, that line would fill the screen.
 const MAX_PEERS_IN_A_LINE: usize = 8;
 
 /// Short id of the node for log lines, once it is known. A process runs one node.

@@ -1,7 +1,8 @@
 //! `node class check` against generated programs, whose mistakes are known.
 //!
 //! `MUTIRAO_PARTNERS=300 cargo test --test it generated_programs -- --ignored --nocapture` tries that many teams with
-//! all cases. `MUTIRAO_FIRST_PARTNER` is the seed of the first, and `MUTIRAO_CHECKER` names another build to compare.
+//! all cases. `MUTIRAO_FIRST_PARTNER` sets the seed of the first team. `MUTIRAO_CHECKER` is the path of another build
+//! of the program, whose checker is then tested instead.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};

@@ -53,7 +53,7 @@ impl Seat {
     }
 }
 
-/// A seat in the hands of a case. A worker's seat goes back to the [`crew`] when this is dropped.
+/// A worker or client that a case is using. When this is dropped, a worker returns to the [`crew`] for later cases.
 pub(super) struct Caller<'a> {
     run: &'a Run,
     pub(super) seat: Seat,
@@ -124,7 +124,7 @@ impl<'a> Caller<'a> {
         Ok(Caller::seated(run, Seat { number, id, port: Some(port), ..Seat::on(link) }))
     }
 
-    /// The worker with this number, if it rests. It reads what has come meanwhile.
+    /// Takes the worker with this number if no case is using it, and reads the lines that it has received meanwhile.
     pub(super) fn resume(run: &'a Run, number: u8) -> Option<Caller<'a>> {
         let seat = run.crew.wake(number)?;
         let mut worker = Caller { run, seat, is_resumed: true, is_closed: false };
@@ -197,7 +197,7 @@ impl<'a> Caller<'a> {
         Ok(())
     }
 
-    /// Keeps or answers a message that nobody waits for. Returns it if no dialect sends such a one unasked.
+    /// Keeps or answers a message that nobody waits for. Returns the message if no dialect sends it unasked.
     fn sort(&mut self, message: Value) -> Option<Value> {
         match kind(&message) {
             "keepalive" => self.seat.link.send(&json!({"STATUS": "PONG", "WORKER_UUID": self.seat.id})),

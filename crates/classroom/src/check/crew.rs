@@ -98,7 +98,7 @@ pub(super) fn tend(run: &Run) -> Outcome<bool> {
         match worker.catch_up() {
             Ok(count) => had_task |= count > 0,
             Err(finding) if ["never-empty", "out-of-time"].contains(&finding.key) => return Err(finding),
-            // What else may go wrong has cases of its own.
+            // Other errors are ignored here, because other cases report them.
             Err(_) => {}
         }
     }

@@ -126,7 +126,7 @@ pub(super) enum Keys {
     /// Only those of the plan's examples.
     #[default]
     OfPlan,
-    /// Also those that some teams add, for a program that has not got on without them.
+    /// The plan's keys and those that some teams add, for a program that has failed without them.
     OfTeams,
 }
 

@@ -16,7 +16,8 @@ use crate::socket::{TICK, lock};
 const TIMED: &str = "no-answer closed crashed split-line joined-lines unknown-key one-at-a-time no-ack silent-when-idle \
     register-unanswered no-register no-discovery wrong-choice asks-before-answer missed-redirect stray-result \
     ct-no-answer ct-split ct-joined ct-no-error ct-no-comeback ct-task-twice ct-mismatch ct-no-expiry ct-guest-refused ct-twins";
-/// The findings that a master gets if it needs a key that the plan does not have.
+/// These findings may only mean that the master needs a key that the plan lacks, so the case is repeated with more
+/// keys.
 const KEYED_FAILURES: &str = "no-answer closed wrong-answer no-ack register-unanswered no-redirect empty-redirect \
     never-lends still-lent no-release no-notice wrong-way-home";
 const KEYED_OTHERS: &str = "no-workers guessed-address other-workers refused";
@@ -172,7 +173,7 @@ impl Run {
         attempt.stall >= self.options.timeout / 2
     }
 
-    /// The finding of a master that may be gone if the checker adds the keys of some teams.
+    /// Finds a finding that may disappear when the case is repeated with the keys that some teams add.
     fn may_need_keys(&self, first: &Attempt) -> Option<Finding> {
         let is_suspect = |finding: &&Finding| {
             let keyed = if finding.verdict == Verdict::Failed { KEYED_FAILURES } else { KEYED_OTHERS };
@@ -249,8 +250,8 @@ impl Run {
         self.keys.get()
     }
 
-    /// [`within`] the whole time, for what a master does by itself. If it may be waiting for further keys, this gives
-    /// up after `short`, and the case is repeated with them.
+    /// Waits for something that a master does by itself. A first run gives up after `short`, because the master may
+    /// need more keys; the case is then repeated with them.
     pub(super) fn awaits<T>(&self, short: Duration, attempt: impl FnMut() -> Outcome<Option<T>>) -> Outcome<Option<T>> {
         let Doubts { is_second_run, cut_waits, .. } = &self.doubts;
         let is_cut = self.keys.get() == Keys::OfPlan && !is_second_run.get();

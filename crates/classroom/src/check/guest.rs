@@ -132,7 +132,7 @@ pub(super) fn registered(run: &Run) -> Outcome<Caller<'_>> {
     let mut guest = Caller::named(run, GUEST, offered.map_or_else(|| identity(run, GUEST), Ok)?)?;
     let Err(finding) = register(run, &mut guest) else { return Ok(guest) };
     guest.die();
-    // The registration is not the cause if a local worker fares no better.
+    // If the master does not serve a local worker either, the registration is not the cause.
     require(Caller::is_served(run), not_reached(if run.served.get() { "no-task-answer" } else { "no-workers" }))?;
     Err(finding)
 }
@@ -163,7 +163,7 @@ pub(super) fn releases(run: &Run) -> Outcome {
     });
     let Some(order) = order? else {
         guest.die();
-        // Keeping a guest that it has not asked for does not repeat the failure with one that it has.
+        // A master may keep a guest that it has not asked for, so that does not confirm the failure of the first run.
         let is_other_loan = run.repeat_number() > 0 && !is_asked;
         return Err(if is_other_loan { not_reached("not-loaded") } else { blame("no-release") });
     };

@@ -214,7 +214,7 @@ pub(super) fn two_requests(run: &Run) -> Outcome {
         .try_for_each(|asked| response(run, asked).map(drop))
 }
 
-/// The answer to the smallest request for help, if the master has answered such a one before.
+/// Asks for as few workers as possible and returns the answer, if the master has answered such a request before.
 pub(super) fn sounds_out(run: &Run) -> Option<Outcome<Value>> {
     let asked = request(run, detect::known_loans(run)?, 150, run.keys.get());
     Some(asked.and_then(|asked| response(run, asked)).map(|(_, answer)| answer))

@@ -18,7 +18,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(180);
 /// A case that waits, and the cases or groups that may run meanwhile.
 const COMPANY: &[(&str, &str)] = &[
     ("S4", "S2 S3-CT01 S3-CT02 S3-CT03 S3-CT04 S3-CT05 S3-CT06 S3-CT07 S3-CT08 R-DUPLICATE R-LOST-TASK R-IDLE"),
-    // Only the case of a worker waits. These leave the worker at home, where it sends its heartbeats.
+    // While S1 waits for the heartbeats of a worker, these cases can run, because they do not send the worker away.
     ("S1", "S2-CT01 S2-CT03 S2-CT04 R-EXTRA"),
     // The cases that lend would bring the dead workers back, since they use their ids.
     ("R-LOST-TASK", "S2-CT03"),

@@ -96,8 +96,8 @@ impl Arrivals<'_> {
         }
     }
 
-    /// Whether a foreign worker that names this owner has shown that it is at home here. An address is no fixed id, and
-    /// is believed.
+    /// Whether a foreign worker belongs to this master although it names another owner, because it has stayed after its
+    /// release. A worker that names its owner by an address always counts as a guest.
     fn stays(&self, worker: &ServerId, owner: &str, now: Time) -> bool {
         let is_own = self.farm.is_borrowed(worker) == Some(false);
         self.loans.as_ref().is_some_and(|loans| loans.stays(worker, is_own, now)) && owner.parse::<Address>().is_err()

@@ -12,7 +12,8 @@ use crate::peer::Peer;
 pub(super) const OTHER_FORMS: u32 = 2;
 
 impl Registry {
-    /// Notes what the peer at this address has done. `deed` continues the sentence "it ...".
+    /// Records that the peer at this address works, although it may answer no heartbeat. `deed` is the reason that
+    /// users see, such as "serves this worker".
     pub fn saw(&mut self, address: &Address, deed: &'static str) {
         if let Some(key) = self.find(|peer| peer.address == *address) {
             self.on_row(key, |peer, _| peer.deed = Some(deed));

@@ -17,7 +17,8 @@ const ASKS_AGAIN_WITHIN: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Stayer {
     sent_home: Time,
-    /// Its order named no address, or was not the first. Otherwise its owner may simply have lent it again.
+    /// Whether its next ALIVE proves that it has stayed: its release named no address, or it was released before.
+    /// Otherwise its owner may have lent it again.
     is_certain: bool,
 }
 

@@ -87,7 +87,7 @@ impl Lent {
         }
     }
 
-    /// When the loan ends unless it is renewed. `None`: it is open-ended.
+    /// The time at which the loan ends unless it is renewed, or `None` if it has no end.
     fn ends(&self) -> Option<Time> {
         match self.renewal {
             Renewal::Lease | Renewal::Heartbeats => Some(self.lease),
