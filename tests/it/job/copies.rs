@@ -150,6 +150,36 @@ fn files_and_the_longest_parameters_and_results_are_copied() {
 }
 
 #[test]
+fn a_copy_whose_inputs_an_earlier_release_has_stored_gets_its_outputs() {
+    let site = Site::new();
+    let first = master("a", None, &["--copies", "2"]);
+    let mut second = master("b", Some(&first), &[]);
+    submit(&first, "ready", "true");
+    fs::write(site.path("in"), "abc").unwrap();
+    site.ok(&format!("submit --to {} --key k --input in -- cp in out", first.address()));
+    // No answer names the set of a job.
+    let segments = fs::read_dir(second.state("jobs")).unwrap().map(|file| fs::read(file.unwrap().path()).unwrap());
+    let log = String::from_utf8_lossy(&segments.collect::<Vec<_>>().concat()).into_owned();
+    let set = log.split(r#""FILES":""#).nth(1).unwrap().split('"').next().unwrap();
+
+    // This is how 0.2.0 keeps the inputs of a copy.
+    second.node.process.kill();
+    let files = second.state("files");
+    fs::remove_dir_all(files.join("+store")).unwrap();
+    fs::create_dir_all(files.join(set)).unwrap();
+    fs::write(files.join(set).join("in.in.file"), "abc").unwrap();
+    second.crash();
+
+    let _worker = worker(&first, "w1", &["--allow-exec"]);
+    all_end_well(&first, &[submit(&first, "later", "true")]);
+    let state_of_copy = || second.ask(&json!({"TASK": "RESULT", "KEY": "k"}))["STATUS"].clone();
+    wait_until("the end of the copy", || state_of_copy() == "OK");
+    destroy(first);
+    site.ok(&format!("job show --to {} --key k --output out", second.address()));
+    assert_eq!(fs::read_to_string(site.path("out")).unwrap(), "abc");
+}
+
+#[test]
 fn a_master_without_a_disk_stores_no_copies() {
     let first = master("a", None, &[]);
     let second = master("b", Some(&first), &["--durability", "memory"]);

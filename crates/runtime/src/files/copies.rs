@@ -14,10 +14,10 @@ use mutirao_os::wall_clock;
 use mutirao_transport::Certificates;
 use mutirao_wire::Address;
 use mutirao_wire::checkpoint::series_of;
-use mutirao_wire::files::{OWNER, folder_of};
+use mutirao_wire::files::{INPUTS, OWNER, folder_of};
 
 use super::disk::OBJECTS;
-use super::folders::{Held, Place};
+use super::folders::{HAS_PLAIN_INPUTS, Held, Place};
 use super::{HOUR, Shared};
 use crate::event_loop::reactor::Reactor;
 
@@ -87,9 +87,10 @@ impl Reactor {
 impl Backup {
     /// `series`: those of checkpoints in the same set. A master of an earlier release gets none.
     fn push(&self, shared: &Shared, places: Vec<Place>, series: &[String]) -> io::Result<()> {
+        let set = places[0].set.clone();
         let mut folders = Vec::new();
         for series in series {
-            folders.extend(shared.store.checkpoints(&places[0].set, series)?.into_iter().next());
+            folders.extend(shared.store.checkpoints(&set, series)?.into_iter().next());
         }
         // These need to be sent as plain files only to a master of an earlier release.
         let mut others = Vec::new();
@@ -111,13 +112,19 @@ impl Backup {
         let dial = |_| Link::open(&self.address, self.tls.as_ref(), STALLED, &fields);
         let about = Request { ticket: self.tickets[1].clone(), ..Request::default() };
         let peer = Peer { patience: Duration::ZERO, ..Peer::new(&self.pool, Some(&dial), about, &|| Ok(())) };
-        let pushed = match folders.is_empty() {
+        let put = |folders: Vec<Folder>| match folders.is_empty() {
             true => dial(false).and_then(|mut link| link.confirm()),
             false => peer.put(folders, &[], &mut shared.store.reader(), &|_| {}),
         };
-        match pushed {
+        match put(folders.clone()) {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
                 others.into_iter().try_for_each(|it| self.push_plain(shared, it))
+            }
+            // That master got the inputs as plain files before its upgrade, and keeps them in that form.
+            Err(error) if error.to_string().contains(HAS_PLAIN_INPUTS) => {
+                self.push_plain(shared, Place::inputs(&set))?;
+                folders.retain(|it| it.folder != INPUTS);
+                put(folders)
             }
             pushed => pushed,
         }
