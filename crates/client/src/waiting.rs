@@ -236,7 +236,10 @@ impl Waiting<'_> {
                     let before = last_reason.replace(reason.clone());
                     if before.is_none_or(|before| is_failure && before != *reason) {
                         talk.note_told(reason);
-                        (self.tell)(&format!("job {} {}", answer.job.job_id, printable(reason)));
+                        // The id of a worker would tell the user nothing.
+                        let runs = format!("is running, in attempt {}", answer.job.attempt);
+                        let state = if reason.starts_with("on worker ") { runs } else { printable(reason) };
+                        (self.tell)(&format!("job {} {state}", answer.job.job_id));
                     }
                     if is_failure || reason.starts_with(WAITS_FOR_OTHERS) {
                         let body = status_query(JobRef::Id(answer.job.job_id.clone()), Some(TOLD_AFTER));

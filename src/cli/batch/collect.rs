@@ -28,6 +28,7 @@ use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::{Form, exit_code, printed};
 use crate::cli::submit::files::{self, copy_result, copy_stream, name_in_job};
 use crate::cli::submit::job_file::is_cut;
+use crate::cli::submit::paths::unsent_note;
 
 /// What a job runs.
 pub(crate) struct Work {
@@ -67,6 +68,8 @@ pub(crate) struct Collector<'a> {
     /// Whether each job is printed as a line of JSON, in place of its output.
     json: bool,
     lacks_dir: bool,
+    /// The note about a file that a failed job has not found.
+    unsent: Option<String>,
     pub(crate) can_retry: bool,
     /// Whether the jobs come from `each --update`, which runs the failed ones again when it is repeated.
     pub(crate) is_update: bool,
@@ -96,6 +99,7 @@ impl<'a> Collector<'a> {
             is_unsaved: false,
             has_failure: false,
             lacks_dir: false,
+            unsent: None,
             can_retry: false,
             is_update: false,
             links: Links::default(),
@@ -149,6 +153,7 @@ impl<'a> Collector<'a> {
             if job.status != "OK" && !is_repeated {
                 eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
                 self.lacks_dir |= job.reason.is_some_and(|reason| reason.contains("PARAMS `dir`"));
+                self.unsent = self.unsent.take().or_else(|| unsent_note(job.result, job.reason));
                 self.can_retry |= matches!(job.status, "NOK" | "BURIED");
             }
             Ok(())
@@ -191,6 +196,9 @@ impl<'a> Collector<'a> {
                  --output-dir DIR; or give `node each` an --output such as '{{.}}.out'",
                 self.with_files
             );
+        }
+        if let Some(note) = &self.unsent {
+            eprintln!("{note}");
         }
         if self.lacks_dir {
             eprintln!(

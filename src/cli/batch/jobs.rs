@@ -13,8 +13,8 @@ use mutirao_client::question::{Told, question};
 use mutirao_client::silence::news_of_stuck;
 
 use mutirao_wire::{
-    Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, JobView, RecordsAnswer,
-    RecordsQuery, ServiceName, literal,
+    Address, BatchView, BatchesAnswer, Body, JobCounts, JobId, JobRecord, JobStatus, RecordsAnswer, RecordsQuery,
+    ServiceName, literal,
 };
 
 use crate::cli::everywhere::{Gathered, Part, gather};
@@ -71,16 +71,16 @@ pub(crate) fn records(
 
 /// A line about a job of the batch that no worker can run, unless the user knows its reason already.
 pub(super) fn news_of_queued(talk: &Connection, name: &ServiceName) -> Option<String> {
-    newest(talk, name, JobStatus::Queued).find_map(|job| news_of_stuck(&job, talk.masters()))
+    newest(talk, name, JobStatus::Queued).find_map(|job| news_of_stuck(&job.view, talk.masters()))
 }
 
 /// The newest job of the batch with this status at each master.
-pub(super) fn newest(talk: &Connection, name: &ServiceName, status: JobStatus) -> impl Iterator<Item = JobView> {
+pub(super) fn newest(talk: &Connection, name: &ServiceName, status: JobStatus) -> impl Iterator<Item = JobRecord> {
     let batch = Some(name.clone());
     let status = Some(status);
     let query = Box::new(literal!(RecordsQuery { batch, status, newest: Some(1), ..RecordsQuery::default() }));
     let pages = talk.survey(|talk| question::<RecordsAnswer>(talk, Body::Records(query.clone()), Duration::ZERO));
-    pages.into_iter().filter_map(|(_, page)| Some(page.ok()?.1.jobs.into_iter().next()?.view))
+    pages.into_iter().filter_map(|(_, page)| page.ok()?.1.jobs.into_iter().next())
 }
 
 /// Merges lists by the age of their entries, and keeps the order within each. Sorting would not, because the pages of a
@@ -120,7 +120,7 @@ pub(super) fn views_of(talk: &Connection, census: Census) -> Result<Gathered<Tol
     let lines = match &census.answers[..] {
         [only] => only.lines.clone(),
         _ => {
-            vec![Form::encoded(Body::BatchesAnswer(Box::new(BatchesAnswer { batches: batches.clone(), more: false })))]
+            Form::pages(&batches, false, |batches, more| Body::BatchesAnswer(Box::new(BatchesAnswer { batches, more })))
         }
     };
     Ok(Gathered { found: (lines, batches), away: census.away })

@@ -20,7 +20,9 @@ use mutirao_client::connection::WATCH_EVERY;
 use mutirao_client::masters::AWAY;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{Address, BatchView, Body, JobCounts, JobRecord, JobStatus, ServiceName, WAITS_FOR_RETRY};
+use mutirao_wire::{
+    Address, BatchView, Body, JobCounts, JobId, JobRecord, JobStatus, ServiceName, Stream, WAITS_FOR_RETRY, quote,
+};
 
 use super::job::change::{RETRIED, change_many, ids};
 use super::job::ls::work_text;
@@ -29,7 +31,7 @@ use super::submit::work::{WaitLimit, runs_command};
 use crate::cli::everywhere::Gathered;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
-use crate::cli::output::command_output::CommandOutput;
+use crate::cli::output::command_output::{self, CommandOutput};
 use collect::{Collector, Work};
 use lacks::Lacks;
 use ls::list;
@@ -310,9 +312,20 @@ pub(super) fn explain(talk: &mutirao_client::connection::Connection, name: &Serv
     let mut text = describe(&batches.pop()?);
     for status in [JobStatus::Queued, JobStatus::Nok, JobStatus::Buried] {
         if let Some(job) = jobs::newest(talk, name, status).next() {
-            text +=
-                &format!("\njob {} is {}: {}", job.job_id, status.as_str(), printable(&job.reason.unwrap_or_default()));
+            let reason = printable(job.view.reason.as_deref().unwrap_or_default());
+            text += &format!("\njob {} is {}: {reason}", job.view.job_id, status.as_str());
+            if status != JobStatus::Queued && runs_command(&job.view) {
+                text += &format!("\n  command: {}", quote(&work_text(&job), 200));
+                text.extend(last_complaint(talk, &job.view.job_id).map(|line| format!("\n  last error: {line}")));
+            }
         }
     }
     Some((lines.join("\n"), text))
+}
+
+/// The last line that a command has printed on standard error, made safe for a terminal.
+fn last_complaint(talk: &mutirao_client::connection::Connection, job: &JobId) -> Option<String> {
+    let result = Client::over(talk.another()).status(job, Duration::ZERO).ok()?.result?;
+    let (bytes, _) = command_output::stream(&result, Stream::Err)?;
+    String::from_utf8_lossy(&bytes).lines().rfind(|line| !line.trim().is_empty()).map(|line| quote(line, 200))
 }

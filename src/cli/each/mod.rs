@@ -41,7 +41,7 @@ use uuid::Uuid;
 use super::batch::collect::{Collector, folder_of};
 use super::job::change::change_many;
 use super::submit::job_args::{JobSettings, note_time_limit};
-use super::submit::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
+use super::submit::submitting::{self, GIVE_UP, Problems, Watch, choose_master, over_bar, progress_bar};
 use super::submit::twice::WrittenTwice;
 use super::submit::update::{Mode, NO_JOBS, Run, note_earlier_jobs};
 use crate::cli::exit;
@@ -613,7 +613,7 @@ impl Flow<'_> {
             Err(TryRecvError::Empty) => return false,
             Err(TryRecvError::Disconnected) => {
                 if self.inputs.take().is_some() {
-                    eprintln!("note: outputs are no longer collected, so further inputs were not read");
+                    over_bar("note: outputs are no longer collected, so further inputs were not read");
                 }
                 self.is_heard = false;
                 return false;

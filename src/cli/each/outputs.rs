@@ -16,6 +16,7 @@ use crate::cli::exit;
 use crate::cli::job::change::change_many;
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::exit_code;
+use crate::cli::submit::submitting::over_bar;
 
 /// The number of an input, from 1, its command, and the paths of its outputs.
 pub(super) type Numbered = (u64, String, Vec<Vec<u8>>);
@@ -118,7 +119,9 @@ impl Outputs<'_> {
             if course.halted.is_some() {
                 let _: Result<(), _> = self.news.send(News::Halt(*number, halt.when));
                 let running = if halt.when == When::Now { "are cancelled" } else { "may finish" };
-                eprintln!("halting after input {number}: no more jobs are started, and the running ones {running}");
+                over_bar(&format!(
+                    "halting after input {number}: no more jobs are started, and the running ones {running}"
+                ));
             }
         }
         if self.tells {

@@ -81,8 +81,9 @@ pub(crate) struct JobsArgs {
 }
 
 fn parse_status(text: &str) -> Result<JobStatus, String> {
+    let all = JobStatus::ALL.map(JobStatus::as_str).join(", ");
     JobStatus::parse(&text.to_ascii_uppercase())
-        .ok_or_else(|| format!("expected one of {}", JobStatus::ALL.map(JobStatus::as_str).join(", ")))
+        .ok_or_else(|| format!("expected one of {all}; a failed job is NOK or BURIED"))
 }
 
 impl JobsArgs {
@@ -175,7 +176,7 @@ fn check_names(args: &JobsArgs, to: &ToArgs) -> Result<(), Failure> {
     }
 }
 
-/// Lists the jobs of several masters, oldest first. With `--json`, each master has one line.
+/// Lists the jobs of several masters, oldest first. With `--json`, each master has its own pages.
 fn show_all(talk: &Connection, query: &RecordsQuery, form: Form, out: &mut dyn Write) -> Result<(), Failure> {
     let mut all = jobs::records(talk, query, form.json)?;
     if all.away.is_empty() {
@@ -187,25 +188,30 @@ fn show_all(talk: &Connection, query: &RecordsQuery, form: Form, out: &mut dyn W
     let parts = all.noted();
     let mut out = io::BufWriter::new(out);
     if form.json {
-        for mut part in parts {
-            let page = literal!(RecordsAnswer { jobs: std::mem::take(&mut part.answer), more: false });
-            writeln!(out, "{}", form.value(&part.signed(&Form::encoded(Body::RecordsAnswer(Box::new(page))))))?;
+        let answer = |jobs, more| Body::RecordsAnswer(Box::new(literal!(RecordsAnswer { jobs, more })));
+        for part in &parts {
+            for page in Form::pages(&part.answer, false, answer) {
+                writeln!(out, "{}", form.value(&part.signed(&page)))?;
+            }
         }
         return Ok(out.flush()?);
     }
     let lists = parts.iter().map(|part| part.answer.iter().map(|job| (&part.name, job)));
     let jobs = jobs::oldest_first(lists, |(_, job)| job.view.age);
     let rows = || jobs.iter().map(|(master, job)| cells(&job.view, Some(job), master));
-    let hidden = empty_columns(&rows().take(JOBS_PAGE).collect::<Vec<_>>());
+    let columns = columns(&rows().take(JOBS_PAGE).collect::<Vec<_>>());
     let width = form.room().width;
     for cells in [TITLES.map(str::to_owned)].into_iter().chain(rows()) {
-        writeln!(out, "{}", row(&cells, width, &hidden))?;
+        writeln!(out, "{}", row(&cells, width, &columns))?;
     }
     Ok(out.flush()?)
 }
 
-fn empty_columns(jobs: &[Cells]) -> Vec<usize> {
-    OPTIONAL.into_iter().filter(|column| jobs.iter().all(|cells| cells[*column].is_empty())).collect()
+/// The columns for these first jobs, each with its width.
+fn columns(jobs: &[Cells]) -> Vec<(usize, usize)> {
+    let longest = |at: usize| jobs.iter().map(|cells| cells[at].chars().count()).max().unwrap_or_default();
+    let shown = WIDTHS.into_iter().enumerate().filter(|(at, _)| !OPTIONAL.contains(at) || longest(*at) > 0);
+    shown.map(|(at, width)| (at, if NAMES.contains(&at) { longest(at).clamp(width, 24) } else { width })).collect()
 }
 
 /// Lists the jobs of one master, each page as it arrives.
@@ -217,13 +223,13 @@ fn show(args: &JobsArgs, talk: &mut dyn Conversation, form: Form, out: &mut dyn 
         args.json.then(|| question::<JobsAnswer>(talk, Body::Jobs(Box::default()), Duration::ZERO)).transpose()?;
     let width = form.room().width;
     let mut titles = Some(TITLES.map(str::to_owned));
-    let mut hidden: Option<Vec<usize>> = None;
+    let mut shown = None;
     let mut print = |line: String, jobs: &mut dyn Iterator<Item = Cells>| {
         let jobs: Vec<Cells> = jobs.collect();
-        let hidden = hidden.get_or_insert_with(|| empty_columns(&jobs));
+        let shown = shown.get_or_insert_with(|| columns(&jobs));
         let text: String = match args.json {
             true => form.value(&line) + "\n",
-            false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width, hidden) + "\n").collect(),
+            false => titles.take().into_iter().chain(jobs).map(|cells| row(&cells, width, shown) + "\n").collect(),
         };
         Ok(out.write_all(text.as_bytes())?)
     };
@@ -344,6 +350,9 @@ const TITLES: [&str; 15] = [
 /// the rest of its line.
 const WIDTHS: [usize; 14] = [16, 9, 14, 7, 6, 8, 10, 8, 6, 11, 4, 8, 8, 24];
 
+/// The columns with names, which are as wide as the first page needs.
+const NAMES: [usize; 3] = [5, 11, 12];
+
 /// The columns that are shown only if a job of the first page has a value for them.
 const OPTIONAL: [usize; 4] = [8, 9, 11, 12];
 
@@ -379,9 +388,8 @@ fn cells(job: &JobView, record: Option<&JobRecord>, master: &str) -> Cells {
     ]
 }
 
-fn row(cells: &Cells, width: u16, hidden: &[usize]) -> String {
-    let mut shown: Vec<(usize, usize)> = WIDTHS.into_iter().enumerate().collect();
-    shown.retain(|(at, _)| !hidden.contains(at));
+fn row(cells: &Cells, width: u16, columns: &[(usize, usize)]) -> String {
+    let mut shown = columns.to_vec();
     for column in DISPENSABLE {
         if shown.iter().map(|(_, width)| width + 2).sum::<usize>() > width.into() {
             shown.retain(|(at, _)| *at != column);
@@ -496,6 +504,16 @@ pub(crate) mod tests {
         let words: Vec<&str> = lines[3].split_whitespace().collect();
         assert_eq!(words, ["a-1-3", "QUEUED", "sleep.run", "1", "1", "min", "3fa9c1d2", "because", "\\u001b[2J"]);
         assert_eq!(lines[0].find("STATUS"), lines[1].find("QUEUED"));
+    }
+
+    #[test]
+    fn a_long_name_of_a_worker_shifts_no_column() {
+        let mut cells = cells(&job(JobStatus::Ok), None, "");
+        cells[5] = "laptop-worker".to_owned();
+        cells[13] = "true".to_owned();
+        let columns = columns(std::slice::from_ref(&cells));
+        let titles = row(&TITLES.map(str::to_owned), 200, &columns);
+        assert_eq!(titles.find("COMMAND"), row(&cells, 200, &columns).find("true"));
     }
 
     #[test]

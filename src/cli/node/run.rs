@@ -124,8 +124,20 @@ fn open_state(setup: Setup, open: bool, listener: Listener, console: &Console) -
     console.announce(&state.identity, &address);
     if open {
         log::warn!("--insecure: other machines can reach {address}, and the node does not authenticate them");
-    } else if setup.security.certificates.is_none() && !Address::of(listener.local_addr()).is_loopback() {
-        log::warn!("tokens and jobs reach {address} unencrypted; `node admin cert` creates certificates for TLS");
+    } else if !Address::of(listener.local_addr()).is_loopback() {
+        match &setup.security.certificates {
+            None => {
+                log::warn!(
+                    "tokens and jobs reach {address} unencrypted; `node admin cert` creates certificates for TLS"
+                )
+            }
+            Some(certificates) if !certificates.has_authority() => {
+                log::warn!(
+                    "without --tls-ca, {address} also serves unencrypted callers, and calls other nodes without TLS"
+                )
+            }
+            Some(_) => {}
+        }
     }
     Ok(setup.open(listener, state)?)
 }

@@ -49,6 +49,17 @@ impl Form {
         String::from_utf8_lossy(line.trim_ascii_end()).into_owned()
     }
 
+    /// The lines of an answer that lists all these entries, where one line would be cut. `answer` makes a page from
+    /// entries and its `MORE`. `more` is that of the last page.
+    pub(crate) fn pages<T: Clone>(entries: &[T], more: bool, answer: fn(Vec<T>, bool) -> Body) -> Vec<String> {
+        let line = |more| Form::encoded(answer(entries.to_vec(), more));
+        if entries.len() < 2 || line(false).ends_with(r#""MORE":false}"#) {
+            return vec![line(more)];
+        }
+        let (first, second) = entries.split_at(entries.len() / 2);
+        [Form::pages(first, true, answer), Form::pages(second, more, answer)].concat()
+    }
+
     /// Formats a JSON text.
     pub(crate) fn value(self, text: &str) -> String {
         if self.terminal { pretty(&printable(text), self.colour) } else { text.to_owned() }
@@ -276,6 +287,19 @@ pub(crate) mod tests {
     const PLAIN: Form = Form { json: false, terminal: false, colour: false };
 
     pub(crate) use mutirao_client::scripted::job;
+
+    #[test]
+    fn a_list_that_is_too_long_for_a_line_has_several_pages() {
+        let jobs = vec![job(JobStatus::Ok); 5000];
+        let answer = |jobs, more| {
+            let empty = crate::cli::job::ls::tests::answer(&[], JobStatus::Ok, more);
+            Body::JobsAnswer(Box::new(mutirao_wire::JobsAnswer { jobs: Some(jobs), ..empty }))
+        };
+        let pages = Form::pages(&jobs, false, answer);
+        assert_eq!(pages.concat().matches("JOB_ID").count(), jobs.len());
+        let (last, others) = pages.split_last().unwrap();
+        assert!(last.ends_with("false}") && !others.is_empty() && others.iter().all(|page| page.ends_with("true}")));
+    }
 
     fn concluded(status: JobStatus, result: &str, reason: &str, shell: bool, streamed: bool) -> CommandOutput {
         let result = Json::new(result);

@@ -10,7 +10,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use mutirao_client::ask::{AskError, Reply};
 use mutirao_client::connection::Connection;
-use mutirao_client::files::inputs::{Exclusions, Inputs, Naming};
+use mutirao_client::files::inputs::{Exclusions, Inputs};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::{WATCHER, Watcher, is_dash, max_file_bytes, replace};
 use mutirao_files::attached::{all_ours, wanted};
@@ -59,7 +59,7 @@ impl ExcludeArgs {
 #[derive(Args, Debug, Default)]
 pub(crate) struct FileArgs {
     /// Send this file or directory with the job, - for standard input; can be repeated. A command finds it in its
-    /// working directory under the last part of the path, and a program gets its path
+    /// working directory under this path if it names the input so, and else under the last part. A program gets its path
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
     pub(crate) input: Vec<PathBuf>,
 
@@ -102,7 +102,7 @@ impl FileArgs {
     pub(crate) fn inputs(&self, master: &Connection, params: &Json) -> io::Result<Inputs> {
         let exclusions =
             self.exclude.exclusions(master.another(), self.output_dir.as_deref()).map_err(io::Error::other)?;
-        let mut inputs = Inputs::find(&self.input, Naming::LastPart, &exclusions)?;
+        let mut inputs = Inputs::find(&self.input, super::paths::naming(&self.input, params), &exclusions)?;
         // On some disks every file is executable, and `sh job.sh` has always worked on older workers.
         inputs.is_mode_optional = !params.as_str().contains("./");
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;

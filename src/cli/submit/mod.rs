@@ -5,6 +5,7 @@ pub(super) mod files;
 pub(super) mod job_args;
 pub(super) mod job_file;
 pub(super) mod needs_args;
+pub(super) mod paths;
 pub(super) mod submitting;
 pub(super) mod twice;
 pub(super) mod update;
@@ -356,7 +357,12 @@ fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool)
         Err(error) => return CommandOutput::error(error),
     };
     if args.time_limit().is_some() {
-        return command_output::job(&answer, &line, form, args.is_shell(), streamed);
+        let mut shown = command_output::job(&answer, &line, form, args.is_shell(), streamed);
+        if args.is_shell() && shown.code != exit::OK {
+            let note = paths::unsent_note(answer.job.result.as_ref(), answer.job.reason.as_deref());
+            shown.err.extend(note.map(|note| note + "\n"));
+        }
+        return shown;
     }
     // Without `--wait`, acceptance is success.
     let text = if args.json { form.value(&line) } else { command_output::status_line(&answer) };

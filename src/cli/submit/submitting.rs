@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::fs::File;
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use std::{process, thread};
@@ -138,10 +138,18 @@ pub(crate) fn progress_bar(total: usize) -> ProgressBar {
     ProgressBar::new(total as u64).with_style(style().unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
+/// Prints a line on standard error in place of a progress bar, which is then drawn below it. Unlike
+/// `ProgressBar::suspend`, it does not wait for somebody to read standard output.
+pub(crate) fn over_bar(text: &str) {
+    let erase = if io::stderr().is_terminal() { "\r\x1b[2K" } else { "" };
+    let _: io::Result<()> = io::stderr().write_all(format!("{erase}{text}\n").as_bytes());
+}
+
 fn style() -> Result<ProgressStyle, TemplateError> {
     let rate = |state: &ProgressState, out: &mut dyn fmt::Write| {
+        let decimals = usize::from(state.per_sec() < 10.0);
         // Errors when drawing the progress bar are ignored.
-        let _ = write!(out, "{:.0}/s", state.per_sec());
+        let _ = write!(out, "{:.decimals$}/s", state.per_sec());
     };
     Ok(ProgressStyle::with_template("{bar:30} {human_pos}/{human_len}  {rate}  {eta} left")?.with_key("rate", rate))
 }

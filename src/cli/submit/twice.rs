@@ -46,11 +46,7 @@ impl WrittenTwice {
         if self.0.is_empty() {
             return Ok(());
         }
-        let params = params.value();
-        let arguments = params["command"].as_array().into_iter().flatten().chain([&params["line"]]);
-        let line = Vec::from_iter(arguments.filter_map(|argument| argument.as_str())).join(" ").replace('>', " > ");
-        let words = line.split(|letter: char| letter.is_whitespace() || "'\"`;|&<()=".contains(letter));
-        let words = Vec::from_iter(words.filter(|word| !word.is_empty()));
+        let words = super::paths::words(params);
         // A command that knows of the numbered folders may well use the same names in or beside them.
         if words.iter().any(|word| Path::new(word).starts_with(DIRECTORY) && !word.ends_with(".stdout")) {
             return Ok(());

@@ -13,6 +13,7 @@ use mutirao_wire::batch::OPTIONS;
 use mutirao_wire::{BatchName, JobId, JobOptions, OPEN_PREFIX};
 use serde_json::json;
 
+use super::submitting::over_bar;
 use crate::cli::exit;
 use crate::cli::output::command_output::unwritten;
 
@@ -127,9 +128,9 @@ impl Run {
     /// Says that the batch has all its jobs, except for `unsent` ones: see [`Update::finish`].
     pub(crate) fn finish(&mut self, unsent: usize) -> Result<(), Box<dyn Error>> {
         if let Some((update, batch)) = self.update.as_mut().zip(self.batch.as_ref()) {
-            eprintln!("{batch}: {}", update.finish(&self.open, unsent)?);
+            over_bar(&format!("{batch}: {}", update.finish(&self.open, unsent)?));
         } else if let Err(error) = self.open.close() {
-            eprintln!("warning: the batch counts as incomplete until `node batch close`: {error}");
+            over_bar(&format!("warning: the batch counts as incomplete until `node batch close`: {error}"));
         }
         Ok(())
     }

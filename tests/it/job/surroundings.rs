@@ -30,6 +30,22 @@ fn a_job_knows_its_directory_and_gets_as_many_threads_as_it_states_slots() {
 }
 
 #[test]
+fn an_input_is_where_the_command_looks_for_it_and_a_forgotten_one_is_named() {
+    let desk = Desk::new(&[]);
+    let _worker = desk.worker("1");
+    fs::create_dir(desk.directory.path().join("runs")).unwrap();
+    fs::write(desk.directory.path().join("runs/a.csv"), "7\n").unwrap();
+    desk.touch("other");
+    for path in ["runs/a.csv", "a.csv"] {
+        assert_eq!(desk.node(&format!("submit --wait --input runs/a.csv -- cat {path}")), "7\n");
+    }
+    for line in ["submit --wait --input other -- cat runs/a.csv", "each --batch b --input other cat ::: runs/a.csv"] {
+        has(&desk.exits(1, line, "").1, "`--input runs/a.csv` sends it along");
+    }
+    has(&desk.node("why b"), "command: cat runs/a.csv last error: cat: runs/a.csv: ");
+}
+
+#[test]
 fn inputs_without_a_command_are_commands() {
     let desk = Desk::new(&[]);
     let _worker = desk.worker("1");

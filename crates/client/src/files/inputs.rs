@@ -18,7 +18,7 @@ use super::is_dash;
 /// Where the job finds an input whose path is relative and has several parts, such as `data/a.csv`.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Naming {
-    /// As `a.csv`. This is the rule of `node submit`.
+    /// As `a.csv`. This is the usual rule of `node submit`.
     LastPart,
     /// As `data/a.csv`. This is the rule of `node each`, whose commands are written for the current directory.
     AsTyped,
