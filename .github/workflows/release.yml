@@ -1,4 +1,4 @@
-# Makes a release from a tag such as v0.2.0: an archive and a wheel for each system, and Debian packages for Linux.
+# Makes a release from a tag such as v0.3.0: an archive and a wheel for each system, and Debian packages for Linux.
 name: release
 on:
   push:
