@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::windows::io::{AsHandle, AsRawHandle};
 use std::os::windows::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -78,7 +78,7 @@ pub struct Tree(SharedJob);
 impl Tree {
     /// Starts the program with the arguments, variables and directory of `command`.
     pub fn spawn(command: &Command, streams: Streams, rules: Rules) -> io::Result<(Tree, Ending)> {
-        let mut first = Command::new(command.get_program());
+        let mut first = Command::new(program_of(command)?);
         for (name, value) in command.get_envs() {
             match value {
                 Some(value) => first.env(name, value),
@@ -154,6 +154,15 @@ impl Tree {
     /// Only the [`Ending`] knows that on Windows.
     pub fn has_ended(&self) -> bool {
         false
+    }
+}
+
+/// A path such as `./train` is meant in the directory of the command. Windows would look in that of this process.
+fn program_of(command: &Command) -> io::Result<PathBuf> {
+    let program = Path::new(command.get_program());
+    match command.get_current_dir() {
+        Some(dir) if program.components().count() > 1 => std::path::absolute(dir.join(program)),
+        _ => Ok(program.to_owned()),
     }
 }
 
