@@ -177,10 +177,27 @@ fn link(to: &Path, path: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(to, path)
 }
 
+#[cfg(unix)]
+fn leads_to(path: &Path, to: &Path) -> bool {
+    fs::read_link(path).is_ok_and(|found| found == to)
+}
+
+/// Only administrators and developers may make symbolic links. So a file gets a hard link, or a copy on a disk without
+/// those, and all directories are [mirrored](is_mirrored).
 #[cfg(windows)]
 fn link(to: &Path, path: &Path) -> io::Result<()> {
-    use std::os::windows::fs::{symlink_dir, symlink_file};
-    if path.with_file_name(to).is_dir() { symlink_dir(to, path) } else { symlink_file(to, path) }
+    if to.is_dir() {
+        // The setup has made a link to a directory.
+        return std::os::windows::fs::symlink_dir(to, path);
+    }
+    fs::hard_link(to, path).or_else(|_| fs::copy(to, path).map(drop))
+}
+
+/// A hard link and a copy both have the size and the time of their original.
+#[cfg(windows)]
+fn leads_to(path: &Path, to: &Path) -> bool {
+    let stamp = |path: &Path| path.symlink_metadata().and_then(|it| Ok((it.len(), it.modified()?))).ok();
+    stamp(path).is_some_and(|found| Some(found) == stamp(to))
 }
 
 /// What a setup has created or changed, without what is below these paths. Each with whether it was an input.
@@ -248,7 +265,7 @@ impl Made {
             match target.symlink_metadata() {
                 Ok(found) if found.is_dir() && made.is_dir() => {}
                 Ok(_) if !was_input => continue,
-                Err(_) if made.is_dir() && is_mirrored(&source) => {
+                Err(_) if made.is_dir() && (cfg!(windows) || is_mirrored(&source)) => {
                     fs::create_dir(&target)?;
                     links.dirs.push(target);
                 }
@@ -271,7 +288,7 @@ fn is_reached_without_links(path: &Path) -> bool {
 impl Drop for Links {
     fn drop(&mut self) {
         for (source, target) in &self.links {
-            if is_reached_without_links(target) && fs::read_link(target).is_ok_and(|to| to == *source) {
+            if is_reached_without_links(target) && leads_to(target, source) {
                 // A link that stays is named among what the job has left behind.
                 let _: io::Result<()> = remove_all(target);
             }
