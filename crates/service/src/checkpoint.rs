@@ -4,7 +4,7 @@
 //! changed for a moment. SIGTERM is sent at such a time. The processes are suspended for that last look, so none can
 //! begin to write in between. What they write afterwards counts if they end by themselves.
 //!
-//! Only Linux shows open files. Everything blocks.
+//! Only Linux and Windows show open files. Everything blocks.
 
 use std::fs::{self, File, FileType};
 use std::io::{self, ErrorKind};
@@ -168,6 +168,11 @@ impl Checkpoint {
             self.state().open = version;
             return None;
         }
+        #[cfg(windows)]
+        if is_quiet && version.0.iter().any(|entry| entry.kind.is_file() && has_writer(&entry.path)) {
+            self.state().open = version;
+            return None;
+        }
         is_quiet.then_some(version)
     }
 
@@ -233,7 +238,8 @@ impl Checkpoint {
         // This also lets the processes go on.
         tree.stop(grace + END_SHOWS);
         tree.wait(grace);
-        if let Some(version) = suspended_look(QUIET) {
+        // On Windows the command was killed, which has closed its files however far they were written.
+        if let Some(version) = suspended_look(QUIET).filter(|_| cfg!(unix)) {
             self.state().whole = version;
         }
         tree.stop(Duration::ZERO);
@@ -266,7 +272,8 @@ impl Checkpoint {
 
 /// Whether the processes of a command have had the chance to finish what they were writing.
 fn is_orderly(end: &End, handles_term: bool) -> bool {
-    let Some(status) = end.status.filter(|_| !end.killed) else { return false };
+    let is_killed = end.killed || cfg!(windows) && end.stopped;
+    let Some(status) = end.status.filter(|_| !is_killed) else { return false };
     // A shell reports the signal that has ended its child by adding 128.
     let of_child = status.code().filter(|code| (129..160).contains(code)).map(|code| code - 128);
     signal_of(status).or(of_child).is_none_or(|signal| signal == TERM && (end.stopped || handles_term))
@@ -292,6 +299,16 @@ fn version_at(top: PathBuf) -> io::Result<Version> {
     }
     entries.order_by(|one, other| one.path.cmp(&other.path));
     Ok(Version(entries))
+}
+
+/// Whether any process has this file open for writing. For the instant of this call, none can open it so.
+#[cfg(windows)]
+fn has_writer(path: &Path) -> bool {
+    use std::os::windows::fs::OpenOptionsExt;
+    const SHARE_READ_AND_DELETE: u32 = 0x1 | 0x4;
+    const SHARING_VIOLATION: i32 = 32;
+    let opened = File::options().read(true).share_mode(SHARE_READ_AND_DELETE).open(path);
+    opened.is_err_and(|error| error.raw_os_error() == Some(SHARING_VIOLATION))
 }
 
 /// Whether a process has this file open for writing, or one in this directory.
