@@ -68,7 +68,14 @@ impl Home {
             let mut file = tempfile::NamedTempFile::new_in(&self.0)?;
             file.write_all(text.as_bytes())?;
             file.as_file().sync_all()?;
-            file.persist(&path)?;
+            // Windows refuses to replace a file while another process reads it.
+            let mut outcome = file.persist(&path);
+            for _ in (0..20).filter(|_| cfg!(windows)) {
+                let Err(refusal) = outcome else { break };
+                thread::sleep(POLL / 7);
+                outcome = refusal.file.persist(&path);
+            }
+            outcome?;
             mutirao_os::sync_dir(path.parent().unwrap_or(&self.0))
         };
         Ok(replace().map_err(|error| format!("cannot write {}: {error}", path.display()))?)
