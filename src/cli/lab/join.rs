@@ -116,7 +116,8 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
         news += &set_aside(&change.home)?;
     }
     if role >= Role::Worker {
-        news += "The lab's users can run any command here as your account, unless you add --confine.\n";
+        let unless = if cfg!(target_os = "linux") { ", unless you add --confine" } else { "" };
+        news += &format!("The lab's users can run any command here as your account{unless}.\n");
     }
     change.machine.own.remove("name");
     change.machine.name.clone_from(&answer.name);
@@ -160,9 +161,13 @@ fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own
     let mut roster: Roster = change.home.load()?;
     let version = roster.inviters.remove(&invitation.fingerprint).map_or(0, |earlier| earlier.version + 1);
     let name = roster.free_name(&answer.lab);
+    let terms = match cfg!(target_os = "linux") {
+        true => "Its commands run here only confined.",
+        false => "Its commands run here only with --lend-unconfined, because this system cannot confine them.",
+    };
     let news = format!(
         "The lab {name} is now a neighbour, and knows you as {}. You lend to each other.\n\
-         Its commands run here only confined. `node loan pause` frees this machine, and `node admin revoke {name}` ends it.\n",
+         {terms} `node loan pause` frees this machine, and `node admin revoke {name}` ends it.\n",
         answer.name
     );
     roster.inviters.insert(invitation.fingerprint.clone(), Inviter { name, version, card: Some(card.clone()) });
