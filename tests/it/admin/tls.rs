@@ -90,6 +90,7 @@ fn a_slow_reader_gets_all_its_answers_and_a_clean_end() {
     const REQUESTS: usize = 200;
     let site = Site::new();
     let master = Master::new().port(0).method("big.text", |_, _| Ok(json!("x".repeat(50_000))));
+    let master = master.method("big.nothing", |_, _| Ok(json!(null)));
     let files = Certificates::files().identity(site.path("certs/localhost.pem"), site.path("certs/localhost.key"));
     let master = master.tls(files.load().unwrap()).start().unwrap();
     let mut roots = rustls::RootCertStore::empty();
@@ -100,9 +101,10 @@ fn a_slow_reader_gets_all_its_answers_and_a_clean_end() {
     stream.sock.set_read_timeout(Some(DEADLINE)).unwrap();
     let mut other = Client::new(master.address()).unwrap();
     // Nothing is read until the answers exceed the buffers of the sockets. Other clients are served meanwhile.
+    // Their calls are small, because the master closes a connection that is not read for 10 s.
     for _ in 0..REQUESTS {
         stream.write_all(b"{\"TASK\":\"CALL\",\"SERVICE\":\"big\",\"METHOD\":\"text\"}\n").unwrap();
-        other.call("big.text", json!(null)).unwrap();
+        other.call("big.nothing", json!(null)).unwrap();
     }
     stream.conn.send_close_notify();
     stream.flush().unwrap();
