@@ -62,8 +62,8 @@ pub(super) fn start(home: &Home, machine: &Machine) -> Outcome<String> {
     Ok(match (has_cron, ends_at_logout) {
         (true, false) => "It survives crashes, logout and reboots (a line in your crontab).",
         (true, true) => "It survives crashes and reboots (a line in your crontab), but this system ends it at logout.",
-        (false, false) => "It survives crashes and logout, but not a reboot: type `node up` after that.",
-        (false, true) => "It survives crashes, but neither logout nor a reboot: type `node up` after these.",
+        (false, false) => "It survives crashes and logout, but not a reboot: run the command `up` after that.",
+        (false, true) => "It survives crashes, but neither logout nor a reboot: run the command `up` after these.",
     }
     .to_owned())
 }

@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use clap::Args;
 use mutirao_auth::{fingerprint, nonce};
+use mutirao_cli_support::ProgramName;
 use mutirao_wire::Address;
 
 use super::admission::{Answer, Request};
@@ -165,9 +166,10 @@ fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own
         true => "Its commands run here only confined.",
         false => "Its commands run here only with --lend-unconfined, because this system cannot confine them.",
     };
+    let program = ProgramName::typed();
     let news = format!(
         "The lab {name} is now a neighbour, and knows you as {}. You lend to each other.\n\
-         {terms} `node loan pause` frees this machine, and `node admin revoke {name}` ends it.\n",
+         {terms} `{program} loan pause` frees this machine, and `{program} admin revoke {name}` ends it.\n",
         answer.name
     );
     roster.inviters.insert(invitation.fingerprint.clone(), Inviter { name, version, card: Some(card.clone()) });
