@@ -4,7 +4,7 @@
 //! changed for a moment. SIGTERM is sent at such a time. The processes are suspended for that last look, so none can
 //! begin to write in between. What they write afterwards counts if they end by themselves.
 //!
-//! Only Linux and Windows show open files. Everything blocks.
+//! Open files can be detected only on Linux and Windows. All functions block.
 
 use std::fs::{self, File, FileType};
 use std::io::{self, ErrorKind};
@@ -238,7 +238,7 @@ impl Checkpoint {
         // This also lets the processes go on.
         tree.stop(grace + END_SHOWS);
         tree.wait(grace);
-        // On Windows the command was killed, which has closed its files however far they were written.
+        // Windows kills the command, so a closed file may still be half written.
         if let Some(version) = suspended_look(QUIET).filter(|_| cfg!(unix)) {
             self.state().whole = version;
         }
@@ -301,7 +301,7 @@ fn version_at(top: PathBuf) -> io::Result<Version> {
     Ok(Version(entries))
 }
 
-/// Whether any process has this file open for writing. For the instant of this call, none can open it so.
+/// Whether any process has this file open for writing. The check opens the file, which briefly keeps writers out.
 #[cfg(windows)]
 fn has_writer(path: &Path) -> bool {
     use std::os::windows::fs::OpenOptionsExt;

@@ -49,8 +49,8 @@ impl Form {
         String::from_utf8_lossy(line.trim_ascii_end()).into_owned()
     }
 
-    /// The lines of an answer that lists all these entries, where one line would be cut. `answer` makes a page from
-    /// entries and its `MORE`. `more` is that of the last page.
+    /// Encodes a list as several pages, because one line is cut at 64 KiB. `answer` builds a page from its entries
+    /// and its `MORE` flag. The last page gets `more` as that flag.
     pub(crate) fn pages<T: Clone>(entries: &[T], more: bool, answer: fn(Vec<T>, bool) -> Body) -> Vec<String> {
         let line = |more| Form::encoded(answer(entries.to_vec(), more));
         if entries.len() < 2 || line(false).ends_with(r#""MORE":false}"#) {

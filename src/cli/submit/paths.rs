@@ -1,4 +1,5 @@
-//! What the words of a command, and of its complaints, say about the user's files.
+//! Finds the user's files in the text of a command and in its error output. The first decides where inputs arrive,
+//! and the second lets a failed job suggest `--input`.
 
 use std::path::{Path, PathBuf};
 
@@ -10,10 +11,10 @@ use mutirao_wire::{Json, Stream};
 
 use crate::cli::output::command_output;
 
-/// What the C library says about a missing file. Python, R and the shells pass it on.
+/// The C library reports a missing file with this text, and Python, R and the shells pass it on.
 const NO_SUCH_FILE: &str = "No such file or directory";
 
-/// The words of the command in these parameters, without quotes and operators. `>` is a word of its own.
+/// Splits the command into words, and drops quotes and operators. `>` is kept, so that callers can recognise outputs.
 pub(super) fn words(params: &Json) -> Vec<String> {
     let params = params.value();
     let arguments = params["command"].as_array().into_iter().flatten().chain([&params["line"]]);
@@ -22,7 +23,7 @@ pub(super) fn words(params: &Json) -> Vec<String> {
     words.filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }
 
-/// Where the inputs of `node submit` arrive. A command that names `runs/a.csv` is written for the current directory,
+/// Decides where the inputs of `node submit` arrive. A command that names `runs/a.csv` gets it under that path,
 /// unless it also expects that input as `a.csv` or `$INPUT`.
 pub(super) fn naming(inputs: &[PathBuf], params: &Json) -> Naming {
     let words = words(params);
@@ -34,7 +35,7 @@ pub(super) fn naming(inputs: &[PathBuf], params: &Json) -> Naming {
     if nested.iter().any(is_named) && !expects_last_part { Naming::AsTyped } else { Naming::LastPart }
 }
 
-/// A note for a failed command that has not found a file which the current directory has.
+/// Suggests `--input` if a failed command has missed a file that exists in the current directory.
 pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>) -> Option<String> {
     let (errors, _) = result.and_then(|result| command_output::stream(result, Stream::Err)).unwrap_or_default();
     let complaints = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
@@ -42,7 +43,7 @@ pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>) -> Option
     Some(format!("note: {file} is here, but a job has not found it; `--input {file}` sends it along"))
 }
 
-/// The last file that is said to be missing, by a relative path for which `is_here` holds.
+/// Returns the relative path of the last file that the error output calls missing, if `is_here` finds that file.
 fn missed_file(complaints: &str, is_here: impl Fn(&Path) -> bool) -> Option<String> {
     let (before, after) = complaints.lines().rev().find_map(|line| line.split_once(NO_SUCH_FILE))?;
     let word = match after.strip_prefix(": ") {

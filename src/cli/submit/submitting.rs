@@ -138,8 +138,8 @@ pub(crate) fn progress_bar(total: usize) -> ProgressBar {
     ProgressBar::new(total as u64).with_style(style().unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
-/// Prints a line on standard error in place of a progress bar, which is then drawn below it. Unlike
-/// `ProgressBar::suspend`, it does not wait for somebody to read standard output.
+/// Erases the progress bar and prints a line on standard error, so that the two do not run together.
+/// `ProgressBar::suspend` would do that too, but it blocks while nobody reads standard output.
 pub(crate) fn over_bar(text: &str) {
     let erase = if io::stderr().is_terminal() { "\r\x1b[2K" } else { "" };
     let _: io::Result<()> = io::stderr().write_all(format!("{erase}{text}\n").as_bytes());

@@ -182,12 +182,12 @@ fn leads_to(path: &Path, to: &Path) -> bool {
     fs::read_link(path).is_ok_and(|found| found == to)
 }
 
-/// Only administrators and developers may make symbolic links. So a file gets a hard link, or a copy on a disk without
-/// those, and all directories are [mirrored](is_mirrored).
+/// Symbolic links need special rights on Windows, so a file gets a hard link, or a copy if that fails.
+/// For the same reason, directories are always [mirrored](is_mirrored) there.
 #[cfg(windows)]
 fn link(to: &Path, path: &Path) -> io::Result<()> {
     if to.is_dir() {
-        // The setup has made a link to a directory.
+        // Directories are mirrored, so this one is a symbolic link that the setup itself has made.
         return std::os::windows::fs::symlink_dir(to, path);
     }
     fs::hard_link(to, path).or_else(|_| fs::copy(to, path).map(drop))
