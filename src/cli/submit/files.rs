@@ -58,8 +58,8 @@ impl ExcludeArgs {
 /// The options of `node submit` for files.
 #[derive(Args, Debug, Default)]
 pub(crate) struct FileArgs {
-    /// Send this file or directory with the job, - for standard input; can be repeated. A command finds it in its
-    /// working directory under this path if it names the input so, and else under the last part. A program gets its path
+    /// Send this file or directory with the job, - for standard input; can be repeated. The input runs/a.csv arrives
+    /// in the job's directory as a.csv, or as runs/a.csv if the command names that path. A service is told the path
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
     pub(crate) input: Vec<PathBuf>,
 
