@@ -23,7 +23,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from . import _results
+from . import _packages, _results
 from ._bridge import Bridge, Fields
 from ._errors import NoWorkerError
 from ._program import note
@@ -84,6 +84,8 @@ class Calls:
         self.directory = Path(tempfile.mkdtemp(prefix="mutirao-calls-"))
         # What a worker must have to run this Python at all.
         self.python_needs: list[str] = []
+        # The wheels of the executor's packages, if they also run on this machine.
+        self.wheels: list[Path] = []
         self._batch = batch
         self._trusted = trusted
         self._lock = self.bridge.lock
@@ -190,7 +192,7 @@ class Calls:
         elif not _results.has_answer(job):
             self._end(call, lambda: (None, _results.failure_of(job)))
         elif (answer := job["RESULT"]["ANSWER"]) is not None:
-            self._end(call, lambda: _results.outcome_of(job, base64.b64decode(answer), self._trusted))
+            self._end(call, lambda: self._outcome(job, base64.b64decode(answer)))
         else:
             path = self.directory / call.key
             request = {"TASK": "DOWNLOAD", "JOB_ID": job["JOB_ID"], "NAME": "output", "PATH": str(path)}
@@ -200,9 +202,22 @@ class Calls:
         try:
             if "ERROR" in saved:
                 return None, _results.failure_of(saved)
-            return _results.outcome_of(job, path.read_bytes(), self._trusted)
+            return self._outcome(job, path.read_bytes())
         finally:
             path.unlink(missing_ok=True)
+
+    def _outcome(self, job: Fields, pickled: bytes) -> tuple[Any, BaseException | None]:
+        """A result may hold objects of a package that only the workers have got so far."""
+        try:
+            return _results.outcome_of(job, pickled, self._trusted)
+        except ModuleNotFoundError as missing:
+            if not _packages.make_importable(self.wheels, str(missing.name)):
+                text = (
+                    f"job {job['JOB_ID']} has run, but its result needs the module {missing.name}, which this program "
+                    "lacks. Install that here too, or return plain values"
+                )
+                return None, ModuleNotFoundError(text, name=missing.name)
+        return self._outcome(job, pickled)
 
     def open_calls(self) -> list[Call]:
         with self._lock:

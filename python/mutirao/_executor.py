@@ -136,10 +136,13 @@ class Executor(concurrent.futures.Executor):
             return []
         target = _packages.platform_for([worker["REASON"].split() for worker in self._calls.workers()])
         wheels = _packages.wheels_for(packages, requirements, target)
+        is_portable = all(wheel.name.endswith("-any.whl") for wheel in wheels)
+        if is_portable or target == _packages.PLATFORM:
+            self._calls.wheels = wheels
         if wheels and self._calls.is_local:
             self._variables["MUTIRAO_SITE"] = str(_packages.installed_here(wheels))
             return []
-        if not all(wheel.name.endswith("-any.whl") for wheel in wheels):
+        if not is_portable:
             self._calls.python_needs.append(target)
         return wheels
 

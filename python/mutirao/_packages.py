@@ -52,30 +52,42 @@ def platform_for(workers: list[list[str]]) -> str:
 def wheels_for(packages: Sequence[str], requirements: Path | None, target: str) -> list[Path]:
     """The wheels of these packages and of all that they need. Raises `SetupError` with the output of pip."""
     lines = [*packages, *(requirements.read_text("utf-8-sig", "replace").splitlines() if requirements else [])]
-    installed = sorted(path.name for entry in sys.path for path in Path(entry).glob("*.*-info"))
+    cache = _cache()
+    own = [entry for entry in map(Path, sys.path) if cache not in entry.parents]
+    installed = sorted(path.name for entry in own for path in entry.glob("*.*-info"))
     is_reusable = all(_UNCHANGING.match(line) for line in lines)
     key = repr((lines, VERSION, target, installed, is_reusable or os.urandom(16)))
-    place = _cache() / hashlib.sha256(key.encode()).hexdigest()[:32]
+    place = cache / hashlib.sha256(key.encode()).hexdigest()[:32]
     if not place.exists():
         note(f"collecting {', '.join([*packages, *([str(requirements)] if requirements else [])])} for the workers")
-        with tempfile.TemporaryDirectory(dir=_cache(), prefix=".") as work:
+        with tempfile.TemporaryDirectory(dir=cache, prefix=".") as work:
             _collect([*packages, *(["-r", str(requirements)] if requirements else [])], target, Path(work))
             _move_unless_there(Path(work, "wheels"), place)
     place.touch()
-    kept = sorted(_cache().glob("[!.]*"), key=lambda path: path.stat().st_mtime)
+    kept = sorted(cache.glob("[!.]*"), key=lambda path: path.stat().st_mtime)
     for old in kept[:-_KEPT]:
         shutil.rmtree(old, ignore_errors=True)
     return sorted(place.glob("*.whl"))
 
 
 def installed_here(wheels: list[Path]) -> Path:
-    """A directory with these packages, for workers on this machine."""
-    site = wheels[0].with_name("site")
+    """A directory with these packages, for this machine."""
+    # By this name a kit knows that the modules in it are installed, and do not travel as the caller's own.
+    site = wheels[0].with_name("site-packages")
     if not site.exists():
         with tempfile.TemporaryDirectory(dir=_cache(), prefix=".") as work:
             _unpack.install(wheels, Path(work, "site"))
             _move_unless_there(Path(work, "site"), site)
     return site
+
+
+def make_importable(wheels: list[Path], missing: str) -> bool:
+    """Lets this program import these packages, unless it has its own. False if that changes nothing."""
+    if not wheels or (site := str(installed_here(wheels))) in sys.path:
+        return False
+    note(f"a result needs {missing}, which this program lacks; it now also uses the packages of the workers")
+    sys.path.append(site)
+    return True
 
 
 def _move_unless_there(source: Path, target: Path) -> None:

@@ -257,7 +257,7 @@ def test_calls_see_the_globals_that_the_initializer_of_a_script_has_set(cluster,
 
 def wheel_in(directory, answer):
     with zipfile.ZipFile(path := directory / "tiny-1.0-py3-none-any.whl", "w") as wheel:
-        wheel.writestr("tiny-1.0.data/purelib/tiny.py", f"ANSWER = {answer}")
+        wheel.writestr("tiny-1.0.data/purelib/tiny.py", f"ANSWER = {answer}\nclass Thing: pass")
         wheel.writestr("tiny-1.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: tiny\nVersion: 1.0\n")
         wheel.writestr("tiny-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
         wheel.writestr("tiny-1.0.dist-info/RECORD", "")
@@ -282,6 +282,35 @@ def test_packages_are_prepared_once_and_again_after_an_edit(cluster, tmp_path):
     assert "packages=" in str(raised.value.__cause__)
     with pytest.raises(mutirao.SetupError, match="missing.whl"):
         mutirao.Executor(packages=[str(tmp_path / "missing.whl")])
+
+
+def test_a_result_may_need_a_package_that_the_caller_has_not_installed(cluster, tmp_path):
+    text = f"""
+        import mutirao
+        def make():
+            import tiny
+            return tiny.Thing()
+        for _ in range(2):
+            with mutirao.Executor(packages=[{str(wheel_in(tmp_path, 5))!r}]) as pool:
+                thing = pool.submit(make).result()
+                print(type(thing).__name__)
+                print(pool.submit(lambda it: "modules" in __import__("tiny").__file__.split("/"), thing).result())
+    """
+    printed, notes = printed_by(tmp_path, text)
+    assert printed == "Thing\nFalse\n" * 2
+    assert notes.count("a result needs tiny") == 1
+
+
+def test_a_result_that_needs_a_module_of_the_worker_alone_says_so(cluster, tmp_path):
+    (tmp_path / "only_there.py").write_text("class Thing: pass")
+
+    def make():
+        __import__("sys").path.append(str(tmp_path))
+        return __import__("only_there").Thing()
+
+    with mutirao.Executor() as pool, pytest.raises(ModuleNotFoundError, match="its result needs") as raised:
+        pool.submit(make).result()
+    assert raised.value.name == "only_there"
 
 
 def test_without_a_cluster_it_starts_one_that_ends_with_the_program(tmp_path):
