@@ -9,6 +9,7 @@ use mutirao_client::ask::{AskError, Conversation};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::Search;
 use mutirao_client::question::{Told, all_pages, question};
+use mutirao_wire::guests::{GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
 use mutirao_wire::{
@@ -32,8 +33,8 @@ pub(crate) struct WhyArgs {
     #[command(flatten)]
     to: ToArgs,
 
-    /// A job, batch, worker, peer, member, loan, lock or app, by any name or id that another command prints. Without it the
-    /// latest decisions are listed
+    /// A job, batch, worker, peer, member, neighbour, loan, lock or app, by any name or id that another command
+    /// prints. Without it the latest decisions are listed
     #[arg(value_name = "JOB|WORKER|PEER|LOAN")]
     what: Option<String>,
 
@@ -148,6 +149,7 @@ fn about(talk: &mut dyn Conversation, what: &str) -> Result<Vec<Explanation>, As
     found.extend(leases(talk, what)?);
     if found.is_empty() {
         found.extend(group(talk, what)?);
+        found.extend(neighbours(talk, what)?);
     }
     Ok(found)
 }
@@ -292,6 +294,24 @@ fn group(talk: &mut dyn Conversation, word: &str) -> Result<Option<Explanation>,
     let named = word == group.group || group.group_id.as_ref().is_some_and(|id| is(word, id.as_str()));
     let why = [Some(group::who_leads(&group)), group.reason].into_iter().flatten().collect::<Vec<_>>().join("; ");
     Ok(named.then(|| Explanation { kind: "members", line: lines.concat(), why: Some(why), decisions: Vec::new() }))
+}
+
+/// The neighbours with this name or address, each with the state of its connection.
+fn neighbours(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, AskError> {
+    let query = Body::Guests(Box::new(GuestsQuery::RUNNING));
+    let Some((lines, answer)) = known(question::<GuestsAnswer>(talk, query, Duration::ZERO))? else {
+        return Ok(Vec::new());
+    };
+    let is_named = |view: &&NeighbourView| {
+        // The name that the neighbour gives itself may follow in brackets.
+        let given = view.name.split_once(" (").map_or(view.name.as_str(), |(given, _)| given);
+        word == given || view.address.as_ref().is_some_and(|address| word == address.to_string())
+    };
+    let told = |view: &NeighbourView| {
+        let why = format!("{}; its jobs here: {}, our jobs there: {}", view.sentence(), view.running, view.borrowed);
+        Explanation { kind: "neighbour", line: lines.concat(), why: Some(why), decisions: Vec::new() }
+    };
+    Ok(answer.neighbours.iter().filter(is_named).map(told).collect())
 }
 
 /// Whether the word is an id or a long enough prefix of it.

@@ -194,7 +194,7 @@ pub(super) fn disks_of_workers(disk: &DiskAnswer) -> Option<Finding> {
 
 /// A worker on which jobs fail, as its master describes it.
 pub(super) fn failing(reason: String) -> Finding {
-    warning(reason, "repair that machine; `node member resume NAME` then tries it again at once")
+    warning(reason, "correct that machine or the jobs; `node member resume NAME` then tries the worker again at once")
 }
 
 /// A finding for each credential that must be renewed, or else one for the next that expires. `now`: seconds since

@@ -363,6 +363,8 @@ fn the_owner_sees_who_runs_what_and_remembers_it_and_a_user_sees_none_of_it() {
     alpha.master.process.signal(rustix::process::Signal::TERM);
     alpha.master.process.wait();
     wait_until("beta to miss alpha", || beta.ok("status", "").contains("is not connected"));
+    let why = beta.ok("why", "alpha");
+    assert!(why.starts_with("neighbour: alpha") && why.contains("is not connected"), "{why}");
     beta.master.process.kill();
     alpha.restart();
     assert!(alpha.ok("member ls", "").contains("beta: it has not called for"));
