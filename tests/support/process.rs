@@ -133,15 +133,14 @@ impl Drop for Process {
     }
 }
 
-/// A command whose process hears SIGINT and SIGQUIT. Shells have the processes that they start in the background ignore
-/// them, and what is ignored stays so in all that a process starts: in a test run of that kind nobody would hear
-/// Ctrl-C.
+/// A command whose process does not ignore SIGHUP, SIGINT or SIGQUIT. `nohup` ignores the first, a shell's background
+/// job ignores the other two, and the processes of a test run would inherit that.
 fn heedful(program: &str) -> Command {
     let ignored = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = ignored.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
-    // SIGINT is 2, SIGQUIT is 3, and the lowest bit stands for 1.
-    if mask & 0b110 == 0 {
+    // These are the signals 1 to 3, and the lowest bit stands for 1.
+    if mask & 0b111 == 0 {
         return Command::new(program);
     }
     let mut command = Command::new("env");

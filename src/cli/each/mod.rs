@@ -122,7 +122,7 @@ Examples:
   node each --after split --take {} 'sort {} > {}.sorted' ::: part-aa part-ab
   node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
   node each --shell bash < commands.txt
-  node each -k -j 4 --halt now,fail=1 --env LANG 'make test-{}' ::: a b c
+  node each -k -j 4 --halt now,fail=1 --env CC=clang 'make test-{}' ::: a b c
 
 For the input a/b.jpg, {} is a/b.jpg, {.} is a/b, {/} is b.jpg, {/.} is b and
 {//} is a. {#} is the number of the input, {2} a value of the second list and

@@ -363,11 +363,11 @@ fn the_owner_sees_who_runs_what_and_remembers_it_and_a_user_sees_none_of_it() {
     alpha.master.process.signal(rustix::process::Signal::TERM);
     alpha.master.process.wait();
     wait_until("beta to miss alpha", || beta.ok("status", "").contains("is not connected"));
-    let why = beta.ok("why", "alpha");
-    assert!(why.starts_with("neighbour: alpha") && why.contains("is not connected"), "{why}");
     beta.master.process.kill();
     alpha.restart();
     assert!(alpha.ok("member ls", "").contains("beta: it has not called for"));
+    let why = alpha.ok("why", "beta");
+    assert!(why.starts_with("neighbour: beta is not connected: it has not called for"), "{why}");
     alpha.site.token("bo", "--role user --subject bo");
     for command in ["job ls", "history"] {
         assert!(alpha.ok(command, "").contains("sleep 4321"), "{command}");
