@@ -303,15 +303,20 @@ fn neighbours(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation
         return Ok(Vec::new());
     };
     let is_named = |view: &&NeighbourView| {
-        // The name that the neighbour gives itself may follow in brackets.
-        let given = view.name.split_once(" (").map_or(view.name.as_str(), |(given, _)| given);
-        word == given || view.address.as_ref().is_some_and(|address| word == address.to_string())
+        names_neighbour(word, &view.name) || view.address.as_ref().is_some_and(|address| word == address.to_string())
     };
     let told = |view: &NeighbourView| {
         let why = format!("{}; its jobs here: {}, our jobs there: {}", view.sentence(), view.running, view.borrowed);
         Explanation { kind: "neighbour", line: lines.concat(), why: Some(why), decisions: Vec::new() }
     };
     Ok(answer.neighbours.iter().filter(is_named).map(told).collect())
+}
+
+/// Lists show a neighbour as `desk (mesa)` if we call it desk and it calls itself mesa. The user may type either name,
+/// or the whole text.
+fn names_neighbour(word: &str, shown: &str) -> bool {
+    let both = shown.strip_suffix(')').and_then(|shown| shown.split_once(" ("));
+    word == shown || both.is_some_and(|(ours, own)| word == ours || word == own)
 }
 
 /// Whether the word is an id or a long enough prefix of it.
@@ -354,6 +359,15 @@ mod tests {
     fn the_beginning_of_an_id_is_enough_but_not_a_letter_of_it() {
         assert!(is("3fa9c1d2", ID) && is("3fa9", ID) && is("w1", "w1"));
         assert!(!is("3fa", ID) && !is("", ID) && !is("c1d2", ID) && !is("w", "w1"));
+    }
+
+    #[test]
+    fn a_neighbour_is_found_by_each_name_that_lists_show() {
+        for word in ["desk", "mesa", "desk (mesa)"] {
+            assert!(names_neighbour(word, "desk (mesa)"), "{word}");
+        }
+        assert!(names_neighbour("desk", "desk"));
+        assert!(!names_neighbour("des", "desk (mesa)"));
     }
 
     #[test]
