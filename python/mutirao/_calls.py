@@ -84,7 +84,7 @@ class Calls:
         self.directory = Path(tempfile.mkdtemp(prefix="mutirao-calls-"))
         # What a worker must have to run this Python at all.
         self.python_needs: list[str] = []
-        # The wheels of the executor's packages, if they also run on this machine.
+        # Results may need the packages in these wheels. The list stays empty if they are for another platform.
         self.wheels: list[Path] = []
         self._batch = batch
         self._trusted = trusted
@@ -207,7 +207,7 @@ class Calls:
             path.unlink(missing_ok=True)
 
     def _outcome(self, job: Fields, pickled: bytes) -> tuple[Any, BaseException | None]:
-        """A result may hold objects of a package that only the workers have got so far."""
+        """Loads a result. If it needs a package that this program lacks, it tries again with the workers' wheels."""
         try:
             return _results.outcome_of(job, pickled, self._trusted)
         except ModuleNotFoundError as missing:

@@ -53,6 +53,7 @@ def wheels_for(packages: Sequence[str], requirements: Path | None, target: str) 
     """The wheels of these packages and of all that they need. Raises `SetupError` with the output of pip."""
     lines = [*packages, *(requirements.read_text("utf-8-sig", "replace").splitlines() if requirements else [])]
     cache = _cache()
+    # What `make_importable` has added must not change the key, or the wheels would be collected again.
     own = [entry for entry in map(Path, sys.path) if cache not in entry.parents]
     installed = sorted(path.name for entry in own for path in entry.glob("*.*-info"))
     is_reusable = all(_UNCHANGING.match(line) for line in lines)
@@ -71,8 +72,8 @@ def wheels_for(packages: Sequence[str], requirements: Path | None, target: str) 
 
 
 def installed_here(wheels: list[Path]) -> Path:
-    """A directory with these packages, for this machine."""
-    # By this name a kit knows that the modules in it are installed, and do not travel as the caller's own.
+    """Unpacks the wheels into the cache, once, and returns that directory."""
+    # `Kit` sends no module from a directory of this name, so these packages do not travel a second time.
     site = wheels[0].with_name("site-packages")
     if not site.exists():
         with tempfile.TemporaryDirectory(dir=_cache(), prefix=".") as work:
@@ -82,7 +83,7 @@ def installed_here(wheels: list[Path]) -> Path:
 
 
 def make_importable(wheels: list[Path], missing: str) -> bool:
-    """Lets this program import these packages, unless it has its own. False if that changes nothing."""
+    """Adds these packages to the end of `sys.path`. Returns False if there are none, or they are there already."""
     if not wheels or (site := str(installed_here(wheels))) in sys.path:
         return False
     note(f"a result needs {missing}, which this program lacks; it now also uses the packages of the workers")

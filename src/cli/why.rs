@@ -296,7 +296,7 @@ fn group(talk: &mut dyn Conversation, word: &str) -> Result<Option<Explanation>,
     Ok(named.then(|| Explanation { kind: "members", line: lines.concat(), why: Some(why), decisions: Vec::new() }))
 }
 
-/// The neighbours with this name or address, each with the state of its connection.
+/// Finds the neighbours with this name or address, and says for each whether it is connected.
 fn neighbours(talk: &mut dyn Conversation, word: &str) -> Result<Vec<Explanation>, AskError> {
     let query = Body::Guests(Box::new(GuestsQuery::RUNNING));
     let Some((lines, answer)) = known(question::<GuestsAnswer>(talk, query, Duration::ZERO))? else {

@@ -133,13 +133,13 @@ impl Drop for Process {
     }
 }
 
-/// A command whose process does not ignore SIGHUP, SIGINT or SIGQUIT. `nohup` ignores the first, a shell's background
-/// job ignores the other two, and the processes of a test run would inherit that.
+/// Builds a command whose process receives SIGHUP, SIGINT and SIGQUIT, because tests send them. Under `nohup` or in a
+/// shell's background job the test run ignores some of these signals, and its children would inherit that.
 fn heedful(program: &str) -> Command {
     let ignored = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = ignored.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
-    // These are the signals 1 to 3, and the lowest bit stands for 1.
+    // The lowest three bits of the mask stand for SIGHUP, SIGINT and SIGQUIT.
     if mask & 0b111 == 0 {
         return Command::new(program);
     }

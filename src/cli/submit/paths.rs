@@ -1,5 +1,5 @@
-//! Finds the user's files in the text of a command and in its error output. The first decides where inputs arrive,
-//! and the second lets a failed job suggest `--input`.
+//! Finds the user's files in a command and in its error output. The paths in the command decide where its inputs
+//! arrive. If the error output names a missing file that the user has, the client suggests `--input`.
 
 use std::path::{Path, PathBuf};
 
@@ -43,7 +43,8 @@ pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>) -> Option
     Some(format!("note: {file} is here, but a job has not found it; `--input {file}` sends it along"))
 }
 
-/// Returns the relative path of the last file that the error output calls missing, if `is_here` finds that file.
+/// Looks for the last "No such file" error in the output. Returns the relative path of that file, if `is_here` says
+/// that the user has it.
 fn missed_file(complaints: &str, is_here: impl Fn(&Path) -> bool) -> Option<String> {
     let (before, after) = complaints.lines().rev().find_map(|line| line.split_once(NO_SUCH_FILE))?;
     let word = match after.strip_prefix(": ") {
