@@ -59,7 +59,8 @@ impl ExcludeArgs {
 #[derive(Args, Debug, Default)]
 pub(crate) struct FileArgs {
     /// Send this file or directory with the job, - for standard input; can be repeated. The input runs/a.csv arrives
-    /// in the job's directory as a.csv, or as runs/a.csv if the command names that path. A service is told the path
+    /// in the job's directory as a.csv, or as runs/a.csv if the command names that path. A service gets the path
+    /// in its request
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
     pub(crate) input: Vec<PathBuf>,
 
