@@ -87,7 +87,7 @@ pub fn main() -> ExitCode {
 fn run_command() -> u8 {
     mutirao_service::use_guards();
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    mutirao_service::arenas::restart_if_limited();
+    mutirao_process::arenas::restart_if_limited();
     #[cfg(unix)]
     survive_the_file_size_limit();
     let called = ProgramName::called();
@@ -106,7 +106,7 @@ fn run_command() -> u8 {
     // Reaping would take the exit status of its reload command from `node proxy export`.
     #[cfg(target_os = "linux")]
     if !command.waits_for_children() {
-        mutirao_service::tree::adopt_orphans();
+        mutirao_process::tree::adopt_orphans();
     }
     command.run(called)
 }

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
-use mutirao_service::tree::{self, Rules, Tree};
+use mutirao_process::tree::{self, Rules, Tree};
 
 use crate::plan::NodeIndex;
 use crate::runner::{END, Note};

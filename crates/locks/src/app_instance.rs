@@ -8,8 +8,8 @@ use std::{env, io, thread};
 
 use crossbeam_channel::bounded;
 use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews};
+use mutirao_process::tree::{self, End, Lease, Rules, Tree};
 use mutirao_runtime::instances::{Guarded, Tell};
-use mutirao_service::tree::{self, End, Lease, Rules, Tree};
 use mutirao_wire::time::Time;
 
 use crate::holder::output::pass_lines;

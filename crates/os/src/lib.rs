@@ -1,6 +1,6 @@
 //! What both clients and nodes need of the operating system: clocks, the directory for state, and inherited signals.
 //!
-//! It uses `wire`. What only an event loop needs is in `runtime`, and process trees are in `service`.
+//! It uses `wire`. What only an event loop needs is in `runtime`, and process trees are in `process`.
 
 mod clocks;
 mod directories;

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
+use mutirao_process::tree::{End, Tree, small_thread};
 use mutirao_sorted::Order;
 
 use super::shell::signal_of;
-use super::tree::{End, Tree, small_thread};
 
 /// How long nothing must have changed. A program closes one file of a checkpoint before it opens the next.
 const QUIET: Duration = Duration::from_secs(1);

@@ -51,7 +51,7 @@ pub trait Services: Send {
     fn taken(&self, _run: RunId, _through: u64) {}
     /// The processes of a run, if it is a command that has started. Never blocks.
     #[doc(hidden)]
-    fn tree(&self, _run: RunId) -> Option<std::sync::Weak<crate::tree::Tree>> {
+    fn tree(&self, _run: RunId) -> Option<std::sync::Weak<mutirao_process::tree::Tree>> {
         None
     }
     /// The statistics of the cache. Never blocks.
@@ -111,7 +111,7 @@ impl Services for Executor {
         Executor::stop(self, run);
     }
 
-    fn tree(&self, run: RunId) -> Option<std::sync::Weak<crate::tree::Tree>> {
+    fn tree(&self, run: RunId) -> Option<std::sync::Weak<mutirao_process::tree::Tree>> {
         self.runs.tree(run)
     }
 

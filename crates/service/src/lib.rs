@@ -18,21 +18,17 @@
 //! ```
 //!
 //! Every process that is started here leads its own process group and has the limit of open files that the node was
-//! started with. [`tree`] ends it together with its descendants, also after a `kill -9` of the node.
+//! started with. [`mutirao_process::tree`] ends it with its descendants, also after a `kill -9` of the node.
 
 mod allotment;
-pub mod arenas;
 mod builtin;
 mod cache;
 pub mod checkpoint;
-pub mod confine;
 mod context;
 mod executor;
 mod files;
 mod inner_call;
 mod interface;
-#[cfg(unix)]
-mod loader;
 mod output;
 mod pool;
 mod program;
@@ -42,8 +38,6 @@ mod runs;
 pub mod setup;
 mod shell;
 mod spill;
-pub mod start_error;
-pub mod tree;
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -58,6 +52,7 @@ pub use executor::Executor;
 pub use files::{JobFiles, Workspace};
 pub use inner_call::Answer;
 pub use interface::{Services, ServicesAtRest};
+pub use mutirao_process::tree::use_guards;
 #[cfg(doc)]
 use mutirao_state_machine::Run;
 use mutirao_state_machine::{Outcome, RunId};
@@ -65,7 +60,7 @@ use mutirao_wire::{Call, Json, MAX_JSON_BYTES, Progress, ServiceOffer, Stream, j
 pub use program::{PYTHON_MODULE, manifest_help};
 pub use running::READER_GONE;
 use serde_json::Value;
-pub use tree::use_guards;
+pub use shell::confining_shell;
 
 /// A service written in Rust.
 pub trait Service: Send + Sync + 'static {
@@ -225,7 +220,7 @@ fn child_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_remove("NODE_TOKEN").env_remove("NODE_REDIS_URL").env_remove("NODE_MQTT_PASSWORD");
     command.env_remove("P2P_REDIS_URL").env_remove("P2P_JWT_SECRET").env_remove("MUTIRAO_SUPERVISED");
-    arenas::restore_for(&mut command);
+    mutirao_process::arenas::restore_for(&mut command);
     command
 }
 

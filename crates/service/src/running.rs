@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use mutirao_process::tree::Tree;
 use mutirao_state_machine::{Outcome, Run};
 use mutirao_wire::time::spoken;
 use mutirao_wire::{Call, Json, MAX_OUTPUT_BYTES, Progress, Stream, Watch};
@@ -18,7 +19,6 @@ use super::cache::{Cache, Ticket};
 use super::output::pieces;
 use super::pool::Pool;
 use super::runs::Runs;
-use super::tree::Tree;
 use super::{Answer, Failure, JobFiles, Report, Workspace, within_limits};
 
 /// Maximum number of unacknowledged bytes before a run pauses. This equals the capacity of a link and four times the

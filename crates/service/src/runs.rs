@@ -143,7 +143,7 @@ impl Runs {
     }
 
     /// The processes of a run, if it is a command that has started.
-    pub(super) fn tree(&self, run: RunId) -> Option<std::sync::Weak<super::tree::Tree>> {
+    pub(super) fn tree(&self, run: RunId) -> Option<std::sync::Weak<mutirao_process::tree::Tree>> {
         self.state().runs.get(&run)?.running.tree()
     }
 

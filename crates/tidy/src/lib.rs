@@ -342,3 +342,9 @@ fn the_client_is_built_from_nothing_of_a_node() {
     others.retain(|name| !allowed.contains(&name.as_str()));
     assert_eq!(Vec::from_iter(others), ["batch", "cli-support", "client"]);
 }
+
+#[test]
+fn process_trees_are_built_from_nothing_of_a_node() {
+    let expected = ["dependency-features", "os", "primitives", "process", "sorted", "wire"];
+    assert_eq!(Vec::from_iter(built_from("process")), expected);
+}

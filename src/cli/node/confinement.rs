@@ -2,7 +2,7 @@
 
 use mutirao_batch::fields::parse_memory;
 use mutirao_cli_support::options::OptionError;
-use mutirao_service::confine::Limits;
+use mutirao_process::confine::Limits;
 
 /// Reads the values of the option, for a worker with `memory` bytes for jobs; 0 stands for all that it may use.
 pub(super) fn limits(values: &[String], memory: u64, slots: u32) -> Result<Limits, OptionError> {

@@ -7,8 +7,8 @@ use mutirao_batch::fields::parse_memory;
 use mutirao_builders::worker_defaults;
 use mutirao_cli_support::option_types::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_cli_support::options::{OptionError, check};
-use mutirao_service::confine::Confinement;
-use mutirao_service::{SumRange, check_devices};
+use mutirao_process::confine::Confinement;
+use mutirao_service::{SumRange, check_devices, confining_shell};
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::needs::Stock;
 use mutirao_wire::{DISCOVERY_PORT, course};
@@ -280,7 +280,7 @@ impl WorkerArgs {
             limits: super::confinement::limits(&self.guest_limit.unwrap_or_default(), memory, slots)?,
         };
         if options.setup.services.allow_exec {
-            options.setup.services.services.push(confinement.shell(&private).map_err(OptionError)?);
+            options.setup.services.services.push(confining_shell(confinement, &private).map_err(OptionError)?);
         }
         if let Some(Span(work)) = self.work {
             options.setup.services.services.push(Box::new(SumRange(work)));

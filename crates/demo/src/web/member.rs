@@ -8,9 +8,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, bounded};
+use mutirao_process::tree::{self, Rules, Tree};
 use mutirao_proxy::checker::is_healthy;
 use mutirao_runtime::Listener;
-use mutirao_service::tree::{self, Rules, Tree};
 use mutirao_transport::blocking::{Stream, http, is_timeout};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::Backoff;

@@ -19,7 +19,7 @@
 //! If `node lock run` fails, the guard stops the command. If the guard fails, `node lock run` stops the command, and
 //! the system kills the first process of the command. If both fail, the system still kills that process.
 //!
-//! The guard is that of [`mutirao_service::tree`], which also says which processes belong to the command. On Windows,
+//! The guard is that of [`mutirao_process::tree`], which also says which processes belong to the command. On Windows,
 //! a thread and a job object take its place, so nothing stops the command while `node lock run` is suspended.
 
 mod alarm;

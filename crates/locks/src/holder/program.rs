@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{self, Path};
 
-use mutirao_service::start_error;
+use mutirao_process::start_error;
 
 use super::os::{self, is_executable, may_signal_all};
 

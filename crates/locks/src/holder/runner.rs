@@ -12,7 +12,7 @@ use mutirao_cli_support::option_types::Span;
 use mutirao_cli_support::{ProgramName, credentials, exit};
 use mutirao_client::ask::{line, refusal};
 use mutirao_client::connection::{Connection, ConnectionError};
-use mutirao_service::tree::{self, Lease, Rules, Tree};
+use mutirao_process::tree::{self, Lease, Rules, Tree};
 use mutirao_wire as wire;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, Body, Message};

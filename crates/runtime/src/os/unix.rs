@@ -4,7 +4,7 @@ use std::io;
 
 use mio::{Registry, Token};
 pub(crate) use mutirao_os::{is_ignored, now};
-pub use mutirao_service::tree::raise_descriptor_limit;
+pub use mutirao_process::tree::raise_descriptor_limit;
 use rustix::io::Errno;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use socket2::{Socket, TcpKeepalive};

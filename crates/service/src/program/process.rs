@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
+use mutirao_process::tree::{self, End, Rules, Tree, small_thread};
 use mutirao_wire::Stream;
 
 use super::lines::{Line, read_lines};
@@ -12,7 +13,6 @@ use super::python;
 use crate::STOP_GRACE;
 use crate::output::{Tail, head};
 use crate::shell::said;
-use crate::tree::{self, End, Rules, Tree, small_thread};
 
 /// Maximum number of lines that have been read but not processed. Beyond it, the program blocks when it writes to its
 /// pipe.

@@ -20,6 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, never, select, unbounded};
+use mutirao_process::start_error::{cause, explain_start_error};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::Stream;
@@ -35,7 +36,6 @@ use super::process::{Note, Process};
 use crate::output::head;
 use crate::running::{Running, Why};
 use crate::runs::Runs;
-use crate::start_error::{cause, explain_start_error};
 use crate::{Failure, STOP_GRACE, inner_call};
 
 /// The pauses before a crashed program is restarted.

@@ -3,15 +3,20 @@
 mod outputs;
 mod prepared;
 mod residents;
+mod stay;
 
 use std::ffi::OsStr;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{env, io};
 
+use mutirao_process::THREAD_VARIABLES;
+use mutirao_process::confine::{Cell, Confinement};
+use mutirao_process::start_error::explain_start_error;
+use mutirao_process::tree::{self, End, Handle, Rules, Tree};
 use mutirao_state_machine::refusals::is_terminated;
 use mutirao_wire::ServiceOffer;
 use mutirao_wire::files::STDIN_FILE;
@@ -21,26 +26,11 @@ use serde_json::{Map, Value};
 
 use self::outputs::Outputs;
 use self::residents::Residents;
-use super::confine::{Cell, Confinement, Stay};
-use super::start_error::explain_start_error;
-use super::tree::{self, End, Handle, Rules, Tree};
+use self::stay::Stay;
 use super::{Context, Failure, STOP_GRACE, Service, set_pwd, set_unless_given};
 
 /// How long the end of a job by SIGTERM is held back. If the signal reaches the worker meanwhile, it hands the job back.
 const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
-
-/// The variables from which numeric libraries take their number of threads.
-pub(super) const THREAD_VARIABLES: [&str; 9] = [
-    "OMP_NUM_THREADS",
-    "OPENBLAS_NUM_THREADS",
-    "MKL_NUM_THREADS",
-    "BLIS_NUM_THREADS",
-    "VECLIB_MAXIMUM_THREADS",
-    "NUMEXPR_NUM_THREADS",
-    "NUMBA_NUM_THREADS",
-    "RAYON_NUM_THREADS",
-    "POLARS_MAX_THREADS",
-];
 
 /// `shell.run {"command":["prog","arg",..]}` or `{"line":"a line for the shell"}`. Optional fields: `env` (an object of
 /// strings, added to this node's environment), `dir` (working directory) and `stdin` (a string; default: empty input).
@@ -113,12 +103,17 @@ impl Service for Shell {
     }
 }
 
-impl Shell {
-    /// `obstacle`: why this machine cannot confine commands.
-    pub(super) fn confining(confinement: Confinement, obstacle: Option<String>) -> Shell {
-        Shell { confinement: Some(confinement), obstacle, residents: Residents::default() }
-    }
+/// The service `shell` on these terms. It needs [`crate::use_guards`]. `private`: the paths of the worker's state and
+/// credentials.
+///
+/// # Errors
+/// Those of [`Confinement::prepare`].
+pub fn confining_shell(mut terms: Confinement, private: &[PathBuf]) -> Result<Box<dyn Service>, String> {
+    let obstacle = terms.prepare(private)?;
+    Ok(Box::new(Shell { confinement: Some(terms), obstacle, residents: Residents::default() }))
+}
 
+impl Shell {
     /// The terms on which a command of this method is confined, if it is.
     fn terms(&self, method: &str) -> Option<&Confinement> {
         self.confinement.as_ref().filter(|it| self.obstacle.is_none() && (method == GUEST || it.is_for_all))

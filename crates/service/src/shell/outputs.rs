@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mutirao_process::tree::End;
 use mutirao_wire::{MAX_JSON_BYTES, Stream};
 use serde_json::{Value, json};
 
@@ -14,7 +15,6 @@ use super::signal_of;
 use crate::Context;
 use crate::output::Joiner;
 use crate::spill::Printed;
-use crate::tree::End;
 
 /// How many bytes of each output are kept in the result of a job, which the master stores. This is enough for an error
 /// message with a stack trace, and both outputs usually fit into one line.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mutirao_process::tree::{self, End, Tree, small_thread};
 use mutirao_state_machine::refusals::is_terminated;
 use mutirao_wire::files::OUTPUT_FILE;
 use mutirao_wire::setup::{ANSWER, ORIGIN_BYTES, RAISED, Resident};
@@ -24,7 +25,6 @@ use super::outputs::KEPT;
 use super::{Outputs, SHUTDOWN_SPREADS, Start, cannot_start, limit_passed, rules_for, said};
 use crate::output::Tail;
 use crate::setup::Lease;
-use crate::tree::{self, End, Tree, small_thread};
 use crate::{Context, Failure};
 
 /// A longer answer becomes the file `output`. In Base64 this leaves room for the ends of both streams.
@@ -172,7 +172,7 @@ impl Process {
         mutirao_os::create_scratch_dir(place)?;
         let scratch = tempfile::Builder::new().prefix("resident-").tempdir_in(crate::real_dir(place)?)?;
         start.stay.iter_mut().for_each(|stay| stay.cell.let_read(scratch.path()));
-        let work_dir = start.cell().map_or(scratch.path(), |cell| cell.home()).to_owned();
+        let work_dir = start.cell().map_or(scratch.path(), |cell| &cell.home).to_owned();
         start.command.env("RESIDENT_DIR", work_dir).env_remove("JOB_ID").env_remove("ATTEMPT");
         let (their_requests, requests) = tree::pipe()?;
         let (frames, their_frames) = tree::pipe()?;

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
-use mutirao_service::tree::Streams;
+use mutirao_process::tree::Streams;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{Access, access};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};

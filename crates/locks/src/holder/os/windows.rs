@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Select, Sender, bounded};
-use mutirao_service::tree::Streams;
+use mutirao_process::tree::Streams;
 
 use crate::holder::{Exit, Input};
 

@@ -171,7 +171,7 @@ mod micros {
 }
 
 /// Starts a thread with a small stack.
-pub(super) fn small_thread<T: Send + 'static>(
+pub fn small_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<thread::JoinHandle<T>> {

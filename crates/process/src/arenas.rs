@@ -29,7 +29,7 @@ pub fn restart_if_limited() {
 }
 
 /// Leaves a child its usual arenas, because programs with many busy threads are slow with few.
-pub(super) fn restore_for(command: &mut Command) {
+pub fn restore_for(command: &mut Command) {
     if env::var_os(OWN_CHOICE).is_some() {
         command.env_remove(ARENAS).env_remove(OWN_CHOICE);
     }

@@ -205,7 +205,7 @@ impl Ending {
     }
 
     /// Like [`Ending::wait`], but meanwhile writes `input`, and passes what arrives on the two `outputs` to `take`.
-    pub(crate) fn follow(
+    pub fn follow(
         mut self,
         input: Option<(PipeWriter, &[u8])>,
         outputs: [PipeReader; 2],

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 const FIRST_LINE: u64 = 256;
 
 /// One sentence with the program, the cause, and a solution if known.
-pub(crate) fn explain_start_error(program: &Path, error: &io::Error) -> String {
+pub fn explain_start_error(program: &Path, error: &io::Error) -> String {
     let shown = program.display().to_string();
     match cause(program) {
         Some(cause) => format!("{} cannot be started: {cause}", shown.escape_debug()),

@@ -1,78 +1,19 @@
-//! The worker's side of one confined command: its directories, its variables and its limits.
+//! Prepares the cell of one confined run: its directories, its variables and its limits.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
+use mutirao_process::confine::{Cell, Confinement, place_of_homes};
 use mutirao_wire::files::OUTPUT_FILE;
 use mutirao_wire::text::bytes_text;
-use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use super::{Confinement, place_of_homes};
 use crate::{Context, allotment, set_unless_given};
 
-/// What one command may use. The paths of directories have no links.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Cell {
-    /// Its home and its place for temporary files. The guard deletes it.
-    pub(super) home: PathBuf,
-    /// All directories in which it may write.
-    pub(super) own: Vec<PathBuf>,
-    /// Holds its inputs, its outputs and what it has printed.
-    pub(super) workspace: Option<PathBuf>,
-    pub(super) shared: Vec<PathBuf>,
-    pub(super) devices: Vec<PathBuf>,
-    pub(super) has_network: bool,
-    /// Whether it gets only the time that nobody else wants.
-    pub(crate) is_guest: bool,
-    /// In bytes.
-    pub(crate) memory: u64,
-    /// In bytes.
-    pub(crate) disk: u64,
-    pub(super) processes: u64,
-}
-
-impl Cell {
-    pub(crate) fn home(&self) -> &Path {
-        &self.home
-    }
-
-    /// Lets the command read a further directory.
-    pub(crate) fn let_read(&mut self, dir: &Path) {
-        self.shared.push(dir.to_owned());
-    }
-
-    /// Takes the files of its job from the command.
-    pub(crate) fn write_only_at_home(&mut self) {
-        self.own = vec![self.home.clone()];
-        self.workspace = None;
-    }
-
-    /// Gives the command this directory in place of the files of its job.
-    pub(crate) fn write_only_in(&mut self, dir: &Path) {
-        self.own = vec![self.home.clone(), dir.to_owned()];
-        self.workspace = Some(dir.to_owned());
-    }
-
-    /// Takes the owner's variables from a new guard, whose commands inherit the rest.
-    #[cfg(unix)]
-    pub(crate) fn clear_variables(&self, guard: &mut Command) {
-        use std::env;
-        let harmless = ["LANG", "LC_ALL", "TZ", "LD_LIBRARY_PATH", "MUTIRAO_LANDLOCK_ABI"];
-        let kept = harmless.into_iter().chain(crate::shell::THREAD_VARIABLES);
-        guard.env_clear().envs(kept.filter_map(|name| Some((name, env::var_os(name)?))));
-        let open = || super::PROGRAMS.iter().map(Path::new).chain(self.shared.iter().map(AsRef::as_ref));
-        let is_open = |dir: &PathBuf| dir.canonicalize().is_ok_and(|dir| open().any(|open| dir.starts_with(open)));
-        let path = env::var_os("PATH").unwrap_or_default();
-        let dirs = env::split_paths(&path).filter(is_open).chain(["/usr/bin".into(), "/bin".into()]);
-        guard.envs(env::join_paths(dirs).map(|path| ("PATH", path)));
-    }
-}
-
 /// A cell whose directories exist. Drop it when the command has ended.
-pub(crate) struct Stay {
-    pub(crate) cell: Cell,
+pub(super) struct Stay {
+    pub(super) cell: Cell,
     _home: TempDir,
     /// Where the command writes its only output and where that belongs, if an input has the usual name.
     output: Option<(TempDir, PathBuf)>,
@@ -80,7 +21,7 @@ pub(crate) struct Stay {
 
 impl Stay {
     /// Makes the cell, and sets the directory and the variables of the command. Fails if it cannot run in there.
-    pub(crate) fn new(terms: &Confinement, is_guest: bool, command: &mut Command, run: &Context) -> io::Result<Stay> {
+    pub(super) fn new(terms: &Confinement, is_guest: bool, command: &mut Command, run: &Context) -> io::Result<Stay> {
         let for_slots = |limit: u64| limit.saturating_mul(run.slots().into());
         let memory = run.memory_limit().unwrap_or(for_slots(terms.limits.usual_memory));
         if memory > for_slots(terms.limits.memory) {

@@ -122,7 +122,7 @@ impl Tree {
     }
 
     /// Like [`Tree::spawn`], and confined if there is a cell.
-    pub(crate) fn spawn_in(
+    pub fn spawn_in(
         cell: Option<&Cell>,
         command: &Command,
         streams: Streams,
@@ -291,7 +291,7 @@ impl Ending {
 
     /// Like [`Ending::wait`], but meanwhile writes `input`, and passes what arrives on the two `outputs` to `take`.
     /// That returns the time at which it wants to be called without output. The guard is kept for the next tree.
-    pub(crate) fn follow(
+    pub fn follow(
         mut self,
         mut input: Option<(PipeWriter, &[u8])>,
         outputs: [PipeReader; 2],

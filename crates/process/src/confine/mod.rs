@@ -10,12 +10,9 @@ mod system;
 use std::env;
 use std::path::{Path, PathBuf};
 
-pub(crate) use cell::{Cell, Stay};
+pub use cell::Cell;
 #[cfg(unix)]
 pub(crate) use system::Confined;
-
-use crate::Service;
-use crate::shell::Shell;
 
 /// The directories with the system's programs and libraries.
 const PROGRAMS: [&str; 7] = ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/nix/store"];
@@ -54,13 +51,13 @@ impl Default for Limits {
 }
 
 impl Confinement {
-    /// The service `shell` on these terms. It needs [`crate::use_guards`]. `private`: the paths of the worker's state
-    /// and credentials.
+    /// Checks these terms, and resolves the links in the shared paths. Returns why this machine cannot confine commands,
+    /// if it cannot. `private`: the paths of the worker's state and credentials.
     ///
     /// # Errors
     /// One sentence that names the option, if a shared path is missing or holds a private one, or if all commands are to
     /// be confined and this machine cannot do that.
-    pub fn shell(mut self, private: &[PathBuf]) -> Result<Box<dyn Service>, String> {
+    pub fn prepare(&mut self, private: &[PathBuf]) -> Result<Option<String>, String> {
         let private = Vec::from_iter(private.iter().chain([&place_of_homes()]).filter_map(|path| real(path)));
         let exposed_by = |open: &Path| private.iter().find(|path| path.starts_with(open)).map(|path| path.display());
         for path in &mut self.shared {
@@ -75,12 +72,12 @@ impl Confinement {
         let obstacle = exposed.or_else(|| system::check().err().map(|error| error.to_string()));
         match obstacle {
             Some(why) if self.is_for_all => Err(format!("--confine: this worker cannot confine commands: {why}")),
-            obstacle => Ok(Box::new(Shell::confining(self, obstacle))),
+            obstacle => Ok(obstacle),
         }
     }
 
     /// Whether a confined command can read this program, and the environment in which it is installed.
-    pub(crate) fn lets_run(&self, program: &Path) -> bool {
+    pub fn lets_run(&self, program: &Path) -> bool {
         let open = || PROGRAMS.iter().map(Path::new).chain(self.shared.iter().map(AsRef::as_ref));
         let is_open = |path: &Path| path.canonicalize().is_ok_and(|real| open().any(|open| real.starts_with(open)));
         is_open(program) && program.parent().is_some_and(is_open)
@@ -89,7 +86,7 @@ impl Confinement {
 
 /// Where confined commands get their homes. The path is short, because that of a socket in there has at most 108 bytes.
 /// `/tmp` is the last choice, because it is often in memory.
-fn place_of_homes() -> PathBuf {
+pub fn place_of_homes() -> PathBuf {
     let chosen = env::var_os("TMPDIR").map(PathBuf::from).into_iter().chain(["/var/tmp".into()]);
     chosen.into_iter().find_map(|path| path.canonicalize().ok()).unwrap_or_else(env::temp_dir)
 }
