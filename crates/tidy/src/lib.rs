@@ -162,6 +162,24 @@ fn what_decides_computes_without_floats() {
     law_holds(no_floats, &["src", "crates"], &bad, &good);
 }
 
+fn narrow_transfers(source: &Source) -> Vec<String> {
+    if !source.path.starts_with("crates/runtime/src/files/") {
+        return Vec::new();
+    }
+    // These two functions give the reactor to a closure, which need not name its type.
+    let ways = ["Reactor", "in_background", "run_on_loop"];
+    let used = ways.iter().filter(|way| source.code().any(|line| has_word(line, way)));
+    used.map(|way| format!("`{way}` reaches the whole reactor; use event_loop/transfers.rs")).collect()
+}
+
+#[test]
+fn transfers_of_files_do_not_see_the_whole_reactor() {
+    let path = "crates/runtime/src/files/a.rs";
+    let bad = [(path, "impl Reactor {"), (path, "post.run_on_loop(|all| all.stop());")];
+    let good = [(path, "impl Transfers<'_> {"), ("crates/runtime/src/event_loop/a.rs", "impl Reactor {")];
+    law_holds(narrow_transfers, &["crates/runtime"], &bad, &good);
+}
+
 fn file_size(source: &Source) -> Vec<String> {
     let lines = source.text.lines().take_while(|line| *line != "#[cfg(test)]").count();
     let of_tests = source.is_of_tests() && lines <= 2 * MAX_LINES;

@@ -137,7 +137,7 @@ impl Reactor {
     }
 
     /// Carries out the core's pending outputs. Returns whether there were any.
-    fn perform_all(&mut self) -> bool {
+    pub(super) fn perform_all(&mut self) -> bool {
         let mut count = 0;
         while let Some(output) = self.core.node.poll_output() {
             count += 1;
@@ -186,7 +186,7 @@ impl Reactor {
             Output::Send { link: INSIDE_LINK, message } => self.observers.inside.answer(message),
             Output::Send { link: SERVICES_LINK, message } => self.work.open_calls.answer(message),
             Output::Send { link, mut message } => {
-                self.add_files(link, &mut message.body);
+                self.transfers().add_files(link, &mut message.body);
                 self.gate().send(link, &message);
             }
             Output::Answer {
@@ -217,7 +217,7 @@ impl Reactor {
             Output::WriteGroup { ticket, write } => self.disk.write_group(ticket, write, &mut self.core),
             Output::Start(run) => self.start_run(*run),
             Output::StopRun { run } => {
-                self.stop_transfers(run);
+                self.transfers().stop_transfers(run);
                 self.work.stop(run);
             }
             Output::Taken { run, through } => self.work.taken(run, through),
@@ -236,7 +236,7 @@ impl Reactor {
                 answer.secrets = self.access.authority.secret.iter().flat_map(|secret| secret.fingerprints()).collect();
                 answer.udp = self.datagrams.why_no_gossip().unwrap_or(answer.udp);
             }
-            Body::FleetOrders(answer) => self.add_tickets(answer),
+            Body::FleetOrders(answer) => self.transfers().add_tickets(answer),
             Body::DiskAnswer(answer) => answer.free = self.disk.free_bytes(),
             Body::ExpiryAnswer(answer) => {
                 let with_callers = link == OWN_LINK || self.gate().may_read(link);
@@ -252,7 +252,7 @@ impl Reactor {
             warden.guests_run();
         }
         self.work.allot(id, self.core.view());
-        let Some(run) = self.start_with_files(run) else { return };
+        let Some(run) = self.transfers().start_with_files(run) else { return };
         if let Some(outcome) = self.work.run(run, &mut self.core) {
             self.pass_result(Input::Finished { run: id, outcome }.into());
             self.core.is_in_burst = true;
@@ -271,7 +271,7 @@ impl Reactor {
 
     /// Returns `None` if the process has to wait for its inputs, which are asked for `until` then.
     fn start_process(&mut self, process: u64, launch: Box<Launch>, until: Time) -> Option<ProcessNews> {
-        let files = launch.spec.input.as_ref().and_then(|_| self.directory_of(launch.fence));
+        let files = launch.spec.input.as_ref().and_then(|_| self.transfers().directory_of(launch.fence));
         if launch.spec.input.is_none() || files.is_some() {
             return Some(self.work.processes.start(
                 process,
@@ -282,7 +282,10 @@ impl Reactor {
             ));
         }
         let stop = self.work.processes.await_inputs(process, launch.clone(), until);
-        self.fetch_for_instance(&launch, stop, move |reactor, result| {
+        let fetch = self.transfers().fetch_for_instance(&launch, stop);
+        let fence = launch.fence;
+        self.scheduler.in_background(fetch, move |reactor, fetched| {
+            let result = fetched.map(|directory| reactor.transfers().keep_directory(fence, directory));
             let news = match reactor.work.processes.fetched(process, result, reactor.core.view(), reactor.scheduler.now)
             {
                 Fetched::Retry(launch, until) => reactor.start_process(process, launch, until),

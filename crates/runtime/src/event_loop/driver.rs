@@ -1,5 +1,5 @@
 //! The core, with the inputs that are still owed to it. All parts may look at it and defer inputs. Only the event loop
-//! passes inputs to it, in `core_io`.
+//! passes inputs to it, in `core_io` and `transfers`.
 
 use std::mem::take;
 

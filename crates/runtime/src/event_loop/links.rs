@@ -151,7 +151,7 @@ impl Reactor {
     }
 
     /// Like [`Reactor::close`], but the socket stays open until the returned connection is dropped.
-    pub(crate) fn detach(&mut self, slot: usize, reason: &str) -> Option<Connection> {
+    pub(super) fn detach(&mut self, slot: usize, reason: &str) -> Option<Connection> {
         let mut connection = self.sockets.remove(slot, &mut self.scheduler.timers)?;
         self.metrics.session_errors(&mut connection.session);
         if connection.link.is_outbound() {

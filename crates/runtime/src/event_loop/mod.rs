@@ -1,7 +1,7 @@
 //! The event loop: it waits, reads, fires timers, drives the core and writes. Other threads reach it through its
 //! mailbox.
 //!
-//! The [`reactor::Reactor`] consists of parts, each with the state of one subject. Six modules see all of them, and
+//! The [`reactor::Reactor`] consists of parts, each with the state of one subject. Seven modules see all of them, and
 //! route:
 //!
 //! ```text
@@ -11,6 +11,7 @@
 //!   reading    bytes to messages, and these through the access control to the core
 //!   requests   what HTTP requests and the dashboard need from the core and from other masters
 //!   controls   what another thread changes in a running node
+//!   transfers  connections to the transfers of files, and their news to the core
 //! ```
 //!
 //! Only these pass inputs to the core, because its outputs may need any part. Other handlers return their inputs, or
@@ -36,3 +37,4 @@ mod spin_guard;
 pub(crate) mod subjects;
 pub(crate) mod timers;
 pub(crate) mod tokens;
+mod transfers;

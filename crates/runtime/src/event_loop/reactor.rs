@@ -46,7 +46,7 @@ pub(crate) struct Reactor {
     pub(super) questions: Questions,
     /// It exists only while somebody looks.
     pub(super) dashboard: Option<Box<Dashboard>>,
-    pub(crate) files: Files,
+    pub(super) files: Files,
     pub(crate) disk: Disk,
     pub(super) metrics: Metrics,
     pub(crate) shutdown: Shutdown,
@@ -162,7 +162,7 @@ impl Reactor {
         self.collect_writes();
         self.disk.flush(&mut self.scheduler);
         self.serve_watchers();
-        self.serve_files();
+        self.transfers().serve_files();
         self.disk.store_history(self.core.view(), &mut self.scheduler);
         for reader in self.sockets.check_printing() {
             self.pass_input(reader);
@@ -288,7 +288,7 @@ impl Reactor {
             let Some(note) = self.poller.mailbox.take() else { break };
             match note {
                 Note::Input(input) => {
-                    match self.keep_outputs(input).and_then(|input| self.work.run_output.admit(input)) {
+                    match self.transfers().keep_outputs(input).and_then(|input| self.work.run_output.admit(input)) {
                         Some(input @ Input::Finished { .. }) => self.pass_in_burst(input),
                         Some(input) => self.pass_input(input),
                         None => {}
@@ -343,7 +343,7 @@ impl Reactor {
                 TimerOwner::Dial(key) => self.dial(|dialer, context| dialer.expired(key as usize, context)),
                 TimerOwner::Acceptor => self.accept(),
                 TimerOwner::Polls => self.tend_servers(),
-                TimerOwner::Inputs => self.report_slow_inputs(),
+                TimerOwner::Inputs => self.with_transfers(|transfers| transfers.report_slow_inputs()),
                 TimerOwner::Flush => self.disk.flush_is_due(),
                 // The end of the turn checks the time.
                 TimerOwner::Stop | TimerOwner::History | TimerOwner::Registry => {}

@@ -3,17 +3,20 @@
 //! Most handlers are methods of one part. Those that need several are methods of a *subject*, as in
 //! `reactor.gate().admit(...)`. A subject stores nothing. It borrows the parts that its row below names, so the row
 //! shows all that its handlers can read or change, and the compiler checks that. They look at the core, and can only
-//! defer inputs for it.
+//! defer inputs for it. `transfers.rs` explains the one exception.
 
 use super::driver::CoreDriver;
 use super::reactor::Reactor;
 use super::scheduler::Scheduler;
 use crate::access::AccessControl;
 use crate::dashboard::Dashboard;
+use crate::disk::Disk;
+use crate::files::Files;
 use crate::metrics::Metrics;
 use crate::sockets::Sockets;
 use crate::web::Web;
 use crate::web::questions::Questions;
+use crate::work::Work;
 
 /// Declares each row as a struct of references, with a method of [`Reactor`] that makes one. `uses` gives a subject
 /// that method of another one, whose parts must be among its own.
@@ -23,7 +26,7 @@ macro_rules! subjects {
         $name:ident as $get:ident {
             $(reads: $($read:ident: $Read:ty),+;)?
             changes: $($changed:ident: $Changed:ty),+;
-            uses: $($used:ident),+;
+            $(uses: $($used:ident),+;)?
         }
     )+) => {
         $(
@@ -43,7 +46,7 @@ macro_rules! subjects {
             }
         )+
         impl Reactor { $($get!();)+ }
-        $(impl $name<'_> { $($used!();)+ })+
+        $(impl $name<'_> { $($($used!();)+)? })+
     };
 }
 
@@ -79,5 +82,10 @@ subjects! {
         changes: dashboard: Option<Box<Dashboard>>,
             sockets: Sockets, web: Web, metrics: Metrics, core: CoreDriver, scheduler: Scheduler;
         uses: http;
+    }
+    /// Decides who may use which files, and starts the threads that move them. In `files`.
+    Transfers as transfers {
+        reads: sockets: Sockets, disk: Disk, work: Work;
+        changes: files: Files, access: AccessControl, core: CoreDriver, scheduler: Scheduler;
     }
 }

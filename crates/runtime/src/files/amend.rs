@@ -16,7 +16,7 @@ use mutirao_wire::{JobId, JobRef};
 use super::Shared;
 use super::folders::OWN;
 use super::grants::as_error;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 
 /// An amendment that its sender may make. Its sets have their stored names.
 pub(super) struct Amending {
@@ -34,7 +34,7 @@ pub(super) struct Amending {
     name: String,
 }
 
-impl Reactor {
+impl Transfers<'_> {
     pub(super) fn grant_amending(&self, rights: &Rights, request: &Request) -> io::Result<Amending> {
         let both = request.job_id.as_deref().and_then(JobId::new).zip(request.amendment.clone());
         let (job, Amendment { from, paths }) = both.ok_or_else(|| refused("expected JOB_ID and AMENDMENT"))?;

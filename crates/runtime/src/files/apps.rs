@@ -24,7 +24,7 @@ use mutirao_wire::{ServiceName, SetName};
 
 use super::HOUR;
 use super::worker::provide_plain;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 
 /// A set outlives its last use by this time, because the ledger of a master may be a little behind.
 const KEPT_FOR: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ struct Stored {
 }
 
 /// A master.
-impl Reactor {
+impl Transfers<'_> {
     /// Lets the worker that gets these orders read the inputs of its new instances.
     pub(crate) fn add_tickets(&self, answer: &mut AppOrders) {
         for order in &mut answer.orders {
@@ -103,10 +103,10 @@ impl Reactor {
         let store = Arc::clone(&self.files.shared.sets);
         let fetch = move |(set, sources): (ServiceName, _)| (fetch_set(&store, set.as_str(), sources), set);
         let fetch_all = move || Ok(Vec::from_iter(work.into_iter().map(fetch)));
-        self.scheduler.in_background(fetch_all, |reactor, results| {
-            reactor.files.apps.is_fetching = false;
+        self.on_thread(fetch_all, |transfers, results| {
+            transfers.files.apps.is_fetching = false;
             for (result, set) in results.unwrap_or_default() {
-                let Some(stored) = reactor.files.apps.sets.get_mut(&set) else { continue };
+                let Some(stored) = transfers.files.apps.sets.get_mut(&set) else { continue };
                 stored.is_complete = result.is_ok();
                 if let Some(error) = result.err().filter(|_| !mem::replace(&mut stored.has_warned, true)) {
                     log::warn!(target: crate::LOG, "the files of an app are missing here, and are asked for again: {error}");
@@ -132,27 +132,26 @@ fn fetch_set(store: &FileStore, set: &str, sources: Vec<Remote>) -> io::Result<(
 }
 
 /// A worker.
-impl Reactor {
+impl Transfers<'_> {
     /// The directory of an instance that has got its inputs, unless somebody has deleted it.
     pub(crate) fn directory_of(&self, fence: u64) -> Option<PathBuf> {
         self.files.apps.copies.get(&fence).map(Checkout::dir).filter(|path| path.exists())
     }
 
-    /// Tries once to give an instance its directory, and then calls `then`. Dropping the sender of `stop` cuts that
-    /// short.
+    /// Returns the step for a thread that tries once to make the directory of an instance. Dropping the sender of `stop`
+    /// cuts it short.
     pub(crate) fn fetch_for_instance(
         &mut self,
         launch: &Launch,
         stop: Receiver<()>,
-        then: impl FnOnce(&mut Reactor, io::Result<()>) + Clone + Send + 'static,
-    ) {
+    ) -> impl FnOnce() -> io::Result<Checkout> + use<> {
         let set = launch.spec.input.clone().unwrap_or_default();
         let master = self.core.view().current_master().map(|(at, link)| (at.clone(), link));
         let remote = master.map(|(at, link)| Remote::of_node(at, self.tls_like(link), &set, launch.ticket.clone()));
         let shared = Arc::clone(&self.files.shared);
         self.files.is_used(self.scheduler.now);
         let path = self.files.scratch.join(nonce());
-        let fetch = move || {
+        move || {
             let provide = |mut remote: Remote| {
                 remote.stop = stop.clone();
                 remote.patience = CONNECT_WITHIN;
@@ -168,12 +167,12 @@ impl Reactor {
                 let _ = stop.recv_timeout(PAUSE);
             }
             inputs
-        };
-        let fence = launch.fence;
-        self.scheduler.in_background(fetch, move |reactor, copy| {
-            let result = copy.map(|copy| drop(reactor.files.apps.copies.insert(fence, copy)));
-            then(reactor, result);
-        });
+        }
+    }
+
+    /// Keeps the directory of an instance until the instance leaves this worker.
+    pub(crate) fn keep_directory(&mut self, fence: u64, directory: Checkout) {
+        self.files.apps.copies.insert(fence, directory);
     }
 
     /// Deletes the directories of the instances that have left this worker.
@@ -185,7 +184,7 @@ impl Reactor {
                 drop(copy);
                 Ok(())
             };
-            self.scheduler.in_background(remove, |_, _| {});
+            self.on_thread(remove, |_, _| {});
         }
     }
 }

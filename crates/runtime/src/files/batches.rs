@@ -5,38 +5,23 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_state_machine::LinkId;
+use mutirao_wire::Body;
 use mutirao_wire::batch::BatchAnswer;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Message, RequestId, Turn};
 
-use super::Shared;
-use crate::event_loop::reactor::Reactor;
+use super::{Files, Shared};
 
-impl Reactor {
-    /// Sends an answer when the work on its `sets` is done.
-    pub(crate) fn answer_about_files(
-        &mut self,
-        link: LinkId,
-        turn: Turn,
-        id: Option<RequestId>,
-        mut answer: Box<BatchAnswer>,
-    ) {
-        let shared = Arc::clone(&self.files.shared);
-        let work = move || {
+impl Files {
+    /// Returns the step for a thread that does the work on the `sets` of an answer, and completes the answer.
+    pub(crate) fn work_for_batch(&self, mut answer: Box<BatchAnswer>) -> impl FnOnce() -> io::Result<Body> + use<> {
+        let shared = Arc::clone(&self.shared);
+        move || {
             let sets = HashSet::from_iter(answer.sets.drain(..).map(|set| set.to_string()));
             match &mut answer.bytes {
                 Some(bytes) => *bytes += shared.bytes_of(&sets)?,
                 None => shared.discard(&sets)?,
             }
             Ok(Body::BatchAnswer(answer))
-        };
-        self.scheduler.in_background(work, move |reactor, body: io::Result<Body>| {
-            let body = body.unwrap_or_else(|error| {
-                let detail = format!("cannot read or delete the files of the batch: {error}");
-                Body::Error(Box::new(ErrorAnswer::new("BATCH", ErrorCode::StoreFailed, detail)))
-            });
-            reactor.gate().answer(link, turn, Some(&mut Message { id, body }));
-        });
+        }
     }
 }
 

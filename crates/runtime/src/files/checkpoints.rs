@@ -17,7 +17,7 @@ use mutirao_wire::{Attempt, JobId, JobStatus, quote};
 
 use super::Shared;
 use super::grants::{Grant, Writing};
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 
 /// How long a silent attempt is waited for. One that is stopping speaks every second.
 const SILENCE: Duration = Duration::from_secs(10);
@@ -84,7 +84,7 @@ impl Shared {
     }
 }
 
-impl Reactor {
+impl Transfers<'_> {
     /// The status of a job that has a checkpoint and may still use it.
     pub(super) fn status_with_checkpoint(&self, job: &JobId) -> Option<JobStatus> {
         let view = self.core.view();
@@ -99,7 +99,7 @@ impl Reactor {
         let waits =
             after_term.is_some_and(|time| savers.must_wait(&attempt.job_id, attempt.attempt, time, self.scheduler.now));
         if waits {
-            self.pass_core_input(CoreInput::Files(Box::new(attempt.clone()), FileNews::AwaitsCheckpoint));
+            self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::AwaitsCheckpoint));
         }
         waits
     }
@@ -118,7 +118,7 @@ impl Reactor {
         }
         let scope = Scope::of(&format!("workers {lender:?}"));
         self.files.savers.says(&attempt, lender, request.saving == Some(false), self.scheduler.now);
-        self.pass_core_input(CoreInput::Files(Box::new(attempt.clone()), FileNews::Delivers));
+        self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Delivers));
         if let Some(why) = &request.unsaved {
             let why = mutirao_wire::text::one_line(&quote(why, 300));
             log::warn!(target: crate::LOG, "attempt {} of job {job} has not saved its checkpoint: {why}", attempt.attempt);

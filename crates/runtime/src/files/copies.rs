@@ -19,7 +19,7 @@ use mutirao_wire::files::{INPUTS, OWNER, folder_of};
 use super::disk::OBJECTS;
 use super::folders::{HAS_PLAIN_INPUTS, Held, Place};
 use super::{HOUR, Shared};
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 
 /// The way to another master of the cluster, for one set.
 struct Backup {
@@ -31,7 +31,7 @@ struct Backup {
     plain: Remote,
 }
 
-impl Reactor {
+impl Transfers<'_> {
     /// A ticket that every master of the cluster accepts. `None` if the cluster is not protected.
     pub(super) fn ticket(&self, set: &str, folder: &str, time: Duration) -> Option<String> {
         let expires = (wall_clock() + time + HOUR).as_secs();
@@ -73,12 +73,11 @@ impl Reactor {
         }
         let shared = Arc::clone(&self.files.shared);
         self.files.pushing += 1;
-        self.scheduler.in_background(
+        self.on_thread(
             move || backup.push(&shared, places, &series),
-            move |reactor, result| {
-                reactor.files.pushing -= 1;
-                reactor
-                    .pass_core_input(CoreInput::FilesPushed(Box::new(push), result.map_err(|error| error.to_string())));
+            move |transfers, result| {
+                transfers.files.pushing -= 1;
+                transfers.tell_core(CoreInput::FilesPushed(Box::new(push), result.map_err(|error| error.to_string())));
             },
         );
     }

@@ -228,8 +228,9 @@ impl Shared {
     }
 
     fn lay_out(&self, job: JobId, pulse: Pulse<'_>) -> io::Result<(Layout, Pin)> {
-        let found =
-            self.ask(move |reactor| mutirao_http::predecessors_of(reactor.core.view(), &job, reactor.scheduler.now))?;
+        let found = self.post.ask_transfers(move |transfers| {
+            mutirao_http::predecessors_of(transfers.core.view(), &job, transfers.scheduler.now)
+        })?;
         let predecessors = found.map_err(|error| refused(error.detail))?;
         let pin = self.store.pin()?;
         let mut intake = self.store.intake(Scope::of(OWN), &pin);

@@ -16,7 +16,7 @@ use super::amend::Amending;
 use super::folders::{Inheritance, Place};
 use super::passes::Pass;
 use super::relay::Upstream;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 
 /// What a request may do.
 pub(super) enum Grant {
@@ -67,7 +67,7 @@ fn scope_of(rights: &Rights) -> Scope {
     }
 }
 
-impl Reactor {
+impl Transfers<'_> {
     /// `rights`: those with which the link was opened. If they are over, the link is cut, and its client shows a new token
     /// on the next one.
     pub(super) fn grant(&mut self, rights: &Rights, request: &Request) -> io::Result<Grant> {
@@ -175,7 +175,7 @@ impl Reactor {
             return Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt) }));
         }
         if request.action == Action::Start {
-            self.pass_core_input(CoreInput::Files(Box::new(attempt.clone()), FileNews::Starts));
+            self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Starts));
             // After a restart the attempt may not be claimed yet. If it was taken back, its worker is told to stop.
             let not_now = || io::Error::new(ErrorKind::ResourceBusy, "the job does not run this attempt");
             return self.core.view().runs(&attempt).then_some(Grant::Start).ok_or_else(not_now);
@@ -187,7 +187,7 @@ impl Reactor {
             return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(over);
         }
         if request.action == Action::Roots {
-            self.pass_core_input(CoreInput::Files(Box::new(attempt.clone()), FileNews::WantsNext));
+            self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::WantsNext));
         }
         let next = self.core.view().promised_after(&attempt.job_id).and_then(|next| self.inputs_of(&next, None));
         next.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "no job waits for this worker"))

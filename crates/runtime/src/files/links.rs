@@ -40,7 +40,7 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
         let request = link.read_request().map(Arc::new);
         let granted = request.and_then(|request| {
             let rights = rights.clone();
-            shared.ask(move |reactor| Ok((reactor.grant(&rights, &request)?, request)))?
+            shared.post.ask_transfers(move |transfers| Ok((transfers.grant(&rights, &request)?, request)))?
         });
         let mut has_next_round = false;
         match granted {

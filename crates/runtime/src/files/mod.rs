@@ -1,5 +1,6 @@
 //! Moves the files of jobs, with the crate `files`. Threads do that, on connections of their own, so the event loop sees
-//! none of the bytes, and no heartbeat, order or result waits behind them.
+//! none of the bytes, and no heartbeat, order or result waits behind them. What must run on the event loop is a method of
+//! [`Transfers`], and `event_loop/transfers.rs` has the ways between it and the threads.
 //!
 //! ```text
 //!   mod       the state, and what orders say about files
@@ -27,7 +28,7 @@ mod grants;
 mod links;
 pub(crate) mod passes;
 mod relay;
-mod server;
+pub(crate) mod server;
 mod sweep;
 mod worker;
 
@@ -41,7 +42,7 @@ use std::time::Duration;
 use mutirao_auth::{Secret, nonce};
 use mutirao_core::{CoreInput, FileNews, FilePush};
 use mutirao_files::after::Layout;
-use mutirao_files::link::{Pool, cut};
+use mutirao_files::link::Pool;
 use mutirao_files::local::remove_all;
 use mutirao_files::sets::Parcel;
 use mutirao_files::store::{Pin, Store};
@@ -63,7 +64,7 @@ use passes::Pass;
 
 use super::Storage;
 use crate::event_loop::mailbox::Post;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 
 pub(crate) const DEFAULT_MAX_BYTES: u64 = 1 << 30;
 pub(crate) const DEFAULT_CACHE_BYTES: u64 = 10 << 30;
@@ -99,23 +100,12 @@ struct Shared {
     is_sealed: bool,
 }
 
-/// Lets the event loop compute something, and waits for it. If the node has stopped, the error is a cut.
-fn ask<T: Send + 'static>(post: &Post, question: impl FnOnce(&mut Reactor) -> T + Send + 'static) -> io::Result<T> {
-    let (tell, answer) = crossbeam_channel::bounded(1);
-    post.run_on_loop(move |reactor| drop(tell.send(question(reactor))));
-    answer.recv().map_err(|_| cut("the node has stopped"))
-}
-
 impl Shared {
-    fn ask<T: Send + 'static>(&self, question: impl FnOnce(&mut Reactor) -> T + Send + 'static) -> io::Result<T> {
-        ask(&self.post, question)
-    }
-
     fn tell(&self, attempt: &Attempt, news: FileNews) {
-        let attempt = Box::new(attempt.clone());
-        self.post.run_on_loop(move |reactor| {
-            reactor.files.savers.sends(&attempt, reactor.scheduler.now);
-            reactor.pass_core_input(CoreInput::Files(attempt, news));
+        let attempt = attempt.clone();
+        self.post.tell_transfers(move |transfers| {
+            transfers.files.savers.sends(&attempt, transfers.scheduler.now);
+            transfers.tell_core(CoreInput::Files(Box::new(attempt), news));
         });
     }
 
@@ -265,7 +255,7 @@ impl Drop for Files {
     }
 }
 
-impl Reactor {
+impl Transfers<'_> {
     /// Tells the worker or the lender that gets this message about the files of its job, if it has any.
     #[inline]
     pub(super) fn add_files(&mut self, link: LinkId, body: &mut Body) {
@@ -372,11 +362,9 @@ impl Reactor {
     }
 
     /// The certificates for a transfer, unless this link to the same master does without them.
-    fn tls_like(&mut self, link: Option<LinkId>) -> Option<Certificates> {
-        let slot = link.and_then(|link| self.sockets.connections.find(link));
-        let is_plain =
-            slot.and_then(|slot| self.sockets.connections.get(slot)).is_some_and(|it| !it.stream.is_encrypted());
-        self.access.certificates.clone().filter(|_| !is_plain)
+    fn tls_like(&self, link: Option<LinkId>) -> Option<Certificates> {
+        let is_plain = link.is_some_and(|link| self.sockets.connections.is_plain(link));
+        if is_plain { None } else { self.access.certificates.clone() }
     }
 
     /// Starts the pushes and deletions that the core has asked for. Called at the end of each turn.

@@ -25,7 +25,7 @@ use mutirao_wire::{Address, ServerId};
 
 use super::Shared;
 use super::links::{self, with_beats};
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 
 /// How long a lender tries to get inputs from a borrower that does not answer. Then the job goes back.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -84,8 +84,8 @@ impl Drop for Relays {
     }
 }
 
-impl Reactor {
-    fn callee(&mut self, link: LinkId, address: Address) -> Callee {
+impl Transfers<'_> {
+    fn callee(&self, link: LinkId, address: Address) -> Callee {
         let tls = self.access.certificates_for_neighbour(link, &address).unwrap_or_else(|| self.tls_like(Some(link)));
         Callee { address, tls }
     }

@@ -1,5 +1,5 @@
-//! Takes a connection out of the event loop for a thread. That serves one request for plain files or for a backup, and then
-//! closes the connection; or it makes the connection a link.
+//! Serves a connection that has left the event loop. A thread answers one request for plain files or for a backup, and
+//! then closes the connection; or it makes the connection a link.
 
 use std::collections::HashSet;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -32,14 +32,14 @@ use super::grants::Grant;
 use super::links::{self, MAX_SERVED};
 use super::passes::Pass;
 use crate::disk::backup::Source;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 use crate::limits::LINGER_BYTES;
 
 /// Requests for plain files that are served at a time. Each has a thread and one [`BUFFER`].
 const MAX_SERVING: usize = 64;
 
 /// A connection that has left the event loop. It is read behind what had arrived before.
-struct Taken {
+pub(crate) struct Taken {
     stream: Stream,
     input: io::Cursor<Vec<u8>>,
 }
@@ -63,21 +63,40 @@ impl Write for Taken {
     }
 }
 
-impl Reactor {
-    /// Takes a connection out of the event loop, and serves its request. `input`: what has arrived after the head.
-    pub(crate) fn hand_over(&mut self, slot: usize, link: LinkId, transfer: Box<Transfer>, input: &[u8]) {
-        if let Operation::Link { rights, pass, ticket } = transfer.operation {
-            return match self.admit_link(pass.as_deref(), ticket.as_deref()) {
-                Ok(parking) => self.serve_link(slot, input, rights, parking),
-                Err(refusal) => self.http().respond(link, refusal),
-            };
+impl Taken {
+    /// Makes the connection a blocking one, and writes what the event loop has left `unsent`. `input`: what has arrived
+    /// after the head of the request.
+    pub(crate) fn new(mut stream: Stream, unsent: &[u8], input: Vec<u8>) -> io::Result<Taken> {
+        let socket = SockRef::from(&*stream.socket());
+        socket.set_nonblocking(false)?;
+        socket.set_read_timeout(Some(STALLED))?;
+        socket.set_write_timeout(Some(STALLED))?;
+        stream.write_all(unsent)?;
+        Ok(Taken { stream, input: io::Cursor::new(input) })
+    }
+}
+
+/// Gives a connection to the thread that calls it. It may block.
+type Take = Box<dyn FnOnce() -> io::Result<Taken> + Send>;
+
+impl Transfers<'_> {
+    /// Decides whether a request is served. Returns the pool if it opens a link that is to be parked.
+    pub(crate) fn admit(&mut self, transfer: &Transfer) -> Result<Option<Arc<Pool>>, Response> {
+        if let Operation::Link { pass, ticket, .. } = &transfer.operation {
+            return self.admit_link(pass.as_deref(), ticket.as_deref());
         }
         if self.files.serving >= MAX_SERVING {
-            let detail = format!("this master transfers {MAX_SERVING} files already");
-            return self.http().respond(link, Response::error(ErrorCode::Busy, detail));
+            return Err(Response::error(ErrorCode::Busy, format!("this master transfers {MAX_SERVING} files already")));
+        }
+        Ok(None)
+    }
+
+    /// Serves a request on a thread. `parking`: what [`Self::admit`] has returned for it.
+    pub(crate) fn serve_request(&mut self, take: Take, transfer: Box<Transfer>, parking: Option<Arc<Pool>>) {
+        if let Operation::Link { rights, .. } = transfer.operation {
+            return self.serve_link(take, rights, parking);
         }
         let claimed = transfer.claims.then(|| transfer.set.clone());
-        let Some(take) = self.take_connection(slot, input) else { return };
         let deleted = claimed.as_ref().and_then(|set| self.files.claims.begin(set));
         let shared = Arc::clone(&self.files.shared);
         let view = self.core.view();
@@ -99,35 +118,16 @@ impl Reactor {
             close(&mut *taken.stream)
         };
         self.files.serving += 1;
-        self.scheduler.in_background(serve, |reactor, result| {
-            reactor.files.serving -= 1;
+        self.on_thread(serve, |transfers, result| {
+            transfers.files.serving -= 1;
             if let Some(set) = claimed {
-                reactor.files.claims.end(&set, reactor.scheduler.now);
+                transfers.files.claims.end(&set, transfers.scheduler.now);
             }
-            reactor.files.released.extend(released);
+            transfers.files.released.extend(released);
             if let Err(error) = result {
                 log::debug!(target: crate::LOG, "a transfer of a file was cut: {error}");
             }
         });
-    }
-
-    /// Returns what makes the connection a blocking one, on its thread.
-    fn take_connection(&mut self, slot: usize, input: &[u8]) -> Option<impl FnOnce() -> io::Result<Taken> + use<>> {
-        let mut connection = self.detach(slot, "it transfers files")?;
-        let input = io::Cursor::new(input.to_vec());
-        let mut earlier = Vec::new();
-        let taken = connection.out.flush(&mut earlier, &mut self.sockets.pool);
-        let mut stream = connection.stream;
-        let taken = taken.and(self.poller.registry().deregister(stream.socket()));
-        Some(move || {
-            taken?;
-            let socket = SockRef::from(&*stream.socket());
-            socket.set_nonblocking(false)?;
-            socket.set_read_timeout(Some(STALLED))?;
-            socket.set_write_timeout(Some(STALLED))?;
-            stream.write_all(&earlier)?;
-            Ok(Taken { stream, input })
-        })
     }
 
     /// Checks what the opener of a link has shown in place of a token. Returns the pool if the link is to be parked.
@@ -153,8 +153,7 @@ impl Reactor {
         }
     }
 
-    fn serve_link(&mut self, slot: usize, input: &[u8], rights: Rights, parking: Option<Arc<Pool>>) {
-        let Some(take) = self.take_connection(slot, input) else { return };
+    fn serve_link(&mut self, take: Take, rights: Rights, parking: Option<Arc<Pool>>) {
         let shared = Arc::clone(&self.files.shared);
         self.files.is_used(self.scheduler.now);
         shared.links.fetch_add(1, Relaxed);
@@ -169,7 +168,7 @@ impl Reactor {
             Ok(())
         };
         // A link ends when the other side closes it, so its error is no news.
-        self.scheduler.in_background(serve, |reactor, _| _ = reactor.files.shared.links.fetch_sub(1, Relaxed));
+        self.on_thread(serve, |transfers, _| _ = transfers.files.shared.links.fetch_sub(1, Relaxed));
     }
 }
 
@@ -275,7 +274,7 @@ fn bundle<'a>(
         ));
     }
     // Whoever asks for a bundle does not apply `TAKE`.
-    let (parts, pin) = match shared.ask(move |reactor| reactor.inputs_of(&attempt.job_id, None))? {
+    let (parts, pin) = match shared.post.ask_transfers(move |transfers| transfers.inputs_of(&attempt.job_id, None))? {
         Some(Grant::Inputs(_, Some(inheritance), _)) => {
             // This also finds outputs that are not whole.
             Some(shared.taken(&inheritance)?).filter(|_| !inheritance.take.is_empty())

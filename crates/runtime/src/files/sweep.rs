@@ -12,9 +12,9 @@ use mutirao_wire::files::parent_of;
 use mutirao_wire::time::Time;
 
 use super::disk::OBJECTS;
-use super::{Files, HOUR, ask};
+use super::{Files, HOUR};
 use crate::event_loop::mailbox::Post;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 
 /// A set that no job uses is deleted after this time. Until then its upload can be resumed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -32,15 +32,15 @@ pub(super) fn keep_needed(sets: &mut HashSet<String>, plain: &FileStore, post: &
     let held = HashSet::<String>::from_iter(names.into_iter().filter(|set| plain.is_held(set)).map(str::to_owned));
     let is_held = |set: &String| held.contains(set) || parent_of(set).is_some_and(|parent| held.contains(parent));
     let mut unused = HashSet::<String>::from_iter(sets.iter().filter(|set| !is_held(set)).cloned());
-    let unused = ask(post, move |reactor| {
-        reactor.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
+    let unused = post.ask_transfers(move |transfers| {
+        transfers.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
         unused
     })?;
     sets.retain(|set| !unused.contains(set));
     Ok(())
 }
 
-impl Reactor {
+impl Transfers<'_> {
     /// Deletes the sets that were released or abandoned, except those that are in use or claimed. A hold protects a set
     /// until it counts as abandoned. One sweep runs at a time.
     pub(super) fn sweep(&mut self) {
@@ -61,18 +61,18 @@ impl Reactor {
             let released = released.into_iter().filter(|set| shared.sets.has(set)).map(|set| (set, false));
             Ok((released.chain(idle).collect(), has_records))
         };
-        self.scheduler.in_background(find, move |reactor, found: io::Result<(SortedMap<String, bool>, bool)>| {
+        self.on_thread(find, move |transfers, found: io::Result<(SortedMap<String, bool>, bool)>| {
             let (mut unused, has_records) = found.unwrap_or_default();
             if has_records {
-                reactor.files.trim_soon(reactor.scheduler.now + TRIM_AFTER_RELEASE);
+                transfers.files.trim_soon(transfers.scheduler.now + TRIM_AFTER_RELEASE);
             }
-            let shared = Arc::clone(&reactor.files.shared);
+            let shared = Arc::clone(&transfers.files.shared);
             if !unused.is_empty() {
-                reactor.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
-                unused.retain(|set, _| !reactor.may_serve_an_app(set));
+                transfers.core.view().file_sets_in_use().for_each(|set| _ = unused.remove(set.as_str()));
+                unused.retain(|set, _| !transfers.may_serve_an_app(set));
             }
             let (deleting, deleted) = crossbeam_channel::bounded(0);
-            let Files { claims, released, .. } = &mut reactor.files;
+            let Files { claims, released, .. } = transfers.files;
             unused.retain(|set, is_abandoned| {
                 let is_free = claims.begin_deleting(set, &deleted);
                 // The job of a claim may never come, so the next sweep looks again.
@@ -89,9 +89,9 @@ impl Reactor {
                 drop(deleting);
                 Ok(())
             };
-            reactor.scheduler.in_background(remove, move |reactor, _| {
-                reactor.files.claims.end_deleting();
-                reactor.files.sweep_at = next;
+            transfers.on_thread(remove, move |transfers, _| {
+                transfers.files.claims.end_deleting();
+                transfers.files.sweep_at = next;
             });
         });
     }
@@ -108,15 +108,15 @@ impl Reactor {
             shared.forget_older_than(TRIM_AFTER_RELEASE / 2);
             shared.store.trim(0).and_then(|()| shared.trim_spares()).map(|()| begun.elapsed())
         };
-        self.scheduler.in_background(trim, |reactor, took| {
+        self.on_thread(trim, |transfers, took| {
             if let Err(error) = &took {
                 log::warn!(target: crate::LOG, "cannot delete files from the cache: {error}");
             }
             // With very many files, a trim must not take much of the time.
-            let now = reactor.scheduler.now;
-            reactor.files.trim_at =
-                reactor.files.trim_at.min(now + TRIM_PAUSE).max(now + took.unwrap_or(TRIM_PAUSE / 20) * 20);
-            reactor.files.is_trimming = false;
+            let now = transfers.scheduler.now;
+            transfers.files.trim_at =
+                transfers.files.trim_at.min(now + TRIM_PAUSE).max(now + took.unwrap_or(TRIM_PAUSE / 20) * 20);
+            transfers.files.is_trimming = false;
         });
     }
 }

@@ -56,6 +56,11 @@ impl Connections {
         self.slots.get(slot).filter(|connection| connection.link == link).map(|_| slot)
     }
 
+    /// Whether a link is open and not encrypted.
+    pub(crate) fn is_plain(&self, link: LinkId) -> bool {
+        self.find(link).is_some_and(|slot| !self.slots[slot].stream.is_encrypted())
+    }
+
     /// The connection in a slot.
     pub(crate) fn get(&mut self, slot: usize) -> Option<&mut Connection> {
         self.slots.get_mut(slot)

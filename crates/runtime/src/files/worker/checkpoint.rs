@@ -17,7 +17,7 @@ use mutirao_service::checkpoint::{Checkpoint, Version};
 use mutirao_state_machine::{Outcome, RunId};
 
 use super::Supply;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 use crate::files::{Files, HOUR};
 
 /// The pause between two saves is as long as the command has run, within these limits.
@@ -58,7 +58,7 @@ impl Files {
     }
 }
 
-impl Reactor {
+impl Transfers<'_> {
     /// Begins to save the checkpoint of a run that has started, if it has one.
     pub(super) fn keep_checkpoint(&mut self, run: RunId) {
         let Some(entry) = self.files.runs.get_mut(&run) else { return };
@@ -73,10 +73,10 @@ impl Reactor {
         let scratch = self.files.scratch.clone();
         let saver = Saver { supply, checkpoint, name, scratch, ended, count: 0, saved: Version::default() };
         self.files.saving += 1;
-        self.scheduler.in_background(
+        self.on_thread(
             move || saver.run(copying, &failure),
-            |reactor, result| {
-                reactor.files.saving -= 1;
+            |transfers, result| {
+                transfers.files.saving -= 1;
                 if let Err(error) = result {
                     log::warn!(target: crate::LOG, "the last checkpoint of a job is not saved: {error}");
                 }

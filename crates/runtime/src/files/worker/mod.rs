@@ -29,7 +29,7 @@ use mutirao_wire::slots::FILES_OUT_OF_REACH;
 use mutirao_wire::{Address, Json, ServiceName};
 
 use super::Shared;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 
 /// How long a worker tries to connect to the borrower of a guest job. Behind a firewall, nothing ever answers.
 const REACH_BORROWER_WITHIN: Duration = Duration::from_secs(3);
@@ -114,7 +114,7 @@ pub(super) struct FileRun {
     _prepared: Option<Lease>,
 }
 
-impl Reactor {
+impl Transfers<'_> {
     /// Starts a run that has files. Returns any other.
     pub(crate) fn start_with_files(&mut self, run: Run) -> Option<Run> {
         let Some((order, params)) = run.attempt.as_ref().and_then(|_| FileOrder::of(&run.service, &run.params)) else {
@@ -187,19 +187,17 @@ impl Reactor {
                 supply.failure(&error)
             }))
         };
-        self.scheduler.in_background(fetch, move |reactor, fetched| {
-            match fetched.unwrap_or_else(|it| Err(failure(&it))) {
-                Ok(inputs::Provided { checkout, params, waited }) => {
-                    if let Some(entry) = reactor.files.runs.get(&id) {
-                        entry
-                            .workspace
-                            .time_spent
-                            .get_or_init(|| reactor.scheduler.now.since(begun).saturating_sub(waited));
-                    }
-                    reactor.run_with_files(Run { params: params.unwrap_or(run.params), ..run }, Some(checkout));
+        self.on_thread(fetch, move |transfers, fetched| match fetched.unwrap_or_else(|it| Err(failure(&it))) {
+            Ok(inputs::Provided { checkout, params, waited }) => {
+                if let Some(entry) = transfers.files.runs.get(&id) {
+                    entry
+                        .workspace
+                        .time_spent
+                        .get_or_init(|| transfers.scheduler.now.since(begun).saturating_sub(waited));
                 }
-                Err(outcome) => reactor.end_with_files(id, outcome),
+                transfers.run_with_files(Run { params: params.unwrap_or(run.params), ..run }, Some(checkout));
             }
+            Err(outcome) => transfers.end_with_files(id, outcome),
         });
         None
     }
@@ -217,8 +215,7 @@ impl Reactor {
             let supply = Arc::clone(&entry.supply);
             self.files.prefetching += 1;
             // Whatever it fails to fetch, the next job fetches itself.
-            self.scheduler
-                .in_background(move || inputs::prefetch(&supply), |reactor, _| reactor.files.prefetching -= 1);
+            self.on_thread(move || inputs::prefetch(&supply), |transfers, _| transfers.files.prefetching -= 1);
         }
         self.keep_checkpoint(id);
     }
@@ -265,13 +262,13 @@ impl Reactor {
             let _: io::Result<()> = put_away(&supply, checkout);
             Ok(outcome)
         };
-        self.scheduler.in_background(step, move |reactor, outcome| {
-            reactor.files.runs.remove(&run);
-            let outcome = outcome.unwrap_or_else(|error| failure(&error));
-            if let Some(input) = reactor.work.run_output.admit(Input::Finished { run, outcome }) {
-                reactor.pass_input(input);
-            }
-        });
+        self.end_run_after(run, step);
+    }
+
+    /// Forgets a run whose last step is done. Returns its end, for the core.
+    pub(crate) fn forget_run(&mut self, run: RunId, outcome: io::Result<Outcome>) -> Input {
+        self.files.runs.remove(&run);
+        Input::Finished { run, outcome: outcome.unwrap_or_else(|error| failure(&error)) }
     }
 }
 

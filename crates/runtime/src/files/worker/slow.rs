@@ -10,7 +10,7 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{Json, Progress};
 
 use super::Supply;
-use crate::event_loop::reactor::Reactor;
+use crate::event_loop::subjects::Transfers;
 use crate::event_loop::timers::TimerOwner;
 
 /// The time between two looks at the runs. One that waits at two looks in a row is slow. It is reported at each further
@@ -48,13 +48,13 @@ impl Supply {
     pub(super) fn ask_to_start(&self) -> std::io::Result<()> {
         if let Some(input) = self.wait.end().then(|| self.progress(FETCHED)).flatten() {
             self.with_peer(|peer| peer.start())?;
-            self.shared.post.run_on_loop(|reactor| reactor.pass_core_input(input));
+            self.shared.post.tell_transfers(|transfers| transfers.tell_core(input));
         }
         Ok(())
     }
 }
 
-impl Reactor {
+impl Transfers<'_> {
     /// Has the runs looked at soon, because one waits for inputs.
     pub(super) fn watch_inputs(&mut self) {
         if self.files.look_at == Time::FAR {
@@ -71,7 +71,7 @@ impl Reactor {
         for report in Vec::from_iter(waiting) {
             self.watch_inputs();
             if let Some(input) = report.flatten() {
-                self.pass_core_input(input);
+                self.tell_core(input);
             }
         }
     }
