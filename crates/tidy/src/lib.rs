@@ -366,3 +366,9 @@ fn process_trees_are_built_from_nothing_of_a_node() {
     let expected = ["dependency-features", "os", "primitives", "process", "sorted", "wire"];
     assert_eq!(Vec::from_iter(built_from("process")), expected);
 }
+
+#[test]
+fn the_lab_is_built_without_the_command_line_and_the_event_loop() {
+    let used = built_from("lab");
+    assert!(!used.contains("cli-support") && !used.contains("runtime"), "{used:?}");
+}

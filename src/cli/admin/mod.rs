@@ -2,6 +2,6 @@
 
 pub(super) mod backup;
 pub(super) mod cert;
-pub(super) mod keys;
+pub(super) mod protection;
 pub(super) mod setup;
 pub(super) mod token;

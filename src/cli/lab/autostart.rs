@@ -8,8 +8,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
-use super::Outcome;
-use super::home::Home;
+use mutirao_lab::Outcome;
+use mutirao_lab::home::Home;
+
 use super::machine::Machine;
 use super::supervisor::{self, SUPERVISOR};
 use crate::cli::node::run::shell_word;

@@ -6,17 +6,18 @@ use clap::Args;
 use mutirao_auth::{fingerprint, nonce};
 use mutirao_cli_support::{ProgramName, credentials};
 use mutirao_client::question::{AGREEMENT, question};
+use mutirao_lab::admission::{DAY, Request};
+use mutirao_lab::card::Card;
+use mutirao_lab::home::Home;
+use mutirao_lab::invitation::{Invitation, Offer, Offers};
+use mutirao_lab::roster::{Role, Roster, parse_name};
+use mutirao_lab::{Outcome, now, renewal};
 use mutirao_sorted::Order;
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};
 use serde_json::json;
 
-use super::admission::{DAY, Request};
-use super::card::Card;
-use super::home::Home;
-use super::invitation::{Invitation, Offer, Offers};
 use super::machine::Machine;
-use super::roster::{Role, Roster, parse_name};
-use super::{Outcome, now, renewal, usage};
+use super::usage;
 use crate::cli::admin::token::parse_ttl;
 use crate::cli::node::run::shell_word;
 use crate::cli::node_args::RequestArgs;
@@ -173,24 +174,10 @@ pub(crate) fn revoke(name: &str, request: &RequestArgs) -> Outcome<CommandOutput
         }
     }
 
-    let _editing = home.edit()?;
-    let mut offers: Offers = home.load()?;
-    offers.invitations.retain(|_, offer| offer.name != name);
-    home.save(&offers)?;
-    let mut roster: Roster = home.load()?;
-    for (id, member) in roster.members.iter_mut() {
-        member.revoked |= ended.contains_key(id);
-    }
-    for inviter in roster.inviters.values_mut().filter(|inviter| inviter.name == name) {
-        inviter.version += 1;
-        inviter.card = None;
-    }
-    if ended.values().any(|member| member.role == Role::Master && !member.revoked) {
-        renewal::replace_secret(&home, &format!("{}{}\n", nonce(), nonce()))?;
-        roster.generation = (roster.generation.0 + 1, nonce());
+    let has_new_secret = renewal::revoke(&home, name, &ended)?;
+    if has_new_secret {
         report += ". It knew the secret, so the lab switches to a new one within a minute. Tokens from `node admin \
                    token` must be made again";
     }
-    home.save(&roster)?;
     Ok(request.form().either(report, &json!({"REVOKED": name})))
 }

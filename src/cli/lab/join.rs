@@ -9,16 +9,17 @@ use std::{fs, io};
 use clap::Args;
 use mutirao_auth::{fingerprint, nonce};
 use mutirao_cli_support::ProgramName;
+use mutirao_lab::admission::{Answer, Request};
+use mutirao_lab::card::Card;
+use mutirao_lab::home::Home;
+use mutirao_lab::invitation::Invitation;
+use mutirao_lab::roster::{Inviter, Role, Roster};
+use mutirao_lab::{CredentialError, Outcome, renewal};
 use mutirao_wire::Address;
 
-use super::admission::{Answer, Request};
-use super::card::{Card, Unanswered};
-use super::home::Home;
-use super::invitation::Invitation;
 use super::machine::Machine;
-use super::roster::{Inviter, Role, Roster};
 use super::up::{Change, UpArgs};
-use super::{Outcome, renewal, usage};
+use super::usage;
 
 /// Options of `node join`.
 #[derive(Args, Debug)]
@@ -78,11 +79,11 @@ fn redeem(change: &Change, invitation: &Invitation, previous: Option<&Card>) -> 
     };
     match card.ask(None, &request) {
         Ok(answer) => Ok((card, answer)),
-        Err(Unanswered::Refused(why)) => Err(format!("{why}. Nothing was changed"))?,
-        Err(Unanswered::Unreached(why)) => Err(format!(
+        Err(CredentialError::Unreached(why)) => Err(format!(
             "cannot reach the lab: {why}. Nothing was changed, and the invitation can be tried again. If the master has \
              another address from here, put that before the `/`"
         ))?,
+        Err(refusal) => Err(format!("{refusal}. Nothing was changed"))?,
     }
 }
 
@@ -127,7 +128,7 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
     renewal::store(&change.home, role, &mut card, answer)?;
     drop(editing);
     // This finds the routes to the other masters. Without them the machine works with the one that has invited it.
-    let _: Outcome<()> = renewal::renew(&change.home, role, &Request::default());
+    let _: Result<(), _> = renewal::renew(&change.home, role, &Request::default());
     Ok(news)
 }
 

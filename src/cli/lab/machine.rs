@@ -4,17 +4,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use mutirao_cli_support::option_types::{Advertise, BindHost};
+use mutirao_lab::Outcome;
+use mutirao_lab::card::MAX_ADDRESSES;
+use mutirao_lab::home::{Home, Stored};
+use mutirao_lab::renewal::current_card;
+use mutirao_lab::roster::Role;
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_transport::tls::server_name;
 use mutirao_wire::{Address, Host};
 use serde::{Deserialize, Serialize};
 
-use super::Outcome;
-use super::card::MAX_ADDRESSES;
-use super::home::{Home, Stored};
-use super::renewal::current_card;
-use super::roster::Role;
-use crate::cli::admin::keys::{master_options, worker_options};
+use crate::cli::admin::protection::{master_options, worker_options};
 
 /// The values of options, by their long names.
 pub(super) type Values = SortedMap<String, Vec<String>>;

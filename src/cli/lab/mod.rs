@@ -1,5 +1,5 @@
 //! `node up`, `down`, `invite` and `join`: a protected cluster that needs no root and no files from its user.
-//! `docs/labs.md` is the manual, and `docs/protocol/joining.md` has the messages.
+//! `docs/labs.md` is the manual, and [`mutirao_lab`] keeps the members and their credentials.
 //!
 //! The nodes are an ordinary `node master` and `node worker`. The commands, the supervisor and the nodes of a machine
 //! share only the files of one directory, so each of these processes can crash while the others go on.
@@ -7,32 +7,24 @@
 //! ```text
 //!   up, invite, join   the commands;  options: those of masters and workers that they take
 //!   stored             lets all other commands find the lab
-//!   home               the directory;  machine: what this machine is, and the command lines of its nodes
-//!   roster             who belongs to the lab;  invitation: the text, and the open ones
-//!   admission          answers POST /lab;  card: asks there, with a proof;  renewal: stores what it brings
+//!   machine            what this machine is, and the command lines of its nodes
 //!   supervisor         keeps the nodes running;  supervised: their side of that;  autostart: after a reboot
 //! ```
 //!
 //! Errors are sentences for the user.
 
-mod admission;
 mod autostart;
-mod card;
-mod home;
-mod invitation;
 pub(super) mod invite;
 pub(super) mod join;
 mod machine;
 mod options;
-mod proof;
-mod renewal;
-mod roster;
 pub(super) mod stored;
 pub(super) mod supervised;
 mod supervisor;
 pub(super) mod up;
 
-use super::admin::cert::Outcome;
+use mutirao_lab::Outcome;
+
 use super::output::command_output::CommandOutput;
 
 /// Prints the report or the error of a command, and returns the exit code.
@@ -47,9 +39,4 @@ pub(super) fn finish(outcome: Outcome<impl Into<CommandOutput>>) -> u8 {
 /// A mistake in the command line.
 fn usage(text: impl Into<String>) -> super::node::run::Failure {
     super::node::run::Failure::Options(mutirao_cli_support::options::OptionError(text.into()))
-}
-
-/// Seconds since 1970.
-fn now() -> u64 {
-    mutirao_os::wall_clock().as_secs()
 }

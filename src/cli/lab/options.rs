@@ -5,10 +5,11 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use mutirao_lab::Outcome;
+use mutirao_lab::roster::{Role, parse_name};
 
 use super::machine::{Machine, Values};
-use super::roster::{Role, parse_name};
-use super::{Outcome, usage};
+use super::usage;
 use crate::cli::node::options::{RunArgs, complete};
 use crate::cli::node::worker::WorkerArgs;
 use crate::cli::node::{run, worker};

@@ -8,15 +8,15 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use clap::{Arg, Command};
+use mutirao_lab::admission::Request;
+use mutirao_lab::home::Home;
+use mutirao_lab::renewal::{self, RENEW_EVERY, current_card};
+use mutirao_lab::roster::Role;
+use mutirao_lab::{Outcome, now};
 use mutirao_wire::Address;
 
-use super::admission::Request;
-use super::home::Home;
 use super::machine::Machine;
-use super::renewal::{self, RENEW_EVERY, current_card};
-use super::roster::Role;
 use super::supervisor::SUPERVISOR;
-use super::{Outcome, now};
 
 struct Lab {
     home: Home,
@@ -68,7 +68,7 @@ pub(crate) fn credentials_for(asked: &[Address]) -> Option<(PathBuf, PathBuf)> {
     asked.iter().find(|address| lab.has(address).unwrap_or(false))?;
     if machine.role != Role::Master && !home.is_running(SUPERVISOR) && home.age("asked") > RENEW_EVERY * 4 {
         // If the lab is away or refuses, the command itself reports that.
-        let _: Outcome<()> = renewal::renew_from(home, machine.role, None, &Request::default());
+        let _: Result<(), _> = renewal::renew_from(home, machine.role, None, &Request::default());
         let _: Outcome<()> = home.write("asked", &now().to_string());
     }
     Some((home.path("ca.pem"), home.path("client.token")))

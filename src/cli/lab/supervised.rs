@@ -7,6 +7,10 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
+use mutirao_lab::card::Card;
+use mutirao_lab::home::{Home, POLL};
+use mutirao_lab::roster::{Role, Roster};
+use mutirao_lab::{Outcome, admission};
 use mutirao_loans::slots::Grant;
 use mutirao_runtime::NeighbourLogin;
 use mutirao_runtime::inside::Controls;
@@ -14,12 +18,8 @@ use mutirao_sorted::SortedMap;
 use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::Address;
 
-use super::card::Card;
-use super::home::{Home, POLL};
 use super::machine::Machine;
-use super::roster::{Role, Roster};
 use super::supervisor::{self, SUPERVISOR};
-use super::{Outcome, admission};
 
 /// Has the revision of the node, a space, and the directory of the lab. Jobs do not inherit it.
 pub(super) const VARIABLE: &str = "MUTIRAO_SUPERVISED";
@@ -63,7 +63,7 @@ impl Supervised {
     pub(crate) fn start(self, controls: Controls) -> io::Result<()> {
         if self.node == Role::Master {
             let home = self.home.clone();
-            controls.serve_lab(move |request| admission::answer(&home, request))?;
+            controls.serve_lab(move |request| admission::answer(&home, &request.body, &request.revoked))?;
         }
         thread::Builder::new().name("lab".into()).spawn(move || self.follow(&controls)).map(drop)
     }

@@ -10,15 +10,16 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use mutirao_cli_support::interrupts::interrupts;
+use mutirao_lab::admission::Request;
+use mutirao_lab::home::{Home, POLL, append};
+use mutirao_lab::renewal::{self, RENEW_EVERY};
+use mutirao_lab::roster::Role;
+use mutirao_lab::{CredentialError, Outcome};
 use mutirao_wire::Iso8601;
 use mutirao_wire::time::Backoff;
 
-use super::admission::{REVOKED, Request};
-use super::home::{Home, POLL, append};
 use super::machine::Machine;
-use super::renewal::{self, RENEW_EVERY};
-use super::roster::Role;
-use super::{Outcome, options, supervised};
+use super::{options, supervised};
 
 pub(super) const SUPERVISOR: &str = "supervisor";
 
@@ -120,13 +121,13 @@ fn renew(home: &Home) -> Outcome<()> {
     let machine: Machine = home.load()?;
     let mut request = Request::default();
     if machine.role == Role::Master {
-        renewal::renew_own(home, &machine)?;
+        renewal::renew_own(home, &machine.user, &machine.addresses())?;
         request.addresses = machine.addresses().iter().map(ToString::to_string).collect();
     }
     match renewal::renew(home, machine.role, &request) {
         // Its secret is accepted for a moment longer, so it would join the group again.
-        Err(error) if machine.role == Role::Master && error.to_string() == REVOKED => {
-            log(home, REVOKED);
+        Err(error @ CredentialError::Revoked) if machine.role == Role::Master => {
+            log(home, &error.to_string());
             home.save(&Machine { is_up: false, ..machine })
         }
         outcome => Ok(outcome.map_err(|error| format!("cannot renew the credentials: {error}"))?),

@@ -11,14 +11,15 @@ use std::{env, fs, thread};
 use clap::Args;
 use mutirao_builders::setup::listen;
 use mutirao_cli_support::ProgramName;
+use mutirao_lab::admission::Request;
+use mutirao_lab::home::{Home, POLL, host_name};
+use mutirao_lab::roster::Role;
+use mutirao_lab::{CredentialError, Outcome, renewal};
 
-use super::admission::{REVOKED, Request};
-use super::home::{Home, POLL, host_name};
 use super::machine::Machine;
 use super::options::{self, Given};
-use super::roster::Role;
 use super::supervisor::{self, SUPERVISOR};
-use super::{Outcome, autostart, renewal, supervised, usage};
+use super::{autostart, supervised, usage};
 use crate::cli::node::run::{Failure, shell_word};
 
 /// How long a node may take to start, once the previous one has ended.
@@ -54,8 +55,8 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
     if change.before.exists()
         && let Err(error) = renewal::renew(&change.home, change.machine.role, &Request::default())
     {
-        if error.to_string() == REVOKED {
-            return Err(error);
+        if error == CredentialError::Revoked {
+            return Err(error.into());
         }
         eprintln!("warning: no other machine of the lab answers: {error}");
     }
@@ -118,7 +119,7 @@ impl Change {
         if self.before.exists() || self.home.path("card.json").exists() && self.home.path("secret").exists() {
             return Ok(());
         }
-        renewal::found(&self.home, &self.machine)
+        renewal::found(&self.home, &self.machine.name)
     }
 
     /// Stores the change, and waits for the nodes. Returns the report, which begins with `news`.
@@ -128,7 +129,7 @@ impl Change {
             Err(usage("--foreground: this machine is up already; type `node down` first"))?;
         }
         if machine.role == Role::Master {
-            renewal::renew_own(home, machine)?;
+            renewal::renew_own(home, &machine.user, &machine.addresses())?;
         }
         if !before.is_up {
             // An interrupted `down` may have left a supervisor that is about to end.

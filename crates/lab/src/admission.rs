@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use mutirao_auth::{Secret, TokenRequest, TokenRole, fingerprint, unauthorized};
-use mutirao_runtime::inside::LabRequest;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::{ErrorAnswer, ErrorCode, Iso8601, literal};
 use rustls::pki_types::CertificateDer;
@@ -14,58 +13,58 @@ use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::Outcome;
-use super::card::{Addresses, Card};
-use super::home::Home;
-use super::invitation::Offers;
-use super::proof::Proof;
-use super::roster::{Member, Role, Roster, parse_name};
+use crate::card::{Addresses, Card};
+use crate::home::Home;
+use crate::invitation::Offers;
+use crate::proof::Proof;
+use crate::roster::{Member, Role, Roster, parse_name};
+use crate::{CredentialError, Outcome};
 
 /// In seconds.
-pub(super) const DAY: u64 = 86_400;
+pub const DAY: u64 = 86_400;
 
 /// A command that runs for this long on a client, while no other one is typed there, loses its token.
 const TOKEN_TTL: Duration = Duration::from_secs(365 * DAY);
 
-/// The refusal of a member that was revoked.
-pub(super) const REVOKED: &str = "the lab has revoked this membership; joining again needs a new invitation";
-
+/// The body of `POST /lab`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Request {
-    pub(super) proof: Proof,
+pub struct Request {
+    pub proof: Proof,
     /// The secret of an invitation.
-    pub(super) invitation: String,
+    pub invitation: String,
     /// The name that a machine would like to have.
-    pub(super) name: String,
+    pub name: String,
     /// Shows as whom the machine has joined before, so that it keeps its name.
-    pub(super) previous: Option<Proof>,
+    pub previous: Option<Proof>,
     /// The private key for `previous`.
     #[serde(skip)]
-    pub(super) previous_key: Option<String>,
+    pub previous_key: Option<String>,
     /// Where a master can be reached.
-    pub(super) addresses: Vec<String>,
+    pub addresses: Vec<String>,
 }
 
+/// What a master gives to a member.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Answer {
+pub struct Answer {
     /// The id of the master that answers.
-    pub(super) master: String,
+    pub master: String,
     /// The name of the lab.
-    pub(super) lab: String,
+    pub lab: String,
     /// The name of the member.
-    pub(super) name: String,
-    pub(super) masters: Addresses,
+    pub name: String,
+    pub masters: Addresses,
     /// Credentials, by the names of their files.
-    pub(super) files: SortedMap<String, String>,
+    pub files: SortedMap<String, String>,
     /// Only for masters.
-    pub(super) roster: Option<Roster>,
+    pub roster: Option<Roster>,
 }
 
-pub(super) fn answer(home: &Home, call: &LabRequest) -> Result<Value, ErrorAnswer> {
-    let request = Request::deserialize(&call.body)
+/// Answers a request whose sender nobody has checked. `revoked`: the ids of the tokens that the node refuses.
+pub fn answer(home: &Home, body: &Value, revoked: &[String]) -> Result<Value, ErrorAnswer> {
+    let request = Request::deserialize(body)
         .map_err(|error| ErrorAnswer::new("", ErrorCode::BadField, format!("the body is invalid: {error}")))?;
-    match admit(home, &request, &call.revoked, super::now()) {
+    match admit(home, &request, revoked, crate::now()) {
         Ok(answer) => answer.map(|answer| json!(answer)).map_err(unauthorized),
         Err(error) => {
             log::warn!("lab: {error}");
@@ -78,7 +77,7 @@ pub(super) fn answer(home: &Home, call: &LabRequest) -> Result<Value, ErrorAnswe
     }
 }
 
-/// `revoked`: the ids of the tokens that the node refuses. The inner error is a refusal.
+/// The inner error is a refusal.
 fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcome<Result<Answer, String>> {
     let _editing = home.edit()?;
     let mut roster: Roster = home.load()?;
@@ -112,7 +111,7 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
     let member = member.clone();
     home.save(&roster)?;
     if member.revoked {
-        return Ok(Err(REVOKED.to_owned()));
+        return Ok(Err(CredentialError::Revoked.to_string()));
     }
     let is_master = member.role == Role::Master;
     let mut files = if is_master { SortedMap::new() } else { tokens(home, &id, &member, now)? };
@@ -150,7 +149,7 @@ fn redeem(offers: &mut Offers, roster: &Roster, request: &Request, now: u64) -> 
 }
 
 /// The tokens of a member, by the names of their files. They change once a day, so that files are seldom written.
-pub(super) fn tokens(home: &Home, id: &str, member: &Member, now: u64) -> Outcome<SortedMap<String, String>> {
+pub(crate) fn tokens(home: &Home, id: &str, member: &Member, now: u64) -> Outcome<SortedMap<String, String>> {
     let secret = Secret::read(home.path("secret"))?;
     let claims = |role, methods: &[&str]| {
         let subject = Some(member.name.clone());
@@ -177,8 +176,8 @@ mod tests {
     use mutirao_auth::AnyClaims;
     use mutirao_wire::Token;
 
-    use super::super::invitation::Offer;
     use super::*;
+    use crate::invitation::Offer;
 
     fn lab(role: Role, uses: u32) -> (tempfile::TempDir, Home) {
         let dir = tempfile::tempdir().unwrap();
@@ -219,7 +218,10 @@ mod tests {
         assert!(matches!(later, AnyClaims::Neighbour(claims) if claims.confined && claims.name() == "rui"));
         let request = Request { proof: Proof::new("a", b"abc"), ..Request::default() };
         assert!(admit(&home, &request, &[first.id().to_owned()], 0).unwrap().is_err());
-        assert_eq!(join(&home, "a", 2000 * DAY).err().unwrap(), REVOKED);
+        assert_eq!(
+            join(&home, "a", 2000 * DAY).err().unwrap(),
+            "the lab has revoked this membership; joining again needs a new invitation"
+        );
     }
 
     #[test]

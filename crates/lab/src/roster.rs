@@ -6,13 +6,13 @@
 use mutirao_sorted::SortedMap;
 use serde::{Deserialize, Serialize};
 
-use super::card::{Addresses, Card};
-use super::home::Stored;
+use crate::card::{Addresses, Card};
+use crate::home::Stored;
 
 /// What somebody is invited as.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Role {
+pub enum Role {
     Neighbour,
     Client,
     Worker,
@@ -21,42 +21,42 @@ pub(super) enum Role {
 }
 
 impl Role {
-    pub(super) const ALL: [Role; 4] = [Role::Neighbour, Role::Client, Role::Worker, Role::Master];
+    pub const ALL: [Role; 4] = [Role::Neighbour, Role::Client, Role::Worker, Role::Master];
 
-    pub(super) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         ["neighbour", "client", "worker", "master"][self as usize]
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Member {
-    pub(super) name: String,
-    pub(super) role: Role,
-    pub(super) revoked: bool,
+pub struct Member {
+    pub name: String,
+    pub role: Role,
+    pub revoked: bool,
     /// Where a master says that it can be reached.
-    pub(super) addresses: Vec<String>,
+    pub addresses: Vec<String>,
 }
 
 /// A lab that has invited this one.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Inviter {
-    pub(super) name: String,
+pub struct Inviter {
+    pub name: String,
     /// Grows with each change. The higher one wins a merge.
-    pub(super) version: u64,
+    pub version: u64,
     /// `None` once this lab has ended the arrangement.
-    pub(super) card: Option<Card>,
+    pub card: Option<Card>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Roster {
+pub struct Roster {
     /// The name of the lab, which is that of its first master.
-    pub(super) name: String,
+    pub name: String,
     /// By id.
-    pub(super) members: SortedMap<String, Member>,
+    pub members: SortedMap<String, Member>,
     /// By the fingerprint of their authority.
-    pub(super) inviters: SortedMap<String, Inviter>,
+    pub inviters: SortedMap<String, Inviter>,
     /// How often the secret was replaced, and a random text that decides between concurrent replacements.
-    pub(super) generation: (u64, String),
+    pub generation: (u64, String),
 }
 
 impl Stored for Roster {
@@ -64,7 +64,7 @@ impl Stored for Roster {
 }
 
 /// Checks the name of a member or a lab.
-pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {
+pub fn parse_name(text: &str) -> Result<String, &'static str> {
     let is_plain = text.chars().all(|it| it.is_alphanumeric() || "-_.".contains(it)) && !text.starts_with('-');
     let is_valid = is_plain && (1..=54).contains(&text.len());
     is_valid.then(|| text.to_owned()).ok_or("expected a name of 1 to 54 letters, digits, `-`, `_` and `.`")
@@ -72,27 +72,27 @@ pub(super) fn parse_name(text: &str) -> Result<String, &'static str> {
 
 impl Roster {
     /// The masters that are not revoked.
-    pub(super) fn masters(&self) -> Addresses {
+    pub fn masters(&self) -> Addresses {
         let masters = self.members.iter().filter(|(_, it)| it.role == Role::Master && !it.revoked);
         masters.map(|(id, master)| (id.clone(), master.addresses.clone())).collect()
     }
 
     /// The names and roles of all that belong to the lab or are its neighbours.
-    pub(super) fn names(&self) -> impl Iterator<Item = (&str, Role)> {
+    pub fn names(&self) -> impl Iterator<Item = (&str, Role)> {
         let members = self.members.values().filter(|it| !it.revoked).map(|it| (it.name.as_str(), it.role));
         members
             .chain(self.inviters.values().filter(|it| it.card.is_some()).map(|it| (it.name.as_str(), Role::Neighbour)))
     }
 
     /// `wanted`, with a number if somebody has that name. Cloned machines often have the same host name.
-    pub(super) fn free_name(&self, wanted: &str) -> String {
+    pub fn free_name(&self, wanted: &str) -> String {
         let stem: String = wanted.char_indices().take_while(|(at, _)| *at < 45).map(|(_, letter)| letter).collect();
         let mut names = [wanted.to_owned()].into_iter().chain((2..).map(|number| format!("{stem}-{number}")));
         names.find(|name| self.names().all(|(taken, _)| taken != name)).expect("the numbers are unlimited")
     }
 
     /// Adds what the master `sender` knows. Only a master itself changes its addresses.
-    pub(super) fn merge(&mut self, other: Roster, sender: &str) {
+    pub fn merge(&mut self, other: Roster, sender: &str) {
         self.name = other.name;
         for (id, theirs) in other.members {
             let is_sender = id == sender;

@@ -16,11 +16,11 @@ use mutirao_transport::tls::{ANY_MASTER, Trust, client_config};
 use mutirao_wire::{Address, quote};
 use serde::{Deserialize, Serialize};
 
-use super::Outcome;
-use super::admission::{Answer, Request};
-use super::home::Stored;
-use super::proof::{Proof, id_of};
-use super::roster::parse_name;
+use crate::admission::{Answer, Request};
+use crate::home::Stored;
+use crate::proof::{Proof, id_of};
+use crate::roster::parse_name;
+use crate::{CredentialError, Outcome};
 
 /// For a connection, and again for its answer.
 const PATIENCE: Duration = Duration::from_secs(4);
@@ -29,50 +29,39 @@ const PATIENCE: Duration = Duration::from_secs(4);
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The most addresses of one master, and the most masters. A neighbour could otherwise name any number.
-pub(super) const MAX_ADDRESSES: usize = 6;
+pub const MAX_ADDRESSES: usize = 6;
 const MAX_MASTERS: usize = 64;
 
 const MAX_ANSWER_BYTES: usize = 8 << 20;
 
 /// The addresses of masters, by their ids.
-pub(super) type Addresses = SortedMap<String, Vec<String>>;
+pub type Addresses = SortedMap<String, Vec<String>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Card {
+pub struct Card {
     /// Of the lab's authority.
-    pub(super) fingerprint: String,
+    pub fingerprint: String,
     /// The private key of the member. It does not expire.
-    pub(super) key: String,
+    pub key: String,
     /// What the masters say about themselves.
-    pub(super) masters: Addresses,
+    pub masters: Addresses,
     /// The address at which each master was last reached from here.
-    pub(super) routes: SortedMap<String, String>,
+    pub routes: SortedMap<String, String>,
 }
 
 impl Stored for Card {
     const FILE: &str = "card.json";
 }
 
-/// Why there is no answer.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Unanswered {
-    /// A master of the lab has said no.
-    #[error("{0}")]
-    Refused(String),
-    /// What has gone wrong at each address. Trying again may help.
-    #[error("{0}")]
-    Unreached(String),
-}
-
 impl Card {
     /// The id of the member.
-    pub(super) fn id(&self) -> String {
+    pub fn id(&self) -> String {
         id_of(&self.key)
     }
 
     /// One address for each master other than this member. Those that were reached come first, and the first master
     /// of these is the one that `first` names.
-    pub(super) fn addresses(&self, first: &str) -> Vec<String> {
+    pub fn addresses(&self, first: &str) -> Vec<String> {
         let unreached = self.masters.iter().filter(|(id, _)| !self.routes.contains_key(*id) && **id != self.id());
         let others = self.routes.iter().filter(|(id, _)| *id != first).map(|(_, route)| route);
         let reached = self.routes.get(first).into_iter().chain(others);
@@ -80,7 +69,7 @@ impl Card {
     }
 
     /// Asks the master `wanted`, or any master, and notes what it says about the masters. The last route is tried first.
-    pub(super) fn ask(&mut self, wanted: Option<&str>, request: &Request) -> Result<Answer, Unanswered> {
+    pub fn ask(&mut self, wanted: Option<&str>, request: &Request) -> Result<Answer, CredentialError> {
         let is_wanted = |id: &str| wanted.is_none_or(|wanted| wanted == id);
         let mut addresses: Vec<&String> = self.routes.iter().filter(|it| is_wanted(it.0)).map(|it| it.1).collect();
         let known = addresses.len();
@@ -88,7 +77,7 @@ impl Card {
         addresses.extend(told.filter(|address| self.routes.values().all(|route| route != *address)));
         // A route that is only slow must not be given up, because nodes have connections on it.
         let (route, answer) = match self.race(&addresses[..known], request, &is_wanted) {
-            Err(Unanswered::Unreached(_)) if addresses.len() > known => {
+            Err(CredentialError::Unreached(_)) if addresses.len() > known => {
                 self.race(&addresses[known..], request, &is_wanted)
             }
             result => result,
@@ -99,7 +88,7 @@ impl Card {
     }
 
     /// Replaces the list of masters.
-    pub(super) fn know(&mut self, masters: Addresses) {
+    pub fn know(&mut self, masters: Addresses) {
         self.routes.retain(|id, _| masters.contains_key(id));
         self.masters = masters;
     }
@@ -110,7 +99,7 @@ impl Card {
         addresses: &[&String],
         request: &Request,
         is_wanted: &dyn Fn(&str) -> bool,
-    ) -> Result<(String, Answer), Unanswered> {
+    ) -> Result<(String, Answer), CredentialError> {
         let (tell, told) = unbounded();
         let mut waiting = addresses.iter();
         let mut faults = Vec::new();
@@ -129,17 +118,17 @@ impl Card {
                 Ok((address, Ok(Ok(answer)))) if is_wanted(&answer.master) => return Ok((address, answer)),
                 Ok((address, Ok(Ok(_)))) => faults.push(format!("{address}: another master of the lab answers there")),
                 // Another master may know an invitation or a new member that this one does not.
-                Ok((_, Ok(Err(why)))) => faults.push(refusal.insert(why).clone()),
+                Ok((_, Ok(Err(why)))) => faults.push(refusal.insert(why).to_string()),
                 Ok((address, Err(why))) => faults.push(format!("{address}: {why}")),
                 Err(_) => {}
             }
         }
-        Err(refusal.map_or_else(|| Unanswered::Unreached(faults.join("; ")), Unanswered::Refused))
+        Err(refusal.unwrap_or_else(|| CredentialError::Unreached(faults.join("; "))))
     }
 }
 
 /// Sends one request. The inner error is a refusal.
-fn post(address: &str, card: &Card, mut asked: Request) -> Outcome<Result<Answer, String>> {
+fn post(address: &str, card: &Card, mut asked: Request) -> Outcome<Result<Answer, CredentialError>> {
     let mut connected = Err(io::Error::other("the name has no address"));
     for socket in address.to_socket_addrs().map_err(|_| "the name is unknown here")? {
         connected = connected.or_else(|_| Stream::connect(socket, PATIENCE));
@@ -169,7 +158,8 @@ fn post(address: &str, card: &Card, mut asked: Request) -> Outcome<Result<Answer
     let detail = quote(json["detail"].as_str().unwrap_or_default(), 300).to_string();
     match head.status {
         200 => Ok(Ok(serde_json::from_value(json).ok().filter(is_sound).ok_or("the answer is invalid")?)),
-        401 => Ok(Err(detail)),
+        401 if detail == CredentialError::Revoked.to_string() => Ok(Err(CredentialError::Revoked)),
+        401 => Ok(Err(CredentialError::Refused(detail))),
         status => Err(format!("it answers {status}: {detail}"))?,
     }
 }

@@ -13,19 +13,19 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::Outcome;
+use crate::Outcome;
 
 /// The format of all JSON files here.
 const FORMAT: u64 = 1;
 
 /// Time between two looks at a file that another process may change.
-pub(super) const POLL: Duration = Duration::from_millis(200);
+pub const POLL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Debug)]
-pub(super) struct Home(pub(super) PathBuf);
+pub struct Home(pub PathBuf);
 
 /// A name for this machine: its host name without the domain.
-pub(super) fn host_name() -> String {
+pub fn host_name() -> String {
     let name = sysinfo::System::host_name().unwrap_or_default();
     let name: String =
         name.chars().take_while(|it| it.is_ascii_alphanumeric() || "-_".contains(*it)).take(48).collect();
@@ -34,7 +34,7 @@ pub(super) fn host_name() -> String {
 
 impl Home {
     /// That of this account on this machine. It need not exist.
-    pub(super) fn find() -> Outcome<Home> {
+    pub fn find() -> Outcome<Home> {
         let base = mutirao_store::default_base()?;
         // Many labs share home directories between machines. Elsewhere the directory must outlast a new host name.
         let name = if mutirao_os::is_on_network(&base) { format!("lab-{}", host_name()) } else { "lab".to_owned() };
@@ -42,16 +42,16 @@ impl Home {
     }
 
     /// Where a master keeps what it has from the lab with this fingerprint.
-    pub(super) fn of_neighbour(&self, fingerprint: &str) -> Home {
+    pub fn of_neighbour(&self, fingerprint: &str) -> Home {
         Home(self.0.join("neighbours").join(fingerprint))
     }
 
-    pub(super) fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
     /// The content of a file. It is empty if the file is missing.
-    pub(super) fn read(&self, name: &str) -> Outcome<String> {
+    pub fn read(&self, name: &str) -> Outcome<String> {
         match fs::read_to_string(self.path(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
             text => Ok(text.map_err(|error| format!("cannot read {}: {error}", self.path(name).display()))?),
@@ -59,7 +59,7 @@ impl Home {
     }
 
     /// Replaces a file durably, unless it has this content already.
-    pub(super) fn write(&self, name: &str, text: &str) -> Outcome<()> {
+    pub fn write(&self, name: &str, text: &str) -> Outcome<()> {
         if self.read(name)? == text {
             return Ok(());
         }
@@ -82,18 +82,18 @@ impl Home {
     }
 
     /// Removes a file if that is possible.
-    pub(super) fn remove(&self, name: &str) {
+    pub fn remove(&self, name: &str) {
         let _: io::Result<()> = fs::remove_file(self.path(name));
     }
 
     /// The time since a file was written. It is endless if the file is missing or comes from the future.
-    pub(super) fn age(&self, name: &str) -> Duration {
+    pub fn age(&self, name: &str) -> Duration {
         let written = fs::metadata(self.path(name)).and_then(|file| file.modified());
         written.ok().and_then(|time| time.elapsed().ok()).unwrap_or(Duration::MAX)
     }
 
     /// Reads a JSON file, or gives the default if it is missing.
-    pub(super) fn load<T: Stored>(&self) -> Outcome<T> {
+    pub fn load<T: Stored>(&self) -> Outcome<T> {
         let text = self.read(T::FILE)?;
         if text.is_empty() {
             return Ok(T::default());
@@ -107,30 +107,30 @@ impl Home {
         Ok(serde_json::from_value(json).map_err(damaged)?)
     }
 
-    pub(super) fn save<T: Stored>(&self, value: &T) -> Outcome<()> {
+    pub fn save<T: Stored>(&self, value: &T) -> Outcome<()> {
         let mut json = serde_json::to_value(value)?;
         json["format"] = FORMAT.into();
         self.write(T::FILE, &format!("{json:#}\n"))
     }
 
-    pub(super) fn create(&self) -> Outcome<()> {
+    pub fn create(&self) -> Outcome<()> {
         Ok(mutirao_os::create_dir(&self.0).map_err(|error| format!("cannot create {}: {error}", self.0.display()))?)
     }
 
     /// Keeps others from changing files until the result is dropped.
-    pub(super) fn edit(&self) -> Outcome<File> {
+    pub fn edit(&self) -> Outcome<File> {
         self.wait_for("edit")
     }
 
     /// Waits until this process is the only one with the lock of this name.
-    pub(super) fn wait_for(&self, name: &str) -> Outcome<File> {
+    pub fn wait_for(&self, name: &str) -> Outcome<File> {
         let file = append(&self.path(&format!("{name}.lock")))?;
         file.lock().map_err(|error| format!("cannot lock a file in {}: {error}", self.0.display()))?;
         Ok(file)
     }
 
     /// Marks this process as the one that runs under this name, until the result is dropped. Fails if another does.
-    pub(super) fn claim(&self, name: &str) -> Outcome<File> {
+    pub fn claim(&self, name: &str) -> Outcome<File> {
         let file = append(&self.path(&format!("{name}.lock")))?;
         // Whoever only looks at the lock also holds it for a moment.
         for _ in 0..20 {
@@ -143,18 +143,18 @@ impl Home {
     }
 
     /// Whether a process has claimed this name.
-    pub(super) fn is_running(&self, name: &str) -> bool {
+    pub fn is_running(&self, name: &str) -> bool {
         File::open(self.path(&format!("{name}.lock"))).is_ok_and(|file| file.try_lock_shared().is_err())
     }
 }
 
 /// Opens a file to add to its end.
-pub(super) fn append(path: &Path) -> Outcome<File> {
+pub fn append(path: &Path) -> Outcome<File> {
     let opened = File::options().create(true).read(true).append(true).open(path);
     Ok(opened.map_err(|error| format!("cannot open {}: {error}", path.display()))?)
 }
 
 /// The content of a JSON file in a [`Home`].
-pub(super) trait Stored: Default + Serialize + DeserializeOwned {
+pub trait Stored: Default + Serialize + DeserializeOwned {
     const FILE: &str;
 }

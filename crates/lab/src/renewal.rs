@@ -7,47 +7,48 @@ use std::fs;
 use std::time::Duration;
 
 use mutirao_auth::{fingerprint, nonce};
+use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::admission::{Answer, DAY, Request, tokens};
-use super::card::{Card, Unanswered};
-use super::home::Home;
-use super::machine::Machine;
-use super::roster::{Member, Role, Roster, parse_name};
-use super::{Outcome, now};
-use crate::cli::admin::keys::Keys;
+use crate::admission::{Answer, DAY, Request, tokens};
+use crate::card::Card;
+use crate::home::Home;
+use crate::invitation::Offers;
+use crate::keys::Keys;
+use crate::roster::{Member, Role, Roster, parse_name};
+use crate::{CredentialError, Outcome, now};
 
 /// Time between two requests of a member. They also bring new masters, and tokens from a new secret.
-pub(super) const RENEW_EVERY: Duration = Duration::from_secs(5);
+pub const RENEW_EVERY: Duration = Duration::from_secs(5);
 
 /// How long the previous secret is accepted beside a new one, so that members can switch without losing connections.
 const OVERLAP: Duration = Duration::from_secs(30);
 
 const PREVIOUS_SECRET: &str = "secret.accepted/previous";
 
-/// Makes the secret and the authority of a new lab, whose only member is this machine.
-pub(super) fn found(home: &Home, machine: &Machine) -> Outcome<()> {
+/// Makes the secret and the authority of a new lab, whose only member is this machine. Both get this name.
+pub fn found(home: &Home, name: &str) -> Outcome<()> {
     Keys::open(&home.0, None)?;
     let authority = CertificateDer::from_pem_file(home.path("ca.pem"))?;
     let card = Card { fingerprint: fingerprint(&authority), key: nonce() + &nonce(), ..Card::default() };
-    let mut roster = Roster { name: machine.name.clone(), ..Roster::default() };
-    roster.members.insert(card.id(), Member { name: machine.name.clone(), ..Member::default() });
+    let mut roster = Roster { name: name.to_owned(), ..Roster::default() };
+    roster.members.insert(card.id(), Member { name: name.to_owned(), ..Member::default() });
     home.save(&roster)?;
     home.save(&card)
 }
 
-/// Renews what a master makes for itself.
-pub(super) fn renew_own(home: &Home, machine: &Machine) -> Outcome<()> {
+/// Renews what a master makes for itself. `user`: the account that owns the jobs that are submitted here. `addresses`:
+/// where others may reach this master; at least one.
+pub fn renew_own(home: &Home, user: &str, addresses: &[Address]) -> Outcome<()> {
     let _editing = home.edit()?;
     let mut roster: Roster = home.load()?;
     let id = home.load::<Card>()?.id();
-    let addresses = machine.addresses();
     let own = roster.members.get_mut(&id).ok_or("roster.json or card.json is missing; restore it")?;
     own.addresses = addresses.iter().map(Address::to_string).collect();
-    let user = parse_name(&machine.user).unwrap_or_else(|_| own.name.clone());
+    let user = parse_name(user).unwrap_or_else(|_| own.name.clone());
     home.save(&roster)?;
     // The id changes daily, so that revoking the password of the dashboard does not lock its owner out for good.
     let token_id = format!("{id}-{}", now() / DAY);
@@ -69,15 +70,39 @@ pub(super) fn renew_own(home: &Home, machine: &Machine) -> Outcome<()> {
     Ok(())
 }
 
+/// Stops renewing the `ended` members, and withdraws the invitations and neighbours with this name. Returns whether the
+/// lab has got a new secret, because a master was among them.
+pub fn revoke(home: &Home, name: &str, ended: &SortedMap<String, Member>) -> Outcome<bool> {
+    let _editing = home.edit()?;
+    let mut offers: Offers = home.load()?;
+    offers.invitations.retain(|_, offer| offer.name != name);
+    home.save(&offers)?;
+    let mut roster: Roster = home.load()?;
+    for (id, member) in roster.members.iter_mut() {
+        member.revoked |= ended.contains_key(id);
+    }
+    for inviter in roster.inviters.values_mut().filter(|inviter| inviter.name == name) {
+        inviter.version += 1;
+        inviter.card = None;
+    }
+    let knew_secret = ended.values().any(|member| member.role == Role::Master && !member.revoked);
+    if knew_secret {
+        replace_secret(home, &format!("{}{}\n", nonce(), nonce()))?;
+        roster.generation = (roster.generation.0 + 1, nonce());
+    }
+    home.save(&roster)?;
+    Ok(knew_secret)
+}
+
 /// Switches to another secret. The caller holds [`Home::edit`].
-pub(super) fn replace_secret(home: &Home, secret: &str) -> Outcome<()> {
+fn replace_secret(home: &Home, secret: &str) -> Outcome<()> {
     Home(home.path("secret.accepted")).create()?;
     home.write(PREVIOUS_SECRET, &home.read("secret")?)?;
     home.write("secret", secret)
 }
 
 /// Stores a card, and what a member with this role needs of an answer. The caller holds [`Home::edit`].
-pub(super) fn store(home: &Home, role: Role, card: &mut Card, answer: Answer) -> Outcome<()> {
+pub fn store(home: &Home, role: Role, card: &mut Card, answer: Answer) -> Outcome<()> {
     let file = |name: &str| answer.files.get(name).ok_or_else(|| format!("the master has sent no {name}"));
     let names: &[&str] = match role {
         Role::Neighbour => &["ca.pem", "token"],
@@ -104,29 +129,34 @@ pub(super) fn store(home: &Home, role: Role, card: &mut Card, answer: Answer) ->
 }
 
 /// Asks one master, or any, and stores its answer.
-pub(super) fn renew_from(home: &Home, role: Role, master: Option<&str>, request: &Request) -> Outcome<()> {
-    let mut card = current_card(home, role)?;
+pub fn renew_from(home: &Home, role: Role, master: Option<&str>, request: &Request) -> Result<(), CredentialError> {
+    let mut card = current_card(home, role).map_err(in_files)?;
     let answer = card.ask(master, request)?;
-    let _editing = home.edit()?;
+    let _editing = home.edit().map_err(in_files)?;
     // The machine may have joined anew in the meantime.
-    if home.load::<Card>()?.key == card.key { store(home, role, &mut card, answer) } else { Ok(()) }
+    let stored: Card = home.load().map_err(in_files)?;
+    if stored.key == card.key { store(home, role, &mut card, answer).map_err(in_files) } else { Ok(()) }
+}
+
+fn in_files(error: Box<dyn std::error::Error>) -> CredentialError {
+    CredentialError::Files(error.to_string())
 }
 
 /// Asks every master, so that all routes stay current. If all fail, it reports a refusal before a network error.
-pub(super) fn renew(home: &Home, role: Role, request: &Request) -> Outcome<()> {
-    let card = current_card(home, role)?;
+pub fn renew(home: &Home, role: Role, request: &Request) -> Result<(), CredentialError> {
+    let card = current_card(home, role).map_err(in_files)?;
     let others = card.masters.keys().filter(|id| **id != card.id());
     let results: Vec<_> = others.map(|id| renew_from(home, role, Some(id), request)).collect();
-    let badness = |result: &Outcome<()>| match result.as_ref().map_err(|error| error.downcast_ref()) {
+    let badness = |result: &Result<(), CredentialError>| match result {
         Ok(()) => 0,
-        Err(Some(Unanswered::Refused(_))) => 1,
+        Err(CredentialError::Revoked | CredentialError::Refused(_)) => 1,
         Err(_) => 2,
     };
     results.into_iter().min_by_key(badness).unwrap_or(Ok(()))
 }
 
 /// The card of this home. A master knows the masters from its roster.
-pub(super) fn current_card(home: &Home, role: Role) -> Outcome<Card> {
+pub fn current_card(home: &Home, role: Role) -> Outcome<Card> {
     let mut card: Card = home.load()?;
     if role == Role::Master {
         card.know(home.load::<Roster>()?.masters());
@@ -135,7 +165,7 @@ pub(super) fn current_card(home: &Home, role: Role) -> Outcome<Card> {
 }
 
 /// Renews what this master has from each lab that has invited its own. Fails with the first error, after trying all.
-pub(super) fn renew_neighbours(home: &Home) -> Outcome<()> {
+pub fn renew_neighbours(home: &Home) -> Outcome<()> {
     let mut outcome = Ok(());
     for (fingerprint, inviter) in home.load::<Roster>()?.inviters {
         let theirs = home.of_neighbour(&fingerprint);

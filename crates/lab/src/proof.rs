@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// Both fields are hexadecimal digits.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Proof {
+pub struct Proof {
     public: String,
     signature: String,
 }
@@ -19,20 +19,20 @@ fn pair(key: &str) -> Ed25519KeyPair {
 }
 
 /// The id of the member with this private key, which is any random text.
-pub(super) fn id_of(key: &str) -> String {
+pub(crate) fn id_of(key: &str) -> String {
     fingerprint(pair(key).public_key().as_ref())
 }
 
 impl Proof {
     /// `certificate` is in DER.
-    pub(super) fn new(key: &str, certificate: &[u8]) -> Proof {
+    pub(crate) fn new(key: &str, certificate: &[u8]) -> Proof {
         let pair = pair(key);
         let signature = HEXLOWER.encode(pair.sign(certificate).as_ref());
         Proof { public: HEXLOWER.encode(pair.public_key().as_ref()), signature }
     }
 
     /// The id of the member, if the proof was made for this certificate.
-    pub(super) fn member(&self, certificate: &[u8]) -> Option<String> {
+    pub(crate) fn member(&self, certificate: &[u8]) -> Option<String> {
         let public = HEXLOWER.decode(self.public.as_bytes()).ok()?;
         let signature = HEXLOWER.decode(self.signature.as_bytes()).ok()?;
         UnparsedPublicKey::new(&ED25519, &public).verify(certificate, &signature).ok()?;

@@ -12,23 +12,23 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use serde::{Deserialize, Serialize};
 
-use super::home::Stored;
-use super::roster::Role;
+use crate::home::Stored;
+use crate::roster::Role;
 
 #[derive(Clone, PartialEq)]
-pub(super) struct Invitation {
-    pub(super) address: Address,
+pub struct Invitation {
+    pub address: Address,
     /// Further addresses of that master, with the same port, for networks on which its name is unknown.
-    pub(super) ips: Vec<IpAddr>,
-    pub(super) role: Role,
+    pub ips: Vec<IpAddr>,
+    pub role: Role,
     /// Of the lab's authority, as 32 hexadecimal digits.
-    pub(super) fingerprint: String,
+    pub fingerprint: String,
     /// 32 hexadecimal digits.
-    pub(super) secret: String,
+    pub secret: String,
 }
 
 impl Invitation {
-    pub(super) fn addresses(&self) -> Vec<String> {
+    pub fn addresses(&self) -> Vec<String> {
         let others = self.ips.iter().map(|ip| SocketAddr::new(*ip, self.address.port).to_string());
         [self.address.to_string()].into_iter().chain(others).collect()
     }
@@ -90,20 +90,20 @@ impl fmt::Display for Invitation {
 
 /// What a master knows of an invitation that it has made.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Offer {
-    pub(super) role: Role,
+pub struct Offer {
+    pub role: Role,
     /// The name of a client or neighbour. Machines bring their own, and this one only serves to revoke the invitation.
-    pub(super) name: String,
+    pub name: String,
     /// How many more can join with it.
-    pub(super) uses: u32,
+    pub uses: u32,
     /// Seconds since 1970.
-    pub(super) expires: u64,
+    pub expires: u64,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Offers {
+pub struct Offers {
     /// By the hash of their secret.
-    pub(super) invitations: SortedMap<String, Offer>,
+    pub invitations: SortedMap<String, Offer>,
 }
 
 impl Stored for Offers {
