@@ -34,6 +34,8 @@ class Bridge:
     def __init__(self, to: str | None, batch: str | None = None) -> None:
         """Starts a cluster on this machine if none is named, configured or running. Raises `ClusterError`."""
         self.local: _local.Cluster | None = None
+        # How often another master has taken over the new calls.
+        self.moves = 0
         self._options = [f"--batch={batch}"] if batch else []
         self._numbers = itertools.count()
         self._open: dict[str, Callable[[Fields], None]] = {}
@@ -125,6 +127,11 @@ class Bridge:
                 break
             if event == "AWAY" and self._open:
                 note(f"waiting for the master; the calls go on when it is back: {fields['DETAIL']}")
+            if event == "WAITING":
+                note(f"the master does not take the calls now, so they wait: {ascii(fields['DETAIL'])}")
+            if event == "MOVED":
+                self.moves += 1
+                note(fields["DETAIL"])
             on_answer = self._open.get(fields.get("ID", "")) if event else self._open.pop(fields.get("ID", ""), None)
             if on_answer:
                 on_answer(fields)

@@ -1,4 +1,23 @@
-"""`Executor`: makes a job of each call, and sends the files that it needs."""
+"""`Executor`: makes a job of each call, and sends the files that it needs.
+
+    the caller's threads                 process `mutirao tool bridge`     thread "mutirao"
+    --------------------                 -----------------------------     ----------------
+    submit: pickles the call
+      |  new code, large arguments --UPLOAD--> sends the files --SET-->    finishes the future in `Executor._sets`
+      v                                                                      |
+    `Calls._unsent` <------------- once its files are at the master ---------+
+      |  at most `max_workers` at a time
+      v
+    `Bridge._open` ----------------SUBMIT--> repeats it, and follows it
+                                             to another master --answer--> prints the output, loads the result (a large
+    `Call.result()` <----------------------------------------------------- one after a DOWNLOAD), sends the next call
+
+`Calls._open` has every call that has not ended, and whoever takes one out ends its future. Callbacks of futures run on
+the thread "mutirao", which must never wait for an answer, because only it reads them. The thread "mutirao-watch" asks
+the master why no call ends, and a timer flushes requests that were gathered.
+
+`Executor._lock` guards pickling and the sets. `Bridge.lock` guards the queues and the pipe, and is taken second.
+"""
 
 from __future__ import annotations
 
@@ -200,7 +219,8 @@ class Executor(concurrent.futures.Executor):
             }
         if not files:
             return self._sets[()]
-        names = tuple(sorted(file.path.name for file in files))
+        # A master that has taken over may lack the earlier sets.
+        names = (str(bridge.moves), *sorted(file.path.name for file in files))
         if names not in self._sets or _has_failed(self._sets[names]):
             if len(self._sets) > _MAX_SETS:
                 self._sets = {(): self._sets[()]}

@@ -185,6 +185,21 @@ def test_calls_go_on_through_a_restart_of_the_master_and_run_once(nodes, tmp_pat
     assert [len(path.read_text().split()) for path in tmp_path.glob("*.started")] == [1] * 7
 
 
+def test_further_calls_go_to_another_master_with_their_code_and_large_arguments(nodes, capfd):
+    first = nodes.master("first", "--lend=nobody")
+    second = nodes.master("second", "--lend=nobody", f"--peer={first.address}")
+    nodes.worker(first, "one")
+    nodes.worker(second, "two")
+    until("the masters are one group", lambda: "GROUP_JOINED" in second.log() and "GROUP_JOINED" in first.log())
+    array = np.arange(100_000)
+    with mutirao.Executor(to=f"{first.address},{second.address}") as pool:
+        assert pool.submit(len, array).result(PATIENCE) == 100_000
+        first.kill()
+        assert pool.submit(len, np.ones(200_000)).result(PATIENCE) == 200_000
+        assert (pool.submit(np.negative, array).result(PATIENCE) == -array).all()
+    assert f"new jobs go to {second.address}" in capfd.readouterr().err
+
+
 def test_a_large_argument_is_stored_once_and_each_call_gets_it_as_it_was_at_its_submit(nodes):
     master = nodes.master("master")
     worker = nodes.worker(master, "worker", "--slots=2")

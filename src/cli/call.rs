@@ -6,6 +6,7 @@ use clap::Args;
 use mutirao_cli_support::credentials;
 use mutirao_cli_support::option_types::Span;
 use mutirao_client::ask::{AskError, Conversation, Reply, ask, follow, unexpected};
+use mutirao_client::command_result;
 use mutirao_client::question::question;
 use mutirao_sorted::Order;
 use mutirao_wire::text::printable;
@@ -16,7 +17,7 @@ use mutirao_wire::{
 use super::submit::work::{Target, parse_json};
 use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
-use crate::cli::output::command_output::{self, CommandOutput, Form};
+use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{self, Columns};
 
 /// Options of `node call`.
@@ -144,7 +145,7 @@ fn conclude(outcome: Result<(Box<dyn Conversation>, Reply), AskError>, form: For
     match &reply.message.body {
         Body::CallAnswer(answer) => {
             let text = if form.json { &reply.line } else { answer.result.as_str() };
-            CommandOutput::line(form.value(text), exit::OK).with_faults(command_output::left_out(&answer.result))
+            CommandOutput::line(form.value(text), exit::OK).with_faults(command_result::left_out(&answer.result))
         }
         Body::CallsAnswer { .. } if form.json => CommandOutput::line(form.value(&reply.line), exit::OK),
         Body::CallsAnswer { instances, .. } => CommandOutput::line(offers(instances, form), exit::OK),

@@ -146,17 +146,7 @@ impl ToArgs {
 
     /// A conversation with the first master that is there, which has been asked for the others.
     pub(super) fn join(&self) -> Result<Connection, AskError> {
-        self.join_for(None)
-    }
-
-    /// Like `join`, but passes over masters that are too old for this option of a job.
-    pub(super) fn join_for(&self, newer_option: Option<&'static str>) -> Result<Connection, AskError> {
-        let mut talk = self.open();
-        talk.require(newer_option)?;
-        talk.connect()?;
-        talk.hang_up();
-        talk.look_around();
-        Ok(talk)
+        self.open().join(None)
     }
 }
 

@@ -1,20 +1,13 @@
 //! Checks and defaults for the fields of a job, which are the same in a file and on the command line.
 
-use mutirao_auth::nonce;
 use mutirao_cli_support::option_types::Bytes;
 use mutirao_wire::needs::{MAX_MEMORY, MAX_NEEDED, Needs};
 use mutirao_wire::setup::{self, Setup};
 use mutirao_wire::text::typographic_quote;
-use mutirao_wire::{JobOptions, Json, MAX_JSON_BYTES, ServiceName, Submit, is_shell};
-use uuid::Uuid;
+use mutirao_wire::{Json, MAX_JSON_BYTES, ServiceName, Submit, is_shell};
 
 /// Longest excerpt on either side of a JSON error, in characters.
 const AROUND: usize = 30;
-
-/// A unique key.
-pub fn new_key() -> String {
-    Uuid::new_v4().to_string()
-}
 
 /// Parses a job key.
 pub fn parse_key(text: &str) -> Result<String, &'static str> {
@@ -109,22 +102,9 @@ pub fn parse_memory(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Lets the master keep all output of a command in a batch, because that output is collected later.
-pub fn keeping_output(submit: &Submit, mut options: JobOptions) -> JobOptions {
-    if options.batch.is_some() && is_shell(&submit.service, &submit.method) {
-        options.files.get_or_insert_with(for_long_output);
-    }
-    options
-}
-
 /// Reads the path of a checkpoint.
 pub fn parse_checkpoint(text: &str) -> Result<String, String> {
     mutirao_wire::checkpoint::parse_path(text).ok_or_else(|| format!("expected {}", mutirao_wire::checkpoint::PATH))
-}
-
-/// `FILES` for a command whose output is to be kept, however long it is.
-pub fn for_long_output() -> ServiceName {
-    ServiceName::new(format!("_{}", nonce())).expect("it has 33 letters and digits")
 }
 
 /// Describes a JSON error in three lines: the error with its place, the text around it, and a mark below the place.

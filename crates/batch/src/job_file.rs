@@ -6,12 +6,12 @@ use std::io::{self, Read, Seek, Write};
 use std::time::Duration;
 
 use memchr::{memchr, memchr_iter};
-use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_client::engine::Draft;
+use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
 use mutirao_wire::text::not_utf8;
 use mutirao_wire::{
-    After, BatchName, JobOptions, Json, MAX_AFTER, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName,
-    Submit, quote,
+    After, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JSON_BYTES, MAX_PRIORITY, ServiceName, Submit, quote,
 };
 use ring::digest::{Context, SHA256};
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
@@ -20,8 +20,6 @@ use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
 
 use crate::fields::{add_env, add_setup, json_fault, needs_with_setup, parse_batch, parse_key, parse_name};
-use crate::results::Awaited;
-use crate::submitter::Job;
 
 /// The most bytes of one job in a file, with its blanks. A line may be longer only if it has an array.
 const LONGEST: usize = 1 << 20;
@@ -82,8 +80,6 @@ impl<R: Read> Read for Copying<R> {
 
 /// What the command line says about all jobs of a file.
 pub struct Settings<'a> {
-    /// The prefix for the keys of jobs that specify none.
-    pub run: &'a str,
     /// The fields of a job that its line does not have.
     pub defaults: &'a dyn Fn(&Target) -> Submit,
     /// The same for its options.
@@ -93,11 +89,6 @@ pub struct Settings<'a> {
     /// What runs before them, once on each worker.
     pub setup: Option<&'a mutirao_wire::setup::Setup>,
 }
-
-/// A job of a file with its service and needs, or else what is wrong with it and on which line.
-pub type Checked = Result<(Job<Awaited>, (ServiceName, mutirao_wire::Needs)), (usize, String)>;
-
-type Review<'a> = dyn FnMut(&Submit, &mut JobOptions) -> Result<(), String> + 'a;
 
 /// The fields of a job or an error, with the position.
 type Next = (Place, Result<Entries, String>);
@@ -118,10 +109,6 @@ pub struct Reader<R> {
     pub is_in_long_line: bool,
     /// Whether an error leaves no way to tell where the next job begins.
     is_lost: bool,
-    /// The batches of the jobs so far, but only the first [`MAX_AFTER`].
-    pub batches: SortedSet<BatchName>,
-    /// The first command that sets no time limit.
-    pub first_without_limit: Option<Place>,
 }
 
 impl<R: Read> Reader<R> {
@@ -137,24 +124,14 @@ impl<R: Read> Reader<R> {
             array: None,
             is_in_long_line: false,
             is_lost: false,
-            batches: SortedSet::new(),
-            first_without_limit: None,
         }
     }
 
-    /// The next job; `None` at the end.
+    /// The next job or what is wrong with it, and its position; `None` at the end.
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub fn next_job(&mut self, settings: &Settings<'_>) -> io::Result<Option<Checked>> {
-        self.next_job_with(settings, &mut |_, _| Ok(()))
-    }
-
-    /// Like [`Reader::next_job`]. `review` may change the options of the job, or refuse it.
-    ///
-    /// # Errors
-    /// If the file cannot be read.
-    pub fn next_job_with(&mut self, settings: &Settings<'_>, review: &mut Review<'_>) -> io::Result<Option<Checked>> {
+    pub fn next_job(&mut self, settings: &Settings<'_>) -> io::Result<Option<(Place, Result<Draft, String>)>> {
         let Some((place, entries)) = self.next_object()? else { return Ok(None) };
         let checked = entries.and_then(|entries| {
             let fields = Fields::new(entries)?;
@@ -166,18 +143,9 @@ impl<R: Read> Reader<R> {
                 // The line may have names of its own.
                 options.needs = needs_with_setup(&options.needs)?;
             }
-            review(&submit, &mut options)?;
-            if self.batches.len() < MAX_AFTER {
-                self.batches.extend(options.batch.clone());
-            }
-            if submit.timeout.is_none() && submit.service.as_str() == "shell" {
-                self.first_without_limit.get_or_insert(place);
-            }
-            let kind = (submit.service.clone(), options.needs.clone());
-            let about = Awaited { place, key: submit.key.clone() };
-            Ok((Job::new(settings.run, place.to_string(), submit, options, about)?, kind))
+            Ok(Draft::new(submit, options))
         });
-        Ok(Some(checked.map_err(|what| (place.line, what))))
+        Ok(Some((place, checked)))
     }
 
     fn next_object(&mut self) -> io::Result<Option<Next>> {
@@ -537,19 +505,16 @@ mod tests {
 
     /// Returns the positions and services of the jobs in a file, and its errors.
     fn found(text: &[u8]) -> (Vec<String>, Vec<(usize, String)>) {
-        let settings =
-            Settings { run: "run", defaults: &defaults, options: &JobOptions::default(), env: &[], setup: None };
+        let settings = Settings { defaults: &defaults, options: &JobOptions::default(), env: &[], setup: None };
         let mut reader = Reader::new(text);
         let mut jobs = Vec::new();
         let mut bad = Vec::new();
-        while let Some(checked) = reader.next_job(&settings).unwrap() {
+        while let Some((place, checked)) = reader.next_job(&settings).unwrap() {
             assert!(reader.text.len() <= 2 * LONGEST);
-            let Ok((job, (service, _))) = checked.map_err(|fault| bad.push(fault)) else { continue };
-            let line: serde_json::Value = serde_json::from_slice(&job.line).unwrap();
-            let Awaited { place, key } = job.about;
-            assert_eq!(line["ID"], place.to_string());
-            assert_eq!(line["KEY"], key.unwrap_or(format!("run-{place}")));
-            jobs.push(format!("{place} {service}"));
+            match checked {
+                Ok(draft) => jobs.push(format!("{place} {}", draft.submit.service)),
+                Err(what) => bad.push((place.line, what)),
+            }
         }
         (jobs, bad)
     }

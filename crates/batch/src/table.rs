@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::io::{self, Write};
 use std::time::Duration;
 
+use mutirao_client::engine::shelf::Shelf;
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::text::{printable, to_utf8};
 use mutirao_wire::{Address, JobRecord, Json};
@@ -15,7 +16,6 @@ use uuid::fmt::Hyphenated;
 use crate::inputs::readable;
 use crate::job_file::Entries;
 use crate::printed;
-use crate::shelf::Shelf;
 
 /// The longest text of a cell, in bytes. Excel allows 32,767 characters.
 const MAX_CELL: usize = 32_000;

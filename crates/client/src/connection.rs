@@ -185,6 +185,16 @@ impl Connection {
         new.showing(self.credentials.clone()).among(&self.masters)
     }
 
+    /// Like [`Connection::another`], but it tells the user what it waits for if this one does.
+    pub(crate) fn twin(&self) -> Connection {
+        Connection { tells: self.tells, ..self.another() }
+    }
+
+    /// Like [`Connection::another`], to this peer and to no other.
+    pub(crate) fn at(&self, address: &Address) -> Connection {
+        Connection { address: address.clone(), is_free: false, ..self.another() }
+    }
+
     /// The masters among which it chooses.
     pub fn masters(&self) -> &Masters {
         &self.masters

@@ -7,7 +7,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobView};
+use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobOptions, JobRef, JobStatus, JobView};
 
 use super::ask::{AskError, Conversation, Reply, ask, decode, may_repeat};
 use super::connection::{Connection, ConnectionError, WATCH_EVERY};
@@ -101,6 +101,32 @@ impl Connection {
         self.move_to(&address);
         self.is_at_copy = is_standby(&view);
         Search::Found(Box::new(view))
+    }
+
+    /// Looks for many jobs, which the caller knows by some name. Returns each one that is found, in the same order, with
+    /// the master that [`Connection::find`] would choose.
+    pub(crate) fn find_all<'w, N: Sync>(&self, wanted: &'w [(N, JobRef)]) -> Vec<(&'w N, Address, JobId)> {
+        if wanted.is_empty() {
+            return Vec::new();
+        }
+        let search = |talk: &mut Connection| {
+            let mut found = Vec::new();
+            for (nth, (_, job)) in wanted.iter().enumerate() {
+                match question::<JobAnswer>(talk, status_query(job.clone(), None), Duration::ZERO) {
+                    Ok((_, JobAnswer { job, .. })) => {
+                        found.push((nth, is_standby(&job), talk.address().clone(), job.job_id))
+                    }
+                    Err(error) if error.is_away() => break,
+                    Err(_) => {}
+                }
+            }
+            Ok(found)
+        };
+        let mut found =
+            Vec::from_iter(self.survey(search).into_iter().flat_map(|(_, found)| found.unwrap_or_default()));
+        found.sort_by_key(|(nth, is_copy, ..)| (*nth, *is_copy));
+        found.dedup_by_key(|(nth, ..)| *nth);
+        found.into_iter().map(|(nth, _, master, id)| (&wanted[nth].0, master, id)).collect()
     }
 
     /// Reads the next line of a wait for `job`. If the job is better followed elsewhere, it fails as if the connection

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!   client         Client: jobs, calls, events;  values: its shared values;  retry: a job, with changes
+//!   engine         runs a batch, however it was submitted;  command_result: reads what a command has returned
 //!   files          uploads the inputs of jobs, and saves their outputs
 //!   batches        what a batch lacks, and updates of it
 //!   lock           a lease as a lock
@@ -16,8 +17,10 @@
 pub mod ask;
 pub mod batches;
 mod client;
+pub mod command_result;
 pub mod connection;
 pub mod credentials;
+pub mod engine;
 pub mod event_stream;
 pub mod failover;
 pub mod files;

@@ -228,6 +228,15 @@ impl Masters {
 }
 
 impl Connection {
+    /// Chooses the first master that is there and knows this option of a job, and asks it for the others.
+    pub fn join(mut self, newer_option: Option<&'static str>) -> Result<Connection, AskError> {
+        self.require(newer_option)?;
+        self.connect()?;
+        self.hang_up();
+        self.look_around();
+        Ok(self)
+    }
+
     /// Asks this master for the others of its cluster, on another connection. Returns how long it has been running.
     pub fn learn(&self) -> Result<Duration, AskError> {
         let outcome = self.ask_for_others();
@@ -288,8 +297,7 @@ impl Connection {
     }
 
     pub(crate) fn glance_at(&self, address: &Address) -> Connection {
-        let mut talk = self.another();
-        talk.move_to(address);
+        let mut talk = self.at(address);
         talk.newer_option = None;
         talk.patience = self.patience.min(GLANCE);
         talk

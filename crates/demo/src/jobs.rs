@@ -3,11 +3,12 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_batch::exchange::Exchange;
-use mutirao_batch::record::Record;
-use mutirao_batch::submitter::{Job, Submitter, Verdict};
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
+use mutirao_client::engine::Draft;
+use mutirao_client::engine::exchange::Exchange;
+use mutirao_client::engine::record::Record;
+use mutirao_client::engine::submitter::{Job, Submitter, Verdict};
 use mutirao_client::question::each_page_of_jobs;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::Target;
@@ -30,15 +31,15 @@ pub(super) fn submit_all(address: &Address, count: u32, job: Duration, local: bo
     let submit = Submit::new(service, method, params);
     let mut options = JobOptions::default();
     options.local = local;
-    let mut exchange = Exchange::new(0, &mutirao_cli_support::credentials::connection(address, PATIENCE), false);
+    let mut exchange = Exchange::new(0, &mutirao_cli_support::credentials::connection(address, PATIENCE), |_| {});
     exchange.jobs.begin_slowly();
     let mut submitter = Submitter::new(exchange, Record::unkept(), GIVE_UP);
     // A cluster that submits before its workers have started would wait for ever.
     submitter.waits_for_room = false;
     while submitter.added < count as usize || !submitter.is_idle() {
         while submitter.added < count as usize && submitter.has_room() {
-            let job =
-                Job::new(&submitter.record.run, submitter.added.to_string(), submit.clone(), options.clone(), ())?;
+            let draft = Draft::new(submit.clone(), options.clone());
+            let job = Job::new(&submitter.record.run, submitter.added.to_string(), draft, ()).expect("it is short");
             submitter.add(job).map_err(|error| error.to_string())?;
         }
         for ((), verdict) in submitter.turn().map_err(|error| error.to_string())? {

@@ -3,53 +3,43 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::time::Instant;
 
 use crossbeam_channel::Receiver;
 use indicatif::ProgressBar;
-use mutirao_batch::exchange::Exchange;
-use mutirao_batch::results::{Outcome, ResultsError, Tally, results};
-use mutirao_client::files::outputs::{JobOutputs, Pool};
-use mutirao_client::files::replace;
-use mutirao_files::attached::{Attached, wanted};
-use mutirao_files::local::at;
-use mutirao_files::{Name, Node};
-use mutirao_sorted::SortedMap;
+use mutirao_client::command_result::{is_cut, printed};
+use mutirao_client::engine::exchange::Exchange;
+use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
+use mutirao_client::engine::saving::{Links, Work, save_folder, save_named, status, unwritten, write};
+use mutirao_client::files::outputs::JobOutputs;
+use mutirao_files::attached::Attached;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
 use mutirao_wire::setup::SETUP_FAILED;
 use mutirao_wire::text::one_line;
-use mutirao_wire::{Address, BatchName, JobId, Json, Stream};
+use mutirao_wire::{BatchName, JobId, Json, Stream};
 use serde_json::json;
 
 use crate::cli::exit;
 use crate::cli::node_args::{RequestArgs, ToArgs};
-use crate::cli::output::command_output::{Form, exit_code, printed};
-use crate::cli::submit::files::{self, copy_result, copy_stream, name_in_job};
-use crate::cli::submit::job_file::is_cut;
+use crate::cli::output::command_output::Form;
 use crate::cli::submit::paths::unsent_note;
+use crate::cli::submit::progress::show;
 
-/// What a job runs.
-pub(crate) struct Work {
-    /// Its command, or else its parameters.
-    pub(crate) text: String,
-    pub(crate) is_shell: bool,
-    /// Whether it may have written files. A master does not tell that in its records.
-    pub(crate) has_files: bool,
-    /// Where those of its files go that `--output` names.
-    pub(crate) outputs: Vec<PathBuf>,
+/// Prints the numbers on standard error, and returns the exit code.
+pub(crate) fn report(Tally { ok, failed, unfinished }: Tally) -> u8 {
+    let rest = if unfinished > 0 { format!(", {unfinished} have not ended yet") } else { String::new() };
+    eprintln!("{ok} OK, {failed} failed{rest}");
+    match (failed, unfinished) {
+        (0, 0) => exit::OK,
+        (0, _) => exit::UNFINISHED,
+        _ => exit::FAILURE,
+    }
 }
 
-/// The links for files to each master, which stay open from one job to the next.
-#[derive(Default)]
-pub(crate) struct Links(SortedMap<Address, Arc<Pool>>);
-
-impl Links {
-    pub(crate) fn outputs_of<T>(&mut self, to: &ToArgs, job: &Outcome<'_, T>) -> JobOutputs {
-        let pool = Arc::clone(self.0.entry(job.master.clone()).or_default());
-        JobOutputs::new(&to.open_at(job.master), job.id, job.result, pool)
-    }
+/// The exit code when results are missing. Jobs whose master is away have not failed.
+pub(crate) fn code_of(error: &ResultsError) -> u8 {
+    if matches!(error, ResultsError::Lost(_)) { exit::UNFINISHED } else { exit::FAILURE }
 }
 
 /// Where the outputs of a batch come from, and where they go.
@@ -110,7 +100,7 @@ impl<'a> Collector<'a> {
 
     /// Waits for the jobs, at most `until` then. Returns the exit code.
     pub(crate) fn run(mut self, jobs: &Receiver<(JobId, Work)>, until: Option<Instant>) -> u8 {
-        let outcome = results(jobs, Exchange::patient(&self.to.open()), until, &mut |jobs, _| {
+        let outcome = results(jobs, Exchange::patient(&self.to.open(), show), until, &mut |jobs, _| {
             jobs.iter().filter(|job| job.ended).try_for_each(|job| self.show(job))
         });
         self.conclude(outcome)
@@ -133,11 +123,11 @@ impl<'a> Collector<'a> {
         }
         self.bar.suspend(|| {
             let mut out = Printed(None);
-            let outputs = self.links.outputs_of(self.to, job);
+            let outputs = self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result);
             // What a failed job has written must not replace a good file.
             let named = if job.status == "OK" { save_named(&outputs, &job.about.outputs) } else { Ok(()) };
             let written = match self.dir {
-                Some(dir) => save(job, &outputs, dir),
+                Some(dir) => save_folder(job, &outputs, dir),
                 None if self.json || is_repeated => Ok(()),
                 None => print(job, &outputs, &mut out),
             };
@@ -177,14 +167,14 @@ impl<'a> Collector<'a> {
         let code = match outcome {
             Ok(tally) => {
                 self.warn_of_other_folders(tally);
-                tally.report()
+                report(tally)
             }
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe && self.has_failure => {
                 exit::error(exit::FAILURE, format!("a job has failed; for the others, see: node batch show {batch}"))
             }
             Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => exit::OK,
             Err(error) => {
-                exit::error(error.exit_code(), format!("{error}; to try again: node batch results {batch} --wait"))
+                exit::error(code_of(&error), format!("{error}; to try again: node batch results {batch} --wait"))
             }
         };
         if self.unprepared > 1 {
@@ -223,88 +213,8 @@ fn json_line(job: &Outcome<'_, Work>) -> String {
     format!("{},\"RESULT\":{}}}", &fields[..fields.len() - 1], job.result.map_or("null", Json::as_str))
 }
 
-/// Writes one stream of a command. Any other result counts as standard output, and is a line of JSON.
-fn write(job: &Outcome<'_, Work>, outputs: &JobOutputs, stream: Stream, out: &mut dyn Write) -> io::Result<()> {
-    match (job.result, stream) {
-        (Some(result), _) if job.about.is_shell && exit_code(result).is_some() => copy_stream(outputs, stream, out),
-        // A long result is in a file.
-        (Some(result), Stream::Out) if exit_code(result).is_none() => copy_result(outputs, out),
-        (Some(result), Stream::Out) => writeln!(out, "{}", result.as_str()),
-        _ => Ok(()),
-    }
-}
-
 fn print(job: &Outcome<'_, Work>, outputs: &JobOutputs, out: &mut dyn Write) -> io::Result<()> {
     write(job, outputs, Stream::Out, out).and(write(job, outputs, Stream::Err, &mut io::stderr()))
-}
-
-/// Saves the files and directories that `--output` names, at their paths.
-fn save_named(outputs: &JobOutputs, paths: &[PathBuf]) -> io::Result<()> {
-    let save = |path: &PathBuf| {
-        let tree = outputs.tree()?;
-        let name = wanted(tree, &outputs.result, &name_in_job(path), paths.len() == 1);
-        match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
-            Some((_, Node::File(file))) => {
-                path.parent().map_or(Ok(()), fs::create_dir_all).map_err(at(path))?;
-                outputs.save(vec![(path.clone(), *file)])
-            }
-            Some((name, _)) => files::save_directory(outputs, name, path),
-            // The worker has found it among the inputs, unchanged. One of an earlier release does not look.
-            None if Attached::of(&outputs.result).is_some() && Name::of_path(path).is_some() && path.exists() => Ok(()),
-            None => Err(at(path)(io::Error::other("the job has not written this output"))),
-        }
-    };
-    paths.iter().map(save).fold(Ok(()), Result::and)
-}
-
-/// Where `--output-dir` saves a job. Its id comes from the network, and must not lead out of the directory.
-pub(crate) fn folder_of(dir: &Path, job: &JobId) -> PathBuf {
-    dir.join(job.as_str().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-"))
-}
-
-/// Writes the folder of a job. What an earlier command has saved there is replaced only by a complete output.
-fn save(job: &Outcome<'_, Work>, outputs: &JobOutputs, dir: &Path) -> io::Result<()> {
-    let folder = folder_of(dir, job.id);
-    if matches!(job.status, "FORGOTTEN" | "UNKNOWN") && folder.exists() {
-        return Ok(());
-    }
-    let failed = |error| io::Error::other(unwritten(&folder, &error));
-    fs::create_dir_all(&folder).map_err(failed)?;
-    let mut outcome = Ok(());
-    for stream in [Stream::Out, Stream::Err] {
-        let path = folder.join(stream.as_str());
-        let is_new = !path.exists();
-        if is_new || job.result.is_some() {
-            let mut cut = Ok(());
-            let saved = replace(&path, stream.as_str(), |out| match write(job, outputs, stream, out) {
-                // The end of an output is better than none.
-                Err(error) if is_new && error.kind() == io::ErrorKind::NotFound => {
-                    cut = Err(error);
-                    Ok(())
-                }
-                written => written,
-            });
-            outcome = outcome.and(saved).and(cut);
-        }
-    }
-    if job.result.is_some() && job.about.has_files {
-        let within = Name::default().child(folder.file_name().unwrap_or_default()).child("files".as_ref());
-        outcome = outcome.and(files::save_own(outputs, dir, &within));
-    }
-    let code = job.result.filter(|_| job.about.is_shell).and_then(exit_code).filter(|code| *code != 0);
-    let code = code.unwrap_or(u8::from(job.status != "OK"));
-    for (name, text) in [("command", job.about.text.clone()), ("status", status(job)), ("exit", code.to_string())] {
-        fs::write(folder.join(name), text + "\n").map_err(failed)?;
-    }
-    outcome
-}
-
-fn status(job: &Outcome<'_, Work>) -> String {
-    job.reason.map_or_else(|| job.status.to_owned(), |reason| format!("{}: {reason}", job.status))
-}
-
-fn unwritten(path: &Path, error: &io::Error) -> String {
-    format!("cannot write to {}: {error}", path.display())
 }
 
 /// Standard output with its last error, which tells a closed pipe from a failed download.

@@ -16,7 +16,9 @@ use indicatif::ProgressBar;
 use mutirao_batch::fields::parse_name;
 use mutirao_client::Client;
 pub(super) use mutirao_client::batches::total;
+use mutirao_client::command_result;
 use mutirao_client::connection::WATCH_EVERY;
+use mutirao_client::engine::saving::Work;
 use mutirao_client::masters::AWAY;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
@@ -26,13 +28,13 @@ use mutirao_wire::{
 
 use super::job::change::{RETRIED, change_many, ids};
 use super::job::ls::work_text;
-use super::submit::submitting::progress_bar;
+use super::submit::progress::progress_bar;
 use super::submit::work::{WaitLimit, runs_command};
 use crate::cli::everywhere::Gathered;
 use crate::cli::exit;
 use crate::cli::node_args::RequestArgs;
-use crate::cli::output::command_output::{self, CommandOutput};
-use collect::{Collector, Work};
+use crate::cli::output::command_output::CommandOutput;
+use collect::Collector;
 use lacks::Lacks;
 use ls::list;
 
@@ -326,6 +328,6 @@ pub(super) fn explain(talk: &mutirao_client::connection::Connection, name: &Serv
 /// The last line that a command has printed on standard error, made safe for a terminal.
 fn last_complaint(talk: &mutirao_client::connection::Connection, job: &JobId) -> Option<String> {
     let result = Client::over(talk.another()).status(job, Duration::ZERO).ok()?.result?;
-    let (bytes, _) = command_output::stream(&result, Stream::Err)?;
+    let (bytes, _) = command_result::stream(&result, Stream::Err)?;
     String::from_utf8_lossy(&bytes).lines().rfind(|line| !line.trim().is_empty()).map(|line| quote(line, 200))
 }

@@ -6,17 +6,20 @@ use std::error::Error;
 use std::io::{self, BufWriter, Cursor};
 use std::time::Instant;
 
-use mutirao_batch::exchange::Exchange;
-use mutirao_batch::results::{Outcome, results};
 use mutirao_batch::table::{Table, in_input_order, missing_rows};
+use mutirao_client::command_result::{exit_code, stream};
+use mutirao_client::engine::exchange::Exchange;
+use mutirao_client::engine::results::{Outcome, results};
+use mutirao_client::engine::saving::{Links, copy_result};
 use mutirao_wire::text::one_line;
 use mutirao_wire::{Address, JobRecord, Stream};
 
+use super::collect::{code_of, report};
 use crate::cli::exit;
 use crate::cli::job::ls::work_text;
 use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::{exit_code, stream, unwritten};
-use crate::cli::submit::files::copy_result;
+use crate::cli::output::command_output::unwritten;
+use crate::cli::submit::progress::show;
 use crate::cli::submit::work::runs_command;
 
 /// How much of an output is fetched, in bytes. A longer JSON object counts as text.
@@ -40,15 +43,15 @@ pub(super) fn print(
     // The rows of the jobs that have ended since they were listed.
     let mut outdated = Vec::new();
     let mut is_incomplete = false;
-    let mut links = super::collect::Links::default();
-    let tally = results(&rows, Exchange::patient(&to.open()), until, &mut |outcomes, _| {
+    let mut links = Links::default();
+    let tally = results(&rows, Exchange::patient(&to.open(), show), until, &mut |outcomes, _| {
         for outcome in outcomes.iter().filter(|outcome| outcome.ended) {
             let job = &jobs[*outcome.about];
             if job.view.status.as_str() != outcome.status {
                 outdated.push(*outcome.about);
             }
             let mut output = Cursor::new(buffer.as_mut_slice());
-            let outputs = links.outputs_of(to, outcome);
+            let outputs = links.outputs_of(&to.open_at(outcome.master), outcome.id, outcome.result);
             let fetched = outcome.result.map_or(Ok(()), |_| copy_result(&outputs, &mut output));
             let length = output.position() as usize;
             // A full buffer ends the download with an error.
@@ -77,7 +80,7 @@ pub(super) fn print(
     });
     let tally = match tally {
         Ok(tally) => tally,
-        Err(error) => return Ok(exit::error(error.exit_code(), format!("{error}; no table was written"))),
+        Err(error) => return Ok(exit::error(code_of(&error), format!("{error}; no table was written"))),
     };
     if !outdated.is_empty() {
         // Only records have the duration and the worker's name.
@@ -103,7 +106,7 @@ pub(super) fn print(
             "note: {missing} inputs have no row: their jobs were not accepted, are forgotten, or cannot be reached"
         );
     }
-    let code = tally.report();
+    let code = report(tally);
     Ok(if is_incomplete || table.shortened + missing > 0 { exit::FAILURE } else { code })
 }
 

@@ -1,19 +1,25 @@
 //! Finds the interrupted run that `node each` continues: one with the same command, options and shared files that has
 //! had any of its inputs. Their order and the times of files do not count.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
+use std::{io, thread};
 
-use crossbeam_channel::Receiver;
-use mutirao_batch::inputs::Input;
-use mutirao_batch::record::Record;
-use mutirao_client::files::inputs::Inputs;
-use mutirao_wire::Submit;
+use crossbeam_channel::{Receiver, bounded};
+use mutirao_batch::inputs::{Input, Shell};
+use mutirao_client::batches::has_records;
+use mutirao_client::batches::spelling::spelled;
+use mutirao_client::engine::{Error, Plan};
 use mutirao_wire::batch::digest;
+use mutirao_wire::{After, JobOptions, Submit};
 use uuid::Uuid;
 
-use super::EachArgs;
-use crate::cli::submit::submitting;
+use super::files::path_of;
+use super::jobs::Template;
+use super::{EachArgs, Inputs};
+
+/// How many inputs wait for the thread that submits.
+const READ_AHEAD: usize = 256;
 
 /// How many inputs are read, and how long each is waited for, to find one that an interrupted run has had.
 const LOOK_AHEAD: usize = 100_000;
@@ -32,6 +38,14 @@ pub(super) fn values_of(input: &Input) -> &str {
 }
 
 impl Arriving {
+    /// Reads the inputs after the first one on a thread of their own.
+    pub(super) fn start(first: Input, mut others: Inputs) -> io::Result<Arriving> {
+        let (pass_on, rest) = bounded(READ_AHEAD);
+        let read = move || others.all(|input| pass_on.send(input).is_ok());
+        thread::Builder::new().name("inputs".to_owned()).spawn(read)?;
+        Ok(Arriving { ahead: [Ok(first)].into(), rest })
+    }
+
     /// The inputs that arrive at once. They stay to be submitted.
     pub(super) fn look_ahead(&mut self) -> impl Iterator<Item = Input> {
         (0..LOOK_AHEAD).map_while(|nth| {
@@ -43,22 +57,105 @@ impl Arriving {
     }
 }
 
-/// What made two runs the same in earlier releases, whose masters and records know inputs only by their position.
-pub(super) fn work_by_position(args: &EachArgs, first: &Submit, shared: &mut Inputs) -> String {
-    let newer = [", checkpoint: None, stop_within: None", ", identity: None", ", any: [], seen: None"];
-    let settings = newer.iter().fold(format!("{:?}", args.job.options()), |text, fields| text.replace(fields, ""));
-    // Version 0.2.0 had another name for no files.
-    let oldest = format!("each {first:?} {settings} {}", Uuid::NAMESPACE_URL);
-    let is_oldest = shared.is_empty() && submitting::has_record(&args.request.to, oldest.as_bytes());
-    if is_oldest { oldest } else { format!("each {first:?} {settings} {}", shared.root()) }
+/// Lets the plan continue the run to which these inputs belong, if there is one. `first` is the first job.
+pub(super) fn resume(
+    plan: &mut Plan,
+    template: &Template<'_>,
+    first: &Submit,
+    inputs: &mut Arriving,
+) -> Result<(), Error> {
+    let Template { args, dir, paths, .. } = template;
+    if args.job.update {
+        return Ok(());
+    }
+    let by_position = work_by_position(plan, first);
+    if plan.has_record(by_position.as_bytes()) || !has_records(&mut args.request.to.join()?) {
+        plan.resume_by_position(by_position.as_bytes());
+        return Ok(());
+    }
+    if paths.may_save_into_inputs()
+        && let Some(shared) = &plan.shared
+    {
+        // What the interrupted run has saved is no change of its inputs.
+        plan.content =
+            shared.digest_without(inputs.look_ahead().flat_map(|input| paths.outputs_of(&input)).map(path_of));
+    }
+    plan.resume_by_input(work(args, dir, &plan.content).as_bytes(), args.halts(), &mut |known| {
+        inputs.look_ahead().any(|input| known.contains(&digest([values_of(&input)])))
+    });
+    Ok(())
 }
 
-/// The record of the run that these inputs continue, or a new one. `shared` stands for the files of all jobs.
-pub(super) fn record(args: &EachArgs, dir: Option<&str>, shared: &str, inputs: &mut Arriving) -> Record {
-    let work = format!("each {:?}", (&args.inputs.command, &args.shell, dir, &args.job, &args.files, shared));
-    // Earlier releases have no such option.
-    let work = work.replace(", setup: None", "");
-    let mut has_any =
-        |known: &HashSet<u64>| inputs.look_ahead().any(|input| known.contains(&digest([values_of(&input)])));
-    submitting::record_where(&args.request.to, work.as_bytes(), args.again, &mut has_any)
+/// What makes two runs the same. `content` stands for the files of all jobs.
+fn work(EachArgs { inputs, shell, job, files, .. }: &EachArgs, dir: &Option<String>, content: &String) -> String {
+    let shell = shell.map(|shell| match shell {
+        Shell::Sh => spelled("Sh", &[]),
+        Shell::Bash => spelled("Bash", &[]),
+        Shell::Cmd => spelled("Cmd", &[]),
+    });
+    let template = "FileArgs { input: %, exclude: ExcludeArgs { exclude: % }, output: % }";
+    let files = spelled(template, &[&files.input, &files.exclude.exclude, &files.output]);
+    spelled("each (%, %, %, %, %, %)", &[&inputs.command, &shell, dir, &job.spelled(), &files, content]).0
+}
+
+/// What made two runs the same in earlier releases, whose masters and records know inputs only by their position.
+fn work_by_position(plan: &mut Plan, first: &Submit) -> String {
+    let Submit { params, priority, delay, timeout, attempts, .. } = first;
+    let JobOptions { batch, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = &plan.options;
+    let after = &plan.options.after.as_deref().map(|After { names, take, any, .. }| {
+        let newer = spelled(if any.is_empty() { "" } else { ", any: %, seen: None" }, &[any]);
+        spelled("After { names: %, jobs: 0, methods: None, take: %% }", &[names, take, &newer])
+    });
+    let newer = if checkpoint.is_some() || stop_within.is_some() { ", checkpoint: %, stop_within: %" } else { "" };
+    let newer = &spelled(newer, &[checkpoint, stop_within]);
+    let work = spelled(
+        "each Submit { service: shell, method: run, params: %, priority: %, delay: %, timeout: %, attempts: %, key: None, \
+         wait: None, output: No, follow: false, hops: 0, ignored: None } JobOptions { batch: %, queue: %, \
+         retry_on_exit: %, copies: %, files: None, tree: false, local: %, needs: %, row: None, after: %, owner: None% }",
+        &[params, priority, delay, timeout, attempts, batch, queue, retry_on_exit, copies, local, needs, after, newer],
+    );
+    // Version 0.2.0 had another name for no files.
+    let oldest = format!("{} {}", work.0, Uuid::NAMESPACE_URL);
+    if plan.shared.as_ref().is_none_or(|shared| shared.is_empty()) && plan.has_record(oldest.as_bytes()) {
+        return oldest;
+    }
+    format!("{} {}", work.0, plan.shared.as_mut().unwrap_or(&mut Default::default()).root())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+    use mutirao_wire::Json;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        each: EachArgs,
+    }
+
+    #[test]
+    fn records_have_the_names_that_earlier_releases_gave_them() {
+        let line = "each cat --shell bash --delay 1.5 --env A=b --input d --after x --batch b";
+        let args = Line::parse_from(line.split(' ')).each;
+        assert_eq!(
+            work(&args, &None, &"f".to_owned()),
+            "each (Some(\"cat\"), Some(Bash), None, JobSettings { priority: None, delay: Some(Span(1.5s)), timeout: None, \
+             attempts: None, retry_on_exit: false, checkpoint: None, stop_within: None, batch: Some(b), update: false, \
+             env: [(\"A\", \"b\")], queue: None, copies: None, local: false, after: [x], after_any: [], take: [], \
+             needs: JobNeeds(Needs(None)) }, FileArgs { input: [\"d\"], exclude: ExcludeArgs { exclude: [] }, \
+             output: [] }, \"f\")"
+        );
+        let first = Submit { params: Json::new("[1]").unwrap(), ..args.job.defaults(&"shell".parse().unwrap()) };
+        let by_position = work_by_position(&mut args.job.plan(&args.request.to, false, true), &first);
+        assert_eq!(
+            by_position.rsplit_once(' ').unwrap().0,
+            "each Submit { service: shell, method: run, params: [1], priority: 4, delay: 1.5s, timeout: None, \
+             attempts: None, key: None, wait: None, output: No, follow: false, hops: 0, ignored: None } JobOptions { \
+             batch: Some(b), queue: None, retry_on_exit: false, copies: None, files: None, tree: false, local: false, \
+             needs: Needs(None), row: None, after: Some(After { names: [x], jobs: 0, methods: None, take: [] }), \
+             owner: None }"
+        );
+    }
 }

@@ -7,11 +7,12 @@ use std::path::{Component, Path, PathBuf};
 use clap::Args;
 use mutirao_batch::inputs::{Input, Inputs, PathTemplate};
 use mutirao_client::connection::Connection;
+use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::files::inputs::{self as files, Exclusions, Naming};
 use mutirao_files::after::Pattern;
 use mutirao_files::{Name, Object, listing};
 
-use crate::cli::submit::files::{ExcludeArgs, name_in_job};
+use crate::cli::submit::files::ExcludeArgs;
 use crate::cli::submit::job_args::check_patterns;
 
 /// The options of `node each` for files.
@@ -23,12 +24,12 @@ pub(super) struct FileArgs {
     pub(super) input: Vec<PathBuf>,
 
     #[command(flatten)]
-    exclude: ExcludeArgs,
+    pub(super) exclude: ExcludeArgs,
 
     /// Save the file or directory that each job writes at this path, such as {.}.png; a job that has not written it has
     /// failed; can be repeated
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with_all = ["workdir", "detach"])]
-    output: Vec<PathBuf>,
+    pub(super) output: Vec<PathBuf>,
 }
 
 impl FileArgs {
@@ -38,15 +39,15 @@ impl FileArgs {
     }
 
     /// `take`: the patterns of `--take`. `output_dir`: that of `--output-dir`.
-    pub(super) fn plan(
+    pub(super) fn paths(
         &self,
         master: Connection,
         inputs: &Inputs,
         take: &[String],
         output_dir: Option<&Path>,
-    ) -> Result<Plan, String> {
+    ) -> Result<Paths, String> {
         let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
-        let mut plan = Plan {
+        let mut paths = Paths {
             shared: Vec::new(),
             inputs: Vec::new(),
             outputs: self.output.iter().map(|path| template(path)).collect(),
@@ -59,17 +60,17 @@ impl FileArgs {
             // A file may have braces in its name, but one that is named `{}` is the remains of a mistake.
             let is_literal = path.exists() && !path.to_string_lossy().contains("{}");
             match template(path) {
-                _ if is_literal => plan.shared.push(path.clone()),
-                fixed if fixed.is_fixed() => plan.shared.extend(fixed.fill(0, &[], as_it_is).into_iter().map(path_of)),
-                own => plan.inputs.push(own),
+                _ if is_literal => paths.shared.push(path.clone()),
+                fixed if fixed.is_fixed() => paths.shared.extend(fixed.fill(0, &[], as_it_is).into_iter().map(path_of)),
+                own => paths.inputs.push(own),
             }
         }
-        Ok(plan)
+        Ok(paths)
     }
 }
 
 /// The files of a batch.
-pub(super) struct Plan {
+pub(super) struct Paths {
     /// The inputs of all jobs.
     shared: Vec<PathBuf>,
     inputs: Vec<PathTemplate>,
@@ -92,7 +93,7 @@ pub(super) struct JobFiles {
     pub(super) is_in_place: bool,
 }
 
-impl Plan {
+impl Paths {
     pub(super) fn shared_inputs(&self) -> Result<files::Inputs, String> {
         files::Inputs::for_many(&self.shared, Naming::AsTyped, &self.exclusions)
     }

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use mutirao_batch::results::Tally;
+use mutirao_client::engine::results::Tally;
 
 /// The highest exit code that is a number of failed jobs. It also stands for more.
 const MOST_COUNTED: usize = 101;

@@ -3,20 +3,23 @@
 
 use std::io;
 
-use crossbeam_channel::Sender;
-use mutirao_batch::exchange::Exchange;
-use mutirao_batch::results::{Outcome, ResultsError, Tally, results};
-use mutirao_batch::shelf::{Backlog, Shelf};
-use mutirao_wire::{Address, Body, JobId, Json};
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use indicatif::ProgressBar;
+use mutirao_client::command_result::exit_code;
+use mutirao_client::engine::Plan;
+use mutirao_client::engine::exchange::Exchange;
+use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
+use mutirao_client::engine::saving::Work;
+use mutirao_client::engine::shelf::{Backlog, Shelf};
+use mutirao_wire::{Address, BatchName, Body, JobId, Json};
 use serde::{Deserialize, Serialize};
 
-use super::halt::{Halt, When};
-use crate::cli::batch::collect::{Collector, Work};
+use super::EachArgs;
+use super::halt::When;
+use crate::cli::batch::collect::Collector;
 use crate::cli::exit;
 use crate::cli::job::change::change_many;
-use crate::cli::node_args::ToArgs;
-use crate::cli::output::command_output::exit_code;
-use crate::cli::submit::submitting::over_bar;
+use crate::cli::submit::progress::{Failure, over_bar, progress_bar, show};
 
 /// The number of an input, from 1, its command, and the paths of its outputs.
 pub(super) type Numbered = (u64, String, Vec<Vec<u8>>);
@@ -43,16 +46,13 @@ struct Early {
 
 /// The settings and the state of the thread that collects.
 pub(super) struct Outputs<'a> {
-    pub(super) to: &'a ToArgs,
+    args: &'a EachArgs,
     pub(super) collector: Collector<'a>,
-    pub(super) keeps_order: bool,
-    pub(super) halt: Option<Halt>,
     /// The number of inputs, or 0 if it is not known.
-    pub(super) total: usize,
-    pub(super) has_files: bool,
-    /// Gets news only if `tells` is set. It is closed when nothing is collected any more.
-    pub(super) news: Sender<News>,
-    pub(super) tells: bool,
+    total: usize,
+    has_files: bool,
+    /// Gets news only if the number of open jobs is limited. It is closed when nothing is collected any more.
+    news: Sender<News>,
 }
 
 /// How far the jobs have come.
@@ -69,12 +69,28 @@ struct Course {
     highest: u64,
 }
 
-impl Outputs<'_> {
+impl<'a> Outputs<'a> {
+    /// Also returns where its news arrive. Fails if the directory for the outputs cannot be made.
+    pub(super) fn new(
+        args: &'a EachArgs,
+        batch: &'a BatchName,
+        plan: &Plan,
+    ) -> Result<(Self, Receiver<News>), Failure> {
+        let total = plan.total.unwrap_or_default();
+        let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
+        let mut collector =
+            Collector::new(&args.request, batch, args.results.as_deref(), bar).map_err(Failure::Other)?;
+        collector.is_update = args.job.update;
+        let has_files = plan.shared.is_some() || plan.options.files.is_some() || plan.options.checkpoint.is_some();
+        let (news, heard) = unbounded();
+        Ok((Outputs { args, collector, total, has_files, news }, heard))
+    }
+
     /// Returns the exit code, and whether the same command should begin anew instead of continuing.
     pub(super) fn run(mut self, jobs: &Backlog<Numbered>) -> (u8, bool) {
         let mut course = Course::default();
-        let mut exchange = Exchange::patient(&self.to.open());
-        exchange.may_gather = !self.tells;
+        let mut exchange = Exchange::patient(&self.args.request.to.open(), show);
+        exchange.may_gather = self.args.most_open().is_none();
         let outcome = results(jobs, exchange, None, &mut |ended, _| {
             self.collector.bar.set_length(jobs.count().max(self.total as u64));
             ended.iter().try_for_each(|job| self.take(job, &mut course))
@@ -84,7 +100,7 @@ impl Outputs<'_> {
         }
         let outcome = outcome.and_then(|_| Ok(self.print_early(&mut course, true)?)).map(|()| course.tally);
         // If this fails they stay BURIED, and do not run either.
-        change_many(self.to, course.put_aside, Body::Cancel);
+        change_many(&self.args.request.to, course.put_aside, Body::Cancel);
         let is_over = match &outcome {
             Err(ResultsError::Output(error)) => error.kind() == io::ErrorKind::BrokenPipe,
             other => other.is_ok() && !self.collector.is_unsaved && course.halted.is_none_or(|code| code == exit::OK),
@@ -94,9 +110,9 @@ impl Outputs<'_> {
         self.collector.can_retry &= course.halted.is_none();
         self.collector.has_failure |= course.tally.failed > 0;
         let code = self.collector.conclude(outcome);
-        match self.halt.filter(|_| is_whole) {
-            Some(halt) => (course.halted.unwrap_or_else(|| halt.code(course.tally, self.total)), is_over),
-            None => (code, is_over),
+        match self.args.halt {
+            Some(halt) if is_whole => (course.halted.unwrap_or_else(|| halt.code(course.tally, self.total)), is_over),
+            _ => (code, is_over),
         }
     }
 
@@ -113,7 +129,7 @@ impl Outputs<'_> {
         }
         let is_ok = job.status == "OK";
         *(if is_ok { &mut course.tally.ok } else { &mut course.tally.failed }) += 1;
-        if let Some(halt) = self.halt.filter(|_| course.halted.is_none()) {
+        if let (Some(halt), None) = (self.args.halt, course.halted) {
             let failure = || job.result.and_then(exit_code).filter(|code| *code != 0).unwrap_or(exit::FAILURE);
             course.halted = halt.check(course.tally, if is_ok { exit::OK } else { failure() }, self.total);
             if course.halted.is_some() {
@@ -124,10 +140,10 @@ impl Outputs<'_> {
                 ));
             }
         }
-        if self.tells {
+        if self.args.most_open().is_some() {
             let _: Result<(), _> = self.news.send(News::Ended(*number));
         }
-        if !self.keeps_order || *number == course.printed + 1 {
+        if !self.args.keep_order || *number == course.printed + 1 {
             course.printed += 1;
             let Outcome { master, id, status, ended, result, reason, .. } = *job;
             let about = &self.work(command.clone(), outputs.clone());

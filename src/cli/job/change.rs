@@ -4,10 +4,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use mutirao_batch::exchange::Exchange;
 use mutirao_batch::fields::parse_key;
-use mutirao_batch::pipeline::Fate;
 use mutirao_client::ask::{AskError, Conversation, ask, line, refusal};
+use mutirao_client::engine::exchange::Exchange;
+use mutirao_client::engine::pipeline::Fate;
 use mutirao_client::failover::ask_about;
 use mutirao_client::masters::AWAY;
 use mutirao_client::question::each_page_of_jobs;
@@ -167,7 +167,7 @@ pub(crate) fn change_many(to: &ToArgs, jobs: Vec<(Address, JobId)>, change: fn(J
 pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed: &mut u64) -> Result<(), String> {
     let request = |job: usize| line(&Message { id: RequestId::new(job.to_string()), body: changes[job].clone() });
     let find = |id: &RequestId| id.as_str().parse().ok().filter(|job| *job < changes.len());
-    let mut exchange = Exchange::new(changes.len(), &to.open(), false);
+    let mut exchange = Exchange::new(changes.len(), &to.open(), crate::cli::submit::progress::show);
     exchange.move_to(master);
     let mut open = vec![true; changes.len()];
     let mut answered = Instant::now();

@@ -9,9 +9,8 @@
 use std::io::{self, Write};
 
 use mutirao_client::ask::Reply;
+use mutirao_client::command_result;
 use mutirao_wire::{Body, JobOutput, Json, Stream};
-
-use crate::cli::output::command_output;
 
 /// The most output that is held back behind a gap. A result has no more than this.
 const MOST_HELD: usize = 64 << 10;
@@ -189,8 +188,8 @@ impl OutputWriter {
             return;
         }
         for (nth, stream) in STREAMS.into_iter().enumerate() {
-            let Some((end, _)) = command_output::stream(report, stream) else { return };
-            let dropped = command_output::dropped(report, stream).min(MOST_DROPPED);
+            let Some((end, _)) = command_result::stream(report, stream) else { return };
+            let dropped = command_result::dropped(report, stream).min(MOST_DROPPED);
             let position = self.lanes[nth].taken + self.lanes[nth].passed;
             let gap = dropped.saturating_sub(position);
             let new = usize::try_from(position + gap - dropped).ok().and_then(|at| end.get(at..)).unwrap_or_default();
@@ -258,9 +257,9 @@ impl OutputWriter {
     /// Takes from the result what has not arrived, if it has all of that.
     fn fill(&mut self, result: &Json) {
         let rest = |nth: usize| {
-            let (end, _) = command_output::stream(result, STREAMS[nth])?;
+            let (end, _) = command_result::stream(result, STREAMS[nth])?;
             let position = self.lanes[nth].taken + self.lanes[nth].passed;
-            let skip = position.checked_sub(command_output::dropped(result, STREAMS[nth]))?;
+            let skip = position.checked_sub(command_result::dropped(result, STREAMS[nth]))?;
             Some(end.get(usize::try_from(skip).ok()?..)?.to_vec())
         };
         let Some((out, err)) = rest(0).zip(rest(1)).filter(|_| !self.has_skipped && self.unplaced == 0) else { return };
@@ -275,7 +274,7 @@ impl OutputWriter {
             return self.give_up_gap();
         };
         let Some((result, printed)) =
-            answer.job.result.as_ref().and_then(|it| Some((it, command_output::printed(it)?)))
+            answer.job.result.as_ref().and_then(|it| Some((it, command_result::printed(it)?)))
         else {
             return self.give_up_gap();
         };

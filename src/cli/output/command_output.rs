@@ -2,12 +2,11 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use mutirao_client::ask::{AskError, job_line};
+use mutirao_client::command_result::{CommandResult, left_out};
 use mutirao_client::question::Told;
 use mutirao_wire::text::printable;
-use mutirao_wire::{Body, JobAnswer, JobStatus, Json, Message, Stream, encode};
+use mutirao_wire::{Body, JobAnswer, JobStatus, Message, encode};
 
 use super::pretty::pretty;
 use super::table::{Room, terminal_size};
@@ -148,85 +147,6 @@ impl From<String> for CommandOutput {
     }
 }
 
-/// Output and exit code of a command that ended, from the RESULT of `shell.run`.
-struct CommandResult {
-    /// Exit code; for a signal 128 plus its number.
-    code: u8,
-    /// Whether `code` is that of the command. Otherwise the job has failed for another reason.
-    is_own_code: bool,
-    out: Vec<u8>,
-    err: Vec<u8>,
-    /// Bytes of earlier output that RESULT does not include.
-    left_out: u64,
-}
-
-impl CommandResult {
-    /// Reads `EXIT` or `SIGNAL`, `STDOUT`, `STDERR` and related fields from a RESULT, in any letter case.
-    fn of(result: &Json) -> Option<CommandResult> {
-        let value = result.value();
-        let object = value.as_object()?;
-        let field = |name: &str| object.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value);
-        let number = |name: &str| field(name).and_then(serde_json::Value::as_i64);
-        let text = |name: &str| field(name).and_then(|text| text.as_str());
-        let bytes = |name: &str| {
-            let unchanged = text(&format!("{name}_BASE64")).and_then(|text| BASE64_STANDARD.decode(text).ok());
-            unchanged.unwrap_or_else(|| text(name).unwrap_or_default().into())
-        };
-        let left_out = |name: &str| field(name).and_then(serde_json::Value::as_u64).unwrap_or_default();
-        let code = match (number("EXIT"), number("SIGNAL")) {
-            (Some(code), _) => code,
-            (None, Some(signal)) => signal + 128,
-            // A command that was stopped has only its output.
-            (None, None) if text("STDOUT").is_some() && text("STDERR").is_some() => exit::FAILURE.into(),
-            (None, None) => return None,
-        };
-        // Like a shell, use only the lowest eight bits.
-        Some(CommandResult {
-            code: u8::try_from(code & 0xff).unwrap_or(exit::FAILURE),
-            is_own_code: number("EXIT").or(number("SIGNAL")).is_some(),
-            out: bytes("STDOUT"),
-            err: bytes("STDERR"),
-            left_out: left_out("STDOUT_LEFT_OUT").saturating_add(left_out("STDERR_LEFT_OUT")),
-        })
-    }
-}
-
-/// Exit code of a command, according to its RESULT.
-pub(crate) fn exit_code(result: &Json) -> Option<u8> {
-    CommandResult::of(result).map(|ran| ran.code)
-}
-
-/// Number of bytes that a command printed, according to its RESULT.
-pub(crate) fn printed(result: &Json) -> Option<u64> {
-    let ran = CommandResult::of(result)?;
-    Some(ran.left_out.saturating_add((ran.out.len() + ran.err.len()) as u64))
-}
-
-/// The end of what a command printed on a stream, and whether there was more. `None` for the RESULT of another service.
-pub(crate) fn stream(result: &Json, stream: Stream) -> Option<(Vec<u8>, bool)> {
-    let ran = CommandResult::of(result)?;
-    let is_cut = ran.left_out > 0 && result.value().get(stream.as_str().to_uppercase() + "_LEFT_OUT").is_some();
-    Some((if stream == Stream::Out { ran.out } else { ran.err }, is_cut))
-}
-
-/// How many bytes a command had printed on a stream before the end that its RESULT has.
-pub(crate) fn dropped(result: &Json, stream: Stream) -> u64 {
-    result.value()[stream.as_str().to_uppercase() + "_LEFT_OUT"].as_u64().unwrap_or_default()
-}
-
-/// Reports output that is missing in the RESULT of a command.
-pub(crate) fn left_out(result: &Json) -> Option<String> {
-    // Results can be long and few are incomplete, so check for the field name first.
-    let ran = if result.as_str().contains("LEFT_OUT") { CommandResult::of(result)? } else { return None };
-    let left_out = ran.left_out;
-    let kept = ran.out.len() + ran.err.len();
-    let text = format!(
-        "the result has only the last {kept} bytes that the command printed; {left_out} bytes before them were dropped. \
-         `node submit --wait shell.run` prints all output"
-    );
-    (left_out > 0).then_some(text)
-}
-
 /// Output and exit code for a job that was waited for or queried.
 ///
 /// `shell`: the job was a command, so this program exits with its exit code. `streamed`: the output of the job has
@@ -280,7 +200,8 @@ pub(crate) fn status_line(answer: &JobAnswer) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use mutirao_wire::{JobTask, JobView};
+    use mutirao_client::command_result::printed;
+    use mutirao_wire::{JobTask, JobView, Json};
 
     use super::*;
 

@@ -2,24 +2,27 @@
 //! continues it when it is run again.
 
 use std::fs;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use mutirao_client::ask::{AskError, Reply};
+use mutirao_client::command_result;
 use mutirao_client::connection::Connection;
+use mutirao_client::engine::naming::{name_in_job, naming};
+use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind};
 use mutirao_client::files::inputs::{Exclusions, Inputs};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::{WATCHER, Watcher, is_dash, max_file_bytes, replace};
 use mutirao_files::attached::{all_ours, wanted};
 use mutirao_files::local::at;
 use mutirao_files::{Name, Node};
-use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE};
-use mutirao_wire::{Body, JobOptions, JobStatus, JobView, Json, Stream};
+use mutirao_wire::files::{PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE};
+use mutirao_wire::{Body, JobStatus, JobView, Json, Stream};
 
-use crate::cli::output::command_output::{self, CommandOutput};
+use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
 
 /// Lets transfers show their notes, and a progress bar for each large file if there is a terminal.
@@ -41,7 +44,7 @@ pub(crate) struct ExcludeArgs {
     /// Leave what this matches out of directories that are inputs, like a line of .gitignore or of .mutiraoignore; can be
     /// repeated
     #[arg(long, value_name = "PATTERN", help_heading = "Files", requires = "input")]
-    exclude: Vec<String>,
+    pub(crate) exclude: Vec<String>,
 }
 
 impl ExcludeArgs {
@@ -103,7 +106,7 @@ impl FileArgs {
     pub(crate) fn inputs(&self, master: &Connection, params: &Json) -> io::Result<Inputs> {
         let exclusions =
             self.exclude.exclusions(master.another(), self.output_dir.as_deref()).map_err(io::Error::other)?;
-        let mut inputs = Inputs::find(&self.input, super::paths::naming(&self.input, params), &exclusions)?;
+        let mut inputs = Inputs::find(&self.input, naming(&self.input, params), &exclusions)?;
         // On some disks every file is executable, and `sh job.sh` has always worked on older workers.
         inputs.is_mode_optional = !params.as_str().contains("./");
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;
@@ -119,19 +122,9 @@ impl FileArgs {
         !inputs.is_empty() || !self.input.is_empty() || self.saving().is_wanted()
     }
 
-    /// Uploads the inputs of one job and names them in its options, if it has files. `master` then stays with the one
-    /// that has them. Returns the files of `--output` that are among the inputs.
-    pub(crate) fn upload(
-        &self,
-        inputs: Inputs,
-        master: &mut Connection,
-        options: &mut JobOptions,
-    ) -> io::Result<Vec<PathBuf>> {
-        let among_inputs = self.output.iter().filter(|path| inputs.has(path)).cloned().collect();
-        if self.are_sent(&inputs) {
-            inputs.send(master, options)?;
-        }
-        Ok(among_inputs)
+    /// The files of `--output` that are among these inputs.
+    pub(crate) fn outputs_among(&self, inputs: &Inputs) -> Vec<PathBuf> {
+        self.output.iter().filter(|path| inputs.has(path)).cloned().collect()
     }
 }
 
@@ -169,7 +162,7 @@ impl Saving<'_> {
         let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
         let result = &outputs.result;
         let is_long = result.as_str() == RESULT_IN_FILE;
-        let is_cut = !streamed && command_output::left_out(result).is_some();
+        let is_cut = !streamed && command_result::left_out(result).is_some();
         let is_stored = || is_long || (is_cut && outputs.tree().is_ok_and(|tree| !tree.is_empty()));
         if !self.is_wanted() && (json || !is_stored()) {
             return conclude(outcome, streamed);
@@ -186,7 +179,7 @@ impl Saving<'_> {
             if json {
                 return Ok(());
             }
-            let has_streams = command_output::stream(result, Stream::Err).is_some() && !streamed;
+            let has_streams = command_result::stream(result, Stream::Err).is_some() && !streamed;
             if !prints || is_long || has_streams {
                 shown.out.clear();
             }
@@ -274,77 +267,7 @@ impl Saving<'_> {
     }
 }
 
-/// The path in the directory of a job that `--output` means. Of one that leads out of it, the last part counts.
-pub(crate) fn name_in_job(path: &Path) -> Name {
-    Name::of_path(path).unwrap_or_else(|| Name::default().child(path.file_name().unwrap_or_default()))
-}
-
-/// Saves what a job has written beside its streams and its result, in a subdirectory of a directory.
-pub(crate) fn save_own(outputs: &JobOutputs, dir: &Path, within: &Name) -> io::Result<()> {
-    let tree = match outputs.tree() {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        tree => tree?,
-    };
-    let mut skipped = all_ours(tree, &outputs.result);
-    skipped.retain(|name| name.at_top() != Some(LEFT_BEHIND_FILE));
-    outputs.save_all(dir, within, &skipped)?;
-    left_behind(outputs).map_or(Ok(()), |text| Err(io::Error::other(text)))
-}
-
-/// Saves a directory that a job has written. Fails afterwards if something of it may have stayed on the worker.
-pub(crate) fn save_directory(outputs: &JobOutputs, name: &Name, path: &Path) -> io::Result<()> {
-    outputs.save_below(name, path)?;
-    // The text has the first names in quotes, and only counts the others.
-    let mut start = format!("{:?}", format!("{name}/"));
-    start.pop();
-    let lost = left_behind(outputs).filter(|text| text.contains(&start) || !text.ends_with('"'));
-    lost.map_or(Ok(()), |text| Err(io::Error::other(text)))
-}
-
-/// Says what a job has created that its worker cannot deliver, if there is anything.
-fn left_behind(outputs: &JobOutputs) -> Option<String> {
-    let mut names = Vec::new();
-    match outputs.result.member(LEFT_BEHIND_FIELD).map(|names| names.value()) {
-        Some(serde_json::Value::String(text)) => names.extend(text.bytes()),
-        _ => outputs.copy(&outputs.ours(LEFT_BEHIND_FILE).ok()??, &mut names).ok()?,
-    }
-    let names = mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end());
-    Some(format!(
-        "links that lead out, special files and what the master does not take cannot be outputs, so these were left \
-         behind: {names}"
-    ))
-}
-
 /// Whether a command has printed nothing on standard output, or another service has no result.
 fn is_empty(result: &Json) -> bool {
-    command_output::stream(result, Stream::Out).map_or(result.as_str() == "null", |(end, _)| end.is_empty())
-}
-
-/// Writes all that a command has printed on a stream. If the master does not have all, it writes the end and fails
-/// with `NotFound`.
-pub(crate) fn copy_stream(outputs: &JobOutputs, stream: Stream, out: &mut dyn Write) -> io::Result<()> {
-    let (end, is_cut) = command_output::stream(&outputs.result, stream).unwrap_or_default();
-    let name = stream.as_str();
-    let why = match is_cut.then(|| outputs.ours(name)) {
-        None => return out.write_all(&end),
-        Some(Ok(Some(file))) => return outputs.copy(&file, out),
-        Some(Ok(None)) => "the worker has not kept the rest".to_owned(),
-        Some(Err(error)) => error.to_string(),
-    };
-    out.write_all(&end)?;
-    Err(io::Error::new(
-        ErrorKind::NotFound,
-        format!("only the last {} bytes of {name} are available: {why}", end.len()),
-    ))
-}
-
-/// Writes the standard output of a command, or the whole result of another service.
-pub(crate) fn copy_result(outputs: &JobOutputs, out: &mut dyn Write) -> io::Result<()> {
-    let result = &outputs.result;
-    let lost = || io::Error::new(ErrorKind::NotFound, "the master does not have the file with the result");
-    match command_output::stream(result, Stream::Out) {
-        Some(_) => copy_stream(outputs, Stream::Out, out),
-        None if result.as_str() == RESULT_IN_FILE => outputs.copy(&outputs.ours(RESULT_FILE)?.ok_or_else(lost)?, out),
-        None => writeln!(out, "{result}"),
-    }
+    command_result::stream(result, Stream::Out).map_or(result.as_str() == "null", |(end, _)| end.is_empty())
 }

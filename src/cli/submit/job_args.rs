@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use clap::Args;
-use mutirao_batch::fields::{for_long_output, needs_with_setup, parse_batch, parse_checkpoint, parse_env, parse_name};
+use mutirao_batch::fields::{needs_with_setup, parse_batch, parse_checkpoint, parse_env, parse_name};
 use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::{JobTimeout, Span};
 use mutirao_client::ask::Conversation;
 use mutirao_client::batches::Keep;
+use mutirao_client::batches::spelling::{Spelled, spelled};
+use mutirao_client::engine::{Mode, Plan, for_long_output};
 use mutirao_client::waiting::record_of;
 use mutirao_wire::batch::digest;
 use mutirao_wire::setup::Setup;
@@ -17,7 +19,6 @@ use mutirao_wire::{
     QueueName, RecordsQuery, ServiceName, Submit, literal,
 };
 
-use super::update::Mode;
 use super::work::Target;
 use crate::cli::node_args::ToArgs;
 
@@ -114,18 +115,36 @@ impl JobSettings {
         Ok(())
     }
 
-    /// What `--update` and `--again` mean for the earlier jobs of the batch. Warns if edits would go unnoticed.
-    pub(crate) fn mode(&self, again: bool, has_inputs: bool) -> Mode {
-        if !self.update {
-            return Mode::Add;
+    /// The plan of a run with these settings.
+    pub(crate) fn plan(&self, to: &ToArgs, again: bool, has_inputs: bool) -> Plan {
+        let keep = if again { Keep::Nothing } else { Keep::Good };
+        let mode = if self.update { Mode::Update(keep) } else { Mode::Add };
+        let mut plan = Plan::new(to.open(), self.options(), mode, super::progress::show);
+        plan.again = again;
+        plan.misses_edits = self.update && !has_inputs && !again;
+        if self.setup.is_some() {
+            // Workers tell the runs of a setup apart by their sets, so jobs without inputs share an empty one.
+            plan.options.files = Some(for_long_output());
         }
-        if !has_inputs && !again {
-            eprintln!(
-                "warning: --update cannot see changes of files outside --input; name scripts and data with --input, or \
-                 add --again to run all jobs"
-            );
-        }
-        Mode::Update(if again { Keep::Nothing } else { Keep::Good })
+        plan
+    }
+
+    /// These settings in the name of a stored record. A new option may add to the text only when it is given.
+    pub(crate) fn spelled(&self) -> Spelled {
+        let JobSettings { priority, attempts, retry_on_exit, checkpoint, batch, update, env, queue, copies, .. } = self;
+        let spans = [self.delay, self.timeout, self.stop_within];
+        let [delay, timeout, stop_within] = &spans.map(|span| span.map(|span| spelled("Span(%)", &[&span.0])));
+        let setup = &spelled(if self.setup.is_some() { ", setup: %" } else { "" }, &[&self.setup]);
+        let limits = &spelled(
+            "priority: %, delay: %, timeout: %, attempts: %, retry_on_exit: %, checkpoint: %, stop_within: %",
+            &[priority, delay, timeout, attempts, retry_on_exit, checkpoint, stop_within],
+        );
+        let JobSettings { local, after, after_any, take, needs, .. } = self;
+        spelled(
+            "JobSettings { %, batch: %, update: %, env: %%, queue: %, copies: %, local: %, after: %, after_any: %, \
+             take: %, needs: JobNeeds(%) }",
+            &[limits, batch, update, env, setup, queue, copies, local, after, after_any, take, &needs.0],
+        )
     }
 
     /// What `--setup` says. Each directory of the user is a project of its own, and so gets its own setups.
@@ -136,18 +155,6 @@ impl JobSettings {
         let project = std::env::current_dir().unwrap_or_default();
         let name = format!("{:x}", digest([project.as_os_str().as_encoded_bytes()]));
         Ok(Some(Setup { command, name, ..Setup::default() }))
-    }
-
-    /// Workers tell the runs of a setup apart by their sets, so jobs without inputs share an empty one.
-    pub(crate) fn name_run(&self, options: &mut JobOptions) {
-        if self.setup.is_some() {
-            options.files.get_or_insert_with(for_long_output);
-        }
-    }
-
-    /// Finds a wrong pattern of `--take` before any job is sent.
-    pub(crate) fn check_take(&self) -> Result<(), String> {
-        check_patterns(&self.take)
     }
 
     /// The job settings that the options give, for any target.

@@ -3,39 +3,41 @@
 //!
 //! The file is read twice, to check all of it and to send it. Neither needs more memory for a longer file.
 
-use std::error::Error;
 use std::fs::File;
 use std::io::{self, Read, Write};
+use std::iter;
 use std::path::Path;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use mutirao_batch::exchange::Exchange;
-use mutirao_batch::fields::new_key;
+use mutirao_batch::inputs::Shell;
 use mutirao_batch::job_file::{Copying, Place, Reader, Settings};
-use mutirao_batch::pipeline::Pipeline;
-use mutirao_batch::record::Record;
-use mutirao_batch::results::{Awaited, ResultsError, Tally, results, row, rows};
-use mutirao_batch::shelf::Backlog;
-use mutirao_batch::submitter::{Submitter, Verdict};
-use mutirao_client::batches::Identity;
+use mutirao_batch::result_lines::{Awaited, row, rows};
+use mutirao_client::batches::spelling::spelled;
+use mutirao_client::command_result::is_cut;
+use mutirao_client::connection::Connection;
+use mutirao_client::engine::exchange::Exchange;
+use mutirao_client::engine::pipeline::Pipeline;
+use mutirao_client::engine::results::{ResultsError, Tally, results};
+use mutirao_client::engine::shelf::Backlog;
+use mutirao_client::engine::submitter::{Job, Verdict};
+use mutirao_client::engine::twice::WrittenTwice;
+use mutirao_client::engine::{self, Draft, Next, Plan, Summary, Supply, naming};
 use mutirao_client::files::inputs::{Inputs, Naming};
 use mutirao_client::waiting::nobody_offers;
-use mutirao_sorted::SortedSet;
-use mutirao_wire::files::RESULT_IN_FILE;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::setup::Setup;
 use mutirao_wire::text::{Decoder, printable};
 use mutirao_wire::time::age_text;
-use mutirao_wire::{BatchName, JobOptions, Json, MAX_SERVICES, Submit, batch, checkpoint};
+use mutirao_wire::{JobOptions, MAX_AFTER, MAX_SERVICES, Needs, ServiceName, batch, checkpoint};
+use tempfile::SpooledTempFile;
 
 use super::SubmitArgs;
 use super::job_args::note_time_limit;
-use super::submitting::{self, GIVE_UP, Problems, Watch, choose_master, progress_bar};
-use super::twice::WrittenTwice;
-use super::update::{Run, note_earlier_jobs};
+use super::progress::{Failure, Problems, Watch, preview, progress_bar, show};
 use super::work::WaitLimit;
+use crate::cli::batch::collect::{code_of, report};
 use crate::cli::exit;
-use crate::cli::output::command_output::left_out;
 
 /// How to continue after an interruption.
 const REST: &str = "submit the same file again within 20 h to send only the others";
@@ -46,266 +48,287 @@ const REST_AND_WAIT: &str = "run the same command within 20 h to send only the o
 /// Time between two progress messages if there is no terminal for a progress bar.
 const TOLD_EVERY: Duration = Duration::from_secs(10);
 
+/// Submits the jobs of a file and returns the exit code.
+pub(crate) fn submit(args: &SubmitArgs, path: &Path) -> Result<u8, Failure> {
+    let mut plan = args.plan();
+    let file = JobFile::new(args, path, &plan)?;
+    let inputs = file.find_inputs()?;
+    let (mut jobs, digest) = file.check(&mut plan)?;
+    file.resume(&mut plan, digest, inputs);
+    if args.dry_run {
+        let drafts = iter::from_fn(|| jobs.next_valid().transpose()).map(|next| Ok(next?.1));
+        return preview(plan, drafts, args.json);
+    }
+    let run = plan.start()?;
+    let total = jobs.survey.total;
+    let bar = jobs.bar.clone();
+    let watch = Watch::start(&run, if args.wait.is_some() { REST_AND_WAIT } else { REST }.to_owned(), &bar)?;
+    let collect = |accepted: &_| args.wait.map(|wait| wait_for(args, wait, total, &bar, accepted));
+    let (summary, results) = run.submit_all(&mut jobs, &|progress| watch.update(progress), collect)?;
+    jobs.conclude(summary, results, &watch)
+}
+
+/// A file, and what the command line says about all its jobs.
+struct JobFile<'a> {
+    args: &'a SubmitArgs,
+    path: &'a Path,
+    options: JobOptions,
+    setup: Option<Setup>,
+    twice: WrittenTwice,
+}
+
 /// What the check of a file has found.
 #[derive(Default)]
 struct Survey {
     total: usize,
     bad: Problems,
-    newer_option: Option<&'static str>,
     /// The first job of each service, and of each set of needs within it.
-    firsts: Vec<Place>,
-    batches: SortedSet<BatchName>,
+    firsts: SortedMap<(ServiceName, Needs), Place>,
+    /// The first command that sets no time limit.
+    first_without_limit: Option<Place>,
 }
 
-/// Checks every line. Without `skip_bad` it stops at a line that is too long, which may have no end.
-fn check(
-    text: impl Read,
-    settings: &Settings<'_>,
-    skip_bad: bool,
-    mut review: impl FnMut(&Submit, &mut JobOptions) -> Result<(), String>,
-) -> io::Result<Survey> {
-    let mut survey = Survey::default();
-    let mut kinds = SortedSet::new();
-    let mut reader = Reader::new(text);
-    while (skip_bad || !reader.is_in_long_line)
-        && let Some(checked) = reader.next_job_with(settings, &mut review)?
-    {
-        match checked {
-            Ok((job, kind)) => {
-                if kinds.len() < MAX_SERVICES && kinds.insert(kind) {
-                    survey.firsts.push(job.about.place);
-                }
-                let newness = |option: &&str| [checkpoint::OPTIONS, batch::OPTIONS].iter().position(|it| it == option);
-                survey.newer_option = job.newer_option.into_iter().chain(survey.newer_option).max_by_key(newness);
-                survey.total += 1;
-            }
-            Err((line, what)) => survey.bad.add(line, what),
+impl Survey {
+    /// Counts a job, and notes in the plan what it needs. Fails if it is too long.
+    fn add(&mut self, place: Place, Draft { submit, options, .. }: Draft, plan: &mut Plan) -> Result<(), String> {
+        let copy = Draft::new(submit.clone(), options.clone());
+        Job::new(&plan.record.run, place.to_string(), copy, ()).map_err(|error| error.to_string())?;
+        self.total += 1;
+        let newness = |option: &&str| [checkpoint::OPTIONS, batch::OPTIONS].iter().position(|newer| newer == option);
+        plan.newer_option = options.newer_option(&submit).into_iter().chain(plan.newer_option).max_by_key(newness);
+        if plan.batches.len() < MAX_AFTER {
+            plan.batches.extend(options.batch.filter(|batch| !plan.batches.contains(batch)));
         }
+        if submit.timeout.is_none() && submit.service.as_str() == "shell" {
+            self.first_without_limit.get_or_insert(place);
+        }
+        if self.firsts.len() < MAX_SERVICES {
+            self.firsts.entry((submit.service, options.needs)).or_insert(place);
+        }
+        Ok(())
     }
-    Ok(Survey { batches: reader.batches, ..survey })
 }
 
-/// Submits the jobs of a file and returns the exit code.
-pub(crate) fn submit(args: &SubmitArgs, file: &Path) -> Result<u8, Box<dyn Error>> {
-    let unread = |error| format!("--file {}: {error}", file.display());
-    let source: Box<dyn Read> =
-        if file.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(file).map_err(unread)?) };
-    let defaults = |target: &_| args.job.defaults(target);
-    let env = &args.job.env;
-    let setup = args.job.setup(args.shell.unwrap_or(mutirao_batch::inputs::Shell::Sh))?;
-    let setup = setup.as_ref();
-    let exclusions = args.files.exclude.exclusions(args.to.open(), None)?;
-    let mut files = Inputs::for_many(&args.files.input, Naming::LastPart, &exclusions)?;
-    let mut options = args.job.options();
-    let mut text = Copying::new(Decoder::new(source));
-    let settings = Settings { run: &new_key(), defaults: &defaults, options: &options, env, setup };
-    let twice = WrittenTwice::find(&args.to, &options, &args.files.paths());
-    let named = options.batch.clone();
-    let review = |submit: &Submit, options: &mut JobOptions| {
-        if args.job.update && (submit.key.is_some() || options.batch != named) {
-            return Err("with --update, a job can have neither a `KEY` nor another `BATCH`".to_owned());
-        }
-        twice.check(&submit.params)
-    };
-    let Survey { total, bad, newer_option, firsts, batches } = match check(&mut text, &settings, args.skip_bad, review)
-    {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            return Ok(exit::error(exit::USAGE, format!("{}; nothing was sent", unread(error))));
-        }
-        survey => survey.map_err(unread)?,
-    };
-    bad.name("line");
-    if bad.count > 0 && !args.skip_bad {
-        eprintln!(
-            "error: {} invalid lines in {}, so nothing was sent; correct them, or add --skip-bad to skip them",
-            bad.count,
-            file.display()
-        );
-        return Ok(exit::USAGE);
-    }
-    let (text, mut work) = text.finish().map_err(unread)?;
-    if !env.is_empty() {
-        work.extend(format!("{env:?}").bytes());
-    }
-    work.extend(setup.iter().flat_map(|setup| format!("{setup:?}").into_bytes()));
-    if args.job.update && total == 0 {
-        return Ok(exit::error(exit::USAGE, super::update::NO_JOBS));
-    }
-    let content = if files.is_empty() { String::new() } else { files.digest() };
-    // In the record of an earlier release, the times of the files count too.
-    let with_times = [&work, files.root().to_string().as_bytes()].concat();
-    let work =
-        if submitting::has_record(&args.to, &with_times) { with_times } else { [&work, content.as_bytes()].concat() };
-    let record = if args.job.update { Record::unkept() } else { submitting::record(&args.to, &work, args.again) };
-    let before = record.count.min(total);
-    let age = age_text(record.age);
-    if total == 0 && bad.count == 0 {
-        eprintln!("note: there are no jobs in {}", file.display());
-    } else if before == total && before > 0 && args.wait.is_some() {
-        eprintln!(
-            "all {total} jobs were already accepted {age} ago; waiting only for their results. To submit all again: --again"
-        );
-    } else if before > 0 {
-        eprintln!(
-            "{before} of {total} jobs were already accepted {age} ago, in a run that was interrupted; submitting only the \
-             other {}. To submit all again: --again",
-            total - before
-        );
-    }
-    let mut master = if before < total { choose_master(&args.to, &record, newer_option)? } else { args.to.open() };
-    let mut batch = Run::new(args.job.mode(args.again, !args.files.input.is_empty()), &mut master, &options, &record)?;
-    let mut reader = Reader::new(text);
-    let mut places = 1..;
-    // The next job, and the earlier one that is kept in its place.
-    let mut next = |reader: &mut Reader<_>, settings: &Settings<'_>, batch: &mut Run| {
-        let mut kept = None;
-        let checked = reader.next_job_with(settings, &mut |submit, options| {
-            review(submit, options)?;
-            if let Some(place) = places.next().filter(|_| args.job.update) {
-                options.set_place(place);
-            }
-            if options.batch.is_some() {
-                kept = batch.find(Identity::of(submit, options, submit.params.as_str(), &content), options);
-            }
-            Ok(())
-        });
-        checked.map(|checked| checked.map(|checked| (checked, kept))).map_err(unread)
-    };
-    if args.dry_run {
-        batch.compare(&options, None)?;
-        while next(&mut reader, &settings, &mut batch)?.is_some() {}
-        return Ok(batch.print_plan(args.json));
-    }
-    let mut hold = None;
-    if before < total {
-        hold = files.share(&record.run, &mut master, &mut options)?;
-        args.job.name_run(&mut options);
-        // Directories among the inputs are a newer option, too.
-        master.require(newer_option.or(options.newer_option(&defaults(&"shell".parse()?))))?;
+impl<'a> JobFile<'a> {
+    fn new(args: &'a SubmitArgs, path: &'a Path, plan: &Plan) -> Result<JobFile<'a>, Failure> {
+        let setup = args.job.setup(Shell::Sh).map_err(Failure::Other)?;
+        let twice = WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths());
+        Ok(JobFile { args, path, options: plan.options.clone(), setup, twice })
     }
 
-    let batches = Vec::from_iter(batches);
-    if !args.job.update && record.masters.is_empty() {
-        batches.iter().for_each(|name| note_earlier_jobs(&master, name));
+    fn find_inputs(&self) -> Result<Inputs, Failure> {
+        let exclusions = self.args.files.exclude.exclusions(self.args.to.open(), None).map_err(Failure::Other)?;
+        Inputs::for_many(&self.args.files.input, Naming::LastPart, &exclusions).map_err(Failure::Other)
     }
-    batch.mark(&master, &batches, &record, Some(total))?;
-    let bar = &progress_bar(total);
-    let rest = if args.wait.is_some() { REST_AND_WAIT } else { REST };
-    let watch = Watch::start(Some(total), rest.to_owned(), &record, bar, batch.open.share())?;
-    batch.compare(&options, args.wait.map(|wait| wait.0))?;
-    let run = record.run.clone();
-    let settings = Settings { run: &run, defaults: &defaults, options: &options, env, setup };
-    // With `--wait`, standard output is reserved for the results.
-    let exchange = Exchange::new(0, &master, args.json && args.wait.is_none());
-    let mut submitter = Submitter::new(exchange, record, GIVE_UP);
-    submitter.is_pinned = hold.is_some() || options.after.is_some() || args.job.update;
-    let accepted = Backlog::default();
-    let mut refused = Problems::default();
-    let mut unsure = 0;
-    let send = || -> Result<(), Box<dyn Error>> {
-        // The marks must not outlive the submitting.
-        let mut batch = batch;
-        loop {
-            while submitter.has_room()
-                && let Some((checked, kept)) = next(&mut reader, &settings, &mut batch)?
-            {
-                let Ok((job, _)) = checked else { continue };
-                match kept {
-                    Some(id) => submitter.keep(id, job.about),
-                    None => submitter.add(job)?,
-                }
+
+    fn unread(&self, error: io::Error) -> Failure {
+        let what = format!("--file {}: {error}", self.path.display());
+        if error.kind() == io::ErrorKind::InvalidData { Failure::unsent(what) } else { Failure::Other(what) }
+    }
+
+    /// The next job, or what is wrong with it.
+    fn read(&self, reader: &mut Reader<impl Read>) -> Result<Option<(Place, Result<Draft, String>)>, Failure> {
+        let job = &self.args.job;
+        let defaults = &|target: &_| job.defaults(target);
+        let settings = Settings { defaults, options: &self.options, env: &job.env, setup: self.setup.as_ref() };
+        let review = |draft: Draft| {
+            if job.update && (draft.submit.key.is_some() || draft.options.batch != self.options.batch) {
+                return Err("with --update, a job can have neither a `KEY` nor another `BATCH`".to_owned());
             }
-            batch.flush()?;
-            if submitter.is_idle() {
-                let missing = total - submitter.added;
-                return if missing == 0 {
-                    // A run of which nothing was accepted leaves its batch as it was.
-                    let is_void = refused.count == total && unsure == 0 && !args.job.update;
-                    if refused.count == 0 || is_void { batch.finish(0) } else { Ok(()) }
-                } else {
-                    Err(format!("{missing} jobs are too long with --input").into())
-                };
+            self.twice.check(&draft.submit.params).map(|()| draft).map_err(|error| error.to_string())
+        };
+        let next = reader.next_job(&settings).map_err(|error| self.unread(error))?;
+        Ok(next.map(|(place, draft)| (place, draft.and_then(review))))
+    }
+
+    /// Checks every line, and completes the plan. Returns the jobs, and the digest of the file.
+    fn check(&self, plan: &mut Plan) -> Result<(Jobs<'_>, Vec<u8>), Failure> {
+        let JobFile { args, path, .. } = self;
+        let unread = |error| self.unread(error);
+        let source: Box<dyn Read> =
+            if path.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path).map_err(unread)?) };
+        let mut text = Copying::new(Decoder::new(source));
+        let mut reader = Reader::new(&mut text);
+        let mut survey = Survey::default();
+        plan.batches.clear();
+        // A line that is too long may have no end.
+        while (args.skip_bad || !reader.is_in_long_line)
+            && let Some((place, draft)) = self.read(&mut reader)?
+        {
+            if let Err(what) = draft.and_then(|draft| survey.add(place, draft, plan)) {
+                survey.bad.add(place.line, what);
             }
-            watch.update(&submitter);
-            let verdicts = submitter.turn()?;
-            watch.update(&submitter);
-            if args.wait.is_none() {
-                bar.inc(verdicts.len() as u64);
+        }
+        survey.bad.name("line");
+        if survey.bad.count > 0 && !args.skip_bad {
+            let advice = "so nothing was sent; correct them, or add --skip-bad to skip them";
+            return Err(Failure::Usage(format!("{} invalid lines in {}, {advice}", survey.bad.count, path.display())));
+        } else if survey.total == 0 && args.job.update {
+            return Err(Failure::EmptyUpdate);
+        } else if survey.total + survey.bad.count == 0 {
+            eprintln!("note: there are no jobs in {}", path.display());
+        }
+        plan.total = Some(survey.total);
+        // With `--wait`, standard output is reserved for the results.
+        plan.shows_answers = args.json && args.wait.is_none();
+        let (text, digest) = text.finish().map_err(unread)?;
+        let bar = progress_bar(survey.total);
+        let refused = Problems::default();
+        Ok((
+            Jobs {
+                file: self,
+                reader: Reader::new(text),
+                survey,
+                bar,
+                supplied: 0,
+                refused,
+                unsure: 0,
+                rejected: None,
+            },
+            digest,
+        ))
+    }
+
+    /// Shares the inputs, and continues an interrupted run that had the same file, variables, setup and inputs.
+    fn resume(&self, plan: &mut Plan, mut work: Vec<u8>, mut inputs: Inputs) {
+        if !self.args.job.env.is_empty() {
+            work.extend(spelled("%", &[&self.args.job.env]).0.bytes());
+        }
+        if let Some(Setup { command, name, .. }) = &self.setup {
+            work.extend(spelled("Setup { command: %, name: %, run: None, inputs: None }", &[command, name]).0.bytes());
+        }
+        // In the record of an earlier release, the times of the files count too.
+        let with_times = [&work, inputs.root().to_string().as_bytes()].concat();
+        if !inputs.is_empty() {
+            plan.share(inputs);
+            plan.nested = naming::nested(&self.args.files.input);
+        }
+        work.extend(plan.content.bytes());
+        plan.resume_same_jobs(if plan.has_record(&with_times) { &with_times } else { &work });
+
+        let total = plan.total.unwrap_or_default();
+        let before = plan.record.count.min(total);
+        let done = format!("{total} jobs were already accepted {} ago", age_text(plan.record.age));
+        let again = "To submit all again: --again";
+        if before > 0 && before == total && plan.wait.is_some() {
+            eprintln!("all {done}; waiting only for their results. {again}");
+        } else if before > 0 {
+            let rest = total - before;
+            eprintln!("{before} of {done}, in a run that was interrupted; submitting only the other {rest}. {again}");
+        }
+    }
+}
+
+/// The jobs of a checked file, and what has become of them.
+struct Jobs<'a> {
+    file: &'a JobFile<'a>,
+    reader: Reader<SpooledTempFile>,
+    survey: Survey,
+    bar: ProgressBar,
+    supplied: u64,
+    refused: Problems,
+    /// How many of the refused jobs a master may have all the same.
+    unsure: usize,
+    /// Why the last job that the engine has rejected cannot be sent.
+    rejected: Option<engine::Error>,
+}
+
+impl Jobs<'_> {
+    fn next_valid(&mut self) -> Result<Option<(Place, Draft)>, Failure> {
+        while let Some((place, draft)) = self.file.read(&mut self.reader)? {
+            let Ok(mut draft) = draft else { continue };
+            self.supplied += 1;
+            if self.file.args.job.update {
+                draft.options.set_place(self.supplied);
             }
-            let mut awaited = Vec::new();
-            for (job, verdict) in verdicts {
-                let (status, why) = match verdict {
-                    Verdict::Accepted(id) => {
-                        if firsts.binary_search(&job.place).is_ok()
-                            && let Some(note) = nobody_offers(&mut args.to.open(), &id)
-                        {
-                            bar.suspend(|| eprintln!("line {}: {note}", job.place));
-                        }
-                        if reader.first_without_limit == Some(job.place) {
-                            bar.suspend(|| note_time_limit(&mut submitter.exchange.client.another(), &id));
-                        }
-                        awaited.extend(args.wait.map(|_| (id, job)));
-                        continue;
+            return Ok(Some((place, draft)));
+        }
+        Ok(None)
+    }
+
+    /// Prints the summary, and returns the exit code.
+    fn conclude(self, sent: Summary<Awaited>, results: Option<Results>, watch: &Watch) -> Result<u8, Failure> {
+        let Summary { outcome, took, submitter } = sent;
+        self.bar.finish_and_clear();
+        self.refused.name("line");
+        let sum = summary(&submitter.exchange.jobs, self.unsure, submitter.earlier, self.survey.bad.count, took);
+        // With `--json` or `--wait`, standard output is reserved for answers or results.
+        let is_reserved = self.file.args.json || results.is_some();
+        let printed = if is_reserved { writeln!(io::stderr(), "{sum}") } else { writeln!(io::stdout(), "{sum}") };
+        outcome.map_err(|error| watch.failure(error))?;
+        if let (missing @ 1.., Some(error)) = (self.survey.total - submitter.added, self.rejected) {
+            return Err(watch.failure(format!("{missing} jobs are too long with --input: {error}")));
+        }
+        let (code, have_ended) = results.map_or((exit::OK, true), told);
+        if submitter.exchange.jobs.gave_up {
+            eprintln!("error: {}", watch.unfinished());
+        } else if have_ended {
+            submitter.record.finish();
+        }
+        Ok(if self.refused.count == 0 && printed.is_ok() { code } else { exit::FAILURE })
+    }
+}
+
+impl Supply for Jobs<'_> {
+    type About = Awaited;
+
+    fn next(&mut self) -> io::Result<Next<Awaited>> {
+        let Some((place, draft)) = self.next_valid().map_err(io::Error::other)? else { return Ok(Next::End) };
+        let about = Awaited { place, key: draft.submit.key.clone() };
+        Ok(Next::Job(Box::new(draft), place.to_string(), about))
+    }
+
+    fn reject(&mut self, error: engine::Error) {
+        self.rejected = Some(error);
+    }
+
+    fn settle(&mut self, verdicts: &[(Awaited, Verdict)], master: &Connection) {
+        let args = self.file.args;
+        if args.wait.is_none() {
+            self.bar.inc(verdicts.len() as u64);
+        }
+        for (Awaited { place, key }, verdict) in verdicts {
+            match verdict {
+                Verdict::Accepted(id) => {
+                    let is_first = self.survey.firsts.values().any(|first| first == place);
+                    if is_first && let Some(note) = nobody_offers(&mut args.to.open(), id) {
+                        self.bar.suspend(|| eprintln!("line {place}: {note}"));
                     }
-                    Verdict::Refused(why) => ("REFUSED", why),
-                    Verdict::Unsure(why) => ("UNKNOWN", why),
-                };
-                unsure += usize::from(status == "UNKNOWN");
-                if args.wait.is_some() {
-                    // A closed pipe is not an error.
-                    let _: io::Result<()> =
-                        io::stdout().write_all(&row(job.place, None, job.key.as_deref(), status, None, Some(&why)));
+                    if self.survey.first_without_limit == Some(*place) {
+                        self.bar.suspend(|| note_time_limit(&mut master.another(), id));
+                    }
                 }
-                refused.add(job.place, why);
+                Verdict::Refused(why) | Verdict::Unsure(why) => {
+                    let is_unsure = matches!(verdict, Verdict::Unsure(_));
+                    self.unsure += usize::from(is_unsure);
+                    self.refused.add(place, why.clone());
+                    if args.wait.is_some() {
+                        let status = if is_unsure { "UNKNOWN" } else { "REFUSED" };
+                        // A closed pipe is not an error.
+                        let _ = io::stdout().write_all(&row(*place, None, key.as_deref(), status, None, Some(why)));
+                    }
+                }
             }
-            accepted.extend(awaited);
         }
-    };
-    let started = Instant::now();
-    let (outcome, took, results) = thread::scope(|scope| {
-        let accepted = &accepted;
-        let results = args.wait.map(|wait| scope.spawn(move || wait_for(args, wait, total, bar, accepted)));
-        let outcome = send();
-        let took = started.elapsed();
-        watch.rest();
-        accepted.close();
-        drop(hold);
-        (outcome, took, results.map(|thread| thread.join().expect("the thread of the results does not panic")))
-    });
-    bar.finish_and_clear();
-
-    refused.name("line");
-    let done = &submitter.exchange.jobs;
-    let sum = summary(done, unsure, submitter.earlier, bad.count, took);
-    // With `--json` or `--wait`, standard output is reserved for answers or results.
-    let printed =
-        if args.json || results.is_some() { writeln!(io::stderr(), "{sum}") } else { writeln!(io::stdout(), "{sum}") };
-    if let Err(error) = outcome {
-        let has_begun = before + done.accepted > 0;
-        return Err(if has_begun { format!("{error}\nerror: {}", watch.unfinished()).into() } else { error });
     }
-    let (code, ended) = results.map_or((exit::OK, true), told);
-    if done.gave_up {
-        eprintln!("error: {}", watch.unfinished());
-    } else if ended {
-        submitter.record.finish();
-    }
-    Ok(if refused.count == 0 && printed.is_ok() { code } else { exit::FAILURE })
 }
 
-/// Prints the results of the accepted jobs, and the progress. Also returns how many results are cut.
+/// How the jobs have ended, and how many of their results are cut.
+type Results = Result<(Tally, usize), ResultsError>;
+
+/// Prints the results of the accepted jobs, and the progress.
 fn wait_for(
     args: &SubmitArgs,
     wait: WaitLimit,
     total: usize,
     bar: &ProgressBar,
     accepted: &Backlog<Awaited>,
-) -> Result<(Tally, usize), ResultsError> {
+) -> Results {
     let until = wait.0.map(|wait| Instant::now() + wait);
     let mut told = Instant::now();
     let mut cut = 0;
     let mut seen = Tally::default();
-    let tally = results(accepted, Exchange::patient(&args.to.open()), until, &mut |jobs, tally| {
+    let tally = results(accepted, Exchange::patient(&args.to.open(), show), until, &mut |jobs, tally| {
         for job in jobs.iter().filter(|job| job.result.is_some_and(is_cut)) {
             cut += 1;
             let id = printable(job.id.as_str());
@@ -329,22 +352,17 @@ fn wait_for(
     }
 }
 
-/// Whether a result has only a part of what its job has printed or returned.
-pub(crate) fn is_cut(result: &Json) -> bool {
-    result.as_str() == RESULT_IN_FILE || left_out(result).is_some()
-}
-
 /// Prints how the jobs ended. Returns the exit code, and whether all have ended.
-fn told(results: Result<(Tally, usize), ResultsError>) -> (u8, bool) {
+fn told(results: Results) -> (u8, bool) {
     match results {
         Ok((tally, cut)) => {
-            let code = tally.report();
+            let code = report(tally);
             (if cut > 0 { exit::FAILURE } else { code }, tally.unfinished == 0)
         }
         Err(ResultsError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => (exit::OK, true),
         Err(error) => {
             eprintln!("error: results are missing: {error}; {REST_AND_WAIT}");
-            (error.exit_code(), false)
+            (code_of(&error), false)
         }
     }
 }
@@ -374,7 +392,7 @@ fn summary(jobs: &Pipeline, unsure: usize, before: usize, bad: usize, took: Dura
 
 #[cfg(test)]
 mod tests {
-    use mutirao_batch::pipeline::Fate;
+    use mutirao_client::engine::pipeline::Fate;
 
     use super::*;
 

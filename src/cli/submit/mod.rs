@@ -6,27 +6,22 @@ pub(super) mod job_args;
 pub(super) mod job_file;
 pub(super) mod needs_args;
 pub(super) mod paths;
-pub(super) mod submitting;
-pub(super) mod twice;
-pub(super) mod update;
+pub(super) mod progress;
 pub(super) mod work;
 
-use std::error::Error;
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_batch::fields::{add_env, add_setup, for_long_output, keeping_output, new_key, parse_key};
+use mutirao_batch::fields::{add_env, add_setup, parse_key};
 use mutirao_batch::inputs::{Shell, bash_warning, quoted};
-use mutirao_batch::record::Record;
-use mutirao_client::ask::{self, AskError, Conversation, Reply, follow};
-use mutirao_client::batches::Identity;
+use mutirao_client::ask::{AskError, Conversation, Reply};
 use mutirao_client::connection::Connection;
-use mutirao_client::failover::go_to_key;
-use mutirao_client::waiting::{OnAccepted, Waiting, nobody_offers, record_of};
-use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOptions, JobOutput, JobRef, Json, Submit, Watch};
+use mutirao_client::engine::twice::WrittenTwice;
+use mutirao_client::engine::{Draft, Plan, for_long_output, new_key, single};
+use mutirao_client::waiting::{Waiting, nobody_offers};
+use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch};
 
 use super::job::job_output::OutputWriter;
 use crate::cli::exit;
@@ -34,9 +29,8 @@ use crate::cli::node::option_source::{time_after_wait, typed};
 use crate::cli::node_args::ToArgs;
 use crate::cli::output::command_output::{self, CommandOutput, Form};
 use files::FileArgs;
-use job_args::{JobSettings, note_time_limit};
-use twice::WrittenTwice;
-use update::{Run, note_earlier_jobs};
+use job_args::{JobSettings, check_patterns, note_time_limit};
+use progress::{Failure, preview};
 use work::{Target, WaitLimit, command_params, parse_json};
 
 /// Options of `node submit`.
@@ -140,142 +134,92 @@ The output of shell.run arrives complete and unchanged, however long it is. If
 it is read too slowly, the command pauses, for at most 5 minutes. If output is
 missing, standard error says so and the exit code is not 0.";
 
-/// Submits the job and prints its status or result.
-pub(crate) fn run(args: &SubmitArgs) -> u8 {
-    if let Err(what) = args.job.check_take() {
-        return exit::error(exit::USAGE, what);
+/// Submits the job or the file, and returns the exit code.
+pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, Failure> {
+    if !args.dry_run {
+        args.job.go_to_predecessors(&mut args.to).map_err(Failure::Other)?;
     }
-    if let Some(file) = &args.file {
-        return job_file::submit(args, file).unwrap_or_else(|error| exit::error(exit::FAILURE, error));
+    check_patterns(&args.job.take).map_err(Failure::Usage)?;
+    match &args.file {
+        Some(file) => job_file::submit(&args, file),
+        None => submit_one(&args),
     }
-    let mut submit = match args.submit() {
-        Ok(submit) => submit,
-        Err(what) => return exit::error(exit::USAGE, what),
+}
+
+fn submit_one(args: &SubmitArgs) -> Result<u8, Failure> {
+    let submit = args.submit().map_err(Failure::Usage)?;
+    warn_of_mistakes(args, &submit);
+    let plan = args.plan();
+    let mut draft = draft(args, submit, &plan)?;
+    if args.dry_run {
+        return preview(plan, [Ok(draft)], args.json);
+    }
+    let among_inputs = draft.files.as_ref().map(|inputs| args.files.outputs_among(inputs)).unwrap_or_default();
+    let mut master = plan.prepare_one(&mut draft, args.key.is_some())?;
+    let mut printed = OutputWriter::of_new_job(draft.options.retry_on_exit);
+    let outcome = send(args, &draft, &mut master, &mut printed);
+    let faults = printed.finish(outcome.as_ref().ok());
+    let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving() };
+    let rest = |outcome, streamed| conclude(args, outcome, streamed);
+    let shown = match args.time_limit() {
+        Some(_) => saving.conclude(&master, outcome, args.json, printed.any(), rest),
+        None => rest(outcome, false),
     };
+    Ok(shown.with_faults(faults).print())
+}
+
+fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
     if let (Some(time), Some(params)) = (time_after_wait(&typed()), &args.params)
         && params.as_str() == time
     {
         eprintln!("note: `{time}` is sent as PARAMS, and --wait has no time limit; to set one: --wait={time}");
     }
-    if args.is_shell() {
-        warn_of_bashisms(&submit.params);
-    }
-    let mut master = args.to.open();
-    if let Err(error) = master.require(args.job.options().newer_option(&submit)) {
-        return exit::error(exit::FAILURE, error);
-    }
-    if let Some(away) = args.key.as_ref().and_then(|key| go_to_key(&mut master, key)) {
-        eprintln!("note: {away} does not answer, so it is not known whether it has a job with this key");
-    }
-    let mut options = args.job.options();
-    let among_inputs = match prepare(args, &mut master, &mut submit, &mut options) {
-        Ok(ControlFlow::Continue(among_inputs)) => among_inputs,
-        Ok(ControlFlow::Break(code)) => return code,
-        Err(error) => return exit::error(exit::FAILURE, error),
-    };
-    let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving() };
-    if args.is_shell() && args.time_limit().is_none() {
-        // Nobody reads its output now, and a successor would fail on one that is cut.
-        options.files.get_or_insert_with(for_long_output);
-    }
-    args.job.name_run(&mut options);
-    let options = keeping_output(&submit, options);
-    let mut open = |address: &Address| {
-        let mut talk = args.to.open();
-        talk.move_to(address);
-        Box::new(talk) as Box<dyn Conversation>
-    };
-    let mut printed = OutputWriter::of_new_job(options.retry_on_exit);
-    let mut print = |output: &JobOutput| printed.write(output);
-    let lacks_limit = args.is_shell() && submit.timeout.is_none();
-    let mut told = |id: &JobId, master: &Address| {
-        // Standard output is reserved for the result.
-        eprintln!("job {id}");
-        if lacks_limit {
-            note_time_limit(&mut args.to.open_at(master), id);
-        }
-    };
-    let sent = send(args, (&submit, &options), &mut master, &mut open, &mut print, Some(&mut told), &mut sleep);
-    let outcome = sent.map(|(other, reply)| {
-        if let Some(other) = other {
-            master.move_to(other.address());
-        }
-        // With `--wait`, this is reported while waiting.
-        if args.time_limit().is_none()
-            && let Body::JobAnswer(answer) = &reply.message.body
-        {
-            if let Some(note) = nobody_offers(&mut master, &answer.job.job_id) {
-                eprintln!("note: {note}");
-            }
-            if lacks_limit {
-                note_time_limit(&mut master, &answer.job.job_id);
-            }
-        }
-        reply
-    });
-    let faults = printed.finish(outcome.as_ref().ok());
-    let rest = |outcome, streamed| conclude(args, outcome, streamed);
-    match args.time_limit() {
-        Some(_) => saving.conclude(&master, outcome, args.json, printed.any(), rest),
-        None => rest(outcome, false),
-    }
-    .with_faults(faults)
-    .print()
-}
-
-fn warn_of_bashisms(params: &Json) {
-    let params = params.value();
+    let params = submit.params.value();
     let words = &params["command"];
     let line = if words[0] == "sh" && words[1] == "-c" { &words[2] } else { &params["line"] };
-    if let Some(warning) = line.as_str().and_then(bash_warning) {
+    if args.is_shell()
+        && let Some(warning) = line.as_str().and_then(bash_warning)
+    {
         eprintln!("warning: {warning}");
     }
 }
 
-/// Uploads the inputs of the job, and makes room for it in its batch. Continues with the files of `--output` that are
-/// among the inputs, or breaks with the exit code of a dry run.
-fn prepare(
-    args: &SubmitArgs,
-    master: &mut Connection,
-    submit: &mut Submit,
-    options: &mut JobOptions,
-) -> Result<ControlFlow<u8, Vec<PathBuf>>, Box<dyn Error>> {
+/// Checks the paths of the job, and finds its inputs.
+fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan) -> Result<Draft, Failure> {
     if !args.dry_run {
         args.files.saving().check()?;
-        WrittenTwice::find(&args.to, options, &args.files.paths()).check(&submit.params)?;
+        WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths()).check(&submit.params)?;
     }
-    let inputs = args.files.inputs(master, &submit.params)?;
-    let Some(batch) = options.batch.clone() else {
-        return Ok(ControlFlow::Continue(args.files.upload(inputs, master, options)?));
-    };
-    let has_directory = args.files.are_sent(&inputs) || options.after.is_some();
-    let identity = Identity::of(submit, options, "", &if has_directory { inputs.digest() } else { String::new() });
-    let record = Record::unkept();
-    let mut run = Run::new(args.job.mode(args.again, !args.files.input.is_empty()), master, options, &record)?;
-    if args.dry_run {
-        run.compare(options, None)?;
-        run.find(identity, options);
-        return Ok(ControlFlow::Break(run.print_plan(args.json)));
+    let inputs = args.files.inputs(&args.to.open(), &submit.params)?;
+    // All versions of the only job of a batch have the same input.
+    let mut draft = Draft { input: Some(String::new()), ..Draft::new(submit, plan.options.clone()) };
+    let are_sent = args.files.are_sent(&inputs);
+    if plan.options.batch.is_some() && (are_sent || plan.options.after.is_some()) {
+        draft.content = inputs.digest();
     }
-    if args.job.update {
-        run.mark(master, &[batch], &record, Some(1))?;
-        run.compare(options, args.time_limit())?;
-    } else if args.key.is_none() {
-        note_earlier_jobs(master, &batch);
+    draft.files = are_sent.then_some(inputs);
+    if args.is_shell() && plan.wait.is_none() {
+        // Nobody reads its output now, and a successor would fail on one that is cut.
+        draft.options.files.get_or_insert_with(for_long_output);
     }
-    let kept = run.find(identity, options);
-    if let Some(id) = &kept {
-        // With the key of the kept job, the master answers about that one instead of making another.
-        master.find(&JobRef::Id(id.clone()));
-        let key = record_of(master, id, Default::default()).and_then(|record| record.key);
-        submit.key = Some(key.ok_or_else(|| format!("cannot read the kept job {id}; run the command again"))?);
-    }
-    let among_inputs = args.files.upload(inputs, master, options)?;
-    run.finish(usize::from(kept.is_none()))?;
-    Ok(ControlFlow::Continue(among_inputs))
+    Ok(draft)
 }
 
 impl SubmitArgs {
+    fn plan(&self) -> Plan {
+        let mut plan = self.job.plan(&self.to, self.again, !self.files.input.is_empty());
+        plan.wait = self.time_limit();
+        plan
+    }
+
+    /// How the job is waited for, from now on.
+    fn waiting<'a>(&self, print: &'a mut dyn FnMut(&JobOutput), pause: &'a mut dyn FnMut(Duration)) -> Waiting<'a> {
+        // Output that may be saved as a file is fetched afterwards.
+        let output = if self.is_shell() && !self.files.saving().is_wanted() { Watch::Bytes } else { Watch::No };
+        let until = self.time_limit().flatten().map(|wait| Instant::now() + wait);
+        Waiting { until, output, print, told: None, pause, tell: |text| eprintln!("{text}") }
+    }
+
     /// Builds the job from the arguments. The error names the argument that does not fit.
     fn submit(&self) -> Result<Submit, String> {
         let target = &self.target().ok_or("SERVICE.METHOD is missing")?;
@@ -324,30 +268,43 @@ impl SubmitArgs {
     }
 }
 
-/// Submits the job, follows redirects, and waits for the end if requested. While it waits, `told` gets the id of the
-/// accepted job and `print` its output. Also returns the conversation with the master that a redirect has led to.
+/// Submits the job, and tells the user what its master says of it. `master` goes on with the one that has the job.
 fn send(
     args: &SubmitArgs,
-    (submit, options): (&Submit, &JobOptions),
-    master: &mut dyn Conversation,
-    open: &mut dyn FnMut(&Address) -> Box<dyn Conversation>,
-    print: &mut dyn FnMut(&JobOutput),
-    mut told: Option<&mut OnAccepted<'_>>,
-    pause: &mut dyn FnMut(Duration),
-) -> Result<(Option<Box<dyn Conversation>>, Reply), AskError> {
-    let until = args.time_limit().map(|wait| wait.map(|wait| Instant::now() + wait));
-    let mut one = |talk: &mut dyn Conversation, hops: u32| {
-        let Some(until) = until else {
-            return ask::submit(talk, &Submit { hops, ..submit.clone() }, options, pause);
-        };
-        // Output that may be saved as a file is fetched afterwards.
-        let output = if args.is_shell() && !args.files.saving().is_wanted() { Watch::Bytes } else { Watch::No };
-        let told = told.as_mut().map(|told| &mut **told as &mut OnAccepted<'_>);
-        let mut waiting = Waiting { until, output, print, told, pause, tell: |text| eprintln!("{text}") };
-        let wait = Some(waiting.wait());
-        waiting.run(talk, Body::submit(Submit { hops, wait, output, ..submit.clone() }, options.clone()))
+    draft: &Draft,
+    master: &mut Connection,
+    printed: &mut OutputWriter,
+) -> Result<Reply, AskError> {
+    let waits = args.time_limit().is_some();
+    let mut open = |address: &Address| {
+        let mut talk = args.to.open();
+        talk.move_to(address);
+        Box::new(talk) as Box<dyn Conversation>
     };
-    follow(master, open, &mut one)
+    let note_limit = |master: &mut Connection, id: &JobId| {
+        if args.is_shell() && draft.submit.timeout.is_none() {
+            note_time_limit(master, id);
+        }
+    };
+    let mut told = |id: &JobId, master: &Address| {
+        // Standard output is reserved for the result.
+        eprintln!("job {id}");
+        note_limit(&mut args.to.open_at(master), id);
+    };
+    let mut print = |output: &JobOutput| printed.write(output);
+    let mut pause = sleep;
+    let mut waiting = Waiting { told: Some(&mut told), ..args.waiting(&mut print, &mut pause) };
+    let (other, reply) = single::send(draft, master, &mut open, &mut waiting, waits)?;
+    if let Some(other) = other {
+        master.move_to(other.address());
+    }
+    if !waits && let Body::JobAnswer(answer) = &reply.message.body {
+        if let Some(note) = nobody_offers(master, &answer.job.job_id) {
+            eprintln!("note: {note}");
+        }
+        note_limit(master, &answer.job.job_id);
+    }
+    Ok(reply)
 }
 
 fn conclude(args: &SubmitArgs, outcome: Result<Reply, AskError>, streamed: bool) -> CommandOutput {
@@ -403,14 +360,12 @@ mod tests {
         let script = Script::new("127.0.0.1:9101", acts);
         let submit = args.submit().unwrap();
         let mut open = |address: &Address| Box::new(script.at(address)) as Box<dyn Conversation>;
-        let outcome = send(
-            &args,
-            (&submit, &args.job.options()),
+        let outcome = single::send(
+            &Draft::new(submit, args.job.options()),
             &mut script.at(&args.to.to),
             &mut open,
-            &mut |_| {},
-            None,
-            &mut |_| {},
+            &mut args.waiting(&mut |_| {}, &mut |_| {}),
+            args.time_limit().is_some(),
         )
         .map(|(_, reply)| reply);
         let sent = script.told().into_iter().filter_map(|body| match body {

@@ -11,7 +11,7 @@ use crate::support::site::{Site, says};
 use crate::support::wait_until;
 
 /// Two masters that know each other, and give each job `copies` copies.
-fn pair(copies: &str) -> (Master, Master) {
+pub(super) fn pair(copies: &str) -> (Master, Master) {
     let options = ["--interval", "0.2", "--timeout", "2", "--lend", "nobody", "--copies", copies];
     let first = Master::start(&[&options[..], &["--name", "a"]].concat());
     let second = Master::start(&[&options[..], &["--name", "b", "--peer", &first.address()]].concat());

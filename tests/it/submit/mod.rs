@@ -5,6 +5,7 @@ mod after;
 #[cfg(target_os = "linux")]
 mod checkpoint;
 #[cfg(unix)]
+mod entrances;
 mod failover;
 #[cfg(unix)]
 mod files;

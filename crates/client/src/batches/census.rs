@@ -139,8 +139,7 @@ impl Census {
 
     /// Sends BATCH to one master, which may restart meanwhile.
     pub fn ask(&self, master: &Address, request: &Body) -> Result<BatchAnswer, AskError> {
-        let mut talk = self.talk.another();
-        talk.move_to(master);
+        let mut talk = self.talk.at(master);
         let until = Instant::now() + AWAY;
         loop {
             match question(&mut talk, request.clone(), FOR_FILES) {
@@ -159,8 +158,7 @@ impl Census {
         let mut jobs = Vec::<(&Address, BatchJob)>::new();
         let mut places = HashMap::new();
         for Holding { address, .. } in self.holders() {
-            let mut talk = self.talk.another();
-            talk.move_to(address);
+            let mut talk = self.talk.at(address);
             let page = |after| Body::Batch(Box::new(BatchQuery { after, ..query.clone() }));
             let (_, pages) = all_pages::<BatchAnswer>(&mut talk, Duration::ZERO, page)?;
             for job in pages.into_iter().flat_map(|page| page.jobs) {

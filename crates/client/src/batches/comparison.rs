@@ -9,9 +9,11 @@ use std::fmt;
 use mutirao_wire::batch::{BatchJob, NewPlace, digest};
 use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
 
+use super::spelling::spelled;
+
 /// What decides the result of a job, apart from the outputs of its predecessors, which its master compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub(crate) struct Identity {
     /// What tells the job from the others of its batch. Jobs with the same `input` are versions of one job.
     pub input: u64,
     /// The service, the parameters, and the names of the predecessors.
@@ -23,25 +25,27 @@ pub struct Identity {
 
 impl Identity {
     /// `files` stands for the content of its input files.
-    pub fn of(submit: &Submit, options: &JobOptions, input: &str, files: &str) -> Identity {
+    pub(crate) fn of(submit: &Submit, options: &JobOptions, input: &str, files: &str) -> Identity {
         let names = |names: &[ServiceName]| Vec::from_iter(names.iter().map(ServiceName::as_str)).join(" ");
         let after = options.after.as_ref().map(|it| [names(&it.names), names(&it.any), it.take.join("\0")].join("\n"));
         let command = format!("{}.{} {}\n{}", submit.service, submit.method, submit.params, after.unwrap_or_default());
         let Submit { priority, delay, timeout, attempts, .. } = submit;
         let JobOptions { queue, retry_on_exit, copies, local, needs, checkpoint, stop_within, .. } = options;
-        let settings =
-            (priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within);
-        let settings = digest([format!("{settings:?}")]) as u32;
+        let settings = spelled(
+            "(%, %, %, %, %, %, %, %, %, %, %)",
+            &[priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within],
+        );
+        let settings = digest([settings.0]) as u32;
         Identity { input: digest([input]), command: digest([command]), files: digest([files]), settings }
     }
 
     /// The value for [`JobOptions::identity`].
-    pub fn to_name(self) -> Option<ServiceName> {
+    pub(crate) fn to_name(self) -> Option<ServiceName> {
         ServiceName::new(format!("{:x}-{:x}-{:x}-{:x}", self.input, self.command, self.files, self.settings))
     }
 
     /// `None` if the job has none, or that of another program.
-    pub fn of_job(job: &BatchJob) -> Option<Identity> {
+    pub(crate) fn of_job(job: &BatchJob) -> Option<Identity> {
         let mut parts = job.identity.as_ref()?.as_str().split('-').map(|part| u64::from_str_radix(part, 16).ok());
         let mut next = || parts.next().flatten();
         Some(Identity { input: next()?, command: next()?, files: next()?, settings: next()?.try_into().ok()? })
@@ -90,7 +94,7 @@ impl fmt::Display for UpdateReport {
 
 /// The state of one comparison.
 #[derive(Default)]
-pub struct Comparison {
+pub(crate) struct Comparison {
     /// `None` once a job is kept, or is in `leaving`.
     earlier: Vec<Option<BatchJob>>,
     /// The indexes of those that may be kept, by their work and place. Of two runs, the later one comes first.
@@ -104,7 +108,7 @@ pub struct Comparison {
 
 impl Comparison {
     /// `jobs`: what the batch has, oldest first.
-    pub fn new(jobs: impl IntoIterator<Item = BatchJob>, keep: Keep) -> Comparison {
+    pub(crate) fn new(jobs: impl IntoIterator<Item = BatchJob>, keep: Keep) -> Comparison {
         let mut comparison = Comparison::default();
         for (index, job) in jobs.into_iter().enumerate() {
             let identity = Identity::of_job(&job);
@@ -123,7 +127,7 @@ impl Comparison {
     }
 
     /// Takes the next job that the batch should have. Returns the earlier job that is kept for it, if there is one.
-    pub fn find(&mut self, identity: Identity, place: Option<u64>) -> Option<JobId> {
+    pub(crate) fn find(&mut self, identity: Identity, place: Option<u64>) -> Option<JobId> {
         let same_work = (identity.work(), None, Reverse(usize::MAX))..=(identity.work(), Some(u64::MAX), Reverse(0));
         while let Some(entry) = self.keepable.range(same_work.clone()).next().copied() {
             self.keepable.remove(&entry);
@@ -165,7 +169,7 @@ impl Comparison {
     }
 
     /// Lets the replaced jobs leave. `is_whole`: so do those that no new job stands for.
-    pub fn end(&mut self, is_whole: bool) -> UpdateReport {
+    pub(crate) fn end(&mut self, is_whole: bool) -> UpdateReport {
         if is_whole {
             self.report.removed = self.unclaimed.len();
         } else {
@@ -194,6 +198,13 @@ mod tests {
             is_undecided: false,
         };
         Comparison::new(jobs.iter().zip(1..).map(job), Keep::Good)
+    }
+
+    #[test]
+    fn an_identity_has_the_value_that_version_0_3_has_stored() {
+        let submit = Submit { attempts: Some(2), ..Submit::to("a.b", &serde_json::json!([1])).unwrap() };
+        let name = Identity::of(&submit, &JobOptions::default(), "in", "files").to_name().unwrap();
+        assert_eq!(name.as_str(), "fc9592ea161532a4-b89e2596b8352373-7aad4f1eeeac7c9f-5c47a85b");
     }
 
     #[test]

@@ -80,15 +80,20 @@ impl OpenBatches {
     pub(super) fn close_all(&self, batch: &BatchName) -> Result<(), Error> {
         self.take().map_or(Ok(()), |mut marks| delete(&mut marks.client, &format!("{OPEN_PREFIX}{batch}")))
     }
-}
 
-impl Drop for OpenBatches {
-    fn drop(&mut self) {
+    /// Says that no more jobs will come although some are missing, unless the batches are closed.
+    pub fn stop(&self) {
         let Some(Marks { client, keys, jobs }) = self.take() else { return };
         let mut client = client.patience(LAST_WORDS);
         let stopped = literal!(OpenMark { jobs, is_stopped: true, ..OpenMark::default() }).to_value();
         // If this fails, the batch counts as still being submitted.
         let _: Result<(), _> = keys.iter().try_for_each(|key| client.publish_for(key, &stopped, MAX_DELAY).map(drop));
+    }
+}
+
+impl Drop for OpenBatches {
+    fn drop(&mut self) {
+        self.stop();
     }
 }
 

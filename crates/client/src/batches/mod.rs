@@ -3,16 +3,18 @@
 mod census;
 mod comparison;
 mod marks;
+pub mod spelling;
 mod update;
 
 pub use census::{Census, Holding, has_records};
-pub use comparison::{Comparison, Identity, Keep, UpdateReport};
+pub(crate) use comparison::{Comparison, Identity};
+pub use comparison::{Keep, UpdateReport};
 pub use marks::OpenBatches;
 use mutirao_wire::batch::{BatchChange, BatchQuery, OPTIONS, sort_by_place};
-use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, is_shell};
-pub use update::Update;
-use uuid::Uuid;
+use mutirao_wire::{ErrorCode, JobCounts, JobId, JobOptions, ServiceName, Submit, literal};
+pub(crate) use update::Update;
 
+use crate::engine::{self, Draft, Mode, Plan};
 use crate::{Client, Error};
 
 /// The number of jobs of all statuses.
@@ -50,31 +52,22 @@ impl Client {
         name: &ServiceName,
         jobs: impl IntoIterator<Item = (Submit, JobOptions)>,
     ) -> Result<(Vec<JobId>, UpdateReport), Error> {
-        self.node.roam();
-        self.requiring(Some(OPTIONS), |_| Ok(()))?;
-        self.node.look_around();
-        let mut update = Update::new(&self.node, name, None)?;
-        update.go_home(&mut self.node);
-        let open = OpenBatches::begin(&self.node, [name], &Uuid::new_v4().to_string(), None)?;
-        update.forget_expired()?;
-        update.compare(Keep::Good)?;
-        let mut ids = Vec::new();
-        for ((job, mut options), place) in jobs.into_iter().zip(1..) {
-            let files = options.files.as_ref().map(|set| self.uploads.get(set).map_or(set.as_str(), String::as_str));
-            let input = options.row.as_ref().and_then(|row| row.member("INPUTS")).unwrap_or_else(|| job.params.clone());
-            let identity = Identity::of(&job, &options, input.as_str(), files.unwrap_or_default());
+        let of_all = literal!(JobOptions { batch: Some(name.clone()), ..JobOptions::default() });
+        let mut plan = Plan::new(self.node.another(), of_all, Mode::Update(Keep::Good), |event| log::debug!("{event}"));
+        plan.newer_option = Some(OPTIONS);
+        let run = plan.start().map_err(engine::Error::published)?;
+        self.node.move_to(run.master());
+        let uploads = self.uploads.clone();
+        let drafts = jobs.into_iter().zip(1..).map(|((job, mut options), place)| {
+            let content =
+                options.files.as_ref().map(|set| uploads.get(set).cloned().unwrap_or_else(|| set.to_string()));
+            let input = options.row.as_ref().and_then(|row| row.member("INPUTS")).map(|inputs| inputs.to_string());
             options.batch = Some(name.clone());
-            options.identity = identity.to_name();
             options.set_place(place);
-            if options.files.is_none() && is_shell(&job.service, &job.method) {
-                options.files = ServiceName::new(format!("_{}", mutirao_auth::nonce()));
-            }
-            ids.push(match update.comparison.find(identity, Some(place)) {
-                Some(kept) => kept,
-                None => self.submit_with(Submit { key: None, ..job }, &options)?.job_id,
-            });
-        }
-        update.finish(&open, 0).map(|report| (ids, report))
+            Draft { input, content: content.unwrap_or_default(), ..Draft::new(Submit { key: None, ..job }, options) }
+        });
+        let send = |draft: Draft| Ok(self.submit_with(draft.submit, &draft.options)?.job_id);
+        run.submit_in_turn(drafts, send).map_err(engine::Error::published)
     }
 
     /// Declares a batch complete with the jobs that it has, although others have expired, were never submitted, or are

@@ -12,24 +12,25 @@ use mutirao_wire::{After, BatchName, ErrorCode, JobId, WAITS_FOR_RETRY};
 use super::{Census, Comparison, Keep, OpenBatches, UpdateReport};
 use crate::Error;
 use crate::connection::Connection;
+use crate::masters::AWAY;
 
 /// How many jobs one request removes, and how many it moves. Both together fit into a line.
 const AT_ONCE: usize = 500;
 
 /// One update.
-pub struct Update {
+pub(crate) struct Update {
     talk: Connection,
     census: Census,
     query: BatchQuery,
-    pub comparison: Comparison,
+    pub(crate) comparison: Comparison,
     /// The jobs that have left the batch so far.
-    pub left: Vec<JobId>,
+    pub(crate) left: Vec<JobId>,
 }
 
 impl Update {
     /// Finds the masters that have the batch, and changes nothing. `run`: only the jobs whose keys begin with this are
     /// compared, and only replaced ones leave.
-    pub fn new(master: &Connection, name: &BatchName, run: Option<&str>) -> Result<Update, Error> {
+    pub(crate) fn new(master: &Connection, name: &BatchName, run: Option<&str>) -> Result<Update, Error> {
         let census = Census::take(master, Some(name))?;
         if run.is_none() || census.holders().any(|holder| !holder.has_records) {
             census.check_changeable(name)?;
@@ -39,20 +40,20 @@ impl Update {
     }
 
     /// Goes on with a master that has the batch, so that its jobs stay together.
-    pub fn go_home(&self, master: &mut Connection) {
+    pub(crate) fn go_home(&self, master: &mut Connection) {
         if let Some(holder) = self.census.holders().next() {
             master.move_to(&holder.address);
         }
     }
 
     /// Lets jobs that have expired run again as new ones. Call it when the batch is marked, before [`Update::compare`].
-    pub fn forget_expired(&self) -> Result<(), Error> {
+    pub(crate) fn forget_expired(&self) -> Result<(), Error> {
         let name = self.query.name.clone();
         self.census.change(BatchChange::Edit { name, remove: Vec::new(), moves: Vec::new(), forgets_expired: true })
     }
 
     /// Fetches the jobs of the batch. Returns whether more of them might be kept once their predecessors have ended.
-    pub fn compare(&mut self, keep: Keep) -> Result<bool, Error> {
+    pub(crate) fn compare(&mut self, keep: Keep) -> Result<bool, Error> {
         let jobs = self.census.jobs(&self.query)?;
         let is_undecided = keep != Keep::Nothing && jobs.iter().any(|(_, job)| job.is_undecided);
         self.comparison = Comparison::new(jobs.into_iter().map(|(_, job)| job), keep);
@@ -60,7 +61,7 @@ impl Update {
     }
 
     /// Waits while the batches among these predecessors make progress by themselves, at most `until` then.
-    pub fn await_predecessors(&self, after: &After, until: Option<Instant>) {
+    pub(crate) fn await_predecessors(&self, after: &After, until: Option<Instant>) {
         let is_busy = |name| match Census::take(&self.talk, Some(name)) {
             Ok(census) => census.answers.iter().flat_map(|answer| &answer.batches).any(|batch| {
                 let is_stuck = batch.held.as_ref().is_some_and(|why| why.starts_with(WAITS_FOR_RETRY));
@@ -76,7 +77,7 @@ impl Update {
     }
 
     /// Removes and moves the jobs for which that is decided.
-    pub fn flush(&mut self) -> Result<(), Error> {
+    pub(crate) fn flush(&mut self) -> Result<(), Error> {
         let Comparison { leaving, moves, .. } = &mut self.comparison;
         while !leaving.is_empty() || !moves.is_empty() {
             // The newest go first: otherwise each freed slot would start a job that is about to leave.
@@ -91,7 +92,7 @@ impl Update {
 
     /// Removes the other jobs, and closes the batch. `unsent`: how many of the new jobs are still to be submitted, which
     /// is safe only if the batch is empty until then.
-    pub fn finish(&mut self, open: &OpenBatches, unsent: usize) -> Result<UpdateReport, Error> {
+    pub(crate) fn finish(&mut self, open: &OpenBatches, unsent: usize) -> Result<UpdateReport, Error> {
         let is_whole = self.query.key_prefix.is_none();
         let report = self.comparison.end(is_whole);
         self.flush()?;
@@ -100,19 +101,31 @@ impl Update {
         }
         let name = &self.query.name;
         let meant = (report.kept + report.run.values().sum::<usize>() - unsent) as u64;
-        let census = Census::take(&self.talk, Some(name))?;
-        let found = match census.merged().pop() {
-            Some((batch, holders)) if holders.len() > 1 => census.jobs(&self.query)?.len() as u64 + batch.gaps.expired,
-            Some((batch, _)) => super::total(&batch.counts) + batch.gaps.expired,
-            None => 0,
+        let until = Instant::now() + AWAY;
+        let found = loop {
+            match self.count() {
+                // The master may just be restarting.
+                Err(error) if error.is_away() && Instant::now() < until => sleep(Duration::from_millis(100)),
+                counted => break counted?,
+            }
         };
         if found != meant {
             let detail = format!(
                 "batch `{name}` has {found} jobs instead of {meant}, so something else has changed it meanwhile; it \
                  counts as incomplete until it is updated again"
             );
-            return Err(census.refusal(ErrorCode::WrongState, detail));
+            return Err(self.census.refusal(ErrorCode::WrongState, detail));
         }
         open.close_all(name).map(|()| report)
+    }
+
+    /// How many jobs the batch has now, including the expired ones.
+    fn count(&self) -> Result<u64, Error> {
+        let census = Census::take(&self.talk, Some(&self.query.name))?;
+        Ok(match census.merged().pop() {
+            Some((batch, holders)) if holders.len() > 1 => census.jobs(&self.query)?.len() as u64 + batch.gaps.expired,
+            Some((batch, _)) => super::total(&batch.counts) + batch.gaps.expired,
+            None => 0,
+        })
     }
 }

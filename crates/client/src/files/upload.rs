@@ -1,6 +1,7 @@
 //! Sends the inputs of jobs to a master. Only what it lacks travels, so a command that is run again goes on where an
 //! earlier one has stopped.
 
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::PathBuf;
@@ -13,7 +14,7 @@ use mutirao_files::link::{Peer, Pool, Request};
 use mutirao_files::local::{Local, at};
 use mutirao_files::sets::{Holding, Parcel, Remote};
 use mutirao_files::store::Folder;
-use mutirao_files::{MAX_ENTRIES, Node, Object, Source, Tree, listing, refused, too_large};
+use mutirao_files::{MAX_ENTRIES, Name, Node, Object, Source, Tree, listing, refused, too_large};
 use mutirao_os::{create_dir, state_directory};
 use mutirao_wire::files::{FOR_ONE_JOB, MAX_TREE_ENTRIES, OWN_LETTERS, STDIN_FILE};
 use mutirao_wire::{JobOptions, ServiceName};
@@ -91,6 +92,8 @@ pub struct Sharing {
     unsent: Vec<(String, Inputs)>,
     /// `Some` for a master of an earlier release: whether it takes directories.
     older: Option<bool>,
+    /// The sets that [`Sharing::add_paths`] has made, by their paths.
+    with_paths: HashMap<Vec<Name>, Option<ServiceName>>,
 }
 
 impl Sharing {
@@ -120,7 +123,7 @@ impl Sharing {
                 let _: io::Result<()> = holder.hold(true);
             }
         })?;
-        Ok((Sharing { way, set, shared, unsent: Vec::new(), older }, hold))
+        Ok((Sharing { way, set, shared, unsent: Vec::new(), older, with_paths: HashMap::new() }, hold))
     }
 
     /// Names the shared inputs and these in the options of one job. Call [`Sharing::flush`] before the job is sent.
@@ -144,6 +147,33 @@ impl Sharing {
         options.files = ServiceName::new(&set);
         options.tree |= own.needs_tree() && self.older != Some(false);
         self.unsent.push((set, own));
+        Ok(())
+    }
+
+    /// Like [`Sharing::add`], for a job that finds some of the shared inputs also under these longer paths. An input at
+    /// the top that is in the way of such a path wins.
+    pub(crate) fn add_paths(&mut self, mut paths: Vec<Name>, options: &mut JobOptions) -> io::Result<()> {
+        let shared = &self.shared.scan.tree;
+        paths.retain(|path| {
+            matches!(shared.get(&path.first()), None | Some(Node::Directory)) && shared.get(path).is_none()
+        });
+        if paths.is_empty() || self.older == Some(false) {
+            return Ok(());
+        }
+        options.tree = true;
+        if let Some(set) = self.with_paths.get(&paths) {
+            options.files.clone_from(set);
+            return Ok(());
+        }
+        let mut own = Inputs::default();
+        for path in &paths {
+            let top = path.last();
+            for (name, node) in shared.get(&top).map(|node| (&top, node)).into_iter().chain(shared.below(&top)) {
+                own.scan.tree.insert(path.parent().join(name), node.clone())?;
+            }
+        }
+        self.add(own, options)?;
+        self.with_paths.insert(paths, options.files.clone());
         Ok(())
     }
 

@@ -24,8 +24,8 @@ use std::time::{Duration, SystemTime};
 use mutirao_wire::{Address, JobId};
 use ring::digest::{SHA256, digest};
 
-use crate::fields::new_key;
-use crate::shelf::Shelf;
+use super::new_key;
+use super::shelf::Shelf;
 
 /// An interrupted run can be continued for this long. The limit lets a file that is submitted every day run completely.
 /// It is shorter than the default time for which a master keeps ended jobs and their keys (24 h).
@@ -51,6 +51,8 @@ pub struct Record {
     pub masters: Vec<Address>,
     /// The digests of the inputs that the interrupted run has read, if it has noted them.
     inputs: HashSet<u64>,
+    /// Whether this run notes its inputs.
+    notes_inputs: bool,
     /// Whether `--halt` has stopped it.
     pub was_halted: bool,
     /// The id of the interrupted run that [`Record::begin_anew`] has discarded.
@@ -83,6 +85,7 @@ impl Record {
             last: None,
             masters: Vec::new(),
             inputs: HashSet::new(),
+            notes_inputs: false,
             was_halted: false,
             former: None,
             age: Duration::ZERO,
@@ -91,13 +94,9 @@ impl Record {
         }
     }
 
-    /// Opens the record of an interrupted run of the same work with the same master, or creates one. `work` is a
-    /// digest of what makes it the same. Expired records are deleted.
-    ///
-    /// # Errors
-    /// If no file can be written under `base`.
-    pub fn open(base: &Path, master: &Address, work: &[u8]) -> io::Result<Record> {
-        Record::open_where(base, master, work, &mut |_| true)
+    /// The beginning of the id of the run, for a name that people type.
+    pub fn short_id(&self) -> &str {
+        self.run.get(..8).unwrap_or(&self.run)
     }
 
     /// Whether there is a record of this work.
@@ -105,11 +104,12 @@ impl Record {
         paths(base, master, work).any(|path| path.metadata().is_ok_and(|data| age(&data) <= CONTINUED))
     }
 
-    /// Like [`Record::open`]. A run that has noted its inputs is continued only if `fits` accepts their digests.
+    /// Opens the record of an interrupted run of the same work with the same master, or creates one. Expired records are
+    /// deleted. A run that has noted its inputs is continued only if `fits` accepts their digests.
     ///
     /// # Errors
     /// If no file can be written under `base`.
-    pub fn open_where(
+    pub(super) fn open(
         base: &Path,
         master: &Address,
         work: &[u8],
@@ -215,15 +215,20 @@ impl Record {
         }
     }
 
-    /// Has the jobs of the interrupted run submitted again, unless the caller knows them from their master.
-    pub fn ignore_positions(&mut self) {
+    /// Notes inputs from now on, and ignores the positions of earlier jobs. The caller gets those jobs from their master.
+    pub(super) fn know_jobs_by_input(&mut self) {
+        self.notes_inputs = true;
         self.accepted = Shelf::default();
         self.count = 0;
     }
 
     /// Adds the digest of an input.
-    pub fn note_input(&mut self, input: u64) {
-        if let Some((_, file)) = self.file.as_mut().filter(|_| !self.inputs.contains(&input)) {
+    pub(super) fn note_input(&mut self, input: &str) {
+        if self.notes_inputs
+            && let Some((_, file)) = &mut self.file
+            && let input = mutirao_wire::batch::digest([input])
+            && !self.inputs.contains(&input)
+        {
             let _: io::Result<()> = writeln!(file, "={input:x}");
         }
     }
@@ -237,7 +242,9 @@ impl Record {
 
     /// Adds a master before it gets jobs.
     pub(crate) fn note_master(&mut self, master: &Address) {
-        if let Some((_, file)) = self.file.as_mut().filter(|_| !self.masters.contains(master)) {
+        if let Some((_, file)) = &mut self.file
+            && !self.masters.contains(master)
+        {
             let _: io::Result<()> = writeln!(file, "@{master}").and_then(|()| file.flush());
             self.masters.push(master.clone());
         }
@@ -287,7 +294,7 @@ mod tests {
     use super::*;
 
     fn open(base: &tempfile::TempDir, text: &str) -> Record {
-        Record::open(base.path(), &"a:1".parse().unwrap(), text.as_bytes()).unwrap()
+        Record::open(base.path(), &"a:1".parse().unwrap(), text.as_bytes(), &mut |_| true).unwrap()
     }
 
     fn note(record: &mut Record, mark: &str) {
@@ -324,7 +331,7 @@ mod tests {
         assert_eq!(again.masters, ["b:1".parse::<Address>().unwrap()]);
         assert_eq!(again.last, JobId::new("m-1-2.2"));
         assert_ne!(open(&base, "other").run, run);
-        assert_ne!(Record::open(base.path(), &"b:1".parse().unwrap(), b"one").unwrap().run, run);
+        assert_ne!(Record::open(base.path(), &"b:1".parse().unwrap(), b"one", &mut |_| true).unwrap().run, run);
     }
 
     #[test]

@@ -1,36 +1,25 @@
-//! What `node each` and `node submit --file` share while they submit: the record by which the same command continues,
-//! the choice of the master, and what the user is told about a wait, an interruption and refused jobs.
+//! Shows what the engine reports to `node each` and `node submit`: its events, a wait, an interruption and refused jobs.
 
-use std::collections::HashSet;
-use std::fmt;
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
-use std::{process, thread};
+use std::{fmt, process, thread};
 
 use crossbeam_channel::RecvTimeoutError;
 use indicatif::style::TemplateError;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
-use mutirao_batch::record::Record;
-use mutirao_batch::submitter::Submitter;
 use mutirao_cli_support::interrupts::interrupts;
-use mutirao_client::batches::OpenBatches;
-use mutirao_client::connection::Connection;
-use mutirao_client::failover::ask_about;
-use mutirao_client::waiting::status_query;
-use mutirao_store::default_base;
+use mutirao_client::engine::submitter::Progress;
+use mutirao_client::engine::{self, Draft, Event, GIVE_UP, Plan, Run};
 use mutirao_wire::text::printable;
-use mutirao_wire::{Body, ErrorCode, JobRef, JobStatus};
+use serde_json::json;
 
 use crate::cli::exit;
-use crate::cli::node_args::ToArgs;
+use crate::cli::output::command_output::unwritten;
 
 /// Maximum number of invalid or refused lines that are listed.
 const NAMED: usize = 20;
-
-/// The remaining jobs are given up if no master serves them for this long.
-pub(crate) const GIVE_UP: Duration = Duration::from_secs(60);
 
 /// Time without progress after which the reason is reported.
 const SILENT: Duration = Duration::from_secs(2);
@@ -44,57 +33,58 @@ const LOOK: Duration = Duration::from_millis(250);
 /// How often the record is touched, so that it does not expire while the command runs.
 const TOUCH_EVERY: Duration = Duration::from_secs(60);
 
-/// Opens the record of an interrupted run of the same `work`, unless all is to run `again`. A run whose last job was
-/// cancelled is not continued. If no master knows that job any more, all jobs are sent with their old keys.
-pub(crate) fn record(to: &ToArgs, work: &[u8], again: bool) -> Record {
-    record_where(to, work, again, &mut |_| true)
+/// Why a command that submits jobs fails.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    /// The command or its inputs are wrong.
+    #[error("{0}")]
+    Usage(String),
+    /// This more likely comes from a mistake than from the wish for an empty batch.
+    #[error("--update has got no input, so the batch is unchanged; `node batch rm` removes a batch")]
+    EmptyUpdate,
+    #[error(transparent)]
+    Engine(#[from] engine::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Other(String),
 }
 
-/// Whether a run of this work was interrupted.
-pub(crate) fn has_record(to: &ToArgs, work: &[u8]) -> bool {
-    default_base().is_ok_and(|base| Record::exists(&base, &to.to, work))
-}
-
-/// Like [`record`], with the `fits` of [`Record::open_where`].
-pub(crate) fn record_where(
-    to: &ToArgs,
-    work: &[u8],
-    again: bool,
-    fits: &mut dyn FnMut(&HashSet<u64>) -> bool,
-) -> Record {
-    let mut open = || {
-        let mut record = Record::open_where(&default_base().map_err(io::Error::other)?, &to.to, work, fits)?;
-        let last = record.last.take().filter(|_| !again).map(JobRef::Id);
-        let is_cancelled = |body: &Body| matches!(body, Body::JobAnswer(it) if it.job.status == JobStatus::Cancelled);
-        match last.map(|last| ask_about(&mut to.open(), &last, &status_query(last.clone(), None))) {
-            Some(Ok(reply)) if is_cancelled(&reply.message.body) && !record.was_halted => record.begin_anew()?,
-            Some(Err(error)) if error.is_code(&ErrorCode::NotFound) && !error.retry() => record.forget_jobs()?,
-            None if again => record.begin_anew()?,
-            _ => {}
-        }
-        Ok(record)
-    };
-    open().unwrap_or_else(|error: io::Error| {
-        eprintln!("note: cannot record progress, so after an interruption all jobs would be sent again: {error}");
-        Record::unkept()
-    })
-}
-
-/// A conversation with a master that is there and knows the `newer_option` of the jobs. Fails if a master is away that
-/// may have unrecorded jobs of an interrupted run, since they would be doubled.
-pub(crate) fn choose_master(
-    to: &ToArgs,
-    record: &Record,
-    newer_option: Option<&'static str>,
-) -> Result<Connection, String> {
-    let mut talk = to.join_for(newer_option).map_err(|error| error.to_string())?;
-    for master in &record.masters {
-        talk.move_to(master);
-        let advice =
-            "the interrupted run has sent jobs there, so try again when it is back, or add --again to send all";
-        talk.connect().map_err(|error| format!("{error}; {advice}"))?;
+impl Failure {
+    /// A mistake that is found before the first job.
+    pub(crate) fn unsent(what: impl fmt::Display) -> Failure {
+        Failure::Usage(format!("{what}; nothing was sent"))
     }
-    Ok(talk)
+
+    /// Prints it, and returns the exit code.
+    pub(crate) fn report(self) -> u8 {
+        exit::error(
+            if matches!(self, Failure::Usage(_) | Failure::EmptyUpdate) { exit::USAGE } else { exit::FAILURE },
+            self,
+        )
+    }
+}
+
+/// Prints an event of the engine.
+pub(crate) fn show(event: Event<'_>) {
+    match event {
+        // A closed pipe is not an error; the jobs are still submitted.
+        Event::Answer(line) => _ = writeln!(io::stdout(), "{line}"),
+        event => over_bar(&event.to_string()),
+    }
+}
+
+/// Prints what an update with these jobs would do, and returns the exit code.
+pub(crate) fn preview(
+    plan: Plan,
+    drafts: impl IntoIterator<Item = Result<Draft, Failure>>,
+    json: bool,
+) -> Result<u8, Failure> {
+    let batch = plan.options.batch.as_ref().map(ToString::to_string).unwrap_or_default();
+    let report = plan.preview(drafts)?;
+    let fields = json!({"BATCH": batch, "KEPT": report.kept, "RUN": report.run, "REMOVED": report.removed});
+    let line = if json { fields.to_string() } else { format!("{batch}: {report}") };
+    Ok(writeln!(io::stdout(), "{line}").map_or_else(|error| unwritten(&error, exit::OK), |()| exit::OK))
 }
 
 /// The first problems with their places in the input. Consecutive places with the same problem are combined.
@@ -156,22 +146,16 @@ fn style() -> Result<ProgressStyle, TemplateError> {
 
 /// Reports why the submission waits. On Ctrl-C and SIGTERM it reports the accepted jobs and ends the process.
 #[derive(Clone)]
-pub(crate) struct Watch(Arc<Mutex<Progress>>);
+pub(crate) struct Watch(Arc<Mutex<Watched>>);
 
 impl Watch {
-    /// Watches for the rest of the process. `total` is the number of jobs if that is known, and `rest` says how to
-    /// continue. `open` is dropped at an interruption.
-    pub(crate) fn start(
-        total: Option<usize>,
-        rest: String,
-        record: &Record,
-        bar: &ProgressBar,
-        open: OpenBatches,
-    ) -> Result<Watch, String> {
-        let watch = Watch(Arc::new(Mutex::new(Progress { total, rest, ..Progress::default() })));
-        let unstarted = |error| format!("cannot start a thread: {error}");
+    /// Watches for the rest of the process. `rest` says how to continue after an interruption.
+    pub(crate) fn start(run: &Run, rest: String, bar: &ProgressBar) -> Result<Watch, Failure> {
+        let watch = Watch(Arc::new(Mutex::new(Watched { total: run.plan.total, rest, ..Watched::default() })));
+        let unstarted = |error| Failure::Other(format!("cannot start a thread: {error}"));
+        let marks = run.marks.share();
         let interrupts = interrupts(false).map_err(unstarted)?;
-        let path = record.path().map(ToOwned::to_owned);
+        let path = run.plan.record.path().map(ToOwned::to_owned);
         let seen = watch.clone();
         // This thread leaves the bar alone, which is locked for as long as standard output is not read.
         let await_interrupt = move || {
@@ -181,7 +165,7 @@ impl Watch {
             }
             let line_break = if io::stderr().is_terminal() { "\n" } else { "" };
             eprintln!("{line_break}interrupted: {}", seen.unfinished());
-            drop(open);
+            marks.stop();
             process::exit(exit::INTERRUPTED.into());
         };
         thread::Builder::new().name("interrupt".to_owned()).spawn(await_interrupt).map_err(unstarted)?;
@@ -201,24 +185,22 @@ impl Watch {
     }
 
     /// Takes the state before and after each turn.
-    pub(crate) fn update<T>(&self, submitter: &Submitter<T>) {
-        let mut progress = self.lock();
-        let accepted = submitter.record.count.max(submitter.earlier) + submitter.exchange.jobs.accepted;
-        if submitter.is_idle() || progress.accepted != accepted {
-            progress.since = None;
-            progress.told = None;
+    pub(crate) fn update(&self, progress: Progress) {
+        let mut watched = self.lock();
+        if !progress.is_waiting || watched.progress.accepted != progress.accepted {
+            watched.since = None;
+            watched.told = None;
         }
-        if !submitter.is_idle() {
-            progress.since.get_or_insert_with(Instant::now);
+        if progress.is_waiting {
+            watched.since.get_or_insert_with(Instant::now);
         }
-        progress.accepted = accepted;
-        progress.is_full = submitter.is_full;
-        progress.trouble.clone_from(&submitter.exchange.jobs.last_trouble);
+        watched.progress = progress;
     }
 
-    /// Reports no wait any more, although jobs are left.
-    pub(crate) fn rest(&self) {
-        self.lock().since = None;
+    /// The failure of a run. If jobs were accepted, it also says how to continue.
+    pub(crate) fn failure(&self, error: impl fmt::Display) -> Failure {
+        let has_begun = self.lock().progress.accepted > 0;
+        Failure::Other(if has_begun { format!("{error}\nerror: {}", self.unfinished()) } else { error.to_string() })
     }
 
     /// `412 of 1000 jobs were accepted; ...`.
@@ -227,20 +209,16 @@ impl Watch {
         format!("{} jobs were accepted; {}", progress.share(), progress.rest)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Progress> {
+    fn lock(&self) -> MutexGuard<'_, Watched> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Progress of the submission.
+/// The progress of the submission, and what the user has been told of it.
 #[derive(Default)]
-struct Progress {
+struct Watched {
     total: Option<usize>,
-    /// Number of accepted jobs, including those of an interrupted run.
-    accepted: usize,
-    /// Why the last job was not accepted, if the master gave a reason.
-    trouble: String,
-    is_full: bool,
+    progress: Progress,
     /// How to submit the others after an interruption.
     rest: String,
     /// Since when jobs wait without progress, and when the reason was last reported.
@@ -248,9 +226,10 @@ struct Progress {
     told: Option<Instant>,
 }
 
-impl Progress {
+impl Watched {
     fn share(&self) -> String {
-        self.total.map_or_else(|| self.accepted.to_string(), |total| format!("{} of {total}", self.accepted))
+        let accepted = self.progress.accepted;
+        self.total.map_or_else(|| accepted.to_string(), |total| format!("{accepted} of {total}"))
     }
 
     /// A message about the reason for waiting, if one is due.
@@ -260,8 +239,9 @@ impl Progress {
             return None;
         }
         self.told = Some(now);
-        let reason = if self.trouble.is_empty() { "the master has not answered yet" } else { &self.trouble };
-        let end = match self.is_full {
+        let Progress { trouble, is_full, .. } = &self.progress;
+        let reason = if trouble.is_empty() { "the master has not answered yet" } else { trouble };
+        let end = match is_full {
             true => "the others follow when there is room".to_owned(),
             false => format!("giving up after {} s without progress", GIVE_UP.saturating_sub(now - since).as_secs()),
         };
@@ -282,15 +262,16 @@ mod tests {
     fn a_wait_is_told_with_its_reason_and_not_all_the_time() {
         let start = Instant::now();
         let trouble = "the disk is full".to_owned();
-        let mut progress = Progress { total: Some(9), accepted: 5, trouble, since: Some(start), ..Progress::default() };
-        assert_eq!(progress.report(start + Duration::from_secs(1)), None);
-        let text = progress.report(start + SILENT).unwrap();
+        let progress = Progress { accepted: 5, trouble, ..Progress::default() };
+        let mut watched = Watched { total: Some(9), progress, since: Some(start), ..Watched::default() };
+        assert_eq!(watched.report(start + Duration::from_secs(1)), None);
+        let text = watched.report(start + SILENT).unwrap();
         assert!(text.contains("the disk is full. 5 of 9 jobs are accepted; giving up after 58 s"), "{text}");
-        assert_eq!(progress.report(start + SILENT * 2), None);
-        progress.trouble.clear();
-        assert!(progress.report(start + SILENT + AGAIN).unwrap().contains("has not answered"));
-        progress.since = None;
-        assert_eq!(progress.report(start + SILENT + AGAIN * 2), None);
+        assert_eq!(watched.report(start + SILENT * 2), None);
+        watched.progress.trouble.clear();
+        assert!(watched.report(start + SILENT + AGAIN).unwrap().contains("has not answered"));
+        watched.since = None;
+        assert_eq!(watched.report(start + SILENT + AGAIN * 2), None);
     }
 
     #[test]

@@ -3,11 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use mutirao_client::connection::Connection;
-use mutirao_client::question::question;
 use mutirao_sorted::SortedSet;
 use mutirao_wire::text::printable;
 use mutirao_wire::{BEFORE_FAILING, Body, JobId, JobRef, JobStatus, JobView, WhyAnswer, WhyQuery};
+
+use super::Event;
+use super::exchange::Exchange;
+use crate::question::question;
 
 /// The shortest time between two questions, except the last one.
 const ASK_EVERY: Duration = Duration::from_secs(5);
@@ -29,18 +31,18 @@ impl Failing {
         }
     }
 
-    /// Names each new failing worker on standard error, if a question is due. `is_last`: no more jobs will end.
-    pub(crate) fn tell(&mut self, master: &Connection, is_last: bool) {
+    /// Names each new failing worker, if a question is due. `is_last`: no more jobs will end.
+    pub(crate) fn tell(&mut self, exchange: &Exchange, is_last: bool) {
         let is_due = is_last || self.asked_at.is_none_or(|at| at.elapsed() >= ASK_EVERY);
         let Some(job) = self.job.take_if(|_| is_due) else { return };
         let query = Body::Why(Box::new(WhyQuery::Job(JobRef::Id(job))));
-        let answer = question::<WhyAnswer>(&mut master.another(), query, Duration::ZERO);
+        let answer = question::<WhyAnswer>(&mut exchange.client.another(), query, Duration::ZERO);
         self.asked_at = Some(Instant::now());
         let why = answer.ok().and_then(|(_, answer)| answer.why).unwrap_or_default();
         for reason in why.split(BEFORE_FAILING).skip(1) {
             let worker = [" failed ", " could not "].iter().filter_map(|verb| reason.find(verb)).min();
             if worker.is_some_and(|end| self.told.insert(reason[..end].to_owned())) {
-                eprintln!("note: {}", printable(reason));
+                (exchange.show)(Event::Explained(&format!("note: {}", printable(reason))));
             }
         }
     }

@@ -5,9 +5,13 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use mutirao_wire::{MAX_LINE_BYTES, RequestId};
+use mutirao_wire::{ErrorCode, JobId, JobRef, MAX_LINE_BYTES, RequestId};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::json;
+
+use crate::connection::WATCH_EVERY;
+use crate::engine::submitter::is_passing;
 
 /// A request whose answer shows that the master has read all lines before it.
 const PROBE_ID: &str = "mutirao.probe";
@@ -20,45 +24,81 @@ const MAX_PROBES: usize = 2;
 /// The pause before a request is repeated that the master cannot serve now.
 const REPEAT_AFTER: Duration = Duration::from_millis(500);
 
-/// The errors after which the same request may succeed. `UNAUTHORIZED` comes when a token expires.
-const PASSING: [&str; 6] = ["QUEUE_FULL", "BUSY", "STOPPING", "STORE_SLOW", "STORE_FAILED", "UNAUTHORIZED"];
-
-/// The fields of a request or an answer that the bridge looks at.
+/// The fields of a request that decide where it goes and when it is done.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "SCREAMING_SNAKE_CASE")]
 pub(super) struct Head {
     pub(super) task: String,
     id: String,
-    key: Option<String>,
+    pub(super) key: Option<String>,
+    job_id: Option<String>,
+    pub(super) files: Option<String>,
     wait_ms: Option<u64>,
-    event: Option<String>,
+    after: Option<IgnoredAny>,
+    after_any: Option<IgnoredAny>,
+    /// Whether its master may have got it.
+    #[serde(skip)]
+    pub(super) is_sent: bool,
+}
+
+/// The fields of an answer that tell whether it is final.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "UPPERCASE")]
+struct Answer {
+    id: String,
+    event: Option<IgnoredAny>,
     status: Option<String>,
     error: Option<String>,
+    detail: Option<String>,
     retry: bool,
 }
 
+/// Why a line is not sent.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BadRequest {
+    #[error("a request is wrong: {0}")]
+    Unreadable(#[from] serde_json::Error),
+    #[error("a request has no `ID` of 1 to 128 bytes")]
+    NoId,
+    #[error("the `KEY` of a SUBMIT differs from its `ID`; expected the same")]
+    OtherKey,
+    #[error("a request has more than {MAX_LINE_BYTES} bytes")]
+    TooLong,
+}
+
 impl Head {
-    pub(super) fn of_request(line: &[u8]) -> Result<Head, String> {
-        let head: Head = serde_json::from_slice(line).map_err(|error| format!("a request is wrong: {error}"))?;
-        if head.id.is_empty() || RequestId::new(head.id.clone()).is_none() {
-            return Err("a request has no `ID` of 1 to 128 bytes".to_owned());
+    pub(super) fn of_request(line: &[u8]) -> Result<Head, BadRequest> {
+        match serde_json::from_slice::<Head>(line)? {
+            head if head.id.is_empty() || RequestId::new(head.id.clone()).is_none() => Err(BadRequest::NoId),
+            head if head.task == "SUBMIT" && head.key.as_ref() != Some(&head.id) => Err(BadRequest::OtherKey),
+            _ if line.len() > MAX_LINE_BYTES => Err(BadRequest::TooLong),
+            head => Ok(head),
         }
-        if head.task == "SUBMIT" && head.key.as_ref() != Some(&head.id) {
-            return Err("the `KEY` of a SUBMIT differs from its `ID`; expected the same".to_owned());
-        }
-        if line.len() > MAX_LINE_BYTES {
-            return Err(format!("a request has more than {MAX_LINE_BYTES} bytes"));
-        }
-        Ok(head)
+    }
+
+    /// Whether it is a SUBMIT that is answered when its job has ended.
+    fn awaits_job(&self) -> bool {
+        self.task == "SUBMIT" && self.wait_ms.is_some()
+    }
+
+    /// Whether it submits a job that has predecessors, or that the program will ask for later.
+    pub(super) fn needs_same_master(&self) -> bool {
+        self.task == "SUBMIT" && (self.wait_ms.is_none() || self.after.or(self.after_any).is_some())
+    }
+
+    /// The job that it is about, if a master may have that.
+    fn job(&self) -> Option<JobRef> {
+        let may_exist = matches!(self.task.as_str(), "RESULT" | "CANCEL") || self.task == "SUBMIT" && self.is_sent;
+        let job = self.job_id.as_ref().and_then(JobId::new).map(JobRef::Id).or(self.key.clone().map(JobRef::Key));
+        if may_exist { job } else { None }
     }
 }
 
 struct Request {
     /// Its place among all requests.
     number: u64,
+    head: Head,
     line: Vec<u8>,
-    /// Whether it is a SUBMIT that is answered when its job has ended.
-    awaits_job: bool,
 }
 
 #[derive(Default)]
@@ -69,6 +109,8 @@ pub(super) struct Requests {
     deferred: VecDeque<(Instant, String)>,
     unprobed_bytes: usize,
     open_probes: usize,
+    /// Since when the master refuses jobs and ends none, and its reason until the program has been told of it.
+    trouble: Option<(Instant, Option<String>)>,
 }
 
 impl Requests {
@@ -76,22 +118,45 @@ impl Requests {
         self.open.is_empty()
     }
 
+    pub(super) fn has(&self, id: &str) -> bool {
+        self.open.contains_key(id)
+    }
+
+    /// The ids of the requests that a master with a copy of their job could answer, each with that job.
+    pub(super) fn about_jobs(&self) -> Vec<(String, JobRef)> {
+        self.in_order().into_iter().filter_map(|id| self.open[&id].head.job().map(|job| (id, job))).collect()
+    }
+
+    /// Removes a request, so that another master can get it.
+    pub(super) fn take(&mut self, id: &str) -> Option<(Head, Vec<u8>)> {
+        self.open.remove(id).map(|request| (request.head, request.line))
+    }
+
+    /// Removes all requests, except for those that make or cancel a job which this master may have.
+    pub(super) fn take_movable(&mut self) -> Vec<(Head, Vec<u8>)> {
+        let stays = |head: &Head| head.task == "CANCEL" || head.task == "SUBMIT" && head.is_sent;
+        let mut ids = self.in_order();
+        ids.retain(|id| !stays(&self.open[id].head));
+        ids.iter().filter_map(|id| self.take(id)).collect()
+    }
+
     /// A CANCEL by `KEY` also withdraws the SUBMIT of that job, which then gets no answer.
     pub(super) fn add(&mut self, head: Head, line: Vec<u8>) {
-        if let Some(key) = head.key.as_ref().filter(|_| head.task == "CANCEL") {
+        if head.task == "CANCEL"
+            && let Some(key) = &head.key
+        {
             self.open.remove(key);
         }
         self.count += 1;
-        let awaits_job = head.task == "SUBMIT" && head.wait_ms.is_some();
         self.unsent.push_back(head.id.clone());
-        self.open.insert(head.id, Request { number: self.count, line, awaits_job });
+        self.open.insert(head.id.clone(), Request { number: self.count, head, line });
     }
 
     /// The newest job is cancelled first, so that no waiting one takes the slot of a cancelled one.
     pub(super) fn cancel_awaited(&mut self) {
-        let awaited = Vec::from_iter(self.in_order().into_iter().rev().filter(|id| self.open[id].awaits_job));
-        for (nth, key) in awaited.into_iter().enumerate() {
-            let id = format!("mutirao.cancel.{nth}");
+        let awaited = Vec::from_iter(self.in_order().into_iter().rev().filter(|id| self.open[id].head.awaits_job()));
+        for key in awaited {
+            let id = format!("mutirao.cancel.{}", crate::engine::new_key());
             let line = format!("{}\n", json!({"TASK": "CANCEL", "ID": id, "KEY": key})).into_bytes();
             self.add(Head { task: "CANCEL".to_owned(), id, key: Some(key), ..Head::default() }, line);
         }
@@ -111,13 +176,16 @@ impl Requests {
         self.open_probes = 0;
     }
 
-    /// `is_silent`: the master has said nothing for long, so it is to be asked.
-    pub(super) fn tick(&mut self, now: Instant, is_silent: bool) {
+    /// `is_silent`: the master has said nothing for long, so it is to be asked. Returns once why the master has
+    /// been refusing jobs for a while.
+    pub(super) fn tick(&mut self, now: Instant, is_silent: bool) -> Option<String> {
         let due = self.deferred.partition_point(|(at, _)| *at <= now);
         self.unsent.extend(self.deferred.drain(..due).map(|(_, id)| id));
         if is_silent && self.open_probes == 0 {
             self.unprobed_bytes = PROBE_EVERY;
         }
+        let (since, reason) = self.trouble.as_mut()?;
+        if now >= *since + WATCH_EVERY && due > 0 { reason.take() } else { None }
     }
 
     /// The lines that are to be sent now.
@@ -131,7 +199,8 @@ impl Requests {
                 continue;
             }
             let Some(id) = self.unsent.pop_front() else { break };
-            let line = self.open.get(&id).map_or(&[][..], |request| &request.line);
+            let Some(Request { head, line, .. }) = self.open.get_mut(&id) else { continue };
+            head.is_sent = true;
             bytes.extend_from_slice(line);
             self.unprobed_bytes += line.len();
         }
@@ -140,18 +209,26 @@ impl Requests {
 
     /// Notes a line of the master. Returns whether the program gets it.
     pub(super) fn takes_answer(&mut self, line: &[u8], now: Instant) -> bool {
-        let Ok(Head { task, id, event, status, error, retry, .. }) = serde_json::from_slice(line) else { return false };
+        let Ok(Answer { id, event, status, error, detail, retry }) = serde_json::from_slice(line) else { return false };
         if id == PROBE_ID {
             self.open_probes = self.open_probes.saturating_sub(1);
         }
         let Some(request) = self.open.get(&id) else { return false };
+        let error = error.as_deref().map(ErrorCode::parse);
         // A job cannot be cancelled until it is stored. It may start right then, so there is no pause.
-        if task == "CANCEL" && error.as_deref() == Some("WRONG_STATE") && retry {
+        if request.head.task == "CANCEL" && error == Some(ErrorCode::WrongState) && retry {
             self.unsent.push_back(id);
             return false;
         }
-        let goes_on = request.awaits_job && matches!(status.as_deref(), Some("DELAYED" | "QUEUED" | "RUNNING"));
-        if goes_on || error.is_some_and(|error| PASSING.contains(&error.as_str())) {
+        let goes_on = request.head.awaits_job() && matches!(status.as_deref(), Some("DELAYED" | "QUEUED" | "RUNNING"));
+        // `UNAUTHORIZED` comes when a token expires.
+        let is_put_off = error.is_some_and(|code| is_passing(&code) || code == ErrorCode::Unauthorized);
+        if is_put_off {
+            self.trouble.get_or_insert((now, detail));
+        } else if request.head.task == "SUBMIT" {
+            self.trouble = None;
+        }
+        if goes_on || is_put_off {
             self.deferred.push_back((now + REPEAT_AFTER, id));
             return false;
         }
@@ -222,6 +299,31 @@ mod tests {
         requests.cancel_awaited();
         requests.repeat_all();
         assert_eq!(sent(&mut requests), ["CANCEL b", "CANCEL c", "CANCEL a"]);
+    }
+
+    #[test]
+    fn only_a_job_that_was_never_sent_may_go_to_a_master_without_its_copy() {
+        let mut requests = Requests::default();
+        add(&mut requests, &submit("sent"));
+        requests.due();
+        add(&mut requests, &submit("new"));
+        requests.repeat_all();
+        assert_eq!(requests.about_jobs(), [("sent".to_owned(), JobRef::Key("sent".to_owned()))]);
+        assert_eq!(Vec::from_iter(requests.take_movable().into_iter().map(|(head, _)| head.id)), ["new"]);
+        assert_eq!(sent(&mut requests), ["SUBMIT sent"]);
+    }
+
+    #[test]
+    fn a_lasting_refusal_is_told_once() {
+        let mut requests = Requests::default();
+        add(&mut requests, &submit("a"));
+        let start = Instant::now();
+        let refusal = json!({"ID": "a", "ERROR": "STORE_FAILED", "DETAIL": "no second master"}).to_string();
+        let told = [start, start + WATCH_EVERY, start + 2 * WATCH_EVERY].map(|now| {
+            assert!(!requests.takes_answer(refusal.as_bytes(), now));
+            requests.tick(now + REPEAT_AFTER, false)
+        });
+        assert_eq!(told, [None, Some("no second master".to_owned()), None]);
     }
 
     #[test]

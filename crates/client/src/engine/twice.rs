@@ -6,30 +6,31 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mutirao_client::Client;
-use mutirao_client::batches::{Census, Identity};
-use mutirao_client::files::outputs::JobOutputs;
 use mutirao_files::Name;
 use mutirao_files::after::{DIRECTORY, Pattern};
 use mutirao_wire::batch::{BatchJob, BatchQuery};
 use mutirao_wire::{BatchName, JobOptions, JobStatus, Json};
 
-use crate::cli::node_args::ToArgs;
+use super::Error;
+use crate::Client;
+use crate::batches::{Census, Identity};
+use crate::connection::Connection;
+use crate::files::outputs::JobOutputs;
 
 /// The outputs of at most this many jobs of each batch are looked at.
 const MAX_JOBS: usize = 200;
 
 /// The paths that two runs have written, or are going to, each with its batch.
 #[derive(Default)]
-pub(crate) struct WrittenTwice(BTreeMap<Name, BatchName>);
+pub struct WrittenTwice(BTreeMap<Name, BatchName>);
 
 impl WrittenTwice {
     /// Looks at the predecessors, which `to` has. `own`: the inputs and outputs of the new jobs. What cannot be found
     /// out counts as written once.
-    pub(crate) fn find(to: &ToArgs, options: &JobOptions, own: &[PathBuf]) -> WrittenTwice {
+    pub fn find(to: &Connection, options: &JobOptions, own: &[PathBuf]) -> WrittenTwice {
         let mut twice = WrittenTwice::default();
         for batch in options.after.iter().flat_map(|after| &after.names) {
-            let Ok(census) = Census::take(&to.open(), Some(batch)) else { continue };
+            let Ok(census) = Census::take(to, Some(batch)) else { continue };
             let jobs = census.jobs(&BatchQuery::of(batch)).unwrap_or_default();
             let paths = paths_of(to, jobs.into_iter().map(|(_, job)| job));
             twice.0.extend(paths.into_iter().map(|path| (path, batch.clone())));
@@ -42,11 +43,11 @@ impl WrittenTwice {
     }
 
     /// Fails if the command in these parameters reads such a file by its plain path.
-    pub(crate) fn check(&self, params: &Json) -> Result<(), String> {
+    pub fn check(&self, params: &Json) -> Result<(), Error> {
         if self.0.is_empty() {
             return Ok(());
         }
-        let words = super::paths::words(params);
+        let words = super::naming::words(params);
         // A command that knows of the numbered folders may well use the same names in or beside them.
         if words.iter().any(|word| Path::new(word).starts_with(DIRECTORY) && !word.ends_with(".stdout")) {
             return Ok(());
@@ -59,10 +60,7 @@ impl WrittenTwice {
                 Err(_) => None,
             };
             if let Some((path, batch)) = found {
-                return Err(format!(
-                    "two runs of batch `{batch}` both write {path:?}, so the job would find it only in \
-                     {DIRECTORY}/{batch}/NUMBER/; to keep one run, repeat that batch's command with --update"
-                ));
+                return Err(Error::WrittenTwice(batch.clone(), path.clone()));
             }
         }
         Ok(())
@@ -71,18 +69,18 @@ impl WrittenTwice {
 
 /// The paths that two jobs with the same input have written. A job that has not ended is taken to write what the same
 /// command has written before.
-fn paths_of(to: &ToArgs, jobs: impl Iterator<Item = BatchJob>) -> Vec<Name> {
+fn paths_of(to: &Connection, jobs: impl Iterator<Item = BatchJob>) -> Vec<Name> {
     let mut by_input = BTreeMap::<u64, Vec<_>>::new();
     for (identity, job) in jobs.filter_map(|job| Some((Identity::of_job(&job)?, job))) {
         by_input.entry(identity.input).or_default().push((identity, job));
     }
     let repeated = by_input.values().filter(|runs| runs.len() > 1).flatten();
-    let mut client = Client::over(to.open());
+    let mut client = Client::over(to.twin());
     let pool = Arc::default();
     let mut writers = HashMap::<(u64, Name), usize>::new();
     for (identity, job) in repeated.filter(|(_, job)| job.status == JobStatus::Ok).take(MAX_JOBS) {
         let Ok(view) = client.status(&job.job_id, Duration::ZERO) else { break };
-        let outputs = JobOutputs::new(&to.open(), &job.job_id, view.result.as_ref(), Arc::clone(&pool));
+        let outputs = JobOutputs::new(to, &job.job_id, view.result.as_ref(), Arc::clone(&pool));
         let runs = by_input[&identity.input].iter();
         let coming = runs.filter(|(other, job)| other.command == identity.command && !job.status.is_ended()).count();
         for (path, _) in outputs.tree().into_iter().flat_map(|tree| tree.files()) {

@@ -1,19 +1,17 @@
 //! Many requests about jobs over one connection. Each has an `ID` of its own, and is sent again after the connection
 //! was lost.
 
-use std::io::{self, Write};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_cli_support::credentials;
-use mutirao_client::ask::{AskError, decode, refusal};
-use mutirao_client::connection::{Connection, ConnectionError, WATCH_EVERY};
-use mutirao_client::failover::Check;
-use mutirao_client::masters::Masters;
-use mutirao_client::silence::Silence;
 use mutirao_wire::{Address, Body, ErrorCode, RequestId};
 
-use crate::pipeline::{Pipeline, WINDOW};
+use super::pipeline::{Pipeline, WINDOW};
+use super::{Event, Show};
+use crate::ask::{AskError, decode, refusal};
+use crate::connection::{Connection, ConnectionError, WATCH_EVERY};
+use crate::failover::Check;
+use crate::masters::Masters;
 
 /// How long to wait for answers that may take hours, before looking for other work. The wait is shorter just after an
 /// answer, because that often lets the next job start.
@@ -40,7 +38,8 @@ pub struct Exchange {
     is_trickling: bool,
     /// When the master last said something, or was seen to be alive.
     heard: Instant,
-    silence: Silence,
+    /// Whether the user knows that the master does not answer.
+    has_told_away: bool,
     /// Whether the last requests have failed because the master is away.
     pub(crate) is_away: bool,
     /// Time within which an answer is due; `None` if it may take hours.
@@ -49,34 +48,36 @@ pub struct Exchange {
     connected: bool,
     /// Why the node ends the connection, if it has said so.
     refused: Option<String>,
-    /// Whether to print the answers unchanged.
-    show: bool,
+    /// Whether to show each answer.
+    pub(super) shows_answers: bool,
+    pub(super) show: Show,
 }
 
 impl Exchange {
     /// Requests that are answered at once. It does not connect yet.
-    pub fn new(jobs: usize, master: &Connection, show: bool) -> Exchange {
+    pub fn new(jobs: usize, master: &Connection, show: Show) -> Exchange {
         Exchange {
             jobs: Pipeline::new(jobs),
             client: master.another(),
             may_gather: false,
             is_trickling: false,
             heard: Instant::now(),
-            silence: Silence::new(|line| eprintln!("{line}")),
+            has_told_away: false,
             is_away: false,
             patience: Some(master.patience),
             connected: false,
             refused: None,
+            shows_answers: false,
             show,
         }
     }
 
     /// Requests to a known master that may be answered hours later. Jobs are added one by one.
-    pub fn patient(master: &Connection) -> Exchange {
-        let mut exchange = Exchange { patience: None, connected: true, ..Exchange::new(0, master, false) };
+    pub fn patient(master: &Connection, show: Show) -> Exchange {
+        let mut exchange = Exchange { patience: None, connected: true, ..Exchange::new(0, master, show) };
         // The master forgets the requests at once when the exchange goes on with another one.
         let client = Connection::abrupt(master.address().clone(), master.patience);
-        exchange.client = client.showing(credentials::current()).among(master.masters());
+        exchange.client = client.showing(master.credentials.clone()).among(master.masters());
         // Jobs that end soon must not wait behind others.
         exchange.jobs.small_window = WINDOW;
         // With a probe on top of a whole window, the master would stop reading.
@@ -176,9 +177,8 @@ impl Exchange {
             };
             self.heard = Instant::now();
             bytes += line.len();
-            if self.show {
-                // A closed pipe is not an error; the jobs are still submitted.
-                let _: io::Result<()> = writeln!(io::stdout(), "{line}");
+            if self.shows_answers {
+                (self.show)(Event::Answer(&line));
             }
             let message = decode(self.address(), line)?.message;
             match (message.id.as_ref().and_then(find), message.body) {
@@ -209,8 +209,12 @@ impl Exchange {
         let state = self.client.check();
         self.heard = Instant::now();
         match state {
-            Check::Alive => self.silence.master_is_back(),
-            Check::Silent if !self.masters().are_several() => self.silence.of_master(self.client.address()),
+            Check::Alive => self.has_told_away = false,
+            Check::Silent if !self.masters().are_several() => {
+                if !std::mem::replace(&mut self.has_told_away, true) {
+                    (self.show)(Event::MasterAway(&format!("{} does not answer", self.address())));
+                }
+            }
             Check::Silent | Check::CutOff => return Err(ConnectionError::Closed(self.address().clone())),
         }
         Ok(())

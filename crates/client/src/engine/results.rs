@@ -1,31 +1,26 @@
-//! `node submit --file --wait`: prints the results of a file of jobs as NDJSON, in the order in which the jobs end.
-//!
-//! Results are requested over a separate connection while other jobs are still being submitted, because a master keeps
-//! results only for a limited time. The connection goes from master to master while jobs are missing at the current
-//! one.
+//! Follows accepted jobs, and passes on their outcomes in the order in which they end. Its connection goes from master to
+//! master while jobs are missing at the current one.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_cli_support::exit;
-use mutirao_client::ask::{AskError, line, refusal};
-use mutirao_client::connection::WATCH_EVERY;
-use mutirao_client::question::question;
-use mutirao_client::silence::news_of_stuck;
-use mutirao_client::waiting::status_query;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
     Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId, WAITS_FOR_RETRY,
 };
-use serde::{Deserialize, Serialize};
 
-use crate::exchange::Exchange;
-use crate::job_file::Place;
-use crate::pipeline::{Fate, WINDOW};
-use crate::shelf::Source;
+use super::Event;
+use super::exchange::Exchange;
+use super::pipeline::{Fate, WINDOW};
+use super::shelf::Source;
+use crate::ask::{AskError, line, refusal};
+use crate::connection::WATCH_EVERY;
+use crate::question::question;
+use crate::silence::news_of_stuck;
+use crate::waiting::status_query;
 
 /// How long jobs that the current master does not know wait behind those that it has.
 const STAY: Duration = Duration::from_secs(3);
@@ -42,15 +37,6 @@ const REFILL: usize = 64;
 /// The most jobs that wait for another master while further ones are asked for at the current one.
 const MOST_HELD: usize = 16 * WINDOW;
 
-/// What the file says about an accepted job.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub struct Awaited {
-    /// Position in the file.
-    pub place: Place,
-    /// `KEY` of the job, if the file has one.
-    pub key: Option<String>,
-}
-
 /// Number of jobs by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
@@ -60,20 +46,6 @@ pub struct Tally {
     pub failed: usize,
     /// Not ended within the time limit.
     pub unfinished: usize,
-}
-
-impl Tally {
-    /// Prints the numbers on standard error, and returns the exit code.
-    pub fn report(self) -> u8 {
-        let Tally { ok, failed, unfinished } = self;
-        let rest = if unfinished > 0 { format!(", {unfinished} have not ended yet") } else { String::new() };
-        eprintln!("{ok} OK, {failed} failed{rest}");
-        match (failed, unfinished) {
-            (0, 0) => exit::OK,
-            (0, _) => exit::UNFINISHED,
-            _ => exit::FAILURE,
-        }
-    }
 }
 
 /// What became of a job.
@@ -114,13 +86,6 @@ pub enum ResultsError {
     Output(#[from] io::Error),
 }
 
-impl ResultsError {
-    /// The exit code. Jobs whose master is away have not failed.
-    pub fn exit_code(&self) -> u8 {
-        if matches!(self, ResultsError::Lost(_)) { exit::UNFINISHED } else { exit::FAILURE }
-    }
-}
-
 /// Requests the results of these jobs, until all have ended and no more can follow, or until the time limit.
 /// Masters that are away are waited for. Only a limited number of jobs is taken from the source at a time.
 pub fn results<T>(
@@ -136,7 +101,7 @@ pub fn results<T>(
     let mut held = Vec::<usize>::new();
     let mut arrived = Instant::now();
     let mut late_failures = 0;
-    let mut failing = crate::failing::Failing::default();
+    let mut failing = super::failing::Failing::default();
     let mut told_away = Vec::new();
     let mut silence = Silence { since: Instant::now(), free: None, told: None };
     loop {
@@ -145,7 +110,7 @@ pub fn results<T>(
             let Some(job) = jobs.next(asked.is_empty()).map_err(ResultsError::Jobs)? else { break };
             asked.insert(exchange.jobs.add(), job);
         }
-        failing.tell(&exchange.client, asked.is_empty());
+        failing.tell(&exchange, asked.is_empty());
         if asked.is_empty() {
             return Ok(tally);
         }
@@ -236,7 +201,7 @@ pub fn results<T>(
             }
             if exchange.masters().is_away(&master) && !told_away.contains(&master) {
                 told_away.push(master.clone());
-                eprintln!("waiting: {}; the accepted jobs are kept", exchange.jobs.last_trouble);
+                (exchange.show)(Event::MasterAway(&exchange.jobs.last_trouble));
             }
         } else if held.is_empty() || (!exchange.jobs.is_idle() && arrived.elapsed() < STAY) {
             continue;
@@ -268,12 +233,12 @@ impl Silence {
         self.since = Instant::now();
         let Ok((_, answer)) = answer else { return };
         if let Some(line) = news_of_stuck(&answer.job, exchange.masters()) {
-            eprintln!("{line}");
+            (exchange.show)(Event::Explained(&line));
         }
         let reason = answer.job.reason.unwrap_or_default();
         if reason.starts_with(WAITS_FOR_RETRY) {
             if self.told.as_ref() != Some(&reason) {
-                eprintln!("job {job} {}", printable(&reason));
+                (exchange.show)(Event::Explained(&format!("job {job} {}", printable(&reason))));
             }
         } else if answer.job.status != JobStatus::Delayed {
             self.free = Some(job.clone());
@@ -282,72 +247,18 @@ impl Silence {
     }
 }
 
-/// The output lines for jobs of a file.
-pub fn rows(jobs: &[Outcome<'_, Awaited>]) -> Vec<u8> {
-    jobs.iter()
-        .flat_map(|job| {
-            row(job.about.place, Some(job.id), job.about.key.as_deref(), job.status, job.result, job.reason)
-        })
-        .collect()
-}
-
-/// The output line for a job: a JSON object with the unchanged `RESULT`.
-pub fn row(
-    place: Place,
-    job_id: Option<&JobId>,
-    key: Option<&str>,
-    status: &str,
-    result: Option<&Json>,
-    reason: Option<&str>,
-) -> Vec<u8> {
-    let text = |text: &str| serde_json::Value::from(text).to_string();
-    let mut row = format!("{{\"LINE\":{}", place.line);
-    if place.nth > 1 {
-        row += &format!(",\"NTH\":{}", place.nth);
-    }
-    let fields = [("KEY", key), ("JOB_ID", job_id.map(JobId::as_str)), ("STATUS", Some(status)), ("REASON", reason)];
-    for (name, value) in fields {
-        if let Some(value) = value {
-            row += &format!(",\"{name}\":{}", text(value));
-        }
-    }
-    if let Some(result) = result {
-        row += &format!(",\"RESULT\":{}", result.as_str());
-    }
-    (row + "}\n").into_bytes()
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{BufRead, Write};
 
+    use crate::connection::Connection;
+    use crate::scripted::peer;
     use crossbeam_channel::unbounded;
-    use mutirao_client::connection::Connection;
-    use mutirao_client::scripted::peer;
 
     use super::*;
 
-    fn place(line: usize, nth: usize) -> Place {
-        Place { line, nth }
-    }
-
     #[test]
-    fn a_row_has_the_result_byte_for_byte() {
-        let id = JobId::new("a-1-2").unwrap();
-        let result = Json::new(r#"{"z":1.50, "a":[ ]}"#).unwrap();
-        let shown = |row: Vec<u8>| String::from_utf8(row).unwrap();
-        assert_eq!(
-            shown(row(place(12, 1), Some(&id), Some("k\"1"), "OK", Some(&result), None)),
-            "{\"LINE\":12,\"KEY\":\"k\\\"1\",\"JOB_ID\":\"a-1-2\",\"STATUS\":\"OK\",\"RESULT\":{\"z\":1.50, \"a\":[ ]}}\n"
-        );
-        assert_eq!(
-            shown(row(place(3, 2), None, None, "REFUSED", None, Some("no"))),
-            "{\"LINE\":3,\"NTH\":2,\"STATUS\":\"REFUSED\",\"REASON\":\"no\"}\n"
-        );
-    }
-
-    #[test]
-    fn every_job_has_its_line_though_the_connection_breaks() {
+    fn every_job_has_its_outcome_though_the_connection_breaks() {
         // Each connection answers two queries and then fails.
         let master = peer(|mut stream| {
             for _ in 0..2 {
@@ -368,19 +279,23 @@ mod tests {
         let (accepted, jobs) = unbounded();
         for nth in 1..=5 {
             let job_id = JobId::new(format!("a-1-{nth}")).unwrap();
-            accepted.send((job_id, Awaited { place: place(nth, 1), key: None })).unwrap();
+            accepted.send((job_id, nth)).unwrap();
         }
         drop(accepted);
-        let mut out = Vec::new();
-        let mut print = |jobs: &[Outcome<'_, Awaited>], _| out.write_all(&rows(jobs));
-        let exchange = Exchange::patient(&Connection::new(master, Duration::from_secs(20)));
+        let mut lines = Vec::new();
+        let mut print = |jobs: &[Outcome<'_, u32>], _| {
+            for Outcome { about, id, status, result, reason, .. } in jobs {
+                lines.push(format!("{about} {id} {status} {}", result.map(Json::as_str).or(*reason).unwrap()));
+            }
+            Ok(())
+        };
+        let exchange = Exchange::patient(&Connection::new(master, Duration::from_secs(20)), |_| {});
         let tally = results(&jobs, exchange, None, &mut print).unwrap();
         assert_eq!(tally, Tally { ok: 4, failed: 1, unfinished: 0 });
-        let out = String::from_utf8(out).unwrap();
-        let mut lines: Vec<&str> = out.lines().collect();
         lines.sort_unstable();
-        assert_eq!(lines.len(), 5, "{out}");
-        assert_eq!(lines[0], "{\"LINE\":1,\"JOB_ID\":\"a-1-1\",\"STATUS\":\"OK\",\"RESULT\":1.0}");
-        assert_eq!(lines[2], "{\"LINE\":3,\"JOB_ID\":\"a-1-3\",\"STATUS\":\"NOK\",\"REASON\":\"no ink\"}");
+        assert_eq!(
+            lines,
+            ["1 a-1-1 OK 1.0", "2 a-1-2 OK 1.0", "3 a-1-3 NOK no ink", "4 a-1-4 OK 1.0", "5 a-1-5 OK 1.0"]
+        );
     }
 }

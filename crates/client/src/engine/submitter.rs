@@ -8,20 +8,17 @@ use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_client::ask::{AskError, line, refusal};
-use mutirao_client::connection::Connection;
-use mutirao_client::question::question;
-use mutirao_client::waiting::status_query;
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobOptions, JobRef, Message, RequestId, Submit};
+use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, JobId, JobRef, Message, RequestId};
 
-use crate::exchange::Exchange;
-use crate::fields::keeping_output;
-use crate::pipeline::{Fate, WINDOW};
-use crate::record::Record;
+use super::Draft;
+use super::exchange::Exchange;
+use super::pipeline::{Fate, WINDOW};
+use super::record::Record;
+use crate::ask::{AskError, line, refusal};
 
 /// How long a master may accept no job before the rest goes to another one. A restart should not split a batch.
-const MOVE_AFTER: Duration = Duration::from_secs(5);
+pub(super) const MOVE_AFTER: Duration = Duration::from_secs(5);
 
 /// The longest pause before a full queue is tried again. It could run empty during a longer one.
 const PAUSE_WHEN_FULL: Duration = Duration::from_secs(1);
@@ -36,31 +33,34 @@ pub struct Job<T> {
     mark: String,
     key: String,
     has_own_key: bool,
-    pub(crate) line: Vec<u8>,
-    /// The option that keeps it away from older masters, if it has one.
-    pub newer_option: Option<&'static str>,
+    line: Vec<u8>,
     /// What the caller wants to know about it later.
-    pub about: T,
+    about: T,
 }
 
 impl<T> Job<T> {
     /// Encodes a job. Without a key of its own it gets one from `run` and `mark`, which makes it safe to send it again
     /// after a lost connection or an interrupted run. Fails if the job is too long.
-    pub fn new(run: &str, mark: String, mut submit: Submit, options: JobOptions, about: T) -> Result<Job<T>, String> {
-        let has_own_key = submit.key.is_some();
-        let key = submit.key.get_or_insert_with(|| format!("{run}-{mark}")).clone();
-        let options = keeping_output(&submit, options);
-        let newer_option = options.newer_option(&submit);
-        let message = Message { id: RequestId::new(mark.clone()), body: Body::submit(submit, options) };
-        Ok(Job {
-            mark,
-            key,
-            has_own_key,
-            line: line(&message).map_err(|error| error.to_string())?,
-            newer_option,
-            about,
-        })
+    pub fn new(run: &str, mark: String, mut draft: Draft, about: T) -> Result<Job<T>, AskError> {
+        draft.keep_output();
+        let has_own_key = draft.submit.key.is_some();
+        let key = draft.submit.key.get_or_insert_with(|| format!("{run}-{mark}")).clone();
+        let message = Message { id: RequestId::new(mark.clone()), body: Body::submit(draft.submit, draft.options) };
+        Ok(Job { mark, key, has_own_key, line: line(&message)?, about })
     }
+}
+
+/// How far the submitting has come.
+#[derive(Default)]
+pub struct Progress {
+    /// The number of accepted jobs, including those of an interrupted run.
+    pub accepted: usize,
+    /// Whether jobs wait for their verdict.
+    pub is_waiting: bool,
+    /// Whether they wait for room in the queue, which has no time limit.
+    pub is_full: bool,
+    /// Why the last job was not accepted. It is empty if the master has given no reason.
+    pub trouble: String,
 }
 
 /// What has become of a job.
@@ -89,7 +89,7 @@ pub struct Submitter<T> {
     /// How many of them the interrupted run had submitted.
     pub earlier: usize,
     /// Whether it waits for room in the queue.
-    pub is_full: bool,
+    is_full: bool,
     /// The jobs without a verdict by their index in the pipeline, each with its number in the run.
     open: BTreeMap<usize, (u64, Job<T>)>,
     marks: HashMap<String, usize>,
@@ -140,6 +140,12 @@ impl<T> Submitter<T> {
     /// Whether the verdicts of all added jobs have been returned.
     pub fn is_idle(&self) -> bool {
         self.open.is_empty() && self.verdicts.is_empty()
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        let accepted = self.record.count.max(self.earlier) + self.exchange.jobs.accepted;
+        let trouble = self.exchange.jobs.last_trouble.clone();
+        Progress { accepted, is_waiting: !self.is_idle(), is_full: self.is_full, trouble }
     }
 
     /// Counts a job that a master already has as the next one of the run.
@@ -233,7 +239,9 @@ impl<T> Submitter<T> {
 
     /// Goes back to a master that was away, if only its jobs are left.
     fn return_to_held(&mut self) {
-        if let Some(master) = self.held.values().next().filter(|_| self.exchange.jobs.is_idle()).cloned() {
+        if self.exchange.jobs.is_idle()
+            && let Some(master) = self.held.values().next().cloned()
+        {
             self.exchange.jobs.release(self.held.iter().filter(|(_, at)| **at == master).map(|(index, _)| *index));
             self.held.retain(|_, at| *at != master);
             self.exchange.move_to(&master);
@@ -268,23 +276,8 @@ impl<T> Submitter<T> {
     /// Looks at all masters for the keys of some jobs that are not in flight, and counts those that it finds as
     /// accepted.
     fn find_keys(&mut self, wanted: &[usize]) {
-        if wanted.is_empty() {
-            return;
-        }
         let keys: Vec<_> = wanted.iter().map(|index| (*index, JobRef::Key(self.open[index].1.key.clone()))).collect();
-        let copies = |talk: &mut Connection| {
-            let mut copies = Vec::new();
-            for (index, key) in &keys {
-                match question::<JobAnswer>(talk, status_query(key.clone(), None), Duration::ZERO) {
-                    Ok((_, answer)) => copies.push((*index, answer.job.job_id)),
-                    Err(error) if error.is_away() => break,
-                    Err(_) => {}
-                }
-            }
-            Ok(copies)
-        };
-        let found = self.exchange.client.survey(copies).into_iter().flat_map(|(_, copies)| copies.unwrap_or_default());
-        for (index, id) in found.collect::<SortedMap<usize, JobId>>() {
+        for (&index, _, id) in self.exchange.client.find_all(&keys) {
             self.exchange.jobs.found(index);
             self.close(index, Verdict::Accepted(id));
         }
@@ -306,20 +299,23 @@ impl<T> Submitter<T> {
     }
 }
 
+/// Whether the same submission may succeed after this error.
+pub(super) fn is_passing(code: &ErrorCode) -> bool {
+    use ErrorCode::{Busy, QueueFull, Stopping, StoreFailed, StoreSlow};
+    matches!(code, QueueFull | Busy | Stopping | StoreFailed | StoreSlow)
+}
+
 /// Interprets the answer to a submitted job.
 fn fate(address: &Address, body: &Body) -> Fate {
-    use ErrorCode::{Busy, QueueFull, Stopping, StoreFailed, StoreSlow};
+    let may_be_stored =
+        |error: &ErrorAnswer| error.code == ErrorCode::StoreSlow || error.detail.contains("ask for its RESULT");
     match body {
         Body::JobAnswer(answer) => Fate::Accepted { known: answer.duplicate },
-        Body::Error(error) => {
-            let why = refusal(address, error);
-            match error.code {
-                QueueFull | Busy | Stopping => Fate::Later(why),
-                StoreFailed if !error.detail.contains("ask for its RESULT") => Fate::Later(why),
-                StoreFailed | StoreSlow => Fate::Unsure(why),
-                _ => Fate::Refused(why),
-            }
+        Body::Error(error) if !is_passing(&error.code) => Fate::Refused(refusal(address, error)),
+        Body::Error(error) if error.code != ErrorCode::Stopping && may_be_stored(error) => {
+            Fate::Unsure(refusal(address, error))
         }
+        Body::Error(error) => Fate::Later(refusal(address, error)),
         _ => Fate::Refused(format!("{address} sent an unexpected answer")),
     }
 }
@@ -330,13 +326,14 @@ mod tests {
     use std::net::{Ipv4Addr, TcpListener};
     use std::sync::{Arc, Mutex};
 
-    use mutirao_client::scripted::{peer, submit as job};
+    use crate::scripted::{peer, submit as job};
     use mutirao_sorted::SortedSet;
     use mutirao_wire as wire;
-    use mutirao_wire::{ErrorAnswer, JobTask};
+    use mutirao_wire::{JobAnswer, JobOptions, JobTask};
 
     use super::*;
-    use crate::pipeline::Pipeline;
+    use crate::connection::Connection;
+    use crate::engine::pipeline::Pipeline;
 
     fn queued() -> wire::JobView {
         let line = br#"{"TASK":"SUBMIT","RESPONSE":"OK","JOB_ID":"a-1-1","STATUS":"QUEUED","ATTEMPT":0}"#;
@@ -406,9 +403,10 @@ mod tests {
 
     /// Returns the outcome, the numbers of the pipeline, and the verdicts of the jobs that were not accepted.
     fn drive(total: usize, address: &Address, give_up: Duration) -> (Result<(), AskError>, Pipeline, Vec<Verdict>) {
-        let encode = |number: usize| Job::new("run", number.to_string(), job(None), JobOptions::default(), ());
+        let encode =
+            |number: usize| Job::new("run", number.to_string(), Draft::new(job(None), JobOptions::default()), ());
         let mut jobs = (0..total).map(encode);
-        let exchange = Exchange::new(0, &Connection::new(address.clone(), Duration::from_millis(500)), false);
+        let exchange = Exchange::new(0, &Connection::new(address.clone(), Duration::from_millis(500)), |_| {});
         let mut submitter = Submitter::new(exchange, Record::unkept(), give_up);
         let mut verdicts = Vec::new();
         let mut outcome = Ok(());
@@ -426,6 +424,15 @@ mod tests {
     }
 
     const LONG: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn a_job_without_a_key_gets_one_from_its_run_and_its_mark() {
+        for (own, key) in [(None, "run-3.2"), (Some("k"), "k")] {
+            let job = Job::new("run", "3.2".to_owned(), Draft::new(job(own), JobOptions::default()), ()).unwrap();
+            let line: serde_json::Value = serde_json::from_slice(&job.line).unwrap();
+            assert_eq!([&line["ID"], &line["KEY"]], ["3.2", key]);
+        }
+    }
 
     #[test]
     fn every_job_arrives_through_full_queues_and_lost_connections() {

@@ -1,0 +1,99 @@
+//! Decides under which paths a job finds its inputs, from the words of its command.
+
+use std::path::{Path, PathBuf};
+
+use mutirao_files::Name;
+use mutirao_wire::Json;
+
+use crate::files::inputs::Naming;
+
+/// Splits the command into words, and drops quotes and operators. `>` is kept, so that callers can recognise outputs.
+pub(super) fn words(params: &Json) -> Vec<String> {
+    let params = params.value();
+    let arguments = params["command"].as_array().into_iter().flatten().chain([&params["line"]]);
+    let line = Vec::from_iter(arguments.filter_map(|argument| argument.as_str())).join(" ").replace('>', " > ");
+    let words = line.split(|letter: char| letter.is_whitespace() || "'\"`;|&<()=".contains(letter));
+    words.filter(|word| !word.is_empty()).map(str::to_owned).collect()
+}
+
+/// The path in the directory of a job that `--output` means. Of one that leads out of it, the last part counts.
+pub fn name_in_job(path: &Path) -> Name {
+    Name::of_path(path).unwrap_or_else(|| Name::default().child(path.file_name().unwrap_or_default()))
+}
+
+/// The inputs whose paths are relative and have several parts, such as `runs/a.csv`.
+pub fn nested(inputs: &[PathBuf]) -> Vec<Name> {
+    inputs.iter().filter_map(|path| Name::of_path(path)).filter(|path| path.depth() > 1).collect()
+}
+
+fn paths_in(words: &[String]) -> Vec<Name> {
+    words.iter().filter_map(|word| Name::of_path(Path::new(word))).collect()
+}
+
+fn is_named(path: &Name, named: &[Name]) -> bool {
+    named.iter().any(|word| word == path || word.is_below(path))
+}
+
+/// A job has `INPUT` only if its only input is a file at the top.
+fn uses_variable(words: &[String]) -> bool {
+    words.iter().any(|word| ["$INPUT", "${INPUT", "%INPUT%"].iter().any(|variable| word.contains(variable)))
+}
+
+/// Decides where the inputs of a single job arrive. A command that names `runs/a.csv` gets it under that path, unless it
+/// also expects that input as `a.csv` or `$INPUT`.
+pub fn naming(inputs: &[PathBuf], params: &Json) -> Naming {
+    let words = words(params);
+    let named = paths_in(&words);
+    let nested = nested(inputs);
+    let expects_last_part = uses_variable(&words) || nested.iter().any(|path| is_named(&path.last(), &named));
+    if nested.iter().any(|path| is_named(path, &named)) && !expects_last_part {
+        Naming::AsTyped
+    } else {
+        Naming::LastPart
+    }
+}
+
+/// Those of the [`nested`] inputs at the top that a command also gets under their paths, because it names them.
+/// A command that moves an input into a directory of its own making, or reads `$INPUT`, would fail on a second copy.
+pub(super) fn named_inputs(nested: &[Name], params: &Json) -> Vec<Name> {
+    if nested.is_empty() {
+        return Vec::new();
+    }
+    let words = words(params);
+    let named = paths_in(&words);
+    if nested.len() == 1 && uses_variable(&words) {
+        return Vec::new();
+    }
+    let after_mkdir = words.split(|word| word == "mkdir").skip(1);
+    let made = Vec::from_iter(after_mkdir.filter_map(|rest| rest.iter().find(|word| !word.starts_with('-'))).cloned());
+    let made = paths_in(&made);
+    let is_made = |path: &Name| made.iter().any(|dir| path == dir || path.is_below(dir));
+    nested.iter().filter(|path| is_named(path, &named) && !is_made(path)).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inputs_keep_their_paths_only_for_a_command_that_needs_them() {
+        let keeps_paths = |line| {
+            let inputs = ["fit.py", "runs/a.csv", "data/set/", "/srv/b.csv"].map(PathBuf::from);
+            naming(&inputs, &Json::of(&serde_json::json!({"command": ["sh", "-c", line]}))) == Naming::AsTyped
+        };
+        for line in ["cat runs/a.csv", "python3 fit.py --in='./runs/a.csv'", "ls data/set/x"] {
+            assert!(keeps_paths(line), "{line}");
+        }
+        for line in ["python3 fit.py", "cat set/x", "mv a.csv runs/a.csv", "cp $INPUT runs/a.csv", "cat /srv/b.csv"] {
+            assert!(!keeps_paths(line), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_job_of_a_file_gets_a_second_copy_only_of_what_it_expects_to_find() {
+        let nested = nested(&["fit.py", "runs/a.csv", "/srv/b.csv"].map(PathBuf::from));
+        let count = |line| named_inputs(&nested, &Json::of(&serde_json::json!({"line": line}))).len();
+        assert_eq!(["cat runs/a.csv", "cmp a.csv ./runs/a.csv", "mkdir out; cp runs/a.csv out"].map(count), [1; 3]);
+        assert_eq!(["cat a.csv", "mkdir runs; mv a.csv runs/a.csv", "wc $INPUT # runs/a.csv"].map(count), [0; 3]);
+    }
+}

@@ -1,0 +1,218 @@
+//! The steps of every run: it finds and marks its batch, compares each job with the earlier ones, and closes the batch.
+//! A run that is dropped before its end leaves the batch marked as incomplete.
+
+use std::time::Instant;
+
+use mutirao_wire::batch::OPTIONS;
+use mutirao_wire::{Address, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
+use uuid::Uuid;
+
+use super::{Error, Event, Mode, Plan};
+use crate::Client;
+use crate::ask::AskError;
+use crate::batches::{Census, Identity, OpenBatches, Update, UpdateReport, has_records};
+use crate::connection::Connection;
+use crate::files::inputs::Inputs;
+use crate::files::upload::{Hold, Sharing};
+
+/// A job as its supplier describes it.
+pub struct Draft {
+    pub submit: Submit,
+    pub options: JobOptions,
+    /// What tells it from the other jobs of its batch, whatever their order. `None` if its parameters do that.
+    pub input: Option<String>,
+    /// Its inputs beside those of all jobs.
+    pub files: Option<Inputs>,
+    /// The digest of its own inputs.
+    pub content: String,
+}
+
+impl Draft {
+    /// A job without inputs of its own.
+    pub fn new(submit: Submit, options: JobOptions) -> Draft {
+        Draft { submit, options, input: None, files: None, content: String::new() }
+    }
+
+    /// Lets the master keep all output of a command in a batch, because that output is collected later.
+    pub(super) fn keep_output(&mut self) {
+        if self.options.batch.is_some() && is_shell(&self.submit.service, &self.submit.method) {
+            self.options.files.get_or_insert_with(for_long_output);
+        }
+    }
+}
+
+/// `FILES` for a command whose output is to be kept, however long it is.
+pub fn for_long_output() -> ServiceName {
+    ServiceName::new(format!("_{}", mutirao_auth::nonce())).expect("it has 33 letters and digits")
+}
+
+/// A unique key.
+pub fn new_key() -> String {
+    Uuid::new_v4().to_string()
+}
+
+/// A run that is ready for its jobs.
+pub struct Run {
+    pub plan: Plan,
+    /// The marks of its batches. Whoever ends the process early should stop them.
+    pub marks: OpenBatches,
+    pub(super) master: Connection,
+    pub(super) update: Option<Update>,
+    pub(super) sharing: Option<(Sharing, Hold)>,
+    /// Whether the master stores `IDENTITY`.
+    has_records: bool,
+}
+
+impl Plan {
+    /// Chooses the master, sends the shared inputs there, and marks the batches as open. No job is changed yet.
+    pub fn start(self) -> Result<Run, Error> {
+        let mut run = Run::find_batch(self.choose_master()?, self)?;
+        run.tell_of_earlier_jobs();
+        run.upload_shared_inputs()?;
+        run.mark()?;
+        Ok(run)
+    }
+
+    /// Says what an update with these jobs would do, and changes nothing.
+    pub fn preview<E: From<Error>>(
+        mut self,
+        drafts: impl IntoIterator<Item = Result<Draft, E>>,
+    ) -> Result<UpdateReport, E> {
+        self.wait = None;
+        let mut run = Run::find_batch(self.to.twin(), self)?;
+        run.fetch_earlier_jobs()?;
+        for draft in drafts {
+            run.compare(&mut draft?);
+        }
+        Ok(run.update.map(|mut update| update.comparison.end(true)).unwrap_or_default())
+    }
+}
+
+impl Run {
+    /// The master that gets the jobs.
+    pub(crate) fn master(&self) -> &Address {
+        self.master.address()
+    }
+
+    /// Lets `send` submit one job after the other, unless it is kept, and stops at the first error. Returns the ids of all.
+    pub(crate) fn submit_in_turn(
+        mut self,
+        drafts: impl Iterator<Item = Draft>,
+        mut send: impl FnMut(Draft) -> Result<JobId, AskError>,
+    ) -> Result<(Vec<JobId>, UpdateReport), Error> {
+        self.fetch_earlier_jobs()?;
+        let mut ids = Vec::new();
+        for mut draft in drafts {
+            draft.keep_output();
+            ids.push(self.compare(&mut draft).map_or_else(|| send(draft), Ok)?);
+        }
+        Ok((ids, self.close(0)?))
+    }
+
+    /// An update goes on with the master that has the batch, unless its jobs must be with their predecessors.
+    pub(super) fn find_batch(mut master: Connection, plan: Plan) -> Result<Run, Error> {
+        if plan.misses_edits {
+            (plan.show)(Event::MissesEdits);
+        }
+        let update = match (plan.mode, &plan.options.batch) {
+            (Mode::Update(_), Some(batch)) => {
+                master.require(Some(OPTIONS))?;
+                master.look_around();
+                let update = Update::new(&master, batch, None)?;
+                if plan.options.after.is_none() {
+                    update.go_home(&mut master);
+                }
+                Some(update)
+            }
+            (Mode::Continue(_), Some(batch)) => Some(Update::new(&master, batch, Some(&plan.record.run))?),
+            _ => None,
+        };
+        let has_records = update.is_some() || plan.options.batch.is_some() && has_records(&mut master);
+        Ok(Run { plan, marks: OpenBatches::none(), master, update, sharing: None, has_records })
+    }
+
+    pub(super) fn tell_of_earlier_jobs(&self) {
+        if self.plan.is_update() || self.plan.is_continued() {
+            return;
+        }
+        // A batch that is named after this run is new, so no master is asked.
+        for batch in self.plan.batches.iter().filter(|batch| !batch.as_str().ends_with(self.plan.record.short_id())) {
+            if Census::take(&self.master, Some(batch)).is_ok_and(|census| census.holders().next().is_some()) {
+                (self.plan.show)(Event::AddsTo(batch));
+            }
+        }
+    }
+
+    fn upload_shared_inputs(&mut self) -> Result<(), Error> {
+        let Plan { shared, options, record, newer_option, is_submitted: false, .. } = &mut self.plan else {
+            return Ok(());
+        };
+        let Some(shared) = shared.take() else { return Ok(()) };
+        self.sharing = Some(Sharing::begin(shared, &record.run, &mut self.master, options)?);
+        // Directories among the inputs are a newer option, too.
+        let any_job = Submit::new(ServiceName::run(), ServiceName::run(), Json::null());
+        Ok(self.master.require(newer_option.or(options.newer_option(&any_job)))?)
+    }
+
+    pub(super) fn mark(&mut self) -> Result<(), Error> {
+        let Plan { batches, record, mode, total, show, .. } = &self.plan;
+        let mut values = Client::over(self.master.another());
+        // A run that an earlier release has begun must end the mark of that release, which names no run.
+        let has_plain_mark = |batch| {
+            let mark = values.entry(&format!("{OPEN_PREFIX}{batch}"));
+            mark.ok().flatten().is_some_and(|mark| mark.key.matches(':').count() == 1)
+        };
+        let is_earlier = *mode == Mode::Add && self.plan.is_continued() && batches.iter().any(has_plain_mark);
+        match OpenBatches::begin(&self.master, batches, if is_earlier { "" } else { &record.run }, *total) {
+            Ok(marks) => self.marks = marks,
+            Err(error) if self.plan.is_update() => return Err(Error::Unmarked(error)),
+            Err(error) => show(Event::Unmarked(error)),
+        }
+        if let Some(former) = &record.former {
+            for batch in batches {
+                // If this fails, the batch says that it is incomplete.
+                let _: Result<_, _> = values.delete(&format!("{OPEN_PREFIX}{batch}:{former}"));
+            }
+        }
+        if let (Some(update), Mode::Update(_)) = (&self.update, mode) {
+            update.forget_expired()?;
+        }
+        Ok(())
+    }
+
+    /// A run that waits for its results first waits for the predecessors, if their outputs decide what is kept.
+    pub(super) fn fetch_earlier_jobs(&mut self) -> Result<(), Error> {
+        if let (Some(update), Mode::Continue(keep) | Mode::Update(keep)) = (&mut self.update, self.plan.mode)
+            && update.compare(keep)?
+            && let (Some(after), Some(limit)) = (&self.plan.options.after, self.plan.wait)
+        {
+            (self.plan.show)(Event::AwaitsPredecessors);
+            update.await_predecessors(after, limit.and_then(|limit| Instant::now().checked_add(limit)));
+            update.compare(keep)?;
+        }
+        Ok(())
+    }
+
+    /// Gives the next job its identity. Returns the earlier job that is kept in its place.
+    pub(super) fn compare(&mut self, Draft { submit, options, input, content, .. }: &mut Draft) -> Option<JobId> {
+        if !self.has_records {
+            return None;
+        }
+        let input = input.as_deref().unwrap_or(submit.params.as_str());
+        let identity = Identity::of(submit, options, input, &format!("{}{content}", self.plan.content));
+        options.identity = identity.to_name();
+        self.update.as_mut()?.comparison.find(identity, options.place())
+    }
+
+    /// Says that the batch has all its jobs, except for `unsent` ones: see [`Update::finish`].
+    pub(super) fn close(&mut self, unsent: usize) -> Result<UpdateReport, Error> {
+        let mut report = UpdateReport::default();
+        if let (Some(update), Some(batch)) = (&mut self.update, &self.plan.options.batch) {
+            report = update.finish(&self.marks, unsent)?;
+            (self.plan.show)(Event::Compared(batch, &report));
+        } else if let Err(error) = self.marks.close() {
+            (self.plan.show)(Event::Unclosed(error));
+        }
+        Ok(report)
+    }
+}

@@ -1,0 +1,103 @@
+//! Makes the job of each input of `node each`. An error is a mistake in the command or in that input, and names it.
+
+use mutirao_batch::fields::{add_env, add_setup};
+use mutirao_batch::inputs::Input;
+use mutirao_client::engine::twice::WrittenTwice;
+use mutirao_client::engine::{Draft, Plan};
+use mutirao_wire::files::{IN_PLACE_FIELD, OUTPUTS_FIELD};
+use mutirao_wire::{BatchName, JobOptions, Json, MAX_JSON_BYTES, Submit};
+use serde_json::json;
+use uuid::Uuid;
+
+use super::EachArgs;
+use super::earlier::values_of;
+use super::files::{JobFiles, Paths};
+use super::outputs::Numbered;
+use crate::cli::submit::progress::Failure;
+
+/// What all jobs have in common.
+pub(super) struct Template<'a> {
+    pub(super) args: &'a EachArgs,
+    pub(super) dir: Option<String>,
+    pub(super) paths: Paths,
+    options: JobOptions,
+    twice: WrittenTwice,
+}
+
+impl<'a> Template<'a> {
+    pub(super) fn new(args: &'a EachArgs, paths: Paths, plan: &Plan) -> Result<Template<'a>, Failure> {
+        let dir = args.directory().map_err(|what| Failure::Other(what.to_owned()))?;
+        Ok(Template { args, dir, paths, options: plan.options.clone(), twice: WrittenTwice::default() })
+    }
+
+    /// Finds the mistakes that all jobs would have, and notes in the plan what their master must know.
+    pub(super) fn check_first(&mut self, input: &Input, plan: &mut Plan) -> Result<Submit, Failure> {
+        let submit = self.submit(input).map_err(|what| Failure::unsent(format!("input {}: {what}", input.number)))?;
+        self.twice = WrittenTwice::find(&self.args.request.to.open(), &self.options, &self.args.files.input);
+        self.twice.check(&submit.params)?;
+        plan.newer_option = self.options.newer_option(&submit);
+        Ok(submit)
+    }
+
+    /// Without `--batch`, the batch is named after the run, so that the same command continues it.
+    pub(super) fn name_batch(&mut self, plan: &mut Plan) -> Result<BatchName, Failure> {
+        let batch = plan.options.batch.take().or(BatchName::new(format!("each-{}", plan.record.short_id())));
+        let batch = batch.ok_or_else(|| Failure::Other("the record of this run is damaged; add --again".to_owned()))?;
+        plan.batches = vec![batch.clone()];
+        plan.options.batch = Some(batch.clone());
+        self.options.batch = Some(batch.clone());
+        Ok(batch)
+    }
+
+    /// The job of an input, its mark, and what is needed to show its result. Call it once for each input.
+    pub(super) fn job(&mut self, input: Input) -> Result<(Draft, String, Numbered), String> {
+        let wrong = |what: String| format!("input {}: {what}", input.number);
+        let submit = self.submit(&input).map_err(wrong)?;
+        let JobFiles { inputs, outputs, take, is_in_place } = self.paths.files_of(&input).map_err(wrong)?;
+        self.twice.check(&submit.params).map_err(|error| wrong(error.to_string()))?;
+        let mut work = submit.params.as_str().to_owned();
+        let mut draft = Draft { files: inputs, ..Draft::new(submit, self.options.clone()) };
+        // An interrupted run may have replaced the input by its output, which must not be processed a second time.
+        if (self.args.job.update || !is_in_place)
+            && let Some(own) = &mut draft.files
+        {
+            draft.content = own.digest();
+            work += &own.root().to_string();
+        }
+        work += &take.concat();
+        if let Some(after) = &mut draft.options.after {
+            after.take = take;
+        }
+        draft.input = Some(values_of(&input).to_owned());
+        draft.options.row = Some(input.row);
+        // The digest keeps another input in the same place from getting the job of an interrupted run.
+        let digest = Uuid::new_v5(&Uuid::NAMESPACE_URL, work.as_bytes()).as_u64_pair().1;
+        Ok((draft, format!("{}-{digest:x}", input.number), (input.number, input.line, outputs)))
+    }
+
+    fn submit(&self, input: &Input) -> Result<Submit, String> {
+        let job = &self.args.job;
+        // With `line`, a worker on another system would use a shell that quotes differently.
+        let command = [self.args.shell().words(), &[input.line.as_str()]].concat();
+        let mut params = json!({"command": command});
+        if let Some(dir) = &self.dir {
+            params["dir"] = dir.as_str().into();
+        }
+        for (field, names) in
+            [(OUTPUTS_FIELD, self.paths.expected(input)?), (IN_PLACE_FIELD, self.paths.in_place(input))]
+        {
+            if !names.is_empty() {
+                params[field] = names.into();
+            }
+        }
+        let mut submit = job.defaults(&"shell.run".parse().expect("it is a valid target"));
+        submit.params = Json::of(&params);
+        let length = submit.params.as_str().len();
+        if length > MAX_JSON_BYTES {
+            return Err(format!("the command takes {length} bytes; expected at most {MAX_JSON_BYTES}"));
+        }
+        add_env(&mut submit, &job.env)?;
+        add_setup(&mut submit, job.setup(self.args.shell())?.as_ref())?;
+        Ok(submit)
+    }
+}

@@ -1,0 +1,67 @@
+//! `node tool bridge`: a connection to a master for a program in another language, over standard input and output.
+//!
+//! The program writes requests of the protocol, each with an `ID`, and gets one answer for each. The bridge adds what
+//! every client needs: credentials, TLS, files, repetition and failover. `docs/protocol/setup.md` has the
+//! lines. When standard input ends, the jobs that are still awaited are cancelled.
+
+use std::error::Error;
+use std::io::{self, BufRead, Write};
+use std::thread;
+
+use clap::Args;
+use crossbeam_channel::bounded;
+use mutirao_batch::fields::parse_batch;
+use mutirao_client::connection::ConnectionError;
+use mutirao_client::engine::relay::Relay;
+use mutirao_wire::BatchName;
+use mutirao_wire::batch::OPTIONS;
+use serde_json::json;
+
+use crate::cli::exit;
+use crate::cli::node_args::RequestArgs;
+
+/// How many pieces of output may wait for a program that is busy.
+const MAX_UNREAD: usize = 1024;
+
+/// Options of `node tool bridge`.
+#[derive(Args, Debug)]
+#[command(after_long_help = EXAMPLES)]
+#[command(mut_arg("json", |arg| arg.help("Has no effect, because all lines are JSON")))]
+pub(crate) struct BridgeArgs {
+    /// Mark this batch as still getting jobs, until standard input ends
+    #[arg(long, value_name = "NAME", value_parser = parse_batch)]
+    batch: Option<BatchName>,
+
+    #[command(flatten)]
+    request: RequestArgs,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  node tool bridge --to lab-1 --batch sweep
+
+A program starts this as its child process, and writes requests with an ID. When
+standard input ends, the jobs that the program still waits for are cancelled.";
+
+/// Serves a program until its requests end. Returns the exit code.
+pub(crate) fn run(args: &BridgeArgs) -> Result<u8, Box<dyn Error>> {
+    let mut master = args.request.to.open();
+    if let Err(error) = master.require(Some(OPTIONS)) {
+        let is_absent = matches!(error, ConnectionError::NobodyListens(_)) && args.request.to.is_usual();
+        println!("{}", json!({"EVENT": if is_absent { "NO_CLUSTER" } else { "FAILED" }, "DETAIL": error.to_string()}));
+        return Ok(exit::FAILURE);
+    }
+    let (output, unwritten) = bounded::<Vec<u8>>(MAX_UNREAD);
+    let print = move || unwritten.iter().try_for_each(|bytes| io::stdout().write_all(&bytes));
+    thread::Builder::new().spawn(print)?;
+    let relay = Relay::start(master, args.batch.as_ref(), output)?;
+    let mut input = io::BufReader::with_capacity(64 << 10, io::stdin());
+    let mut line = Vec::new();
+    while input.read_until(b'\n', &mut line).is_ok() && line.ends_with(b"\n") && !line.trim_ascii().is_empty() {
+        relay.add(std::mem::take(&mut line));
+        if !input.buffer().contains(&b'\n') {
+            relay.flush();
+        }
+    }
+    Ok(if relay.end()? { exit::OK } else { exit::FAILURE })
+}
