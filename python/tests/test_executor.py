@@ -190,7 +190,7 @@ def test_further_calls_go_to_another_master_with_their_code_and_large_arguments(
     second = nodes.master("second", "--lend=nobody", f"--peer={first.address}")
     nodes.worker(first, "one")
     nodes.worker(second, "two")
-    until("the masters are one group", lambda: "GROUP_JOINED" in second.log() and "GROUP_JOINED" in first.log())
+    until("the masters know each other", lambda: f"ALIVE {second.address}" in first.log())
     array = np.arange(100_000)
     with mutirao.Executor(to=f"{first.address},{second.address}") as pool:
         assert pool.submit(len, array).result(PATIENCE) == 100_000
