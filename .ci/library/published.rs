@@ -6,3 +6,5 @@
 mod commit_1508f714;
 #[path = "d550743.rs"]
 mod commit_d550743;
+#[path = "ed38a5b9.rs"]
+mod commit_ed38a5b9;
