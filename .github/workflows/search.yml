@@ -1,4 +1,4 @@
-# Looks for faults that the same seeds in every run cannot find, and runs the tests that are too long for `.ci/run`.
+# Looks for faults that the same seeds in every run cannot find, and runs the tests that are too long for `.ci/run --all`.
 name: search
 on:
   schedule:

@@ -1,5 +1,5 @@
 # Builds the program and runs the demo on three systems, and the tests on Linux, for which they are written.
-# `.ci/run` has everything else, and runs on Linux as root.
+# `.ci/run --all` has everything else, and runs on Linux as root.
 name: test
 on:
   push:
@@ -20,11 +20,12 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       # Each new version of clippy has new warnings, so this is the version that `.ci/run` passes with.
-      - run: rustup toolchain install 1.95.0 --profile minimal --component clippy --no-self-update && rustup default 1.95.0
+      - run: rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt --no-self-update && rustup default 1.95.0
+      - if: runner.os == 'Linux'
+        run: .ci/run format clippy
       # The first command of the README.
       - run: cargo run --locked -- demo
       - if: runner.os == 'Linux'
         run: |
           cargo test --locked
-          cargo test --locked --test slow -- --test-threads 3
-          cargo clippy --locked --all-targets -- -D warnings
+          cargo test --locked --test slow -- --test-threads 3 --skip time_limits::
