@@ -101,7 +101,7 @@ fn summed(to: &ToArgs, parts: &[Part<Told<Vec<QueueView>>>]) -> Result<Vec<Queue
         let delayed =
             literal!(RecordsQuery { queue: name, status: Some(JobStatus::Delayed), ..RecordsQuery::default() });
         let jobs = jobs::matching(&to.join()?, &delayed)?.found;
-        queue.counts.delayed = jobs.iter().filter(|(_, job)| !is_standby(&job.view)).count() as u64;
+        queue.counts.delayed = jobs.iter().filter(|(_, job)| !is_standby(&job.facts())).count() as u64;
     }
     Ok(all.into_values().collect())
 }

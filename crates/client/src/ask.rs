@@ -5,11 +5,12 @@
 use std::time::{Duration, Instant};
 
 use mutirao_wire as wire;
+use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{
-    Address, AddressError, BEING_COPIED, Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, JobView, MAX_HOPS,
-    MAX_LINE_BYTES, Message, Submit, TargetError,
+    Address, AddressError, Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, JobView, MAX_HOPS, MAX_LINE_BYTES,
+    Message, Submit, TargetError,
 };
 
 use super::connection::{Connection, ConnectionError};
@@ -30,6 +31,13 @@ pub struct Reply {
     pub line: String,
     /// What it says.
     pub message: Message,
+}
+
+impl Reply {
+    /// The codes for the reason of a job or for an error, from a node of any release.
+    pub fn facts(&self) -> Facts {
+        Facts::of(&self.line, &self.message.body)
+    }
 }
 
 /// Why a request has no useful answer. [`AskError::retry`] says whether to try again.
@@ -340,15 +348,17 @@ pub fn submit(
     loop {
         let began = Instant::now();
         let request = Message::plain(Body::submit(submit.clone(), options.clone()));
-        let error = match ask_once(talk, &request, wait).and_then(|reply| accept(talk.address(), reply)) {
-            Err(AskError::Refused(_, error)) if may_be_slow && error.detail.contains(BEING_COPIED) => {
+        let answer = ask_once(talk, &request, wait);
+        let cause = answer.as_ref().map_or(Cause::Other, |reply| reply.facts().cause());
+        let error = match answer.and_then(|reply| accept(talk.address(), reply)) {
+            Err(_) if may_be_slow && cause == Cause::BeingCopied => {
                 pause(Duration::from_millis(100));
                 continue;
             }
             Err(error) => error,
             answered => return answered,
         };
-        match submission.after(talk, &error) {
+        match submission.after(talk, &error, cause) {
             Next::Fail => return Err(error),
             _ if waited >= AWAY => return Err(submission.give_up(error)),
             // A master that has the job knows its key, and answers without making another one.

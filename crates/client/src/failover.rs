@@ -7,7 +7,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobOptions, JobRef, JobStatus, JobView};
+use mutirao_wire::cause::{Cause, Facts};
+use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobOptions, JobRef, JobView};
 
 use super::ask::{AskError, Conversation, Reply, ask, decode, may_repeat};
 use super::connection::{Connection, ConnectionError, WATCH_EVERY};
@@ -41,8 +42,8 @@ pub enum Search {
 }
 
 /// Whether this is a copy that waits while another master runs the job.
-pub fn is_standby(job: &JobView) -> bool {
-    job.status == JobStatus::Delayed && job.reason.as_ref().is_some_and(|reason| reason.starts_with("waits: master "))
+pub fn is_standby(facts: &Facts) -> bool {
+    facts.cause() == Cause::Standby
 }
 
 /// The state of a master on whose connection nothing arrives.
@@ -90,16 +91,18 @@ impl Connection {
         let mut denied = Vec::new();
         for (address, outcome) in self.survey(query) {
             match outcome {
-                Ok((_, answer)) => found.push((address, answer.job)),
+                Ok((lines, JobAnswer { job, .. })) => {
+                    found.push((is_standby(&Facts::of_job(&lines[0], &job)), address, job))
+                }
                 Err(error) if !error.retry() && !self.masters().is_away(&address) => denied.push(address),
                 Err(_) => {}
             }
         }
-        let Some((address, view)) = found.into_iter().min_by_key(|(_, view)| is_standby(view)) else {
+        let Some((is_copy, address, view)) = found.into_iter().min_by_key(|(is_copy, ..)| *is_copy) else {
             return self.masters().awaited(job, &denied).into_iter().next().map_or(Search::Nowhere, Search::Away);
         };
         self.move_to(&address);
-        self.is_at_copy = is_standby(&view);
+        self.is_at_copy = is_copy;
         Search::Found(Box::new(view))
     }
 
@@ -113,8 +116,8 @@ impl Connection {
             let mut found = Vec::new();
             for (nth, (_, job)) in wanted.iter().enumerate() {
                 match question::<JobAnswer>(talk, status_query(job.clone(), None), Duration::ZERO) {
-                    Ok((_, JobAnswer { job, .. })) => {
-                        found.push((nth, is_standby(&job), talk.address().clone(), job.job_id))
+                    Ok((lines, JobAnswer { job, .. })) => {
+                        found.push((nth, is_standby(&Facts::of_job(&lines[0], &job)), talk.address().clone(), job.job_id))
                     }
                     Err(error) if error.is_away() => break,
                     Err(_) => {}
@@ -180,7 +183,7 @@ pub fn ask_about(talk: &mut dyn Conversation, job: &JobRef, body: &Body) -> Resu
         let asked = talk.address().clone();
         let mut error = match outcome {
             Ok(reply) => {
-                let is_copy = matches!(&reply.message.body, Body::JobAnswer(answer) if is_standby(&answer.job));
+                let is_copy = is_standby(&reply.facts());
                 if is_copy && matches!(body, Body::Result(_)) && !std::mem::replace(&mut has_followed_copy, true) {
                     talk.find(job);
                     continue;
@@ -250,10 +253,9 @@ impl Submission {
         Submission { key, has_inputs, is_unsure: false, tried: Vec::new() }
     }
 
-    pub(crate) fn after(&mut self, talk: &mut dyn Conversation, error: &AskError) -> Next {
-        // A stopping master also ends the waits for jobs that it has accepted. Only its words tell these cases apart.
-        let is_turned_away =
-            matches!(error, AskError::Refused(_, it) if it.detail.contains("has not accepted the job"));
+    pub(crate) fn after(&mut self, talk: &mut dyn Conversation, error: &AskError, cause: Cause) -> Next {
+        // A stopping master also ends the waits for jobs that it has accepted, with the same error code.
+        let is_turned_away = cause == Cause::NotAccepted;
         if !error.is_away() {
             return Next::Fail;
         }

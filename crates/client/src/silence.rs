@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::text::printable;
 use mutirao_wire::{Address, JobAnswer, JobRef, JobStatus, JobView};
 
@@ -10,15 +11,10 @@ use super::masters::Masters;
 use super::question::question;
 use super::waiting::status_query;
 
-/// Words in the reason of a job that only waits for its turn.
-const IN_LINE: [&str; 6] = [" busy", "kept for", "about to get it", "is at its limit", "is stored", "is to try it"];
-
 /// A line about a job that no worker can run now, unless the user knows its reason already.
-pub fn news_of_stuck(job: &JobView, masters: &Masters) -> Option<String> {
-    let reason = job.reason.as_deref().filter(|_| job.status == JobStatus::Queued)?;
-    // Later clauses are about other masters, and may quote anything.
-    let main = reason.split(';').next()?;
-    let is_stuck = main.contains("limit of 0 ") || !IN_LINE.iter().any(|words| main.contains(words));
+pub fn news_of_stuck(job: &JobView, cause: Cause, masters: &Masters) -> Option<String> {
+    let reason = job.reason.as_deref()?;
+    let is_stuck = job.status == JobStatus::Queued && !matches!(cause, Cause::Busy | Cause::Starting);
     (is_stuck && masters.note_told(reason)).then(|| format!("job {} {}", job.job_id, printable(reason)))
 }
 
@@ -58,7 +54,8 @@ impl Silence {
         let query = status_query(job.clone(), None);
         let answer = question::<JobAnswer>(&mut talk.glance_at(talk.address()), query, Duration::ZERO);
         self.asked = Instant::now();
-        if let Some(line) = answer.ok().and_then(|(_, answer)| news_of_stuck(&answer.job, talk.masters())) {
+        let Ok((lines, JobAnswer { job, .. })) = answer else { return };
+        if let Some(line) = news_of_stuck(&job, Facts::of_job(&lines[0], &job).cause(), talk.masters()) {
             (self.tell)(&line);
         }
     }
@@ -81,7 +78,7 @@ mod tests {
             ("waits: no worker of this master can run it; at beta: the device is busy", true),
         ] {
             let job = JobView { reason: Some(reason.to_owned()), ..job(JobStatus::Queued) };
-            assert_eq!(news_of_stuck(&job, &masters).is_some(), is_told, "{reason}");
+            assert_eq!(news_of_stuck(&job, Facts::of_job("{}", &job).cause(), &masters).is_some(), is_told, "{reason}");
         }
     }
 }

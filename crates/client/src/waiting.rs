@@ -3,15 +3,16 @@
 
 use std::time::{Duration, Instant};
 
+use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::text::printable;
 use mutirao_wire::{
-    Address, Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRecord, JobRef, JobStatus, JobTask, JobView, MAX_WAIT,
-    Message, RecordsAnswer, RecordsQuery, RequestId, ResultQuery, WAITS_FOR_OTHERS, WAITS_FOR_RETRY, Watch,
+    Address, Body, ErrorCode, JobAnswer, JobId, JobOutput, JobRecord, JobRef, JobTask, JobView, MAX_WAIT, Message,
+    RecordsAnswer, RecordsQuery, RequestId, ResultQuery, Watch,
 };
 
 use super::ask::{AskError, Conversation, PAUSES, Reply, accept, ask, unexpected};
 use super::connection::ConnectionError;
-use super::failover::{Next, Search, Submission, is_standby};
+use super::failover::{Next, Search, Submission};
 use super::masters::AWAY;
 use super::question::{Answer, question};
 use super::silence::Silence;
@@ -26,8 +27,9 @@ const REASON: &str = "reason";
 /// or if the master does not answer.
 pub fn nobody_offers(talk: &mut dyn Conversation, job: &JobId) -> Option<String> {
     let reply = ask(talk, status_query(JobRef::Id(job.clone()), None), Duration::ZERO).ok()?;
+    let facts = reply.facts();
     let job = JobAnswer::of(reply.message.body)?.job;
-    let note = no_worker_note(&job)?;
+    let note = no_worker_note(&job, &facts)?;
     talk.note_told(job.reason.as_deref()?);
     Some(note)
 }
@@ -45,16 +47,17 @@ pub fn status_query(job: JobRef, wait: Option<Duration>) -> Body {
     Body::Result(Box::new(ResultQuery { job, wait, output: Watch::No }))
 }
 
-fn no_worker_note(job: &JobView) -> Option<String> {
-    let why = job.reason.as_deref()?.strip_prefix("waits: ")?;
-    let stays_here = why.contains("it is local") || why.contains("(threshold rule)");
-    let has_no_worker = why.starts_with("no worker offers") || (why.starts_with("no worker of this") && stays_here);
-    if why.starts_with("no worker of this master can run it") && !stays_here {
-        return Some(format!("{}; the job is kept until one comes or is borrowed", printable(why)));
-    }
-    let fits_nowhere = why.starts_with("no worker can run it");
-    (job.status == JobStatus::Queued && (has_no_worker || fits_nowhere))
-        .then(|| format!("{}; the job is kept until one comes", printable(why)))
+fn no_worker_note(job: &JobView, facts: &Facts) -> Option<String> {
+    let cause = facts.cause();
+    let fits_nowhere = cause.is_misfit() || cause == Cause::FailsHere;
+    let may_borrow = facts.help.contains(&Cause::MayBorrow) && !facts.help.contains(&Cause::StaysHere);
+    let until = match may_borrow {
+        true if fits_nowhere => "one comes or is borrowed",
+        false if fits_nowhere || cause == Cause::NotOffered => "one comes",
+        _ => return None,
+    };
+    let why = printable(job.reason.as_deref()?.trim_start_matches("waits: "));
+    Some(format!("{why}; the job is kept until {until}"))
 }
 
 /// Takes the id of an accepted job, and the master that has it.
@@ -126,7 +129,7 @@ impl Waiting<'_> {
                 let asked = talk.address().clone();
                 let awaited = match job {
                     Some(job) => follow(talk, &job, &error, &mut seen),
-                    None => match submission.after(talk, &error) {
+                    None => match submission.after(talk, &error, seen.refusal) {
                         Next::Accepted(job) => {
                             self.accepted(&job, talk.address(), &mut seen);
                             Some(asked.clone())
@@ -184,6 +187,7 @@ impl Waiting<'_> {
     /// Sends one query, passes on the output that arrives, and returns the answer.
     fn ask(&mut self, talk: &mut dyn Conversation, question: &Body, seen: &mut Seen) -> Result<Reply, AskError> {
         seen.is_back = false;
+        seen.refusal = Cause::Other;
         talk.send(&Message::plain(question.clone()))?;
         seen.has_connected = true;
         // The question has left, so a failure of what follows must not look as if nothing was sent.
@@ -231,21 +235,22 @@ impl Waiting<'_> {
                     && !answer.job.status.is_ended()
                     && let Some(reason) = &answer.job.reason
                 {
+                    let cause = reply.facts().cause();
                     // Of a job that waits for others, the first reason is told, and then each failure among them.
-                    let is_failure = reason.starts_with(WAITS_FOR_RETRY);
+                    let is_failure = cause == Cause::AwaitsRetry;
                     let before = last_reason.replace(reason.clone());
                     if before.is_none_or(|before| is_failure && before != *reason) {
                         talk.note_told(reason);
                         // The id of a worker would tell the user nothing.
                         let runs = format!("is running, in attempt {}", answer.job.attempt);
-                        let state = if reason.starts_with("on worker ") { runs } else { printable(reason) };
+                        let state = if cause == Cause::Running { runs } else { printable(reason) };
                         (self.tell)(&format!("job {} {state}", answer.job.job_id));
                     }
-                    if is_failure || reason.starts_with(WAITS_FOR_OTHERS) {
+                    if is_failure || cause == Cause::AwaitsOthers {
                         let body = status_query(JobRef::Id(answer.job.job_id.clone()), Some(TOLD_AFTER));
                         talk.send(&Message { id: RequestId::new(REASON), body }).map_err(|it| lost(it, talk))?;
                     }
-                    if is_standby(&answer.job) {
+                    if cause == Cause::Standby {
                         // Only the master that runs the job has its output.
                         let asked = talk.address().clone();
                         talk.find(&JobRef::Id(answer.job.job_id.clone()));
@@ -259,7 +264,7 @@ impl Waiting<'_> {
             match &reply.message.body {
                 Body::JobOutput(output) => seen.new_part(output).iter().for_each(|new| (self.print)(new)),
                 Body::JobAnswer(answer) if beside.is_some() && answer.task == JobTask::Result => {
-                    if let Some(note) = no_worker_note(&answer.job) {
+                    if let Some(note) = no_worker_note(&answer.job, &reply.facts()) {
                         told_reason = true;
                         talk.note_told(answer.job.reason.as_deref().unwrap_or_default());
                         (self.tell)(&format!("note: {note}"));
@@ -267,7 +272,10 @@ impl Waiting<'_> {
                 }
                 // The answer to the SUBMIT reports the same error.
                 Body::Error(error) if beside.is_some() && error.task == JobTask::Result.as_str() => {}
-                Body::JobAnswer(_) | Body::Redirect(_) | Body::Error(_) => return accept(talk.address(), reply),
+                Body::JobAnswer(_) | Body::Redirect(_) | Body::Error(_) => {
+                    seen.refusal = reply.facts().cause();
+                    return accept(talk.address(), reply);
+                }
                 _ => return Err(unexpected(talk.address(), &reply.line)),
             }
         }
@@ -281,6 +289,8 @@ struct Seen {
     has_connected: bool,
     /// Whether the last query has reached a master that has the job.
     is_back: bool,
+    /// Why the last query was refused.
+    refusal: Cause,
     /// The id of the job, once it is accepted.
     job: Option<JobId>,
     /// The last state of the job.
@@ -332,6 +342,8 @@ fn unfinished(job: JobView) -> Reply {
 
 #[cfg(test)]
 mod tests {
+    use mutirao_wire::JobStatus;
+
     use mutirao_wire::{ErrorAnswer, Stream, Submit};
 
     use super::*;

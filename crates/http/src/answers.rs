@@ -35,7 +35,7 @@ impl Form {
             encode(message, &mut line);
             Response::new(JSON, line)
         };
-        match (self, &message.body) {
+        match (self, message.body.bare()) {
             (Form::Rpc(id), Body::CallAnswer(answer)) => {
                 text(&[r#"{"result":"#, answer.result.as_str(), r#","error":null,"id":"#, id.as_str(), "}\n"])
             }
@@ -62,7 +62,9 @@ impl Form {
                 let status = if answer.job.status.is_ended() { 200 } else { 202 };
                 line().status(status).with("Location", &format!("/jobs/{}{}", answer.job.job_id, target.only("at")))
             }
-            (Form::Page, body) => next_page(body).map_or_else(line, |(key, at)| target.link_next(line(), key, &at)),
+            (Form::Page, _) => {
+                next_page(&message.body).map_or_else(line, |(key, at)| target.link_next(line(), key, &at))
+            }
             _ => line(),
         }
     }
@@ -83,7 +85,7 @@ pub(super) fn event(seq: Option<u64>, message: &Message) -> Vec<u8> {
 
 /// The parameter and its value that select the page after this one.
 fn next_page(body: &Body) -> Option<(&'static str, String)> {
-    let (list, key, parameter) = match body {
+    let (list, key, parameter) = match body.bare() {
         Body::NodesAnswer(_) => ("NODES", "KEY", "after"),
         Body::KeysAnswer(_) => ("KEYS", "KEY", "after"),
         Body::JobsAnswer(_) => ("JOBS", "JOB_ID", "after"),

@@ -161,7 +161,7 @@ impl Session {
 
     /// Writes a message of the core: the answer to the current request, or an event of the stream.
     pub fn answer(&mut self, api: &mut Api, view: View<'_>, message: &Message, out: &mut Vec<u8>) {
-        match (self.state, &message.body) {
+        match (self.state, message.body.bare()) {
             (State::Streaming, Body::Incident(it)) => self.stream(view, &answers::event(Some(it.seq), message), out),
             (State::Streaming, Body::Event(event)) => self.stream(view, &answers::event(Some(event.seq), message), out),
             (State::Streaming, Body::Change(_)) => self.stream(view, &answers::event(None, message), out),

@@ -10,6 +10,7 @@ use crossbeam_channel::bounded;
 use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews};
 use mutirao_process::tree::{self, End, Lease, Rules, Tree};
 use mutirao_runtime::instances::{Guarded, Tell};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 
 use crate::holder::output::pass_lines;
@@ -98,30 +99,36 @@ pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, tell: Tell) -> i
     thread::Builder::new().name("instance".to_owned()).spawn(move || {
         ending.wait_for_first();
         tell(ProcessNews::Ending);
-        let how =
-            ending.wait().map_or_else(|error| format!("it cannot be started: {error}"), |end| explain(&end, &missing));
+        let (cause, how) = match ending.wait() {
+            Ok(end) => explain(&end, &missing),
+            Err(error) => (Cause::CannotStart, format!("it cannot be started: {error}")),
+        };
         let _ = read.recv_timeout(Duration::from_secs(1));
-        tell(ProcessNews::Ended(how));
+        tell(ProcessNews::Ended(cause, how));
     })?;
     Ok(Box::new(Instance(tree)))
 }
 
 /// Says how an instance has ended. `missing` tells of a script that its arguments name and that does not exist.
-fn explain(end: &End, missing: &str) -> String {
+fn explain(end: &End, missing: &str) -> (Cause, String) {
     if let Some(used) = end.excess {
-        return format!("killed at {} MiB of memory, which is more than its --memory", used >> 20);
+        return (
+            Cause::OutOfMemory,
+            format!("killed at {} MiB of memory, which is more than its --memory", used >> 20),
+        );
     }
     if cfg!(windows) && end.stopped {
         // Windows gives the exit code 0 to the processes that it ends.
-        return "killed".to_owned();
+        return (Cause::Other, "killed".to_owned());
     }
-    let Some(status) = end.status else { return "its guard process was killed".to_owned() };
+    let Some(status) = end.status else { return (Cause::Other, "its guard process was killed".to_owned()) };
     let exit = os::exit_of(status);
     match end.left_behind.first() {
         Some(process) if status.success() => {
-            format!("it went to the background, but an app must stay in the foreground; process {process} was stopped")
+            let rule = "an app must stay in the foreground";
+            (Cause::Detached, format!("it went to the background, but {rule}; process {process} was stopped"))
         }
-        _ if status.success() || end.stopped => exit.to_string(),
-        _ => format!("{exit}{missing}"),
+        _ if status.success() || end.stopped || missing.is_empty() => (Cause::Other, exit.to_string()),
+        _ => (Cause::NoScript, format!("{exit}{missing}")),
     }
 }

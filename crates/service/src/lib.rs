@@ -56,6 +56,7 @@ pub use mutirao_process::tree::use_guards;
 #[cfg(doc)]
 use mutirao_state_machine::Run;
 use mutirao_state_machine::{Outcome, RunId};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{Call, Json, MAX_JSON_BYTES, Progress, ServiceOffer, Stream, json_mistake};
 pub use program::{PYTHON_MODULE, manifest_help};
 pub use running::READER_GONE;
@@ -172,6 +173,10 @@ pub trait Report: Send + Sync + 'static {
     /// The command of a job has printed this so far. The master keeps it in case the job gets no other result.
     #[doc(hidden)]
     fn progress(&self, _progress: Progress) {}
+
+    /// A run is about to fail for this cause, for which the published [`Outcome`] has no field.
+    #[doc(hidden)]
+    fn fails(&self, _run: RunId, _cause: Cause) {}
 
     /// A run calls another service. `answer` is to be called once, on any thread.
     #[doc(hidden)]

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use mutirao_process::tree::Tree;
 use mutirao_state_machine::{Outcome, Run};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::spoken;
 use mutirao_wire::{Call, Json, MAX_OUTPUT_BYTES, Progress, Stream, Watch};
 use serde_json::Value;
@@ -422,6 +423,11 @@ impl Running {
     pub(super) fn is_kept(&self) -> bool {
         let state = self.state();
         state.kept || state.place != ThreadState::Elsewhere
+    }
+
+    /// Reports the cause of the failure with which this run is about to end.
+    pub(super) fn fails(&self, cause: Cause) {
+        self.report.fails(self.run.run, cause);
     }
 
     /// The failure of a stopped run.

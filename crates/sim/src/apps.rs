@@ -24,6 +24,7 @@ use mutirao_core::CoreInput;
 use mutirao_group::apps::{Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::Body;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use serde_json::{Value, json};
 
@@ -187,7 +188,9 @@ impl World {
         let now = self.context.now;
         let machine = &mut self.machines[host];
         let has_ended = news.is_none() && machine.instances.get(&key).is_some_and(|it| it.ends_at() <= now);
-        let ended = has_ended.then(|| machine.instances.remove(&key)).map(|_| ProcessNews::Ended("ended".to_owned()));
+        let ended = has_ended
+            .then(|| machine.instances.remove(&key))
+            .map(|_| ProcessNews::Ended(Cause::Other, "ended".to_owned()));
         match news.or(ended).filter(|_| machine.life == key.0) {
             Some(news) => self.tell(host, Event::Told(CoreInput::Process(key.1, news))),
             None => Ok(()),

@@ -236,7 +236,7 @@ impl NativeHost {
             Arrival::Accepted { conn, from: peer } => {
                 let link = LinkId(self.next_accepted * 2);
                 self.next_accepted += 1;
-                let session = Session::accepted();
+                let session = Session::accepted().with_causes();
                 self.wires.insert(link, Wire { conn, session, peer, told: false, held: Vec::new() });
             }
             Arrival::Bytes { conn, bytes } => {
@@ -322,7 +322,7 @@ impl NativeHost {
                 self.give(CoreInput::Neighbour(link, Box::new(grant)), context);
             }
         }
-        self.observations.push(Observation::Received { link, from, body: message.body.clone() });
+        self.observations.push(Observation::Received { link, from, body: message.body.bare().clone() });
         let turn = self.wires.get_mut(&link).and_then(|wire| wire.session.take_turn(&message));
         let input = match turn {
             Some(turn) => Input::Request { link, turn, message },
@@ -410,7 +410,7 @@ impl NativeHost {
         write: impl FnOnce(&mut Session, &mut Vec<u8>),
     ) {
         let Some(wire) = self.wires.get_mut(&link) else { return };
-        let sent = message.map(|message| Observation::Sent { link, to: wire.peer, body: message.body.clone() });
+        let sent = message.map(|message| Observation::Sent { link, to: wire.peer, body: message.body.bare().clone() });
         self.observations.extend(sent);
         let mut bytes = Vec::new();
         write(&mut wire.session, &mut bytes);

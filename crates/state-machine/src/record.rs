@@ -107,7 +107,7 @@ pub struct JobEnd {
     /// Started attempts.
     pub attempt: u32,
     /// The worker that finished it. Lines about the last attempt may follow: its milliseconds, a code for why it had
-    /// waited, and why the attempt before it failed.
+    /// waited, why the attempt before it failed, and the code for `reason`.
     pub worker: Option<Box<str>>,
     /// The result.
     pub result: Option<Json>,

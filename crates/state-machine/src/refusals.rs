@@ -1,6 +1,6 @@
-//! The words with which a worker refuses a job, and by which its master recognises that the job has not started.
+//! The words with which a worker refuses a job. Masters of earlier releases look for them, so they must not change.
 
-use mutirao_wire::{GIVEN_UP, Json, abridge};
+use mutirao_wire::{Json, abridge};
 
 /// Why a worker takes no new jobs.
 pub const DRAINING: &str = "the worker is draining";
@@ -14,18 +14,6 @@ pub const UNACKNOWLEDGED: &str = " results are not acknowledged; expected ACK of
 
 /// How the failure of a job begins if the disk of its worker is full.
 pub const DISK_IS_FULL: &str = "the worker has no room for the inputs";
-
-/// Whether this is the `DETAIL` of a job that its worker has not started.
-pub fn is_refusal(detail: &str) -> bool {
-    [DRAINING, MOVING, NO_GUESTS, GIVEN_UP, NO_ROOM].contains(&detail)
-        || detail.ends_with(SLOTS_BUSY)
-        || detail.ends_with(UNACKNOWLEDGED)
-}
-
-/// Whether this is the `DETAIL` of a process that SIGTERM has ended, or of a shell that reports such an end.
-pub fn is_terminated(detail: &str) -> bool {
-    matches!(detail.split(';').next(), Some("ended by signal 15" | "exit status 143"))
-}
 
 /// A failure in one short line: its `DETAIL`, and the last line that a command has printed on standard error.
 pub fn last_error(detail: &str, result: Option<&Json>) -> String {

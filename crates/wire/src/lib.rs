@@ -17,6 +17,7 @@
 
 mod address;
 mod agreement;
+pub mod cause;
 mod classroom;
 mod cluster;
 pub mod course;
@@ -29,6 +30,8 @@ mod framing;
 mod jobs;
 mod json;
 mod message;
+pub mod sentences;
+pub mod spelling;
 mod workers;
 
 pub use address::{Address, AddressError, Host};

@@ -487,6 +487,9 @@ cloned_once! {
         /// `RESPONSE` `ERROR`: the answer to any request that failed. [`ErrorAnswer::retry`] tells the asker whether to
         /// try again. Nobody answers.
         Error(Box<ErrorAnswer>),
+        /// Another message, with keys for which its published type has no field.
+        #[doc(hidden)]
+        Explained(Box<(Body, crate::cause::Extra)>),
     }
 }
 

@@ -255,11 +255,11 @@ impl Worker {
     /// Reports the task that is done, or asks for a new one.
     fn next_request(&mut self, now: Time) {
         let request = match (self.jobs.task(), self.course.result.clone()) {
-            (Some(Held::Done(status)), Some(mut envelope)) => {
-                if let (Payload::Result(result), true) = (&mut envelope.payload, status.ok) {
+            (Some(Held::Done(report)), Some(mut envelope)) => {
+                if let (Payload::Result(result), true) = (&mut envelope.payload, report.status.ok) {
                     result.status = "ok".to_owned();
                     result.error_code = None;
-                    result.result = status.result.as_ref().map(Json::value);
+                    result.result = report.status.result.as_ref().map(Json::value);
                 }
                 envelope
             }

@@ -18,10 +18,11 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
 use mutirao_state_machine::unread::Unread;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::Allotment;
 use mutirao_wire::{
-    Attempt, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName, StatusAck,
-    Watch, WorkerStatus, abridge,
+    Attempt, Body, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName,
+    StatusAck, Watch, WorkerStatus, abridge,
 };
 
 use super::bookings::Bookings;
@@ -50,12 +51,28 @@ const MAX_RETIRED: usize = 1024;
 /// Maximum number of former masters whose results are kept.
 const MAX_SHELVES: usize = 4;
 
+/// How an attempt or a task has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Report {
+    pub(super) status: WorkerStatus,
+    cause: Cause,
+}
+
+impl Report {
+    /// The message for the master. A foreign one gets no cause.
+    pub(super) fn body(self) -> Body {
+        let has_cause = !self.status.ok && self.status.attempt.is_some();
+        let body = Body::WorkerStatus(Box::new(self.status));
+        if has_cause { body.because(self.cause) } else { body }
+    }
+}
+
 /// An attempt or a task that the worker holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Held {
     Running(RunId),
     /// It has ended, but the result is not reported or not acknowledged.
-    Done(Box<WorkerStatus>),
+    Done(Box<Report>),
 }
 
 /// The result of taking an order.
@@ -63,7 +80,7 @@ pub(super) enum Held {
 pub(super) enum Taken {
     Start(Box<Run>),
     /// Send this status: the job is refused, or has already ended.
-    Say(Box<WorkerStatus>),
+    Say(Box<Report>),
     /// The job is already running.
     Known,
     /// The job is taken, and [`Jobs::next_start`] returns it as soon as it can start.
@@ -74,9 +91,9 @@ pub(super) enum Taken {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Ended {
     /// Send this status on the session link, if it is open. The result is kept until it is acknowledged.
-    Job(Box<WorkerStatus>),
+    Job(Box<Report>),
     /// Send this status on this link.
-    Call(LinkId, Box<WorkerStatus>),
+    Call(LinkId, Box<Report>),
     /// Report the foreign master's task.
     Task,
     /// Do nothing: the run was stopped.
@@ -100,6 +117,8 @@ pub(super) struct Jobs {
     runs: SortedMap<RunId, Attempt>,
     /// The runs that are guests. One that was stopped stays until it has ended.
     pub(super) guests: SortedMap<RunId, Guest>,
+    /// Why runs fail whose end is on its way.
+    pub(super) causes: SortedMap<RunId, Cause>,
     calls: SortedMap<RunId, Call>,
     task: Option<Held>,
     pub(super) bookings: Bookings,
@@ -108,7 +127,7 @@ pub(super) struct Jobs {
     /// Attempts that were given up when another master took the worker, oldest first.
     retired: VecDeque<Attempt>,
     /// The results among them, by master, newest first. They are delivered when the worker is back there.
-    shelved: VecDeque<(ServerId, Vec<WorkerStatus>)>,
+    shelved: VecDeque<(ServerId, Vec<Report>)>,
     /// The size of `held` in an ALIVE, in bytes.
     listed: usize,
     pub(super) next_run: u64,
@@ -122,6 +141,7 @@ impl Jobs {
             held: SortedMap::new(),
             runs: SortedMap::new(),
             guests: SortedMap::new(),
+            causes: SortedMap::new(),
             calls: SortedMap::new(),
             task: None,
             bookings: Bookings::default(),
@@ -134,7 +154,7 @@ impl Jobs {
     }
 
     /// Takes an order that came on `link`. `closed`: why the worker takes no new jobs, if so.
-    pub(super) fn take(&mut self, order: JobOrder, link: LinkId, closed: Option<&str>) -> Taken {
+    pub(super) fn take(&mut self, order: JobOrder, link: LinkId, closed: Option<(Cause, &str)>) -> Taken {
         let JobOrder { attempt, call, service, method, params, timeout, output, .. } = order;
         let needs = self.bookings.needs_of(&attempt);
         match self.held.get(&attempt).filter(|_| !call) {
@@ -146,7 +166,7 @@ impl Jobs {
         let bytes = attempt.job_id.as_str().len() + LISTED;
         let refusal = if !call && self.retired.contains(&attempt) {
             Some(GIVEN_UP.to_owned())
-        } else if let Some(why) = closed {
+        } else if let Some((_, why)) = closed {
             Some(why.to_owned())
         } else if call {
             (self.calls.len() >= MAX_CALLS).then(|| format!("{MAX_CALLS} calls run here already"))
@@ -160,7 +180,8 @@ impl Jobs {
             is_full.then(|| format!("{done}{UNACKNOWLEDGED}"))
         };
         if let Some(why) = refusal {
-            return Taken::Say(self.refusal(Some(attempt), &why));
+            let cause = closed.map_or(Cause::HandedBack, |(cause, _)| cause);
+            return Taken::Say(self.refusal(Some(attempt), cause, &why));
         }
         let run = self.new_run();
         let attempt = if call {
@@ -213,18 +234,19 @@ impl Jobs {
 
     /// Handles the end of a run.
     pub(super) fn finished(&mut self, run: RunId, outcome: Outcome) -> Ended {
+        let cause = self.causes.remove(&run).unwrap_or_default();
         self.bookings.end(run);
         self.guests.remove(&run);
         if let Some(attempt) = self.runs.remove(&run) {
-            let status = Box::new(self.status(Some(attempt.clone()), outcome));
+            let status = Box::new(self.status(Some(attempt.clone()), outcome, cause));
             self.held.insert(attempt, Held::Done(status.clone()));
             return Ended::Job(status);
         }
         if let Some(Call { link, attempt }) = self.calls.remove(&run) {
-            return Ended::Call(link, Box::new(self.status(attempt, outcome)));
+            return Ended::Call(link, Box::new(self.status(attempt, outcome, cause)));
         }
         if self.task == Some(Held::Running(run)) {
-            self.task = Some(Held::Done(Box::new(self.status(None, outcome))));
+            self.task = Some(Held::Done(Box::new(self.status(None, outcome, cause))));
             return Ended::Task;
         }
         Ended::Nothing
@@ -284,10 +306,10 @@ impl Jobs {
     }
 
     /// Ends a running attempt with a refusal, which is kept like any result. The caller stops the run.
-    pub(super) fn hand_back(&mut self, run: RunId, why: &str) -> Option<Box<WorkerStatus>> {
+    pub(super) fn hand_back(&mut self, run: RunId, cause: Cause, why: &str) -> Option<Box<Report>> {
         let attempt = self.runs.get(&run)?.clone();
         self.drop_attempt(&attempt)?;
-        let status = self.refusal(Some(attempt.clone()), why);
+        let status = self.refusal(Some(attempt.clone()), cause, why);
         self.listed += attempt.job_id.as_str().len() + LISTED;
         self.held.insert(attempt, Held::Done(status.clone()));
         Some(status)
@@ -319,18 +341,19 @@ impl Jobs {
     pub(super) fn unshelve(&mut self, master: &ServerId) {
         let place = self.shelved.iter().position(|(owner, _)| owner == master);
         let Some((_, results)) = place.and_then(|place| self.shelved.remove(place)) else { return };
-        for status in results {
-            let Some(attempt) = status.attempt.clone() else { continue };
+        for report in results {
+            let Some(attempt) = report.status.attempt.clone() else { continue };
             self.retired.retain(|retired| *retired != attempt);
             self.listed += attempt.job_id.as_str().len() + LISTED;
-            self.held.insert(attempt, Held::Done(Box::new(status)));
+            self.held.insert(attempt, Held::Done(Box::new(report)));
         }
     }
 
     /// The shelved attempts that fit into an ALIVE beside the held ones.
     pub(super) fn shelved_attempts(&self) -> impl Iterator<Item = Attempt> {
         let mut listed = self.listed;
-        let attempts = self.shelved.iter().flat_map(|(_, results)| results).filter_map(|it| it.attempt.clone());
+        let attempts =
+            self.shelved.iter().flat_map(|(_, results)| results).filter_map(|report| report.status.attempt.clone());
         attempts.take_while(move |attempt| {
             listed += attempt.job_id.as_str().len() + LISTED;
             listed <= MAX_JOBS_BYTES
@@ -351,7 +374,7 @@ impl Jobs {
     }
 
     /// All results that are not acknowledged.
-    pub(super) fn results(&self) -> Vec<WorkerStatus> {
+    pub(super) fn results(&self) -> Vec<Report> {
         let done = |held: &Held| if let Held::Done(status) = held { Some((**status).clone()) } else { None };
         self.held.values().filter_map(done).collect()
     }
@@ -368,8 +391,8 @@ impl Jobs {
     }
 
     /// The status of work that is refused or given up, and may be tried again. A task has no `attempt`.
-    pub(super) fn refusal(&self, attempt: Option<Attempt>, why: &str) -> Box<WorkerStatus> {
-        Box::new(self.status(attempt, Outcome::Failed { detail: why.to_owned(), result: None, retry: true }))
+    pub(super) fn refusal(&self, attempt: Option<Attempt>, cause: Cause, why: &str) -> Box<Report> {
+        Box::new(self.status(attempt, Outcome::Failed { detail: why.to_owned(), result: None, retry: true }, cause))
     }
 
     /// How many attempts, calls and tasks are running.
@@ -421,7 +444,7 @@ impl Jobs {
 
     /// The status for an outcome. A result that is too long becomes a failure without a retry, because a retry would
     /// fail, too.
-    fn status(&self, attempt: Option<Attempt>, outcome: Outcome) -> WorkerStatus {
+    fn status(&self, attempt: Option<Attempt>, outcome: Outcome, cause: Cause) -> Report {
         let too_long = |json: &Json| json.as_str().len() > MAX_JSON_BYTES;
         let (ok, result, detail, retry) = match outcome {
             Outcome::Ok(result) if too_long(&result) => {
@@ -434,7 +457,7 @@ impl Jobs {
                 (false, result.filter(|json| !too_long(json)), Some(detail), retry)
             }
         };
-        WorkerStatus { worker: Some(self.me.clone()), attempt, ok, result, detail, retry }
+        Report { status: WorkerStatus { worker: Some(self.me.clone()), attempt, ok, result, detail, retry }, cause }
     }
 }
 
@@ -454,8 +477,6 @@ fn query(run: RunId, user: &Json) -> Run {
 mod tests {
     use mutirao_wire::JobId;
     use proptest::prelude::*;
-
-    use mutirao_state_machine::refusals::is_refusal;
 
     use super::*;
 
@@ -487,9 +508,9 @@ mod tests {
         let mut jobs = jobs(2);
         let run = run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
         assert_eq!(jobs.take(order(attempt(1, 1), false), LINK, None), Taken::Known);
-        let Ended::Job(status) = jobs.finished(run, Outcome::Ok(Json::null())) else { panic!() };
-        assert!(status.ok);
-        assert_eq!(jobs.take(order(attempt(1, 1), false), LINK, None), Taken::Say(status));
+        let Ended::Job(report) = jobs.finished(run, Outcome::Ok(Json::null())) else { panic!() };
+        assert!(report.status.ok);
+        assert_eq!(jobs.take(order(attempt(1, 1), false), LINK, None), Taken::Say(report));
         jobs.acknowledged(&StatusAck { worker: None, attempt: Some(attempt(1, 1)) });
         assert!(jobs.is_idle());
         jobs.check_invariants();
@@ -499,12 +520,14 @@ mod tests {
     fn more_than_the_slots_is_refused_and_a_call_takes_none() {
         let mut jobs = jobs(1);
         run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
-        let Taken::Say(status) = jobs.take(order(attempt(2, 1), false), LINK, None) else { panic!() };
-        assert!(!status.ok && status.retry && status.attempt == Some(attempt(2, 1)), "{status:?}");
+        let Taken::Say(report) = jobs.take(order(attempt(2, 1), false), LINK, None) else { panic!() };
+        assert!(!report.status.ok && report.status.retry && report.status.attempt == Some(attempt(2, 1)), "{report:?}");
         for n in 0..MAX_CALLS as u32 {
             run_of(jobs.take(order(attempt(n, 1), true), LINK, None));
         }
-        assert!(matches!(jobs.take(order(attempt(9999, 1), true), LINK, None), Taken::Say(status) if status.retry));
+        assert!(
+            matches!(jobs.take(order(attempt(9999, 1), true), LINK, None), Taken::Say(report) if report.status.retry)
+        );
         assert_eq!(jobs.link_gone(LinkId(7)), []);
         assert_eq!(jobs.link_gone(LINK).len(), MAX_CALLS);
         assert_eq!(jobs.running(), 1, "the attempt outlives the link");
@@ -530,7 +553,9 @@ mod tests {
             assert_eq!(take(&mut jobs, job), Taken::Booked);
             assert_eq!(next_gpu(&mut jobs), Some(vec![job]));
         }
-        assert!(matches!(take(&mut jobs, 2), Taken::Say(status) if is_refusal(status.detail.as_ref().unwrap())));
+        assert!(
+            matches!(take(&mut jobs, 2), Taken::Say(report) if mutirao_wire::sentences::of_status(&report.status).is_refusal())
+        );
         let stopped = jobs.stop(&attempt(1, 1), LINK).unwrap();
         assert_eq!(take(&mut jobs, 3), Taken::Booked);
         assert_eq!(next_gpu(&mut jobs), None);
@@ -555,7 +580,7 @@ mod tests {
         for n in 0..100_000 {
             match jobs.take(order(attempt(n, 1), false), LINK, None) {
                 Taken::Start(run) => jobs.finished(run.run, Outcome::Ok(Json::null())),
-                Taken::Say(status) if status.retry => break,
+                Taken::Say(report) if report.status.retry => break,
                 other => panic!("{other:?}"),
             };
             taken += 1;
@@ -569,9 +594,9 @@ mod tests {
         let mut jobs = jobs(1);
         let run = run_of(jobs.take(order(attempt(1, 1), false), LINK, None));
         let long = Json::string(&"x".repeat(MAX_JSON_BYTES));
-        let Ended::Job(status) = jobs.finished(run, Outcome::Ok(long)) else { panic!() };
-        assert!(!status.ok && !status.retry && status.result.is_none());
-        assert!(status.detail.unwrap().contains("61442 bytes"));
+        let Ended::Job(report) = jobs.finished(run, Outcome::Ok(long)) else { panic!() };
+        assert!(!report.status.ok && !report.status.retry && report.status.result.is_none());
+        assert!(report.status.detail.unwrap().contains("61442 bytes"));
     }
 
     #[derive(Clone, Debug)]

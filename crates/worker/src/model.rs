@@ -172,7 +172,10 @@ impl World {
     /// Carries out the worker's effects, and resets everything that makes no difference.
     fn settle(&mut self) {
         self.worker.check_invariants();
-        while let Some(effect) = self.worker.poll_effect() {
+        while let Some(mut effect) = self.worker.poll_effect() {
+            if let Effect::Output(Output::Send { message, .. }) = &mut effect {
+                message.body.take_extra();
+            }
             match effect {
                 Effect::Output(Output::Open { address: called, .. }) => {
                     let master = (0..self.masters.len()).find(|master| address(*master) == called).unwrap();

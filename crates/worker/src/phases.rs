@@ -9,10 +9,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_state_machine::links::LinkOwner;
-use mutirao_state_machine::refusals::{DRAINING, is_terminated};
+use mutirao_state_machine::refusals::DRAINING;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::worker_timing::{AGAIN, DIAL, lost_after};
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, Outcome, Output, RunId, StateMachine, WorkerConfig};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Body, Datagram, EventKind, JobOutput, MAX_NAME_BYTES, MAX_QUOTE, Message, ServerId, ServiceOffer,
@@ -271,23 +272,28 @@ impl Worker {
         }
     }
 
+    /// Notes why a run fails. Call it before [`Worker::finished`]; the last call counts.
+    pub fn fails(&mut self, run: RunId, cause: Cause) {
+        if self.jobs.is_job(run) {
+            self.jobs.causes.insert(run, cause);
+        }
+    }
+
     /// A run has ended.
     pub fn finished(&mut self, run: RunId, mut outcome: Outcome, now: Time) {
         // A shutdown signals the jobs together with their worker. The master takes this for a hand-back.
-        if self.is_draining()
-            && matches!(&outcome, Outcome::Failed { detail, .. } if is_terminated(detail))
-            && self.jobs.is_job(run)
-        {
+        if self.is_draining() && self.jobs.causes.get(&run) == Some(&Cause::Terminated) {
+            self.fails(run, Cause::HandedBack);
             outcome = Outcome::Failed { detail: DRAINING.to_owned(), result: None, retry: true };
         }
         self.assignment.is_needed(now);
         match self.jobs.finished(run, outcome) {
             Ended::Job(status) => {
                 if let Some(link) = self.native_link() {
-                    self.send(link, Body::WorkerStatus(status));
+                    self.send(link, status.body());
                 }
             }
-            Ended::Call(link, status) => self.send(link, Body::WorkerStatus(status)),
+            Ended::Call(link, status) => self.send(link, status.body()),
             Ended::Task => self.task_done(now),
             Ended::Nothing => {}
         }
@@ -583,7 +589,7 @@ impl Worker {
     /// Ends the draining: stops what still runs, and says goodbye.
     fn leave(&mut self, why: &str) {
         if let (Some((link, Stage::Working)), Some(Held::Running(_))) = (self.session(), self.jobs.task()) {
-            self.send(link, Body::WorkerStatus(self.jobs.refusal(None, "the worker stops")));
+            self.send(link, self.jobs.refusal(None, Cause::HandedBack, "the worker stops").body());
         }
         self.say_goodbye(Place::Gone, "this worker stops".to_owned());
         self.out.log(LogLevel::Info, format!("drained: {why}"));

@@ -22,6 +22,7 @@ use std::time::Duration;
 use mutirao_state_machine::refusals::{DRAINING, MOVING, NO_GUESTS};
 use mutirao_state_machine::worker_timing::refresh_within;
 use mutirao_state_machine::{LinkId, LogLevel, Output, StateMachine};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, Json, MAX_METHODS, MAX_NAME_BYTES, MAX_QUOTE,
@@ -264,7 +265,7 @@ impl Worker {
     fn report(&mut self, link: LinkId, now: Time) {
         let Some(Held::Done(status)) = self.jobs.task() else { return };
         let status = status.clone();
-        self.send(link, Body::WorkerStatus(status));
+        self.send(link, status.body());
         let more = self.piggybacks() || self.tie().is_some_and(|tie| !tie.pushed.is_empty());
         self.turn(Stage::Reported { until: now + if more { BETWEEN } else { ANSWER } });
     }
@@ -443,7 +444,7 @@ impl Worker {
                 self.send(link, Body::JobOutput(Box::new(output)));
             }
             for status in self.jobs.results() {
-                self.send(link, Body::WorkerStatus(Box::new(status)));
+                self.send(link, status.body());
             }
             if self.tie().is_some_and(|tie| std::mem::take(&mut tie.abridged)) {
                 self.refresh(now);
@@ -459,9 +460,9 @@ impl Worker {
         }
         let guest = self.as_guest(&order);
         let closed = match (self.draining, &self.assignment.moving) {
-            (Some(_), _) => Some(DRAINING),
-            (None, Some(_)) => Some(MOVING),
-            (None, None) => (guest.is_some() && self.withheld.is_some()).then_some(NO_GUESTS),
+            (Some(_), _) => Some((Cause::HandedBack, DRAINING)),
+            (None, Some(_)) => Some((Cause::HandedBack, MOVING)),
+            (None, None) => (guest.is_some() && self.withheld.is_some()).then_some((Cause::NoGuests, NO_GUESTS)),
         };
         let taken = self.jobs.take(order, link, closed);
         if let Some(guest) = guest {
@@ -469,7 +470,7 @@ impl Worker {
         }
         match taken {
             Taken::Start(run) => self.out.notice(Notice::Start(run)),
-            Taken::Say(status) => self.send(link, Body::WorkerStatus(status)),
+            Taken::Say(status) => self.send(link, status.body()),
             Taken::Known => self.out.log(LogLevel::Debug, format!("{job_id}, attempt {attempt}, is already running")),
             Taken::Booked => self.start_booked(),
         }

@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::{LinkId, LogLevel, StateMachine};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Json, Message, Registration, RequestId, Returned};
 
@@ -188,7 +189,7 @@ impl Worker {
         match run {
             Some(run) => self.out.notice(Notice::Start(Box::new(run))),
             // The master may give the task to another worker.
-            None => self.send(link, Body::WorkerStatus(self.jobs.refusal(None, "the worker takes no jobs now"))),
+            None => self.send(link, self.jobs.refusal(None, Cause::HandedBack, "the worker takes no jobs now").body()),
         }
         true
     }

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use mutirao_state_machine::refusals::{MOVING, NO_GUESTS};
 use mutirao_state_machine::{LogLevel, Output, RunId, StateMachine};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::FileOrder;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, Body, JobOrder};
+use mutirao_wire::{Attempt, JobOrder};
 
 use super::phases::Worker;
 
@@ -57,12 +58,13 @@ impl Worker {
 
     fn evict(&mut self) {
         // Borrowers of all releases know the words for a move.
-        let why = if self.is_at_borrower() { MOVING } else { NO_GUESTS };
+        let (cause, why) =
+            if self.is_at_borrower() { (Cause::HandedBack, MOVING) } else { (Cause::NoGuests, NO_GUESTS) };
         for run in Vec::from_iter(self.jobs.guests.keys().copied()) {
-            let Some(status) = self.jobs.hand_back(run, why) else { continue };
+            let Some(status) = self.jobs.hand_back(run, cause, why) else { continue };
             self.out.output(Output::StopRun { run });
             if let Some(link) = self.native_link() {
-                self.send(link, Body::WorkerStatus(status));
+                self.send(link, status.body());
             }
         }
     }

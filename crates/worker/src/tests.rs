@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use mutirao_state_machine::worker_timing::{AGAIN, ANSWER, DIAL, lost_after, pace};
 use mutirao_state_machine::{Outcome, Output, RunId, StateMachine, WorkerConfig};
+use mutirao_wire::cause::{Cause, Extra};
+use mutirao_wire::sentences;
 use mutirao_wire::time::Time;
 use mutirao_wire::*;
 
@@ -80,7 +82,15 @@ impl Harness {
 
     fn collect(&mut self) {
         self.worker.check_invariants();
-        while let Some(effect) = self.worker.poll_effect() {
+        while let Some(mut effect) = self.worker.poll_effect() {
+            if let Effect::Output(Output::Send { message, .. }) = &mut effect {
+                if let (Some(Extra::Facts(facts)), Body::WorkerStatus(status)) =
+                    (message.body.take_extra(), &message.body)
+                    && facts.cause().is_refusal()
+                {
+                    assert_eq!(sentences::of_status(status), facts.cause(), "earlier releases look for the words");
+                }
+            }
             self.seen.push(effect);
         }
     }

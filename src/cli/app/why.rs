@@ -6,6 +6,8 @@ use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{Told, question};
 use mutirao_wire::apps::{InstanceState, InstanceView};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::sentences;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{AppName, Body, HistoryAnswer, HistoryKind, HistoryQuery};
@@ -60,14 +62,12 @@ fn trouble(name: &AppName, InstanceView { index, worker, report, .. }: &Instance
     let reason = report.reason.as_deref();
     let why = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
     let times = |count: u32| if count == 1 { "once".to_owned() } else { format!("{count} times") };
-    let remedy = match reason.unwrap_or_default() {
-        text if text.contains("cannot be started") => "Check that its program and its directory exist on that worker",
-        text if text.contains("health") => {
-            "Check that it listens on $PORT and answers its health check, or raise --start-within"
-        }
-        text if text.contains("foreground") => "Turn off the option that makes it a daemon",
-        text if text.contains("--input") => "Send that file with --input",
-        text if text.contains("--memory") => "Raise --memory",
+    let remedy = match report.cause.unwrap_or_else(|| sentences::of_instance(reason.unwrap_or_default())) {
+        Cause::CannotStart => "Check that its program and its directory exist on that worker",
+        Cause::Unhealthy => "Check that it listens on $PORT and answers its health check, or raise --start-within",
+        Cause::Detached => "Turn off the option that makes it a daemon",
+        Cause::NoScript => "Send that file with --input",
+        Cause::OutOfMemory => "Raise --memory",
         _ => "Find the cause in its output",
     };
     let text = match report.state {

@@ -55,8 +55,9 @@ pub(crate) fn records(
     })?;
     let mut furthest = BTreeMap::<JobId, _>::new();
     for (nth, part) in all.found.iter().enumerate() {
-        for JobRecord { view: job, .. } in &part.answer {
-            let progress = (job.status == JobStatus::Ok, job.attempt, job.status.is_ended(), !is_standby(job));
+        for record @ JobRecord { view: job, .. } in &part.answer {
+            let progress =
+                (job.status == JobStatus::Ok, job.attempt, job.status.is_ended(), !is_standby(&record.facts()));
             let best = furthest.entry(job.job_id.clone()).or_insert((progress, nth));
             if progress > best.0 {
                 *best = (progress, nth);
@@ -71,7 +72,7 @@ pub(crate) fn records(
 
 /// A line about a job of the batch that no worker can run, unless the user knows its reason already.
 pub(super) fn news_of_queued(talk: &Connection, name: &ServiceName) -> Option<String> {
-    newest(talk, name, JobStatus::Queued).find_map(|job| news_of_stuck(&job.view, talk.masters()))
+    newest(talk, name, JobStatus::Queued).find_map(|job| news_of_stuck(&job.view, job.facts().cause(), talk.masters()))
 }
 
 /// The newest job of the batch with this status at each master.

@@ -182,7 +182,7 @@ fn show_all(talk: &Connection, query: &RecordsQuery, form: Form, out: &mut dyn W
     if all.away.is_empty() {
         // The master that runs such a job has answered, so the filter has left out the job itself.
         for part in &mut all.found {
-            part.answer.retain(|job| !is_standby(&job.view));
+            part.answer.retain(|job| !is_standby(&job.facts()));
         }
     }
     let parts = all.noted();

@@ -109,11 +109,11 @@ fn follow_reports(master: &mut Connection, job: &JobRef, printed: &Arc<Mutex<Out
     let mut talk = master.another();
     thread::spawn(move || {
         while let Some(printed) = printed.upgrade() {
-            let view = record_of(&mut talk, &job.job_id, query.clone()).map(|record| record.view);
-            if view.as_ref().is_none_or(is_standby) {
+            let record = record_of(&mut talk, &job.job_id, query.clone());
+            if record.as_ref().is_none_or(|record| is_standby(&record.facts())) {
                 talk.find(&JobRef::Id(job.job_id.clone()));
             }
-            let Some(view) = view.filter(|view| view.status == JobStatus::Running) else {
+            let Some(view) = record.map(|record| record.view).filter(|view| view.status == JobStatus::Running) else {
                 sleep(LOOK_SELDOM);
                 continue;
             };

@@ -9,6 +9,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::question::{elect, farm};
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView, remark};
+use mutirao_wire::sentences::shown;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -264,7 +265,7 @@ fn neighbour(view: &NeighbourView, master: &str) -> Member {
 }
 
 fn worker(view: &WorkerView, loans: &[LoanView]) -> Member {
-    let (why, has) = workers::reason_and_stock(view);
+    let (why, has) = shown::reason_and_stock(view);
     let trouble = Some(why).filter(|_| !matches!(view.status, WorkerState::Idle | WorkerState::Busy));
     let withheld = remark(view, NOT_LENT).map(|why| format!("not lent: {why}"));
     let trouble = trouble.or(withheld.as_deref());

@@ -6,6 +6,7 @@ use clap::Args;
 use comfy_table::Color;
 use mutirao_client::ask::Conversation;
 use mutirao_client::question::farm;
+use mutirao_wire::sentences::shown::reason_and_stock;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{ServerId, WorkerState, WorkerView};
@@ -54,12 +55,6 @@ const WITH_STOCKS: Columns = Columns {
     dispensable: &[7, 5, 4, 3, 6, 8],
     ..FARM
 };
-
-/// Why a worker has its status, and what it has. An older worker does not tell the latter.
-pub(crate) fn reason_and_stock(worker: &WorkerView) -> (&str, &str) {
-    let stock = worker.reason.rsplit_once(mutirao_farm::farm::HAS).filter(|(_, stock)| stock.starts_with("memory="));
-    stock.unwrap_or((&worker.reason, ""))
-}
 
 /// Columns in the live table of a master. There, a narrow terminal omits the owner last.
 pub(crate) const LIVE: Columns = Columns {

@@ -8,6 +8,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::failover::is_standby;
 use mutirao_client::question::question;
 use mutirao_client::waiting::status_query;
+use mutirao_wire::cause::Facts;
 use mutirao_wire::{
     Address, BatchesAnswer, Body, ErrorCode, JobAnswer, JobId, JobRef, MAX_AFTER, NamesQuery, OPEN_PREFIX, ServiceName,
 };
@@ -26,7 +27,9 @@ struct Share {
 fn share_at(talk: &mut Connection, name: &ServiceName) -> Result<Share, AskError> {
     let id = JobId::new(name.as_str()).expect("a name has only characters that an id may have");
     match question::<JobAnswer>(talk, status_query(JobRef::Id(id), None), Duration::ZERO) {
-        Ok((_, answer)) => return Ok(Share { jobs: 1, delayed: is_standby(&answer.job).into() }),
+        Ok((lines, answer)) => {
+            return Ok(Share { jobs: 1, delayed: is_standby(&Facts::of_job(&lines[0], &answer.job)).into() });
+        }
         Err(error) if error.is_code(&ErrorCode::NotFound) => {}
         Err(error) => return Err(error),
     }

@@ -7,6 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedMap;
+use mutirao_wire::cause::Facts;
 use mutirao_wire::text::printable;
 use mutirao_wire::{
     Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId, WAITS_FOR_RETRY,
@@ -231,8 +232,9 @@ impl Silence {
         let query = status_query(JobRef::Id(job.clone()), None);
         let answer = question::<JobAnswer>(&mut exchange.client.another(), query, Duration::ZERO);
         self.since = Instant::now();
-        let Ok((_, answer)) = answer else { return };
-        if let Some(line) = news_of_stuck(&answer.job, exchange.masters()) {
+        let Ok((lines, answer)) = answer else { return };
+        let cause = Facts::of_job(&lines[0], &answer.job).cause();
+        if let Some(line) = news_of_stuck(&answer.job, cause, exchange.masters()) {
             (exchange.show)(Event::Explained(&line));
         }
         let reason = answer.job.reason.unwrap_or_default();

@@ -55,7 +55,7 @@ impl Node {
 
 /// Whether this is a call, a new job or the result of one, after which the node need not settle at once.
 fn may_join_a_burst(link: LinkId, message: &Message) -> bool {
-    let is_result = matches!(&message.body, Body::WorkerStatus(status) if status.attempt.is_some());
+    let is_result = matches!(message.body.bare(), Body::WorkerStatus(status) if status.attempt.is_some());
     !link.is_outbound() && (is_result || matches!(message.body, Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_)))
 }
 

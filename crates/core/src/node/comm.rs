@@ -10,9 +10,10 @@ use mutirao_queue::history::classify;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::links::{Links, Reply};
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, Output, StateMachine};
+use mutirao_wire::cause::Extra;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, Message, RequestId, ServerId, Turn,
+    Address, Body, ErrorAnswer, ErrorCode, Event, EventKind, HistoryKind, LoanId, Message, RequestId, ServerId, Turn,
 };
 
 use super::flood::Floods;
@@ -31,6 +32,8 @@ pub(super) struct Comm {
     pub(super) decisions: Decisions,
     /// Heartbeats answered since the start.
     pub(super) heartbeats: u64,
+    /// Whether inputs and outputs carry causes. They do not if a program drives the published `Node` itself.
+    pub(super) has_causes: bool,
     /// Requests of generation 2026/2 that wait for an answer of the farm or the queue.
     suspended: SortedMap<(LinkId, RequestId), Pending>,
 }
@@ -38,8 +41,8 @@ pub(super) struct Comm {
 /// What a handler leaves to the node.
 #[derive(Debug)]
 pub(super) enum FollowUp {
-    /// Add this event to the history.
-    Record(Event),
+    /// Add this event to the history, with the loan that it names.
+    Record(Event, Option<LoanId>),
     /// Tell the machines that this link ends, and close it.
     Close(LinkId),
     /// Serve this request. A dialect has translated one of its own to it.
@@ -111,12 +114,24 @@ impl Comm {
         detail: String,
     ) {
         let event = self.events.number(kind, server_id, address, detail);
+        self.publish(event, None);
+    }
+
+    /// Publishes an event about a job or a loan.
+    pub(super) fn event_about(&mut self, about: Extra, kind: EventKind, worker: Option<ServerId>, detail: String) {
+        let event = self.events.number(kind, worker, None, detail);
+        self.publish(event, Some(about));
+    }
+
+    fn publish(&mut self, event: Event, about: Option<Extra>) {
         // The history gets the ends of jobs from the queue.
-        if classify(kind).0 != HistoryKind::Job {
-            self.follow_ups.push_back(FollowUp::Record(event.clone()));
+        if classify(event.kind).0 != HistoryKind::Job {
+            let loan = if let Some(Extra::Loan(loan)) = &about { Some(loan.clone()) } else { None };
+            self.follow_ups.push_back(FollowUp::Record(event.clone(), loan));
         }
         for link in self.events.streams() {
             let body = Body::Event(Box::new(event.clone()));
+            let body = if let Some(about) = &about { body.with(about.clone()) } else { body };
             self.outputs.push_back(Output::Send { link, message: Message::plain(body) });
         }
         self.outputs.push_back(Output::Event(event));
@@ -154,7 +169,7 @@ impl Comm {
         let Some(pending) = reply.id.clone().and_then(|id| self.suspended.remove(&(reply.link, id))) else {
             return body;
         };
-        self.follow_ups.push_back(FollowUp::Resume(Box::new(pending), body));
+        self.follow_ups.push_back(FollowUp::Resume(Box::new(pending), body.map(|body| body.bare().clone())));
         None
     }
 

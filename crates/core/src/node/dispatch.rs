@@ -9,13 +9,14 @@ use mutirao_farm::farm::{Demand, Ended, WorkerKey};
 use mutirao_loans::slots::{Lane, Rule};
 use mutirao_loans::whole::FOREIGN_SERVICE;
 use mutirao_queue::queue;
-use mutirao_queue::queue::{Cause, Finish, Pair, Queue};
+use mutirao_queue::queue::{Wait, Finish, Pair, Queue};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::{Gate, Loss, Reach};
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::refusals::{DISK_IS_FULL, is_refusal};
 use mutirao_state_machine::{JobNumber, Outcome};
+use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::course::SUM_RANGE;
+use mutirao_wire::sentences;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, Body, Message, ServiceName, StatusAck, Watch, WorkerStatus};
 
@@ -99,10 +100,10 @@ impl Jobs<'_> {
             is_lent || !offering(registry, service).is_empty()
         };
         let cause_of = |service: &_, method: &_| match self.farm.census(service, method) {
-            census if census.offering == 0 && is_elsewhere(service) => Cause::Elsewhere,
-            census if census.offering == 0 => Cause::NoWorker,
-            census if census.quarantined + census.draining + census.promised >= census.alive => Cause::Unavailable,
-            _ => Cause::Busy,
+            census if census.offering == 0 && is_elsewhere(service) => Wait::Elsewhere,
+            census if census.offering == 0 => Wait::NoWorker,
+            census if census.quarantined + census.draining + census.promised >= census.alive => Wait::Unavailable,
+            _ => Wait::Busy,
         };
         self.queue.note_stalls(cause_of, now);
         if let Some(slots) = self.slots.as_deref_mut() {
@@ -196,15 +197,15 @@ impl Jobs<'_> {
     }
 
     /// Records the end of an attempt, as reported by its worker. The worker gets its ACK when the record is durable.
-    pub(super) fn status(&mut self, reply: Reply, status: WorkerStatus, now: Time) {
+    pub(super) fn status(&mut self, reply: Reply, cause: Cause, status: WorkerStatus, now: Time) {
         if self.worker.is_some() || self.comm.links.get(reply.link).is_none() {
             return self.comm.unanswered(&reply);
         }
-        let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, now) else { return };
+        let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, cause, now) else { return };
         if let Some(slots) =
             self.slots.as_deref_mut().filter(|it| it.has_guests() && it.is_guest(&ack.worker, &attempt))
         {
-            slots.guest_ended(&ack.worker, attempt.clone(), outcome, now);
+            slots.guest_ended(&ack.worker, attempt.clone(), outcome, cause, now);
             self.assignments.may_assign = true;
             return self.farm.acknowledge(attempt, ack);
         }
@@ -213,16 +214,16 @@ impl Jobs<'_> {
         }
         let mut changed = None;
         if let Outcome::Failed { detail, retry: true, .. } = &outcome
-            && (is_refusal(detail) || detail.starts_with(DISK_IS_FULL))
+            && (cause.is_refusal() || cause == Cause::DiskFull)
         {
-            match is_refusal(detail) {
+            match cause.is_refusal() {
                 true => self.queue.lost(&attempt, Loss::HandedBack, detail, now),
-                false => self.unfit(&attempt, &ack.worker, detail, now),
+                false => self.unfit(&attempt, &ack.worker, cause, detail, now),
             }
             // Until that is stored, a restart could count the attempt.
             changed = self.queue.number(&attempt.job_id);
         }
-        if let Finish::Recorded(number) = self.finish(&attempt, (&ack.worker, None), outcome, now) {
+        if let Finish::Recorded(number) = self.finish(&attempt, (&ack.worker, None), outcome, cause, now) {
             changed = Some(number);
         }
         match changed {
@@ -243,63 +244,89 @@ impl Jobs<'_> {
 
 impl Waits<'_> {
     /// Why a job waits for a worker, in one sentence. `None` if it does not.
-    pub(super) fn why_queued(&self, number: JobNumber) -> Option<String> {
+    pub(super) fn why_queued(&self, number: JobNumber) -> Option<(Facts, String)> {
         let ahead = self.queue.ahead_of(number)?;
         let (_, service, method) = self.queue.pair_of(number)?;
         let special = self.why_kept_away(number).or_else(|| self.why_no_room(number));
-        let mut clauses = vec![special.unwrap_or_else(|| self.why_waits(service, method, ahead))];
-        clauses.extend(self.why_no_help(&lane_of_job(self.queue, number)?));
-        Some(self.queue.explain_share(number, clauses.join("; ")) + &self.failing_workers(number))
+        let (cause, mut reason) = special.unwrap_or_else(|| self.why_waits(service, method, ahead));
+        let mut facts = Facts::from(cause);
+        if self.may_borrow(cause, service) {
+            facts.help.push(Cause::MayBorrow);
+        }
+        for (cause, clause) in self.why_no_help(&lane_of_job(self.queue, number)?) {
+            reason = format!("{reason}; {clause}");
+            facts.help.push(cause);
+        }
+        facts.help.retain(|cause| *cause != Cause::Other);
+        let (facts, reason) = self.queue.explain_share(number, facts, reason);
+        debug_assert!(
+            [facts.cause(), Cause::NoPython].contains(&sentences::of_queued(&reason).cause()),
+            "earlier releases look for other words than: {reason}"
+        );
+        Some((facts, reason + &self.failing_workers(number)))
+    }
+
+    /// Whether other masters may have a worker for a job that finds none here for this cause.
+    fn may_borrow(&self, cause: Cause, service: &ServiceName) -> bool {
+        let has_lender = match cause {
+            Cause::NotOffered => self.slots.as_deref().is_some_and(|slots| slots.may_find(service)),
+            _ if cause.is_misfit() => self.slots.as_deref().is_some_and(|slots| slots.has_lenders()),
+            _ => return cause == Cause::FailsHere,
+        };
+        has_lender || !offering(self.registry, service).is_empty()
     }
 
     /// Why a job waits, if that is because of its needs or those of another job.
-    fn why_no_room(&self, number: JobNumber) -> Option<String> {
+    fn why_no_room(&self, number: JobNumber) -> Option<(Cause, String)> {
         let demand = demand_of_job(self.queue, number)?;
         let Demand { service, method, needs, .. } = demand;
         let census = self.farm.census(service, method);
         if !needs.is_large() && census.idle > 0 && self.farm.has_holds() && self.farm.could_take(None, &demand) {
-            return Some("waits: the free slots are kept for a larger job that has its turn first".to_owned());
+            let reason = "waits: the free slots are kept for a larger job that has its turn first";
+            return Some((Cause::Busy, reason.to_owned()));
         }
         if needs.is_plain() || census.offering == 0 {
             return None;
         }
         let outlook = self.farm.outlook(&demand);
-        let has_others = self.slots.as_deref().is_some_and(|slots| slots.has_lenders())
-            || !offering(self.registry, service).is_empty();
-        let whose = if has_others { " of this master" } else { "" };
-        Some(match self.farm.held_for(number) {
-            _ if outlook.new_enough == 0 => format!(
-                "waits: no worker{whose} can run it, because those that offer `{service}` are too old for its options"
-            ),
-            _ if outlook.large_enough == 0 => format!(
-                "waits: no worker{whose} can run it, because none that offers `{service}` has what it needs: {needs}{}",
-                self.farm.pythons_for(needs)
-            ),
-            _ if outlook.able == 0 => {
-                "waits: the workers that could run it are away, draining, quarantined or promised to other masters"
-                    .to_owned()
-            }
+        let whose = if self.may_borrow(Cause::NeedsUnmet, service) { " of this master" } else { "" };
+        let nobody = format!("waits: no worker{whose} can run it, because");
+        if outlook.new_enough == 0 {
+            return Some((Cause::TooOld, format!("{nobody} those that offer `{service}` are too old for its options")));
+        }
+        if outlook.large_enough == 0 {
+            let (cause, pythons) = self.farm.why_unmet(needs);
+            return Some((cause, format!("{nobody} none that offers `{service}` has what it needs: {needs}{pythons}")));
+        }
+        if outlook.able == 0 {
+            let states = "away, draining, quarantined or promised to other masters";
+            return Some((Cause::Other, format!("waits: the workers that could run it are {states}")));
+        }
+        let reason = match self.farm.held_for(number) {
             Some(worker) => format!("waits: it needs {needs}, and room is kept for it on worker {worker}"),
             None if needs.is_large() => format!("waits: it needs {needs}, and the workers that have that are busy"),
             None if census.idle > 0 => {
                 "waits: the free workers are too old for its options, and the others are busy".to_owned()
             }
             None => return None,
-        })
+        };
+        Some((Cause::Busy, reason))
     }
 
     /// Why the workers of other masters do not run the jobs of a lane, as clauses.
-    fn why_no_help(&self, lane: &Lane) -> Vec<String> {
+    fn why_no_help(&self, lane: &Lane) -> Vec<(Cause, String)> {
         let service = &lane.method.service;
         let mut others = offering(self.registry, service);
-        let mut clauses = Vec::from_iter(self.why_guests(lane));
+        let mut clauses = Vec::from_iter(self.why_guests(lane).map(|clause| (Cause::Other, clause)));
         if Pair::new(lane.number).reach() == Reach::Home {
-            clauses
-                .push("it stays on workers of this master, because its attempts elsewhere were cut short".to_owned());
+            let clause = "it stays on workers of this master, because its attempts elsewhere were cut short";
+            clauses.push((Cause::Other, clause.to_owned()));
             return clauses;
         }
         if lane.is_local {
-            clauses.extend((!others.is_empty()).then(|| "it is local, so no other master is asked".to_owned()));
+            if !others.is_empty() {
+                clauses.push((Cause::StaysHere, "it is local, so no other master is asked".to_owned()));
+            }
             return clauses;
         }
         clauses.extend(self.slots.iter().flat_map(|slots| slots.why_no_slot(lane)));
@@ -308,12 +335,11 @@ impl Waits<'_> {
         let is_stranded = self.farm.census(service, &lane.method.method).offering == 0;
         if let Some((_, name)) = others.first().filter(|_| is_stranded && !self.load.report().saturated) {
             let capacity = self.load.config().capacity;
-            clauses.push(format!(
-                "{name} offers it, but its workers are borrowed only when more than {capacity} jobs wait (threshold rule)"
-            ));
+            let rule = format!("its workers are borrowed only when more than {capacity} jobs wait (threshold rule)");
+            clauses.push((Cause::StaysHere, format!("{name} offers it, but {rule}")));
         }
         if self.loans.is_some() && [FOREIGN_SERVICE, SUM_RANGE].contains(&service.as_str()) {
-            clauses.extend(super::loans::why_no_stranger(self.registry, self.load));
+            clauses.extend(super::loans::why_no_stranger(self.registry, self.load).map(|why| (Cause::Other, why)));
         }
         clauses
     }
@@ -331,11 +357,10 @@ impl Waits<'_> {
         Some(format!("{lent}, and a guest job is stopped for a job that has waited {grace} s"))
     }
 
-    fn why_none_offers(&self, service: &ServiceName) -> String {
+    fn why_none_offers(&self, service: &ServiceName) -> (Cause, String) {
         let borrowers: Vec<&str> = self.loans.iter().flat_map(|loans| loans.borrowers_of(service)).collect();
-        let may_be_borrowed = self.slots.as_deref().is_some_and(|slots| slots.may_find(service));
-        match borrowers.as_slice() {
-            [] if offering(self.registry, service).is_empty() && !may_be_borrowed => {
+        let reason = match borrowers.as_slice() {
+            [] if !self.may_borrow(Cause::NotOffered, service) => {
                 format!("waits: no worker offers the service `{service}`")
             }
             [] => format!("waits: no worker of this master offers the service `{service}`"),
@@ -344,19 +369,20 @@ impl Waits<'_> {
                 let others = if rest.iter().all(|it| it == first) { "" } else { " and others" };
                 format!("waits: all {} workers that offer `{service}` are lent to {first}{others}", borrowers.len())
             }
-        }
+        };
+        (if borrowers.is_empty() { Cause::NotOffered } else { Cause::Other }, reason)
     }
 
     /// Why a job of this method waits, with `ahead` jobs before it.
-    pub(super) fn why_waits(&self, service: &ServiceName, method: &ServiceName, ahead: usize) -> String {
+    pub(super) fn why_waits(&self, service: &ServiceName, method: &ServiceName, ahead: usize) -> (Cause, String) {
         let census = self.farm.census(service, method);
         let ahead = match ahead {
             0 => "it is next".to_owned(),
             1 => "1 job ahead of it".to_owned(),
             more => format!("{more} jobs ahead of it"),
         };
-        match (census.offering, census.alive, census.idle) {
-            (0, _, _) => self.why_none_offers(service),
+        let reason = match (census.offering, census.alive, census.idle) {
+            (0, _, _) => return self.why_none_offers(service),
             (1, 0, _) => format!("waits: the only worker that offers `{service}` is not ALIVE"),
             (offering, 0, _) => format!("waits: {offering} workers offer `{service}`, none of them is ALIVE"),
             (_, 1, 0) if census.draining == 1 => {
@@ -389,7 +415,9 @@ impl Waits<'_> {
             ),
             (_, 2, 0) => format!("waits: 2 workers offer `{service}`, both busy; {ahead}"),
             (_, alive, 0) => format!("waits: {alive} workers offer `{service}`, all busy; {ahead}"),
-            (..) => "waits: a worker is about to get it".to_owned(),
-        }
+            (..) => return (Cause::Starting, "waits: a worker is about to get it".to_owned()),
+        };
+        let has_usable = census.quarantined + census.draining + census.promised < census.alive;
+        (if has_usable { Cause::Busy } else { Cause::Other }, reason)
     }
 }

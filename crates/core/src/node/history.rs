@@ -17,7 +17,7 @@ impl Historian<'_> {
     }
 
     /// Adds an event that is not about a job.
-    pub(super) fn record_event(&mut self, event: &Event) {
+    pub(super) fn record_event(&mut self, event: &Event, loan: Option<mutirao_wire::LoanId>) {
         if self.worker.is_some() {
             return;
         }
@@ -33,7 +33,7 @@ impl Historian<'_> {
                 self.history.learn_name(node, name, is_here);
             }
         }
-        self.history.add_event(event.kind, node, &event.detail, self.own.now);
+        self.history.add_event(event.kind, node, loan, &event.detail, self.own.now);
     }
 
     /// Logs and records an event about a service, and sends it to the event streams.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_optional;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, JobOptions, JobRef, Json, MAX_HOPS, Redirect, ServiceName, Submit};
@@ -74,7 +75,7 @@ impl Intake<'_> {
         };
         let detail =
             format!("this master is {}, and has not accepted the job; {advice}", self.availability().state_word());
-        Some(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, detail))))
+        Some(Body::Error(Box::new(ErrorAnswer::new("SUBMIT", ErrorCode::Stopping, detail))).because(Cause::NotAccepted))
     }
 }
 

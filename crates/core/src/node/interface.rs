@@ -13,6 +13,7 @@ use mutirao_loans::slots::Grant;
 use mutirao_peers::values::Batch;
 use mutirao_state_machine::masters::Occupant;
 use mutirao_state_machine::{Input, LinkId, Output};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::course::Envelope;
 use mutirao_wire::favours::Favours;
 use mutirao_wire::gossip::{Packet, WebServer};
@@ -58,6 +59,8 @@ pub enum CoreInput {
     Process(u64, ProcessNews),
     /// The command of a job has printed this so far.
     Progress(Box<mutirao_wire::Progress>),
+    /// Why a run fails. It comes before [`Input::Finished`], which has no field for that.
+    Fails(mutirao_state_machine::RunId, Cause),
     /// The terms of this machine forbid lending this worker, or with `None` allow it again.
     Withhold(Option<mutirao_worker::Withheld>),
     /// A service asks for a call. Exactly one answer follows, on [`super::SERVICES_LINK`].
@@ -145,7 +148,8 @@ impl Core {
     /// # Errors
     /// If the settings of the group or the loans are out of range, or the stored state of the group contradicts itself.
     pub fn start(startup: Startup, wall: Duration, now: Time) -> Result<Core, String> {
-        let node = startup.into_node(wall, now)?;
+        let mut node = startup.into_node(wall, now)?;
+        node.comm.has_causes = true;
         Ok(Core { node, more: VecDeque::new(), accepted_packets: 0, rejected_packets: 0 })
     }
 
@@ -247,6 +251,7 @@ impl Core {
                 }
                 self.node.settle(now);
             }
+            CoreInput::Fails(run, cause) => self.node.worker.iter_mut().for_each(|worker| worker.fails(run, cause)),
             CoreInput::Withhold(withheld) => self.node.withhold(withheld, now),
             CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),

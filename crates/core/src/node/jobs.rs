@@ -5,6 +5,7 @@ use std::time::Duration;
 use mutirao_queue::queue::{Notice, Submitted};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LogLevel};
+use mutirao_wire::cause::{Cause, Extra};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, ErrorAnswer, ErrorCode, JobAnswer, JobOptions, JobRef, JobStatus, JobTask, MAX_WAIT, ResultQuery, Retry,
@@ -184,7 +185,7 @@ impl Jobs<'_> {
         if waiter.duplicate
             && let Some(error) = self.never_copied(number)
         {
-            return self.comm.reply_error(&waiter.reply, waiter.refusal(error));
+            return self.refuse(waiter, error, Cause::NeverCopied);
         }
         let answer = |job| Box::new(JobAnswer { task: waiter.task, duplicate: waiter.duplicate, job });
         let Some(mut answer) = self.queue.shown(number, now, false).map(answer) else {
@@ -194,16 +195,29 @@ impl Jobs<'_> {
         };
         let job = &mut answer.job;
         let asked = waiter.task == JobTask::Result || matches!(waiter.until, Until::Ended(_));
+        let mut facts = None;
         if job.status == JobStatus::Queued {
-            // A client that has just submitted the job does not need the reason.
-            job.reason = asked.then(|| self.waits().why_queued(number).or(job.reason.take())).flatten();
+            if !asked {
+                // A client that has just submitted the job does not need the reason.
+                job.reason = None;
+            } else if let Some((of_wait, reason)) = self.waits().why_queued(number) {
+                facts = Some(of_wait);
+                job.reason = Some(reason);
+            }
+        }
+        if job.reason.is_some() {
+            facts.get_or_insert_with(|| self.queue.cause(number).into());
         }
         if let Some(ignored) = &waiter.ignored {
             job.reason =
                 Some(job.reason.take().map_or_else(|| ignored.clone(), |reason| format!("{reason}; {ignored}")));
         }
         let body = if waiter.is_retry { Body::RetryAnswer(Box::new(answer.job)) } else { Body::JobAnswer(answer) };
-        self.comm.reply(&waiter.reply, body);
+        self.comm.reply(&waiter.reply, if let Some(facts) = facts { body.because(facts) } else { body });
+    }
+
+    fn refuse(&mut self, waiter: &Waiter, error: ErrorAnswer, cause: Cause) {
+        self.comm.reply(&waiter.reply, Body::Error(Box::new(waiter.refusal(error))).because(cause));
     }
 
     /// This node stops: sends errors to clients that wait for the end of a job.
@@ -227,7 +241,11 @@ impl Jobs<'_> {
         } else if let Some(at) = self.queue.slow_at().filter(|at| *at > now) {
             self.waiters.add(number, Waiter { until: Until::Settled(at), ..waiter });
         } else {
-            self.comm.reply_error(&waiter.reply, waiter.refusal(self.too_slow(number, waiter.task, now)));
+            let is_copying = self.queue.is_uncopied(number)
+                && self.queue.disk_trouble(now).is_none()
+                && self.copies.as_ref().is_some_and(|copies| copies.is_copying(number));
+            let cause = if is_copying { Cause::BeingCopied } else { Cause::Other };
+            self.refuse(&waiter, self.too_slow(number, waiter.task, now), cause);
         }
     }
 
@@ -263,13 +281,13 @@ impl Jobs<'_> {
                 self.farm.unwanted(&worker, &attempt, reason, now);
                 self.assignments.may_assign = true;
             }
-            Notice::Ended { kind, mut detail, worker } => {
+            Notice::Ended { job, kind, mut detail, worker } => {
                 let describe = |worker| self.farm.describe(&worker).or_else(|| self.slots.as_ref()?.describe(&worker));
                 if let Some(known) = worker.and_then(describe) {
                     detail.push_str("; ");
                     detail.push_str(&known);
                 }
-                self.comm.event(kind, None, None, detail);
+                self.comm.event_about(Extra::Job(job), kind, None, detail);
             }
         }
     }

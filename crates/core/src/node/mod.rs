@@ -96,6 +96,8 @@ use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{
     Command, Config, ConfigError, Identity, Input, LinkId, Outcome, Output, RunId, StateMachine, StoredJob, Timer,
 };
+use mutirao_wire::cause::Cause;
+use mutirao_wire::sentences;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, LoadAnswer, Message};
 use mutirao_worker::Worker;
@@ -411,13 +413,26 @@ impl Node {
     fn finished(&mut self, run: RunId, outcome: Outcome, now: Time) {
         match (CallKey::of_run(run), &mut self.worker) {
             (Some(call), _) => self.calls.ended(call, None, outcome, now),
-            (None, Some(worker)) => worker.finished(run, outcome, now),
+            (None, Some(worker)) => {
+                if !self.comm.has_causes
+                    && matches!(&outcome, Outcome::Failed { detail, .. } if sentences::is_terminated(detail))
+                {
+                    worker.fails(run, Cause::Terminated);
+                }
+                worker.finished(run, outcome, now);
+            }
             (None, None) => {}
         }
     }
 
     /// The next output, or `None` if nothing is left to do.
     pub fn poll_output(&mut self) -> Option<Output> {
+        if !self.comm.has_causes
+            && let Output::Send { message, .. } | Output::Answer { message: Some(message), .. } =
+                self.comm.outputs.front_mut()?
+        {
+            message.body.take_extra();
+        }
         self.comm.outputs.pop_front()
     }
 

@@ -11,6 +11,7 @@ use mutirao_state_machine::attempts::Process;
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::Outcome;
 use mutirao_state_machine::{LogLevel, Output};
+use mutirao_wire::cause::Extra;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, Message, ServerId, WorkerMove};
 
@@ -215,12 +216,13 @@ impl Node {
                 self.farm.take_back(&worker, epoch, now);
             }
             Notice::Stop { worker, reason } => self.farm.cut_off(&worker, &reason, now),
-            Notice::Changed { kind, worker, peer, detail } => {
+            Notice::Changed { kind, worker, peer, loan, detail } => {
                 let Counts { local, lent, borrowed } = self.roster().counts();
                 let detail = format!("{detail}; {local} own workers here, {lent} lent, {borrowed} borrowed");
-                match (kind, worker, peer) {
-                    (EventKind::LoanRefused, None, Some(peer)) => self.comm.refusal(peer, detail, now),
-                    (kind, worker, peer) => self.comm.event(kind, worker.or(peer), None, detail),
+                match (kind, worker, peer, loan) {
+                    (kind, worker, _, Some(loan)) => self.comm.event_about(Extra::Loan(loan), kind, worker, detail),
+                    (EventKind::LoanRefused, None, Some(peer), None) => self.comm.refusal(peer, detail, now),
+                    (kind, worker, peer, None) => self.comm.event(kind, worker.or(peer), None, detail),
                 }
             }
             Notice::Trace { out, kind, request_id, peer } => {
@@ -322,7 +324,7 @@ impl Node {
 
     pub(super) fn on_follow_up(&mut self, next: FollowUp, now: Time) {
         match next {
-            FollowUp::Record(event) => self.historian().record_event(&event),
+            FollowUp::Record(event, loan) => self.historian().record_event(&event, loan),
             FollowUp::Close(link) => self.close(link, now),
             FollowUp::Serve(reply, request) => self.serve(reply, request, now),
             FollowUp::Resume(pending, answer) => self.course.resume(pending, answer),

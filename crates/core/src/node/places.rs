@@ -10,6 +10,7 @@ use mutirao_peers::registry::Registry;
 use mutirao_queue::queue::{Finish, Others, Pair, Queue, Site};
 use mutirao_state_machine::attempts::{Admission, Filter, Reach};
 use mutirao_state_machine::{JobNumber, Outcome};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_fetching;
 use mutirao_wire::setup::{has_answer, with_origin};
 use mutirao_wire::time::Time;
@@ -66,6 +67,7 @@ impl Jobs<'_> {
         attempt: &Attempt,
         (worker, neighbour): (&ServerId, Option<&str>),
         mut outcome: Outcome,
+        cause: Cause,
         now: Time,
     ) -> Finish {
         if let Outcome::Ok(result) | Outcome::Failed { result: Some(result), .. } = &mut outcome
@@ -77,17 +79,17 @@ impl Jobs<'_> {
             *result = marked;
         }
         if matches!(outcome, Outcome::Ok(_)) || self.farm.may_quarantine(worker) {
-            return self.queue.finish(attempt, worker, outcome, now);
+            return self.queue.finish_as(attempt, worker, outcome, cause, now);
         }
         let site = self.site(worker);
         let others = self.others(attempt);
-        self.queue.failed(attempt, &site, outcome, &others, now)
+        self.queue.failed(attempt, &site, outcome, cause, &others, now)
     }
 
     /// Records that a worker lacks what an attempt needs.
-    pub(super) fn unfit(&mut self, attempt: &Attempt, worker: &ServerId, detail: &str, now: Time) {
+    pub(super) fn unfit(&mut self, attempt: &Attempt, worker: &ServerId, cause: Cause, detail: &str, now: Time) {
         let site = self.site(worker);
-        self.queue.unfit(attempt, &site, detail, now);
+        self.queue.unfit(attempt, &site, cause, detail, now);
     }
 
     /// Takes what a job has printed so far, or the news that it waits for its files.
@@ -131,11 +133,11 @@ impl Jobs<'_> {
 
 impl Waits<'_> {
     /// Why a job waits, if that is because of failures of its own or of such jobs.
-    pub(super) fn why_kept_away(&self, number: JobNumber) -> Option<String> {
+    pub(super) fn why_kept_away(&self, number: JobNumber) -> Option<(Cause, String)> {
         let (pair, ..) = self.queue.pair_of(number)?;
         if pair.reach() == Reach::Undecided {
             let failure = self.queue.last_failure(number)?;
-            return Some(format!("waits: another worker is to try it, because it has failed {failure}"));
+            return Some((Cause::Busy, format!("waits: another worker is to try it, because it has failed {failure}")));
         }
         let demand = demand_of(self.queue, pair);
         let filter = demand.filter?;
@@ -145,8 +147,8 @@ impl Waits<'_> {
             return None;
         }
         Some(match self.farm.could_take(None, &demand) {
-            true => "waits: the workers on which such jobs do not fail are busy".to_owned(),
-            false => "waits: no worker of this master can run it for now".to_owned(),
+            true => (Cause::Busy, "waits: the workers on which such jobs do not fail are busy".to_owned()),
+            false => (Cause::FailsHere, "waits: no worker of this master can run it for now".to_owned()),
         })
     }
 

@@ -44,9 +44,11 @@ impl Jobs<'_> {
     fn records(&self, query: &RecordsQuery, now: Time) -> RecordsAnswer {
         let name_of = |worker: &ServerId| self.history.known_name(worker);
         let mut page = self.queue.records(query, &name_of, now);
-        for view in page.jobs.iter_mut().map(|record| &mut record.view) {
-            if let Some(why) = self.queue.number(&view.job_id).and_then(|number| self.waits().why_queued(number)) {
-                view.reason = Some(why);
+        for record in &mut page.jobs {
+            let number = self.queue.number(&record.view.job_id);
+            if let Some((facts, why)) = number.and_then(|number| self.waits().why_queued(number)) {
+                record.sent_facts = facts;
+                record.view.reason = Some(why);
             }
         }
         page
@@ -93,7 +95,7 @@ pub(super) fn listing(
     let (jobs, more) = if query.list {
         let (mut jobs, more) = queue.list_of(owner, query, now);
         for job in &mut jobs {
-            if let Some(why) = queue.number(&job.job_id).and_then(|number| waits.why_queued(number)) {
+            if let Some((_, why)) = queue.number(&job.job_id).and_then(|number| waits.why_queued(number)) {
                 job.reason = Some(why);
             }
         }

@@ -4,6 +4,8 @@ use mutirao_loans::whole::Notice;
 use mutirao_queue::history::search::Searches;
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Effect, LinkId, StateMachine};
+use mutirao_wire::cause::Extra;
+use mutirao_wire::sentences;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Body, Epoch, ErrorAnswer, JobOptions, JobTask, LoanAction, LoanId, MAX_QUOTE, Message, RequestId, ServerId, Submit,
@@ -166,7 +168,13 @@ impl Node {
         match body {
             Body::Submit(submit) => self.submit(reply, *submit, None, now),
             Body::SubmitWith(with) => self.submit(reply, with.submit, Some(&with.options), now),
-            Body::WorkerStatus(status) => self.jobs().status(reply, *status, now),
+            Body::WorkerStatus(status) => self.jobs().status(reply, sentences::of_status(&status), *status, now),
+            Body::Explained(explained) => match *explained {
+                (Body::WorkerStatus(status), Extra::Facts(facts)) => {
+                    self.jobs().status(reply, facts.cause(), *status, now)
+                }
+                (body, _) => self.serve(reply, body, now),
+            },
             Body::Result(query) => self.jobs().result(reply, &query, now),
             Body::Cancel(job) => self.jobs().change_job(reply, JobTask::Cancel, &job, now),
             Body::Bury(job) => self.jobs().change_job(reply, JobTask::Bury, &job, now),

@@ -9,6 +9,7 @@ use mutirao_queue::queue::{Pair, Queue};
 use mutirao_state_machine::attempts::{Filter, Loss};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LinkId};
+use mutirao_wire::cause::Extra;
 use mutirao_wire::slots::{Method, SlotMessage, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -161,10 +162,13 @@ impl Jobs<'_> {
                 let lane = lane.filter(may_go_on).filter(|_| self.queue.claim(&attempt, &worker, now));
                 slots.claimed(&lender, (worker, &name), attempt, lane, now);
             }
-            Notice::Finished { worker, attempt, outcome, neighbour } => {
-                self.finish(&attempt, (&worker, neighbour.as_deref()), outcome, now);
+            Notice::Finished { worker, attempt, outcome, cause, neighbour } => {
+                self.finish(&attempt, (&worker, neighbour.as_deref()), outcome, cause, now);
             }
-            Notice::Unfit { worker, attempt, detail } => self.unfit(&attempt, &worker, &detail, now),
+            Notice::Unfit { worker, attempt, cause, detail } => self.unfit(&attempt, &worker, cause, &detail, now),
+            Notice::Changed { kind, worker, loan, detail } => {
+                return self.comm.event_about(Extra::Loan(loan), kind, Some(worker), detail);
+            }
             Notice::Lost { attempt, reason, loss } => {
                 let others = self.others(&attempt);
                 self.queue.lost_away(&attempt, loss, &reason, &others, now);
@@ -222,7 +226,7 @@ impl Sharing<'_> {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         self.farm.settle_loose();
         slots.set_withheld(self.farm.none_is_lent());
-        slots.review_wants(&|needs| self.farm.pythons_for(needs), &|worker, Want { method, needs, .. }| {
+        slots.review_wants(&|needs| self.farm.why_unmet(needs), &|worker, Want { method, needs, .. }| {
             worker.is_none_or(|worker| self.farm.not_lent(worker).is_none())
                 && self.farm.could_take(
                     worker,

@@ -8,6 +8,7 @@ use mutirao_queue::queue::{Queue, ServiceCounts};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
+use mutirao_wire::cause::Extra;
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, UdpState};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -142,11 +143,12 @@ impl Figures<'_> {
         let (mut workers, more) = self.farm.view(after, now);
         for view in &mut workers {
             if let Some(why) = self.slots.as_ref().and_then(|slots| slots.why_rests(&view.worker, now)) {
-                let at = view.reason.rfind(mutirao_farm::farm::HAS).unwrap_or(view.reason.len());
+                let at = view.reason.rfind(mutirao_wire::guests::HAS).unwrap_or(view.reason.len());
                 view.reason.insert_str(at, &format!("{}{why}", mutirao_wire::guests::NOT_LENT));
             }
         }
+        let stocks = workers.iter().map(|view| self.farm.stock_of(&view.worker).cloned()).collect();
         let answer = WorkersAnswer { server_id: self.own.identity.server_id.clone(), workers, more };
-        self.comm.reply(reply, Body::WorkersAnswer(Box::new(answer)));
+        self.comm.reply(reply, Body::WorkersAnswer(Box::new(answer)).with(Extra::Stocks(stocks)));
     }
 }

@@ -170,7 +170,7 @@ impl Explainer<'_> {
                 quote(job, MAX_QUOTE)
             ));
         };
-        let reason = self.waits().why_queued(number).or(view.reason).unwrap_or_default();
+        let reason = self.waits().why_queued(number).map(|(_, reason)| reason).or(view.reason).unwrap_or_default();
         let worker = view.worker.as_ref().map(|worker| format!(" on worker {worker}")).unwrap_or_default();
         let attempt = view.attempt;
         let past = self.queue.past(number, now).map(|past| format!("; {past}")).unwrap_or_default();

@@ -39,7 +39,7 @@ use std::time::Duration;
 use mutirao_state_machine::attempts::{Loss, Process};
 use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::{Address, Attempt, JobId, JobOutput, ServerId, WorkerMove};
-pub use needs::{Demand, HAS, Outlook};
+pub use needs::{Demand, Outlook};
 pub use state_machine::{Ended, Farm};
 
 /// Maximum number of foreign workers without a connection and a job that are remembered for one host. Without this

@@ -19,6 +19,7 @@ use mutirao_sorted::SortedSet;
 use mutirao_state_machine::LogLevel;
 use mutirao_state_machine::attempts::{Loss, Process};
 use mutirao_state_machine::links::Reply;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{
     Attempt, Body, ErrorAnswer, ErrorCode, EventKind, JobOrder, JobStop, Message, MoveKind, NativeWorker, ServerId,
     Terms, WorkerWelcome, quote,
@@ -237,7 +238,7 @@ impl Farm {
 
     /// Handles a result that names its attempt. The worker and the attempt may both be unknown here.
     #[inline]
-    pub(super) fn native_status(&mut self, key: Option<WorkerKey>, ended: Ended) -> Option<Ended> {
+    pub(super) fn native_status(&mut self, key: Option<WorkerKey>, ended: Ended, cause: Cause) -> Option<Ended> {
         let Some(worker) = key.and_then(|key| self.workers.get_mut(&key)) else { return self.unless_repeated(ended) };
         let key = worker.key;
         let Ended { attempt, outcome, .. } = &ended;
@@ -247,7 +248,9 @@ impl Farm {
                 let text = format!("worker {} has finished {}: {}", worker.called(), told(attempt), ending(outcome));
                 self.out.log(LogLevel::Debug, text);
             }
-            self.judge(key, &running, outcome);
+            if cause != Cause::NoGuests {
+                self.judge(key, &running, outcome);
+            }
         } else if worker.native_mut().is_some_and(|native| native.calls.remove(&attempt.job_id)) {
             let Ended { attempt, outcome, ack } = ended;
             self.calls.remove(&attempt.job_id);

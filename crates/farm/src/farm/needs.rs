@@ -10,6 +10,7 @@ use mutirao_sorted::SortedSet;
 use mutirao_state_machine::attempts::{Filter, Loss};
 use mutirao_state_machine::room::Room;
 use mutirao_state_machine::{JobNumber, LinkId};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{JobNeeds, Stock};
 use mutirao_wire::setup::{PYTHONS_FOUND, describes_python, needs_python};
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
@@ -17,9 +18,6 @@ use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceNam
 use super::state_machine::Farm;
 use super::worker::Worker;
 use super::{Notice, WorkerKey};
-
-/// In `WORKERS`, this stands between the reason for the state of a worker and what the worker has.
-pub const HAS: &str = "; it has ";
 
 /// Maximum number of holds. Further large jobs get theirs when these have started.
 const MAX_HOLDS: usize = 16;
@@ -265,18 +263,29 @@ impl Farm {
             && can_be_cleared(worker)
     }
 
-    /// For a job that needs a Python: which ones the workers have, as the end of a sentence. Empty for other jobs.
-    pub fn pythons_for(&self, needs: &Needs) -> String {
+    /// What a worker has reported beside its slots.
+    pub fn stock_of(&self, worker: &ServerId) -> Option<&mutirao_wire::needs::Stock> {
+        self.workers.get(&self.key_of(worker)?)?.stock()
+    }
+
+    /// Explains needs that no worker meets. If a Python is among them, the text lists those of the workers, as the end
+    /// of a sentence.
+    pub fn why_unmet(&self, needs: &Needs) -> (Cause, String) {
         if !needs_python(needs) {
-            return String::new();
+            return (Cause::NeedsUnmet, String::new());
         }
+        let needed = || needs.named().iter().map(|(name, _)| name).filter(|name| describes_python(name.as_str()));
+        let mut stocks = self.workers.values().filter_map(Worker::stock);
+        let has_python =
+            stocks.any(|stock| needed().all(|need| stock.named.all().iter().any(|(name, _)| name == need)));
+        let cause = if has_python { Cause::NeedsUnmet } else { Cause::NoPython };
         let of_worker = |worker: &Worker| {
             let names = worker.stock()?.named.all().iter().map(|(name, _)| name.as_str());
             Some(Vec::from_iter(names.filter(|name| describes_python(name))).join(" ")).filter(|it| !it.is_empty())
         };
         let kinds = SortedSet::from_iter(self.workers.values().filter_map(of_worker));
         let kinds = Vec::from_iter(kinds.into_iter().take(MAX_NAMED_KINDS)).join(", ");
-        format!("{PYTHONS_FOUND}{})", if kinds.is_empty() { "no Python 3.9 or later" } else { &kinds })
+        (cause, format!("{PYTHONS_FOUND}{})", if kinds.is_empty() { "no Python 3.9 or later" } else { &kinds }))
     }
 
     /// Counts the workers for a job with needs.

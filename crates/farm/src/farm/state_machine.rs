@@ -8,9 +8,9 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::links::Reply;
-use mutirao_state_machine::refusals::NO_GUESTS;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Outbox, Outcome, StateMachine};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     Address, Attempt, Body, EventKind, Host, INSTANCES_PAGE, Instance, JobId, JobOrder, JobOutput, Json, Listens,
@@ -168,7 +168,7 @@ impl Farm {
     /// Handles the result of a worker. An attempt is returned once, even if several reports arrive before it is
     /// recorded.
     #[inline]
-    pub fn status(&mut self, reply: Reply, mut status: WorkerStatus, now: Time) -> Option<Ended> {
+    pub fn status(&mut self, reply: Reply, mut status: WorkerStatus, cause: Cause, now: Time) -> Option<Ended> {
         self.advance(now);
         let key = status.worker.as_ref().map_or_else(|| self.key_on(reply.link), |id| self.key_of(id));
         let known = key.and_then(|key| self.workers.get_mut(&key));
@@ -194,7 +194,7 @@ impl Farm {
             (Some(worker), Some(attempt)) => {
                 let ack = Ack { reply, worker, native: true };
                 let retry = status.retry;
-                return self.native_status(key, Ended { attempt, outcome: outcome(status, "null", retry), ack });
+                return self.native_status(key, Ended { attempt, outcome: outcome(status, "null", retry), ack }, cause);
             }
             (None, Some(attempt)) => {
                 // Not acknowledged, because the sender would then forget the result.
@@ -464,7 +464,7 @@ impl Farm {
                     self.note_duration(service, now.since(running.begun));
                 }
             }
-            Outcome::Failed { detail, .. } if detail == NO_GUESTS => {}
+
             Outcome::Failed { retry, .. } => {
                 worker.failed += u64::from(!running.unwanted);
                 let Some(service) = service.filter(|_| *retry && !running.is_guest && worker.has_one_purpose()) else {

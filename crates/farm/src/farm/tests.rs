@@ -13,6 +13,7 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Config, Identity, LinkId, Outcome, Output, StateMachine};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, EventKind, JobId, JobOrder, Json, Message, NativeWorker, ServerId, ServiceName, ServiceOffer, Turn,
@@ -169,7 +170,7 @@ impl World {
 
     /// Passes a STATUS to the farm, as a node does whose disk takes some time.
     fn report(&mut self, reply: Reply, status: WorkerStatus) {
-        self.ended = self.farm.status(reply, status, self.now).map(|Ended { attempt, outcome, ack }| {
+        self.ended = self.farm.status(reply, status, Cause::Other, self.now).map(|Ended { attempt, outcome, ack }| {
             let worker = ack.worker.clone();
             self.farm.await_record(attempt.clone(), ack);
             (attempt, worker, outcome)

@@ -10,7 +10,7 @@ use mutirao_state_machine::attempts::{Gate, Loss, Process};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::ring_map::RingMap;
 use mutirao_state_machine::worker_timing::lost_after;
-use mutirao_wire::guests::{AT_HOST, NOT_LENT};
+use mutirao_wire::guests::{AT_HOST, HAS, NOT_LENT};
 use mutirao_wire::needs::Stock;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
@@ -371,7 +371,7 @@ impl Worker {
         if let Some(stock) = self.stock() {
             reason.extend((self.name == self.id.short()).then(|| format!("{AT_HOST}{}", self.host)));
             reason.extend(self.not_lent().map(|why| format!("{NOT_LENT}{why}")));
-            reason = format!("{reason}{}{stock}", super::HAS);
+            reason = format!("{reason}{HAS}{stock}");
         }
         WorkerView {
             worker: self.id.clone(),

@@ -18,6 +18,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Identity, LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_wire::apps::InstanceState::{Backoff, Ready, Starting, Stopped, Stopping};
 use mutirao_wire::apps::{AppOrders, AppSync, InstanceReport, InstanceState, LogLine, Order, Spec};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{Allotment, Stock};
 use mutirao_wire::time::{self, Seconds, Time};
 use mutirao_wire::{Address, Body, Message, Needs, RequestId, literal};
@@ -105,7 +106,7 @@ struct Instance {
     /// Failed checks in a row.
     misses: u32,
     /// Why it last failed.
-    failure: Option<String>,
+    failure: Option<(Cause, String)>,
     /// The port of its last process, if it keeps running.
     former_port: Option<u16>,
     /// What it has got of the worker. With needs, it cannot start without this.
@@ -342,11 +343,11 @@ impl Keeper {
         let start_within = it.order.spec.as_ref().map(|spec| spec.start_within);
         match news {
             ProcessNews::Printed(lines) => lines.into_iter().for_each(|text| self.print(fence, text)),
-            ProcessNews::Ended(how) => {
+            ProcessNews::Ended(cause, how) => {
                 it.process = None;
                 it.report.address = None;
                 match state {
-                    Starting | Ready => self.fail(fence, how, now),
+                    Starting | Ready => self.fail(fence, cause, how, now),
                     Stopping => self.enter(fence, Stopped, &how, now),
                     _ => {}
                 }
@@ -375,10 +376,12 @@ impl Keeper {
             ProcessNews::Checked(Err(why)) if state == Starting => match start_within {
                 Some(limit) if now < it.since + limit => {
                     it.due = now + CHECK_STARTING;
+                    it.report.cause = Some(Cause::Unhealthy);
                     it.report.reason = Some(format!("health check: {why}"));
                 }
                 _ => self.fail(
                     fence,
+                    Cause::Unhealthy,
                     format!("not healthy within {} s: {why}", Seconds(start_within.unwrap_or_default())),
                     now,
                 ),
@@ -387,7 +390,7 @@ impl Keeper {
                 it.misses += 1;
                 it.due = now + CHECK_READY;
                 if it.misses >= MISSES {
-                    self.fail(fence, format!("{MISSES} health checks have failed: {why}"), now);
+                    self.fail(fence, Cause::Unhealthy, format!("{MISSES} health checks have failed: {why}"), now);
                 }
             }
         }
@@ -410,7 +413,7 @@ impl Keeper {
             self.processes.push_back((process, ProcessOrder::Stop(now + grace)));
         }
         if matches!(state, Starting | Ready | Backoff) {
-            it.report.reason.clone_from(&it.failure);
+            (it.report.cause, it.report.reason) = it.failure.clone().unzip();
         }
         it.report.state = state;
         it.since = now;
@@ -421,7 +424,7 @@ impl Keeper {
         self.print(fence, format!("[{}] {text}", self.own.name));
     }
 
-    fn fail(&mut self, fence: u64, why: String, now: Time) {
+    fn fail(&mut self, fence: u64, cause: Cause, why: String, now: Time) {
         let Some(it) = self.instances.get_mut(&fence) else { return };
         let before = if it.report.state == Ready && now >= it.since + RECOVERED { 0 } else { it.report.failures };
         let pause = PAUSES.pause(before);
@@ -429,7 +432,7 @@ impl Keeper {
         it.report.restarts = it.report.restarts.saturating_add(1);
         let text = format!("{why}; restart in {} s", Seconds(pause));
         it.due = now + pause;
-        it.failure = Some(why);
+        it.failure = Some((cause, why));
         self.enter(fence, Backoff, &text, now);
     }
 
@@ -460,6 +463,7 @@ impl Keeper {
                 (Some(_), ..) => self.enter(fence, Ready, "it keeps running", now),
                 (None, ..) if hindrance.is_some() => {
                     it.report.state = Starting;
+                    it.report.cause = Some(Cause::Other);
                     it.report.reason = hindrance.map(str::to_owned);
                     it.due = now + CHECK_STARTING;
                 }

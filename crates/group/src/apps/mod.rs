@@ -39,6 +39,7 @@ pub use incidents::Tally;
 pub use keeper::{GRACE, Keeper, is_report};
 pub(super) use logs::Logs;
 use mutirao_wire::apps::Spec;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::Allotment;
 use mutirao_wire::time::Time;
 pub(super) use scheduler::Scheduler;
@@ -112,5 +113,5 @@ pub enum ProcessNews {
     /// Its first process has ended. Others may take their time to stop.
     Ending,
     /// It has ended with all its descendants, or could not be started. The text says how.
-    Ended(String),
+    Ended(Cause, String),
 }

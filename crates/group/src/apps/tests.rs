@@ -5,6 +5,7 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{Effect, Identity, LinkId, Output, StateMachine};
 use mutirao_wire::apps::{AppView, AppsQuery, InstanceState};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::{Allotment, Stock};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Command, LedgerEntry, LedgerItem, ServerId, decode, literal};
@@ -137,7 +138,7 @@ impl Lab {
         while let Some((process, order)) = keeper.processes.pop_front() {
             match order {
                 ProcessOrder::Start(launch) if ["broken", *lacks].contains(&&*launch.spec.command[0]) => {
-                    keeper.heard(process, ProcessNews::Ended("no such file".to_owned()), *now);
+                    keeper.heard(process, ProcessNews::Ended(Cause::Other, "no such file".to_owned()), *now);
                 }
                 ProcessOrder::Start(launch) => {
                     *starts += 1;
@@ -146,7 +147,7 @@ impl Lab {
                 }
                 ProcessOrder::Stop(_) => {
                     processes.remove(&process);
-                    keeper.heard(process, ProcessNews::Ended("stopped".to_owned()), *now);
+                    keeper.heard(process, ProcessNews::Ended(Cause::Other, "stopped".to_owned()), *now);
                 }
                 // Like most servers, it refuses the first check.
                 ProcessOrder::Check(..) if checked.insert(process) => {
@@ -315,7 +316,7 @@ fn an_instance_that_keeps_running_restarts_on_its_port_and_later_tells_why_it_fa
     let first = *worker.processes.keys().next().unwrap();
     worker.is_cut_off = true;
     worker.processes.clear();
-    worker.keeper.heard(first, ProcessNews::Ended("exit code 3".to_owned()), now);
+    worker.keeper.heard(first, ProcessNews::Ended(Cause::Other, "exit code 3".to_owned()), now);
     lab.pass(30);
     assert_eq!(lab.worker("a").processes.values().next().unwrap().former_port, Some(first as u16));
     lab.worker("a").is_cut_off = false;

@@ -96,7 +96,7 @@ impl Book {
         };
         let detail = format!("{detail} on loan {}", loan.id());
         out.decision(worker, detail.clone());
-        out.event(kind, Some(worker.clone()), detail);
+        out.notice(Notice::Changed { kind, worker: worker.clone(), loan: loan.id(), detail });
         self.loans.insert(key, loan);
     }
 
@@ -150,7 +150,8 @@ impl Book {
                 loan.id()
             );
             out.decision(worker, detail.clone());
-            out.event(EventKind::WorkerReturned, Some(worker.clone()), detail);
+            let kind = EventKind::WorkerReturned;
+            out.notice(Notice::Changed { kind, worker: worker.clone(), loan: loan.id(), detail });
             false
         });
         self.due = self.loans.values().filter(|loan| loan.slots == 0).map(|loan| loan.used + LINGER).min();

@@ -58,9 +58,10 @@ pub use lender::Spare;
 pub use links::{Acquaintance, Candidate, FileRoute};
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::{LinkId, Outcome};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::slots::Method;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Attempt, JobOrder, JobOutput, Needs, OutputTaken, ServerId};
+use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, LoanId, Needs, OutputTaken, ServerId};
 pub use state_machine::Slots;
 
 /// Jobs that wait together. They have one method and equal needs, and may use the same workers.
@@ -103,9 +104,11 @@ pub enum Notice {
     /// A lender runs an attempt that this master does not know. Answer at once with [`Slots::claimed`].
     Claim { lender: ServerId, worker: ServerId, name: String, attempt: Attempt },
     /// An attempt on a borrowed slot has ended. `neighbour`: what this cluster calls the lender, if that is one.
-    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, neighbour: Option<String> },
+    Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, neighbour: Option<String> },
     /// A borrowed worker lacks what an attempt needs.
-    Unfit { worker: ServerId, attempt: Attempt, detail: String },
+    Unfit { worker: ServerId, attempt: Attempt, cause: Cause, detail: String },
+    /// A loan has begun or ended. The node publishes the event.
+    Changed { kind: EventKind, worker: ServerId, loan: LoanId, detail: String },
     /// An attempt on a borrowed slot has no result.
     Lost { attempt: Attempt, reason: String, loss: Loss },
     /// An attempt on a borrowed slot has printed something. Confirm it with TAKEN on this link.

@@ -98,7 +98,13 @@ impl Context {
         peer: Option<&ServerId>,
         detail: String,
     ) {
-        self.out.notice(Notice::Changed { kind, worker: worker.cloned(), peer: peer.cloned(), detail });
+        self.out.notice(Notice::Changed { kind, worker: worker.cloned(), peer: peer.cloned(), loan: None, detail });
+    }
+
+    /// Publishes the beginning or the end of a loan.
+    pub(super) fn loan_event(&mut self, kind: EventKind, worker: &ServerId, loan: &LoanId, detail: String) {
+        let loan = Some(loan.clone());
+        self.out.notice(Notice::Changed { kind, worker: Some(worker.clone()), peer: None, loan, detail });
     }
 
     pub(super) fn record_decision(&mut self, about: impl Into<String>, text: String) {

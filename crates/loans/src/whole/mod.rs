@@ -380,6 +380,8 @@ pub enum Notice {
         worker: Option<ServerId>,
         /// The other master, if any.
         peer: Option<ServerId>,
+        /// The loan that begins or ends, if any.
+        loan: Option<LoanId>,
         /// One sentence.
         detail: String,
     },

@@ -168,6 +168,12 @@ impl Copies {
         })
     }
 
+    /// Whether a job is on its way to a second master that answers.
+    pub fn is_copying(&self, number: JobNumber) -> bool {
+        let job = self.jobs.get(&number).filter(|job| self.living_primary(job).is_none());
+        job.and_then(|job| self.usable_backup(job)).is_some_and(|id| !self.partners[id].is_synced(number))
+    }
+
     /// Another master that has this job, and would go on with it unchanged after a `RETRY`.
     pub fn holder_without_revisions(&self, number: JobNumber) -> Option<&ServerId> {
         let job = self.jobs.get(&number)?;

@@ -164,8 +164,16 @@ impl History {
         ring.push_back(Record { seq: self.seq, at: millis(now), node, what, text });
     }
 
-    pub fn add_event(&mut self, kind: EventKind, node: Option<ServerId>, detail: &str, now: Time) {
-        let loan = node.as_ref().and_then(|worker| self.loan_of(kind, worker, detail));
+    /// `loan`: the one that the event begins or ends. Events in between belong to the open loan of their worker.
+    pub fn add_event(
+        &mut self,
+        kind: EventKind,
+        node: Option<ServerId>,
+        loan: Option<LoanId>,
+        detail: &str,
+        now: Time,
+    ) {
+        let loan = loan.or_else(|| self.open_loan(kind, node.as_ref()?));
         self.add(node, What::Event { kind, loan }, brief(detail), now);
     }
 
@@ -173,14 +181,11 @@ impl History {
         self.add(worker, What::Incident { kind, app }, brief(&detail), now);
     }
 
-    /// The loan that an event belongs to. The events that begin and end a loan name it, and those in between do not.
-    fn loan_of(&self, kind: EventKind, worker: &ServerId, detail: &str) -> Option<LoanId> {
+    fn open_loan(&self, kind: EventKind, worker: &ServerId) -> Option<LoanId> {
         if classify(kind) != (HistoryKind::Loan, true) {
             return None;
         }
-        if let Some((_, rest)) = [" on loan ", ": loan ", ", loan "].iter().find_map(|words| detail.split_once(words)) {
-            return LoanId::new(rest.split(' ').next()?.trim_end_matches([',', ':']));
-        }
+
         self.rings[1].iter().rev().find_map(|record| match &record.what {
             What::Event { kind, loan: Some(loan) } if record.node.as_ref() == Some(worker) => {
                 Some((!matches!(kind, EventKind::WorkerReturned | EventKind::LoanEnded)).then(|| loan.clone()))

@@ -37,8 +37,8 @@ impl History {
     /// A neighbour that calls this master is connected, or is `gone` for this reason.
     pub fn add_caller(&mut self, id: ServerId, gone: Option<&str>, now: Time) {
         match gone {
-            Some(reason) => self.add_event(EventKind::PeerTimeout, Some(id), &format!("{WENT}{reason}"), now),
-            None => self.add_event(EventKind::PeerAlive, Some(id), CAME, now),
+            Some(reason) => self.add_event(EventKind::PeerTimeout, Some(id), None, &format!("{WENT}{reason}"), now),
+            None => self.add_event(EventKind::PeerAlive, Some(id), None, CAME, now),
         }
     }
 
@@ -69,7 +69,7 @@ mod tests {
         let [rui, peer] = ["rui/1", "peer"].map(|id| ServerId::new(id).unwrap());
         history.learn_name(&rui, "rui", |_| true);
         history.learn_name(&peer, "peer", |_| true);
-        history.add_event(EventKind::PeerTimeout, Some(peer), "no answer", Time::ZERO);
+        history.add_event(EventKind::PeerTimeout, Some(peer), None, "no answer", Time::ZERO);
         history.add_caller(rui.clone(), None, Time::ZERO);
         history.add_caller(rui, Some("closed"), Time::ZERO);
         let after = |time| Vec::from_iter(history.callers(Duration::ZERO, Time::ZERO + time).map(|it| it.1.reason));

@@ -83,12 +83,14 @@ fn each_filter_selects_its_entries() {
     job(&mut history, 10, "", 0);
     for (kind, node, detail) in [
         (EventKind::WorkerLent, &worker, "worker-id goes to beta on loan abcd-77, epoch 1"),
-        (EventKind::WorkerRecalled, &worker, "worker-id is recalled from beta"),
+        (EventKind::WorkerRecalled, &worker, "worker-id is recalled from beta on loan x"),
         (EventKind::WorkerReturned, &worker, "worker-id: loan abcd-77 to beta: it is home"),
         (EventKind::LoanEnded, &worker, "worker-id: it did not arrive"),
         (EventKind::PeerTimeout, &id("peer"), "no answer for 3.0 s"),
     ] {
-        history.add_event(kind, Some(node.clone()), detail, at(0));
+        let names_loan = matches!(kind, EventKind::WorkerLent | EventKind::WorkerReturned);
+        let loan = if names_loan { LoanId::new("abcd-77") } else { None };
+        history.add_event(kind, Some(node.clone()), loan, detail, at(0));
     }
     for (fields, expected) in [
         (r#""ABOUT":"abcd-1-1""#, &[1][..]),
@@ -106,18 +108,18 @@ fn each_filter_selects_its_entries() {
         assert_eq!(find(&history, fields), expected, "{fields}");
     }
     let all = page(&history, 0, &HistoryQuery::default()).entries;
-    assert_eq!([&all[0].detail, &all[3].detail], ["peer: no answer for 3.0 s", "w1 is recalled from beta"]);
+    assert_eq!([&all[0].detail, &all[3].detail], ["peer: no answer for 3.0 s", "w1 is recalled from beta on loan x"]);
 }
 
 #[test]
 fn jobs_and_attempts_displace_only_their_own_kind_and_unused_names_are_dropped() {
     let mut history = History::default();
     history.learn_name(&id("peer"), "beta", |_| false);
-    history.add_event(EventKind::Leader, Some(id("peer")), "", at(0));
+    history.add_event(EventKind::Leader, Some(id("peer")), None, "", at(0));
     for n in 0..12_000 {
         job(&mut history, n, "", 0);
         history.learn_name(&id(n), "name", |node| *node == id(0));
-        history.add_event(EventKind::LoanRefused, Some(id(n)), "", at(0));
+        history.add_event(EventKind::LoanRefused, Some(id(n)), None, "", at(0));
     }
     assert_eq!(history.after(0).map(|ring| ring.len()), [10_000, 1, 1000, 0]);
     assert!(history.names.len() < 4000 && history.names.contains_key(&id(0)));
@@ -127,10 +129,10 @@ fn jobs_and_attempts_displace_only_their_own_kind_and_unused_names_are_dropped()
 #[test]
 fn since_continues_with_the_oldest_events_of_the_last_hour() {
     let mut history = History::default();
-    history.add_event(EventKind::Hot, None, "", at(0));
+    history.add_event(EventKind::Hot, None, None, "", at(0));
     job(&mut history, 0, "", NOW);
     for kind in [EventKind::Hot, EventKind::LoanAsked].repeat(200) {
-        history.add_event(kind, None, &"\"".repeat(999), at(NOW));
+        history.add_event(kind, None, None, &"\"".repeat(999), at(NOW));
     }
     let mut seen = vec![0];
     for _ in 0..10 {

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     After, BatchName, ErrorAnswer, ErrorCode, JobId, JobOptions, JobStatus, JobTask, JobView, Json, MAX_JSON_BYTES,
@@ -29,7 +30,7 @@ use mutirao_wire::{
 
 use super::job::{End, Job, State};
 use super::moment::Moment;
-use super::past::Cause;
+use super::past::Wait;
 use super::state_machine::{Queue, refusal};
 
 /// How many jobs and batches are examined to explain why a job is held.
@@ -357,7 +358,7 @@ impl Queue {
         self.table.change(number, |job| {
             job.state = State::Delayed;
             job.since = Moment::at(Time::FAR);
-            job.cause = Cause::After;
+            job.wait = Wait::After;
         });
     }
 
@@ -418,7 +419,7 @@ impl Queue {
             let due = gate.held.iter().take_while(|(expected, _)| is_cancelled || *expected <= all.jobs);
             for (_, number) in Vec::from_iter(due.copied()) {
                 if let Some(job) = self.table.get(number).filter(|_| is_cancelled) {
-                    let why = Some(self.cancelled(name, job.owner()).into());
+                    let why = Some((Cause::Other, self.cancelled(name, job.owner()).into()));
                     self.end(number, End::new(JobStatus::Cancelled, None, None), job.attempt, why, None, now);
                 } else {
                     self.withdraw(number);
@@ -448,7 +449,7 @@ impl Queue {
     }
 
     /// Why a job is held. `None` if it is not.
-    pub(super) fn why_held(&self, number: JobNumber) -> Option<String> {
+    pub(super) fn why_held(&self, number: JobNumber) -> Option<(Cause, String)> {
         let job = self.table.get(number).filter(|_| self.is_held_at_gate(number))?;
         let after = job.after()?;
         // The cause may be several steps earlier in a pipeline.
@@ -457,15 +458,14 @@ impl Queue {
             let stuck = gaps.filter(|gaps| !gaps.is_growing() && (gaps.expired > 0 || !gaps.open.is_empty()));
             let lack = stuck.map(|gaps| gaps.describe(shown(name, job.owner())).swap_remove(0));
             if let Some(cause) = lack.or_else(|| self.failure_in(name).filter(|_| !after.any.contains(name))) {
-                return Some(format!("{WAITS_FOR_RETRY}{cause}"));
+                return Some((Cause::AwaitsRetry, format!("{WAITS_FOR_RETRY}{cause}")));
             }
         }
         let key = key_of(after);
         let mut standings = key.iter().map(|it| (it, self.standing(std::slice::from_ref(it))));
         let Some(((name, may_fail), standing)) = standings.find(|(_, standing)| !standing.is_done()) else {
-            return Some(format!(
-                "{WAITS_FOR_OTHERS}this master has only some of them; cancel it if the others are lost"
-            ));
+            let state = "this master has only some of them; cancel it if the others are lost";
+            return Some((Cause::AwaitsOthers, format!("{WAITS_FOR_OTHERS}{state}")));
         };
         let text = shown(name, job.owner());
         let state = if let Some(batch) = self.batches.all.get(name).filter(|batch| batch.lacks_jobs()) {
@@ -478,7 +478,7 @@ impl Queue {
             let state = if *may_fail { "have ended" } else { "are OK" };
             format!("{} of the {} jobs of batch `{text}` {state}", standing.ok, standing.jobs)
         };
-        Some(format!("{WAITS_FOR_OTHERS}{state}"))
+        Some((Cause::AwaitsOthers, format!("{WAITS_FOR_OTHERS}{state}")))
     }
 
     /// Names a failed job of an awaited name, and says how to go on.
@@ -498,10 +498,10 @@ impl Queue {
     }
 
     /// Why jobs of a batch are held. A failure is named before anything else.
-    pub(super) fn why_batch_is_held(&self, batch: &BatchName) -> Option<String> {
+    pub(super) fn why_batch_is_held(&self, batch: &BatchName) -> Option<(Cause, String)> {
         let gates = self.after.by_batch.get(batch)?.keys().take(EXPLAINED).filter_map(|key| self.after.gates.get(key));
         let reasons = gates.filter_map(|gate| self.why_held(gate.held.first()?.1));
-        reasons.min_by_key(|reason| !reason.starts_with(WAITS_FOR_RETRY))
+        reasons.min_by_key(|(cause, _)| *cause != Cause::AwaitsRetry)
     }
 
     /// A text that is the same for two jobs only if [`Queue::predecessors`] is. `None` if the job has no `AFTER`.

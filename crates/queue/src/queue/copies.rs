@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{JobEnd, JobNumber, Lineage, StoredState};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, CopiedSpec, JobCopy, JobId, JobOptions, JobStatus, Json, Original, ServerId, StoredOptions, Submit,
@@ -235,8 +236,9 @@ impl Queue {
     }
 
     /// Why a job is parked.
-    pub(super) fn why_parked(&self, number: JobNumber) -> Option<String> {
-        Some(match &self.copied.parked.get(&number)?.1 {
+    pub(super) fn why_parked(&self, number: JobNumber) -> Option<(Cause, String)> {
+        let (_, runner) = self.copied.parked.get(&number)?;
+        let reason = match runner {
             Some(master) => format!("waits: master {master} runs it; this master has a copy, in case that one is lost"),
             None if self.copied.is_cut_off => {
                 "waits: this master is cut off from the majority of its group, which may be \
@@ -248,7 +250,8 @@ impl Queue {
                  reported yet"
                     .into()
             }
-        })
+        };
+        Some((if runner.is_some() { Cause::Standby } else { Cause::Other }, reason))
     }
 
     /// The job as another master gets it.

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_state_machine::{JobEnd, StoredState};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::sentences;
 use mutirao_wire::time::{Backoff, Seconds, Time, micros};
 use mutirao_wire::usage::Usage;
 use mutirao_wire::{
@@ -13,7 +15,7 @@ use mutirao_wire::{
 use super::copies::Numbers;
 use super::moment::Moment;
 use super::names::Pair;
-use super::past::Cause;
+use super::past::Wait;
 use super::retention::Shelf;
 use super::setbacks::Setbacks;
 use super::starts::Record;
@@ -113,6 +115,8 @@ pub(super) struct Rare {
     pub(super) stored: StoredOptions,
     /// Of an ended job: why the attempt before the last one failed.
     earlier: Option<Box<str>>,
+    /// Of an ended job: the code for its reason.
+    cause: Cause,
     /// Of an open job: what it has printed so far, as a result. It is not stored.
     /// It comes with the number of its attempt.
     pub(super) progress: Option<(u32, Json)>,
@@ -138,7 +142,7 @@ pub(super) struct Job {
     pub(super) params: Option<Json>,
     pub(super) rare: Option<Box<Rare>>,
     /// Why it waited.
-    pub(super) cause: Cause,
+    pub(super) wait: Wait,
     pub(super) key: Option<Arc<str>>,
     pub(super) accepted: Moment,
     /// DELAYED: until when. QUEUED and RUNNING: since when it has waited, or had waited. Ended: when it ended.
@@ -207,7 +211,7 @@ impl Job {
             names,
             params: Some(params),
             rare: None,
-            cause: if since > accepted { Cause::Delay } else { Cause::Unknown },
+            wait: if since > accepted { Wait::Delay } else { Wait::Unknown },
             key,
             accepted,
             since,
@@ -450,7 +454,12 @@ impl Job {
 
     /// Ends the job. `attempt`: how many attempts were begun. `why`: the reason if it is not OK.
     #[inline]
-    pub(super) fn end(&mut self, mut end: End, attempt: u32, why: Option<Box<str>>, now: Moment) {
+    pub(super) fn end(&mut self, mut end: End, attempt: u32, why: Option<(Cause, Box<str>)>, now: Moment) {
+        let (cause, why) = why.unzip();
+        let cause = cause.unwrap_or_default();
+        if cause != self.end_cause() {
+            self.rare.get_or_insert_default().cause = cause;
+        }
         if end.status == JobStatus::Ok {
             self.params.take_if(|params| params.as_str().len() > KEPT_PARAMS);
         }
@@ -486,22 +495,36 @@ impl Job {
         if let Some(ms) = lines.next().and_then(|ms| ms.parse().ok()) {
             end.set_took(ms);
         }
-        self.cause =
-            lines.next().and_then(|code| Cause::ALL.get(code.parse::<usize>().ok()?).copied()).unwrap_or_default();
-        if let Some(earlier) = lines.next() {
+        self.wait =
+            lines.next().and_then(|code| Wait::ALL.get(code.parse::<usize>().ok()?).copied()).unwrap_or_default();
+        if let Some(earlier) = lines.next().filter(|line| !line.is_empty()) {
             self.rare.get_or_insert_default().earlier = Some(earlier.into());
         }
         self.state = State::Queued;
-        self.end(end, attempt, reason, at);
+        let stated = lines.next().map(|code| Cause::parse(code).unwrap_or_default());
+        let why = reason.map(|reason| (stated.unwrap_or_else(|| sentences::of_end(status, &reason)), reason));
+        self.end(end, attempt, why, at);
+    }
+
+    /// The code for the reason of its last end.
+    pub(super) fn end_cause(&self) -> Cause {
+        self.rare.as_ref().map_or(Cause::Other, |rare| rare.cause)
     }
 
     /// The text of [`JobEnd::worker`].
     fn stored_run(&self, end: &End) -> Option<Box<str>> {
         let worker = end.worker.as_ref().map(ServerId::as_str);
-        let Some(took) = self.took_ms() else { return worker.map(Box::from) };
-        let worker = worker.unwrap_or_default();
+        // Earlier releases take an empty line before the code for a failure. So the code is left out if the reason
+        // implies it.
+        let cause = self.end_cause();
+        let is_implied = self.why.as_ref().is_none_or(|why| sentences::of_end(end.status, why) == cause);
+        let code = if is_implied { String::new() } else { format!("\n{}", cause.as_str()) };
         let earlier = self.earlier_failure().unwrap_or_default();
-        Some(format!("{worker}\n{took}\n{}\n{earlier}", self.cause as u8).into())
+        match (self.took_ms(), worker.unwrap_or_default()) {
+            (Some(took), worker) => Some(format!("{worker}\n{took}\n{}\n{earlier}{code}", self.wait as u8).into()),
+            (None, _) if is_implied => worker.map(Box::from),
+            (None, worker) => Some(format!("{worker}\n\n\n{code}").into()),
+        }
     }
 
     /// The state to write to the disk.

@@ -67,7 +67,7 @@ pub use lanes::Urgency;
 use mutirao_state_machine::{JobNumber, LogLevel};
 use mutirao_wire::{Attempt, ErrorAnswer, EventKind, ServerId, ServiceName};
 pub use names::Pair;
-pub use past::Cause;
+pub use past::Wait;
 pub use places::Site;
 pub use setbacks::Others;
 pub use state_machine::Queue;
@@ -97,7 +97,7 @@ pub enum Finish {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Notice {
     /// A job has ended. The node adds what it knows about the worker to `detail`, and publishes the event.
-    Ended { kind: EventKind, detail: String, worker: Option<ServerId> },
+    Ended { job: mutirao_wire::JobId, kind: EventKind, detail: String, worker: Option<ServerId> },
     /// A new job is accepted. The node answers the client that submitted it, and all that have used its key since.
     Accepted(JobNumber),
     /// A new job is refused and removed. The node answers the same clients.

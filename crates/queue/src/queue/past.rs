@@ -22,7 +22,7 @@ pub(super) const NO_WAIT: Duration = Duration::from_millis(100);
 
 /// Why a job did not start at once. The numbers are stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Cause {
+pub enum Wait {
     #[default]
     Unknown = 0,
     Busy = 1,
@@ -36,17 +36,17 @@ pub enum Cause {
     Resumed = 8,
 }
 
-impl Cause {
-    pub(super) const ALL: [Cause; 9] = [
-        Cause::Unknown,
-        Cause::Busy,
-        Cause::NoWorker,
-        Cause::Unavailable,
-        Cause::Limit,
-        Cause::Delay,
-        Cause::Elsewhere,
-        Cause::After,
-        Cause::Resumed,
+impl Wait {
+    pub(super) const ALL: [Wait; 9] = [
+        Wait::Unknown,
+        Wait::Busy,
+        Wait::NoWorker,
+        Wait::Unavailable,
+        Wait::Limit,
+        Wait::Delay,
+        Wait::Elsewhere,
+        Wait::After,
+        Wait::Resumed,
     ];
 }
 
@@ -56,32 +56,32 @@ pub(super) struct Stall {
     next_check: Time,
     was_busy: bool,
     /// The latest cause other than busy workers, and when it ended.
-    last: Option<(Cause, Option<Moment>)>,
+    last: Option<(Wait, Option<Moment>)>,
 }
 
 impl Stall {
     /// The cause for a job that starts now, and has waited since `since`.
     #[inline]
-    pub(super) fn end(&mut self, since: Moment, now: Moment) -> Cause {
+    pub(super) fn end(&mut self, since: Moment, now: Moment) -> Wait {
         let last = self.last.as_mut().and_then(|(cause, end)| (since < *end.get_or_insert(now)).then_some(*cause));
-        last.unwrap_or(if self.was_busy { Cause::Busy } else { Cause::Unknown })
+        last.unwrap_or(if self.was_busy { Wait::Busy } else { Wait::Unknown })
     }
 }
 
 impl Queue {
     /// Notes why jobs still wait after all possible starts. `cause_of` judges the workers of a service and method.
-    pub fn note_stalls(&mut self, cause_of: impl Fn(&ServiceName, &ServiceName) -> Cause, now: Time) {
+    pub fn note_stalls(&mut self, cause_of: impl Fn(&ServiceName, &ServiceName) -> Wait, now: Time) {
         let heads = self.lanes.heads().take(CHECKED_LANES).map(|(pair, _)| pair);
         let due: Vec<Pair> = heads.filter(|pair| self.names.stall(*pair).next_check <= now).collect();
         for pair in due {
             let cause = match self.is_at_limit(self.names.queue(pair)) {
-                true => Cause::Limit,
+                true => Wait::Limit,
                 false => cause_of(self.names.service(pair), self.names.method(pair)),
             };
             let stall = self.names.stall(pair);
             stall.next_check = now + CHECK_EVERY;
             match cause {
-                Cause::Busy => stall.was_busy = true,
+                Wait::Busy => stall.was_busy = true,
                 cause => stall.last = Some((cause, None)),
             }
         }
@@ -96,22 +96,22 @@ impl Queue {
         if waited < NO_WAIT && job.attempt <= 1 {
             return None;
         }
-        let because = match job.cause {
-            Cause::Resumed => {
+        let because = match job.wait {
+            Wait::Resumed => {
                 return Some(format!("its worker came back with it {} s after it was submitted", Seconds(waited)));
             }
             // Earlier attempts have taken a part of the time.
             _ if job.attempt > 1 => String::new(),
-            Cause::Unknown => String::new(),
-            Cause::Busy => format!(", as all workers that offer `{service}` were busy"),
-            Cause::NoWorker => format!(", as no worker offered `{service}`"),
-            Cause::Unavailable => format!(
+            Wait::Unknown => String::new(),
+            Wait::Busy => format!(", as all workers that offer `{service}` were busy"),
+            Wait::NoWorker => format!(", as no worker offered `{service}`"),
+            Wait::Unavailable => format!(
                 ", as the workers that offer `{service}` were down, draining, quarantined or promised to others"
             ),
-            Cause::Elsewhere => format!(", as only workers at other masters offered `{service}`"),
-            Cause::Limit => ", as its queue was at its limit".to_owned(),
-            Cause::After => ", as it waited for other jobs".to_owned(),
-            Cause::Delay => ", as its DELAY_MS said".to_owned(),
+            Wait::Elsewhere => format!(", as only workers at other masters offered `{service}`"),
+            Wait::Limit => ", as its queue was at its limit".to_owned(),
+            Wait::After => ", as it waited for other jobs".to_owned(),
+            Wait::Delay => ", as its DELAY_MS said".to_owned(),
         };
         let ran = if job.running().is_none() { format!(", and ran for {} s", Seconds(took)) } else { String::new() };
         let earlier =

@@ -10,10 +10,9 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::{Filter, Loss, Reach};
-use mutirao_state_machine::refusals::{DISK_IS_FULL, last_error};
+use mutirao_state_machine::refusals::last_error;
 use mutirao_state_machine::{JobNumber, LogLevel, Outcome};
-use mutirao_wire::setup::{RAISED, SETUP_FAILED};
-use mutirao_wire::slots::RAN_CONFINED;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Backoff, Seconds, Time};
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{Attempt, FailingWorker, JobStatus, ServerId};
@@ -54,6 +53,7 @@ struct Doubt {
     attempt: u32,
     worker: ServerId,
     took: Duration,
+    cause: Cause,
     detail: String,
     retry: bool,
 }
@@ -119,34 +119,36 @@ impl Queue {
         attempt: &Attempt,
         site: &Site<'_>,
         outcome: Outcome,
+        cause: Cause,
         others: &Others,
         now: Time,
     ) -> Finish {
         let nth = attempt.attempt;
         let found = self.number(&attempt.job_id).and_then(|number| Some((number, self.table.get(number)?)));
         let (Some((number, job)), Outcome::Failed { detail, result, retry }) = (found, &outcome) else {
-            return self.finish(attempt, site.worker, outcome, now);
+            return self.finish_as(attempt, site.worker, outcome, cause, now);
         };
         if !job.is_run_by(nth, site.worker) {
             // A worker repeats its report if the acknowledgement is lost.
             let is_repeated = job.doubt().is_some_and(|doubt| nth <= doubt.attempt);
-            return if is_repeated { Finish::Late } else { self.finish(attempt, site.worker, outcome, now) };
+            return if is_repeated { Finish::Late } else { self.finish_as(attempt, site.worker, outcome, cause, now) };
         }
         let pair = job.pair;
         let is_borrowed = site.owner.is_some();
-        if self.names.service(pair).as_str() == "shell" {
-            if detail.starts_with(SETUP_FAILED) && self.setup_may_work_elsewhere(pair, site, others) {
-                self.unfit(attempt, site, &last_error(detail, result.as_ref()), now);
+        let is_command = self.names.service(pair).as_str() == "shell";
+        if is_command {
+            if cause == Cause::SetupFailed && self.setup_may_work_elsewhere(pair, site, others) {
+                self.unfit(attempt, site, cause, &last_error(detail, result.as_ref()), now);
                 return Finish::Recorded(number);
             }
-            if detail.starts_with(SETUP_FAILED) || detail.starts_with(RAISED) {
-                return self.finish(attempt, site.worker, outcome, now);
+            if matches!(cause, Cause::SetupFailed | Cause::Raised) {
+                return self.finish_as(attempt, site.worker, outcome, cause, now);
             }
         }
         let places = self.names.places(pair);
         let is_compared = places.is_batch || places.is_loose && is_borrowed && !*retry && !others.own.is_empty();
         let took = job.last_run(Moment::at(now)).map(|(_, took)| took).unwrap_or_default();
-        let may_be_the_worker = match (self.names.service(pair).as_str() == "shell", *retry) {
+        let may_be_the_worker = match (is_command, *retry) {
             _ if is_compared && is_borrowed => true,
             // Its time is over.
             (_, true) if took >= job.timeout() => false,
@@ -166,7 +168,7 @@ impl Queue {
             } else if is_compared && may_repeat {
                 places.doubt(site.worker);
                 let worker = site.worker.clone();
-                let doubt = Doubt { attempt: nth, worker, took, detail: detail.clone(), retry: *retry };
+                let doubt = Doubt { attempt: nth, worker, took, cause, detail: detail.clone(), retry: *retry };
                 self.table.change(number, |job| {
                     job.rare.get_or_insert_default().progress = result.clone().map(|result| (nth, result));
                     job.setbacks_mut().doubt = Some(doubt);
@@ -178,13 +180,13 @@ impl Queue {
             }
         }
         // Only a run at home shows whether the confinement was the cause.
-        if is_borrowed && may_repeat && detail.ends_with(RAN_CONFINED) && self.has_home(pair, others) {
+        if is_borrowed && may_repeat && is_command && cause == Cause::Confined && self.has_home(pair, others) {
             let error = last_error(detail, result.as_ref());
             self.fail(number, nth, Failure::OfPlace, format!("on worker {}: {error}", site.label()), now);
             self.set_reach(number, Reach::Home);
             return Finish::Recorded(number);
         }
-        let finish = self.finish(attempt, site.worker, outcome, now);
+        let finish = self.finish_as(attempt, site.worker, outcome, cause, now);
         if is_borrowed {
             self.keep_last_attempt_at_home(number, others);
         }
@@ -208,14 +210,14 @@ impl Queue {
     }
 
     /// Reports that a worker could not start an attempt for want of something. The attempt does not count.
-    pub fn unfit(&mut self, attempt: &Attempt, site: &Site<'_>, detail: &str, now: Time) {
+    pub fn unfit(&mut self, attempt: &Attempt, site: &Site<'_>, cause: Cause, detail: &str, now: Time) {
         let Some(number) = self.number(&attempt.job_id) else { return };
         let Some(job) = self.table.get(number).filter(|job| job.is_run_by(attempt.attempt, site.worker)) else {
             return;
         };
-        let fault = match detail {
-            _ if detail.starts_with(DISK_IS_FULL) => Fault::Full,
-            _ if detail.starts_with(SETUP_FAILED) => Fault::Setup,
+        let fault = match cause {
+            Cause::DiskFull => Fault::Full,
+            Cause::SetupFailed => Fault::Setup,
             _ => Fault::Unfit,
         };
         let error = last_error(detail, None);
@@ -264,7 +266,7 @@ impl Queue {
                  time: {reason}"
             );
             let end = End::new(JobStatus::Buried, None, None);
-            return self.end(number, end, attempt.attempt, Some(clipped(why)), None, now);
+            return self.end(number, end, attempt.attempt, Some((Cause::Other, clipped(why))), None, now);
         }
         self.lost(attempt, loss, reason, now);
         if has_home && (vanished >= MAX_VANISHED || recalls >= MAX_RECALLS) {
@@ -397,7 +399,9 @@ impl Queue {
                 job.why = None;
                 Some((doubt, job.rare.as_mut()?.progress.take().map(|(_, result)| result)))
             });
-            let Some((Doubt { attempt, worker, took, detail, retry }, result)) = taken.flatten() else { continue };
+            let Some((Doubt { attempt, worker, took, cause, detail, retry }, result)) = taken.flatten() else {
+                continue;
+            };
             self.resume(number, attempt, &worker, now);
             self.table.change_writes(number, |job| {
                 if let State::Running(run) = &mut job.state {
@@ -405,7 +409,7 @@ impl Queue {
                 }
             });
             let attempt = Attempt { job_id: self.id(number), attempt };
-            self.finish(&attempt, &worker, Outcome::Failed { detail, result, retry }, now);
+            self.finish_as(&attempt, &worker, Outcome::Failed { detail, result, retry }, cause, now);
         }
     }
 

@@ -6,6 +6,7 @@
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
+use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::{
     DEFAULT_QUEUE, JOBS_PAGE, JobStatus, NamesQuery, QueueName, QueueView, QueuesAnswer, ServiceName, SetName, Share,
     literal,
@@ -129,18 +130,21 @@ impl Queue {
     }
 
     /// Completes the reason why a job waits with what its queue has to do with that.
-    pub fn explain_share(&self, number: JobNumber, reason: String) -> String {
+    pub fn explain_share(&self, number: JobNumber, facts: Facts, reason: String) -> (Facts, String) {
         let queue = self.queue_of(number);
         let name = queue.map_or(DEFAULT_QUEUE, ServiceName::as_str);
         let Share { weight, limit } = self.share(queue);
         let own = self.count_in(queue, JobStatus::Running);
         let all = self.running();
         match limit {
-            Some(limit) if own >= limit => format!("waits: its queue `{name}` is at its limit of {limit} running jobs"),
-            _ if self.is_shared() => {
-                format!("{reason}; its queue `{name}` has weight {weight} and {own} of the {all} running jobs")
+            Some(limit) if own >= limit => {
+                let cause = if limit == 0 { Cause::Other } else { Cause::Busy };
+                (cause.into(), format!("waits: its queue `{name}` is at its limit of {limit} running jobs"))
             }
-            _ => reason,
+            _ if self.is_shared() => {
+                (facts, format!("{reason}; its queue `{name}` has weight {weight} and {own} of the {all} running jobs"))
+            }
+            _ => (facts, reason),
         }
     }
 

@@ -105,8 +105,8 @@ impl Queue {
         let unused = self.first_unused_attempt(number, job);
         let (due, pair, attempt, params, timeout, record) = self.table.change(number, |job| {
             let cause = self.names.stall(job.pair).end(job.since, Moment::at(now));
-            if Moment::at(now).since(job.since) >= NO_WAIT || job.cause == super::past::Cause::Resumed {
-                job.cause = cause;
+            if Moment::at(now).since(job.since) >= NO_WAIT || job.wait == super::past::Wait::Resumed {
+                job.wait = cause;
             }
             if job.attempt < unused {
                 job.begin_round_after(unused);

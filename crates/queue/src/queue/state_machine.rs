@@ -7,6 +7,7 @@ use std::time::Duration;
 use mutirao_state_machine::attempts::{Loss, Reach};
 use mutirao_state_machine::ring_set::{RingSet, earlier};
 use mutirao_state_machine::{JobNumber, LogLevel, Outbox, Outcome, QueueConfig, StateMachine};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::timeline::AttemptState;
 use mutirao_wire::{
@@ -149,7 +150,7 @@ impl Queue {
         let mut view = job.view(self.id(number), now, names)?;
         if view.status == JobStatus::Delayed {
             self.explain_hold(number, &mut view, now);
-            view.reason = self.why_parked(number).or_else(|| self.why_held(number)).or(view.reason);
+            view.reason = self.why_delayed(number).map(|(_, reason)| reason).or(view.reason);
         }
         Some(view)
     }
@@ -173,6 +174,24 @@ impl Queue {
         Some(JobView { status: shown, result: None, worker: None, ..view })
     }
 
+    fn why_delayed(&self, number: JobNumber) -> Option<(Cause, String)> {
+        let (cause, reason) = self.why_parked(number).or_else(|| self.why_held(number))?;
+        debug_assert_eq!(mutirao_wire::sentences::of_delay(&reason), cause, "earlier releases look for the words");
+        Some((cause, reason))
+    }
+
+    /// The code for the reason in [`Queue::shown`].
+    pub fn cause(&self, number: JobNumber) -> Cause {
+        let Some(job) = self.table.get(number) else { return Cause::Other };
+        match &job.state {
+            State::Delayed => self.why_delayed(number).map_or(Cause::Other, |(cause, _)| cause),
+            State::Running(_) if job.is_unsent() && job.order.is_unstored() => Cause::Starting,
+            State::Running(_) if !job.runs_alone() => Cause::Running,
+            State::Ended(end) if end.shown == end.status => job.end_cause(),
+            _ => Cause::Other,
+        }
+    }
+
     /// Whether the shown status of a job lags behind its state.
     pub fn lags(&self, number: JobNumber) -> bool {
         self.table.get(number).is_some_and(|job| job.shown() != job.status())
@@ -193,7 +212,7 @@ impl Queue {
         }
         let attempt = job.attempt;
         let status = JobStatus::Cancelled;
-        let why = Some("somebody cancelled it".into());
+        let why = Some((Cause::Other, "somebody cancelled it".into()));
         self.end(number, End::new(status, None, None), attempt, why, Some("it is cancelled"), now);
         Ok(())
     }
@@ -215,7 +234,7 @@ impl Queue {
             None => "somebody buried it".into(),
         };
         self.note_span(number, AttemptState::Failed, now);
-        self.end(number, End::new(status, worker, result), attempt, Some(reason), None, now);
+        self.end(number, End::new(status, worker, result), attempt, Some((Cause::BuriedOnRequest, reason)), None, now);
         Ok(())
     }
 
@@ -308,7 +327,7 @@ impl Queue {
         self.withdraw(number);
         let due = self.table.change(number, |job| {
             job.record = Record::Stored;
-            job.cause = super::past::Cause::Resumed;
+            job.wait = super::past::Wait::Resumed;
             job.run(nth, worker, Moment::at(now))
         });
         due.map(|due| self.agenda.insert((due, number)));
@@ -318,6 +337,19 @@ impl Queue {
     /// Handles the result of an attempt. The first result of any attempt wins, even if the attempt was given up before.
     #[inline]
     pub fn finish(&mut self, attempt: &Attempt, worker: &ServerId, outcome: Outcome, now: Time) -> Finish {
+        self.finish_as(attempt, worker, outcome, Cause::Other, now)
+    }
+
+    /// The same with the cause of a failure.
+    #[inline]
+    pub fn finish_as(
+        &mut self,
+        attempt: &Attempt,
+        worker: &ServerId,
+        outcome: Outcome,
+        cause: Cause,
+        now: Time,
+    ) -> Finish {
         let nth = attempt.attempt;
         let Some(number) = self.ids.place(&attempt.job_id) else { return Finish::Late };
         let Some(job) = self.table.get(number) else { return Finish::Late };
@@ -329,14 +361,17 @@ impl Queue {
         }
         if job.doubtful && nth == job.attempt {
             self.resume(number, nth, worker, now);
-            return self.finish(attempt, worker, outcome, now);
+            return self.finish_as(attempt, worker, outcome, cause, now);
         }
         // The last attempt ends the job as NOK, which keeps its output.
         let tries_again = job.options().is_some_and(|options| options.retry_on_exit) && nth < job.limit();
         let (status, result, reason) = match outcome {
             Outcome::Ok(result) => (JobStatus::Ok, Some(result), None),
             Outcome::Failed { detail, result, retry: false } if !tries_again => {
-                (JobStatus::Nok, result, Some(clipped(detail)))
+                // The other causes are about the attempt, and mean nothing to a client.
+                let is_kept = matches!(cause, Cause::SetupFailed | Cause::Raised | Cause::NoDirectory)
+                    && self.names.service(job.pair).as_str() == "shell";
+                (JobStatus::Nok, result, Some((if is_kept { cause } else { Cause::Other }, clipped(detail))))
             }
             Outcome::Failed { detail, result, .. } => {
                 let counts = match &job.state {
@@ -464,7 +499,7 @@ impl Queue {
         number: JobNumber,
         mut end: End,
         attempt: u32,
-        why: Option<Box<str>>,
+        why: Option<(Cause, Box<str>)>,
         unwanted: Option<&str>,
         now: Time,
     ) {
@@ -541,7 +576,7 @@ impl Queue {
             } else {
                 ""
             };
-            let reason = Some(clipped(format!("{attempts} failed; the last: {blame}{why}")));
+            let reason = Some((Cause::Other, clipped(format!("{attempts} failed; the last: {blame}{why}"))));
             let end = End::new(JobStatus::Buried, worker, None);
             return self.end(number, end, nth, reason, None, now);
         }

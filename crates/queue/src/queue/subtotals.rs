@@ -173,11 +173,21 @@ impl Queue {
                 work.saturating_mul(halves).checked_div(2 * timed * counts.running).map(Duration::from_millis);
             let age = Moment::at(now).since(row.first);
             let work = Duration::from_millis(work);
-            let held = query.name.as_ref().and_then(|name| self.why_batch_is_held(name));
+            let (sent_cause, held) = query.name.as_ref().and_then(|name| self.why_batch_is_held(name)).unzip();
             let is_complete = Some(halves + row.jobs[column(None)] + row.cut == 0 && !batch.lacks_jobs());
             let mut gaps = batch.gaps.clone();
             gaps.cut = row.cut;
-            literal!(BatchView { name: name.clone(), counts, age, work, remaining, held, is_complete, gaps })
+            literal!(BatchView {
+                name: name.clone(),
+                counts,
+                age,
+                work,
+                remaining,
+                held,
+                sent_cause,
+                is_complete,
+                gaps
+            })
         });
         BatchesAnswer { batches: batches.collect(), more: rows.next().is_some() }
     }

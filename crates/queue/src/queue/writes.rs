@@ -217,7 +217,7 @@ impl Queue {
                 State::Ended(end) => end.worker.clone(),
                 _ => None,
             };
-            self.out.notice(Notice::Ended { kind, detail, worker });
+            self.out.notice(Notice::Ended { job: self.id(number), kind, detail, worker });
         }
         self.out.notice(Notice::Settled(number));
     }

@@ -311,14 +311,11 @@ impl Gate<'_> {
 
     /// Whether the client on this link must not get this message, which answers no request.
     fn is_withheld(&mut self, link: LinkId, body: &Body) -> bool {
-        let event = match body {
-            Body::Event(event) => Some(event),
-            Body::Incident(_) => None,
-            _ => return false,
-        };
+        if !matches!(body.bare(), Body::Event(_) | Body::Incident(_)) {
+            return false;
+        }
         let rights = self.sockets.connections.find(link).map(|slot| self.rights(slot));
-        let may_hear = |user| event.is_some_and(|event| users::may_hear(user, event, self.core.view()));
-        rights.as_ref().and_then(Rights::user).is_some_and(|user| !may_hear(user))
+        rights.as_ref().and_then(Rights::user).is_some_and(|user| !users::may_hear(user, body, self.core.view()))
     }
 
     /// Ends a line connection whose token has expired or was revoked, so that it gets no more events or jobs.

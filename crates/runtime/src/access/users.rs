@@ -7,11 +7,12 @@
 use mutirao_auth::{Rights, UserClaims, forbidden, is_common_queue, shown_key};
 use mutirao_core::CoreView;
 use mutirao_wire::batch::{BatchChange, marked_batch};
+use mutirao_wire::cause::Extra;
 use mutirao_wire::shared::{Publish, SCHEDULE_PREFIX, lease_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, Event, EventKind, JobId, JobOptions, JobRef, Json, LeaseAction,
-    MAX_QUOTE, OPEN_PREFIX, Permission, Retry, Role, ServiceName, Submit, WhyQuery, literal, quote,
+    ABOUT_OWNER, Body, ErrorAnswer, ErrorCode, JobId, JobOptions, JobRef, Json, LeaseAction, MAX_QUOTE, OPEN_PREFIX,
+    Permission, Retry, Role, ServiceName, Submit, WhyQuery, literal, quote,
 };
 use serde_json::{Map, Value};
 
@@ -253,9 +254,7 @@ pub(super) fn show(answer: &mut Body, user: Option<&UserClaims>) {
 }
 
 /// Whether an event is the end of a job of this user.
-pub(super) fn may_hear(user: &UserClaims, event: &Event, node: CoreView<'_>) -> bool {
-    // The published `Event` has no field for the job.
-    let job = event.detail.strip_prefix("job ").and_then(|rest| JobId::new(rest.split_once(' ')?.0));
-    matches!(event.kind, EventKind::JobEnded | EventKind::JobBuried)
-        && job.is_some_and(|job| node.owner_of(&JobRef::Id(job)) == Some(user.name()))
+pub(super) fn may_hear(user: &UserClaims, event: &Body, node: CoreView<'_>) -> bool {
+    let Body::Explained(explained) = event else { return false };
+    matches!(&explained.1, Extra::Job(job) if node.owner_of(&JobRef::Id(job.clone())) == Some(user.name()))
 }

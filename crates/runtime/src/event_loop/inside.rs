@@ -57,7 +57,8 @@ impl Inside {
 pub(crate) struct InsideSender(Option<Sender<Heard>>);
 
 impl InsideSender {
-    pub(crate) fn answer(&self, message: Message) {
+    pub(crate) fn answer(&self, mut message: Message) {
+        message.body.take_extra();
         if let Some(sender) = &self.0 {
             let _ = sender.send(Heard::Answer(message));
         }

@@ -31,7 +31,7 @@ impl Sockets {
             let _ = stream.write(&self.entrance.busy_answer);
             return None;
         }
-        let slot = self.connections.accepted(stream, Session::accepted(), now)?;
+        let slot = self.connections.accepted(stream, Session::accepted().with_causes(), now)?;
         let connection = self.connections.get(slot)?;
         if let Err(error) = registry.register(connection.stream.socket(), tokens::connection(slot), BOTH) {
             log::warn!(target: crate::LOG, "cannot serve a connection: {error}");

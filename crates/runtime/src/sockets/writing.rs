@@ -52,7 +52,7 @@ impl Writer<'_> {
             return self.http().write(slot, message);
         }
         self.metrics.lines_sent(u64::from(message.is_some()));
-        match message.map(|message| &message.body) {
+        match message.map(|message| message.body.bare()) {
             Some(Body::Error(error)) => self.metrics.error(&error.code),
             Some(Body::EventsAnswer { .. }) => connection.streams = true,
             Some(Body::WatchAnswer) => (connection.streams, connection.watches) = (true, true),

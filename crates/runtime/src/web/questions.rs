@@ -61,7 +61,7 @@ impl Questions {
     pub(crate) fn take_answer(&mut self, link: LinkId, message: &Message, now: Time) -> bool {
         let number = message.id.as_ref().and_then(|id| id.as_str().strip_prefix(MARK)?.parse::<u64>().ok());
         if number.is_some() {
-            self.requests.answered(link, message.clone(), now);
+            self.requests.answered(link, Message { id: message.id.clone(), body: message.body.bare().clone() }, now);
         }
         number.is_some()
     }

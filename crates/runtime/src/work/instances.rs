@@ -11,6 +11,7 @@ use mutirao_core::{CoreInput, CoreView};
 use mutirao_group::apps::{GRACE, Launch, Limits, ProcessNews, ProcessOrder};
 use mutirao_sorted::SortedMap;
 use mutirao_transport::blocking::{Stream, http, is_timeout};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 
 use super::listeners::ask_owner;
@@ -102,7 +103,8 @@ impl Processes {
             }
             (ProcessOrder::Stop(_), None) => {
                 let waiting = self.waiting.remove(&process);
-                return waiting.map(|_| ProcessNews::Ended("it was still waiting for its input files".to_owned()));
+                return waiting
+                    .map(|_| ProcessNews::Ended(Cause::Other, "it was still waiting for its input files".to_owned()));
             }
             (ProcessOrder::Check(..), None) | (ProcessOrder::Start(_), _) => {}
         }
@@ -173,7 +175,7 @@ impl Processes {
 
     /// Notes the news of a process, and returns the input that reports it.
     pub(crate) fn note(&mut self, process: u64, news: ProcessNews) -> CoreInput {
-        if matches!(news, ProcessNews::Ended(_)) {
+        if matches!(news, ProcessNews::Ended(..)) {
             self.running.remove(&process);
         }
         CoreInput::Process(process, news)
@@ -190,7 +192,7 @@ impl Processes {
 }
 
 fn not_started(node: CoreView<'_>, why: &str) -> ProcessNews {
-    ProcessNews::Ended(format!("it cannot be started on {}: {why}", node.identity().name))
+    ProcessNews::Ended(Cause::CannotStart, format!("it cannot be started on {}: {why}", node.identity().name))
 }
 
 /// Requests a path. A status from 200 to 399 is a success.

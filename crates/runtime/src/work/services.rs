@@ -4,6 +4,7 @@ use mutirao_core::{CoreInput, SERVICES_LINK, ServiceCall};
 use mutirao_service::{Answer, Failure, Report};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Input, Outcome, RunId};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::inner_call::Withdrawal;
 use mutirao_wire::{Body, Call, Message, Progress, RequestId, ServiceOffer, Stream};
 
@@ -21,6 +22,10 @@ impl Report for Post {
 
     fn progress(&self, progress: Progress) {
         self.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::Progress(Box::new(progress))));
+    }
+
+    fn fails(&self, run: RunId, cause: Cause) {
+        self.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::Fails(run, cause)));
     }
 
     fn offers(&self, offers: Vec<ServiceOffer>) {

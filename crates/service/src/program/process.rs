@@ -12,7 +12,7 @@ use super::manifest::Manifest;
 use super::python;
 use crate::STOP_GRACE;
 use crate::output::{Tail, head};
-use crate::shell::said;
+use crate::shell::{is_terminated, said};
 
 /// Maximum number of lines that have been read but not processed. Beyond it, the program blocks when it writes to its
 /// pipe.
@@ -127,19 +127,18 @@ impl Process {
         self.stderr.push(b"\n");
     }
 
-    /// Kills the remaining processes, and describes how the first one ended.
-    pub(super) fn end(self) -> String {
+    /// Kills the remaining processes, and describes how the first one ended. Also returns whether SIGTERM did that.
+    pub(super) fn end(self) -> (String, bool) {
         drop(self.notes);
         drop(self.tree);
         let end = self.end.recv_timeout(Duration::from_secs(1)).ok().and_then(Result::ok);
-        let status =
-            end.and_then(|end| end.status).map_or("it was killed, and its exit status is unknown".to_owned(), said);
+        let status = end.and_then(|end| end.status);
+        let mut text = status.map_or("it was killed, and its exit status is unknown".to_owned(), said);
         let last = self.stderr.text();
-        if last.trim().is_empty() {
-            status
-        } else {
-            format!("{status}; stderr ends: {}", head(last.trim(), STDERR_KEPT))
+        if !last.trim().is_empty() {
+            text += &format!("; stderr ends: {}", head(last.trim(), STDERR_KEPT));
         }
+        (text, status.is_some_and(is_terminated))
     }
 }
 

@@ -24,6 +24,7 @@ use mutirao_process::start_error::{cause, explain_start_error};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Outcome, RunId};
 use mutirao_wire::Stream;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::{Backoff, spoken};
 
 use super::Shared;
@@ -718,12 +719,16 @@ impl Runner {
         self.give_up_answer();
         let Some(process) = self.process.take() else { return };
         let lived = now.saturating_duration_since(process.started);
-        let status = process.end();
+        let (status, is_terminated) = process.end();
+        let is_signalled = is_terminated && self.ending.is_none();
         let (reason, next) = self.ending.take().unwrap_or_else(|| match cause(&self.manifest.program()) {
             Some(cause) => (format!("{status}: {cause}"), Next::AfterPause),
             None => (status, Next::AfterPause),
         });
         for running in mem::take(&mut self.flights).into_values().filter_map(|flight| flight.running) {
+            if is_signalled && running.why().is_none() {
+                running.fails(Cause::Terminated);
+            }
             let mut outcome = running.judged(Failure::broken(reason.clone()).into());
             if let (Outcome::Failed { detail, .. }, Some(remark)) = (&mut outcome, &self.remark)
                 && running.why() == Some(Why::TimedOut)

@@ -17,8 +17,8 @@ use mutirao_process::THREAD_VARIABLES;
 use mutirao_process::confine::{Cell, Confinement};
 use mutirao_process::start_error::explain_start_error;
 use mutirao_process::tree::{self, End, Handle, Rules, Tree};
-use mutirao_state_machine::refusals::is_terminated;
 use mutirao_wire::ServiceOffer;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::STDIN_FILE;
 use mutirao_wire::slots::GUEST;
 use mutirao_wire::text::bytes_text;
@@ -97,7 +97,7 @@ impl Service for Shell {
         if !params["setup"].is_null() || !params["resident"].is_null() {
             return self.run_prepared(method, params, context);
         }
-        let (command, input) = read(params).map_err(Failure::refused)?;
+        let (command, input) = read_for(params, context)?;
         let start = self.equip(command, method, params, context)?;
         run(&start.command, input.as_deref(), start.cell(), context)
     }
@@ -142,6 +142,16 @@ impl Shell {
         set_pwd(&mut command);
         Ok(Start { command, stay })
     }
+}
+
+/// Like [`read`], for the command of a run.
+fn read_for(params: &Value, context: &Context) -> Result<(Command, Option<String>), Failure> {
+    read(params).map_err(|detail| {
+        if params["dir"].as_str().is_some_and(|dir| !Path::new(dir).is_dir()) {
+            context.0.fails(Cause::NoDirectory);
+        }
+        Failure::refused(detail)
+    })
 }
 
 /// Parses PARAMS into the command and its standard input. The error names the field.
@@ -282,12 +292,23 @@ fn run(command: &Command, input: Option<&str>, cell: Option<&Cell>, context: &Co
             return Err(failure.with(outputs.result(Some(status).filter(|it| !it.success()), &end)));
         }
         (Some(status), None) if status.success() => return Ok(result),
-        (Some(status), None) => Failure::refused(said(status)),
+        (Some(status), None) => failure_of(status, context),
     };
-    if is_terminated(&failure.detail) && context.attempt().is_some() {
+    Err(failure.with(result))
+}
+
+/// The failure of a command that has ended by itself.
+fn failure_of(status: ExitStatus, context: &Context) -> Failure {
+    if is_terminated(status) && context.attempt().is_some() {
+        context.0.fails(Cause::Terminated);
         context.0.wait(SHUTDOWN_SPREADS);
     }
-    Err(failure.with(result))
+    Failure::refused(said(status))
+}
+
+/// Whether SIGTERM has ended a process, or a shell reports such an end.
+pub(super) fn is_terminated(status: ExitStatus) -> bool {
+    signal_of(status) == Some(15) || status.code() == Some(143)
 }
 
 /// Why a command was killed, if that was for a limit.

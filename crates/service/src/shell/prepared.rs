@@ -4,11 +4,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use mutirao_wire::cause::Cause;
 use mutirao_wire::setup::{Preparation, SETUP_FAILED, Setup};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Outputs, Shell, Start, execute, read, run, said};
+use super::{Outputs, Shell, Start, execute, read, read_for, run, said};
 use crate::running::Why;
 use crate::setup::Lease;
 use crate::{Context, Failure, pythons, set_unless_given};
@@ -36,27 +37,28 @@ impl Shell {
             return Err(Failure::refused("a command with `setup` must be a job with FILES; `_` and any name will do"));
         };
         // A mistake in the command is reported before the setup has taken its time.
-        let (command, input) = read(params).map_err(Failure::refused)?;
-        let lease = access.take(setup, python, || context.is_stopped())?;
+        let (command, input) = read_for(params, context)?;
+        let blame_setup = |_: &Failure| context.0.fails(Cause::SetupFailed);
+        let lease = access.take(setup, python, || context.is_stopped()).inspect_err(blame_setup)?;
         let mut lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
         if lease.made.is_none() {
             self.residents.end_those_in(&lease.dir());
             let outcome = self.set_up(setup, python, method, params, &lease, context);
             match context.0.why() {
                 Some(Why::Stopped) if outcome.is_err() => return Err(context.0.stopped(Why::Stopped)),
-                _ => lease.conclude(outcome, unusable)?,
+                _ => lease.conclude(outcome, unusable).inspect_err(blame_setup)?,
             }
         }
         if let Some(resident) = resident {
             let start = || self.start_resident(command, python, method, params, &lease, context);
             return self.residents.serve(resident, params, &lease, context, start);
         }
-        let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
-        let mut command = self.with_python(command, python, method)?;
+        let dir = crate::real_dir(&lease.dir()).map_err(unusable).inspect_err(blame_setup)?;
+        let mut command = self.with_python(command, python, method).inspect_err(blame_setup)?;
         let own_dir = command.get_current_dir().filter(|dir| *dir != Path::new(".")).map(Path::to_owned);
         let files = context.files().filter(|_| own_dir.is_none());
         let links = files.zip(lease.made.as_ref()).map(|(files, made)| made.link(&dir, &files.dir));
-        let _links = links.transpose().map_err(unusable)?;
+        let _links = links.transpose().map_err(unusable).inspect_err(blame_setup)?;
         set_unless_given(&mut command, SETUP_DIR, own_dir.as_ref().unwrap_or(&dir));
         let mut start = self.equip(command, method, params, context)?;
         if own_dir.is_none() {
@@ -119,8 +121,10 @@ impl Shell {
         lease: &Lease,
         context: &Context,
     ) -> Result<Start, Failure> {
-        let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
-        let mut start = self.equip(self.with_python(command, python, method)?, method, params, context)?;
+        let blame_setup = |_: &Failure| context.0.fails(Cause::SetupFailed);
+        let dir = crate::real_dir(&lease.dir()).map_err(unusable).inspect_err(blame_setup)?;
+        let command = self.with_python(command, python, method).inspect_err(blame_setup)?;
+        let mut start = self.equip(command, method, params, context)?;
         start.command.env(SETUP_DIR, &dir).env_remove("FILES").env_remove("INPUT").env_remove("OUTPUT");
         start.move_to(&dir);
         if let Some(stay) = &mut start.stay {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_process::tree::{self, End, Tree, small_thread};
-use mutirao_state_machine::refusals::is_terminated;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::OUTPUT_FILE;
 use mutirao_wire::setup::{ANSWER, ORIGIN_BYTES, RAISED, Resident};
 use mutirao_wire::{Stream, abridge};
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::outputs::KEPT;
-use super::{Outputs, SHUTDOWN_SPREADS, Start, cannot_start, limit_passed, rules_for, said};
+use super::{Outputs, Start, cannot_start, failure_of, limit_passed, rules_for};
 use crate::output::Tail;
 use crate::setup::Lease;
 use crate::{Context, Failure};
@@ -77,7 +77,7 @@ struct Process {
 struct Reply {
     /// `None` if it is in the file `output`.
     answer: Option<Vec<u8>>,
-    failure: Option<String>,
+    failure: Option<(Cause, String)>,
 }
 
 fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -279,8 +279,8 @@ impl Process {
             match kind {
                 b'O' => _ = outputs.take(Some((Stream::Out, &bytes))),
                 b'E' => _ = outputs.take(Some((Stream::Err, &bytes))),
-                b'R' => failure = Some(format!("{RAISED}{}", text())),
-                b'F' => failure = Some(format!("failed with {}", text())),
+                b'R' => failure = Some((Cause::Raised, format!("{RAISED}{}", text()))),
+                b'F' => failure = Some((Cause::Other, format!("failed with {}", text()))),
                 _ => return Ok(Reply { answer: Some(bytes), failure }),
             }
         }
@@ -323,12 +323,10 @@ impl Process {
             (Some(why), ..) => Failure::refused(why),
             (None, Some(why), _) => context.0.stopped(why),
             _ if !has_ended => Failure::refused(format!("the process was stopped: {error}")),
-            (None, None, Some(status)) => Failure::refused(said(status)),
+            (None, None, Some(status)) => failure_of(status, context),
             (None, None, None) => Failure::refused("the process has ended without an answer"),
         };
-        if is_terminated(&failure.detail) {
-            context.0.wait(SHUTDOWN_SPREADS);
-        }
+
         failure.with(result)
     }
 }
@@ -348,8 +346,7 @@ fn conclude(Reply { answer, failure }: Reply, mut outputs: Outputs<'_>) -> Resul
     outputs.keep_what_is_left_out(&result);
     result[ANSWER] = answer.into();
     result["EXIT"] = u8::from(failure.is_some()).into();
-    match failure {
-        Some(detail) => Err(Failure::refused(detail).with(result)),
-        None => Ok(result),
-    }
+    let Some((cause, detail)) = failure else { return Ok(result) };
+    outputs.context.0.fails(cause);
+    Err(Failure::refused(detail).with(result))
 }

@@ -6,6 +6,7 @@ use mutirao_core::{CoreInput, FileNews};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, LinkId, Outcome, Output, RunId};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FETCHED, FETCHING};
 use mutirao_wire::slots::{FILES_OUT_OF_REACH, SlotMessage};
 use mutirao_wire::time::{Time, micros};
@@ -35,6 +36,8 @@ enum Due {
     Look(RunKey),
     Fetched(RunKey),
     End(RunKey, Outcome),
+    /// A command cannot get its files.
+    Fails(RunKey, Cause, &'static str),
 }
 
 struct Command {
@@ -63,10 +66,6 @@ pub(super) struct Trial<'a> {
     /// Until when each master cannot reach the borrower.
     out_of_reach: Vec<Time>,
     figures: Figures,
-}
-
-fn failure(detail: &str) -> Outcome {
-    Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }
 }
 
 impl Trial<'_> {
@@ -180,7 +179,7 @@ impl Trial<'_> {
         self.commands.insert(key, command);
         match self.case.flaws[self.owner_of(key.0)] {
             Flaw::None => self.after(Duration::ZERO, Due::Fetched(key)),
-            Flaw::FullDisk => self.after(SECOND / 100, Due::End(key, failure(DISK_IS_FULL))),
+            Flaw::FullDisk => self.after(SECOND / 100, Due::Fails(key, Cause::DiskFull, DISK_IS_FULL)),
             Flaw::LacksSoftware(code) => {
                 let result = Some(Json::of(&json!({"EXIT": code, "STDERR": "no module named numpy"})));
                 let outcome = Outcome::Failed { detail: format!("exit code {code}"), result, retry: false };
@@ -209,6 +208,11 @@ impl Trial<'_> {
                 self.report(key, FETCHING)?;
             }
             Due::Fetched(key) => self.begin(key)?,
+            Due::Fails(key, ..) if !self.commands.contains_key(&key) => {}
+            Due::Fails(key, cause, detail) => {
+                self.tell(key.0, CoreInput::Fails(key.2, cause))?;
+                self.happen(Due::End(key, Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }))?;
+            }
             Due::End(key, outcome) => {
                 self.commands
                     .remove(&key)
@@ -226,7 +230,7 @@ impl Trial<'_> {
         let attempt = command.attempt.clone();
         if command.was_reported {
             if self.world.context.now < self.out_of_reach[self.owner_of(key.0)] || !self.is_current(&attempt) {
-                return self.happen(Due::End(key, failure(FILES_OUT_OF_REACH)));
+                return self.happen(Due::Fails(key, Cause::FilesOutOfReach, FILES_OUT_OF_REACH));
             }
             self.tell(HOME, CoreInput::Files(Box::new(attempt), FileNews::Starts))?;
             self.report(key, FETCHED)?;

@@ -54,6 +54,7 @@ impl Body {
             Body::Heartbeat(heartbeat) => speaking_as(&heartbeat.presence),
             Body::HeartbeatAnswer(answer) => speaking_as(&answer.presence),
             Body::Course(envelope) => envelope.payload.permission(),
+            Body::Explained(_) => self.bare().permission(),
             Body::Login(_) => Permission::Public,
             Body::Usage(_) => Permission::Read,
             Body::Query { .. } => Permission::Submit,

@@ -22,7 +22,7 @@
 //!   `Go { to: Address = "TO" } = "GO"`, `Stay = "STAY"`, or, with the fields of a struct, `Go(order: Order) = "GO"`.
 //!   A flag can make a second word of one variant: `Go { fast: bool = ... } = "GO" or "RUN" if fast`.
 //! - [`headed`] is for messages with common fields between the selector and those of the variant, and [`words`] for
-//!   enums that are the value of a field.
+//!   enums that are the value of a field. After `else`, these may name the variant for all unknown words.
 //! - Fields are written in the order of the struct and read in any order. Unknown fields are ignored.
 //! - The doc comments of fields and words appear in `/openapi.json`: see [`Schema`].
 
@@ -103,13 +103,13 @@ macro_rules! declare {
     ($(
         $(#[$meta:meta])*
         pub struct $name:ident {
-            $( $(#[doc = $doc:literal])*
+            $( $(#[doc = $doc:literal])* $(#[doc($hidden:ident)])?
             pub $field:ident: $type:ty = $key:literal $(| $also:literal)* $(as $codec:ty)? ),+ $(,)?
         }
     )+) => {$(
         $(#[$meta])*
         pub struct $name {
-            $( $(#[doc = $doc])* pub $field: $type ),+
+            $( $(#[doc = $doc])* $(#[doc($hidden)])? pub $field: $type ),+
         }
 
         const _: () = {
@@ -314,7 +314,7 @@ pub(crate) use headed;
 macro_rules! words {
     ($(
         $(#[$meta:meta])*
-        pub enum $name:ident of $form:literal {
+        pub enum $name:ident of $form:literal $(else $unknown:ident)? {
             $( $(#[$attribute:ident $(= $doc:literal)?])* $variant:ident = $word:literal ),+ $(,)?
         }
     )+) => {$(
@@ -344,7 +344,7 @@ macro_rules! words {
                 $crate::declaration::schema::Schema::Words(&[$( ($word, concat!($($($doc,)?)*)) ),+]);
 
             fn read_json(json: &str) -> Option<$name> {
-                $name::parse(&$crate::declaration::parts::string(json)?)
+                $name::parse(&$crate::declaration::parts::string(json)?)$(.or(Some($name::$unknown)))?
             }
 
             #[inline]
@@ -611,7 +611,7 @@ impl<T: Declared> Declared for Box<T> {
 pub(crate) struct Page;
 
 /// Bytes that a page leaves free for the end of its line.
-const PAGE_END: usize = r#"],"MORE":false}"#.len();
+pub(crate) const PAGE_END: usize = r#"],"MORE":false}"#.len();
 
 impl<T: Value> Codec<Vec<T>> for Page {
     const SCHEMA: Schema = Vec::<T>::SCHEMA;

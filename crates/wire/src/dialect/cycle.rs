@@ -121,6 +121,9 @@ pub(super) fn shown(form: Option<Form>, body: &Body, shape: Shape) -> Option<For
 /// Appends a message of the worker cycle in `form`. Any other message is written in native form.
 pub(super) fn render(message: &Message, form: Option<Form>, out: &mut Vec<u8>) {
     match (&message.body, form) {
+        (Body::Explained(explained), Some(Form::Upper | Form::Lower)) if is_of_worker(&explained.0) => {
+            render(&Message { id: message.id.clone(), body: explained.0.clone() }, form, out);
+        }
         (Body::WorkerAlive(alive), None) => universal_alive(alive, message, out),
         (Body::WorkerAlive(alive), Some(Form::Upper)) => {
             let line = Object::begin(out).text("WORKER", "ALIVE").worker_uuid(Some(&alive.worker));

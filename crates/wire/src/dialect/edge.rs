@@ -6,6 +6,7 @@ use super::cycle::{self, Form, Meaning};
 use super::loans::{self, Held, Known};
 use super::opening::{self, Opening};
 use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen2026_1, native, seed, spelling};
+use crate::cause::Facts;
 use crate::classroom::version1;
 use crate::course::{Envelope, VERSION};
 use crate::decode::{Shape, Undecoded, jobs, read_from, refusal, why_ignored, wrong_answer};
@@ -60,6 +61,8 @@ pub struct Edge {
     usual_id: Option<Box<ServerId>>,
     /// A registration that is held back, because an ALIVE may follow it.
     held: Option<Box<Held>>,
+    /// Whether a failed attempt comes as [`Body::Explained`] if it has a `CAUSE`.
+    pub(crate) reads_causes: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,6 +118,7 @@ impl Edge {
             envelope: None,
             usual_id: None,
             held: None,
+            reads_causes: false,
         }
     }
 
@@ -396,6 +400,12 @@ impl Edge {
                         self.usual_id = prepared.server_id().map(Box::new);
                     }
                     loans::name_form(&mut message.body, shape);
+                    if self.reads_causes
+                        && matches!(&message.body, Body::WorkerStatus(status) if !status.ok && status.attempt.is_some())
+                        && let Some(facts) = str::from_utf8(line).ok().and_then(Facts::in_line)
+                    {
+                        message.body = message.body.because(facts);
+                    }
                     return Ok(Some(Decoded::Message(message)));
                 }
                 Meaning::Stray => None,

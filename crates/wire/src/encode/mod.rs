@@ -21,15 +21,21 @@ pub use report::{ReportNames, encode_named_report, encode_report};
 
 use super::message::write_declared;
 use super::{Body, Message, Proof, RequestId};
-use crate::declaration::declare::{Choice, Declared};
+use crate::cause::Extra;
+use crate::declaration::declare::{Choice, Codec, Declared, PAGE_END, Plain};
+use crate::needs::Stock;
 
 /// Appends `message` as a line in native form, newline included.
 ///
 /// If the line would be longer than [`super::MAX_LINE_BYTES`], a page is cut after the last entry that fits, and the
 /// line says `MORE`. A sentence for people is cut as well, but the line does not say so.
 pub fn encode(message: &Message, out: &mut Vec<u8>) {
-    let id = message.id.as_ref();
-    match &message.body {
+    encode_body(&message.body, message.id.as_ref(), out);
+}
+
+fn encode_body(body: &Body, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    match body {
+        Body::Explained(explained) => encode_explained(&explained.0, &explained.1, id, out),
         Body::Heartbeat(heartbeat) => request("HEARTBEAT", id, out).heartbeat(heartbeat).end(),
         Body::HeartbeatAnswer(answer) => {
             let line = response("HEARTBEAT", "ALIVE", id, out);
@@ -94,11 +100,33 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
         | Body::Register(_)
         | Body::Release(_)
         | Body::ReleaseAnswer(_)
-        | Body::Returned(_) => loans::encode(&message.body, id, out),
+        | Body::Returned(_) => loans::encode(body, id, out),
         Body::Course(envelope) => out.extend((envelope.line() + "\n").bytes()),
         Body::Version1(line) => out.extend(line.as_str().bytes().chain(*b"\n")),
         Body::Piggyback(line) => line.write(None, out),
         body => write_declared(body, id, out),
+    }
+}
+
+fn encode_explained(body: &Body, extra: &Extra, id: Option<&RequestId>, out: &mut Vec<u8>) {
+    if let (Body::WorkersAnswer(page), Extra::Stocks(stocks)) = (body, extra) {
+        let line = response("WORKERS", "OK", id, out).text("SERVER_ID", page.server_id.as_str());
+        let entries = page.workers.iter().zip(stocks);
+        let (line, is_cut) = line.list("WORKERS", crate::MAX_LINE_BYTES - PAGE_END, entries, |(worker, stock), out| {
+            <Plain as Codec<Option<Stock>>>::write(stock, "HAS", Object::begin(out).all(worker)).close();
+        });
+        return line.flag("MORE", page.more || is_cut).end();
+    }
+    let start = out.len();
+    encode_body(body, id, out);
+    // A sentence that is cut leaves room for a code.
+    out.truncate(out.len() - "}\n".len());
+    let line = Object { out, start, page: None };
+    match extra {
+        Extra::Facts(facts) => line.all(facts).end(),
+        Extra::Job(job) => line.text("JOB_ID", job.as_str()).end(),
+        Extra::Loan(loan) => line.text("LOAN_ID", loan.as_str()).end(),
+        Extra::Stocks(_) => line.end(),
     }
 }
 

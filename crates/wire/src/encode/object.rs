@@ -141,7 +141,7 @@ impl<'o> Object<'o> {
     /// A sentence for people, cut so that the line is at most [`MAX_LINE_BYTES`] long. No other long field may follow
     /// it.
     pub(crate) fn sentence(self, key: &str, text: &str) -> Object<'o> {
-        // Room for the key itself, and for what follows the sentence: a flag at most.
+        // Room for the key itself, and for what follows the sentence: a flag or a `CAUSE`.
         const REST: usize = 64;
         let room = (MAX_LINE_BYTES - REST).saturating_sub(self.length());
         self.text(key, fitting(text, room))

@@ -80,6 +80,13 @@ impl Session {
         Session::new(Edge::outbound(dialect))
     }
 
+    /// Passes on the causes that workers state. Programs that use the library would not recognise such a message.
+    #[doc(hidden)]
+    pub fn with_causes(mut self) -> Session {
+        self.edge.reads_causes = true;
+        self
+    }
+
     fn new(edge: Edge) -> Session {
         Session { edge, turns: None }
     }

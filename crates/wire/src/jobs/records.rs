@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::job_options::Label;
+use crate::cause::{Cause, Facts};
 use crate::declaration::codecs::{Id, OrElse, Passed, Within};
 use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, declare};
 use crate::{
@@ -77,6 +78,9 @@ declare! {
         pub peak_memory: Option<u64> = "PEAK_MEMORY",
         /// `PAST`: how long and why the job waited, and why an earlier attempt failed.
         pub past: Option<String> = "PAST" as Sentence<600>,
+        /// The codes for its `REASON`.
+        #[doc(hidden)]
+        pub sent_facts: Facts = "" as Flat,
     }
 
     /// The answer to `RECORDS`.
@@ -113,6 +117,9 @@ declare! {
         pub remaining: Option<Duration> = "REMAINING_MS",
         /// `HELD`: why jobs of it wait for their predecessors. Only in the answer for one `NAME`.
         pub held: Option<String> = "HELD" as Sentence<600>,
+        /// `CAUSE`: the code for `HELD`. Earlier releases leave it out.
+        #[doc(hidden)]
+        pub sent_cause: Option<Cause> = "CAUSE",
         /// `COMPLETE`: this master has all its jobs and their outputs, and all have ended. Older masters leave it out.
         pub is_complete: Option<bool> = "COMPLETE",
         /// What it lacks.

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::cause::Cause;
 use crate::declaration::codecs::{AtMost, UpTo, Within};
 use crate::declaration::declare::{Flat, More, Page, Sentence, Sparse, Value, declare, words};
 use crate::declaration::schema::Schema;
@@ -179,6 +180,9 @@ declare! {
         pub told: Option<u32> = "TOLD",
         /// `REASON` why it does not run, or why it last failed.
         pub reason: Option<String> = "REASON" as Sentence<200>,
+        /// `CAUSE`: the code for that failure. Earlier releases leave it out.
+        #[doc(hidden)]
+        pub cause: Option<Cause> = "CAUSE",
     }
 
     /// Asks for what the instances of an app have printed.

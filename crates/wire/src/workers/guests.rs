@@ -19,6 +19,9 @@ pub const NOT_LENT: &str = "; not lent: ";
 /// In the `REASON` of `WORKERS`, this stands before the host of a worker without a name.
 pub const AT_HOST: &str = "; it is at ";
 
+/// Begins the last clause in the reason of a worker, which lists what it has.
+pub const HAS: &str = "; it has ";
+
 declare! {
     /// `LOANS` with `GUESTS`. An older master ignores these fields, and lists its loans.
     #[derive(Clone, Debug, PartialEq, Eq, Hash)]

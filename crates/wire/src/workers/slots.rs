@@ -15,6 +15,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::cause::Cause;
 use crate::declaration::codecs::Opaque;
 use crate::declaration::declare::{Flat, Name, OrDefault, Sentence, Sparse, Value, declare, words};
 use crate::declaration::parts::string;
@@ -188,6 +189,8 @@ declare! {
             whole: bool = "WHOLE" as Sparse,
             /// `REFUSAL`: why it lends no slots to this borrower, or not for all jobs, with a clause for each reason.
             refusal: Option<String> = "REFUSAL" as Sentence<REASON_BYTES>,
+            /// `REFUSALS`: these clauses one by one. Only without `WORKERS`, and not from earlier releases.
+            refusals: Vec<Refusal> = "REFUSALS" as Sparse,
         } = "OFFER",
         /// The lender has this attempt from an earlier connection. All `HOLD` come before the first `OFFER`.
         Hold {
@@ -243,6 +246,19 @@ declare! {
         pub except: Vec<ServerId> = "EXCEPT" as Sparse,
         /// `NEEDS` of each job. `COUNT` then counts jobs.
         pub needs: Needs = "NEEDS" as Nested,
+    }
+
+    /// Why a lender gives no slots for some jobs.
+    #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+    pub struct Refusal {
+        /// `CAUSE`.
+        pub cause: Cause = "CAUSE",
+        /// `METHOD` of these jobs. Left out if all jobs are meant.
+        pub method: Option<Method> = "METHOD",
+        /// `NEEDS` of these jobs.
+        pub needs: Needs = "NEEDS" as Nested,
+        /// `DETAIL`: a sentence without its subject.
+        pub detail: String = "DETAIL" as Sentence<1024>,
     }
 
     /// Free slots of one worker.
@@ -307,6 +323,8 @@ declare! {
         pub attempt: Attempt = "" as Flat,
         /// `ENDING`.
         pub ending: Ending = "ENDING",
+        /// `CAUSE`: the code for `DETAIL`. Earlier releases leave it out.
+        pub cause: Option<Cause> = "CAUSE",
         /// `DETAIL`, unless it is OK: one sentence.
         pub detail: Option<String> = "DETAIL" as Sentence<REASON_BYTES>,
         /// `RETRY`, with NOK: whether another attempt may succeed.

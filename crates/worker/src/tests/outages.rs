@@ -103,11 +103,12 @@ fn a_result_is_kept_at_another_master_and_delivered_to_its_own() {
 
 #[test]
 fn a_job_that_sigterm_ends_is_handed_back_only_by_a_worker_that_stops() {
-    for (drains, detail, is_handed_back) in [
-        (true, "ended by signal 15", true),
-        (true, "exit status 143; stderr ends: bye", true),
-        (true, "exit status 1", false),
-        (false, "ended by signal 15", false),
+    for (drains, cause, detail, is_handed_back) in [
+        (true, Cause::Terminated, "ended by signal 15", true),
+        (true, Cause::Terminated, "exit status 143; stderr ends: bye", true),
+        (true, Cause::Other, "exit status 1", false),
+        (true, Cause::Other, "exit status 143", false),
+        (false, Cause::Terminated, "ended by signal 15", false),
     ] {
         let (mut harness, link) = Harness::native();
         harness.say(link, job(one(1, 1)));
@@ -115,6 +116,7 @@ fn a_job_that_sigterm_ends_is_handed_back_only_by_a_worker_that_stops() {
         if drains {
             harness.worker.drain(harness.now);
         }
+        harness.worker.fails(run, cause);
         harness.worker.finished(
             run,
             Outcome::Failed { detail: detail.into(), result: None, retry: false },
@@ -122,7 +124,7 @@ fn a_job_that_sigterm_ends_is_handed_back_only_by_a_worker_that_stops() {
         );
         harness.collect();
         let Some(Body::WorkerStatus(status)) = harness.said().pop() else { panic!("no status after {detail}") };
-        let is_refusal = mutirao_state_machine::refusals::is_refusal(status.detail.as_deref().unwrap());
+        let is_refusal = sentences::of_status(&status).is_refusal();
         assert_eq!((status.retry, is_refusal), (is_handed_back, is_handed_back), "{detail}");
     }
 }

@@ -68,7 +68,7 @@ impl Bench {
 
     fn why(&mut self, name: &str) -> String {
         let number = self.node.queue.find(&JobRef::Key(name.to_owned())).unwrap();
-        self.node.waits().why_queued(number).unwrap()
+        self.node.waits().why_queued(number).unwrap().1
     }
 }
 

@@ -183,7 +183,7 @@ fn why_a_job_waits_knows_who_is_draining() {
         let alive = WorkerAlive { worker, owner: None, listens: None, native: Some(Box::new(native)) };
         says(node, 2 + 2 * nth, Body::WorkerAlive(Box::new(alive)), Time::ZERO);
     };
-    let why = |node: &Node| node.waits().why_waits(&ServiceName::new("x").unwrap(), &ServiceName::run(), 0);
+    let why = |node: &Node| node.waits().why_waits(&ServiceName::new("x").unwrap(), &ServiceName::run(), 0).1;
     assert_eq!(why(&node), "waits: no worker offers the service `x`");
     comes(&mut node, 0, 0);
     assert_eq!(why(&node), "waits: the only worker that offers `x` is draining");
@@ -437,7 +437,7 @@ fn who_follows_is_sent_on_only_after_five_seconds_without_a_guest() {
 #[test]
 fn workers_that_are_promised_are_not_called_busy() {
     let mut node = node(Durability::Memory);
-    let why = |node: &Node| node.waits().why_waits(&ServiceName::new("sleep").unwrap(), &ServiceName::run(), 0);
+    let why = |node: &Node| node.waits().why_waits(&ServiceName::new("sleep").unwrap(), &ServiceName::run(), 0).1;
     let comes = |node: &mut Node, link: u64, worker: &str| {
         let offer =
             ServiceOffer { name: ServiceName::new("sleep").unwrap(), methods: Vec::new(), idempotent: Vec::new() };

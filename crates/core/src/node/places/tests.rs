@@ -67,8 +67,10 @@ impl Lab {
             let (steps, mut report) = match (self.end_of)(worker, order.params.as_str().trim_matches('"')) {
                 End::Ok => (20, json!({"STATUS": "OK"})),
                 End::Fails => (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "exit code 1", "RESULT": printed})),
-                End::NoRoom => (1, json!({"STATUS": "NOK", "RETRY": true, "DETAIL": DISK_IS_FULL})),
-                End::SetupFails => (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": SETUP_FAILED})),
+                End::NoRoom => (1, json!({"STATUS": "NOK", "RETRY": true, "DETAIL": format!("{DISK_IS_FULL}: x")})),
+                End::SetupFails => {
+                    (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": format!("{SETUP_FAILED}: x")}))
+                }
                 End::Raises => (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": format!("{RAISED}KeyError")})),
             };
             report["TASK"] = "JOB".into();

@@ -13,8 +13,10 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::{Gate, Loss};
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_fetching;
-use mutirao_wire::slots::{Ended, Ending, Method, Offered, RECALLED, Side, SlotMessage, Unused, Want};
+use mutirao_wire::sentences;
+use mutirao_wire::slots::{Ended, Ending, Method, Offered, Refusal, Side, SlotMessage, Unused, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, Json, MAX_QUOTE, MAX_SLOTS, Needs, ServerId, abridge, quote};
 use wants::Asking;
@@ -87,6 +89,8 @@ struct Session {
     workers: SortedSet<ServerId>,
     has_whole_workers: bool,
     refusal: Option<String>,
+    /// Its clauses, unless the lender is of an earlier release.
+    refusals: Vec<Refusal>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -139,6 +143,7 @@ impl Slots {
             workers: SortedSet::new(),
             has_whole_workers: false,
             refusal: None,
+            refusals: Vec::new(),
         };
         let lender = Lender {
             partner,
@@ -167,11 +172,14 @@ impl Slots {
     pub(super) fn lender_says(&mut self, link: LinkId, id: &ServerId, message: SlotMessage, now: Time) -> bool {
         match message {
             SlotMessage::Hold { worker, name, attempt } => return self.held(id, worker, name, attempt, now),
-            SlotMessage::Offer { workers, whole, refusal } => {
+            SlotMessage::Offer { workers, whole, refusal, refusals } => {
                 self.finish_listing(id, now);
                 if let Some(session) = self.borrowing.session(id) {
                     session.has_whole_workers = whole;
                     session.refusal = refusal.map(|text| quote(&text, super::refusals::MAX_LENGTH));
+                    if workers.is_empty() {
+                        session.refusals = refusals;
+                    }
                 }
                 for slots in workers {
                     self.offered(id, slots);
@@ -278,7 +286,8 @@ impl Slots {
     }
 
     fn ended(&mut self, id: &ServerId, ended: Ended, now: Time) {
-        let Ended { worker, attempt, ending, detail, retry, methods, result } = ended;
+        let cause = ended.cause.unwrap_or_else(|| sentences::of_guest(&ended));
+        let Ended { worker, attempt, ending, detail, retry, methods, result, .. } = ended;
         let Some(lender) = self.borrowing.lenders.get_mut(id) else { return };
         if let Some(session) = &mut lender.session {
             session.unstored.push_back(attempt.clone());
@@ -300,20 +309,22 @@ impl Slots {
         let detail_quoted = || abridge(&detail, 2 * MAX_QUOTE);
         let notice = match ending {
             Ending::Ok => {
-                Notice::Finished { worker, attempt, outcome: Outcome::Ok(result.unwrap_or_else(Json::null)), neighbour }
+                let outcome = Outcome::Ok(result.unwrap_or_else(Json::null));
+                Notice::Finished { worker, attempt, outcome, cause, neighbour }
             }
             Ending::Nok => {
-                Notice::Finished { worker, attempt, outcome: Outcome::Failed { detail, result, retry }, neighbour }
+                let outcome = Outcome::Failed { detail, result, retry };
+                Notice::Finished { worker, attempt, outcome, cause, neighbour }
             }
             Ending::Lost => Notice::Lost {
                 attempt,
                 reason: format!("{name} of {owner} is lost: {}", detail_quoted()),
                 loss: if retry { Loss::Shared } else { Loss::Alone },
             },
-            Ending::Unfit => Notice::Unfit { worker, attempt, detail },
+            Ending::Unfit => Notice::Unfit { worker, attempt, cause, detail },
             Ending::Returned => {
                 let reason = format!("{name} of {owner} handed it back, which does not count: {}", detail_quoted());
-                let loss = if detail.starts_with(RECALLED) { Loss::Recalled } else { Loss::TakenAway };
+                let loss = if cause == Cause::Recalled { Loss::Recalled } else { Loss::TakenAway };
                 Notice::Lost { attempt, reason, loss }
             }
         };

@@ -1,9 +1,10 @@
 //! Explains what the lenders mean for jobs that wait.
 
-use mutirao_wire::{ServerId, ServiceName};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::{ServerId, ServiceName, quote};
 
 use super::Lender;
-use crate::slots::refusals::concerning;
+use crate::slots::refusals::{MAX_LENGTH, concerning};
 use crate::slots::{Lane, Slots};
 
 /// Maximum number of masters that one sentence names.
@@ -11,29 +12,32 @@ const MAX_NAMED: usize = 3;
 
 impl Slots {
     /// Why the jobs of a lane get no slot of others, as clauses. Empty if no lender is known.
-    pub fn why_no_slot(&self, lane: &Lane) -> Vec<String> {
+    pub fn why_no_slot(&self, lane: &Lane) -> Vec<(Cause, String)> {
         let mut clauses = Vec::new();
         let mut asked = Vec::new();
         for (id, lender) in &self.borrowing.lenders {
             let Some(session) = &lender.session else { continue };
             let name = &lender.partner.name;
+            let refusal = session.refusal.as_ref().and_then(|sentence| concerning(&session.refusals, sentence, lane));
             if !lane.needs.is_plain() && !lender.partner.takes_needs {
-                clauses.push(format!("{name} is too old for the options of this job"));
+                clauses.push((Cause::TooOld, format!("{name} is too old for the options of this job")));
             } else if !self.may_go_to(id, lane) {
-                clauses.push(format!("the neighbour {name} may not get jobs of `{}`", lane.method));
-            } else if let Some(refusal) = session.refusal.as_ref().and_then(|all| concerning(all, lane)) {
-                clauses.push(format!("{name} {refusal}"));
+                clauses.push((Cause::Other, format!("the neighbour {name} may not get jobs of `{}`", lane.method)));
+            } else if let Some((cause, clause)) = refusal {
+                clauses.push((cause, format!("{name} {}", quote(clause, MAX_LENGTH))));
             } else if self.borrowing.released.keys().any(|worker| session.workers.contains(worker)) {
-                clauses.push(format!("an operator has released a worker of {name}"));
+                clauses.push((Cause::Other, format!("an operator has released a worker of {name}")));
             } else if session.told.iter().any(|want| want.method == lane.method && want.needs == lane.needs) {
                 asked.push(name.as_str());
             }
         }
-        clauses.extend(self.links.unreached().map(|(at, why)| format!("the neighbour {at} is not connected: {why}")));
+        for (at, why) in self.links.unreached() {
+            clauses.push((Cause::LenderAway, format!("the neighbour {at} is not connected: {why}")));
+        }
         clauses.truncate(MAX_NAMED);
         if !asked.is_empty() {
             let verb = if asked.len() == 1 { "is asked, and has" } else { "are asked, and have" };
-            clauses.push(format!("{} {verb} no free slot for it", listed(&asked)));
+            clauses.push((Cause::Busy, format!("{} {verb} no free slot for it", listed(&asked))));
         }
         clauses
     }

@@ -15,9 +15,12 @@ use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::Loss;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FileOrder, is_fetching};
 use mutirao_wire::guests::{GuestView, is_measurement};
-use mutirao_wire::slots::{Ended, Ending, MAX_WANTS, Method, RAN_CONFINED, RECALLED, Side, SlotMessage, Unused, Want};
+use mutirao_wire::slots::{
+    Ended, Ending, MAX_WANTS, Method, RAN_CONFINED, RECALLED, Refusal, Side, SlotMessage, Unused, Want,
+};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Attempt, EventKind, JobOrder, JobOutput, Needs, OutputTaken, ServerId, ServiceName};
 pub use offers::Spare;
@@ -85,7 +88,7 @@ struct Borrower {
     /// How many slots it has got for each of the needs that it wants, so that they take turns.
     dealt: SortedMap<Needs, u64>,
     /// Needs that it wants, but that no worker here could meet.
-    unmet: Vec<(Needs, String)>,
+    unmet: Vec<(Needs, (Cause, String))>,
     /// Whether it has commands that workers here could run, but not confine.
     lacks_confinement: bool,
     /// When its offers are withdrawn if it says nothing.
@@ -105,7 +108,7 @@ struct Borrower {
     has_run: bool,
     cools_until: Time,
     /// `WHOLE` and `REFUSAL` as it was told them on this link.
-    told: Option<(bool, Option<String>)>,
+    told: Option<(bool, Vec<Refusal>)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -309,7 +312,7 @@ impl Slots {
             (!has_room).then_some((Ending::Unfit, "PARAMS leaves no room for the address of the files"))
         };
         if let Some((ending, why)) = refusal {
-            borrower.results.push_back((endings::without_result(key, ending, why), name));
+            borrower.results.push_back((endings::without_result(key, ending, Cause::HandedBack, why), name));
             return self.unreserve(id, &worker, 1, &needs);
         }
         let guest = Guest {
@@ -368,15 +371,18 @@ impl Slots {
     }
 
     /// The worker of a guest has reported its end.
-    pub fn guest_ended(&mut self, worker: &ServerId, attempt: Attempt, outcome: Outcome, now: Time) {
+    pub fn guest_ended(&mut self, worker: &ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, now: Time) {
         let key = (attempt, worker.clone());
         let Some(guest) = self.lending.guests.get(&key) else { return };
         let cannot_have_timed_out = now.since(guest.begun) < guest.timeout;
-        let mut ended = endings::of_outcome(key.clone(), outcome, guest.is_command, cannot_have_timed_out);
+        let mut ended = endings::of_outcome(key.clone(), outcome, cause, guest.is_command, cannot_have_timed_out);
         let is_confined =
             || self.lending.borrowers[&guest.borrower].partner.grant.as_ref().is_some_and(|it| it.confined);
         if ended.ending == Ending::Nok && guest.is_command && is_confined() {
             ended.detail.get_or_insert_default().push_str(RAN_CONFINED);
+            if !matches!(cause, Cause::SetupFailed | Cause::Raised) {
+                ended.cause = Some(Cause::Confined);
+            }
         }
         self.end_guest(&key, Some(ended), now);
     }
@@ -385,7 +391,8 @@ impl Slots {
     pub fn guest_lost(&mut self, worker: &ServerId, attempt: Attempt, reason: &str, loss: Loss, now: Time) {
         let key = (attempt, worker.clone());
         let ending = if matches!(loss, Loss::Shared | Loss::Alone) { Ending::Lost } else { Ending::Returned };
-        let ended = Ended { retry: loss == Loss::Shared, ..endings::without_result(key.clone(), ending, reason) };
+        let mut ended = endings::without_result(key.clone(), ending, Cause::Other, reason);
+        ended.retry = loss == Loss::Shared;
         self.end_guest(&key, Some(ended), now);
     }
 
@@ -440,7 +447,7 @@ impl Slots {
         let detail = format!("job {} of {borrower} goes back: {reason}", attempt.job_id);
         self.links.out.decision(worker, detail.clone());
         self.links.out.event(EventKind::WorkerRecalled, Some(worker.clone()), detail);
-        self.hand_back(key.clone(), reason, now);
+        self.hand_back(key.clone(), Cause::Recalled, reason, now);
         // The node assigns the slot, and then shows whether another job is overdue.
         self.shortage.is_urgent = true;
         Some((key.1, lane))
@@ -451,13 +458,13 @@ impl Slots {
         let guests = self.lending.guests.keys().filter(|(_, it)| worker.is_none_or(|worker| worker == it));
         let guests: Vec<GuestKey> = guests.cloned().collect();
         for key in guests {
-            self.hand_back(key, reason.to_owned(), now);
+            self.hand_back(key, Cause::HandedBack, reason.to_owned(), now);
         }
         self.settle_lending(now);
     }
 
-    fn hand_back(&mut self, key: GuestKey, reason: String, now: Time) {
-        self.end_guest(&key, Some(endings::without_result(key.clone(), Ending::Returned, &reason)), now);
+    fn hand_back(&mut self, key: GuestKey, cause: Cause, reason: String, now: Time) {
+        self.end_guest(&key, Some(endings::without_result(key.clone(), Ending::Returned, cause, &reason)), now);
         self.stop(key, reason, now);
     }
 

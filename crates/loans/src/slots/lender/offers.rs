@@ -8,7 +8,8 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::room::Room;
-use mutirao_wire::slots::{Hello, MAX_OFFERED_AGAIN, Method, Offered, SlotMessage, Want};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::slots::{Hello, MAX_OFFERED_AGAIN, Method, Offered, Refusal, SlotMessage, Want};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Needs, ServerId, ServiceName, ServiceOffer};
 
@@ -132,8 +133,10 @@ impl Borrower {
     }
 
     fn say_offer(&self, link: LinkId, workers: Vec<Offered>, links: &mut Links, now: Time) {
-        let (whole, refusal) = self.told.clone().unwrap_or_default();
-        links.send(link, SlotMessage::Offer { workers, whole, refusal }, now);
+        let (whole, mut refusals) = self.told.clone().unwrap_or_default();
+        let refusal = refusals::sentence(&refusals);
+        refusals.truncate(if workers.is_empty() { refusals::MAX_LISTED } else { 0 });
+        links.send(link, SlotMessage::Offer { workers, whole, refusal, refusals }, now);
     }
 }
 
@@ -164,7 +167,7 @@ impl Slots {
         let mut waiting = self.lending.borrowers.values().filter(|borrower| !borrower.wants.is_empty());
         let borrower = waiting.next()?;
         let name = &borrower.partner.name;
-        Some(match borrower.told.as_ref().and_then(|(_, refusal)| refusal.as_ref()) {
+        Some(match borrower.told.as_ref().and_then(|(_, told)| refusals::sentence(told)) {
             Some(refusal) => format!("{name} asks for slots, but this master {refusal}"),
             None => format!("{name} asks for slots, and gets those that are free, may be lent and can run its jobs"),
         })
@@ -189,7 +192,7 @@ impl Slots {
     /// worker, or else any, would start such a job if it ran nothing else. `remark`: what to add to a refusal of needs.
     pub fn review_wants(
         &mut self,
-        remark: &dyn Fn(&Needs) -> String,
+        remark: &dyn Fn(&Needs) -> (Cause, String),
         could_take: &dyn Fn(Option<&ServerId>, &Want) -> bool,
     ) {
         for borrower in self.lending.borrowers.values_mut() {
@@ -229,7 +232,8 @@ impl Slots {
             if refusal.is_none() && can_take {
                 eligible.push(id.clone());
             }
-            let state = Some((has_whole || is_whole, refusal.or_else(|| self.forbidden(borrower))));
+            let refusals = refusal.map_or_else(|| self.forbidden(borrower), |refusal| vec![refusal]);
+            let state = Some((has_whole || is_whole, refusals));
             if borrower.told != state {
                 told.push((id.clone(), state));
             }
@@ -249,57 +253,59 @@ impl Slots {
         }
     }
 
-    /// Why a borrower gets no slot at all, as a sentence without its subject.
+    /// Why a borrower gets no slot at all.
     fn refusal(
         &self,
         borrower: &Borrower,
         healthy: usize,
         is_member: &dyn Fn(&ServerId) -> bool,
         now: Time,
-    ) -> Option<String> {
+    ) -> Option<Refusal> {
         let partner = &borrower.partner;
         let keep = self.policy.keep;
         let is_in_group = || partner.is_recognised && is_member(&partner.id);
-        match self.policy.lend {
-            Lend::Nobody => Some("lends to nobody (lend=nobody)".to_owned()),
-            Lend::Group if !is_in_group() => Some("lends to its own group only (lend=group)".to_owned()),
-            _ if self.policy.rule == Rule::Threshold && partner.grant.is_none() => {
-                Some("lends only whole workers, to a master that is saturated (threshold rule)".to_owned())
-            }
-            _ if keep > 0 && healthy <= keep as usize => Some(format!("keeps all its workers (keep={keep})")),
-            _ if now < borrower.cools_until => {
-                Some(format!("pauses after the last loan (cooldown={} s)", Seconds(self.policy.cooldown)))
-            }
-            _ => self.lending.withheld.as_ref().map(|why| format!("lends no worker now: {why}")),
-        }
+        let (cause, detail) = match self.policy.lend {
+            Lend::Nobody => (Cause::Other, "lends to nobody (lend=nobody)".to_owned()),
+            Lend::Group if !is_in_group() => (Cause::Other, "lends to its own group only (lend=group)".to_owned()),
+            _ if self.policy.rule == Rule::Threshold && partner.grant.is_none() => (
+                Cause::StaysHere,
+                "lends only whole workers, to a master that is saturated (threshold rule)".to_owned(),
+            ),
+            _ if keep > 0 && healthy <= keep as usize => (Cause::Other, format!("keeps all its workers (keep={keep})")),
+            _ if now < borrower.cools_until => (
+                Cause::LenderAway,
+                format!("pauses after the last loan (cooldown={} s)", Seconds(self.policy.cooldown)),
+            ),
+            _ => (Cause::LenderAway, format!("lends no worker now: {}", self.lending.withheld.as_ref()?)),
+        };
+        Some(refusals::of_all(cause, detail))
     }
 
-    /// What a borrower wants but may not run here, as a sentence without its subject.
-    fn forbidden(&self, borrower: &Borrower) -> Option<String> {
+    /// What a borrower wants but may not run here.
+    fn forbidden(&self, borrower: &Borrower) -> Vec<Refusal> {
         let grant = borrower.partner.grant.as_ref();
         let mut clauses = Vec::new();
         let mut wanted: u64 = 0;
         for Want { method, count, needs, .. } in &borrower.wants {
-            let clause = if grant.is_some_and(|grant| !grant.may_run(method)) {
-                refusals::of_method(method)
+            let (cause, detail) = if grant.is_some_and(|grant| !grant.may_run(method)) {
+                (Cause::Other, refusals::of_method(method))
             } else if !borrower.may_run(method, &self.links.own) {
-                refusals::NO_COMMANDS.to_owned()
+                (Cause::Other, refusals::NO_COMMANDS.to_owned())
             } else if borrower.lacks_confinement && borrower.confining(method).is_some() {
-                refusals::CANNOT_CONFINE.to_owned()
-            } else if let Some((_, remark)) = borrower.unmet.iter().find(|(it, _)| it == needs) {
-                refusals::of_needs(needs) + remark
+                (Cause::Other, refusals::CANNOT_CONFINE.to_owned())
+            } else if let Some((_, (cause, remark))) = borrower.unmet.iter().find(|(it, _)| it == needs) {
+                (if needs.is_large() { *cause } else { Cause::TooOld }, refusals::of_needs(needs) + remark)
             } else {
                 wanted = wanted.saturating_add(count.saturating_mul(needs.slots().into()));
                 continue;
             };
-            if !clauses.contains(&clause) {
-                clauses.push(clause);
-            }
+            clauses.push(Refusal { cause, method: Some(method.clone()), needs: needs.clone(), detail });
         }
         let limit =
             grant.and_then(|it| it.slots).filter(|most| wanted > u64::from(most.saturating_sub(borrower.running)));
-        clauses.extend(limit.map(|most| format!("limits this neighbour (slots={most})")));
-        (!clauses.is_empty()).then(|| clauses.join(refusals::AND))
+        clauses
+            .extend(limit.map(|most| refusals::of_all(Cause::Other, format!("limits this neighbour (slots={most})"))));
+        clauses
     }
 
     /// Deals the free slots one at a time, and reserves them. Returns the offers by borrower.

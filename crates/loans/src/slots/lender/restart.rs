@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use mutirao_state_machine::worker_timing::lost_after;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::slots::KeptGuest;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Needs, ServerId};
@@ -100,7 +101,12 @@ impl Slots {
     pub fn stop_awaiting(&mut self, worker: Option<&ServerId>, now: Time) {
         let awaited = self.lending.guests.iter().filter(|(_, guest)| guest.is_awaited).map(|(key, _)| key);
         for key in Vec::from_iter(awaited.filter(|(_, it)| worker.is_none_or(|worker| worker == it)).cloned()) {
-            self.hand_back(key, "its worker has not come back with it after a restart of the owner".to_owned(), now);
+            self.hand_back(
+                key,
+                Cause::HandedBack,
+                "its worker has not come back with it after a restart of the owner".to_owned(),
+                now,
+            );
         }
     }
 }

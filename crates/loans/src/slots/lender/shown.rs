@@ -136,7 +136,7 @@ impl Slots {
         for (id, borrower) in &self.lending.borrowers {
             let Some((link, grant)) = borrower.link.zip(borrower.partner.grant.as_ref()) else { continue };
             let (borrowed, its_refusal) = self.borrowed_from(id);
-            let own_refusal = borrower.told.as_ref().and_then(|(_, refusal)| refusal.as_ref());
+            let own_refusal = borrower.told.as_ref().and_then(|(_, told)| crate::slots::refusals::sentence(told));
             let refusals =
                 [its_refusal.map(|it| format!("it {it}")), own_refusal.map(|it| format!("this master {it}"))];
             let view = NeighbourView {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::{Outcome, StateMachine};
 use mutirao_wire::Json;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::slots::{Hello, Method};
 use world::{State, TIMEOUT, World, hello, id, lane, policy};
 
@@ -392,18 +393,24 @@ fn no_command_runs_for_a_master_that_anybody_can_reach() {
     world.run(SECOND);
     assert_eq!((&world.masters[0].jobs[0].state, running(&world, 0, 1)), (&State::Waiting, 1));
     let why = world.masters[0].slots.why_no_slot(&lane("shell", 0));
-    assert_eq!(why, ["m1 runs no commands for a master that anybody can reach"]);
-    assert!(!world.masters[0].slots.why_no_slot(&sleep()).concat().contains("commands"));
+    assert_eq!(why, [(Cause::Other, "m1 runs no commands for a master that anybody can reach".to_owned())]);
+    assert!(!world.masters[0].slots.why_no_slot(&sleep()).iter().any(|(_, clause)| clause.contains("commands")));
 }
 
 #[test]
 fn each_job_is_told_the_refusal_that_concerns_it() {
-    use super::refusals::{AND, concerning, of_method, of_needs};
+    use super::refusals::{concerning, of_all, of_method, of_needs, sentence};
     let needing = |name| Lane { needs: mutirao_wire::Needs::default().with_named([name]).unwrap(), ..sleep() };
     let lanes = [lane("primes", 0), needing("gpu"), needing("licence"), sleep()];
     let clauses = [of_method(&lanes[0].method), of_needs(&lanes[1].needs), of_needs(&lanes[2].needs), "limits".into()];
+    let mut refusals = clauses.clone().map(|clause| of_all(Cause::Other, clause));
+    for (refusal, lane) in refusals.iter_mut().zip(&lanes[..3]) {
+        refusal.method = Some(lane.method.clone());
+        refusal.needs = lane.needs.clone();
+    }
     for (lane, clause) in lanes.iter().zip(&clauses) {
-        assert_eq!(concerning(&clauses.join(AND), lane), Some(clause.as_str()));
+        assert_eq!(concerning(&refusals, "other words", lane).unwrap().1, clause);
+        assert_eq!(concerning(&[], &sentence(&refusals).unwrap(), lane).unwrap().1, clause, "from an earlier release");
     }
 }
 

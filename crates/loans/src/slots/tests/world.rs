@@ -6,6 +6,7 @@ use std::time::Duration;
 use mutirao_state_machine::attempts::{Gate, Loss};
 use mutirao_state_machine::room::Room;
 use mutirao_state_machine::{Effect, LinkId, Outcome, Output, StateMachine};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::slots::{Hello, Method, Side, SlotMessage};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -184,7 +185,7 @@ impl World {
         let attempt = it.workers[worker].running.remove(nth);
         let worker = it.workers[worker].id.clone();
         match it.slots.is_guest(&worker, &attempt) {
-            true => it.slots.guest_ended(&worker, attempt, outcome, self.now),
+            true => it.slots.guest_ended(&worker, attempt, outcome, Cause::Other, self.now),
             false => it.end(&attempt, worker, &outcome),
         }
         self.settle(master);
@@ -466,8 +467,9 @@ impl Master {
                 });
                 self.slots.claimed(&lender, (worker, &name), attempt, lane, now);
             }
-            Notice::Finished { worker, attempt, outcome, .. } => self.end(&attempt, worker, &outcome),
-            Notice::Unfit { worker, attempt, detail } => {
+            Notice::Changed { .. } => {}
+Notice::Finished { worker, attempt, outcome, .. } => self.end(&attempt, worker, &outcome),
+            Notice::Unfit { worker, attempt, detail, .. } => {
                 let lane = self.running(&attempt).lane.clone();
                 self.avoided.push((lane, worker));
                 self.queue_again(&attempt, detail, false);

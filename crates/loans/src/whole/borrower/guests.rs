@@ -214,11 +214,10 @@ impl Loans {
         let epoch = visit.epoch.map_or(String::new(), |epoch| format!(", epoch {epoch}"));
         let name = visit.name.clone();
         let id = visit.shown.clone();
-        let peer = visit.owner.peer.clone();
         let here = workers(self.borrower.guests.len());
         let detail = format!("{worker} of {name} works here on loan {id}{epoch}, {lease}; {here} borrowed in total");
         self.ctx.record_decision(worker.as_str(), detail.clone());
-        self.ctx.event(EventKind::WorkerBorrowed, Some(&worker), Some(&peer), detail);
+        self.ctx.loan_event(EventKind::WorkerBorrowed, &worker, &id, detail);
         self.borrower.settle(&worker);
         // The first renewal tells the owner that its worker has arrived.
         self.guest_due(&worker, now);
@@ -428,7 +427,7 @@ impl Loans {
         let done = visit.done;
         let detail = format!("{worker} of {name}, loan {id}: {reason}, after {stay} and {done} jobs here");
         self.ctx.record_decision(worker.as_str(), detail.clone());
-        self.ctx.event(kind, Some(worker), Some(&visit.owner.peer), detail);
+        self.ctx.loan_event(kind, worker, id, detail);
         self.borrower.over.add(visit.view(worker, now), reason, now);
     }
 

@@ -325,7 +325,7 @@ impl Loans {
         let detail = format!("{}: loan {} to {}: {reason}, after {}", worker, loan.loan_id, loan.name, span(age));
         self.ctx
             .record_decision(worker.as_str(), format!("the loan {} to {} is over: {reason}", loan.loan_id, loan.name));
-        self.ctx.event(kind, Some(worker), Some(borrower), detail);
+        self.ctx.loan_event(kind, worker, &loan.loan_id, detail);
         self.owner.over.add(loan.view(worker, now), reason, now);
         self.given_back(worker, kind == EventKind::WorkerReturned, now);
     }

@@ -85,7 +85,7 @@ impl Loans {
     pub fn commit(&mut self, worker: &ServerId, now: Time) {
         let Some(loan) = self.begin_offered(worker, now).cloned() else { return };
         let detail = format!("{worker} goes to {} on loan {}", loan.name, loan.loan_id);
-        self.ctx.event(EventKind::WorkerLent, Some(worker), Some(&loan.borrower.peer), detail);
+        self.ctx.loan_event(EventKind::WorkerLent, worker, &loan.loan_id, detail);
         match loan.native {
             true => self
                 .ctx

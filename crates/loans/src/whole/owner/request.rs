@@ -195,7 +195,7 @@ impl Loans {
             let id = &loan.loan_id;
             let lease = span(lease);
             let detail = format!("{worker} goes to {name} on loan {id}, epoch {}, lease {lease}, {agreed}", loan.epoch);
-            self.ctx.event(EventKind::WorkerLent, Some(&worker), Some(&borrower), detail);
+            self.ctx.loan_event(EventKind::WorkerLent, &worker, id, detail);
             self.ctx.out.notice(Notice::Order { worker, order });
         }
     }

@@ -24,7 +24,7 @@ fn only_the_output_of_the_running_attempt_is_shown_and_only_on_request() {
 fn time_in_which_a_job_ran_is_not_told_as_a_wait_and_a_long_error_keeps_its_cause() {
     let mut harness = Harness::memory();
     let number = harness.submit(job("shell"));
-    harness.queue.note_stalls(|_, _| crate::queue::past::Cause::Busy, harness.now);
+    harness.queue.note_stalls(|_, _| crate::queue::past::Wait::Busy, harness.now);
     harness.pass(SECOND);
     let first = harness.start(number, "W1").attempt;
     let past = |harness: &Harness| harness.queue.past(number, harness.now).unwrap();

@@ -23,6 +23,7 @@ use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, shared_set_of};
 use mutirao_wire::setup::Preparation;
 use mutirao_wire::slots::FILES_OUT_OF_REACH;
@@ -54,6 +55,8 @@ struct Supply {
     /// Is closed when the run is over or not wanted any more.
     stop: Receiver<()>,
     wait: slow::Wait,
+    /// Where the cause of a failure is reported, and for which run.
+    report: (crate::event_loop::mailbox::Post, RunId),
 }
 
 impl Supply {
@@ -89,14 +92,16 @@ impl Supply {
     /// The outcome of a run that cannot get its inputs. A guest job goes back to its master, whose own workers may be
     /// able to run it.
     fn failure(&self, error: &io::Error) -> Outcome {
-        let detail = match error.kind() {
-            ErrorKind::StorageFull => format!("{DISK_IS_FULL}: {error}"),
+        let (cause, words) = match error.kind() {
+            ErrorKind::StorageFull => (Cause::DiskFull, DISK_IS_FULL),
             _ if self.is_guest() && (is_passing(error) || self.order.pass.is_none()) => {
-                format!("{FILES_OUT_OF_REACH}: {error}")
+                (Cause::FilesOutOfReach, FILES_OUT_OF_REACH)
             }
             _ => return failure(error),
         };
-        Outcome::Failed { detail, result: None, retry: true }
+        let (post, run) = &self.report;
+        mutirao_service::Report::fails(post, *run, cause);
+        Outcome::Failed { detail: format!("{words}: {error}"), result: None, retry: true }
     }
 }
 
@@ -156,6 +161,7 @@ impl Transfers<'_> {
             master,
             stop,
             wait: slow::Wait::default(),
+            report: (self.scheduler.post.clone(), id),
         });
         let expected =
             if has_directory && service.as_str() == "shell" { outputs::expected(&params) } else { Vec::new() };
