@@ -8,6 +8,7 @@ use mutirao_client::ask::{AskError, excerpt};
 use mutirao_client::connection::{Connection, ConnectionError};
 use mutirao_client::question::{Told, each_page, question};
 use mutirao_wire as wire;
+use mutirao_wire::sentences::shown;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
@@ -249,7 +250,7 @@ pub(crate) fn peers(nodes: &[NodeEntry], room: Room) -> Vec<String> {
         return Vec::new();
     }
     let rows: Vec<PeerRow> = nodes.iter().map(|node| table::peer_row(node, Duration::ZERO)).collect();
-    let is_out = |node: &NodeEntry| node.status != Status::Alive || node.reason.starts_with(mutirao_wire::DRAINED);
+    let is_out = |node: &NodeEntry| node.status != Status::Alive || shown::is_drained(node);
     let troubles = nodes.iter().filter(|node| is_out(node) && !node.reason.is_empty());
     let reasons: Vec<String> = troubles.map(|node| printable(&format!("{}: {}", node.address, node.reason))).collect();
     let gap = (!reasons.is_empty()).then(String::new);

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use mutirao_wire as wire;
 use mutirao_wire::cause::{Cause, Facts};
+use mutirao_wire::sentences::shown;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use mutirao_wire::{
@@ -181,8 +182,8 @@ pub fn refusal(address: &Address, answer: &ErrorAnswer) -> String {
     };
     let detail = ADVICE.iter().fold(detail.to_owned(), |detail, (protocol, command)| detail.replace(protocol, command));
     let again = match answer.code {
-        ErrorCode::Unauthorized if detail.contains("TLS") => "; add --tls-ca FILE",
-        ErrorCode::Unauthorized if detail.ends_with("ask its master") => "",
+        ErrorCode::Unauthorized if shown::demands_tls(answer) => "; add --tls-ca FILE",
+        ErrorCode::Unauthorized if shown::lacks_secret(answer) => "",
         ErrorCode::Unauthorized => "; give a valid token in --token-file or NODE_TOKEN",
         ErrorCode::Forbidden => "; `node admin token` creates tokens with other rights",
         // These last until somebody corrects a name or starts something, which the detail says.

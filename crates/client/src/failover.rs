@@ -116,9 +116,12 @@ impl Connection {
             let mut found = Vec::new();
             for (nth, (_, job)) in wanted.iter().enumerate() {
                 match question::<JobAnswer>(talk, status_query(job.clone(), None), Duration::ZERO) {
-                    Ok((lines, JobAnswer { job, .. })) => {
-                        found.push((nth, is_standby(&Facts::of_job(&lines[0], &job)), talk.address().clone(), job.job_id))
-                    }
+                    Ok((lines, JobAnswer { job, .. })) => found.push((
+                        nth,
+                        is_standby(&Facts::of_job(&lines[0], &job)),
+                        talk.address().clone(),
+                        job.job_id,
+                    )),
                     Err(error) if error.is_away() => break,
                     Err(_) => {}
                 }

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use mutirao_sorted::Order;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::doctor::{FULL_BELOW, LOW_BELOW};
 use mutirao_wire::expiry::{CredentialKind, Lifetime, Urgency};
 use mutirao_wire::guests::NeighbourView;
+use mutirao_wire::sentences::shown;
 use mutirao_wire::text::bytes_text;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{ElectAnswer, FailingWorker, JobView, quote};
+use mutirao_wire::{ElectAnswer, FailingWorker, JobRecord, quote};
 
 use super::survey::Findings;
 use super::{Concern, LOST, Master, State, key_of};
@@ -142,18 +144,18 @@ fn expiry(lifetime: &Lifetime, now: u64) -> Concern {
 }
 
 /// The service of the job, and the concern.
-fn stuck(job: &JobView) -> Option<(String, Concern)> {
+fn stuck(record: &JobRecord) -> Option<(String, Concern)> {
+    let job = &record.view;
     let service = job.service.as_ref()?.to_string();
-    let reason = job.reason.as_deref()?.split("; ").next()?;
-    let (text, remedy) = match reason.split_once("what it needs: ") {
-        Some((_, needs)) => (
-            format!("A job of {service} fits nowhere: it needs {}", quote(needs, 100)),
-            "Start a worker that has this, or",
-        ),
-        None if reason.contains("too old") => {
-            (format!("A job of {service} needs a newer worker"), "Upgrade a worker, or")
+    let (text, remedy) = match record.facts().cause() {
+        Cause::NotOffered => {
+            (format!("No worker offers {service}, so its jobs wait"), "Start a worker that offers it, or")
         }
-        None => (format!("No worker offers {service}, so its jobs wait"), "Start a worker that offers it, or"),
+        Cause::TooOld => (format!("A job of {service} needs a newer worker"), "Upgrade a worker, or"),
+        _ => {
+            let needs = quote(shown::unmet_needs(job.reason.as_deref()?)?, 100);
+            (format!("A job of {service} fits nowhere: it needs {needs}"), "Start a worker that has this, or")
+        }
     };
     let id = job.job_id.as_str();
     Some((service, concern(text, remedy, about("job", "cancel", id), link("jobs", id))))
@@ -191,7 +193,7 @@ fn failing_work(state: &State) -> Vec<(Kind, String, Concern)> {
     let mut found = Vec::new();
     for (name, app) in state.apps.iter().filter(|(_, app)| !app.trouble.is_empty()) {
         let text = format!("App {name} {}", app.trouble);
-        let (remedy, command) = match app.trouble.starts_with("keeps crashing") {
+        let (remedy, command) = match app.crashes {
             true => ("Read its output", about("app", "logs", name)),
             false => ("Start a worker that can take it, then check", "app ls".to_owned()),
         };

@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_wire::guests::{AT_HOST, NOT_LENT, remark};
+use mutirao_wire::guests::{AT_HOST, NOT_LENT};
+use mutirao_wire::sentences::shown;
 use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quote};
 
 use super::collector::{MAX_LISTED, Report};
@@ -181,7 +182,7 @@ fn largest_favours(report: &Report) -> SortedMap<String, Favours> {
 fn add_borrowers(state: &mut State, owner: &str, report: &Report) {
     for loan in report.loans.iter().filter(|loan| loan.out && loan.is_of_slots()) {
         if neighbours::is_neighbour(&loan.peer) {
-            let name = loan.reason.split_once(" lent to ").map_or(loan.peer.as_str(), |(_, name)| name);
+            let name = shown::user_of_slots(loan).unwrap_or(&loan.peer);
             state
                 .workers
                 .entry(key_of(loan.worker.as_str()))
@@ -221,8 +222,8 @@ fn add_workers(state: &mut State, at: &str, report: &Report, away: bool) {
             status: if takes_jobs { "" } else { view.status.as_str() }.to_owned(),
             running: view.running,
             slots: view.slots,
-            not_lent: remark(view, NOT_LENT).map(str::to_owned),
-            host: remark(view, AT_HOST).map(str::to_owned),
+            not_lent: shown::remark(view, NOT_LENT).map(str::to_owned),
+            host: shown::remark(view, AT_HOST).map(str::to_owned),
             ..Worker::default()
         };
         state.workers.insert(key, worker);

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_wire::{DRAIN_PREFIX, EventKind, HistoryEntry, LoanView, ServerId, quote};
+use mutirao_wire::sentences::shown::{is_preliminary, without_counts};
+use mutirao_wire::{DRAIN_PREFIX, EventKind, HistoryEntry, ServerId, quote};
 
 use super::losses::Losses;
-use super::sentences::{is_preliminary, is_routine, sentence};
+use super::sentences::{is_of_slots, is_routine, sentence};
 use super::survey::Findings;
 use super::{Event, Master, key_of};
 
@@ -48,6 +49,7 @@ impl Events {
             sentence: quote(&sentence(entry), MAX_CHARS),
             routine: is_routine(&entry.state) || is_preliminary(entry),
             echo: false,
+            of_slots: is_of_slots(entry),
         });
         let events: Vec<Event> = events.collect();
         for (entry, event) in entries.iter().zip(&events) {
@@ -106,7 +108,7 @@ impl Events {
                 other.about == event.about
                     && other.time.abs_diff(event.time) <= MOVE_SECONDS
                     && matches!(EventKind::parse(&other.kind), Some(WorkerLent | WorkerBorrowed | WorkerReturned))
-                    && !is_about_slots(other)
+                    && !other.of_slots
             }),
             Some(kind) if !kind.is_change() => recent.any(|other| other.kind == event.kind),
             _ => false,
@@ -149,16 +151,6 @@ impl Events {
     }
 }
 
-/// A loan of slots moves no worker, so one that leaves at that time is really gone.
-fn is_about_slots(event: &Event) -> bool {
-    event.text.contains(&format!(" loan {}", LoanView::OF_SLOTS))
-}
-
-/// Events about loans end with the numbers of own, lent and borrowed workers, which the farms show already.
-fn without_counts(detail: &str) -> &str {
-    detail.rsplit_once("; ").filter(|(_, counts)| counts.ends_with(" borrowed")).map_or(detail, |(rest, _)| rest)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -168,7 +160,7 @@ mod tests {
         let left = Event { kind: "WORKER_LEFT".into(), about: "w".into(), ..Event::default() };
         let text = "the slots of w are back from beta: loan slots-1, after 2.0 s and 0 jobs".to_owned();
         let mut events = Events::default();
-        events.insert(&[left.clone(), Event { kind: "WORKER_RETURNED".into(), text, ..left }]);
+        events.insert(&[left.clone(), Event { kind: "WORKER_RETURNED".into(), text, of_slots: true, ..left }]);
         assert_eq!(events.by_key().len(), 2);
     }
 

@@ -1,6 +1,7 @@
 //! Remembers lost workers. Their master forgets them, but whoever looks at the cluster should still see the gap.
 
 use mutirao_sorted::SortedMap;
+use mutirao_wire::sentences::shown;
 use mutirao_wire::{EventKind, HistoryEntry, quote};
 
 use super::events::KEPT_SECONDS;
@@ -33,7 +34,7 @@ impl Losses {
         let key = key_of(&id);
         if self.moves.get(&key).map_or(self.moves.len() < MAX_REMEMBERED, |last| last.time <= time) {
             let at = key_of(entry.master.as_str());
-            let home = entry.detail.rsplit_once("; borrowed from ").map_or_else(|| at.clone(), |(_, it)| key_of(it));
+            let home = shown::owner(entry).map_or_else(|| at.clone(), key_of);
             let name = quote(entry.worker_name.as_deref().unwrap_or(&key), 64);
             let worker = Worker { id, name, home, at, status: LOST.into(), ..Worker::default() };
             self.moves.insert(key, Move { time, is_loss: kind == WorkerLost, worker });

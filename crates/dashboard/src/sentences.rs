@@ -1,10 +1,11 @@
 //! Says an entry of the history in one short sentence, without ids, epochs and figures.
 //!
 //! All masters that report one happening get the same sentence for it, which is how their reports are recognised as
-//! one. Masters of older versions tell most facts only in words, so these are taken from the entry's `DETAIL`.
+//! one. An entry has no field for some names, so these are taken from the entry's `DETAIL`.
 
 use mutirao_wire::EventKind::{self, *};
 use mutirao_wire::incident::IncidentKind;
+use mutirao_wire::sentences::shown::{self, before, between, is_preliminary};
 use mutirao_wire::{HistoryEntry, LoanView};
 
 use super::key_of;
@@ -14,13 +15,9 @@ pub(super) fn is_routine(kind: &str) -> bool {
     matches!(EventKind::parse(kind), Some(LoanAsked | LoanAccepted | LoanRefused | PeerLearnt | Hot | Cool))
 }
 
-/// Whether a new member says this before it has the ledger. It and the others then say the same with names.
-pub(super) fn is_preliminary(entry: &HistoryEntry) -> bool {
-    match EventKind::parse(&entry.state) {
-        Some(GroupJoined) => entry.detail.contains(" has admitted "),
-        Some(Leader) => entry.detail.contains("the ledger has not arrived"),
-        _ => false,
-    }
+/// Whether an entry is about a loan of slots.
+pub(super) fn is_of_slots(entry: &HistoryEntry) -> bool {
+    entry.loan.as_ref().is_some_and(|loan| loan.as_str().starts_with(LoanView::OF_SLOTS))
 }
 
 pub(super) fn sentence(entry: &HistoryEntry) -> String {
@@ -50,8 +47,8 @@ pub(super) fn sentence(entry: &HistoryEntry) -> String {
         Some(StoreWell) => Some(format!("The disk of {master} works again")),
         Some(Leader) if is_preliminary(entry) => Some(format!("{master} has found the leader")),
         Some(Leader) => Some(format!("{} leads the group", before(before(detail, " leads at term"), " at "))),
-        Some(GroupJoined) if detail.contains(" has founded ") => Some(format!("{master} has founded the group")),
-        Some(GroupJoined) if detail.contains(" has admitted ") => Some(format!("{master} is admitted to the group")),
+        Some(GroupJoined) if shown::is_founding(entry) => Some(format!("{master} has founded the group")),
+        Some(GroupJoined) if is_preliminary(entry) => Some(format!("{master} is admitted to the group")),
         Some(MemberAdmitted) => between(detail, "`", "`").map(|name| format!("{name} has joined the group")),
         Some(GroupLeft) => Some(format!("{master} has left the group")),
         Some(MemberRemoved) => Some("The group has removed a master".to_owned()),
@@ -67,22 +64,14 @@ pub(super) fn sentence(entry: &HistoryEntry) -> String {
 fn loan(kind: EventKind, entry: &HistoryEntry) -> Option<String> {
     let detail = entry.detail.as_str();
     let worker = worker(entry);
-    let as_the_owner_says = [
-        (" goes to ", " on loan "),
-        (" are lent to ", " on loan "),
-        (" are back from ", ": loan "),
-        (" is recalled from ", ": "),
-    ];
-    let named = as_the_owner_says.iter().find_map(|(start, end)| between(detail, start, end));
-    let named = named.or_else(|| between(detail.split_once(": loan ")?.1, " to ", ": "));
-    let borrower = key_of(named.unwrap_or(&entry.master_name));
-    let is_of_slots = detail.contains(&format!(" loan {}", LoanView::OF_SLOTS));
+    let borrower = key_of(shown::borrower(entry).unwrap_or(&entry.master_name));
+    let is_of_slots = is_of_slots(entry);
     Some(match kind {
         WorkerLent | WorkerBorrowed if is_of_slots => format!("{worker} helps {borrower}"),
         WorkerLent | WorkerBorrowed => format!("{worker} is lent to {borrower}"),
         WorkerReturned if is_of_slots => format!("{worker} no longer helps {borrower}"),
         WorkerReturned => format!("{worker} is back from {borrower}"),
-        WorkerRecalled if detail.contains(" goes back: ") => {
+        WorkerRecalled if is_of_slots => {
             format!("{worker} stops a job of {} to run its own", between(detail, " of ", " goes back: ")?)
         }
         WorkerRecalled => format!("{worker} is recalled from {borrower}"),
@@ -92,12 +81,4 @@ fn loan(kind: EventKind, entry: &HistoryEntry) -> Option<String> {
 
 fn worker(entry: &HistoryEntry) -> String {
     entry.worker_name.clone().or_else(|| entry.about.as_deref().map(key_of)).unwrap_or_else(|| "A worker".to_owned())
-}
-
-fn before<'t>(text: &'t str, end: &str) -> &'t str {
-    text.split_once(end).map_or(text, |(head, _)| head)
-}
-
-fn between<'t>(text: &'t str, start: &str, end: &str) -> Option<&'t str> {
-    Some(text.split_once(start)?.1.split_once(end)?.0)
 }

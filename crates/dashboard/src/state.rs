@@ -98,6 +98,9 @@ pub struct App {
     /// Instances that shall run.
     pub wanted: u32,
     pub ready: usize,
+    /// Whether its trouble is that an instance keeps crashing.
+    #[serde(skip)]
+    pub crashes: bool,
     /// What is wrong, as a sentence without its subject. Empty if nothing is.
     pub trouble: String,
 }
@@ -303,4 +306,7 @@ pub struct Event {
     /// Whether another master's event tells the same.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub echo: bool,
+    /// Whether it is about a loan of slots. That moves no worker, so one that leaves at this time is really gone.
+    #[serde(skip)]
+    pub of_slots: bool,
 }

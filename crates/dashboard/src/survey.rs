@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppView, AppsQuery};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery};
 use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
 use mutirao_wire::guests::{GuestsAnswer, GuestsQuery};
 use mutirao_wire::shared::{KeyPage, Keys, RUN_PREFIX, Read, SCHEDULE_PREFIX, Version};
 use mutirao_wire::{
-    BatchView, Body, DRAIN_PREFIX, ElectAnswer, ErrorCode, FailingQuery, FailingWorker, JobStatus, JobView, JobsQuery,
-    NamesQuery, QueueView, ServiceName, StatsAnswer, literal,
+    BatchView, Body, DRAIN_PREFIX, ElectAnswer, ErrorCode, FailingQuery, FailingWorker, JobRecord, JobStatus,
+    NamesQuery, QueueView, RecordsQuery, ServiceName, StatsAnswer, literal,
 };
 use serde_json::Value;
 
@@ -40,7 +41,7 @@ pub(super) struct Findings {
     pub(super) batches: Vec<BatchView>,
     pub(super) queues: Vec<QueueView>,
     /// For each service, the oldest job that no worker could run even if it were free.
-    pub(super) stuck: Vec<JobView>,
+    pub(super) stuck: Vec<JobRecord>,
     pub(super) group: Option<ElectAnswer>,
     pub(super) disk: Option<DiskAnswer>,
     pub(super) guests: Option<GuestsAnswer>,
@@ -131,7 +132,7 @@ impl Survey {
             }
             (_, Body::FailingAnswer(answer)) => found.failing = answer.workers,
             (Body::Stats, Body::StatsAnswer(stats)) => self.requests.extend(probes(*stats)),
-            (_, Body::JobsAnswer(page)) => found.stuck.extend(page.jobs.into_iter().flatten().find(is_stuck)),
+            (_, Body::RecordsAnswer(page)) => found.stuck.extend(page.jobs.into_iter().find(is_stuck)),
             (_, Body::GuestsAnswer(answer)) => found.guests = Some(*answer),
             (_, Body::DiskAnswer(disk)) => found.disk = Some(*disk),
             (_, Body::ExpiryAnswer(answer)) => found.credentials = answer.credentials,
@@ -188,18 +189,17 @@ fn probes(mut stats: StatsAnswer) -> impl Iterator<Item = Body> {
     stats.services.retain(|service| service.waiting > 0 && stats.oldest >= Some(STUCK_AFTER));
     stats.services.order_by_key(|service| service.running);
     stats.services.into_iter().filter_map(|service| ServiceName::new(service.name)).take(MAX_PROBED).map(|name| {
-        let query = JobsQuery { list: true, status: Some(JobStatus::Queued), service: Some(name), after: None };
-        Body::Jobs(Box::new(query))
+        let status = Some(JobStatus::Queued);
+        Body::Records(Box::new(literal!(RecordsQuery { status, service: Some(name), ..RecordsQuery::default() })))
     })
 }
 
-/// Masters of all versions tell this only in words.
-fn is_stuck(job: &JobView) -> bool {
-    let reason = job.reason.as_deref().unwrap_or_default();
-    let is_unoffered = reason.contains("no worker offers");
+fn is_stuck(job: &JobRecord) -> bool {
+    let facts = job.facts();
+    let is_unoffered = facts.cause() == Cause::NotOffered && !facts.help.contains(&Cause::MayBorrow);
     // A busy lender may have a worker that fits.
-    let is_unfit = reason.contains("can run it, because") && !reason.contains("no free slot for it");
-    (is_unoffered || is_unfit) && job.age >= Some(STUCK_AFTER)
+    let is_unfit = facts.cause().is_misfit() && !facts.help.contains(&Cause::Busy);
+    (is_unoffered || is_unfit) && job.view.age >= Some(STUCK_AFTER)
 }
 
 #[cfg(test)]
@@ -212,11 +212,12 @@ mod tests {
     fn a_busy_lender_is_a_hope_only_for_a_service_that_somebody_offers() {
         let is_stuck_with = |cause: &str| {
             let reason = format!("waits: {cause}; beta is asked, and has no free slot for it");
-            let job = json!({"TASK": "RESULT", "RESPONSE": "OK", "SERVER_ID": "a", "JOB_ID": "a-1-0", "STATUS": "QUEUED", "AGE_MS": 9000, "REASON": reason});
-            let Body::JobAnswer(answer) = mutirao_wire::decode(job.to_string().as_bytes()).unwrap().body else {
+            let job = json!({"PRIORITY": 4, "JOB_ID": "a-1-0", "STATUS": "QUEUED", "AGE_MS": 9000, "REASON": reason});
+            let page = json!({"TASK": "RECORDS", "RESPONSE": "OK", "JOBS": [job]});
+            let Body::RecordsAnswer(answer) = mutirao_wire::decode(page.to_string().as_bytes()).unwrap().body else {
                 panic!("no answer about a job")
             };
-            is_stuck(&answer.job)
+            is_stuck(&answer.jobs[0])
         };
         assert!(is_stuck_with("no worker offers the service `render`"));
         assert!(!is_stuck_with("no worker of this master can run it, because none has what it needs: gpu"));

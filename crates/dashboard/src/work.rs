@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::apps::{AppView, InstanceState, InstanceView};
+use mutirao_wire::sentences::shown;
 use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX};
 use mutirao_wire::{DEFAULT_QUEUE, JobCounts, Share, quote};
 
@@ -29,7 +30,9 @@ const MAX_CHARS: usize = 120;
 pub(super) fn add_group(state: &mut State, own: &Findings) {
     for app in own.apps.iter().flatten().take(MAX_SHOWN) {
         let ready = app.instances.iter().filter(|it| it.report.state == InstanceState::Ready && !crashes(it)).count();
-        state.apps.insert(app.name.to_string(), App { wanted: app.copies, ready, trouble: trouble_of(app) });
+        let summary =
+            App { wanted: app.copies, ready, crashes: app.instances.iter().any(crashes), trouble: trouble_of(app) };
+        state.apps.insert(app.name.to_string(), summary);
         for name in app.instances.iter().filter_map(|instance| instance.worker.as_ref()) {
             // Instances name their worker only by its name, which several may have.
             let namesakes = state.workers.values_mut().filter(|worker| worker.name == *name);
@@ -70,8 +73,7 @@ fn trouble_of(app: &AppView) -> String {
 
 /// The cause in the reason of an instance, without the advice behind it.
 fn cause_in(reason: &str) -> &str {
-    let reason = reason.strip_prefix("no worker takes it: ").unwrap_or(reason);
-    reason.split_once("; ").map_or(reason, |(cause, _)| cause)
+    shown::before(reason.trim_start_matches("no worker takes it: "), "; ")
 }
 
 /// Adds up the batches and queues of these masters.

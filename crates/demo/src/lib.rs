@@ -31,7 +31,6 @@ use std::time::Duration;
 
 use mutirao_cli_support::exit;
 pub use plan::{Kill, NodeIndex, Options, Plan, Rule};
-pub use runner::without_counts;
 
 /// Runs a cluster and prints what happens.
 pub fn run(options: &Options) -> u8 {

@@ -2,6 +2,7 @@
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::EventKind;
+use mutirao_wire::sentences::shown::worker_of_success;
 
 use crate::plan::{NodeIndex, Rule};
 
@@ -100,7 +101,9 @@ impl PhaseTracker {
             EventKind::WorkerLent => Phase::Redirected,
             // The borrower logs this even if the lender has died.
             EventKind::WorkerReturned if text.contains(" given back to ") => Phase::GivenBack,
-            EventKind::JobEnded if worker_of(text).is_some_and(|id| self.is_of_another(id, master)) => Phase::Working,
+            EventKind::JobEnded if worker_of_success(text).is_some_and(|id| self.is_of_another(id, master)) => {
+                Phase::Working
+            }
             EventKind::Released => Phase::Released,
             _ => return None,
         };
@@ -144,12 +147,6 @@ impl PhaseTracker {
     pub(super) fn between(&self, from: Phase, to: Phase) -> Option<u64> {
         Some(self.at(to)?.saturating_sub(self.at(from)?))
     }
-}
-
-/// Extracts the worker from an event about a successful job.
-fn worker_of(text: &str) -> Option<&str> {
-    let (_, rest) = text.split_once(" is OK by worker ")?;
-    rest.split([',', ' ']).next()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use mutirao_cli_support::has_colours;
+use mutirao_wire::sentences::shown;
 use mutirao_wire::text::{one_line, printable};
 
 use crate::plan::{NodeIndex, Plan, Rule};
@@ -81,7 +82,7 @@ pub(super) fn counts_text(counts: Counts) -> String {
 
 /// Whether a log line only reports a successful job. There are thousands of them.
 fn is_common(text: &str) -> bool {
-    text.starts_with("JOB_ENDED") && text.contains(" is OK")
+    shown::worker_of_success(text).is_some()
 }
 
 /// The output of `node tool cluster`.

@@ -19,6 +19,7 @@ use mutirao_cli_support::exit;
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_sorted::SortedMap;
 use mutirao_wire::WorkerState;
+use mutirao_wire::sentences::shown::without_counts;
 
 use crate::child::{Child, how};
 use crate::jobs::{self, Tally};
@@ -713,16 +714,4 @@ impl<'a> Runner<'a> {
             }
         }
     }
-}
-
-/// Removes the counts that a node adds to the text of a loan event, because they are already out of date.
-pub fn without_counts(detail: &str) -> &str {
-    let Some((sentence, counts)) = detail.rsplit_once("; ") else { return detail };
-    let is_count = |part: &str, words: &str| {
-        part.strip_suffix(words).is_some_and(|number| !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit()))
-    };
-    let mut parts = counts.split(", ");
-    let mut next = |words| parts.next().is_some_and(|part| is_count(part, words));
-    let are_counts = next(" own workers here") && next(" lent") && next(" borrowed") && parts.next().is_none();
-    if are_counts { sentence } else { detail }
 }

@@ -1,5 +1,6 @@
 //! Turns answers of the core into responses. Results of services pass through byte for byte.
 
+use mutirao_wire::cause::Extra;
 use mutirao_wire::{Body, BroadcastAnswer, ErrorCode, JobTask, Json, Message, encode};
 use serde_json::json;
 
@@ -49,7 +50,10 @@ impl Form {
             (Form::LocalCall, Body::Error(error)) if error.code == ErrorCode::Failed => {
                 Response::json(&json!({ "error": error.detail, "success": false }))
             }
-            (_, Body::Error(error)) => (**error).clone().into(),
+            (_, Body::Error(error)) => match message.body.clone().take_extra() {
+                Some(Extra::Facts(facts)) => Response::from((**error).clone()).because(facts.cause()),
+                _ => (**error).clone().into(),
+            },
             (Form::Broadcast, Body::BroadcastAnswer(answer)) => text(&[&broadcast(answer, view.wall.as_secs()), "\n"]),
             (Form::Done, _) => done(),
             (Form::Value, Body::ReadAnswer(entry)) => super::values::response(entry),

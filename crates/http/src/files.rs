@@ -9,6 +9,7 @@ use mutirao_http_framing::{Head, Length};
 use mutirao_wire::files::{
     AFTER_FILE, AFTER_VERSION_FILE, FILE_NAME, INPUTS, OF_APP, attempt_of, folder_of, is_file_name, is_optional,
 };
+use mutirao_wire::spelling::spelled;
 use mutirao_wire::time::Time;
 use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobRef, Permission, Role, ServiceName, SetName};
 
@@ -142,7 +143,7 @@ fn of_predecessors(context: &Context<'_>, set: &SetName, folder: &str) -> Handle
     if context.argument(1) == AFTER_VERSION_FILE {
         // A worker must not reuse what it has got for a submitter with other rights, or for other patterns.
         let methods = after.methods.as_ref().map_or_else(String::new, |all| all.join(" "));
-        let version = format!("{tag} {methods} {:?}", after.take);
+        let version = format!("{tag} {methods} {}", spelled("%", &[&after.take]).0);
         return respond(Response::new("text/plain", version.into_bytes()));
     }
     let predecessors = predecessors_of(node, &job, now)?;

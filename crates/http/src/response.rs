@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{ErrorAnswer, ErrorCode, push_number};
 use serde_json::{Value, json};
 
@@ -118,6 +119,13 @@ impl Response {
     pub fn refusal(status: u16, detail: impl Into<String>) -> Response {
         let code = ErrorCode::parse(&reason(status).to_ascii_uppercase().replace(' ', "_"));
         Response::from(ErrorAnswer { retry: status == 408, ..ErrorAnswer::new("", code, detail) }).status(status)
+    }
+
+    /// Adds `cause` to the body of an error.
+    pub fn because(self, cause: Cause) -> Response {
+        let mut error: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
+        error["cause"] = cause.as_str().into();
+        Response { body: Response::json(&error).body, ..self }
     }
 
     pub fn status(self, status: u16) -> Response {

@@ -62,8 +62,12 @@ pub fn launch(launch: &Launch, port: u16, files: Option<&Path>, tell: Tell) -> i
     let places = places.or_else(|| env::var_os("PATH"));
     let program = program::check_in(first.as_ref(), &dir, places, HINT).map_err(|(_, why)| {
         // An input has to be repaired where it was sent from, and not in this copy.
-        let copy = files.filter(|_| !why.contains(HINT)).map(|files| format!("{}{MAIN_SEPARATOR}", files.display()));
-        io::Error::other(copy.map_or_else(|| why.clone(), |copy| why.replace(&copy, "")))
+        match files {
+            Some(files) if dir.join(first).exists() => {
+                io::Error::other(why.replace(&format!("{}{MAIN_SEPARATOR}", files.display()), ""))
+            }
+            _ => io::Error::other(why),
+        }
     })?;
     let mut command = Command::new(program);
     if has_own_dir {

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::{FEW_MASTERS, LinkId};
+use mutirao_wire::sentences::shown;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, EventKind, Learnt, NodeEntry, Status};
 
@@ -115,7 +116,9 @@ impl Oracle for Registry {
         let in_node = |what: String| format!("node {host}: {what}");
         for observation in observations {
             let lost = match observation {
-                Observation::Event(event) if is_large || event.detail.starts_with("suspected by") => {
+                Observation::Event(event)
+                    if is_large || (event.kind == EventKind::PeerTimeout && shown::is_from_gossip(event)) =>
+                {
                     event.kind == EventKind::PeerTimeout
                 }
                 _ if is_large => false,

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
+use mutirao_wire::sentences;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Message, RequestId};
 
@@ -229,7 +230,7 @@ impl<P> Requests<P> {
         let Some(connection) = self.connections.remove(&link) else { return };
         let why = match connection.is_open {
             true => Unanswered::HungUp,
-            false if reason.contains("connection refused") => Unanswered::Refused,
+            false if sentences::is_connection_refused(reason) => Unanswered::Refused,
             false => Unanswered::Failed,
         };
         self.repeat_or_fail(connection, why, reason, now);

@@ -18,12 +18,16 @@ use mutirao_os::{create_dir, create_scratch_dir, sync_dir};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::doctor::LOW_BELOW;
 use mutirao_wire::files::{HOLD, Listing, MAX_FILES};
+use mutirao_wire::spelling::spelled;
 use uuid::Uuid;
 
 use super::disk::if_found;
 use super::seal::content::Content;
 use super::state_dir::{io_error, unreadable};
 use super::{Dir, Seal, StateError};
+
+/// The year 1970 as Windows counts it: in units of 100 ns since 1601.
+const WINDOWS_1970: u64 = 116_444_736_000_000_000;
 
 /// The directory of the files in the state directory.
 pub const FILES: &str = "files";
@@ -164,7 +168,18 @@ impl FileStore {
         let mut state = String::new();
         for (Entry { path, name, is_complete, .. }, bytes) in self.describe(&dir, candidates)? {
             if is_complete && let Some(metadata) = if_found(path.metadata())? {
-                state += &format!("{:?}", (&name, bytes, metadata.created().ok(), metadata.modified().ok()));
+                let [created, modified] = [metadata.created(), metadata.modified()].map(|time| {
+                    let time = time.ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
+                    Some(match cfg!(windows) {
+                        true => {
+                            spelled("SystemTime { intervals: % }", &[&(WINDOWS_1970 + (time.as_nanos() / 100) as u64)])
+                        }
+                        false => {
+                            spelled("SystemTime { tv_sec: %, tv_nsec: % }", &[&time.as_secs(), &time.subsec_nanos()])
+                        }
+                    })
+                });
+                state += &spelled("(%, %, %, %)", &[&name, &bytes, &created, &modified]).0;
             }
             if is_complete { &mut listing.files } else { &mut listing.partial }.insert(name, bytes);
         }

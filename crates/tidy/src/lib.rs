@@ -372,3 +372,78 @@ fn the_lab_is_built_without_the_command_line_and_the_event_loop() {
     let used = built_from("lab");
     assert!(!used.contains("cli-support") && !used.contains("runtime"), "{used:?}");
 }
+
+/// What the text of a refusal, a failure or an event is called.
+const SENTENCES: [&str; 6] = ["detail", "reason", "why", "trouble", "refusal", "error.to_string()"];
+
+/// Who may search sentences: the start of a path, and a part of the line.
+const READERS: &[(&str, &str)] = &[
+    ("crates/wire/src/sentences/", ""),
+    // These read what other programs have written.
+    ("crates/classroom/", ""),
+    ("crates/worker/src/course.rs", ""),
+    ("crates/service/src/shell/mod.rs", "Permission denied"),
+    ("crates/runtime/src/files/worker/outputs.rs", "ermission denied"),
+    ("src/cli/lab/autostart.rs", "no crontab"),
+    ("src/cli/launcher.rs", "bad option"),
+    ("src/cli/toml_error.rs", ""),
+    // The demo chooses its captions by the logs of nodes that it has started and named itself.
+    ("crates/demo/src/phases.rs", ""),
+    ("crates/demo/src/tour.rs", ""),
+    // These only word a message, from a published type that has nothing but the text.
+    ("crates/client/src/ask.rs", "try again"),
+    ("crates/core/src/node/statistics.rs", "HAS"),
+    ("crates/service/src/inner_call.rs", "IN_CALL"),
+    ("crates/store/src/error.rs", "this version reads"),
+    ("src/cli/proxy/backend.rs", "speaks HTTPS"),
+    // A test of the source.
+    ("src/cli/rules.rs", ""),
+];
+
+fn searches_in_sentences(source: &Source) -> Vec<String> {
+    let methods = [
+        "contains",
+        "starts_with",
+        "ends_with",
+        "strip_prefix",
+        "strip_suffix",
+        "split_once",
+        "rsplit_once",
+        "find",
+        "rfind",
+    ];
+    let is_sentence = |receiver: &str| SENTENCES.iter().any(|name| receiver.ends_with(name));
+    let has_words = |argument: &str| {
+        let literal = argument.strip_prefix('"').and_then(|rest| rest.split('"').next()).unwrap_or_default();
+        literal.split(' ').filter(|word| word.starts_with(char::is_alphabetic)).count() > 1
+    };
+    let searches = |line: &&str| {
+        let mut calls = methods.iter().filter_map(|method| line.split_once(&format!(".{method}(")));
+        let is_constant =
+            |argument: &str| argument.chars().take(3).all(|letter| letter.is_uppercase() || letter == '_');
+        let compares = |(left, right)| has_words(right) || is_sentence(left) && is_constant(right);
+        calls.any(|(receiver, argument)| is_sentence(receiver) || has_words(argument))
+            || [" == ", " != "].iter().filter_map(|operator| line.split_once(operator)).any(compares)
+    };
+    let may_search = |line: &str| {
+        line.contains("assert")
+            || READERS.iter().any(|(path, part)| source.path.starts_with(path) && line.contains(part))
+    };
+    // Unlike `code`, this goes on after the declaration of a module of tests.
+    let lines = source.text.lines().take_while(|line| !line.ends_with("mod tests {") && !source.is_of_tests());
+    let lines = lines.filter(searches).filter(|line| !source.is_under("tidy") && !may_search(line));
+    lines.map(|line| format!("decide by a `Cause`, not by `{}`", line.trim())).collect()
+}
+
+#[test]
+fn only_one_module_reads_sentences() {
+    let file = "crates/core/src/node.rs";
+    let bad = [
+        (file, "if error.detail.ends_with(SLOTS_BUSY) {"),
+        (file, "#[cfg(test)]\nmod tests;\nif text.contains(\"no worker offers\") {"),
+        (file, "if error.to_string() == REVOKED {"),
+    ];
+    let good =
+        [(file, "key.starts_with(PREFIX) && cause == Cause::Busy"), ("crates/wire/src/sentences/mod.rs", bad[0].1)];
+    law_holds(searches_in_sentences, &["src", "crates"], &bad, &good);
+}

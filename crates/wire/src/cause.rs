@@ -76,6 +76,8 @@ words! {
         BeingCopied = "BEING_COPIED",
         /// The job exists and goes on, but may have no second copy.
         NeverCopied = "NEVER_COPIED",
+        /// The set has plain files already, and keeps them in that form.
+        HasPlainInputs = "HAS_PLAIN_INPUTS",
 
         /// The program of an instance cannot be started.
         CannotStart = "CANNOT_START",

@@ -47,6 +47,7 @@ spell! {
     [u8] number => number;
     [u32] number => number;
     [u64] number => number;
+    [crate::Address] address => address;
     [Json] json => json;
     [ServiceName] name => name;
     [Spelled] Spelled(text) => text;

@@ -9,6 +9,7 @@ use mutirao_client::ask::job_line;
 use mutirao_client::files::amend::amend;
 use mutirao_client::files::is_dash;
 use mutirao_client::retry::{Retried, request, retry};
+use mutirao_wire::sentences::shown;
 use mutirao_wire::{Address, JobRecord, JobRef, JobStatus, MAX_SLOTS, Retry, RetryOptions, literal};
 
 use super::change::{Changed, change_at};
@@ -66,7 +67,7 @@ impl RetryArgs {
                 self.note_what_stays(before.iter());
                 CommandOutput::answer(Ok((vec![line], &job)), request.form(), job_line)
             }
-            Err(error) if error.to_string().contains("the job is CANCELLED") => {
+            Err(ref error @ mutirao_client::Error::Refused(_, ref answer)) if shown::is_cancelled(answer) => {
                 CommandOutput::error(format!("{error}; --cancelled retries it"))
             }
             Err(error) => CommandOutput::error(error),

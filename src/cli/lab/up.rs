@@ -15,6 +15,7 @@ use mutirao_lab::admission::Request;
 use mutirao_lab::home::{Home, POLL, host_name};
 use mutirao_lab::roster::Role;
 use mutirao_lab::{CredentialError, Outcome, renewal};
+use mutirao_wire::spelling::spelled;
 
 use super::machine::Machine;
 use super::options::{self, Given};
@@ -90,7 +91,8 @@ impl Change {
         machine.is_up = true;
         machine.program = env::current_exe()?;
         let file = fs::metadata(&machine.program)?;
-        machine.build = format!("{} {:?}", file.len(), file.modified()?.duration_since(std::time::UNIX_EPOCH).ok());
+        let modified = file.modified()?.duration_since(std::time::UNIX_EPOCH).ok();
+        machine.build = spelled("% %", &[&file.len(), &modified]).0;
         if !home.is_running(SUPERVISOR) {
             let kept = KEPT_VARIABLES.iter().filter_map(|name| Some(((*name).to_owned(), env::var(name).ok()?)));
             machine.environment = kept.collect();

@@ -16,8 +16,8 @@ use mutirao_client::ask::{AskError, Conversation};
 use mutirao_client::connection::Connection;
 use mutirao_client::event_stream::{EventStream, StreamEvent};
 use mutirao_client::question::{Told, farm, question};
-use mutirao_demo::without_counts;
-use mutirao_wire::guests::{NOT_LENT, remark};
+use mutirao_wire::guests::NOT_LENT;
+use mutirao_wire::sentences::shown::{self, without_counts};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{Body, ErrorAnswer, ErrorCode, Event, LoanId, LoanState, LoanView, LoansAnswer, ServerId};
@@ -113,7 +113,8 @@ pub(crate) fn run(args: &LoansArgs) -> u8 {
 fn remarks(talk: &mut dyn Conversation, form: Form) -> String {
     let guests = guests::list(talk, false);
     let workers = farm(talk).map(|(_, workers)| workers).unwrap_or_default();
-    let withheld = workers.iter().filter_map(|it| Some(format!("{} is not lent: {}", it.name, remark(it, NOT_LENT)?)));
+    let withheld =
+        workers.iter().filter_map(|it| Some(format!("{} is not lent: {}", it.name, shown::remark(it, NOT_LENT)?)));
     let table = (!guests.is_empty()).then(|| format!("\n\n{}", guests::table(&guests, form)));
     withheld.map(|line| format!("\n{}", one_line(&line))).chain(table).collect()
 }

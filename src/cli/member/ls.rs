@@ -8,12 +8,12 @@ use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{elect, farm};
 use mutirao_sorted::{Order, SortedMap};
-use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView, remark};
+use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView};
 use mutirao_wire::sentences::shown;
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
-    DRAINED, ElectAnswer, LoanState, LoanView, NodeEntry, Role, ServerId, ServiceName, Status, WorkerState, WorkerView,
+    ElectAnswer, LoanState, LoanView, NodeEntry, Role, ServerId, ServiceName, Status, WorkerState, WorkerView,
 };
 use serde::Serialize;
 use serde_json::json;
@@ -206,7 +206,7 @@ fn masters(parts: &[Part<View>], absent_ones: bool) -> Vec<Member> {
         };
         match all.iter_mut().find(is_same) {
             // Only the others say that a master is drained.
-            Some(known) if entry.reason.starts_with(DRAINED) => known.reason = std::mem::take(&mut member.reason),
+            Some(known) if shown::is_drained(entry) => known.reason = std::mem::take(&mut member.reason),
             Some(_) => {}
             None => all.push(member),
         }
@@ -234,7 +234,7 @@ fn masters(parts: &[Part<View>], absent_ones: bool) -> Vec<Member> {
 }
 
 fn master(entry: &NodeEntry) -> Member {
-    let is_out = entry.status != Status::Alive || entry.reason.starts_with(DRAINED);
+    let is_out = entry.status != Status::Alive || shown::is_drained(entry);
     let load = entry.load.as_ref().filter(|_| entry.status == Status::Alive);
     Member {
         name: entry.name.clone().unwrap_or_default(),
@@ -267,7 +267,7 @@ fn neighbour(view: &NeighbourView, master: &str) -> Member {
 fn worker(view: &WorkerView, loans: &[LoanView]) -> Member {
     let (why, has) = shown::reason_and_stock(view);
     let trouble = Some(why).filter(|_| !matches!(view.status, WorkerState::Idle | WorkerState::Busy));
-    let withheld = remark(view, NOT_LENT).map(|why| format!("not lent: {why}"));
+    let withheld = shown::remark(view, NOT_LENT).map(|why| format!("not lent: {why}"));
     let trouble = trouble.or(withheld.as_deref());
     let lent_slots = loans.iter().filter(|loan| loan.is_of_slots() && loan.worker == view.worker);
     Member {
@@ -275,7 +275,7 @@ fn worker(view: &WorkerView, loans: &[LoanView]) -> Member {
         server_id: view.worker.to_string(),
         role: "worker",
         kind: workers::foreign_kind(view),
-        address: remark(view, AT_HOST).map(str::to_owned),
+        address: shown::remark(view, AT_HOST).map(str::to_owned),
         status: view.status.as_str(),
         running: Some(view.running.into()),
         slots: Some(view.slots),

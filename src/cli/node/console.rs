@@ -12,6 +12,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use mutirao_group::GroupStanding;
 use mutirao_runtime::Watcher;
 use mutirao_state_machine::{FarmView, Identity};
+use mutirao_wire::sentences::shown;
 use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry, Status};
 
 use super::detail::Detail;
@@ -239,7 +240,7 @@ impl Watcher for Console {
         // Without a majority the operator has to act.
         let level = if event.kind == EventKind::QuorumLost { log::Level::Warn } else { log::Level::Info };
         // Two nodes that greet each other need not explain through which protocol.
-        if is_idle && event.kind == EventKind::PeerAlive && event.detail.contains("gossip") {
+        if is_idle && event.kind == EventKind::PeerAlive && shown::is_from_gossip(event) {
             return log::info!("{}", view::event_text(&Event { detail: String::new(), ..event.clone() }));
         }
         log::log!(level, "{}", view::event_text(event));

@@ -20,6 +20,7 @@ const PAGES: &[&str] = &[
     "docs/protocol/output.md",
     "docs/protocol/broadcast.md",
     "docs/protocol/batches.md",
+    "docs/protocol/causes.md",
     "docs/protocol/history.md",
     "docs/protocol/control.md",
     "docs/protocol/fleet.md",

@@ -16,6 +16,11 @@ use crate::ask::{is_denial, refusal};
 
 const OTHER_SECRET: &str = "the token was made with a secret that it does not have";
 
+/// The error for a node with another secret.
+#[derive(Debug, thiserror::Error)]
+#[error("{OTHER_SECRET}")]
+struct OtherSecret;
+
 impl super::Link {
     fn obeys(&self, option: &str) -> bool {
         match option {
@@ -94,7 +99,9 @@ impl Connection {
         let answer = match &greeted {
             Ok(()) => Ok(()),
             Err(ConnectionError::Login(_, error)) => Err(error.detail.as_str()),
-            Err(ConnectionError::Connect(_, error)) if error.to_string() == OTHER_SECRET => Err(OTHER_SECRET),
+            Err(ConnectionError::Connect(_, error)) if error.get_ref().is_some_and(|why| why.is::<OtherSecret>()) => {
+                Err(OTHER_SECRET)
+            }
             Err(_) => return greeted,
         };
         if login.answered(&token, answer) && may_retry { self.log_in(false) } else { greeted }
@@ -142,7 +149,7 @@ impl Connection {
             Some(Body::AuthProof(answer)) if challenge.is_proved(Side::Callee, &answer.nonce, &answer.proof) => {
                 Ok(true)
             }
-            Some(Body::AuthProof(_)) => Err(self.stranger(OTHER_SECRET)),
+            Some(Body::AuthProof(_)) => Err(self.stranger(OtherSecret)),
             _ if self.masters.is_protected() => Err(self.stranger("it has not proved the secret of the cluster")),
             _ => Ok(false),
         }
@@ -168,11 +175,12 @@ impl Connection {
     }
 
     /// The error for a node that gets no request. Among several masters, it counts as one that is away.
-    fn stranger(&self, why: &str) -> ConnectionError {
+    fn stranger(&self, why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ConnectionError {
         let address = self.address.clone();
         if self.masters.are_several() {
             return ConnectionError::Connect(address, io::Error::other(why));
         }
+        let why = why.into().to_string();
         ConnectionError::Login(address, Box::new(ErrorAnswer { task: "HELLO".to_owned(), ..unauthorized(why) }))
     }
 }

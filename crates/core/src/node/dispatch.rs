@@ -9,7 +9,7 @@ use mutirao_farm::farm::{Demand, Ended, WorkerKey};
 use mutirao_loans::slots::{Lane, Rule};
 use mutirao_loans::whole::FOREIGN_SERVICE;
 use mutirao_queue::queue;
-use mutirao_queue::queue::{Wait, Finish, Pair, Queue};
+use mutirao_queue::queue::{Finish, Pair, Queue, Wait};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::{Gate, Loss, Reach};
 use mutirao_state_machine::links::Reply;

@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 use mutirao_transport::Certificates;
 use mutirao_transport::blocking::http::{self, Head};
 use mutirao_wire::Address;
+use mutirao_wire::cause::Cause;
+use mutirao_wire::sentences;
 use mutirao_wire::text::printable;
 pub use peer::{Dial, Peer, Sink};
 pub use pool::{Lease, MAX_LINKS, Pool};
@@ -129,6 +131,9 @@ pub struct Answer {
     /// A word of [`ERRORS`].
     #[serde(skip_serializing_if = "is_default")]
     pub error: Option<String>,
+    /// The code of a [`Cause`], if the error has one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cause: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub detail: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
@@ -171,17 +176,38 @@ const ERRORS: [(&str, ErrorKind); 8] = [
     ("FAILED", ErrorKind::Other),
 ];
 
+/// The refusal of inputs for a set that has plain files.
+#[derive(Debug, thiserror::Error)]
+#[error("the set has plain files already")]
+pub struct HasPlainInputs;
+
+impl HasPlainInputs {
+    /// This refusal as an error.
+    pub fn error() -> io::Error {
+        io::Error::new(ErrorKind::InvalidInput, HasPlainInputs)
+    }
+
+    /// Whether an error is this refusal.
+    pub fn is(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|inner| inner.is::<HasPlainInputs>())
+    }
+}
+
 impl Answer {
     /// The answer that reports an error.
     pub fn of(error: &io::Error) -> Answer {
         let word = ERRORS.iter().find(|(_, kind)| *kind == error.kind()).map_or("FAILED", |(word, _)| word);
-        Answer { error: Some(word.to_owned()), detail: Some(error.to_string()), ..Answer::default() }
+        let cause = HasPlainInputs::is(error).then(|| Cause::HasPlainInputs.as_str().to_owned());
+        Answer { error: Some(word.to_owned()), cause, detail: Some(error.to_string()), ..Answer::default() }
     }
 
     fn checked(self) -> io::Result<Answer> {
         let Some(error) = &self.error else { return Ok(self) };
         let kind = ERRORS.iter().find(|(word, _)| word == error).map_or(ErrorKind::Other, |(_, kind)| *kind);
         let detail = mutirao_wire::quote(self.detail.as_deref().unwrap_or(error), 1000);
+        if sentences::of_transfer(self.cause.as_deref(), &detail) == Cause::HasPlainInputs {
+            return Err(HasPlainInputs::error());
+        }
         Err(io::Error::new(kind, printable(&detail).to_string()))
     }
 }

@@ -14,7 +14,9 @@ use mutirao_transport::Certificates;
 use mutirao_transport::blocking::Stream;
 use mutirao_transport::blocking::http::{self, Head};
 use mutirao_wire::Address;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{EXECUTABLES, Listing, is_file_name};
+use mutirao_wire::sentences;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Backoff;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -298,11 +300,12 @@ fn refusal(link: &mut Link, status: u16, length: u64) -> Fault {
         Err(error) => return error.into(),
     };
     let Some(detail) = error["detail"].as_str().map(printable) else { return strange() };
+    let cause = sentences::of_transfer(error["cause"].as_str(), &detail);
     match status {
         503 => Fault::Busy,
         404 => Fault::Final(io::Error::new(ErrorKind::NotFound, detail)),
         408 => Fault::Cut(io::Error::other(detail)),
-        507 if detail.contains("no room") => Fault::Final(io::Error::new(ErrorKind::StorageFull, detail)),
+        507 if cause == Cause::DiskFull => Fault::Final(io::Error::new(ErrorKind::StorageFull, detail)),
         413 => Fault::Final(io::Error::new(ErrorKind::FileTooLarge, detail)),
         _ => Fault::Final(io::Error::other(detail)),
     }

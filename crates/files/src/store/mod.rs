@@ -50,6 +50,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct Scope(u128);
 
 impl Scope {
+    /// The name under which a worker stores plain files of this scope. It must never change.
+    pub fn record_name(self, name: &str) -> String {
+        format!("Scope({}) {name}", self.0)
+    }
+
     /// The scope with this description.
     pub fn of(text: &str) -> Scope {
         let hash = Object::of(text.as_bytes()).hash;

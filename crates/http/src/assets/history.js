@@ -48,5 +48,5 @@ function row(entry) {
   const time = cluster.now - entry.AGE_MS / 1000;
   const day = new Date(time * 1000).toLocaleDateString('en', { month: 'short', day: 'numeric' });
   return h('li.entry', {}, h('time', {}, `${day}, ${clock(time)}`), h('b', {}, entry.MASTER_NAME),
-    h('p', {}, tag(entry.STATE), ' ', (entry.DETAIL?.startsWith('guest ') ? entry.DETAIL : prose(entry.DETAIL ?? '')), ' ', h('code.muted', {}, entry.LOAN_ID ?? entry.ABOUT)));
+    h('p', {}, tag(entry.STATE), ' ', (entry.KIND === 'job' && entry.DETAIL?.startsWith('guest ') ? entry.DETAIL : prose(entry.DETAIL ?? '')), ' ', h('code.muted', {}, entry.LOAN_ID ?? entry.ABOUT)));
 }

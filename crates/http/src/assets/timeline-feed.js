@@ -56,8 +56,8 @@ export class Feed {
       this.trouble = '';
       this.bars.endUnseen(this.master, began);
     } catch (error) {
-      const { message } = /** @type {Error} */ (error);
-      const isOlder = message.startsWith('UNKNOWN_TASK');
+      const { message, code } = /** @type {Error & { code?: string }} */ (error);
+      const isOlder = code === 'UNKNOWN_TASK';
       if (isOlder) this.#restsUntil = present() + OLDER_MS;
       this.fail(isOlder ? 'it runs an older version' : message.replace(/\.$/, ''));
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedSet;
 use mutirao_wire::guests::{GuestView, NeighbourView};
+use mutirao_wire::sentences::shown;
 use mutirao_wire::time::{Time, age_text};
 use mutirao_wire::{EventKind, ServerId};
 
@@ -47,10 +48,14 @@ impl History {
     pub fn callers(&self, uptime: Duration, now: Time) -> impl Iterator<Item = (&ServerId, NeighbourView)> {
         let mut seen = SortedSet::new();
         self.rings[1].iter().rev().filter_map(move |record| {
-            let (ago, why) = match record.text.strip_prefix(WENT) {
-                Some(why) => (age(record, now), why),
-                None if &*record.text == CAME => (uptime, "this master was restarted"),
-                None => return None,
+            if !shown::is_of_neighbour(&record.text) {
+                return None;
+            }
+            let What::Event { kind, .. } = record.what else { return None };
+            let (ago, why) = match kind {
+                EventKind::PeerTimeout => (age(record, now), record.text.trim_start_matches(WENT)),
+                EventKind::PeerAlive => (uptime, "this master was restarted"),
+                _ => return None,
             };
             let name = self.name(record).filter(|name| seen.insert(*name) && ago < MISSED_FOR)?.to_string();
             let reason = format!("it has not called for {} ({why})", age_text(ago));

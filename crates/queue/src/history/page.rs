@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_sorted::Order;
 use mutirao_state_machine::{Identity, JobNumber};
+use mutirao_wire::sentences::shown;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{
     ABOUT_OWNER, EventKind, HISTORY_PAGE, HistoryAnswer, HistoryEntry, HistoryKind, HistoryQuery, JobId, MAX_LINE_BYTES,
@@ -138,8 +139,8 @@ impl History {
                 (Some(job_id(*number).to_string()), None, (Some(service.clone()), Some(method.clone())), detail)
             }
             What::Event { kind, loan } => {
-                let detail = match (text.strip_prefix("this node "), named) {
-                    (Some(rest), _) => format!("{} {rest}", master.name),
+                let detail = match (shown::with_own_name(text, &master.name), named) {
+                    (Some(detail), _) if !is_worker => detail,
                     (_, Some((_, name))) if omits_name(*kind, text) => format!("{name}: {text}"),
                     (_, Some((id, name))) => text.replacen(id, name, 1),
                     (_, None) => text.to_string(),
@@ -180,5 +181,5 @@ fn begins(id: &str, text: &str) -> bool {
 fn omits_name(kind: EventKind, detail: &str) -> bool {
     use EventKind::*;
     matches!(kind, PeerAlive | PeerTimeout | PeerLeft | PeerReplaced | PeerForgotten | WorkerQuarantined)
-        || detail.starts_with("and ")
+        || shown::is_count(detail)
 }

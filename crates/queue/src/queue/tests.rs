@@ -7,6 +7,7 @@ use mutirao_state_machine::{
     JobEnd, JobNumber, JobSpec, JobWrite, LogLevel, Outcome, Output, QueueConfig, StateMachine, StoredJob, StoredState,
     Ticket,
 };
+use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Durability, ErrorAnswer, ErrorCode, EventKind, JOBS_PAGE, JobId, JobOptions, JobOrder, JobRef, JobStatus,
@@ -513,6 +514,23 @@ fn work_that_says_it_cannot_be_done_is_nok_at_once() {
     let view = harness.view(number);
     assert_eq!((view.status, view.reason.as_deref()), (JobStatus::Nok, Some("no such user")));
     assert_eq!((view.result, view.worker.as_ref().map(ServerId::as_str)), (Json::new("\"why\""), Some("W1")));
+}
+
+#[test]
+fn the_cause_of_an_end_survives_a_restart_whatever_its_words() {
+    for cause in [Cause::SetupFailed, Cause::Other] {
+        for detail in ["the setup has failed: x", "other words"] {
+            let mut harness = Harness::durable();
+            let number = harness.submit(job("shell"));
+            harness.written();
+            let attempt = harness.begin(number, "W1").attempt;
+            harness.queue.finish_as(&attempt, &worker("W1"), hopeless(detail), cause, harness.now);
+            let state = harness.queue.table.get(number).unwrap().stored();
+            let mut restarted = Harness::durable();
+            restarted.queue.restore(stored(number, spec(Duration::ZERO, 4), state, SECOND, SECOND), restarted.now);
+            assert_eq!((restarted.queue.cause(number), &*restarted.reason(number)), (cause, detail));
+        }
+    }
 }
 
 #[test]

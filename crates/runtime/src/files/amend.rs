@@ -11,6 +11,7 @@ use mutirao_files::store::{Folder, Scope};
 use mutirao_files::{MAX_ENTRIES, Name, Object, Pulse, Tree, listing, refused};
 use mutirao_wire::checkpoint::series_of;
 use mutirao_wire::files::{INPUTS, STDIN_FILE};
+use mutirao_wire::spelling::spelled;
 use mutirao_wire::{JobId, JobRef};
 
 use super::Shared;
@@ -53,7 +54,7 @@ impl Transfers<'_> {
         let before = options.and_then(|options| options.files.as_ref()).map(ToString::to_string);
         let keeps_paths = options.is_some_and(|options| options.row.is_some());
         // Jobs that share a set also share the new one.
-        let digest = Object::of(format!("{before:?} {keeps_paths} {paths:?}").as_bytes()).to_string();
+        let digest = Object::of(spelled("% % %", &[&before, &keeps_paths, &paths]).0.as_bytes()).to_string();
         let name = format!("{from}-{}", &digest[..19]);
         let set = self.stored_set(rights, request, &name, false)?;
         Ok(Amending { job, newer, paths, before, keeps_paths, set, name })

@@ -12,6 +12,7 @@ use mutirao_files::store::{Folder, Scope};
 use mutirao_files::{Object, refused};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::checkpoint::{folder_of, series_of};
+use mutirao_wire::spelling::spelled;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobId, JobStatus, quote};
 
@@ -116,7 +117,7 @@ impl Transfers<'_> {
         if self.status_with_checkpoint(job).is_none() {
             return Err(io::Error::new(ErrorKind::PermissionDenied, "the job of this pass needs no checkpoint"));
         }
-        let scope = Scope::of(&format!("workers {lender:?}"));
+        let scope = Scope::of(&spelled("workers %", &[&lender]).0);
         self.files.savers.says(&attempt, lender, request.saving == Some(false), self.scheduler.now);
         self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Delivers));
         if let Some(why) = &request.unsaved {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mutirao_auth::Rights;
 use mutirao_core::{CoreInput, FilePush};
 use mutirao_files::STALLED;
-use mutirao_files::link::{Link, Peer, Pool, Request};
+use mutirao_files::link::{HasPlainInputs, Link, Peer, Pool, Request};
 use mutirao_files::sets::Remote;
 use mutirao_files::store::Folder;
 use mutirao_os::wall_clock;
@@ -17,7 +17,7 @@ use mutirao_wire::checkpoint::series_of;
 use mutirao_wire::files::{INPUTS, OWNER, folder_of};
 
 use super::disk::OBJECTS;
-use super::folders::{HAS_PLAIN_INPUTS, Held, Place};
+use super::folders::{Held, Place};
 use super::{HOUR, Shared};
 use crate::event_loop::subjects::Transfers;
 
@@ -120,7 +120,7 @@ impl Backup {
                 others.into_iter().try_for_each(|it| self.push_plain(shared, it))
             }
             // That master got the inputs as plain files before its upgrade, and keeps them in that form.
-            Err(error) if error.to_string().contains(HAS_PLAIN_INPUTS) => {
+            Err(error) if HasPlainInputs::is(&error) => {
                 self.push_plain(shared, Place::inputs(&set))?;
                 folders.retain(|it| it.folder != INPUTS);
                 put(folders)

@@ -21,9 +21,6 @@ use mutirao_wire::{JobId, JobStatus, Json};
 
 use super::Shared;
 
-/// Why a master refuses inputs over a link. The master that sends a copy looks for this text.
-pub(super) const HAS_PLAIN_INPUTS: &str = "the set has plain files already";
-
 /// The scope of what the master makes from the files of jobs. Nobody else can send or ask in it.
 pub(super) const OWN: &str = "master";
 
@@ -120,7 +117,7 @@ impl Shared {
     /// The inputs of a set have only one form.
     pub(super) fn check_no_plain_inputs(&self, set: &str) -> io::Result<()> {
         if self.sets.has(set) && !self.sets.list(set, INPUTS)?.files.is_empty() {
-            return Err(refused(HAS_PLAIN_INPUTS));
+            return Err(mutirao_files::link::HasPlainInputs::error());
         }
         Ok(())
     }

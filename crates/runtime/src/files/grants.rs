@@ -10,6 +10,7 @@ use mutirao_files::refused;
 use mutirao_files::store::{Folder, Scope};
 use mutirao_os::wall_clock;
 use mutirao_wire::files::{INPUTS, OF_APP, attempt_of, folder_of, is_optional};
+use mutirao_wire::spelling::spelled;
 use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, Permission, ServerId, ServiceName};
 
 use super::amend::Amending;
@@ -63,7 +64,7 @@ pub(super) fn as_error(error: ErrorAnswer) -> io::Error {
 fn scope_of(rights: &Rights) -> Scope {
     match rights.user() {
         Some(user) => Scope::of(&format!("user {}", user.name())),
-        None => Scope::of(&format!("clients {:?}", rights.method_patterns())),
+        None => Scope::of(&spelled("clients %", &[&rights.method_patterns()]).0),
     }
 }
 
@@ -171,7 +172,7 @@ impl Transfers<'_> {
         if request.action == Action::Put {
             let [Folder { roots, .. }] = &request.folders[..] else { return Err(refused("expected one of FOLDERS")) };
             let folders = vec![Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() }];
-            let scope = Scope::of(&format!("workers {lender:?}"));
+            let scope = Scope::of(&spelled("workers %", &[&lender]).0);
             return Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt) }));
         }
         if request.action == Action::Start {
@@ -198,7 +199,7 @@ impl Transfers<'_> {
         let (set, _) = view.files_of(job, self.scheduler.now)?;
         let inheritance = match view.after_of(job) {
             Some(after) => {
-                let tag = format!("{} {:?}", view.predecessors_tag(job)?, after.methods);
+                let tag = view.predecessors_tag(job)? + &spelled(" %", &[&after.methods]).0;
                 Some(Inheritance { job: job.clone(), tag, take: after.take.clone() })
             }
             None => None,

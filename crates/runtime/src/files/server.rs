@@ -20,6 +20,7 @@ use mutirao_os::wall_clock;
 use mutirao_state_machine::LinkId;
 use mutirao_store::files::{FileStore, Upload};
 use mutirao_transport::stream::{Stream, Transport};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{EXECUTABLES, INPUTS, OWNER, attempt_of};
 use mutirao_wire::{ErrorCode, Json, MAX_NAME_BYTES, ServiceName};
 use serde_json::json;
@@ -378,7 +379,7 @@ fn refusal(name: &str, error: &io::Error) -> Response {
         ErrorKind::AlreadyExists => Response::error(ErrorCode::WrongState, error.to_string()),
         ErrorKind::InvalidInput => Response::refusal(416, error.to_string()),
         ErrorKind::ResourceBusy => Response::error(ErrorCode::Busy, error.to_string()),
-        ErrorKind::StorageFull => Response::refusal(507, error.to_string()),
+        ErrorKind::StorageFull => Response::refusal(507, error.to_string()).because(Cause::DiskFull),
         ErrorKind::InvalidData => Response::refusal(507, format!("a stored file is damaged: {error}")),
         _ => Response::refusal(507, format!("the master cannot use its disk: {error}")),
     }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use mutirao_os::remove_all;
+use mutirao_wire::spelling::spelled;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +74,7 @@ fn digest_at(path: &Path, found: &Metadata) -> io::Result<String> {
         return Ok(String::new());
     }
     if found.is_symlink() {
-        return Ok(format!("link {:?}", fs::read_link(path)?));
+        return Ok(spelled("link %", &[&fs::read_link(path)?]).0);
     }
     let mut file = File::open(path)?;
     let mut hash = Context::new(&SHA256);
@@ -81,11 +82,24 @@ fn digest_at(path: &Path, found: &Metadata) -> io::Result<String> {
     while let count @ 1.. = file.read(&mut piece)? {
         hash.update(&piece[..count]);
     }
-    Ok(format!("{} {:?}", digits(hash.finish()), found.permissions()))
+    Ok(format!("{} Permissions(FilePermissions {{ {} }})", digits(hash.finish()), permissions_of(found)))
+}
+
+/// The text is stored, so it must never change.
+#[cfg(unix)]
+fn permissions_of(file: &Metadata) -> String {
+    let mode = std::os::unix::fs::MetadataExt::mode(file);
+    let letters = "rwxrwxrwx".char_indices().map(|(at, letter)| if mode & (0o400 >> at) == 0 { '-' } else { letter });
+    format!("mode: 0o{mode:06o} (-{})", String::from_iter(letters))
+}
+
+#[cfg(windows)]
+fn permissions_of(file: &Metadata) -> String {
+    format!("attrs: {}", std::os::windows::fs::MetadataExt::file_attributes(file))
 }
 
 fn key_of(path: &Path) -> String {
-    format!("{path:?}")
+    spelled("%", &[&path.to_owned()]).0
 }
 
 /// Visits everything below `top` by its relative path, a directory before its entries. `visit` says whether to enter it.

@@ -22,6 +22,7 @@ pub(crate) use contents::Made;
 use mutirao_sorted::Order;
 use mutirao_wire::Json;
 use mutirao_wire::setup::{Preparation, Setup};
+use mutirao_wire::spelling::spelled;
 
 use crate::Failure;
 
@@ -174,7 +175,7 @@ impl Access {
 
     /// The family and the run.
     fn names(&self, setup: &Setup, python: Option<&str>) -> (String, String) {
-        let text = format!("{:?}", (&self.owner, &setup.name, &setup.command, python));
+        let text = spelled("(%, %, %, %)", &[&self.owner, &setup.name, &setup.command, &python]).0;
         (contents::digest_of(text.as_bytes()), setup.run.clone().unwrap_or_else(|| self.run.clone()))
     }
 

@@ -36,7 +36,7 @@ enum Due {
     Look(RunKey),
     Fetched(RunKey),
     End(RunKey, Outcome),
-    /// A command cannot get its files.
+    /// A command fails without a result.
     Fails(RunKey, Cause, &'static str),
 }
 
@@ -169,7 +169,13 @@ impl Trial<'_> {
                 let command = Command { attempt: run.attempt.unwrap(), takes, has_begun: false, was_reported: false };
                 self.start((worker, life, run.run), command);
             } else if let Output::StopRun { run } = order {
-                self.after(Duration::ZERO, Due::End((worker, life, run), failure("it was stopped")));
+                self.after(
+                    Duration::ZERO,
+                    Due::End(
+                        (worker, life, run),
+                        Outcome::Failed { detail: "it was stopped".to_owned(), result: None, retry: true },
+                    ),
+                );
             }
         }
         Ok(())

@@ -40,12 +40,8 @@ pub(crate) struct Loans {
 impl Loans {
     fn event(&mut self, event: &Event) {
         self.lent += u64::from(event.kind == EventKind::WorkerLent);
-        let strange = match event.kind {
-            EventKind::WorkerBorrowed => event.detail.starts_with("FOREIGN_"),
-            EventKind::WorkerLent => event.detail.contains(" goes to stranger-"),
-            _ => false,
-        };
-        self.strange += u64::from(strange);
+        let is_foreign = event.server_id.as_ref().is_some_and(|worker| worker.as_str().starts_with("FOREIGN_"));
+        self.strange += u64::from(event.kind == EventKind::WorkerBorrowed && is_foreign);
         if event.kind == EventKind::WorkerAdopted {
             self.adoptions.insert(event.detail.clone());
         }
@@ -65,6 +61,9 @@ impl Oracle for Loans {
             let lender = machine.node().filter(|_| event.kind == EventKind::WorkerLent);
             for loan in lender.into_iter().flat_map(|node| node.loan_views(machine.clock.at(see.now))) {
                 let Some(epoch) = loan.epoch.filter(|_| loan.out) else { continue };
+                let is_new =
+                    event.server_id.as_ref() == Some(&loan.worker) && loan.status != mutirao_wire::LoanState::Ended;
+                self.strange += u64::from(is_new && loan.peer.starts_with("stranger-"));
                 let first = self.epochs.entry((host, epoch)).or_insert_with(|| loan.worker.clone());
                 if *first != loan.worker {
                     return Err(format!("{} works in epoch {epoch} of master {host}, as {first} before", loan.worker));

@@ -100,6 +100,18 @@ pub fn is_terminated(detail: &str) -> bool {
     matches!(detail.split(';').next(), Some("ended by signal 15" | "exit status 143"))
 }
 
+/// Whether nobody listens at an address. The published input for a failed connection has only the system's reason.
+pub fn is_connection_refused(reason: &str) -> bool {
+    reason.contains("connection refused")
+}
+
+/// Why a request for files is refused. `stated`: its code, if it has one.
+pub fn of_transfer(stated: Option<&str>, detail: &str) -> Cause {
+    let table =
+        [("the disk has no room*", Cause::DiskFull), ("the set has plain files already", Cause::HasPlainInputs)];
+    stated.map_or_else(|| look_up(detail, &table), |code| Cause::parse(code).unwrap_or_default())
+}
+
 /// Why an attempt on a borrowed slot has not succeeded.
 pub fn of_guest(ended: &Ended) -> Cause {
     let Some(detail) = &ended.detail else { return Cause::Other };

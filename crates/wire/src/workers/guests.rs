@@ -8,7 +8,7 @@ use crate::text::bytes_text;
 use crate::time::age_text;
 use crate::timeline::AttemptState;
 use crate::usage::Usage;
-use crate::{Address, Attempt, JobStatus, Json, Progress, ServerId, ServiceName, WorkerView};
+use crate::{Address, Attempt, JobStatus, Json, Progress, ServerId, ServiceName};
 
 /// Most neighbours in one answer. With the longest texts they leave room for several guests.
 pub const MAX_NEIGHBOURS: usize = 48;
@@ -165,11 +165,6 @@ impl GuestView {
         let end = format!("{} after {}", self.state.as_str(), age_text(self.duration));
         format!("guest from {neighbour}{user} on {worker_name}, {end}{cpu}{memory}: {command}")
     }
-}
-
-/// What follows [`NOT_LENT`] or [`AT_HOST`] in the reason of a worker.
-pub fn remark<'a>(worker: &'a WorkerView, mark: &str) -> Option<&'a str> {
-    worker.reason.split_once(mark)?.1.split("; ").next()
 }
 
 /// The message in which a worker tells its master what a guest has used so far.

@@ -468,7 +468,7 @@ impl Master {
                 self.slots.claimed(&lender, (worker, &name), attempt, lane, now);
             }
             Notice::Changed { .. } => {}
-Notice::Finished { worker, attempt, outcome, .. } => self.end(&attempt, worker, &outcome),
+            Notice::Finished { worker, attempt, outcome, .. } => self.end(&attempt, worker, &outcome),
             Notice::Unfit { worker, attempt, detail, .. } => {
                 let lane = self.running(&attempt).lane.clone();
                 self.avoided.push((lane, worker));

@@ -253,7 +253,7 @@ impl Plain<'_> {
     fn provide(&self, shared: &Shared, scope: Scope, name: &str, root: &Path) -> io::Result<(Arc<Inputs>, Checkout)> {
         let Shared { store, imports, .. } = shared;
         let pulse = &|| self.remote.pause(Duration::ZERO);
-        let name = &format!("{scope:?} {name}");
+        let name = &scope.record_name(name);
         let read = |roots: &[Object], pin: &Pin| {
             let inputs = shared.trees.get(name, pulse, || {
                 let after = roots.get(1).map(|root| store.tree(&[*root], MAX_SELECTED)).transpose()?;

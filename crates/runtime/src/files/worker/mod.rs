@@ -27,6 +27,7 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, shared_set_of};
 use mutirao_wire::setup::Preparation;
 use mutirao_wire::slots::FILES_OUT_OF_REACH;
+use mutirao_wire::spelling::spelled;
 use mutirao_wire::{Address, Json, ServiceName};
 
 use super::Shared;
@@ -138,10 +139,13 @@ impl Transfers<'_> {
         let borrower = order.master.as_deref().filter(|_| order.pass.is_none()).and_then(|it| borrower_at(it, own));
         let master = borrower.unwrap_or_else(|| own.clone());
         let mut workspace = Workspace::new(self.files.scratch.join(nonce()), order.max_bytes);
+        // An earlier release does not pass the owner on. No two users have the same set.
+        let user = || {
+            order.owner.as_ref().map_or_else(|| spelled("Err(%)", &[&order.set]), |owner| spelled("Ok(%)", &[owner]))
+        };
         workspace.setups = Preparation::may_be_in(&params).then(|| Access {
             setups: Arc::clone(&self.files.setups),
-            // An earlier release does not pass the owner on. No two users have the same set.
-            owner: format!("{:?}", (&master, &order.scope, &run.method, order.owner.as_ref().ok_or(&order.set))),
+            owner: spelled("(%, %, %, %)", &[&master, &order.scope, &run.method, &user()]).0,
             run: shared_set_of(&order.set).to_owned(),
         });
         let prepared = workspace.setups.as_ref().and_then(|setups| setups.without_inputs(&params));
@@ -154,7 +158,7 @@ impl Transfers<'_> {
         let (wanted, stop) = bounded(0);
         let supply = Arc::new(Supply {
             shared: Arc::clone(&self.files.shared),
-            scope: Scope::of(&format!("{master} {:?}", order.scope)),
+            scope: Scope::of(&spelled("% %", &[&master, &order.scope]).0),
             pool: self.files.pool_to(&master),
             tls: self.tls_like(link),
             order,

@@ -98,9 +98,10 @@ fn is_there(expected: &Expected, is_only: bool, checkout: &Checkout, outputs: &O
 
 /// The system says only "Permission denied" when a program is on a disk that forbids programs.
 fn explain_noexec(checkout: &Checkout, outcome: &mut Outcome) {
-    let is_denied = |text: &str| text.contains("ermission denied") || text.contains("exit status 126");
+    let is_denied = |text: &str| text.contains("ermission denied");
+    let shows_denial = |result: &Json| is_denied(result.as_str()) || result.value()["EXIT"] == 126;
     if let Outcome::Failed { detail, result, .. } = outcome
-        && (is_denied(detail) || result.as_ref().is_some_and(|result| is_denied(result.as_str())))
+        && (is_denied(detail) || result.as_ref().is_some_and(shows_denial))
         && forbids_programs(&checkout.dir())
     {
         *detail += "; the state directory of the worker is on a disk that is mounted noexec, so no input can be \
