@@ -344,11 +344,17 @@ fn each_value_has_its_own_let() {
 
 /// The crates of ours that a crate is built from, directly or through others, and itself.
 fn built_from(name: &str) -> BTreeSet<String> {
-    let path = format!("{}/../{name}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
-    let manifest = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
-    let used = manifest.lines().filter_map(|line| line.strip_prefix("mutirao-")?.strip_suffix(".workspace = true"));
-    let mut all: BTreeSet<String> = used.flat_map(built_from).collect();
-    all.insert(name.to_owned());
+    let mut all = BTreeSet::new();
+    let mut waiting = vec![name.to_owned()];
+    while let Some(name) = waiting.pop() {
+        let path = format!("{}/../{name}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
+        let manifest = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
+        let used = manifest.lines().filter_map(|line| line.strip_prefix("mutirao-")?.strip_suffix(".workspace = true"));
+        // The dependencies of tests can form a cycle.
+        if all.insert(name) {
+            waiting.extend(used.map(str::to_owned));
+        }
+    }
     all
 }
 
