@@ -46,7 +46,7 @@ export MUTIRAO_SIM_SECONDS=${MUTIRAO_SIM_SECONDS:-8}
 # Both optimised steps name the same packages. Otherwise their features differ, and Cargo builds crates twice.
 optimised=(--profile sim -p mutirao-group -p mutirao-loans -p mutirao-worker -p mutirao-sim)
 # The ignored tests of tests/it with one of these in their name belong to `other-programs`, and the rest to `ignored`.
-with_other_programs=(http::attention:: http::browser call::cache:: mqtt:: json_suite:: desync_guardian prometheus promtool
+with_other_programs=(http::attention::the_page http::browser call::cache:: mqtt:: json_suite:: desync_guardian prometheus promtool
     nginx haproxy pyjwt servers_behind_the_proxy other_programs_verify any_version_of_landlock)
 
 # Without a terminal nobody can press Ctrl-C, so a test that hangs is ended, and the other steps still run.
