@@ -73,6 +73,10 @@ pub(super) struct ClusterArgs {
     #[arg(long = "for", value_name = "SECONDS")]
     limit: Option<Span>,
 
+    /// A node that is silent for this long counts as dead; raise it on a busy machine [default: 2]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_node_timeout)]
+    node_timeout: Option<Duration>,
+
     #[command(flatten)]
     web: Option<WebArgs>,
 }
@@ -107,7 +111,9 @@ restarts them one by one without losing a request.";
 /// Any of these options chooses a cluster of web servers.
 #[derive(Args, Clone, Debug, PartialEq)]
 #[command(next_help_heading = "Web servers behind a proxy, instead of masters and workers")]
-#[group(conflicts_with_all = ["masters", "workers", "jobs", "job_ms", "lending", "kill", "port", "keep_dir", "limit"])]
+#[group(conflicts_with_all = [
+    "masters", "workers", "jobs", "job_ms", "lending", "kill", "port", "keep_dir", "limit", "node_timeout",
+])]
 struct WebArgs {
     /// Number of web servers
     #[arg(short, long, value_name = "COUNT", default_value_t = 2, value_parser = value_parser!(u16).range(1..=64))]
@@ -216,6 +222,13 @@ fn options<T: Args>(typed: &[&str]) -> T {
     T::from_arg_matches(&matches).expect("the other options have defaults")
 }
 
+fn parse_node_timeout(text: &str) -> Result<Duration, &'static str> {
+    match text.parse() {
+        Ok(Span(timeout)) if (1.0..=600.0).contains(&timeout.as_secs_f64()) => Ok(timeout),
+        _ => Err("expected a time from 1 s to 10 minutes, such as 30 or 1m"),
+    }
+}
+
 impl ClusterArgs {
     fn options(&self) -> Options {
         Options {
@@ -228,6 +241,7 @@ impl ClusterArgs {
             port: self.port,
             keep_dir: self.keep_dir.clone(),
             limit: self.limit.map(|limit| limit.0),
+            timeout: self.node_timeout,
         }
     }
 }
@@ -312,6 +326,7 @@ mod tests {
             assert!(parsed(bad).is_err(), "{bad}");
         }
         for (bad, what) in [
+            ("--node-timeout 0.5", "from 1 s"),
             ("--kill m1", "NAME@SECONDS"),
             ("--kill @2", "NAME@SECONDS"),
             ("--kill m1@soon", "NAME@SECONDS"),

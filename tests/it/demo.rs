@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use crate::support::farm::{Master, worker};
 use crate::support::ports::free_port;
 use crate::support::process::{Output, Process, command, exits, fails, run, succeeds};
-use crate::support::wait::wait_within;
+use crate::support::wait::{sleep, wait_within};
 
 /// How long anything may take: eight processes and their parent on two cores that others use as well.
 const LONG: Duration = Duration::from_secs(60);
@@ -55,7 +55,12 @@ struct Cluster {
 }
 
 impl Cluster {
+    /// Starts a cluster whose nodes do not give each other up, even if a busy machine holds them up.
     fn start(args: &[&str]) -> Cluster {
+        Cluster::with_default_timeout(&[args, &["--node-timeout", "60"]].concat())
+    }
+
+    fn with_default_timeout(args: &[&str]) -> Cluster {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().to_str().expect("plain letters").to_owned();
         let all = ["cluster", "--keep-dir", &path].into_iter().chain(args.iter().copied());
@@ -116,6 +121,20 @@ fn a_cluster_lends_slots_by_default_and_no_worker_moves() {
 }
 
 #[test]
+fn no_worker_leaves_a_master_that_is_held_up_for_less_than_the_timeout() {
+    let mut cluster = Cluster::start(&["--jobs", "200"]);
+    cluster.wait_line(&["working there"]);
+    let lender = process_of(&cluster, "m2");
+    rustix::process::kill_process(lender, Signal::STOP).expect("it lives");
+    sleep(Duration::from_secs(3));
+    rustix::process::kill_process(lender, Signal::CONT).expect("it lives");
+    let status = cluster.wait_end();
+    cluster.wait_line(&["8 nodes were ended"]);
+    let text = cluster.process.stdout.text();
+    assert!(status.success() && !text.contains("TIMEOUT") && !text.contains("goes to "), "{text}");
+}
+
+#[test]
 fn a_cluster_shows_every_phase_and_ends_with_all_at_home_and_nobody_left() {
     let mut cluster = Cluster::start(&["--lending", "threshold", "--jobs", "60", "--job-ms", "50"]);
     let status = cluster.wait_end();
@@ -171,7 +190,7 @@ fn nodes_die_with_who_started_them_even_if_it_is_killed() {
 
 #[test]
 fn own_and_borrowed_workers_that_are_killed_cost_no_job() {
-    let mut cluster = Cluster::start(&["--jobs", "150", "--kill", "w4@1", "--kill", "w1@2"]);
+    let mut cluster = Cluster::with_default_timeout(&["--jobs", "150", "--kill", "w4@1", "--kill", "w1@2"]);
     let status = cluster.wait_end();
     cluster.wait_line(&["150 jobs: 150 OK, 0 failed"]);
     cluster.wait_line(&["killing w1, 2.00 s after the jobs were submitted"]);
@@ -201,7 +220,7 @@ fn a_lender_of_workers_that_is_killed_costs_no_job() {
 }
 
 fn kill_the_lender(rule: &str) {
-    let mut cluster = Cluster::start(&["--lending", rule, "--jobs", "200", "--kill", "m2@2"]);
+    let mut cluster = Cluster::with_default_timeout(&["--lending", rule, "--jobs", "200", "--kill", "m2@2"]);
     let status = cluster.wait_end();
     cluster.wait_line(&["200 jobs: 200 OK, 0 failed"]);
     cluster.wait_line(&["killing m2, 2.00 s after the jobs were submitted"]);
@@ -213,7 +232,7 @@ fn kill_the_lender(rule: &str) {
 
 #[test]
 fn a_node_that_dies_by_itself_is_told_with_the_end_of_its_log() {
-    let mut cluster = Cluster::start(&["--jobs", "600", "--for", "4"]);
+    let mut cluster = Cluster::with_default_timeout(&["--jobs", "600", "--for", "4"]);
     cluster.wait_line(&["working there, seen at m1"]);
     let pid = process_of(&cluster, "w2");
     rustix::process::kill_process(pid, Signal::KILL).expect("it lives");

@@ -1,6 +1,6 @@
 //! Detects the phases of a loan in the logs of the masters, whose timestamps show when they happened.
 
-use mutirao_sorted::SortedMap;
+use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_wire::EventKind;
 use mutirao_wire::sentences::shown::worker_of_success;
 
@@ -71,6 +71,8 @@ pub(super) struct PhaseTracker {
     homes: SortedMap<String, NodeIndex>,
     /// Whether a worker was seen away from its master. Workers that were only told to go do not count as returned.
     was_away: bool,
+    /// Masters whose log has shown no end of a loan since they last lent a worker.
+    lenders: SortedSet<NodeIndex>,
 }
 
 impl PhaseTracker {
@@ -92,7 +94,14 @@ impl PhaseTracker {
     /// Processes a log line of a master. Returns the phase if this is its first sign.
     pub(super) fn line(&mut self, master: NodeIndex, text: &str, at: u64) -> Option<Phase> {
         let word = text.split([':', ' ']).next()?;
-        let phase = match EventKind::ALL.into_iter().find(|kind| kind.as_str() == word)? {
+        let kind = EventKind::ALL.into_iter().find(|kind| kind.as_str() == word)?;
+        if kind == EventKind::WorkerLent {
+            self.lenders.insert(master);
+        } else if matches!(kind, EventKind::WorkerReturned | EventKind::LoanEnded) {
+            // On a busy machine, a whole loan can fall between two polls.
+            self.was_away |= self.lenders.remove(&master);
+        }
+        let phase = match kind {
             EventKind::Saturated => Phase::Saturated,
             EventKind::LoanAsked => Phase::Asked,
             // Both masters log this event. The lender does so first.
@@ -110,9 +119,15 @@ impl PhaseTracker {
         self.see(phase, at)
     }
 
-    /// Records that all workers are at their own masters. Returns the phase if this is its first sign.
+    /// Records that all workers are at their own masters. Returns the phase if this is its first sign. The
+    /// phase also needs the return in the log of the lender, which may arrive later than its polled state.
     pub(super) fn all_home(&mut self, at: u64) -> Option<Phase> {
-        if self.was_away { self.see(Phase::Home, at) } else { None }
+        if self.was_away && self.lenders.is_empty() { self.see(Phase::Home, at) } else { None }
+    }
+
+    /// Records that a node has ended, so that nothing more is expected in its log.
+    pub(super) fn ended(&mut self, who: NodeIndex) {
+        self.lenders.remove(&who);
     }
 
     /// Records that a worker is away.
@@ -140,7 +155,8 @@ impl PhaseTracker {
             Rule::Slots => (Phase::Working, Phase::GivenBack),
             Rule::Threshold => (Phase::Saturated, Phase::Released),
         };
-        self.at(first).is_some() && self.at(last).is_none()
+        let awaits_return = self.rule == Rule::Threshold && !self.lenders.is_empty();
+        awaits_return || (self.at(first).is_some() && self.at(last).is_none())
     }
 
     /// Milliseconds between two phases, if both were seen.
@@ -154,6 +170,7 @@ mod tests {
     use super::*;
 
     const DONE: &str = "JOB_ENDED: job 93d0b36c-1-9 (sleep.run) is OK by worker W-4, attempt 1; W-4, borrowed from m2";
+    const RETURNED: &str = "WORKER_RETURNED (W-4): W-4: loan a-1 to m1: it is home, after 2.0 s";
 
     #[test]
     fn each_phase_is_seen_once_by_its_line() {
@@ -172,7 +189,7 @@ mod tests {
             assert_eq!(story.line(NodeIndex(0), line, 99), None);
         }
         assert_eq!(story.all_home(19), None, "those that are told to go are still here");
-        story.not_home();
+        story.line(NodeIndex(0), RETURNED, 19);
         assert_eq!((story.all_home(20), story.all_home(21)), (Some(Phase::Home), None));
         assert!(Phase::of(Rule::Threshold).iter().all(|phase| story.at(*phase).is_some()));
         assert_eq!(story.between(Phase::Saturated, Phase::Working), Some(4));
@@ -220,6 +237,23 @@ mod tests {
             assert_eq!(story.line(master, line, 1), None, "{line}");
         }
         assert_eq!(story.line(NodeIndex(0), DONE, 1), Some(Phase::Working));
+    }
+
+    #[test]
+    fn workers_are_home_only_when_their_lender_has_logged_it_or_has_ended() {
+        let lender = NodeIndex(1);
+        let mut story = PhaseTracker::new(Rule::Threshold);
+        story.line(lender, "WORKER_LENT (W-4): W-4 goes to m1", 1);
+        story.not_home();
+        story.line(NodeIndex(0), "WORKER_RETURNED (W-4): it has gone home", 2);
+        assert_eq!((story.all_home(3), story.awaits_end()), (None, true));
+
+        let mut without_lender = story.clone();
+        without_lender.ended(lender);
+        assert_eq!(without_lender.all_home(4), Some(Phase::Home));
+
+        story.line(lender, RETURNED, 2);
+        assert_eq!((story.all_home(4), story.awaits_end()), (Some(Phase::Home), false));
     }
 
     #[test]

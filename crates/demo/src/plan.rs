@@ -12,17 +12,19 @@ use mutirao_wire::Address;
 /// Largest capacity of a master under the threshold rule. With fewer jobs, it gets a smaller one.
 const CAPACITY: u32 = 20;
 
-/// Options for every node. The short times show within seconds what otherwise takes minutes.
-const QUICK: [&str; 6] = ["--interval", "0.5", "--timeout", "2", "--log-level", "debug"];
+/// Options for every node.
+const QUICK: [&str; 4] = ["--interval", "0.5", "--log-level", "debug"];
+
+/// The default timeout of the nodes. It shows the reaction to a death within seconds.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How much longer than the timeout a loan lasts without a renewal, and workers wait for their adoption.
+const AFTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Further options for every master.
-const MASTER: [&str; 8] = [
-    "--lease",
-    "5",
+const MASTER: [&str; 4] = [
     "--grace",
     "2",
-    "--forget-owner",
-    "5",
     // All nodes share one CPU, so its load says nothing about a single node.
     "--cpu-threshold",
     "0",
@@ -62,6 +64,8 @@ pub struct Options {
     pub keep_dir: Option<PathBuf>,
     /// Time limit, counted from the submission of the jobs.
     pub limit: Option<Duration>,
+    /// After how much silence a node counts as dead, from 1 s. `None`: 2 s.
+    pub timeout: Option<Duration>,
 }
 
 /// `--kill NAME@SECONDS`.
@@ -112,6 +116,8 @@ pub struct Plan {
     pub(super) keep_dir: Option<PathBuf>,
     /// Whether the masters get the jobs in turn, until the user ends the cluster.
     pub(super) waves: bool,
+    /// After how much silence a node counts as dead.
+    timeout: Duration,
     base: Option<u16>,
     ports: Vec<u16>,
 }
@@ -131,6 +137,7 @@ impl Plan {
             limit: options.limit,
             keep_dir: options.keep_dir.clone(),
             waves: false,
+            timeout: options.timeout.unwrap_or(SHORT_TIMEOUT),
             base: options.port,
             ports: Vec::new(),
         };
@@ -159,7 +166,9 @@ impl Plan {
         // The threshold rule needs a long queue before anything happens.
         let (jobs, job_ms) = if rule == Rule::Slots { (24, 200) } else { (120, 100) };
         let limit = Some(Duration::from_secs(30));
-        let options = Options { masters: 2, workers: 3, jobs, job_ms, rule, limit, ..Options::default() };
+        // No node dies in the tour, so a silent one is only held up by a busy machine.
+        let timeout = limit;
+        let options = Options { masters: 2, workers: 3, jobs, job_ms, rule, limit, timeout, ..Options::default() };
         Plan { measures_alone: rule == Rule::Slots, ..Plan::new(&options).expect("no option is invalid") }
     }
 
@@ -245,6 +254,8 @@ impl Plan {
         if self.is_master(who) {
             add(&["--port", &home.port.to_string(), "--output", "text"]);
             add(&MASTER);
+            let lease = (self.timeout + AFTER_TIMEOUT).as_secs_f64().to_string();
+            add(&["--lease", &lease, "--forget-owner", &lease]);
             if self.rule == Rule::Threshold {
                 add(&["--capacity", &self.capacity.to_string(), "--hold", "0.3", "--cooldown", "1"]);
                 // A master with a single worker must be able to lend it.
@@ -259,7 +270,7 @@ impl Plan {
         } else {
             add(&["worker", "--master", &home.to_string(), "--port", "0", "--slots", "1", "--grace", "1"]);
         }
-        add(&["--name", &name]);
+        add(&["--name", &name, "--timeout", &self.timeout.as_secs_f64().to_string()]);
         add(&QUICK);
         add(&["--data-dir", &dir.join(&name).to_string_lossy()]);
         words
@@ -342,6 +353,16 @@ pub(super) mod tests {
             for option in ["--capacity", "--hold", "--keep", "--cooldown"] {
                 assert_eq!(words.iter().any(|word| word == option), rule == Rule::Threshold, "{option}: {words:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_cluster_gives_up_a_silent_node_soon_and_the_tour_never() {
+        let tour = Plan { ports: plan().ports, ..Plan::of_the_tour(Rule::Threshold) };
+        for (plan, timeout, lease) in [(plan(), 2, 5), (tour, 30, 33)] {
+            let line = |who| plan.options(who, Path::new("state")).join(" ");
+            assert!(plan.all().all(|who| line(who).contains(&format!("--timeout {timeout} "))));
+            assert!(plan.masters().all(|who| line(who).contains(&format!("--lease {lease} --forget-owner {lease} "))));
         }
     }
 

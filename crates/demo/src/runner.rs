@@ -381,6 +381,7 @@ impl<'a> Runner<'a> {
     fn handle_end(&mut self, who: NodeIndex) -> Result<(), Trouble> {
         let Some(child) = self.children.remove(&who) else { return Ok(()) };
         self.looks.remove(&who);
+        self.story.ended(who);
         let name = self.plan.name(who);
         let told = child.told;
         let (status, last) = child.bury();

@@ -155,7 +155,8 @@ impl Presenter for Tour {
                 }
                 Ok(())
             }
-            Item::Log { who, text, .. } if text.starts_with("WORKER_RETURNED") && text.contains("it is home") => {
+            // The first master borrows, and only the lender knows that its worker has arrived.
+            Item::Log { who, text, .. } if *who != NodeIndex(0) && text.starts_with("WORKER_RETURNED") => {
                 self.returned.push((at, *who, text.clone()));
                 Ok(())
             }
