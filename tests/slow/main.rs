@@ -2,6 +2,10 @@
 
 #[cfg(unix)]
 mod documentation;
+#[cfg(target_os = "linux")]
+#[allow(dead_code, reason = "tests/it uses the rest")]
+#[path = "../it/call/bench.rs"]
+mod executor;
 #[cfg(unix)]
 mod histories;
 #[cfg(unix)]
@@ -16,5 +20,7 @@ mod slot_kills;
 mod start_orders;
 #[path = "../support/mod.rs"]
 mod support;
+#[cfg(target_os = "linux")]
+mod time_limits;
 #[cfg(target_os = "linux")]
 mod training;

@@ -115,7 +115,7 @@ fn who_ignores_the_request_to_stop_is_killed() {
     let printed = json!({"STDOUT": "ready\n", "STDERR": ""});
     assert_eq!(failed(bench.end_of(run)), ("stopped before it had a result".to_owned(), Some(printed), true));
     let took = started.elapsed();
-    assert!(took >= ms(1900), "asked, and killed two seconds later: {took:?}");
+    assert!(took >= ms(1900), "it has two seconds before it is killed: {took:?}");
 }
 
 #[test]

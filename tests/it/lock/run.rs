@@ -350,7 +350,7 @@ fn transfers(count: usize, ttl: &str) {
     wait_until("the release at a master that it has learnt of", || leases() == json!([]));
 }
 
-/// The tests of the holder's state machine check on virtual time that this happens before the lease ends.
+/// `tests/slow/time_limits.rs` checks that this happens before the lease ends.
 #[test]
 fn without_a_majority_the_command_is_stopped_and_starts_again_when_it_is_back() {
     let mut masters = Masters::started(3, &PATIENT);
