@@ -12,7 +12,6 @@ import concurrent.futures
 import contextlib
 import functools
 import os
-import re
 import secrets
 import shutil
 import sys
@@ -35,10 +34,9 @@ _MAX_SENT = 20_000
 _ASK_FIRST = 0.25
 _ASK_LATER = 5
 
-# Words in the reason of a job that only waits for its turn, or for somebody who may still come.
-_IN_LINE = re.compile(" busy|kept for|about to get it|is at its limit|is stored|is to try it| asked, and ha")
-_STARTING = re.compile("about to get it|is stored")
-_MAY_COME = re.compile(" asked, and ha|is not connected|lends no worker now|pauses after")
+# The causes of a job that only waits for its turn, and those that leave hope for a worker with the right Python.
+_IN_LINE = {"BUSY", "STARTING"}
+_MAY_COME = {"NEEDS_UNMET", "LENDER_AWAY"}
 
 _unfinished: set[Calls] = set()
 _is_exiting = threading.Event()
@@ -280,9 +278,10 @@ class Calls:
             ended = self._ended
             job = self.bridge.ask({"TASK": "RESULT", "KEY": oldest[0].key}).result() if oldest else {}
             reason = job.get("REASON", "") if job.get("STATUS") == "QUEUED" else ""
+            causes = {job.get("CAUSE"), *job.get("HELP", [])}
             # The first answer may come before the neighbours have answered, or before the workers have reconnected.
-            if reason and reason == previous and not _IN_LINE.search(reason):
-                if not self._ended and self._lacks_python(reason):
+            if reason and reason == previous and not causes & _IN_LINE:
+                if not self._ended and "NO_PYTHON" in causes and not causes & _MAY_COME:
                     self._fail_all(reason.removeprefix("waits: "))
                 elif reason != told:
                     told = reason
@@ -290,12 +289,6 @@ class Calls:
             previous = reason
         self.bridge.join()
         self._clean_up()
-
-    def _lacks_python(self, reason: str) -> bool:
-        kinds = [kind.split() for found in re.findall(r"workers have: ([^)]*)", reason) for kind in found.split(", ")]
-        return (
-            bool(kinds) and not any({*self.python_needs} <= {*kind} for kind in kinds) and not _MAY_COME.search(reason)
-        )
 
     def _fail_all(self, reason: str) -> None:
         wanted = " on ".join(self.python_needs)
@@ -310,7 +303,7 @@ class Calls:
 
 def _has_started(job: Fields) -> bool:
     """A job that has got its slot is still listed as queued until its start is stored."""
-    return job["STATUS"] not in ("QUEUED", "DELAYED") or bool(_STARTING.search(job.get("REASON", "")))
+    return job["STATUS"] not in ("QUEUED", "DELAYED") or job.get("CAUSE") == "STARTING"
 
 
 @atexit.register

@@ -153,7 +153,7 @@ class Executor(concurrent.futures.Executor):
         self._calls.python_needs = [_packages.PYTHON]
         if not packages and requirements is None:
             return []
-        target = _packages.platform_for([worker["REASON"].split() for worker in self._calls.workers()])
+        target = _packages.platform_for([worker.get("HAS", {}).get("NAMED", []) for worker in self._calls.workers()])
         wheels = _packages.wheels_for(packages, requirements, target)
         is_portable = all(wheel.name.endswith("-any.whl") for wheel in wheels)
         if is_portable or target == _packages.PLATFORM:

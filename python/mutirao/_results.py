@@ -15,8 +15,6 @@ from ._arguments import sources
 from ._bridge import Fields
 from ._errors import ClusterError, JobError, RemoteTraceback, SetupError, UntrustedResultError, remote_error
 
-_SETUP_FAILED = "the setup has failed"
-
 
 class Output:
     """Prints what a call prints, each byte of an attempt once."""
@@ -40,7 +38,7 @@ class Output:
 
     def complete(self, answer: Fields) -> None:
         result = answer.get("RESULT")
-        if not isinstance(result, dict) or answer.get("REASON", "").startswith(_SETUP_FAILED):
+        if not isinstance(result, dict) or answer.get("CAUSE") == "SETUP_FAILED":
             return
         if not result.get("STDOUT") and not result.get("STDERR"):
             return
@@ -77,7 +75,7 @@ def failure_of(job: Fields) -> Exception:
     result = job.get("RESULT") or {}
     if limit := re.search(r"Timeout \(([\d:.]+)\)!\n", result.get("STDERR", "")):
         return JobError(f"job {job['JOB_ID']} had no result within its timeout of {limit[1]}, and was stopped")
-    if reason.startswith(_SETUP_FAILED):
+    if job.get("CAUSE") == "SETUP_FAILED":
         return SetupError(f"{reason}\n{result.get('STDOUT', '')}{result.get('STDERR', '')}".strip())
     return JobError(f"job {job['JOB_ID']} is {job['STATUS']}: {reason}")
 

@@ -379,6 +379,18 @@ fn the_lab_is_built_without_the_command_line_and_the_event_loop() {
     assert!(!used.contains("cli-support") && !used.contains("runtime"), "{used:?}");
 }
 
+fn silent_engine(source: &Source) -> Vec<String> {
+    let prints = |line: &&str| ["print!", "println!", "stdout()", "stderr()"].iter().any(|word| line.contains(word));
+    let lines = source.code().filter(|line| source.path.starts_with("crates/client/src/engine/") && prints(line));
+    lines.map(|line| format!("show an `Event` instead of `{}`", line.trim())).collect()
+}
+
+#[test]
+fn the_engine_prints_nothing() {
+    let line = "eprintln!(\"note\");";
+    law_holds(silent_engine, &["crates"], &[("crates/client/src/engine/run.rs", line)], &[("src/cli/why.rs", line)]);
+}
+
 /// What the text of a refusal, a failure or an event is called.
 const SENTENCES: [&str; 6] = ["detail", "reason", "why", "trouble", "refusal", "error.to_string()"];
 

@@ -213,15 +213,22 @@ pub fn completed(line: &str) -> Option<Vec<u8>> {
     if !line.contains("\"REASON\":") || Facts::in_line(line).is_some() {
         return None;
     }
-    let Message { id, body } = decode(line.as_bytes()).ok()?;
-    let extra = match &body {
-        Body::JobAnswer(answer) if answer.job.reason.is_some() => Extra::Facts(sentences::of_job(&answer.job)),
+    let Message { id, mut body } = decode(line.as_bytes()).ok()?;
+    match &mut body {
+        Body::JobAnswer(answer) if answer.job.reason.is_some() => {
+            let facts = sentences::of_job(&answer.job);
+            body = body.because(facts);
+        }
         Body::WorkersAnswer(page) if !line.contains("\"HAS\":") => {
-            Extra::Stocks(page.workers.iter().map(sentences::stock_of).collect())
+            let stocks = page.workers.iter().map(sentences::stock_of).collect();
+            body = body.with(Extra::Stocks(stocks));
+        }
+        Body::RecordsAnswer(page) if !line.contains("\"CAUSE\":") => {
+            page.jobs.iter_mut().for_each(|job| job.sent_facts = job.facts());
         }
         _ => return None,
-    };
+    }
     let mut completed = Vec::new();
-    encode(&Message { id, body: body.with(extra) }, &mut completed);
+    encode(&Message { id, body }, &mut completed);
     Some(completed)
 }

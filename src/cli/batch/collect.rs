@@ -14,8 +14,8 @@ use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
 use mutirao_client::engine::saving::{Links, Work, save_folder, save_named, status, unwritten, write};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_files::attached::Attached;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
-use mutirao_wire::setup::SETUP_FAILED;
 use mutirao_wire::text::one_line;
 use mutirao_wire::{BatchName, JobId, Json, Stream};
 use serde_json::json;
@@ -110,7 +110,7 @@ impl<'a> Collector<'a> {
     pub(crate) fn show(&mut self, job: &Outcome<'_, Work>) -> io::Result<()> {
         self.bar.inc(1);
         self.has_failure |= job.status != "OK";
-        let is_unprepared = job.reason.is_some_and(|reason| reason.starts_with(SETUP_FAILED));
+        let is_unprepared = job.cause == Cause::SetupFailed;
         self.unprepared += usize::from(is_unprepared);
         // All jobs have the output of the same setup.
         let is_repeated = is_unprepared && self.unprepared > 1;
@@ -142,7 +142,7 @@ impl<'a> Collector<'a> {
             }
             if job.status != "OK" && !is_repeated {
                 eprintln!("{}", one_line(&format!("{} {} ({})", job.id, status(job), job.about.text)));
-                self.lacks_dir |= job.reason.is_some_and(|reason| reason.contains("PARAMS `dir`"));
+                self.lacks_dir |= job.cause == Cause::NoDirectory;
                 self.unsent = self.unsent.take().or_else(|| unsent_note(job.result, job.reason));
                 self.can_retry |= matches!(job.status, "NOK" | "BURIED");
             }

@@ -20,11 +20,10 @@ use mutirao_client::command_result;
 use mutirao_client::connection::WATCH_EVERY;
 use mutirao_client::engine::saving::Work;
 use mutirao_client::masters::AWAY;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{
-    Address, BatchView, Body, JobCounts, JobId, JobRecord, JobStatus, ServiceName, Stream, WAITS_FOR_RETRY, quote,
-};
+use mutirao_wire::{Address, BatchView, Body, JobCounts, JobId, JobRecord, JobStatus, ServiceName, Stream, quote};
 
 use super::job::change::{RETRIED, change_many, ids};
 use super::job::ls::work_text;
@@ -240,8 +239,11 @@ impl Batch {
                             bar.suspend(|| eprintln!("{line}"));
                         }
                     }
-                    let failure = batch.and_then(|batch| batch.held).filter(|why| why.starts_with(WAITS_FOR_RETRY));
-                    if let Some(why) = failure.as_ref().filter(|_| failure != told_failure) {
+                    let failure =
+                        batch.filter(|batch| batch.cause() == Some(Cause::AwaitsRetry)).and_then(|batch| batch.held);
+                    if failure != told_failure
+                        && let Some(why) = &failure
+                    {
                         bar.suspend(|| eprintln!("batch {} {}", self.name, printable(why)));
                     }
                     told_failure = failure;

@@ -8,9 +8,9 @@ use std::{io, thread};
 use crossbeam_channel::{Receiver, bounded};
 use mutirao_batch::inputs::{Input, Shell};
 use mutirao_client::batches::has_records;
-use mutirao_client::batches::spelling::spelled;
 use mutirao_client::engine::{Error, Plan};
 use mutirao_wire::batch::digest;
+use mutirao_wire::spelling::spelled;
 use mutirao_wire::{After, JobOptions, Submit};
 use uuid::Uuid;
 

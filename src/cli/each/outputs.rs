@@ -11,6 +11,7 @@ use mutirao_client::engine::exchange::Exchange;
 use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
 use mutirao_client::engine::saving::Work;
 use mutirao_client::engine::shelf::{Backlog, Shelf};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, BatchName, Body, JobId, Json};
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +43,7 @@ struct Early {
     status: String,
     result: Option<String>,
     reason: Option<String>,
+    cause: String,
 }
 
 /// The settings and the state of the thread that collects.
@@ -118,9 +120,7 @@ impl<'a> Outputs<'a> {
 
     fn take(&mut self, job: &Outcome<'_, Numbered>, course: &mut Course) -> io::Result<()> {
         let (number, command, outputs) = job.about;
-        let is_put_aside = job.status == "BURIED"
-            && job.result.is_none()
-            && job.reason.is_some_and(|why| why.starts_with("somebody buried"));
+        let is_put_aside = job.cause == Cause::BuriedOnRequest && job.result.is_none();
         if course.halted.is_some() && (is_put_aside || job.status == "CANCELLED") {
             if is_put_aside {
                 course.put_aside.push((job.master.clone(), job.id.clone()));
@@ -145,9 +145,9 @@ impl<'a> Outputs<'a> {
         }
         if !self.args.keep_order || *number == course.printed + 1 {
             course.printed += 1;
-            let Outcome { master, id, status, ended, result, reason, .. } = *job;
+            let Outcome { master, id, status, ended, result, reason, cause, .. } = *job;
             let about = &self.work(command.clone(), outputs.clone());
-            self.collector.show(&Outcome { master, id, about, status, ended, result, reason })?;
+            self.collector.show(&Outcome { master, id, about, status, ended, result, reason, cause })?;
             return self.print_early(course, false);
         }
         let early = Early {
@@ -158,6 +158,7 @@ impl<'a> Outputs<'a> {
             status: job.status.to_owned(),
             result: job.result.map(|result| result.as_str().to_owned()),
             reason: job.reason.map(str::to_owned),
+            cause: job.cause.as_str().to_owned(),
         };
         course.early.put(*number, &early);
         course.highest = course.highest.max(*number);
@@ -170,7 +171,7 @@ impl<'a> Outputs<'a> {
             match course.early.take(course.printed + 1)? {
                 None if is_at_end => {}
                 None => break,
-                Some(Early { master, id, command, outputs, status, result, reason }) => {
+                Some(Early { master, id, command, outputs, status, result, reason, cause }) => {
                     self.collector.show(&Outcome {
                         master: &master.parse().map_err(io::Error::other)?,
                         id: &JobId::new(id).ok_or(io::ErrorKind::InvalidData)?,
@@ -179,6 +180,7 @@ impl<'a> Outputs<'a> {
                         ended: true,
                         result: result.and_then(Json::new).as_ref(),
                         reason: reason.as_deref(),
+                        cause: Cause::parse(&cause).unwrap_or_default(),
                     })?
                 }
             }

@@ -175,7 +175,7 @@ pub(super) fn change_at(to: &ToArgs, master: &Address, changes: &[Body], changed
     let mut elsewhere = Vec::new();
     while !exchange.jobs.is_done() {
         let answers = exchange.turn(&request, &find).map_err(|error| error.to_string())?;
-        for (job, answer) in answers {
+        for (job, answer, _) in answers {
             let is_cancel = matches!(changes[job], Body::Cancel(_));
             match answer {
                 Body::Error(error) if is_cancel && error.retry => {

@@ -8,11 +8,11 @@ use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::{JobTimeout, Span};
 use mutirao_client::ask::Conversation;
 use mutirao_client::batches::Keep;
-use mutirao_client::batches::spelling::{Spelled, spelled};
 use mutirao_client::engine::{Mode, Plan, for_long_output};
 use mutirao_client::waiting::record_of;
 use mutirao_wire::batch::digest;
 use mutirao_wire::setup::Setup;
+use mutirao_wire::spelling::{Spelled, spelled};
 use mutirao_wire::time::exact_text;
 use mutirao_wire::{
     After, BatchName, DEFAULT_PRIORITY, JobId, JobOptions, Json, MAX_ATTEMPTS, MAX_DELAY, MAX_JOB_TIME, MAX_PRIORITY,

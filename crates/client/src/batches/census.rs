@@ -86,7 +86,10 @@ impl Census {
         for (_, view) in views {
             whole.age = whole.age.max(view.age);
             whole.remaining = whole.remaining.max(view.remaining);
-            whole.held = whole.held.or_else(|| view.held.clone());
+            if whole.held.is_none() {
+                whole.held.clone_from(&view.held);
+                whole.sent_cause = view.sent_cause;
+            }
             // A sum would count copies twice.
             whole.gaps.expired = whole.gaps.expired.max(view.gaps.expired);
             whole.gaps.expired_ok = whole.gaps.expired_ok.max(view.gaps.expired_ok);

@@ -3,7 +3,6 @@
 mod census;
 mod comparison;
 mod marks;
-pub mod spelling;
 mod update;
 
 pub use census::{Census, Holding, has_records};

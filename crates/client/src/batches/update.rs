@@ -7,7 +7,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_wire::batch::{BatchChange, BatchQuery};
-use mutirao_wire::{After, BatchName, ErrorCode, JobId, WAITS_FOR_RETRY};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::{After, BatchName, ErrorCode, JobId};
 
 use super::{Census, Comparison, Keep, OpenBatches, UpdateReport};
 use crate::Error;
@@ -64,7 +65,7 @@ impl Update {
     pub(crate) fn await_predecessors(&self, after: &After, until: Option<Instant>) {
         let is_busy = |name| match Census::take(&self.talk, Some(name)) {
             Ok(census) => census.answers.iter().flat_map(|answer| &answer.batches).any(|batch| {
-                let is_stuck = batch.held.as_ref().is_some_and(|why| why.starts_with(WAITS_FOR_RETRY));
+                let is_stuck = batch.cause() == Some(Cause::AwaitsRetry);
                 batch.gaps.is_growing()
                     || !is_stuck && batch.counts.delayed + batch.counts.queued + batch.counts.running > 0
             }),

@@ -4,6 +4,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, Body, ErrorCode, RequestId};
 
 use super::pipeline::{Pipeline, WINDOW};
@@ -97,7 +98,7 @@ impl Exchange {
         &mut self,
         request: &dyn Fn(usize) -> Result<Vec<u8>, AskError>,
         find: &dyn Fn(&RequestId) -> Option<usize>,
-    ) -> Result<Vec<(usize, Body)>, AskError> {
+    ) -> Result<Vec<(usize, Body, Cause)>, AskError> {
         if let Some(why) = self.refused.take() {
             self.is_away = true;
             self.lost(why);
@@ -146,7 +147,7 @@ impl Exchange {
         &mut self,
         request: &dyn Fn(usize) -> Result<Vec<u8>, AskError>,
         find: &dyn Fn(&RequestId) -> Option<usize>,
-    ) -> Result<Vec<(usize, Body)>, AskError> {
+    ) -> Result<Vec<(usize, Body, Cause)>, AskError> {
         let was_waiting = self.jobs.is_waiting();
         let lines: Vec<Vec<u8>> = self.jobs.take().into_iter().map(request).collect::<Result<_, _>>()?;
         if !lines.is_empty() {
@@ -180,13 +181,14 @@ impl Exchange {
             if self.shows_answers {
                 (self.show)(Event::Answer(&line));
             }
-            let message = decode(self.address(), line)?.message;
-            match (message.id.as_ref().and_then(find), message.body) {
+            let reply = decode(self.address(), line)?;
+            let cause = reply.facts().cause();
+            match (reply.message.id.as_ref().and_then(find), reply.message.body) {
                 // All further requests would get the same answer.
                 (_, Body::Error(error)) if error.code == ErrorCode::Unauthorized && answers.is_empty() => {
                     return Err(AskError::Refused(self.address().clone(), *error));
                 }
-                (Some(job), body) => answers.push((job, body)),
+                (Some(job), body) => answers.push((job, body, cause)),
                 // This error is about the connection: the node has no room for it, or is stopping.
                 (None, Body::Error(error)) if error.retry => {
                     self.refused = Some(refusal(self.address(), &error));

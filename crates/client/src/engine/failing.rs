@@ -4,8 +4,9 @@
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedSet;
+use mutirao_wire::sentences::shown::failing_workers;
 use mutirao_wire::text::printable;
-use mutirao_wire::{BEFORE_FAILING, Body, JobId, JobRef, JobStatus, JobView, WhyAnswer, WhyQuery};
+use mutirao_wire::{Body, JobId, JobRef, JobStatus, JobView, WhyAnswer, WhyQuery};
 
 use super::Event;
 use super::exchange::Exchange;
@@ -39,9 +40,8 @@ impl Failing {
         let answer = question::<WhyAnswer>(&mut exchange.client.another(), query, Duration::ZERO);
         self.asked_at = Some(Instant::now());
         let why = answer.ok().and_then(|(_, answer)| answer.why).unwrap_or_default();
-        for reason in why.split(BEFORE_FAILING).skip(1) {
-            let worker = [" failed ", " could not "].iter().filter_map(|verb| reason.find(verb)).min();
-            if worker.is_some_and(|end| self.told.insert(reason[..end].to_owned())) {
+        for (worker, reason) in failing_workers(&why) {
+            if self.told.insert(worker.to_owned()) {
                 (exchange.show)(Event::Explained(&format!("note: {}", printable(reason))));
             }
         }

@@ -7,11 +7,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::cause::Facts;
+use mutirao_wire::cause::{Cause, Facts};
 use mutirao_wire::text::printable;
-use mutirao_wire::{
-    Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId, WAITS_FOR_RETRY,
-};
+use mutirao_wire::{Address, Body, ErrorCode, JobAnswer, JobId, JobRef, JobStatus, Json, MAX_WAIT, Message, RequestId};
 
 use super::Event;
 use super::exchange::Exchange;
@@ -65,6 +63,8 @@ pub struct Outcome<'a, T> {
     pub result: Option<&'a Json>,
     /// Why it failed, or why its status is not known.
     pub reason: Option<&'a str>,
+    /// The code for that reason.
+    pub cause: Cause,
 }
 
 /// Takes the latest outcomes, and the progress.
@@ -123,15 +123,15 @@ pub fn results<T>(
             line(&Message { id: RequestId::new(job.to_string()), body })
         };
         let answers = exchange.turn(&request, &|id| id.as_str().parse().ok().filter(|job| asked.contains_key(job)))?;
-        match asked.values().next().filter(|_| answers.is_empty() && !exchange.is_away) {
-            Some((oldest, _)) => silence.explain(&exchange, oldest),
-            None => silence.since = Instant::now(),
+        match asked.values().next() {
+            Some((oldest, _)) if answers.is_empty() && !exchange.is_away => silence.explain(&exchange, oldest),
+            _ => silence.since = Instant::now(),
         }
         let is_over = until.is_some_and(|until| until <= Instant::now());
         let mut outcomes = Vec::new();
         let mut settled = Vec::new();
         let master = exchange.address().clone();
-        for (job, body) in &answers {
+        for (job, body, cause) in &answers {
             let mut ended = true;
             let (status, view, reason) = match body {
                 Body::JobAnswer(answer) if answer.job.status.is_ended() || is_over => {
@@ -183,7 +183,7 @@ pub fn results<T>(
             settled.push(*job);
             late_failures = 0;
             let result = view.and_then(|view| view.result.as_ref());
-            outcomes.push(Outcome { master: &master, id, about, status, ended, result, reason });
+            outcomes.push(Outcome { master: &master, id, about, status, ended, result, reason, cause: *cause });
             exchange.jobs.settle(*job, Fate::Accepted { known: false });
         }
         if !outcomes.is_empty() {
@@ -238,7 +238,7 @@ impl Silence {
             (exchange.show)(Event::Explained(&line));
         }
         let reason = answer.job.reason.unwrap_or_default();
-        if reason.starts_with(WAITS_FOR_RETRY) {
+        if cause == Cause::AwaitsRetry {
             if self.told.as_ref() != Some(&reason) {
                 (exchange.show)(Event::Explained(&format!("job {job} {}", printable(&reason))));
             }

@@ -9,7 +9,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mutirao_sorted::SortedMap;
-use mutirao_wire::{Address, Body, ErrorAnswer, ErrorCode, JobId, JobRef, Message, RequestId};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::{Address, Body, ErrorCode, JobId, JobRef, Message, RequestId};
 
 use super::Draft;
 use super::exchange::Exchange;
@@ -204,8 +205,8 @@ impl<T> Submitter<T> {
         let answers = self.exchange.turn(&request, &|id| self.marks.get(id.as_str()).copied())?;
         let mut is_drained = false;
         self.is_full = false;
-        for (index, body) in answers {
-            let fate = fate(self.exchange.address(), &body);
+        for (index, body, cause) in answers {
+            let fate = fate(self.exchange.address(), &body, cause);
             match (&fate, body) {
                 (Fate::Refused(why), _) => self.close(index, Verdict::Refused(why.clone())),
                 (_, Body::JobAnswer(answer)) => self.close(index, Verdict::Accepted(answer.job.job_id)),
@@ -306,13 +307,11 @@ pub(super) fn is_passing(code: &ErrorCode) -> bool {
 }
 
 /// Interprets the answer to a submitted job.
-fn fate(address: &Address, body: &Body) -> Fate {
-    let may_be_stored =
-        |error: &ErrorAnswer| error.code == ErrorCode::StoreSlow || error.detail.contains("ask for its RESULT");
+fn fate(address: &Address, body: &Body, cause: Cause) -> Fate {
     match body {
         Body::JobAnswer(answer) => Fate::Accepted { known: answer.duplicate },
         Body::Error(error) if !is_passing(&error.code) => Fate::Refused(refusal(address, error)),
-        Body::Error(error) if error.code != ErrorCode::Stopping && may_be_stored(error) => {
+        Body::Error(error) if error.code == ErrorCode::StoreSlow || cause == Cause::NeverCopied => {
             Fate::Unsure(refusal(address, error))
         }
         Body::Error(error) => Fate::Later(refusal(address, error)),
@@ -329,7 +328,7 @@ mod tests {
     use crate::scripted::{peer, submit as job};
     use mutirao_sorted::SortedSet;
     use mutirao_wire as wire;
-    use mutirao_wire::{JobAnswer, JobOptions, JobTask};
+    use mutirao_wire::{ErrorAnswer, JobAnswer, JobOptions, JobTask};
 
     use super::*;
     use crate::connection::Connection;

@@ -9,6 +9,7 @@ use std::time::Instant;
 use std::{io, thread};
 
 use mutirao_transport::blocking::is_timeout;
+use mutirao_wire::cause::completed;
 
 use super::requests::{Head, Requests};
 use super::{PAUSE, Shared, locked};
@@ -174,7 +175,11 @@ impl Shared {
             let now = Instant::now();
             let mut passed = Vec::new();
             for line in lines.into_iter().filter(|line| requests.takes_answer(line, now)) {
-                passed.extend(line.into_iter().chain([b'\n']));
+                // The program gets codes from a master of an earlier release, too.
+                match str::from_utf8(&line).ok().and_then(completed) {
+                    Some(line) => passed.extend(line),
+                    None => passed.extend([&line[..], b"\n"].concat()),
+                }
             }
             let trouble = requests.tick(now, !is_heard && heard_at.elapsed() >= WATCH_EVERY);
             lanes.send();
