@@ -90,6 +90,9 @@ pub struct Settings<'a> {
     pub setup: Option<&'a mutirao_wire::setup::Setup>,
 }
 
+/// The position of a job, and the job or what is wrong with it.
+pub type Checked = (Place, Result<Draft, String>);
+
 /// The fields of a job or an error, with the position.
 type Next = (Place, Result<Entries, String>);
 
@@ -127,11 +130,11 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// The next job or what is wrong with it, and its position; `None` at the end.
+    /// The next job; `None` at the end.
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub fn next_job(&mut self, settings: &Settings<'_>) -> io::Result<Option<(Place, Result<Draft, String>)>> {
+    pub fn next_job(&mut self, settings: &Settings<'_>) -> io::Result<Option<Checked>> {
         let Some((place, entries)) = self.next_object()? else { return Ok(None) };
         let checked = entries.and_then(|entries| {
             let fields = Fields::new(entries)?;

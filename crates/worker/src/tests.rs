@@ -83,13 +83,12 @@ impl Harness {
     fn collect(&mut self) {
         self.worker.check_invariants();
         while let Some(mut effect) = self.worker.poll_effect() {
-            if let Effect::Output(Output::Send { message, .. }) = &mut effect {
-                if let (Some(Extra::Facts(facts)), Body::WorkerStatus(status)) =
+            if let Effect::Output(Output::Send { message, .. }) = &mut effect
+                && let (Some(Extra::Facts(facts)), Body::WorkerStatus(status)) =
                     (message.body.take_extra(), &message.body)
-                    && facts.cause().is_refusal()
-                {
-                    assert_eq!(sentences::of_status(status), facts.cause(), "earlier releases look for the words");
-                }
+                && facts.cause().is_refusal()
+            {
+                assert_eq!(sentences::of_status(status), facts.cause(), "earlier releases look for the words");
             }
             self.seen.push(effect);
         }

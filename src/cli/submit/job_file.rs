@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use mutirao_batch::inputs::Shell;
-use mutirao_batch::job_file::{Copying, Place, Reader, Settings};
+use mutirao_batch::job_file::{Checked, Copying, Place, Reader, Settings};
 use mutirao_batch::result_lines::{Awaited, row, rows};
 use mutirao_client::command_result::is_cut;
 use mutirao_client::connection::Connection;
@@ -127,7 +127,7 @@ impl<'a> JobFile<'a> {
     }
 
     /// The next job, or what is wrong with it.
-    fn read(&self, reader: &mut Reader<impl Read>) -> Result<Option<(Place, Result<Draft, String>)>, Failure> {
+    fn read(&self, reader: &mut Reader<impl Read>) -> Result<Option<Checked>, Failure> {
         let job = &self.args.job;
         let defaults = &|target: &_| job.defaults(target);
         let settings = Settings { defaults, options: &self.options, env: &job.env, setup: self.setup.as_ref() };

@@ -125,7 +125,7 @@ pub enum Error {
     EarlierMasterAway(ConnectionError),
     /// An update cannot mark its batch as open.
     #[error("{0}; the batch is unchanged")]
-    Unmarked(AskError),
+    Unmarked(Box<AskError>),
     /// The master does not tell the key of the job that an update keeps.
     #[error("cannot read the kept job {0}; run the command again")]
     KeptJobUnread(JobId),
@@ -141,7 +141,8 @@ impl Error {
     /// The same error for the library.
     pub(crate) fn published(self) -> AskError {
         match self {
-            Error::Ask(error) | Error::Unmarked(error) => error,
+            Error::Ask(error) => error,
+            Error::Unmarked(error) => *error,
             Error::Connection(error) | Error::EarlierMasterAway(error) => error.into(),
             Error::Files(error) | Error::OwnInputs(error) => AskError::Files(error),
             Error::KeptJobUnread(_) | Error::WrittenTwice(..) => AskError::Files(io::Error::other(self)),

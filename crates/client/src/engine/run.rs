@@ -165,7 +165,7 @@ impl Run {
         let is_earlier = *mode == Mode::Add && self.plan.is_continued() && batches.iter().any(has_plain_mark);
         match OpenBatches::begin(&self.master, batches, if is_earlier { "" } else { &record.run }, *total) {
             Ok(marks) => self.marks = marks,
-            Err(error) if self.plan.is_update() => return Err(Error::Unmarked(error)),
+            Err(error) if self.plan.is_update() => return Err(Error::Unmarked(Box::new(error))),
             Err(error) => show(Event::Unmarked(error)),
         }
         if let Some(former) = &record.former {
