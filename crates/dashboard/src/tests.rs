@@ -125,6 +125,8 @@ fn history(master: &str, entries: &[(u64, &str, &str, &str)]) -> Value {
         if !id.is_empty() {
             entry["ABOUT"] = json!(id);
             entry["WORKER_NAME"] = json!("ana");
+            let loan = detail.split_once("loan ").and_then(|(_, rest)| rest.split([' ', ',', ':']).next());
+            entry["LOAN_ID"] = json!(loan);
         }
         entry
     });

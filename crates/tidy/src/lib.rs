@@ -439,7 +439,7 @@ fn searches_in_sentences(source: &Source) -> Vec<String> {
         let mut calls = methods.iter().filter_map(|method| line.split_once(&format!(".{method}(")));
         let is_constant =
             |argument: &str| argument.chars().take(3).all(|letter| letter.is_uppercase() || letter == '_');
-        let compares = |(left, right)| has_words(right) || is_sentence(left) && is_constant(right);
+        let compares = |(left, right)| is_sentence(left) && (has_words(right) || is_constant(right));
         calls.any(|(receiver, argument)| is_sentence(receiver) || has_words(argument))
             || [" == ", " != "].iter().filter_map(|operator| line.split_once(operator)).any(compares)
     };

@@ -41,7 +41,7 @@ pub(super) fn sentence(refusals: &[Refusal]) -> Option<String> {
     clauses.reduce(|earlier, clause| format!("{earlier}, and {clause}"))
 }
 
-/// The first refusal that is not about other jobs than those of this lane. An earlier release sends only the `sentence`.
+/// The first refusal that is not about other jobs than those of this lane. Earlier releases send only `sentence`.
 pub(super) fn concerning<'a>(refusals: &'a [Refusal], sentence: &'a str, lane: &Lane) -> Option<(Cause, &'a str)> {
     if refusals.is_empty() {
         return mutirao_wire::sentences::of_refusal(sentence, &lane.method, &lane.needs);

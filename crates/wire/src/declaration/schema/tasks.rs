@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 
 use super::Schema::{Any, Flat, Word};
 use super::{Field, Form, Schema, field};
+use crate::cause::Facts;
 use crate::declaration::declare::{Declared, Value};
 use crate::declaration::tasks::Task;
 use crate::message::TASKS;
@@ -83,6 +84,8 @@ fn decoded(task: &str, form: &Form) -> Option<Body> {
     decode(line.to_string().as_bytes()).ok().map(|message| message.body)
 }
 
+const ABOUT_JOB: &[Field] = &[field("", Flat(JobAnswer::FIELDS), ""), field("", Flat(Facts::FIELDS), "")];
+
 fn answers(task: &Task) -> Vec<Form> {
     let mut answers = Vec::new();
     let mut add = |title, response, content| {
@@ -96,9 +99,9 @@ fn answers(task: &Task) -> Vec<Form> {
     }
     match task.name {
         "HEARTBEAT" => add("HeartbeatAnswer", "ALIVE", field("SERVER_ID", ServerId::SCHEMA, "Who answers.")),
-        "QUERY" => add("JobAnswer", "OK", flat(JobAnswer::FIELDS)),
+        "QUERY" => add("JobAnswer", "OK", flat(ABOUT_JOB)),
         name if JobTask::parse(name).is_some() => {
-            add("JobAnswer", "OK", flat(JobAnswer::FIELDS));
+            add("JobAnswer", "OK", flat(ABOUT_JOB));
             add("UsageAnswer", "OK", flat(USAGE));
         }
         _ => {}

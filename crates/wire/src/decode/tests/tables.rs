@@ -36,7 +36,12 @@ type Table = (&'static str, usize, &'static [Message], &'static [&'static str]);
 
 const OF_PROTOCOL: &[Table] = &[
     ("### SUBMIT", 0, &[of::<Submit>()], &[]),
-    ("### SUBMIT", 1, &[of::<JobAnswer>(), of::<JobView>()], &["TASK", "SERVICE", "METHOD", "AGE_MS"]),
+    (
+        "### SUBMIT",
+        1,
+        &[of::<JobAnswer>(), of::<JobView>(), of::<cause::Facts>()],
+        &["TASK", "SERVICE", "METHOD", "AGE_MS"],
+    ),
     ("### STATS", 0, &[of::<StatsAnswer>()], &[]),
     ("### JOBS", 0, &[of::<JobsQuery>()], &[]),
     ("### JOBS", 1, &[of::<JobsAnswer>(), of::<JobCounts>()], &[]),
@@ -46,9 +51,9 @@ const OF_PROTOCOL: &[Table] = &[
     ("### HELLO", 0, &[of::<HelloAnswer>(), of::<Presence>(), of::<LoadReport>()], &["SERVICES"]),
     ("### NODES", 0, &[of::<NodesAnswer>()], &[]),
     ("### NODES", 1, &[of::<NodeEntry>(), of::<LoadReport>()], &["GROUP_ID", "LEADS"]),
-    ("### WORKERS", 0, &[of::<WorkerView>()], &[]),
+    ("### WORKERS", 0, &[of::<WorkerView>()], &["HAS"]),
     ("### LOAD", 0, &[of::<LoadAnswer>(), of::<LoadReport>()], &[]),
-    ("### EVENTS", 0, &[of::<Event>()], &["TASK"]),
+    ("### EVENTS", 0, &[of::<Event>()], &["TASK", "JOB_ID", "LOAN_ID"]),
     ("### WHY", 0, &[of::<WhyQuery>()], &[]),
 ];
 
