@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mutirao_auth::{Secret, TokenRequest, TokenRole, fingerprint, unauthorized};
 use mutirao_sorted::SortedMap;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{ErrorAnswer, ErrorCode, Iso8601, literal};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -61,29 +62,29 @@ pub struct Answer {
 }
 
 /// Answers a request whose sender nobody has checked. `revoked`: the ids of the tokens that the node refuses.
-pub fn answer(home: &Home, body: &Value, revoked: &[String]) -> Result<Value, ErrorAnswer> {
+pub fn answer(home: &Home, body: &Value, revoked: &[String]) -> Result<Value, (ErrorAnswer, Cause)> {
+    let failure = |code, detail: &str| (ErrorAnswer::new("", code, detail), Cause::Other);
     let request = Request::deserialize(body)
-        .map_err(|error| ErrorAnswer::new("", ErrorCode::BadField, format!("the body is invalid: {error}")))?;
+        .map_err(|error| failure(ErrorCode::BadField, &format!("the body is invalid: {error}")))?;
     match admit(home, &request, revoked, crate::now()) {
-        Ok(answer) => answer.map(|answer| json!(answer)).map_err(unauthorized),
+        Ok(Ok(answer)) => Ok(json!(answer)),
+        Ok(Err(refusal @ CredentialError::Revoked)) => Err((unauthorized(refusal.to_string()), Cause::Revoked)),
+        Ok(Err(refusal)) => Err((unauthorized(refusal.to_string()), Cause::Other)),
         Err(error) => {
             log::warn!("lab: {error}");
-            Err(ErrorAnswer::new(
-                "",
-                ErrorCode::StoreFailed,
-                "the master cannot use its files; see its log, and try again",
-            ))
+            Err(failure(ErrorCode::StoreFailed, "the master cannot use its files; see its log, and try again"))
         }
     }
 }
 
 /// The inner error is a refusal.
-fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcome<Result<Answer, String>> {
+fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcome<Result<Answer, CredentialError>> {
     let _editing = home.edit()?;
     let mut roster: Roster = home.load()?;
     let certificate = CertificateDer::from_pem_slice(home.read("cert.pem")?.as_bytes())?;
     let Some(id) = request.proof.member(&certificate) else {
-        return Ok(Err("the proof is not for the current certificate of this master; try again".to_owned()));
+        let refusal = "the proof is not for the current certificate of this master; try again";
+        return Ok(Err(CredentialError::Refused(refusal.to_owned())));
     };
     if !roster.members.contains_key(&id) {
         let mut offers: Offers = home.load()?;
@@ -96,7 +97,7 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
                 log::info!("lab: {} has joined as a {}", member.name, member.role.as_str());
                 roster.members.insert(id.clone(), member);
             }
-            Err(refusal) => return Ok(Err(refusal)),
+            Err(refusal) => return Ok(Err(CredentialError::Refused(refusal))),
         }
         home.save(&offers)?;
     }
@@ -111,7 +112,7 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
     let member = member.clone();
     home.save(&roster)?;
     if member.revoked {
-        return Ok(Err(CredentialError::Revoked.to_string()));
+        return Ok(Err(CredentialError::Revoked));
     }
     let is_master = member.role == Role::Master;
     let mut files = if is_master { SortedMap::new() } else { tokens(home, &id, &member, now)? };
@@ -189,7 +190,7 @@ mod tests {
         (dir, home)
     }
 
-    fn join(home: &Home, key: &str, now: u64) -> Result<Answer, String> {
+    fn join(home: &Home, key: &str, now: u64) -> Result<Answer, CredentialError> {
         let request = Request {
             proof: Proof::new(key, b"abc"),
             invitation: "open".into(),
@@ -202,9 +203,9 @@ mod tests {
     #[test]
     fn an_invitation_has_its_uses_and_its_time_and_a_repeated_request_costs_none() {
         let (_dir, home) = lab(Role::Worker, 2);
-        assert!(join(&home, "a", DAY).err().unwrap().contains("expired"));
+        assert!(join(&home, "a", DAY).err().unwrap().to_string().contains("expired"));
         assert_eq!(["a", "a", "b"].map(|key| join(&home, key, 0).unwrap().name), ["pc", "pc", "pc-2"]);
-        assert!(join(&home, "c", 0).err().unwrap().contains("already used"));
+        assert!(join(&home, "c", 0).err().unwrap().to_string().contains("already used"));
     }
 
     #[test]
@@ -217,9 +218,10 @@ mod tests {
         assert!(later.expires() > 1300 * DAY && later.id() == first.id());
         assert!(matches!(later, AnyClaims::Neighbour(claims) if claims.confined && claims.name() == "rui"));
         let request = Request { proof: Proof::new("a", b"abc"), ..Request::default() };
-        assert!(admit(&home, &request, &[first.id().to_owned()], 0).unwrap().is_err());
+        let (refusal, cause) = answer(&home, &json!(request), &[first.id().to_owned()]).unwrap_err();
+        assert_eq!([cause, mutirao_wire::sentences::of_admission(None, &refusal.detail)], [Cause::Revoked; 2]);
         assert_eq!(
-            join(&home, "a", 2000 * DAY).err().unwrap(),
+            join(&home, "a", 2000 * DAY).err().unwrap().to_string(),
             "the lab has revoked this membership; joining again needs a new invitation"
         );
     }

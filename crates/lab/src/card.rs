@@ -13,7 +13,8 @@ use mutirao_sorted::SortedMap;
 use mutirao_transport::blocking::Stream;
 use mutirao_transport::blocking::http::{Head, request};
 use mutirao_transport::tls::{ANY_MASTER, Trust, client_config};
-use mutirao_wire::{Address, quote};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::{Address, quote, sentences};
 use serde::{Deserialize, Serialize};
 
 use crate::admission::{Answer, Request};
@@ -158,7 +159,9 @@ fn post(address: &str, card: &Card, mut asked: Request) -> Outcome<Result<Answer
     let detail = quote(json["detail"].as_str().unwrap_or_default(), 300).to_string();
     match head.status {
         200 => Ok(Ok(serde_json::from_value(json).ok().filter(is_sound).ok_or("the answer is invalid")?)),
-        401 if detail == CredentialError::Revoked.to_string() => Ok(Err(CredentialError::Revoked)),
+        401 if sentences::of_admission(json["cause"].as_str(), &detail) == Cause::Revoked => {
+            Ok(Err(CredentialError::Revoked))
+        }
         401 => Ok(Err(CredentialError::Refused(detail))),
         status => Err(format!("it answers {status}: {detail}"))?,
     }

@@ -25,7 +25,7 @@ pub type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 /// Why a member has not got its credentials.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum CredentialError {
-    /// The membership has ended for good. Members recognise this refusal by its sentence, so that must not change.
+    /// The membership has ended for good. Members of version 0.3.0 look for this sentence, so it must not change.
     #[error("the lab has revoked this membership; joining again needs a new invitation")]
     Revoked,
     /// A master of the lab has said no for another reason.

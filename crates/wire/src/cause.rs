@@ -78,6 +78,8 @@ words! {
         NeverCopied = "NEVER_COPIED",
         /// The set has plain files already, and keeps them in that form.
         HasPlainInputs = "HAS_PLAIN_INPUTS",
+        /// The lab has revoked the membership.
+        Revoked = "REVOKED",
 
         /// The program of an instance cannot be started.
         CannotStart = "CANNOT_START",

@@ -9,6 +9,7 @@ use mutirao_core::CoreInput;
 use mutirao_http::Response;
 use mutirao_loans::slots::Grant;
 use mutirao_state_machine::LinkId;
+use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, ErrorAnswer, ErrorCode};
 use serde_json::Value;
 
@@ -61,14 +62,17 @@ impl Controls {
     /// Answers `POST /lab` on a new thread, one request after the other. Fails if the system has no thread.
     pub fn serve_lab(
         &self,
-        answer: impl Fn(&LabRequest) -> Result<Value, ErrorAnswer> + Send + 'static,
+        answer: impl Fn(&LabRequest) -> Result<Value, (ErrorAnswer, Cause)> + Send + 'static,
     ) -> io::Result<()> {
         let (sender, requests) = bounded::<LabRequest>(MAX_WAITING);
         let post = self.0.clone();
         post.run_on_loop(|reactor| reactor.web.lab = Some(sender));
         let serve = move || {
             for request in requests {
-                let response = answer(&request).map_or_else(Response::from, |json| Response::json(&json));
+                let response = match answer(&request) {
+                    Ok(json) => Response::json(&json),
+                    Err((error, cause)) => Response::from(error).because(cause),
+                };
                 post.run_on_loop(move |reactor| reactor.http().respond(request.link, response));
             }
         };

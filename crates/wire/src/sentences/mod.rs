@@ -112,6 +112,12 @@ pub fn of_transfer(stated: Option<&str>, detail: &str) -> Cause {
     stated.map_or_else(|| look_up(detail, &table), |code| Cause::parse(code).unwrap_or_default())
 }
 
+/// Why a lab refuses a member. `stated`: its code, if it has one.
+pub fn of_admission(stated: Option<&str>, detail: &str) -> Cause {
+    let table = [("the lab has revoked this membership; joining again needs a new invitation", Cause::Revoked)];
+    stated.map_or_else(|| look_up(detail, &table), |code| Cause::parse(code).unwrap_or_default())
+}
+
 /// Why an attempt on a borrowed slot has not succeeded.
 pub fn of_guest(ended: &Ended) -> Cause {
     let Some(detail) = &ended.detail else { return Cause::Other };
