@@ -55,24 +55,24 @@ impl<'a> Template<'a> {
         let submit = self.submit(&input).map_err(wrong)?;
         let JobFiles { inputs, outputs, take, is_in_place } = self.paths.files_of(&input).map_err(wrong)?;
         self.twice.check(&submit.params).map_err(|error| wrong(error.to_string()))?;
-        let mut work = submit.params.as_str().to_owned();
         let mut draft = Draft { files: inputs, ..Draft::new(submit, self.options.clone()) };
+        let is_update = self.args.job.update;
         // An interrupted run may have replaced the input by its output, which must not be processed a second time.
-        if (self.args.job.update || !is_in_place)
-            && let Some(own) = &mut draft.files
-        {
-            draft.content = own.digest();
-            work += &own.root().to_string();
+        let own = if is_update || !is_in_place { draft.files.as_mut() } else { None };
+        draft.content = own.as_ref().map(|own| own.digest()).unwrap_or_default();
+        let mut mark = input.number.to_string();
+        if !is_update {
+            // The digest keeps another input in the same place from getting the job of an interrupted run.
+            let root = own.map(|own| own.root().to_string()).unwrap_or_default();
+            let work = format!("{}{root}{}", draft.submit.params, take.concat());
+            mark = format!("{mark}-{:x}", Uuid::new_v5(&Uuid::NAMESPACE_URL, work.as_bytes()).as_u64_pair().1);
         }
-        work += &take.concat();
         if let Some(after) = &mut draft.options.after {
             after.take = take;
         }
         draft.input = Some(values_of(&input).to_owned());
         draft.options.row = Some(input.row);
-        // The digest keeps another input in the same place from getting the job of an interrupted run.
-        let digest = Uuid::new_v5(&Uuid::NAMESPACE_URL, work.as_bytes()).as_u64_pair().1;
-        Ok((draft, format!("{}-{digest:x}", input.number), (input.number, input.line, outputs)))
+        Ok((draft, mark, (input.number, input.line, outputs)))
     }
 
     fn submit(&self, input: &Input) -> Result<Submit, String> {
