@@ -229,9 +229,10 @@ fn the_bridge_takes_new_jobs_and_their_files_to_another_master_but_doubles_no_jo
     bridge.submit("before", &line);
     wait_until("the job", || first.count("QUEUED") == 1);
     first.node.process.kill();
-    let _second_worker = worker(&second, "w2", &["--allow-exec"]);
     bridge.heard("EVENT", "AWAY");
+    assert!(!bridge.process.stdout.text().contains("MOVED"), "the other master has no worker yet");
     bridge.submit("after", &line);
+    let _second_worker = worker(&second, "w2", &["--allow-exec"]);
     assert_eq!(printed(&bridge.heard("ID", "after")["RESULT"]), "first");
     assert_eq!(starts(&site), 1);
     first.crash();

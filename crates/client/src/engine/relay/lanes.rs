@@ -10,6 +10,7 @@ use std::{io, thread};
 
 use mutirao_transport::blocking::is_timeout;
 use mutirao_wire::cause::completed;
+use serde_json::Value;
 
 use super::requests::{Head, Requests};
 use super::{PAUSE, Shared, locked};
@@ -132,13 +133,19 @@ impl Shared {
         }
     }
 
-    /// Lets another master take the new jobs, with their files.
+    /// Lets another master take the new jobs, with their files. At one without workers they could wait for ever.
     fn move_home(self: &Arc<Shared>, index: usize, spare: &Connection) {
-        let mut other = spare.another();
         let may_move = |lanes: &Lanes| lanes.home == index && !lanes.is_pinned;
-        if !may_move(&locked(&self.lanes)) || !other.open_another() {
+        if !may_move(&locked(&self.lanes)) {
             return;
         }
+        let has_workers = |other: &Connection| {
+            let load = other.at(other.address()).ask(r#"{"TASK":"LOAD"}"#);
+            // A token may not allow this question. The master then counts as having workers.
+            load.is_ok_and(|line| serde_json::from_str::<Value>(&line).is_ok_and(|load| load["WORKERS"] != 0))
+        };
+        let others = spare.masters().others(spare.address());
+        let Some(mut other) = others.iter().map(|address| spare.at(address)).find(has_workers) else { return };
         let Ok(home) = self.lane_to(other.another()) else { return };
         let mut uploads = locked(&self.uploads);
         let sets = uploads.repeat_at(&mut other);

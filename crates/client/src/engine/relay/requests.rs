@@ -34,6 +34,7 @@ pub(super) struct Head {
     job_id: Option<String>,
     pub(super) files: Option<String>,
     wait_ms: Option<u64>,
+    local: Option<bool>,
     after: Option<IgnoredAny>,
     after_any: Option<IgnoredAny>,
     /// Whether its master may have got it.
@@ -81,9 +82,10 @@ impl Head {
         self.task == "SUBMIT" && self.wait_ms.is_some()
     }
 
-    /// Whether it submits a job that has predecessors, or that the program will ask for later.
+    /// Whether it submits a job that is for this master's own workers, has predecessors, or will be asked for later.
     pub(super) fn needs_same_master(&self) -> bool {
-        self.task == "SUBMIT" && (self.wait_ms.is_none() || self.after.or(self.after_any).is_some())
+        self.task == "SUBMIT"
+            && (self.local == Some(true) || self.wait_ms.is_none() || self.after.or(self.after_any).is_some())
     }
 
     /// The job that it is about, if a master may have that.
@@ -311,6 +313,18 @@ mod tests {
         assert_eq!(requests.about_jobs(), [("sent".to_owned(), JobRef::Key("sent".to_owned()))]);
         assert_eq!(Vec::from_iter(requests.take_movable().into_iter().map(|(head, _)| head.id)), ["new"]);
         assert_eq!(sent(&mut requests), ["SUBMIT sent"]);
+    }
+
+    #[test]
+    fn local_jobs_successors_and_jobs_that_are_not_awaited_keep_a_program_at_its_master() {
+        let stays = |(field, value): (&str, Value)| {
+            let mut job = submit("a");
+            job[field] = value;
+            Head::of_request(job.to_string().as_bytes()).unwrap().needs_same_master()
+        };
+        let fields =
+            [("LOCAL", json!(true)), ("AFTER", json!(["b"])), ("WAIT_MS", Value::Null), ("LOCAL", json!(false))];
+        assert_eq!(fields.map(stays), [true, true, true, false]);
     }
 
     #[test]
