@@ -14,7 +14,7 @@ use crate::support::ports::free_port;
 use crate::support::process::{Process, command};
 use crate::support::server::Server;
 use crate::support::wait::sleep;
-use crate::support::{NodeProcess, wait_until};
+use crate::support::{Client, NodeProcess, wait_until};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -360,6 +360,70 @@ fn a_worker_of_the_checker_keeps_its_port_as_long_as_its_id() {
     });
     assert!(first["WORKER_PORT"].is_number());
     assert_eq!(first["WORKER_UUID"] == second["WORKER_UUID"], first["WORKER_PORT"] == second["WORKER_PORT"]);
+}
+
+/// A master of 2025/2 that lends its first two workers. It calls each with `order` at the port that it first named.
+fn calling_master(order: fn(&Value) -> Value) -> Server {
+    let workers = Mutex::new(serde_json::Map::new());
+    Server::start(move |mut stream| {
+        for line in BufReader::new(stream).lines().map_while(Result::ok) {
+            let heard: Value = line.parse().unwrap();
+            let mut workers = workers.lock().unwrap();
+            let answer = if let Some(id) = heard["WORKER_UUID"].as_str() {
+                workers.entry(id).or_insert(heard["port"].clone());
+                json!({"TASK": "NO_TASK"})
+            } else if heard["TASK"] == "WORKER_REQUEST" {
+                for port in workers.values().take(2) {
+                    let call = TcpStream::connect(format!("127.0.0.1:{port}"));
+                    let _ = call.and_then(|mut call| writeln!(call, "{}", order(&heard["REQUESTOR_INFO"])));
+                }
+                let lent: Vec<_> = workers.keys().take(2).collect();
+                json!({"SERVER_UUID": "A", "RESPONSE": "AVAILABLE", "WORKERS_UUID": lent})
+            } else {
+                ALIVE.parse().unwrap()
+            };
+            let _ = stream.write_all(format!("{answer}\n").as_bytes());
+        }
+    })
+}
+
+#[test]
+fn a_master_may_call_workers_at_the_port_that_they_first_named() {
+    let server = calling_master(|asker| json!({"TASK": "REDIRECT", "SERVER_REDIRECT": asker}));
+    let report = printed(&format!("{} S2-CT03 S3-CT01 --generation 2025-2 {LIMITS}", server.address()));
+    assert!(report.contains("S3-CT01       passed"), "{report}");
+}
+
+#[test]
+fn a_failed_loan_does_not_fail_the_case_of_the_dead_borrower() {
+    let server = calling_master(|_| json!({"TASK": "REDIRECT", "SERVER_REDIRECT": {}}));
+    let report = printed(&format!("{} S3-CT01 S3-CT08 --generation 2025-2 {LIMITS}", server.address()));
+    assert!(report.contains("S3-CT01       FAILED") && report.contains("S3-CT08       not reached"), "{report}");
+}
+
+#[test]
+fn a_master_that_serves_workers_but_answers_no_heartbeat_fails() {
+    let server = answering(|line| if line.contains("ALIVE") { "{\"TASK\":\"NO_TASK\"}\n" } else { "" });
+    let output = check(&format!("{} S1 {LIMITS} --format json", server.address()));
+    assert_eq!(findings(&output), ["S1 failed workers-only"]);
+}
+
+#[test]
+fn the_first_exercise_of_2026_2_is_a_dialect() {
+    let server = answering(|line| if line.contains("msg_id") { line } else { "" });
+    let output = check(&format!("{} R-ENVELOPE CT_01 {LIMITS} --format json", server.address()));
+    assert_eq!(findings(&output), ["R-ENVELOPE differs ct-first-exercise", "CT_01 not_applicable ct-first-exercise"]);
+}
+
+#[test]
+fn a_worker_that_keeps_its_connection_after_a_redirect_is_told_so() {
+    let home = free_port();
+    let checker = Process::spawn(&mut command(format!("check {home} --as worker S3-CT04 {LIMITS}").split(' ')));
+    wait_until("the checker's port", || Client::connect(home).is_ok());
+    let mut worker = Client::connect(home).unwrap();
+    worker.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"W"}"#);
+    worker.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"W","SERVER_UUID":"owner"}"#);
+    wait_until("the finding", || checker.stdout.text().contains("[keeps-connection]"));
 }
 
 #[test]

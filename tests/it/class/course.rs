@@ -131,7 +131,7 @@ fn each_planted_mistake_is_named() {
         ("version_1", "R-ENVELOPE", "differs ct-version-1"),
         ("prefixed_ids", "R-ENVELOPE", "failed ct-uuid"),
         ("odd_label", "R-ENVELOPE --as worker", "failed ct-label"),
-        ("null_epoch", "R-HEARTBEAT --as worker", "failed ct-null-epoch"),
+        ("null_epoch", "R-HEARTBEAT --as worker", "differs ct-null-epoch"),
         ("address_as_text", "CT_08-LEND", "not_reached ct-spelling"),
         ("twins", "CT_02 --as worker", "failed ct-twins"),
         ("short_sum", "CT_04 --as worker", "failed ct-sum"),

@@ -285,9 +285,15 @@ impl<'a> Caller<'a> {
         self.run.keys().join(message, place)
     }
 
-    /// `{key: word}` with this worker's id and owner.
+    /// `{key: word}` with this worker's id and owner, and in 2025/2 its port.
     pub(super) fn signed(&self, key: &str, word: &str) -> Value {
         let mut message = json!({key: word, "WORKER_UUID": self.seat.id});
+        // Some masters of 2025/2 note the port only when they first meet a worker, so a second run would be too late.
+        if self.run.is_lenient()
+            && let Some(port) = &self.seat.port
+        {
+            message["port"] = port.address.port().into();
+        }
         if self.is_borrowed() {
             message["SERVER_UUID"] = NAME.into();
         }

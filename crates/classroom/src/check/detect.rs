@@ -57,7 +57,7 @@ pub(super) fn probe(
 
 /// Whether the message has an envelope of 2026/2.
 pub(super) fn is_strict(message: &Value) -> bool {
-    message.get("version").is_some() && message.get("source").is_some()
+    message.get("version").is_some() && message.get("source").is_some() || course::is_first_exercise(message)
 }
 
 /// The smallest number of workers for which the master answers a request for help, if it answers any.
@@ -132,6 +132,7 @@ fn greet(run: &Run, port: SocketAddr) -> Outcome<Value> {
     lines.extend([Style::Lower.write(master::heartbeat(run)), json!({"TASK": "HEARTBEAT"})]);
     let Some((line, answer)) = probe(run, port, &lines, counts)? else { return Ok(Value::Null) };
     run.heartbeat_port.set(port);
+    run.small_dialect.set(course::small_dialect(&answer));
     run.has_beaten.set(kind(&answer) == "heartbeat");
     run.wants_no_name.set(line == lines.len() - 1);
     if Style::of(&answer) == Style::Lower {

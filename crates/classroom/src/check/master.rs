@@ -85,7 +85,7 @@ fn heartbeats(run: &Run) -> Outcome {
             differs("heartbeat-refused")
         }
         "closed" | "no-answer" if run.is_lenient() && run.options.worker_port.is_none() && Caller::is_served(run) => {
-            not_reached("workers-only")
+            failed("workers-only")
         }
         _ => finding,
     })?;

@@ -231,6 +231,8 @@ pub struct Run {
     serves_many: Cell<Option<bool>>,
     /// Whether the master answers only heartbeats without a name.
     wants_no_name: Cell<bool>,
+    /// The key of the finding for a dialect of 2026/2 without cases, if the first line has shown one.
+    small_dialect: Cell<Option<&'static str>>,
     notes: RefCell<Vec<Finding>>,
     kept: RefCell<Vec<Rc<dyn Any>>>,
     /// Why no further case can run.
@@ -285,6 +287,7 @@ impl Run {
             empty_since: Cell::default(),
             serves_many: Cell::default(),
             wants_no_name: Cell::default(),
+            small_dialect: Cell::default(),
             notes: RefCell::default(),
             kept: RefCell::default(),
             blocked: RefCell::default(),

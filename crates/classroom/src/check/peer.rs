@@ -379,6 +379,10 @@ pub(super) fn lends(run: &Run) -> Outcome {
 
 /// The workers come home without a notice. One of them must be lent again, at the latest when all have had their turn.
 pub(super) fn dead_borrower(run: &Run) -> Outcome {
+    // After a loan that went wrong, the master may rightly count workers as lent.
+    if let Some(cause) = run.failure_of("S3-CT01") {
+        return Err(cause.blocks());
+    }
     for _ in 0..=CREW {
         let returned = desk(run)?.unannounced.borrow().clone();
         let moved =

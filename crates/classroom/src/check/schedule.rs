@@ -147,6 +147,12 @@ impl Run {
         self.schedule.done.borrow().last().map(|result| result.case)
     }
 
+    /// Why the case with this id has failed, if it has.
+    pub(super) fn failure_of(&self, id: &str) -> Option<Finding> {
+        let done = self.schedule.done.borrow();
+        done.iter().find(|result| result.case.id == id && result.verdict == Verdict::Failed)?.findings.first().cloned()
+    }
+
     /// Whether no other case has begun.
     pub(super) fn is_first(&self) -> bool {
         self.previous().is_none() && self.schedule.open.borrow().len() == 1

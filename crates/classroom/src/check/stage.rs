@@ -19,7 +19,7 @@ pub(super) struct Stage {
     /// A message that the next wait sees first.
     pub(super) unread: RefCell<Option<(usize, Link, Value)>>,
     /// The latest request for work at each master, while its connection is open.
-    requests: [RefCell<Option<(Link, Value)>>; 2],
+    pub(super) requests: [RefCell<Option<(Link, Value)>>; 2],
     /// Whether even heartbeats go unanswered.
     mute: Arc<AtomicBool>,
     udp: Option<Udp>,
@@ -89,6 +89,7 @@ impl Stage {
             run.style.set(run.style.get().lower());
         }
         self.unread.replace(Some((master, link, first.clone())));
+        run.small_dialect.set(course::small_dialect(&first));
         Ok(detect::is_strict(&first))
     }
 

@@ -159,6 +159,7 @@ fn moves(run: &Run, from: usize, dial: bool, order: &Value) -> Outcome<bool> {
         None => Some(stage.turn(run, from)?.0),
     };
     let Some(link) = link else { return Ok(false) };
+    let old_channel = stage.requests[from].borrow().as_ref().map(|(link, _)| link.channel);
     link.send(order);
     let start = Instant::now();
     let mut requests = 0;
@@ -176,7 +177,7 @@ fn moves(run: &Run, from: usize, dial: bool, order: &Value) -> Outcome<bool> {
         }
         if master == HOME && is_as_guest(&stage, &message) {
             link.send(&run.style.get().release(Keys::OfTeams, run.uuid(), stage.address(run, HOME)));
-            return Err(not_reached("keeps-port"));
+            return Err(not_reached(if old_channel == Some(link.channel) { "keeps-connection" } else { "keeps-port" }));
         }
         requests += 1;
         let has_ignored = start.elapsed() >= timeout * 2 || requests > 2 && start.elapsed() >= timeout / 2;

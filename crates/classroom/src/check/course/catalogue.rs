@@ -84,6 +84,10 @@ fn check(value: &Value, rule: &str, path: &str) -> Outcome {
             extra.map_or(Ok(()), |key| Err(failed("ct-extra-key").with(format!("{path}.{key}"))))
         }
         ("id", ..) => require(text(value).len() == 36 && text(value).parse().is_ok_and(is_random), wrong("ct-uuid")),
+        // One team's rules allow it there.
+        ("whole", Value::Null, _) if path == "heartbeat.assignment_epoch" => {
+            Err(differs("ct-null-epoch").with(format!("{path} = null")))
+        }
         ("whole", Value::Null, _) if path.ends_with("epoch") => Err(wrong("ct-null-epoch")),
         ("whole", ..) => require(value.is_u64(), wrong("ct-not-whole")),
         ("text", Value::String(_), _) | ("flag", Value::Bool(_), _) => Ok(()),

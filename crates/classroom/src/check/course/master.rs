@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::catalogue::{GROUP, envelope, located, node, number, own_master, pick, text, validate, worker_of};
 use super::talk::{PLACE, Talk, is_refusal, payload, reason, same};
-use super::{MOMENT, version};
+use super::{MOMENT, has_cases, version};
 use crate::check::detect::probe;
 use crate::check::{Finding, Outcome, Run, differs, failed, not_reached, require, within};
 use crate::socket::Event;
@@ -44,7 +44,7 @@ impl Known {
 
 /// Envelopes that make a master name itself, if only in a refusal. No manifest has their senders, so the master learns
 /// nothing about a neighbour.
-pub(in crate::check) fn greetings() -> [Value; 3] {
+pub(in crate::check) fn greetings() -> [Value; 4] {
     let home = own_master(0);
     let asker = worker_of(&own_master(0), 8);
     let beat = json!({"sequence": 1, "assignment_epoch": 0});
@@ -52,10 +52,15 @@ pub(in crate::check) fn greetings() -> [Value; 3] {
         envelope("get_loan_status", &asker, &home, json!({"loan_id": Uuid::new_v4()})),
         envelope("heartbeat", &asker, &home, beat.clone()),
         envelope("heartbeat", &own_master(2), &home, beat),
+        // A master of the first exercise may answer nothing else.
+        json!({"type": "register_worker", "msg_id": Uuid::new_v4(), "request_id": Uuid::new_v4(),
+            "origin": {"uuid": asker["node_id"], "label": asker["node_label"]},
+            "timestamp": "2026-08-20T12:00:00.000+00:00", "payload": {"host": "127.0.0.1", "port": 61000}}),
     ]
 }
 
 pub(super) fn known(run: &Run) -> Outcome<std::rc::Rc<Known>> {
+    has_cases(run.small_dialect.get())?;
     run.keep(|| {
         let got = probe(run, run.options.target, &greetings(), |_, _| true)?;
         let (_, got) = got.ok_or_else(|| run.give_up(not_reached("ct-nameless")))?;

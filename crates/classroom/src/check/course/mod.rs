@@ -18,7 +18,7 @@ pub(super) use self::master::greetings;
 use self::talk::{Talk, is_refusal, payload, reason};
 use self::worker::visited;
 use super::Role::{Master, Peer, Worker};
-use super::{Case, Generation, Outcome, case, differs, failed, not_applicable, require};
+use super::{Case, Generation, Outcome, Verdict, case, differs, failed, not_applicable, require};
 
 const ONLY: &[Generation] = &[Generation::G2026_2];
 /// Between two polls, and how long to listen for what need not come.
@@ -59,14 +59,31 @@ pub(super) const CASES: &[Case] = &[
     case("CT_13", ONLY, Worker, |run| visited(run, |talk, home| worker::loan(talk, home, false))),
 ];
 
+pub(super) fn is_first_exercise(message: &Value) -> bool {
+    message.get("version").is_none() && message.get("msg_id").is_some() && message.get("origin").is_some()
+}
+
+/// The key of the finding for a message in a known dialect that has no cases.
+pub(super) fn small_dialect(message: &Value) -> Option<&'static str> {
+    if is_first_exercise(message) {
+        return Some("ct-first-exercise");
+    }
+    text(&message["version"]).starts_with("1.").then_some("ct-version-1")
+}
+
+/// Ends a case whose program speaks such a dialect.
+fn has_cases(small_dialect: Option<&'static str>) -> Outcome {
+    small_dialect.map_or(Ok(()), |key| Err(not_applicable(key)))
+}
+
 /// Ends a case whose program has another envelope.
 fn version(first: &Value) -> Outcome {
-    require(!text(&first["version"]).starts_with("1."), not_applicable("ct-version-1"))?;
+    has_cases(small_dialect(first))?;
     require(first["version"] == VERSION, failed("ct-envelope").with(&first["version"]))
 }
 
 fn any_dialect(outcome: Outcome) -> Outcome {
-    outcome.map_err(|finding| if finding.key == "ct-version-1" { differs(finding.key) } else { finding })
+    outcome.map_err(|finding| if finding.verdict == Verdict::NotApplicable { differs(finding.key) } else { finding })
 }
 
 fn extended(talk: &Talk) -> Outcome {

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::catalogue::{IDENTITY, located, number, own_master, pick, reply, validate};
 use super::loans::{new_loan, release};
 use super::talk::{Call, PLACE, Talk, answer_plainly, arrival, desk, same};
-use super::{MOMENT, version};
+use super::{MOMENT, has_cases, version};
 use crate::check::{Outcome, Run, failed, not_reached, object, require, within};
 use crate::socket::{Server, TICK};
 
@@ -23,6 +23,7 @@ fn greet<'a>(run: &'a Run, desk: &'a Server, (link, hello): Call) -> Talk<'a> {
 }
 
 pub(super) fn visited(run: &Run, play: fn(&Talk, &Server) -> Outcome) -> Outcome {
+    has_cases(run.small_dialect.get())?;
     let home = desk(run, Some(run.options.target))?;
     let call = within(run.options.wait, || {
         let Some((link, Ok(got))) = home.next(TICK).map(|it| (it.0, object(it.1))) else { return Ok(None) };
