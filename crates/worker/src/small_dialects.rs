@@ -115,7 +115,7 @@ impl Worker {
         };
         let id = self.course.stamper.id();
         let unix_ms = self.course.stamper.unix_ms(beat.sent);
-        self.out.send(link, master.message(&self.name, content, id, unix_ms));
+        self.out.send(link, master.message(self.me.as_str(), &self.name, content, id, unix_ms));
     }
 
     /// The program at this address has answered the node's heartbeat with `HEARTBEAT_ACK`. Returns whether it is the

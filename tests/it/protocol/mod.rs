@@ -5,5 +5,6 @@ mod course;
 #[cfg(unix)]
 mod hostile;
 mod json_suite;
+mod netcat;
 mod sprints;
 mod transcripts;

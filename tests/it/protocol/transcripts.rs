@@ -9,9 +9,9 @@ use std::thread;
 
 use mutirao::wire::{self, ErrorCode, EventKind, SettingName};
 
+use crate::support::NodeProcess;
 use crate::support::ports::free_port;
 use crate::support::transcript::{Cut, Ports, Transcript, parse_all};
-use crate::support::{Client, DEADLINE, Line, NodeProcess};
 
 /// The pages that have transcripts. The tables of messages, limits, errors and events stand in the first.
 const PAGES: &[&str] = &[
@@ -152,23 +152,6 @@ fn the_tables_of_events_and_settings_follow_from_the_code() {
     table_is(PAGES[0], "| kind | what happened |\n|---|---|\n", &events.concat());
     let settings = SettingName::ALL.map(|name| format!("| `{name}` | {} | {} |\n", name.expected(), name.about()));
     table_is("docs/protocol/agreement.md", "| setting | value | meaning |\n|---|---|---|\n", &settings.concat());
-}
-
-#[test]
-fn the_manual_names_every_task_that_a_node_names() {
-    let node = NodeProcess::start(&["--name", "alpha"]);
-    let mut client = Client::connect(node.port).expect("the node listens");
-    client.send_line(r#"{"TASK":"DANCE"}"#);
-    let Line::Text(answer) = client.line_within(DEADLINE) else { panic!("no answer") };
-    let (_, tasks) = answer.split_once("the tasks are ").expect("the answer lists the tasks");
-    let tasks: Vec<&str> = tasks.split_once('"').expect("the list ends").0.split(", ").collect();
-    assert!(tasks.len() > 20, "{tasks:?}");
-    let manual = page(PAGES[0]);
-    let (_, table) = manual.split_once("\n## All messages\n").expect("protocol.md has a table of all messages");
-    let table = table.split_once("\n## ").expect("another chapter follows").0;
-    for task in tasks {
-        assert!(table.contains(&format!("`{task}`")), "{task} is not among the messages of protocol.md");
-    }
 }
 
 #[test]

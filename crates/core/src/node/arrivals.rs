@@ -57,9 +57,8 @@ impl Arrivals<'_> {
     /// Handles a message of a worker on a link that is not this node's own connection to a master. Returns
     /// the worker if its answer is left to [`Arrivals::welcome`].
     pub(super) fn worker_says(&mut self, reply: Reply, body: Body, now: Time) -> Option<Arrival> {
-        if self.worker.is_some() {
-            // Two workers that mistake each other for a master would otherwise ask each other for ever.
-            self.comm.unanswered(&reply);
+        if let Some(error) = super::work::not_a_master(self.worker.as_deref(), "WORKER") {
+            self.comm.refuse_once(&reply, error);
             return None;
         }
         let Some(host) = self.comm.links.get(reply.link).map(|link| link.remote.ip()) else {

@@ -198,7 +198,10 @@ impl Jobs<'_> {
 
     /// Records the end of an attempt, as reported by its worker. The worker gets its ACK when the record is durable.
     pub(super) fn status(&mut self, reply: Reply, cause: Cause, status: WorkerStatus, now: Time) {
-        if self.worker.is_some() || self.comm.links.get(reply.link).is_none() {
+        if let Some(error) = super::work::not_a_master(self.worker.as_deref(), "") {
+            return self.comm.refuse_once(&reply, error);
+        }
+        if self.comm.links.get(reply.link).is_none() {
             return self.comm.unanswered(&reply);
         }
         let Some(Ended { attempt, outcome, ack }) = self.farm.status(reply, status, cause, now) else { return };

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{LinkId, LogLevel};
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, LoanAnswer, Message};
+use mutirao_wire::{Body, ErrorAnswer, LoanAnswer, Message};
 
+use super::comm::Comm;
 use super::subjects::Unread;
 
 /// The shortest time between two log lines about ignored lines, over all links.
@@ -31,6 +33,16 @@ impl Ignored {
         }
         self.next = now + EVERY;
         Some(std::mem::take(&mut self.untold))
+    }
+}
+
+impl Comm {
+    /// Drops a request. Only the first on its link gets the error, because a foreign program may ask again at once.
+    pub(super) fn refuse_once(&mut self, reply: &Reply, error: ErrorAnswer) {
+        match self.links.ignored(reply.link) {
+            Some((1, _)) => self.reply_error(reply, error),
+            _ => self.unanswered(reply),
+        }
     }
 }
 

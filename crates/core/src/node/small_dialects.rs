@@ -74,7 +74,8 @@ impl Classroom<'_> {
         }
         let id = self.course.stamper.id();
         let unix_ms = self.course.stamper.unix_ms(now);
-        self.comm.answer(link, None, sender.message(&self.own.identity.name, answer, id, unix_ms).body);
+        let own = &self.own.identity;
+        self.comm.answer(link, None, sender.message(own.server_id.as_str(), &own.name, answer, id, unix_ms).body);
     }
 
     /// The worker of version 1.0 on this link, unless a worker of another dialect has taken its id or its link.

@@ -46,6 +46,7 @@ impl Work<'_> {
                 Host::Name(_) => None,
             },
         });
+        let is_complete = order.target.is_some() || order.native.is_some();
         let obeyed = from.is_some() && from == known && self.worker.as_mut().is_some_and(|it| it.called(order, now));
         if obeyed {
             let ack = StatusAck { worker: Some(self.own.identity.server_id.clone()), attempt: None };
@@ -55,7 +56,11 @@ impl Work<'_> {
             LogLevel::Debug,
             "ignored an order to move that does not come from the foreign master of this worker".to_owned(),
         );
-        self.comm.unanswered(reply);
+        if is_complete {
+            return self.comm.unanswered(reply);
+        }
+        let detail = "only a worker takes the order to return, and only from its master";
+        self.comm.refuse_once(reply, ErrorAnswer::new("RETURN", ErrorCode::NotNative, detail));
     }
 
     /// Handles a discovery datagram.

@@ -1,5 +1,5 @@
-//! The dialect of 2026/2 whose `version` is "1.0". It has only registration and heartbeats. See
-//! docs/protocol/variants.md.
+//! The dialect of 2026/2 whose `version` is "1.0", and the first exercise of 2026/2, which differs in its envelope.
+//! Both have only registration and heartbeats. See docs/protocol/variants.md.
 //!
 //! The edge hands on each [`Line`] unread, because even the answer to a broken one needs the node's name and the time.
 
@@ -45,14 +45,16 @@ pub(crate) type Fault = (&'static str, String);
 pub struct Sender {
     pub label: String,
     pub request_id: Option<String>,
-    group: String,
+    /// `None` in the first exercise.
+    group: Option<String>,
 }
 
 impl Line {
     /// Whether a line that no other dialect can read is meant to be of this one.
     pub(crate) fn is_meant(fields: &Fields) -> bool {
         let labels = ["group", "source", "destination"].into_iter().filter_map(|key| fields.text(key));
-        fields.stands("version") && fields.is_absent("TASK") && labels.count() >= 2
+        let is_exercise = fields.stands("msg_id") && fields.stands("origin");
+        fields.is_absent("TASK") && if fields.stands("version") { labels.count() >= 2 } else { is_exercise }
     }
 
     pub(crate) fn message(text: &str) -> Message {
@@ -73,6 +75,21 @@ impl Line {
     }
 }
 
+fn is_exercise(line: &Value) -> bool {
+    line.get("version").is_none() && line.get("origin").is_some()
+}
+
+/// Reads a request of the first exercise, in which `origin` names the worker.
+fn read_exercise(kind: &str, line: &Value) -> Result<Said, Fault> {
+    let worker = line["origin"]["uuid"].as_str().and_then(ServerId::new);
+    let worker = worker.ok_or(("invalid_envelope", "`origin` must have a `uuid`".to_owned()))?;
+    match kind {
+        "register_worker" => Ok(Said::Register { worker, label: Sender::of(line).label }),
+        "heartbeat" => Ok(Said::Heartbeat { worker, seq: line["payload"]["seq"].as_u64().unwrap_or_default() }),
+        _ => Err(("unknown_type", "expected the type register_worker or heartbeat".to_owned())),
+    }
+}
+
 fn read(line: &Value) -> Result<Said, Fault> {
     let kind = line["type"].as_str().unwrap_or_default();
     let payload = &line["payload"];
@@ -86,6 +103,7 @@ fn read(line: &Value) -> Result<Said, Fault> {
             let cause = payload.get("code").or(payload.get("reason")).unwrap_or(payload);
             return Ok(Said::Refused(quote(&format!("{cause}: {}", payload["detail"]), MAX_QUOTE)));
         }
+        _ if is_exercise(line) => return read_exercise(kind, line),
         _ => {}
     }
     let keys = ["version", "type", "request_id", "group", "source", "destination", "timestamp"];
@@ -122,14 +140,24 @@ fn label(value: &Value) -> Option<String> {
 
 impl Sender {
     fn of(line: &Value) -> Sender {
-        let text = |key: &str| label(&line[key]).unwrap_or_else(|| "unknown".to_owned());
-        Sender { label: text("source"), request_id: label(&line["request_id"]), group: text("group") }
+        let text = |value: &Value| label(value).unwrap_or_else(|| "unknown".to_owned());
+        let request_id = label(&line["request_id"]);
+        if is_exercise(line) {
+            return Sender { label: text(&line["origin"]["label"]), request_id, group: None };
+        }
+        Sender { label: text(&line["source"]), request_id, group: Some(text(&line["group"])) }
     }
 
-    /// A message to this sender, in its group. `id` is used if there is no `request_id` to repeat.
-    pub fn message(&self, source: &str, (kind, payload): (&str, Value), id: Uuid, unix_ms: u64) -> Message {
+    /// A message to this sender, in its envelope, from the node with the id `own` and the name `source`. `id` names
+    /// the message, and also the request if there is no `request_id` to repeat.
+    pub fn message(&self, own: &str, source: &str, (kind, payload): (&str, Value), id: Uuid, unix_ms: u64) -> Message {
         let timestamp = format!("{:.3}", Iso8601(Duration::from_millis(unix_ms))).replace('Z', "+00:00");
         let request_id = self.request_id.clone().unwrap_or_else(|| id.to_string());
+        if self.group.is_none() {
+            let line = json!({"type": kind, "msg_id": id, "request_id": request_id,
+                "origin": {"uuid": own, "label": source}, "timestamp": timestamp, "payload": payload});
+            return Line::message(&line.to_string());
+        }
         let line = json!({"version": "1.0", "type": kind, "request_id": request_id, "group": self.group,
             "source": source, "destination": self.label, "timestamp": timestamp, "payload": payload});
         Line::message(&line.to_string())
@@ -157,5 +185,5 @@ pub fn accepted(
 /// The error with which the edge ends a connection. The edge knows neither names nor the time.
 pub(crate) fn last_error(code: &str, detail: &str) -> Message {
     let id = uuid::Builder::from_random_bytes([0; 16]).into_uuid();
-    Sender::of(&Value::Null).message("master", error(code, detail), id, 0)
+    Sender::of(&Value::Null).message("", "master", error(code, detail), id, 0)
 }

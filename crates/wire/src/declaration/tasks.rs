@@ -18,7 +18,8 @@
 //!   fields always does. With `if` after its content, it must also have one of those fields.
 //! - On a protected node, the sender of a request needs the [`Permission`] after `needs`.
 //! - An answer fits if it has the field after `if`.
-//! - The [`Manner`] says how requests are read. After `upper` the name of the task must be in upper case.
+//! - The [`Manner`] says how requests are read. After `upper` the name of the task must be in upper case,
+//!   unless `decode::guess` respells its line.
 
 use super::declare::Declared;
 use super::parts::Manner;
@@ -67,7 +68,7 @@ macro_rules! tasks {
                 $({ $( $tell_field:ident: $tell_key:literal $(as $tell_codec:ty)? ),* })? $(if $only:literal)?; )*
         }
     )+) => {
-        /// Every task, in the order in which errors list them.
+        /// Every task.
         pub(crate) static TASKS: &[$crate::declaration::tasks::Task] = &[$( $crate::declaration::tasks::Task {
             name: $task,
             manner: $crate::declaration::parts::Manner::$manner,

@@ -11,9 +11,11 @@
 //! - `cycle`: what workers and masters say to each other, in either letter case. Most of these lines are no tasks, and
 //!   no error answers those.
 //! - `ignored`: explains in the log why a line was ignored.
+//! - `guess`: what the sender of an unusable line may have meant.
 
 mod cycle;
 mod envelope;
+pub(super) mod guess;
 mod ignored;
 pub(super) mod jobs;
 mod loose;
@@ -121,7 +123,7 @@ fn read_generally(text: &str, worker: Option<&ServerId>) -> Result<(Message, Sha
     if Envelope::is_meant(&fields) {
         return Ok((Envelope::decode(text.as_bytes()).into(), Shape::Plain));
     }
-    let found = read_fields(text, &fields, worker);
+    let mut found = read_fields(text, &fields, worker);
     // The variants come last, so that they cost other lines no time and cannot change their meaning.
     if let Err(_) | Ok((Message { body: Body::Heartbeat(_), .. }, Shape::Plain)) = found {
         if let Some(line) = Piggyback::read(&fields) {
@@ -130,6 +132,17 @@ fn read_generally(text: &str, worker: Option<&ServerId>) -> Result<(Message, Sha
         if version1::Line::is_meant(&fields) {
             return Ok((version1::Line::message(text), Shape::Plain));
         }
+    }
+    match &mut found {
+        Err(_) if !is_answer(&fields) => {
+            if let Some(line) = guess::respelled(&fields) {
+                return read_generally(&line, worker);
+            }
+        }
+        Ok((Message { id: id @ None, body: Body::Heartbeat(_) | Body::ElectQuestion }, _)) => {
+            *id = guess::text_of(&fields, "ID").as_deref().and_then(RequestId::new);
+        }
+        _ => {}
     }
     found
 }
@@ -153,6 +166,7 @@ fn no_json(text: &str, error: &serde_json::Error) -> String {
     match json_mistake(text.as_bytes()) {
         Some(cause) if text.contains('\n') => format!("this is not JSON at line {} of it: {cause}", error.line()),
         Some(cause) => format!("the line is not JSON at column {}: {cause}", error.column()),
+        None if text.starts_with(char::is_alphabetic) => format!("the line is not JSON; {}", guess::ADVICE),
         None => format!("the line is not JSON: {error}"),
     }
 }

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use super::guess::{ADVICE, is_task, text_of};
 use super::{Shape, Undecoded, cycle, envelope, older, presence, refuse, server_id};
 use crate::declaration::codecs::{Opaque, Service};
 use crate::declaration::declare::{Codec, Declared, Value};
@@ -76,6 +77,11 @@ fn declared(fields: &Fields, task: &Task, manner: Manner) -> Result<Option<Body>
         Some(Body::SubmitWith(with)) => Some(Body::submit(with.submit, with.options)),
         body => body,
     })
+}
+
+fn unknown_task(name: &str) -> Fault {
+    let detail = format!("there is no task `{}` here; {ADVICE}, or see protocol.md", beginning(name));
+    Fault { code: ErrorCode::UnknownTask, detail }
 }
 
 /// A message, or the error answer to send.
@@ -162,11 +168,7 @@ impl Request<'_, '_> {
                 if let Some(kind) = older::of_task(unknown) {
                     return self.older(kind);
                 }
-                let tasks: Vec<&str> = TASKS.iter().map(|task| task.name).collect();
-                let unknown = beginning(unknown);
-                let tasks = tasks.join(", ");
-                let detail = format!("there is no task `{unknown}` here; the tasks are {tasks}");
-                return Err(Some(Fault { code: ErrorCode::UnknownTask, detail }));
+                return Err(Some(unknown_task(unknown)));
             }
         })
     }
@@ -206,6 +208,11 @@ impl Request<'_, '_> {
         }
         if self.is_envelope() {
             return Err(None);
+        }
+        if let Some(name) = text_of(self.fields, "TASK")
+            && !is_task(&name)
+        {
+            return Err(Some(unknown_task(&name)));
         }
         let wrong = match self.fields.raw("TASK").filter(|json| *json != "null") {
             None => Fault::missing("TASK", TASK_FORM),

@@ -173,13 +173,13 @@ fn an_error_names_the_field_that_is_missing_or_ill_typed_and_what_was_expected()
 }
 
 #[test]
-fn an_unknown_task_is_told_which_tasks_exist() {
-    for task in ["NOPE", "heartbeat", ""] {
+fn an_unknown_task_is_told_which_tasks_to_try() {
+    for task in ["NOPE", "nope", ""] {
         let (id, error) = error(format!(r#"{{"TASK":"{task}","ID":"9"}}"#));
         assert_eq!((id.as_deref(), &error.code, error.task.as_str()), (Some("9"), &ErrorCode::UnknownTask, task));
-        let tasks: Vec<&str> = TASKS.iter().map(|task| task.name).collect();
-        assert!(error.detail.ends_with(&tasks.join(", ")), "{}", error.detail);
+        assert!(error.detail.contains("HEARTBEAT, LOAD, REDIRECT or ELECT"), "{}", error.detail);
     }
+    assert_eq!(error(r#"{"task":"nope"}"#).1.code, ErrorCode::UnknownTask);
     for task in TASKS.iter().map(|task| task.name) {
         let line = format!(r#"{{"TASK":"{task}","SERVER_ID":"S"}}"#);
         match decode(line.as_bytes()) {

@@ -8,14 +8,17 @@ use super::opening::{self, Opening};
 use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen2026_1, native, seed, spelling};
 use crate::cause::Facts;
 use crate::classroom::version1;
-use crate::course::{Envelope, VERSION};
-use crate::decode::{Shape, Undecoded, jobs, read_from, refusal, why_ignored, wrong_answer};
+use crate::course::{Envelope, Payload, VERSION};
+use crate::decode::{Shape, Undecoded, guess, jobs, read_from, refusal, why_ignored, wrong_answer};
 use crate::encode::{encode, query};
 use crate::time::Time;
 use crate::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
     MAX_QUOTE, Message, Piggyback, RequestId, ServerId, quote,
 };
+
+/// How many unusable lines in a row are answered. The other side may be a program that complains about every error.
+const MAX_UNUSABLE: u8 = 20;
 
 /// The edge of one link: turns received bytes into messages, and messages into bytes to send.
 ///
@@ -38,6 +41,10 @@ pub struct Edge {
     /// Errors answered since the last [`Edge::take_errors`]. Boxed, to keep idle connections small.
     errors: Option<Box<ErrorCounts>>,
     phase: Phase,
+    /// Whether no line has come yet.
+    is_fresh: bool,
+    /// Unusable lines since the last message.
+    unusable: u8,
     /// Whether the connection may still turn out to be HTTP with an unknown method, because it has shown no message.
     may_be_http: bool,
     /// Whether the last message was of generation 2026/2, so that errors must have its form.
@@ -107,6 +114,8 @@ impl Edge {
             ignored: 0,
             errors: None,
             phase,
+            is_fresh: true,
+            unusable: 0,
             may_be_http: false,
             is_course: false,
             side,
@@ -125,8 +134,8 @@ impl Edge {
     /// Takes bytes from the front of `input` until a message is complete or `input` is empty. Call it again until it
     /// returns `None`.
     ///
-    /// Answers that need no core are appended to `out`. They have at most 80 times the bytes of `input`: the worst case
-    /// is an error for each line of one byte. To limit `out`, pass `input` in small parts.
+    /// Answers that need no core are appended to `out`. They have at most 100 times the bytes of `input`: the worst
+    /// case is an error for each line of one byte. To limit `out`, pass `input` in small parts.
     pub fn poll(&mut self, prepared: &Prepared, input: &mut &[u8], now: Time, out: &mut Vec<u8>) -> Option<Decoded> {
         loop {
             if let Some(next) = loans::after(&mut self.held) {
@@ -176,7 +185,7 @@ impl Edge {
     #[inline(always)]
     pub(crate) fn poll_job(&self, input: &mut &str) -> Option<Message> {
         let is_calm = self.phase == Phase::Lines && self.lines.is_idle() && self.held.is_none();
-        if !is_calm || self.is_outbound() || input.len() > MAX_LINE_BYTES {
+        if !is_calm || self.unusable > 0 || self.is_outbound() || input.len() > MAX_LINE_BYTES {
             return None;
         }
         let known = self.usual_id.as_deref().filter(|_| self.form == Some(Form::Native));
@@ -390,7 +399,28 @@ impl Edge {
             self.answer_bare(prepared, 1, out);
             return Ok(None);
         }
-        let refused = match read_from(line, self.usual_id.as_deref()) {
+        let read = read_from(line, self.usual_id.as_deref());
+        if let Err(Undecoded::Refused(answer)) = &read
+            && is_no_json(answer)
+        {
+            if !is_last {
+                return Err(NotJson);
+            }
+            if self.may_be_http && opening::names_http(line) {
+                // Otherwise the lines in the body of this request would be run.
+                opening::refuse_http(line, out);
+                return Ok(Some(self.close(CloseReason::Http)));
+            }
+        }
+        let is_first = std::mem::take(&mut self.is_fresh);
+        if let Some(why) = self.reason_for_silence(line, &read) {
+            if self.is_outbound() {
+                return Ok(Some(self.stray(line)));
+            }
+            self.ignored = self.ignored.saturating_add(1);
+            return Ok(Some(Decoded::Ignored { why, line: quoted(line), refusal: None }));
+        }
+        let refused = match read {
             Ok((mut message, shape)) => match self.meaning(&message.body) {
                 Meaning::Message => {
                     self.may_be_http = false;
@@ -411,12 +441,6 @@ impl Edge {
                 Meaning::Stray => None,
                 Meaning::Order(task) => Some(Box::new(refuse_order(task, message.id))),
             },
-            Err(Undecoded::Refused(answer)) if !is_last && is_no_json(&answer) => return Err(NotJson),
-            Err(Undecoded::Refused(answer)) if self.may_be_http && is_no_json(&answer) && opening::names_http(line) => {
-                // Otherwise the lines in the body of this request would be run.
-                opening::refuse_http(line, out);
-                return Ok(Some(self.close(CloseReason::Http)));
-            }
             Err(_) if !self.is_outbound() && self.is_broken_envelope(line) => {
                 return Ok(Some(Decoded::Message(Envelope::decode(line).into())));
             }
@@ -430,6 +454,12 @@ impl Edge {
                     self.note(&message, shape);
                     Box::new(message)
                 });
+                // A program would take the error for the answer to its next line.
+                let is_program = self.spoken.is_some() || self.form.is_some() || self.loan_form.is_some();
+                if !is_program && let Some(answer) = guess::error_for_ignored(line, is_first) {
+                    self.count_error(&answer);
+                    write_error(&answer, line, out);
+                }
                 return Ok(Some(Decoded::Ignored { why: why_ignored(line), line: quoted(line), refusal }));
             }
             Err(Undecoded::Ignored) => None,
@@ -440,13 +470,11 @@ impl Edge {
             Some(_) if self.is_outbound() && self.spoken != Some(Dialect::Native) => Some(self.stray(line)),
             None if self.is_outbound() => Some(self.stray(line)),
             Some(answer) => {
-                if let Body::Error(error) = &answer.body {
-                    self.errors.get_or_insert_default().add(&error.code, 1);
-                }
+                self.count_error(&answer);
                 if self.held.is_some() {
                     return Ok(Some(Decoded::Refused(answer)));
                 }
-                encode(&answer, out);
+                write_error(&answer, line, out);
                 None
             }
             None => {
@@ -454,6 +482,39 @@ impl Edge {
                 None
             }
         })
+    }
+
+    /// Counts the unusable lines in a row, and says why this line must get no answer: the sender might answer that in
+    /// turn, and so on for ever.
+    fn reason_for_silence(&mut self, line: &[u8], read: &Result<(Message, Shape), Undecoded>) -> Option<&'static str> {
+        let is_unusable = match read {
+            Ok((_, Shape::Native)) => false,
+            Ok((message, _)) => match &message.body {
+                Body::Course(envelope) => matches!(envelope.payload, Payload::Unreadable { .. }),
+                Body::Version1(line) => line.read().1.is_err(),
+                // Some programs repeat the task in their errors.
+                Body::Heartbeat(_) | Body::Load | Body::WhereTo { .. } | Body::ElectQuestion | Body::KeepAlive => {
+                    guess::is_error(line)
+                }
+                _ => false,
+            },
+            // Native programs never answer an error.
+            Err(_) if self.spoken == Some(Dialect::Native) || self.form == Some(Form::Native) => false,
+            Err(_) if guess::is_error(line) => return Some("it is an error, and errors get no answer"),
+            // A client may send many invalid requests at once, and waits for the error to each.
+            Err(Undecoded::Refused(answer)) => {
+                answer.id.is_none() && !matches!(&answer.body, Body::Error(error) if guess::is_task(&error.task))
+            }
+            Err(Undecoded::Ignored) => refusal(line).is_none(),
+        };
+        self.unusable = if is_unusable { self.unusable.saturating_add(1) } else { 0 };
+        (self.unusable > MAX_UNUSABLE).then_some("too many unusable lines have come in a row")
+    }
+
+    fn count_error(&mut self, answer: &Message) {
+        if let Body::Error(error) = &answer.body {
+            self.errors.get_or_insert_default().add(&error.code, 1);
+        }
     }
 
     /// Whether an invalid line seems to be of generation 2026/2.
@@ -522,6 +583,10 @@ impl Edge {
     }
 
     fn answer_bare(&mut self, prepared: &Prepared, count: usize, out: &mut Vec<u8>) {
+        if count > 0 {
+            self.is_fresh = false;
+            self.unusable = 0;
+        }
         seed::repeat(&prepared.bare_heartbeat, count, out);
         self.heartbeats = self.heartbeats.saturating_add(u32::try_from(count).unwrap_or(u32::MAX));
     }
@@ -587,6 +652,17 @@ struct NotJson;
 
 fn is_no_json(answer: &Message) -> bool {
     matches!(&answer.body, Body::Error(error) if error.code == ErrorCode::BadJson)
+}
+
+/// Appends the error for `line`. Its `EXAMPLE` is an object, because nobody could copy it from a string with escapes.
+fn write_error(answer: &Message, line: &[u8], out: &mut Vec<u8>) {
+    encode(answer, out);
+    if let Body::Error(error) = &answer.body
+        && let Some(example) = guess::example(line, error)
+    {
+        out.truncate(out.len() - "}\n".len());
+        out.extend_from_slice(format!(",\"EXAMPLE\":{example}}}\n").as_bytes());
+    }
 }
 
 /// The beginning of a line, to show to people.

@@ -56,8 +56,8 @@ pub enum Decoded {
         /// What is wrong with the line, if it is an answer or no JSON object.
         wrong: Option<&'static str>,
     },
-    /// An invalid or unknown line on an accepted link, to which no answer is due. Tell the core as its
-    /// `Input::Ignored`.
+    /// An invalid or unknown line on an accepted link, which the edge answers only if a person may have typed it. Tell
+    /// the core as its `Input::Ignored`.
     Ignored {
         /// What is wrong with the line, for people.
         why: &'static str,

@@ -352,7 +352,7 @@ fn two_foreign_workers_and_a_native_one_share_a_queue_and_the_log_says_who_did_w
 }
 
 #[test]
-fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_is_not_answered() {
+fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_gets_an_error() {
     let master = Master::start(&[]);
     submit(&master, json!("1"));
     let lines = [
@@ -385,18 +385,21 @@ fn a_worker_that_does_not_say_who_it_is_stands_in_the_log_and_is_not_answered() 
             };
             master.node.process.stderr.lines().iter().any(shown)
         });
-        assert_eq!(student.hear_within(Duration::from_millis(50)), Heard::Nothing, "{line}");
+        assert_eq!(student.hear()["ERROR"], "MISSING_FIELD", "{line}");
     }
     // A flood on one connection and on many is a few lines, and the node is well.
     let told = || master.node.process.stderr.lines().iter().filter(|line| line.contains("is ignored")).count();
     let before = told();
     let begun = std::time::Instant::now();
-    let mut student = Student::connect(master.node.port);
-    student.send(&"{\"WORKER\": \"ALIVE\"}\n".repeat(2000));
+    let mut flooder = master.node.client();
+    flooder.send(&b"{\"WORKER\": \"ALIVE\"}\n".repeat(2000)).unwrap();
+    for _ in 0..20 {
+        assert_eq!(flooder.json()["ERROR"], "MISSING_FIELD");
+    }
     for _ in 0..100 {
         Student::connect(master.node.port).say(&lines[0]);
     }
-    assert_eq!(student.ask(&json!({"WORKER": "ALIVE", "WORKER_UUID": "W-1"}))["TASK"], "QUERY");
+    assert_eq!(flooder.ask(r#"{"WORKER":"ALIVE","WORKER_UUID":"W-1"}"#)["TASK"], "QUERY");
     let most = usize::try_from(begun.elapsed().as_secs()).expect("some seconds") + 2;
     assert!(told() - before <= most, "{} lines in {:?}", told() - before, begun.elapsed());
 }

@@ -671,7 +671,7 @@ fn the_lines_of_2025_2_are_read_in_either_letter_case() {
         assert_eq!(lower_shape, lowered, "{lower}");
     }
     // A bare one is no order, in neither.
-    assert!(read(br#"{"task":"redirect"}"#).is_err());
+    assert_eq!(read(br#"{"task":"redirect"}"#).unwrap().0.body, Body::WhereTo { hops: 0 });
 }
 
 /// The conversations of loans in the recordings `2025-2-pushed`, `2026-1-dialled` and `2026-1-queued`, line by line,

@@ -454,7 +454,7 @@ fn only_a_native_peer_is_told_its_errors_on_a_link_that_we_opened() {
 }
 
 #[test]
-fn a_line_that_nobody_answers_is_handed_on_with_what_is_wrong_with_it() {
+fn an_ignored_line_is_handed_on_with_what_is_wrong_with_it() {
     let mut link = Link::inbound();
     link.feed("{\"worker\":\"alive\"}\n{\"type\":\"x\"}\n{\"STATUS\":\"PONG\"}\n");
     let wrong: Vec<(&str, &str)> = (link.decoded.iter())
@@ -467,7 +467,8 @@ fn a_line_that_nobody_answers_is_handed_on_with_what_is_wrong_with_it() {
         panic!("{wrong:?}")
     };
     assert!(first.contains("WORKER_UUID") && second.contains("`type`"), "{wrong:?}");
-    assert_eq!((link.said(), link.edge.take_ignored()), (String::new(), 2));
+    assert_eq!((link.errors().len(), link.edge.take_ignored()), (2, 2));
+    assert_eq!(link.feed("{\"type\":\"x\"}\n").said(), "", "the PONG has shown a program of the classroom");
 }
 
 #[test]

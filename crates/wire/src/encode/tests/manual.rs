@@ -106,3 +106,12 @@ fn the_examples_of_loans_in_the_manual_are_lines_of_a_node_and_of_others() {
     let left: Vec<&str> = kinds.keys().map(String::as_str).collect();
     assert_eq!(left, ["Register ", "Returned ", "StatusAck ", "WorkerAlive "]);
 }
+
+#[test]
+fn the_manual_names_every_task() {
+    let (_, rest) = include_str!("../../../../../protocol.md").split_once("\n## All messages\n").unwrap();
+    let (table, _) = rest.split_once("\n## ").unwrap();
+    for task in crate::message::TASKS {
+        assert!(table.contains(&format!("`{}`", task.name)), "{} is not among the messages", task.name);
+    }
+}
