@@ -12,6 +12,7 @@ mod joining;
 mod labs;
 mod loan_cuts;
 mod nat;
+mod sprints;
 #[path = "../support/mod.rs"]
 mod support;
 mod tutorial;

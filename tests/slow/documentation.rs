@@ -159,6 +159,8 @@ struct Session {
     /// Where commands look for a node that are not told where.
     usual: String,
     background: Vec<(Option<u16>, Process)>,
+    /// The commands of those that run_examples.txt has started.
+    examples: Vec<String>,
 }
 
 impl Session {
@@ -173,7 +175,7 @@ impl Session {
         fs::set_permissions(bin.join("cargo"), fs::Permissions::from_mode(0o755)).expect("it is ours");
         symlink(root().join("examples"), directory.path().join("examples")).expect("a new link");
         fs::copy(root().join("Cargo.toml"), directory.path().join("Cargo.toml")).expect("a new file");
-        Session { directory, usual: usual.to_owned(), background: Vec::new() }
+        Session { directory, usual: usual.to_owned(), background: Vec::new(), examples: Vec::new() }
     }
 
     fn shell(&self, line: &str) -> Command {
@@ -223,10 +225,22 @@ impl Session {
     }
 
     /// Runs a command of run_examples.txt. It must print what the file says at the first attempt.
-    fn run_example(&mut self, Example { command, background, expected, exit }: &Example) {
+    fn run_example(&mut self, example: &Example) {
+        let Example { command, background, expected, exit } = example;
         let what = format!("run_examples.txt: `{command}` to print {expected:#?}");
         if let Some(job) = command.strip_prefix("kill %") {
-            return end(&mut self.background[job.parse::<usize>().expect("kill %N") - 1].1);
+            let number: usize = job.parse().expect("kill %N");
+            end(&mut self.background[number - 1].1);
+            // A shell gives the number of its last job to the next one.
+            if number == self.background.len() {
+                self.background.pop();
+                self.examples.pop();
+            }
+            return;
+        }
+        if let Some(option) = example.watched() {
+            let node = self.examples.iter().position(|line| line.contains(&option)).expect("it was started");
+            return wait_until(&what, || example.is_among(&self.background[node].1.stderr.lines()));
         }
         if *background {
             let process = Process::spawn(&mut self.shell(&format!("exec env {command}")));
@@ -235,6 +249,7 @@ impl Session {
             // Whoever types the next command sees the worker's line before.
             let has_joined = || !command.starts_with("node worker") || process.stderr.text().contains("WORKER_JOINED");
             wait_until(&what, || lines_match(&expected, &process.stdout.lines()) && has_joined());
+            self.examples.push(command.clone());
             return self.background.push((None, process));
         }
         let is_netcat = lingers(command) || command.contains("| nc ");

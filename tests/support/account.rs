@@ -51,13 +51,18 @@ impl Account {
         self.home.path().join(name)
     }
 
+    /// Its shell with these lines.
+    pub(crate) fn shell(&self, lines: &str) -> Command {
+        let mut shell = Command::new("env");
+        shell.args(["-i", "USER=owner", &format!("HOME={}", self.home.path().display())]);
+        shell.arg(format!("PATH={}:/usr/bin:/bin", self.path("bin").display()));
+        shell.args(&self.shell).args(["-ec", lines]).current_dir(&self.home);
+        shell
+    }
+
     /// Runs lines of the shell. Returns their output, or all that they have said if one fails.
     fn run(&self, lines: &str) -> Result<String, String> {
-        let mut shell = Command::new(&self.shell[0]);
-        shell.args(&self.shell[1..]).args(["-ec", &format!("exec >.out 2>.err\n{lines}")]).current_dir(&self.home);
-        shell.env_clear().env("HOME", self.home.path()).env("USER", "owner");
-        shell.env("PATH", format!("{}:/usr/bin:/bin", self.path("bin").display()));
-        let mut shell = Process::spawn(&mut shell);
+        let mut shell = Process::spawn(&mut self.shell(&format!("exec >.out 2>.err\n{lines}")));
         let status = wait_within(Duration::from_secs(120), lines, || shell.ended());
         let [out, err] = [".out", ".err"].map(|name| fs::read_to_string(self.path(name)).unwrap());
         if status.success() { Ok(out.trim().to_owned()) } else { Err(out + &err) }

@@ -4,6 +4,7 @@
 //! it, up to the next command, blank line or comment (`# text`), are what it prints. In them, `...` stands for
 //! anything within a line (alone on a line: for any number of lines), and `<uuid>`, `<hex8>`, `<number>` and
 //! `<string>` for what they say. `[exit N]` as the last line is the exit code, 0 where it is not written.
+//! A comment `# NAME shows: LINE` waits for that line in the log of the node with this `--name`.
 
 use super::pattern::is_uuid;
 use super::transcript::escapes;
@@ -21,12 +22,29 @@ pub(crate) struct Example {
     pub(crate) exit: i32,
 }
 
+impl Example {
+    /// The option that names the node whose log must show the expected line. `None` for a command.
+    pub(crate) fn watched(&self) -> Option<String> {
+        self.command.strip_prefix("# ").map(|name| format!("--name {name} "))
+    }
+
+    /// Whether one of these lines is the expected one.
+    pub(crate) fn is_among(&self, log: &[String]) -> bool {
+        log.iter().any(|line| matches(&self.expected[0], line))
+    }
+}
+
 /// Every command of a file.
 pub(crate) fn parse(text: &str) -> Vec<Example> {
     let mut examples: Vec<Example> = Vec::new();
     let mut open = false;
     for line in text.lines() {
-        if let Some(command) = line.strip_prefix("$ ") {
+        let step = |command, expected| Example { command, background: false, expected, exit: 0 };
+        if let Some(jobs) = line.strip_prefix("$ kill ") {
+            examples.extend(jobs.split(' ').map(|job| step(format!("kill {job}"), Vec::new())));
+        } else if let Some((name, shown)) = line.split_once(" shows: ") {
+            examples.push(step(name.to_owned(), vec![format!("...{shown}...")]));
+        } else if let Some(command) = line.strip_prefix("$ ") {
             let background = command.trim_end().ends_with('&');
             let command = command.trim_end().trim_end_matches('&').trim_end().to_owned();
             examples.push(Example { command, background, expected: Vec::new(), exit: 0 });
@@ -67,13 +85,17 @@ pub(crate) fn words(command: &str) -> Vec<String> {
     words
 }
 
-/// `printf 'TEXT' | nc HOST PORT`: the bytes and the port, if `command` has this form.
+/// `printf 'TEXT' [VALUES] | nc HOST PORT`: the bytes and the port, if `command` has this form.
 pub(crate) fn netcat(command: &str) -> Option<(Vec<u8>, u16)> {
     let words = words(command);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let ["printf", text, "|", "nc", rest @ ..] = &words[..] else { return None };
-    let port = rest.last()?.parse().ok()?;
-    Some((escapes(text), port))
+    let (["printf", text, values @ ..], ["|", "nc", .., port]) =
+        words.split_at(words.iter().position(|word| *word == "|")?)
+    else {
+        return None;
+    };
+    let filled = values.iter().map(|value| text.replace("%s", value)).reduce(|first, next| first + &next);
+    Some((escapes(filled.as_deref().unwrap_or(text)), port.parse().ok()?))
 }
 
 /// Whether the printed lines are exactly the expected ones.

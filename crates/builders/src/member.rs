@@ -16,6 +16,7 @@ use mutirao_service::ExecutorConfig;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::Config;
 use mutirao_transport::Certificates;
+use mutirao_wire::shared::TAG_PREFIX;
 use mutirao_wire::shared::Version;
 use mutirao_wire::{Address, Event, NodeEntry, Role, Status};
 
@@ -23,9 +24,6 @@ use super::setup::{Setup, StartError, StatePlace, listen};
 
 /// How long a stopping member waits for a peer to fetch its last writes.
 const HANDOVER: Duration = Duration::from_secs(3);
-
-/// The beginning of the key of the shared value that holds a tag. The id of the member follows.
-const TAG_PREFIX: &str = "mutirao.tag:";
 
 const POLL: Duration = Duration::from_millis(25);
 

@@ -98,6 +98,12 @@ impl Load {
         self.hot
     }
 
+    /// Whether new clients should go to a peer with this score that is not saturated. A saturated node ignores the
+    /// score, because its CPU says nothing about its queue.
+    pub(crate) fn yields_to(&self, score: Score) -> bool {
+        self.saturated.is_some() || (self.hot && score < self.score())
+    }
+
     /// The score of this node for itself, without a round-trip time.
     pub(crate) fn score(&self) -> Score {
         Score::of(permille(self.cpu), Duration::ZERO)

@@ -145,6 +145,7 @@ pub struct Master {
     /// Empty if it has never answered.
     pub id: String,
     pub name: String,
+    pub tag: Option<String>,
     /// `host:port`. Empty if it is known only from a loan. A supervisor knows only the IP address.
     pub address: String,
     /// `ALIVE`, `TIMEOUT`, `LEFT` or `UNKNOWN`.
@@ -272,6 +273,7 @@ pub struct Worker {
     pub not_lent: Option<String>,
     /// Where it is, if it has no name.
     pub host: Option<String>,
+    pub tag: Option<String>,
 }
 
 impl Worker {

@@ -14,7 +14,7 @@ use mutirao_wire::cause::Cause;
 use mutirao_wire::doctor::{DiskAnswer, DiskQuery};
 use mutirao_wire::expiry::{ExpiryQuery, Lifetime};
 use mutirao_wire::guests::{GuestsAnswer, GuestsQuery};
-use mutirao_wire::shared::{KeyPage, Keys, RUN_PREFIX, Read, SCHEDULE_PREFIX, Version};
+use mutirao_wire::shared::{KeyPage, Keys, RUN_PREFIX, Read, SCHEDULE_PREFIX, TAG_PREFIX, Version};
 use mutirao_wire::{
     BatchView, Body, DRAIN_PREFIX, ElectAnswer, ErrorCode, FailingQuery, FailingWorker, JobRecord, JobStatus,
     NamesQuery, QueueView, RecordsQuery, ServiceName, StatsAnswer, literal,
@@ -49,7 +49,7 @@ pub(super) struct Findings {
     pub(super) credentials: Vec<Lifetime>,
     /// As they were last told. They cannot be asked for without a majority.
     pub(super) apps: Option<Vec<AppView>>,
-    /// The shared values about schedules and drained members, by key.
+    /// The shared values about schedules, tags and drained members, by key.
     pub(super) records: SortedMap<String, (Version, Value)>,
 }
 
@@ -86,7 +86,8 @@ impl Survey {
             Body::Expiry(Box::new(ExpiryQuery { expiry: true, own: Vec::new() })),
         ]);
         if is_own {
-            self.requests.extend([DRAIN_PREFIX, RUN_PREFIX, SCHEDULE_PREFIX].map(|prefix| keys(prefix, None)));
+            self.requests
+                .extend([DRAIN_PREFIX, RUN_PREFIX, SCHEDULE_PREFIX, TAG_PREFIX].map(|prefix| keys(prefix, None)));
         }
         self.requests.push_back(Body::ElectQuestion);
         self.next_request()
@@ -149,6 +150,10 @@ impl Survey {
                 self.requests.extend(last.map(|last| apps(Some(last.name.clone()))));
             }
             (Body::Keys(query), Body::KeysAnswer(page)) => self.take_keys(&query.prefix, *page),
+            (_, Body::ReadAnswer(entry)) if entry.key.starts_with(TAG_PREFIX) => {
+                let tag = String::from_utf8_lossy(&entry.value.unwrap_or_default()).into();
+                found.records.insert(entry.key, (entry.version, tag));
+            }
             (_, Body::ReadAnswer(entry)) => {
                 let mut record: Value = entry.value.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
                 // A schedule that fails stays failing while its next run is under way.

@@ -1,4 +1,4 @@
-//! Adds the apps, schedules, batches and queues to a [`State`], in brief. The views of the page ask for the rest.
+//! Adds the apps, tags, schedules, batches and queues to a [`State`], in brief. The page asks for the rest.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::apps::{AppView, InstanceState, InstanceView};
 use mutirao_wire::sentences::shown;
-use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX};
-use mutirao_wire::{DEFAULT_QUEUE, JobCounts, Share, quote};
+use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX, TAG_PREFIX};
+use mutirao_wire::{DEFAULT_QUEUE, JobCounts, MAX_NAME_BYTES, Share, quote};
 
 use super::survey::Findings;
 use super::{App, Batch, Jobs, Queue, Schedule, State};
@@ -41,6 +41,9 @@ pub(super) fn add_group(state: &mut State, own: &Findings) {
             }
         }
     }
+    let tag_of = |id: &str| Some(quote(own.records.get(&format!("{TAG_PREFIX}{id}"))?.1.as_str()?, MAX_NAME_BYTES));
+    state.masters.values_mut().for_each(|master| master.tag = tag_of(&master.id));
+    state.workers.values_mut().for_each(|worker| worker.tag = tag_of(&worker.id));
     let plans = own.records.iter().filter_map(|(key, (_, plan))| Some((key.strip_prefix(SCHEDULE_PREFIX)?, plan)));
     for (name, plan) in plans.take(MAX_SHOWN) {
         let Some(when) = plan["SCHEDULE"].as_str() else { continue };

@@ -6,13 +6,13 @@ use serde_json::json;
 use super::Response;
 use super::context::{Context, Handled, Target, respond};
 use super::response::accepts;
-use super::servers::others;
+use super::servers::{Listed, others, web_servers};
 use super::status::percent;
 use crate::dashboard;
 
 /// The score and URL of the best peer that can take clients. Servers of a named service serve something else.
-fn best_peer(context: &Context<'_>) -> Option<(Score, String)> {
-    let candidates = others(context).into_iter().filter(|peer| peer.service.is_none() && !peer.saturated);
+fn best_of(peers: Vec<Listed>) -> Option<(Score, String)> {
+    let candidates = peers.into_iter().filter(|peer| peer.service.is_none() && !peer.saturated);
     candidates.filter_map(|peer| Some((peer.load?.1, peer.url))).min()
 }
 
@@ -22,7 +22,7 @@ fn redirect(peer: &str, target: &str, hops: u32) -> Handled {
 }
 
 pub(super) fn to_best(context: &mut Context<'_>) -> Handled {
-    match best_peer(context) {
+    match best_of(others(context)) {
         Some((_, peer)) => redirect(&peer, "/?hops=1", 1),
         None => {
             let message = "no other node can take clients";
@@ -35,8 +35,10 @@ pub(super) fn home(context: &mut Context<'_>) -> Handled {
     let own = context.view.node.load();
     let hops = context.hops()?;
     let is_busy = own.hot || own.load.saturated;
-    let best = is_busy.then(|| best_peer(context)).flatten();
-    let better = best.filter(|(score, _)| own.load.saturated || *score < own.score).map(|(_, peer)| peer);
+    let node = context.view.node;
+    let master = node.better_master().map(|(score, address)| (score, context.caller.url_of(address)));
+    let server = best_of(web_servers(context)).filter(|(score, _)| node.yields_to(*score));
+    let better = master.into_iter().chain(server).min().map(|(_, url)| url);
     if accepts(context.head, "accept", "text/html") {
         return dashboard::page(context, better.as_deref());
     }

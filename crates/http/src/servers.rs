@@ -177,7 +177,12 @@ pub(super) fn others(context: &Context<'_>) -> Vec<Listed> {
         saturated: peer.load.is_some_and(|load| load.saturated),
         managed: false,
     });
-    masters.chain(context.api.servers.healthy(context.view.now)).chain(remote(context.view.node)).collect()
+    masters.chain(web_servers(context)).collect()
+}
+
+/// The healthy servers that have registered here or at another master.
+pub(super) fn web_servers(context: &Context<'_>) -> Vec<Listed> {
+    context.api.servers.healthy(context.view.now).chain(remote(context.view.node)).collect()
 }
 
 pub(super) fn list(context: &mut Context<'_>) -> Handled {

@@ -103,6 +103,12 @@ impl Peer {
         }
     }
 
+    /// Whether the node says that it listens on the loopback of another machine. Unless it also answers as a native
+    /// node, this row reaches only its port for heartbeats, where no client or worker may be sent.
+    pub(crate) fn cannot_reach(&self, node: &Presence) -> bool {
+        node.address.is_loopback() && !self.address.is_loopback()
+    }
+
     /// Records an answer that came `rtt` after its request. Returns whether the peer was not ALIVE before.
     pub(crate) fn answered(&mut self, rtt: Duration, now: Time) -> bool {
         let sample = micros(rtt);

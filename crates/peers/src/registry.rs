@@ -346,7 +346,8 @@ impl Registry {
         // An id that is just the address was only a substitute, so no real node was replaced.
         let unnamed = |old: &ServerId| old.as_str() == address.to_string();
         let replaced = peer.server_id.replace(server_id.clone()).filter(|old| *old != server_id && !unnamed(old));
-        if replaced.is_some() || presence.is_some() {
+        let is_hidden = peer.presence.as_deref().is_some_and(|known| peer.cannot_reach(known));
+        if replaced.is_some() || presence.is_some() || is_hidden {
             peer.presence = presence;
         }
         let back = peer.answered(rtt, now);
@@ -392,7 +393,8 @@ impl Registry {
         if peer.is_self {
             return;
         }
-        if peer.server_id.as_ref() == Some(&presence.server_id) {
+        let is_hidden = peer.presence.is_none() && peer.cannot_reach(presence);
+        if peer.server_id.as_ref() == Some(&presence.server_id) && !is_hidden {
             peer.presence = Some(Box::new(presence.clone()));
         }
         if peer.status != Status::Alive {

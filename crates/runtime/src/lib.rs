@@ -188,6 +188,9 @@ pub trait Watcher {
     /// Says that somebody uses agreement. From then on it is called in each turn, before the events.
     #[doc(hidden)]
     fn agreement_is_used(&mut self) {}
+    /// Says, before each registry, why jobs wait without help from other masters. `None` if none does.
+    #[doc(hidden)]
+    fn no_help(&mut self, _why: Option<String>) {}
     /// Whether it shows the present state, and so also wants the registry right after the start and after each change.
     #[doc(hidden)]
     fn is_live(&self) -> bool {

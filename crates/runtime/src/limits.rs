@@ -195,3 +195,6 @@ pub(super) const FIRST_REGISTRY: Duration = Duration::from_secs(1);
 /// enough: the calls that follow a change have no event of their own.
 pub(super) const LIVE_REGISTRIES: u8 = 10;
 pub(super) const LIVE_REGISTRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The console does not explain a shorter wait of jobs, because help may be on its way.
+pub(crate) const HELP_WITHIN: Duration = Duration::from_secs(3);

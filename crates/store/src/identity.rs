@@ -59,9 +59,10 @@ impl StateDir {
         {
             disk::if_found(fs::remove_dir_all(&log)).map_err(io_error("remove", &log))?;
         }
-        for name in [super::course::FILE, super::favours::FILE, super::guests::FILE, super::peers::FILE]
-            .into_iter()
-            .chain(FILES)
+        for name in
+            [super::course::FILE, super::favours::FILE, super::guests::FILE, super::peers::FILE, group::PROTECTED]
+                .into_iter()
+                .chain(FILES)
         {
             let file = self.path().join(name);
             let removed = match self.keyring.as_ref().filter(|_| name == IDENTITY) {

@@ -21,6 +21,8 @@
 //!       work/                                 the files of the jobs that a worker is running
 //!       group/                                the master's group: log, votes and snapshot
 //!         group-00000001.log                  text, one file at a time; see `group`
+//!       group.oldN/                           a group of an earlier exercise that was set aside
+//!       protected                             empty; the master has run with a secret
 //!       history/                              the last ended jobs and events; see `history`
 //!       jobs/                                 the jobs that the master accepted
 //!         jobs-00000001.log                   an append log in segments; see `jobs`

@@ -6,14 +6,16 @@ use clap::Args;
 use comfy_table::Color;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
-use mutirao_client::question::{elect, farm};
+use mutirao_client::question::{all_pages, elect, farm, question};
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView};
 use mutirao_wire::sentences::shown;
+use mutirao_wire::shared::{Entry, KeyPage, Keys, Read, TAG_PREFIX};
 use mutirao_wire::text::one_line;
 use mutirao_wire::time::age_text;
 use mutirao_wire::{
-    ElectAnswer, LoanState, LoanView, NodeEntry, Role, ServerId, ServiceName, Status, WorkerState, WorkerView,
+    Body, ElectAnswer, LoanState, LoanView, MAX_NAME_BYTES, NodeEntry, Role, ServerId, ServiceName, Status,
+    WorkerState, WorkerView, quote,
 };
 use serde::Serialize;
 use serde_json::json;
@@ -85,6 +87,7 @@ struct Member {
     last_seen_ms: Option<u64>,
     services: Vec<String>,
     has: String,
+    tag: Option<String>,
     /// Why it gets no jobs, or who uses its slots.
     reason: String,
 }
@@ -107,7 +110,9 @@ fn list(to: &ToArgs, scope: Scope, service: Option<&ServiceName>, form: Form) ->
     let unreached: Vec<String> = all.away.iter().map(ToString::to_string).collect();
     let parts = all.noted();
     let group = parts[0].answer.group.as_ref();
-    let members = merged(&parts, service);
+    let mut members = merged(&parts, service);
+    // Version 0.1 has no shared values, and the token of a user does not show them.
+    let _: Result<(), AskError> = add_tags(&mut to.open(), &mut members);
     let has_lost_majority = group.is_some_and(|group| group.group_id.is_some() && !group.quorum);
     let fields = json!({"QUORUM": group.is_some_and(|group| group.quorum), "MEMBERS": members, "UNREACHED": unreached});
     let shown = form.either(listing(group, &members, form), &fields);
@@ -138,6 +143,20 @@ fn view(talk: &mut Connection, service: Option<&ServiceName>) -> Result<View, As
         group: elect(talk).ok().map(|(_, group)| group),
         neighbours: if service.is_none() { loan::guests::neighbours(talk) } else { Vec::new() },
     })
+}
+
+fn add_tags(talk: &mut Connection, members: &mut [Member]) -> Result<(), AskError> {
+    let keys = |after| Body::Keys(Box::new(Keys { prefix: TAG_PREFIX.to_owned(), after }));
+    let (_, pages) = all_pages::<KeyPage>(talk, Duration::ZERO, keys)?;
+    for Entry { key, .. } in pages.into_iter().flat_map(|page| page.keys) {
+        if let Some(member) = members.iter_mut().find(|member| key.strip_prefix(TAG_PREFIX) == Some(&member.server_id))
+        {
+            let read = Body::Read(Box::new(Read { key, offset: 0, whole: false }));
+            let (_, entry) = question::<Entry>(talk, read, Duration::ZERO)?;
+            member.tag = entry.value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        }
+    }
+    Ok(())
 }
 
 /// Each member once: a master is followed by its workers, and guests from elsewhere come last.
@@ -292,10 +311,10 @@ fn worker(view: &WorkerView, loans: &[LoanView]) -> Member {
 const MEMBERS: Columns = Columns {
     titles: &[
         "NAME/ID", "ROLE", "FARM", "ADDRESS", "STATUS", "RUNNING", "WAITING", "DONE", "FAILED", "SEEN", "SERVICES",
-        "HAS",
+        "HAS", "TAG",
     ],
     numbers: &[5, 6, 7, 8, 9],
-    dispensable: &[11, 9, 10, 8, 7, 2, 3, 6],
+    dispensable: &[11, 9, 10, 8, 7, 2, 12, 3, 6],
     coloured: Some((4, colour)),
 };
 
@@ -314,7 +333,7 @@ impl Member {
         name_and_id(Some(self.name.as_str()).filter(|name| !name.is_empty()), id.as_ref().map(ServerId::tag))
     }
 
-    fn row(&self) -> [String; 12] {
+    fn row(&self) -> [String; 13] {
         let number = |count: Option<u64>| count.map(|count| count.to_string()).unwrap_or_default();
         let more = self.part.map(str::to_owned).or_else(|| Some(format!("lent to {}", self.lent_to.as_ref()?)));
         [
@@ -330,6 +349,7 @@ impl Member {
             self.last_seen_ms.map(Duration::from_millis).map(age_text).unwrap_or_default(),
             self.services.join(" "),
             self.has.clone(),
+            quote(self.tag.as_deref().unwrap_or_default(), MAX_NAME_BYTES),
         ]
     }
 }
@@ -348,6 +368,8 @@ fn listing(group: Option<&ElectAnswer>, all: &[Member], form: Form) -> String {
     if all.iter().all(|member| member.role != "worker") {
         notes.push("no workers yet: start one with node worker --master HOST:PORT".to_owned());
     }
-    let paragraphs = [group.map(group::standing).unwrap_or_default(), table::grid(&MEMBERS, &rows, form.room()), notes];
+    let has_tags = all.iter().any(|member| member.tag.is_some());
+    let columns = Columns { titles: &MEMBERS.titles[..MEMBERS.titles.len() - usize::from(!has_tags)], ..MEMBERS };
+    let paragraphs = [group.map(group::standing).unwrap_or_default(), table::grid(&columns, &rows, form.room()), notes];
     paragraphs.iter().filter(|lines| !lines.is_empty()).map(|lines| lines.join("\n")).collect::<Vec<_>>().join("\n\n")
 }

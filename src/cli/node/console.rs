@@ -17,6 +17,7 @@ use mutirao_wire::{Event, EventKind, Iso8601, LoadAnswer, NodeEntry, Status};
 
 use super::detail::Detail;
 use super::options::{LogLevel, Output};
+use super::repeats::without_numbers;
 use super::screen::{Form, Item, Screen};
 use super::view::{self, Sightings, View};
 use crate::cli::output::table::{Room, terminal_size};
@@ -70,6 +71,8 @@ pub(crate) struct Console {
     shows_group: bool,
     /// The latest event about the leader or the majority that was not shown.
     withheld: Option<Event>,
+    /// The last reason for which nothing is borrowed, without its numbers.
+    no_help: Option<String>,
     ended: Receiver<()>,
 }
 
@@ -130,6 +133,7 @@ impl Console {
             farm: None,
             shows_group: false,
             withheld: None,
+            no_help: None,
             ended,
         })
     }
@@ -153,13 +157,15 @@ impl Console {
         std::mem::replace(&mut self.shown, peers) != self.shown
     }
 
-    /// Whether an event is about the group. Keeps the one that tells how the group stands now.
+    /// Whether an event about the group is of no interest yet. Keeps one that still tells how the group stands.
     fn withhold(&mut self, event: &Event) -> bool {
         match event.kind {
+            // A new member hears of its leader before it knows any name.
+            EventKind::Leader if event.server_id.is_none() => {}
             EventKind::Leader | EventKind::QuorumLost => self.withheld = Some(event.clone()),
             EventKind::QuorumBack => self.withheld = self.withheld.take().filter(|it| it.kind == EventKind::Leader),
-            EventKind::GroupLeft => self.withheld = None,
-            EventKind::GroupJoined | EventKind::MemberAdmitted | EventKind::MemberRemoved => {}
+            EventKind::GroupLeft | EventKind::MemberAdmitted => self.withheld = None,
+            EventKind::GroupJoined | EventKind::MemberRemoved => {}
             _ => return false,
         }
         true
@@ -206,6 +212,15 @@ impl Watcher for Console {
         self.farm = Some(farm);
     }
 
+    fn no_help(&mut self, why: Option<String>) {
+        let before = std::mem::replace(&mut self.no_help, why.as_deref().map(without_numbers));
+        if let Some(why) = why
+            && before != self.no_help
+        {
+            log::info!("jobs wait, and nothing is borrowed: {why}");
+        }
+    }
+
     fn is_live(&self) -> bool {
         matches!(self.form, Form::Table { live: true, .. })
     }
@@ -224,7 +239,8 @@ impl Watcher for Console {
         let is_idle = self.detail == Detail::Heartbeats;
         // Without work the load has no consequences, and a new peer is announced again when it answers.
         let is_noise = is_idle && matches!(event.kind, EventKind::Hot | EventKind::Cool | EventKind::PeerLearnt);
-        if event.kind == EventKind::JobEnded || is_noise {
+        // Groups that meet have a warning of their own.
+        if matches!(event.kind, EventKind::JobEnded | EventKind::GroupsMeet) || is_noise {
             return log::debug!("{}", view::event_text(event));
         }
         if !self.shows_group && self.withhold(event) {

@@ -1,5 +1,6 @@
 //! How much the live table says. On a terminal it begins with what heartbeats need, and grows when work appears.
 
+use mutirao_state_machine::LoadConfig;
 use mutirao_wire::{LoadReport, NodeEntry, Status};
 
 use super::view::View;
@@ -24,7 +25,9 @@ impl Detail {
         let is_used = |load: &LoadReport| load.workers > 0 || load.pending > 0 || load.running > 0;
         let has_work = is_used(&view.load.load) || view.nodes.iter().filter_map(|it| it.load.as_ref()).any(is_used);
         let has_workers = view.farm.as_ref().is_none_or(|farm| farm.lent > 0 || !farm.workers.is_empty());
-        if self == Detail::Heartbeats && (has_work || has_workers) { Detail::Work } else { self }
+        let usual = LoadConfig::default();
+        let has_threshold = view.load.capacity != usual.capacity || view.load.cpu_threshold != usual.cpu_threshold;
+        if self == Detail::Heartbeats && (has_work || has_workers || has_threshold) { Detail::Work } else { self }
     }
 }
 
@@ -48,6 +51,7 @@ pub(crate) fn legend(view: &View, shown: &[String]) -> Vec<String> {
     let threshold = view.load.cpu_threshold.get() / 10;
     let result = if view.farm.is_some() { ", so clients may be sent to a peer" } else { "" };
     let words = [
+        ("  SATURATED", format!("SATURATED: pending has passed the capacity; that ends below {}", view.load.release)),
         ("  HOT", format!("HOT: the CPU has passed {threshold} %{result}")),
         ("  SCORE", "SCORE: from CPU and round trip (RTT); the lowest gets redirected clients".to_owned()),
         ("  LEARNT", "LEARNT: whether a peer was named with --peer, or found by its heartbeat".to_owned()),

@@ -3,9 +3,11 @@
 mod confinement;
 pub(super) mod console;
 pub(super) mod detail;
+mod heartbeat_port;
 mod neighbours;
 pub(super) mod option_source;
 pub(super) mod options;
+mod remote_peers;
 pub(super) mod repeats;
 pub(super) mod run;
 pub(super) mod run_args;

@@ -37,6 +37,8 @@ pub(crate) struct Options {
     pub(crate) setup: Setup,
     /// Whether other machines can use the node without authentication, which requires `--insecure`.
     pub(crate) open: bool,
+    /// Whether it has only the options with which it answers the heartbeats of peers on other machines.
+    pub(crate) is_first_sprint: bool,
     /// Supervisor that gets the reports of this master.
     pub(crate) supervisor: Option<Supervisor>,
     /// File with CA certificates for the supervisor, in addition to those of the system.
@@ -55,6 +57,7 @@ impl Options {
     /// Fills in the defaults of a master, or of this worker, and checks all options, each alone and in combination.
     pub(crate) fn resolve(mut args: RunArgs, worker: Option<WorkerConfig>) -> Result<Options, OptionError> {
         let team = if worker.is_none() { Team::of_master(&mut args)? } else { Team::default() };
+        let is_first_sprint = super::remote_peers::is_first_sprint(&args);
         let default = Config::default();
         let host = args.host.map_or(default.bind.ip(), |host| host.0);
         let bind = SocketAddr::new(host, args.port.unwrap_or(default.bind.port()));
@@ -215,13 +218,23 @@ impl Options {
             redis,
             ..Setup::new(config, services)
         });
+        setup.protocols.tag = Some(args.shared.tag.map(|label| label.0).unwrap_or_default());
         setup.protocols.set_reporting(reporting);
         setup.protocols.set_slots(SlotConfig { neighbours, ..slots });
         setup.protocols.set_neighbour_logins(logins);
         setup.check().map_err(|error| OptionError(error.to_string()))?;
         let RunArgs { supervisor, supervisor_ca, .. } = args;
-        let options =
-            Options { setup, open, supervisor, supervisor_ca, mqtt, manifests: Vec::new(), log_level, output };
+        let options = Options {
+            setup,
+            open,
+            is_first_sprint,
+            supervisor,
+            supervisor_ca,
+            mqtt,
+            manifests: Vec::new(),
+            log_level,
+            output,
+        };
         Ok(options.knowing(&peers, team))
     }
 

@@ -103,7 +103,7 @@ impl Repeat {
 }
 
 /// Replaces each number, and each id of a job, loan or request, by `#`.
-fn without_numbers(message: &str) -> String {
+pub(super) fn without_numbers(message: &str) -> String {
     let mut before = "";
     let words = message.split_whitespace().map(|word| {
         let bare = word.trim_matches(|letter: char| !letter.is_alphanumeric());

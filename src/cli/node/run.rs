@@ -22,6 +22,7 @@ use mutirao_wire::{Address, literal};
 use super::console::Console;
 use super::option_source::{read_file, with_places};
 use super::options::{Options, RunArgs};
+use super::remote_peers;
 use crate::cli::exit;
 use crate::cli::lab::supervised::Supervised;
 
@@ -87,7 +88,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let listener = listen(options.setup.config.bind)?;
     let bound = listener.local_addr();
     options.listens_on(bound.port());
-    let Options { setup, open, log_level, output, manifests, mqtt, .. } = options;
+    let Options { setup, open, is_first_sprint, log_level, output, manifests, mqtt, .. } = options;
     let setup = literal!(Setup { tls, ..setup });
     let mut console =
         Console::start(output, log_level, is_worker, &Address::of(bound).to_string()).map_err(Failure::Console)?;
@@ -95,7 +96,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
         log::info!("manifests: {}", manifests.iter().map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(", "));
     }
     let name_lasts = setup.name.is_some() || setup.state != StatePlace::Memory;
-    let outcome = open_state(setup, open, listener, &console).and_then(|launch| {
+    let outcome = open_state(setup, open, is_first_sprint, listener, &console).and_then(|launch| {
         let launch = if is_worker { launch.launcher(mutirao_locks::launch) } else { launch };
         let master = launch.settings.identity.clone();
         let stop = match (mqtt, supervised) {
@@ -113,7 +114,13 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
 }
 
 /// Opens the state and announces the node, which clients can reach since it listens. `open`: other machines can, too.
-fn open_state(setup: Setup, open: bool, listener: Listener, console: &Console) -> Result<Launch, Failure> {
+fn open_state(
+    setup: Setup,
+    open: bool,
+    is_first_sprint: bool,
+    listener: Listener,
+    console: &Console,
+) -> Result<Launch, Failure> {
     let worker_name = setup.name.as_deref().filter(|_| setup.config.worker.is_some());
     let mut dir = setup.find_state(&listener).map_err(|error| explain(error, worker_name))?;
     if let Some(dir) = &mut dir {
@@ -122,6 +129,8 @@ fn open_state(setup: Setup, open: bool, listener: Listener, console: &Console) -
     let state = setup.read_state(dir)?;
     let address = Address::of(listener.local_addr()).to_string();
     console.announce(&state.identity, &address);
+    remote_peers::attend(&setup, listener.local_addr(), &state.identity.server_id, is_first_sprint)
+        .map_err(|error| StartError::from(RunError::Io(error)))?;
     if open {
         log::warn!("--insecure: other machines can reach {address}, and the node does not authenticate them");
     } else if !Address::of(listener.local_addr()).is_loopback() {
@@ -251,17 +260,23 @@ fn newest_first(dirs: &[PathBuf]) -> Vec<&Path> {
 /// The command line `args` with this `--data-dir`, quoted for a shell.
 fn command_with(args: impl Iterator<Item = OsString>, dir: &Path) -> String {
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    let mut words = command_without(args, "--data-dir");
+    words.extend(["--data-dir".to_owned(), shell_word(&dir.to_string_lossy())]);
+    words.join(" ")
+}
+
+/// The words of the command line `args`, quoted for a shell, without this option and its value.
+pub(super) fn command_without(args: impl Iterator<Item = OsString>, option: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut is_value = false;
     for word in args.map(|word| word.to_string_lossy().into_owned()) {
-        let is_option = word == "--data-dir";
-        if !is_value && !is_option && !word.starts_with("--data-dir=") {
+        let is_option = word == option;
+        if !is_value && !is_option && !word.starts_with(&format!("{option}=")) {
             words.push(shell_word(&word));
         }
         is_value = is_option;
     }
-    words.extend(["--data-dir".to_owned(), shell_word(&dir.to_string_lossy())]);
-    words.join(" ")
+    words
 }
 
 /// Quotes one word for a shell.

@@ -1,4 +1,4 @@
-//! The options that masters and workers have in common for authentication, TLS, HTTP, Redis and the class.
+//! The options that masters and workers have in common for the tag, authentication, TLS, HTTP, Redis and the class.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use ipnet::IpNet;
 use mutirao_auth::TokenRole;
+use mutirao_cli_support::option_types::Label;
 use mutirao_cli_support::options::{OptionError, check, list, read_password};
 use mutirao_runtime::Security;
 use mutirao_service::Redis;
@@ -21,6 +22,10 @@ use crate::cli::path;
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq)]
 #[serde(default, rename_all = "kebab-case")]
 pub(crate) struct SharedArgs {
+    /// A text of up to 64 bytes, such as a room or a purpose, which `member ls` and the dashboard show
+    #[arg(long, value_name = "TEXT", help_heading = "Identity and state")]
+    pub(crate) tag: Option<Label>,
+
     /// Secret of the cluster (see the command secret). Other nodes must know it, and clients need a token
     #[arg(long, value_name = "FILE", help_heading = "Security", value_parser = path::parser())]
     #[serde(deserialize_with = "path::toml")]
@@ -143,7 +148,7 @@ impl SharedArgs {
         }
         each! {
             secret_file, token_file, allow_open, tls_cert, tls_key, tls_ca, tls_client_auth, http_host, http_origin,
-            redis_url, redis_password_file, redis_ca, redis_cert, redis_key, seal_key_file, unseal, team
+            redis_url, redis_password_file, redis_ca, redis_cert, redis_key, seal_key_file, unseal, team, tag
         }
     }
 

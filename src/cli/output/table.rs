@@ -188,6 +188,8 @@ fn everything(view: &View, address: &str, room: Room) -> Vec<String> {
         lines.extend(some(&workers::LIVE, &workers, count, for_workers, room));
     } else if is_fixed || (view.load.load.pending > 0 && farm.lent == 0) {
         lines.push(String::new());
+        let wildcard_port = address.strip_prefix("0.0.0.0:").or(address.strip_prefix("[::]:"));
+        let address = wildcard_port.map_or_else(|| address.to_owned(), |port| format!("127.0.0.1:{port}"));
         lines.push(fit(&format!("no workers yet: start one with node worker --master {address}"), room.width));
     }
     lines
@@ -239,6 +241,9 @@ fn load_text(view: &View, width: u16) -> String {
     }
     if own.hot {
         parts.push("HOT".to_owned());
+    }
+    if view.farm.is_some() {
+        parts.push(format!("capacity {}", own.capacity));
     }
     let percent = |share: Permille| share.get() as f64 / 10.0;
     parts.push(format!("CPU {:.1} %", percent(own.load.cpu)));
@@ -377,7 +382,7 @@ mod tests {
     fn the_table_tells_who_where_and_how() {
         let lines = live(&many(1), "127.0.0.1:9101", ROOM);
         assert_eq!(lines[0], "alpha ab12cd34  127.0.0.1:9101  follows at term 4");
-        assert_eq!(lines[1], "pending 7  running 0  workers 0  CPU 12.3 %  memory 0.0 %");
+        assert_eq!(lines[1], "pending 7  running 0  workers 0  capacity 100  CPU 12.3 %  memory 0.0 %");
         let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(words(&lines[2]), TITLES);
         assert_eq!(
@@ -491,7 +496,7 @@ mod tests {
         }
         view.load.load.saturated = true;
         let lines = live(&view, "x", Room { width: 80, ..ROOM });
-        assert_eq!(lines[1], "pending 7  running 0  workers 3 (1 borrowed)  lent 4  SATURATED  CPU 12.3 %");
+        assert_eq!(lines[1], "pending 7  running 0  workers 3 (1 borrowed)  lent 4  SATURATED  capacity 100");
         assert!(lines[4].is_empty() && lines[5].starts_with("WORKER"), "{lines:#?}");
         assert!(lines[6].starts_with("w0") && lines[6].contains("BUSY") && lines[6].contains("1/2"), "{lines:#?}");
         assert_eq!(lines.len(), 9);

@@ -182,8 +182,21 @@ impl Source {
     }
 
     fn worker(&self, key: &str, worker: &Worker) -> Row {
-        let Worker { id, name, home, at, status, running, instances, slots, borrowers, neighbours, not_lent, host } =
-            worker;
+        let Worker {
+            id,
+            name,
+            home,
+            at,
+            status,
+            running,
+            instances,
+            slots,
+            borrowers,
+            neighbours,
+            not_lent,
+            host,
+            tag: _,
+        } = worker;
         let helps = worker.is_lent();
         let was = if self.state.masters.get(at).is_some_and(|master| self.is_current(master)) { "" } else { "was " };
         let is_busy = *running > 0 || *instances > 0;

@@ -29,11 +29,15 @@ const CARGO_RUN: [&str; 3] = ["cargo", "run", "--"];
 /// What the examples share: one state directory of their own, and the processes in the background, by number.
 struct Session {
     state: tempfile::TempDir,
-    background: Vec<Process>,
+    background: Vec<(String, Process)>,
 }
 
 impl Session {
     fn run(&mut self, example: &Example) {
+        if let Some(option) = example.watched() {
+            let (_, node) = self.background.iter().find(|(line, _)| line.contains(&option)).expect("it was started");
+            return wait_until(&example.expected[0], || example.is_among(&node.stderr.lines()));
+        }
         if let Some((bytes, port)) = netcat(&example.command) {
             return speak(example, &bytes, port);
         }
@@ -61,7 +65,7 @@ impl Session {
                 let printed = process.stdout.lines();
                 joined && (0..=printed.len()).any(|from| begins_with(&example.expected, &printed[from..]))
             });
-            self.background.push(process);
+            self.background.push((example.command.clone(), process));
             return;
         }
         wait_within(ENDS_WITHIN, &format!("`{}` to end", example.command), || process.ended());
@@ -76,12 +80,16 @@ impl Session {
     /// `kill %N`: SIGTERM to the process in the background that was started as the N-th, and its end.
     fn end(&mut self, job: &str) {
         let number: usize = job.strip_prefix('%').and_then(|number| number.parse().ok()).expect("kill %N");
-        let process = &mut self.background[number - 1];
+        let process = &mut self.background[number - 1].1;
         #[cfg(unix)]
         process.signal(rustix::process::Signal::TERM);
         #[cfg(not(unix))]
         process.kill();
         process.wait();
+        // A shell gives the number of its last job to the next one.
+        if number == self.background.len() {
+            self.background.pop();
+        }
     }
 
     /// The command that runs these words: variables, then one of the ways to call this program.

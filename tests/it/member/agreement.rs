@@ -55,7 +55,7 @@ fn two_masters_form_a_group_and_one_alone_says_why_it_cannot_decide() {
 }
 
 #[test]
-fn two_masters_that_only_watch_each_other_are_quiet_and_one_goes_on_alone_later() {
+fn one_of_two_masters_that_only_watch_each_other_goes_on_alone_later() {
     for alone in 0..2 {
         let mut masters = Masters::started(2, &[&QUICK[..], &["--log-level", "info"]].concat());
         // A master gives up the pair only if its disk says that it is a voter.
@@ -68,7 +68,7 @@ fn two_masters_that_only_watch_each_other_are_quiet_and_one_goes_on_alone_later(
             let reason = masters.ask(alone, &json!({"TASK": "ELECT"}))["REASON"].to_string();
             reason.contains("voters are missing") && log().contains("TIMEOUT")
         });
-        let words = ["at term", "snapshot", "segments", "QUORUM", "GROUP_", "MEMBER_", "no group"];
+        let words = ["snapshot", "segments"];
         assert!(!words.iter().any(|word| log().contains(word)), "{}", log());
         assert_eq!(masters.ask(alone, &json!({"TASK": "LEASE"}))["ERROR"], "NO_QUORUM");
         wait_until("the log to say it, now that somebody has asked", || log().contains("QUORUM_LOST"));

@@ -7,6 +7,7 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use crate::support::files::entries;
+use crate::support::keys::Keys;
 use crate::support::ports::free_port;
 use crate::support::process::{EXIT_STATE_IN_USE, EXIT_STATE_UNUSABLE, Process, command};
 use crate::support::{NodeProcess, wait_until};
@@ -162,4 +163,43 @@ fn a_tilde_is_the_home_directory_wherever_it_is_written() {
         assert_eq!(entries(&home.path().join(name)).len(), 1, "{name}");
     }
     assert_eq!(entries(elsewhere.path()).len(), 1, "nothing is called ~");
+}
+
+#[test]
+fn only_an_unused_group_whose_members_are_not_named_is_set_aside() {
+    let keys = Keys::new();
+    let secret = keys.file("secret-copy", &keys.text());
+    let fast = ["--interval", "0.2"];
+    for case in ["submit nobody", "setting set keep 0", "value set a b", "secret"] {
+        let data = tempfile::tempdir().unwrap();
+        let [port, other, stranger] = [(); 3].map(|()| free_port());
+        let first = start(port, data.path(), &fast);
+        let second = NodeProcess::start_on(other, &["--ephemeral", "--peer", &first.address()]);
+        wait_until("the second member", || first.process.stderr.text().contains("member 2 is"));
+        if case != "secret" {
+            first.ok(case);
+        }
+        stop(first);
+        drop(second);
+        let is_set_aside = |options: &[&str]| {
+            let node = start(port, data.path(), options);
+            node.server_id();
+            stop(node);
+            entries(data.path()).iter().any(|dir| dir.join("group.old1").exists())
+        };
+        assert!(!is_set_aside(&if case == "secret" { vec!["--secret-file", &secret] } else { vec![] }), "{case}");
+        assert!(!is_set_aside(&["--peer", &format!("localhost:{other}")]), "{case}");
+        assert_eq!(is_set_aside(&["--peer", &format!("127.0.0.1:{stranger}")]), case == "submit nobody", "{case}");
+    }
+}
+
+#[test]
+fn a_tag_lasts_until_its_master_starts_without_it() {
+    let data = tempfile::tempdir().unwrap();
+    let port = free_port();
+    let node = start(port, data.path(), &["--tag", "sala <b>3"]);
+    wait_until("the tag", || node.ok("member ls").contains("sala <b>3"));
+    stop(node);
+    let node = start(port, data.path(), &[]);
+    wait_until("the tag to go", || !node.ok("member ls").contains("TAG"));
 }

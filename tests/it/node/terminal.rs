@@ -173,7 +173,9 @@ fn the_first_table_and_a_goodbye_do_not_wait_for_the_interval_and_need_no_furthe
     let text = wait_for("the line of the registry", || {
         Some(shown.terminal.screen().rows().join("\n")).filter(|text| text.contains(r#""status":"LEFT""#))
     });
-    for word in ["SCORE", "LEARNT", "HOT", "leads", "workers", "gossip"] {
+    for word in
+        ["SCORE", "LEARNT", "HOT", "leads", "workers", "gossip", "at term", "QUORUM", "GROUP_", "MEMBER_", "no group"]
+    {
         assert!(!text.contains(word), "{word}: {text}");
     }
 }

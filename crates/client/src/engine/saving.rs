@@ -106,7 +106,7 @@ pub fn save_folder(job: &Outcome<'_, Work>, outputs: &JobOutputs, dir: &Path) ->
         let within = Name::default().child(folder.file_name().unwrap_or_default()).child("files".as_ref());
         outcome = outcome.and(save_own(outputs, dir, &within));
     }
-    let code = job.result.filter(|_| job.about.is_shell).and_then(exit_code).filter(|code| *code != 0);
+    let code = if job.about.is_shell { job.result.and_then(exit_code).filter(|code| *code != 0) } else { None };
     let code = code.unwrap_or(u8::from(job.status != "OK"));
     for (name, text) in [("command", job.about.text.clone()), ("status", status(job)), ("exit", code.to_string())] {
         fs::write(folder.join(name), text + "\n").map_err(failed)?;

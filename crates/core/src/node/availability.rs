@@ -4,6 +4,7 @@ use mutirao_peers::registry::Neighbour;
 use mutirao_wire::Redirect;
 
 use super::subjects::Availability;
+use crate::load::Load;
 
 impl<'a> Availability<'a> {
     #[inline]
@@ -33,6 +34,14 @@ impl<'a> Availability<'a> {
     /// The master that clients should use instead of this one.
     pub(super) fn stand_in(self) -> Option<Neighbour<'a>> {
         self.masters_in_service().find(|other| other.takes_clients()).or_else(|| self.hosts().next())
+    }
+
+    /// The master to which `REDIRECT`, `SUBMIT` and HTTP send a new client. `None`: it stays here.
+    pub(super) fn better_master(self, load: &Load) -> Option<Neighbour<'a>> {
+        if self.is_retiring() {
+            return self.stand_in();
+        }
+        self.masters_in_service().find(|other| other.takes_clients() && load.yields_to(other.score))
     }
 
     pub(super) fn redirect_to(&self, other: &Neighbour<'_>, task: &str, hops: u32) -> Redirect {

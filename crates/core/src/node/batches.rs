@@ -14,13 +14,10 @@ use mutirao_wire::time::Time;
 use mutirao_wire::{BatchName, Body, ErrorAnswer, ErrorCode, MAX_DELAY, OPEN_PREFIX, literal};
 
 use super::subjects::Batches;
-use super::values::keys_below;
+use super::values::{MAX_FOR_OWN_WRITES, keys_below};
 
 /// The most changes that wait for the disk.
 const MAX_WAITING: usize = 4096;
-
-/// No further batch is marked once there are this many shared values, so that half of the room is left to others.
-const MAX_VALUES: usize = 25_000;
 
 #[derive(Debug, Default)]
 pub(super) struct BatchWork {
@@ -119,7 +116,7 @@ impl Batches<'_> {
             self.queue.own_part(name).map(|is_copied| literal!(Part { master, is_copied, is_empty }).to_value());
         let live = values.table().live();
         let present = live.get(key.as_str()).and_then(|record| record.value.as_deref());
-        let has_room = present.is_some() || live.len() < MAX_VALUES;
+        let has_room = present.is_some() || live.len() < MAX_FOR_OWN_WRITES;
         // A write that is on its way changes the table, and so leads here again. So does the expiry of the value.
         if present != wanted.as_deref() && has_room && !self.value_clients.own_writes.contains(&key) {
             let _: Result<(), _> = self.value_clients.write_own(values, &key, wanted, Some(MAX_DELAY), now);

@@ -93,19 +93,12 @@ impl Caller<'_> {
 
     /// Answers where a new client should connect.
     pub(super) fn where_to(&mut self, reply: &Reply, hops: u32) {
-        if let Some(other) =
-            self.availability().stand_in().filter(|_| self.availability().is_retiring() && hops < MAX_HOPS)
-        {
-            let redirect = self.availability().redirect_to(&other, "REDIRECT", hops);
-            return self.comm.reply(reply, Body::Redirect(Box::new(redirect)));
-        }
-        let load = self.load.report();
-        let own = self.load.score();
-        let busy = self.load.is_hot() || load.saturated;
-        let better = (busy && hops < MAX_HOPS)
-            .then(|| self.availability().masters_in_service().find(|n| n.takes_clients() && n.score < own))
-            .flatten();
+        let busy = self.load.is_hot() || self.load.report().saturated;
+        let better = if hops < MAX_HOPS { self.availability().better_master(self.load) } else { None };
         let redirect = match better {
+            Some(other) if self.availability().is_retiring() => {
+                self.availability().redirect_to(&other, "REDIRECT", hops)
+            }
             Some(neighbour) => Redirect {
                 task: "REDIRECT".to_owned(),
                 target: neighbour.address.clone(),
@@ -457,6 +450,8 @@ mod tests {
         pair.node.handle(Input::Tick, pair.now);
         assert!(pair.node.load().load.saturated);
         while pair.node.poll_output().is_some() {}
+        let outputs = pair.ask(Body::WhereTo { hops: 0 });
+        assert!(matches!(answer(&outputs), Body::Redirect(redirect) if redirect.hops == 1), "whatever the peer's CPU");
         pair.now = at(5000);
         assert!(matches!(answer(&pair.ask(submit(true))), Body::JobAnswer(_)), "not for five seconds yet");
         pair.now = at(5002);

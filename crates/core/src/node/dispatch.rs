@@ -317,7 +317,7 @@ impl Waits<'_> {
     }
 
     /// Why the workers of other masters do not run the jobs of a lane, as clauses.
-    fn why_no_help(&self, lane: &Lane) -> Vec<(Cause, String)> {
+    pub(super) fn why_no_help(&self, lane: &Lane) -> Vec<(Cause, String)> {
         let service = &lane.method.service;
         let mut others = offering(self.registry, service);
         let mut clauses = Vec::from_iter(self.why_guests(lane).map(|clause| (Cause::Other, clause)));

@@ -43,7 +43,10 @@ impl Agreement<'_> {
             }
             other => {
                 let answer = match other {
-                    Body::ElectQuestion => Body::ElectAnswer(Box::new(group.elect_answer(now))),
+                    Body::ElectQuestion => {
+                        group.note_interest();
+                        Body::ElectAnswer(Box::new(group.elect_answer(now)))
+                    }
                     Body::LedgerQuestion => Body::LedgerAnswer(Box::new(group.ledger_answer())),
                     Body::MembersQuestion => match group.members_answer() {
                         Some(answer) => Body::MembersAnswer(Box::new(answer)),

@@ -55,7 +55,7 @@ impl Intake<'_> {
         if !helpless || !submit.follow || stays || submit.hops >= MAX_HOPS {
             return None;
         }
-        let better = self.availability().masters_in_service().find(|neighbour| neighbour.takes_clients())?;
+        let better = self.availability().better_master(self.load)?;
         let target = better.address.clone();
         let reason = format!("saturated and without borrowed workers for more than {} s", NO_HELP.as_secs());
         Some(Body::Redirect(Box::new(Redirect { task: "SUBMIT".to_owned(), target, hops: submit.hops + 1, reason })))
@@ -66,7 +66,7 @@ impl Intake<'_> {
         if submit.key.as_ref().is_some_and(|key| self.queue.find(&JobRef::Key(key.clone())).is_some()) {
             return None;
         }
-        let advice = match self.availability().stand_in() {
+        let advice = match self.availability().better_master(self.load) {
             Some(other) if submit.follow && !stays && submit.hops < MAX_HOPS => {
                 return Some(Body::Redirect(Box::new(self.availability().redirect_to(&other, "SUBMIT", submit.hops))));
             }

@@ -115,6 +115,13 @@ impl Node {
     }
 
     fn worker_returned(&mut self, worker: &ServerId, process: Process, now: Time) {
+        if let Some(stock) = self.farm.stock_of(worker)
+            && self.farm.is_borrowed(worker) == Some(false)
+        {
+            let tag = stock.tag.clone().unwrap_or_default();
+            // Nobody learns that a worker is gone for good, so its tag must expire.
+            self.value_requests().publish_tag(worker, &tag, Some(mutirao_wire::shared::MAX_TTL), now);
+        }
         // A guest that has registered first tells its slots only now.
         self.bookkeeping.must_count |= self.farm.has_guests();
         self.assignments.may_assign |= self.queue.returned(worker, process, now);

@@ -44,6 +44,7 @@ pub struct Startup {
     instance_session: Option<Session>,
     stock: Option<Stock>,
     fallback: Option<Address>,
+    tag: Option<String>,
     group: Option<(AgreementConfig, StoredGroup, [u8; 32], u64)>,
     snapshot_every: Option<u64>,
     loans: Option<(LoanConfig, u32, u64)>,
@@ -77,6 +78,7 @@ impl Startup {
             instance_session: None,
             stock: None,
             fallback: None,
+            tag: None,
             group: None,
             snapshot_every: None,
             loans: None,
@@ -140,6 +142,11 @@ impl Startup {
     /// Makes a worker tell what it has beside its slots. Without this call it gets no jobs with newer options.
     pub fn stock(&mut self, stock: Stock) {
         self.stock = Some(stock);
+    }
+
+    /// Makes a master publish this tag. An empty one removes that of an earlier start.
+    pub fn tag(&mut self, tag: Option<String>) {
+        self.tag = tag;
     }
 
     /// Names the master that a worker calls when nobody answers its discovery.
@@ -253,6 +260,10 @@ impl Startup {
         }
         if let Some(stored) = self.values.filter(|_| is_master) {
             node.start_values(stored, wall, now);
+        }
+        if let Some(tag) = self.tag {
+            let own = node.own.identity.server_id.clone();
+            node.value_requests().publish_tag(&own, &tag, None, now);
         }
         Ok(node)
     }

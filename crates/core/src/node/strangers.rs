@@ -6,7 +6,7 @@
 //! checked this one, or its operator has told it to call.
 
 use mutirao_state_machine::LinkId;
-use mutirao_wire::shared::Keys;
+use mutirao_wire::shared::{Keys, TAG_PREFIX};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, ErrorCode, MAX_QUOTE, NodeEntry, Presence, Role, ServerId, quote};
 
@@ -71,7 +71,9 @@ impl Peers<'_> {
             Body::NodesAnswer(page) if page.server_id == newcomer.presence.server_id => {
                 self.judge(&newcomer, &page.nodes)
             }
-            Body::KeysAnswer(page) if page.keys.is_empty() => Verdict::Accept,
+            Body::KeysAnswer(page) if !page.more && page.keys.iter().all(|entry| entry.key.starts_with(TAG_PREFIX)) => {
+                Verdict::Accept
+            }
             Body::KeysAnswer(_) => Verdict::Refuse("it has shared values of its own".to_owned()),
             // Version 0.1 has no shared values.
             Body::Error(error) if matches!(error.code, ErrorCode::UnknownTask | ErrorCode::NotAMaster) => {

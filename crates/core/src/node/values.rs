@@ -12,10 +12,10 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::links::Reply;
 use mutirao_wire::shared::{
-    Change, Entry, KeyPage, Keys, MAX_TTL, MAX_VALUE_BYTES, PIECE_BYTES, Publish, Published, is_valid_key,
+    Change, Entry, KeyPage, Keys, MAX_TTL, MAX_VALUE_BYTES, PIECE_BYTES, Publish, Published, TAG_PREFIX, is_valid_key,
 };
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ControlAnswer, ErrorAnswer, ErrorCode, MAX_QUOTE, OPEN_PREFIX, quote};
+use mutirao_wire::{Body, ControlAnswer, ErrorAnswer, ErrorCode, MAX_QUOTE, OPEN_PREFIX, ServerId, quote};
 
 use super::comm::stopping;
 use super::subjects::ValueRequests;
@@ -23,6 +23,9 @@ use super::subjects::ValueRequests;
 const KEYS_PAGE: usize = 500;
 const MAX_WATCHERS: usize = 1024;
 const MAX_UPLOADS: usize = 128;
+
+/// A master adds no marks or tags once there are this many shared values, so that half of the room is left to users.
+pub(super) const MAX_FOR_OWN_WRITES: usize = 25_000;
 
 /// Requests of all links that may wait for an earlier write of their link.
 const MAX_HELD: usize = 4096;
@@ -65,6 +68,19 @@ impl ValueRequests<'_> {
             && !self.registry.has_untried_peer()
         {
             values.stop_waiting();
+        }
+    }
+
+    /// Stores the tag of a member if it has changed. An empty one is removed.
+    pub(super) fn publish_tag(&mut self, member: &ServerId, tag: &str, ttl: Option<Duration>, now: Time) {
+        let Some(values) = self.values.as_mut() else { return };
+        let key = format!("{TAG_PREFIX}{member}");
+        let live = values.table().live();
+        let present = live.get(key.as_str()).and_then(|record| record.value.as_deref());
+        let wanted = (!tag.is_empty()).then_some(tag.as_bytes());
+        if present != wanted && is_valid_key(&key) && (present.is_some() || live.len() < MAX_FOR_OWN_WRITES) {
+            // If the disk is behind, the member goes without its tag until it starts again.
+            let _: Result<(), Refusal> = self.value_clients.write_own(values, &key, wanted.map(Vec::from), ttl, now);
         }
     }
 

@@ -13,8 +13,8 @@ use mutirao_wire::gossip::{State, WebServer};
 use mutirao_wire::slots::Side;
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, After, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, ServerId, ServiceName,
-    ServiceOffer, SetName, WorkerView,
+    Address, After, Body, Heartbeat, JobId, JobRef, JobView, LoadAnswer, LoanView, NodeEntry, Score, ServerId,
+    ServiceName, ServiceOffer, SetName, WorkerView,
 };
 use mutirao_worker::{AssignmentView, Phase};
 
@@ -119,6 +119,32 @@ impl<'a> CoreView<'a> {
     /// An entry for this node, followed by those of all other known nodes.
     pub fn masters(self, now: Time) -> Vec<NodeEntry> {
         self.node().masters(now)
+    }
+
+    /// The master to which new clients are sent, with its score. `None`: they stay here.
+    pub fn better_master(self) -> Option<(Score, &'a Address)> {
+        self.node().availability().better_master(&self.node().load).map(|other| (other.score, other.address))
+    }
+
+    /// Whether new clients are better off at a web server with this score.
+    pub fn yields_to(self, score: Score) -> bool {
+        self.node().load.yields_to(score)
+    }
+
+    /// Why the jobs that have waited longest get no help. `None` unless they have waited for `patience`, another master
+    /// is known, and nothing is borrowed.
+    pub fn why_nothing_is_borrowed(self, patience: Duration, now: Time) -> Option<String> {
+        let Node { queue, slots, loans, registry, .. } = self.node();
+        let slots = slots.as_deref()?;
+        let is_alone = registry.rows().next().is_none() && !slots.has_lenders();
+        if is_alone || slots.is_borrowing() || loans.as_ref()?.is_borrowing() {
+            return None;
+        }
+        let overdue = queue.startable().filter(|(.., since)| *since + patience <= now);
+        let (pair, ..) = overdue.min_by_key(|(.., since)| *since)?;
+        let clauses = self.node().waits().why_no_help(&super::slots::lane_of(queue, pair));
+        let clauses = clauses.into_iter().map(|(_, clause)| clause).reduce(|first, next| format!("{first}; {next}"));
+        clauses.or_else(|| Some(format!("this master {}", super::loans::why_asks(loans.as_ref()?, Some(slots), now))))
     }
 
     /// The open link to a native master that is ALIVE.

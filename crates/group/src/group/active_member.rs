@@ -58,8 +58,15 @@ pub(super) struct ActiveMember {
     pub(super) was_without: bool,
     /// When a member that hears nothing checks next whether it still belongs to the group.
     pub(super) doubts: Time,
-    /// Other groups of the same name that were already reported.
-    pub(super) strangers: SortedSet<mutirao_wire::GroupId>,
+    /// Other groups of the same name: when each was first seen, and whether it could admit a member when it was
+    /// last reported.
+    pub(super) strangers: SortedMap<mutirao_wire::GroupId, (Time, Option<bool>)>,
+    /// The first leader that this member has known since its start.
+    pub(super) first_leader: Option<RaftId>,
+    /// When another one was first seen to lead.
+    pub(super) succeeded: Option<Time>,
+    /// The voters as the log last named them.
+    pub(super) logged_voters: Vec<RaftId>,
 }
 
 impl ActiveMember {
@@ -86,7 +93,10 @@ impl ActiveMember {
             refused: false,
             was_without: false,
             doubts: now,
-            strangers: SortedSet::new(),
+            strangers: SortedMap::new(),
+            first_leader: None,
+            succeeded: None,
+            logged_voters: Vec::new(),
         }
     }
 

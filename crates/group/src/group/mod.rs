@@ -28,6 +28,7 @@ mod restored;
 mod retire;
 mod room;
 mod secret;
+mod separate;
 mod show;
 mod state_machine;
 #[cfg(test)]
@@ -42,6 +43,7 @@ use mutirao_state_machine::{ConfigError, LinkId};
 use mutirao_wire::{Address, Adoption, Body, GroupId, GroupRole, RaftId, SettingName, VoterSets};
 pub use pending::is_forwarded;
 pub use secret::Entropy;
+pub use separate::others_in_unused;
 pub use state_machine::{Group, LocalNode};
 
 /// Settings for the agreement among the masters of a group.

@@ -333,11 +333,10 @@ impl Group {
                 let body = MembersAction::Remove { server_id: self.own.server_id.clone(), force: true };
                 self.dispatch(PendingRequest { body: Body::Members(Box::new(body)), ..pending }, now);
             }
-            MembersAction::Join { target } => {
-                self.join(target, now);
-                let detail = format!("this node has left its group and asks to join the one at {target}");
-                self.members_done(pending.reply, "JOIN", None, detail);
-            }
+            MembersAction::Join { target } => match self.join_other(target, now) {
+                Ok(detail) => self.members_done(pending.reply, "JOIN", None, detail),
+                Err((code, detail)) => self.refuse(&pending, code, &detail),
+            },
             MembersAction::Recover { confirm } => {
                 let Some(active) = &self.active else {
                     return self.refuse(&pending, ErrorCode::NoGroup, "this node has no group to recover");

@@ -184,10 +184,16 @@ impl Group {
         self.forget = forget;
     }
 
-    /// Whether anybody uses agreement: the ledger holds more than members, a request has come, or `--expect` is set.
-    /// Until then, leaders and majorities are of no interest to people.
+    /// Whether anybody uses agreement: the ledger holds more than members, a request has come, `--expect` is set, or
+    /// the masters are more than an idle pair on one machine. Until then, leaders and majorities are of no interest to
+    /// people.
     pub fn is_in_use(&self) -> bool {
         self.is_in_use
+    }
+
+    /// Notes that somebody has asked who leads.
+    pub fn note_interest(&mut self) {
+        self.is_in_use |= !self.view.masters.is_empty();
     }
 
     /// What heartbeats contain about the group.
@@ -287,7 +293,10 @@ impl Group {
         self.look_at = now + LOOK;
         self.view = view;
         self.own.address = address;
-        self.is_in_use |= !self.ledger().has_only_members();
+        let mut peers = self.view.masters.iter().filter(|sight| sight.alive && sight.group == self.own.group);
+        self.is_in_use |= !self.ledger().has_only_members()
+            || self.ledger().members().nth(2).is_some()
+            || peers.any(|sight| !sight.address.is_loopback() || sight.load.max(self.view.own_load) > (0, 0));
         self.check_catch_up(now);
         self.follow_partner(now);
         match &self.active {

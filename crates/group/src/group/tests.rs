@@ -55,7 +55,8 @@ fn stored(raft_id: u64) -> StoredGroup {
 
 /// The registry shows one other master, which belongs to this group.
 fn view(group_id: &str, sees: u64) -> View {
-    let presence = GroupPresence { group_id: Some(id(group_id)), sees, ..GroupPresence::default() };
+    let presence =
+        GroupPresence { group_id: Some(id(group_id)), sees, leader: Some(master(3)), ..GroupPresence::default() };
     let sight = Sight {
         server_id: master(3),
         name: "m3".to_owned(),
@@ -165,6 +166,39 @@ fn a_pair_is_given_up_only_by_a_master_without_peers_that_knows_that_nothing_was
     let mut restored = second_of_two(true, vec![]);
     restored.restored(at(0));
     assert!(stays(restored));
+}
+
+#[test]
+fn separate_groups_are_reported_late_with_a_command_that_can_work() {
+    let mut group = second_of_two(true, vec![]);
+    let said = |group: &mut Group, view: &View, ms| {
+        look(group, view.clone(), ms);
+        format!("{:?}", drain(group))
+    };
+    let led = view("bbbbbbbb", 2);
+    let mut leaderless = led.clone();
+    leaderless.masters[0].presence.leader = None;
+    let target = &led.masters[0].address;
+    assert!(!said(&mut group, &leaderless, 0).contains("separate"), "the other one may still yield");
+    assert!(
+        said(&mut group, &leaderless, 12_000).contains("`node member recover --confirm aaaaaaaa --to 10.0.0.2:9101`")
+    );
+    assert_eq!(group.join_other(target, at(12_000)).unwrap_err().0, ErrorCode::NoLeader);
+    said(&mut group, &view("aaaaaaaa", 2), 13_000);
+    assert!(group.join_other(target, at(13_000)).is_ok() && group.view_as_member().is_some());
+    assert!(said(&mut group, &led, 14_000).contains("`node member join 10.0.0.3:9101 --to 10.0.0.2:9101`"));
+    assert!(group.join_other(target, at(14_000)).is_ok() && group.view_as_member().is_none());
+}
+
+#[test]
+fn an_idle_pair_on_one_machine_is_quiet_even_without_a_majority_until_somebody_asks_who_leads() {
+    let mut group = second_of_two(true, vec![]);
+    let mut local = view("aaaaaaaa", 2);
+    local.masters[0].address = "127.0.0.1:9102".parse().unwrap();
+    look(&mut group, local, 5000);
+    assert!(group.missing(at(5000)).is_some() && !group.is_in_use());
+    group.note_interest();
+    assert!(group.is_in_use());
 }
 
 fn lease(action: LeaseAction) -> Body {

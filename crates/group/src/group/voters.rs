@@ -71,43 +71,30 @@ impl Group {
         }
         self.look_at_twins(now);
         self.report_quorum(now);
+        self.log_agreement(now);
         self.update_voters(now);
         self.leave_if_removed(now);
     }
 
-    /// Handles another group of the same name. A group without other members and without content joins it. Otherwise
-    /// the conflict is reported once.
-    fn check_other_groups(&mut self, now: Time) {
+    /// Logs who has elected the leader, once that is of interest, and again when the voters change.
+    fn log_agreement(&mut self, now: Time) {
+        let lasts = self.quorum_patience() * 2;
         let Some(active) = &mut self.active else { return };
-        let own = &active.membership.group_id;
-        let other = self.view.masters.iter().find(|sight| {
-            let id = sight.presence.group_id.as_ref();
-            sight.alive
-                && sight.group == self.own.group
-                && id.is_some_and(|id| id != own)
-                && id != self.given_up.as_ref()
-        });
-        let Some((sight, other)) = other.and_then(|sight| Some((sight, sight.presence.group_id.clone()?))) else {
+        let Some(leader) = active.standing.leader else { return };
+        // One of two masters that stops hands over its leadership too, but that does not last.
+        if *active.first_leader.get_or_insert(leader) != leader {
+            self.is_in_use |= *active.succeeded.get_or_insert(now) + lasts <= now;
+        }
+        let voters = active.voters();
+        if !self.is_in_use || voters.len() < 2 || voters == active.logged_voters {
             return;
-        };
-        let yields = sight.presence.sees > 1 || other < *own;
-        if active.is_bare() && yields {
-            let why = format!("its group had no other member, and {} is in group {}", sight.name, other.short());
-            return self.give_up(&why, now);
         }
-        if active.strangers.insert(other.clone()) && !(active.is_bare() && sight.presence.sees <= 1) {
-            let detail = format!(
-                "{} at {} is in another group `{}`: {}, this one is {}; they stay separate until an operator runs `node member join`",
-                sight.name,
-                sight.address,
-                self.own.group,
-                other.short(),
-                own.short()
-            );
-            let server_id = Some(sight.server_id.clone());
-            self.out.event(EventKind::GroupsMeet, server_id, detail.clone());
-            self.out.log(LogLevel::Warn, detail);
-        }
+        let name = |id: &RaftId| active.ledger.member(*id).map_or("a former member", |member| &member.name);
+        let names = voters.iter().map(name).collect::<Vec<_>>().join(", ");
+        let text =
+            format!("the masters agree: {} leads at term {}; voters: {names}", name(&leader), active.standing.term);
+        self.out.log(LogLevel::Info, text);
+        active.logged_voters = voters;
     }
 
     /// Reports when the majority is lost, and when it is back.

@@ -63,6 +63,7 @@ function farm(master) {
       h('span.badge.status', { class: alive ? 'good' : master.status === 'TIMEOUT' ? 'bad' : 'neutral' },
         `${SYMBOLS[master.status] ?? '?'} ${master.status}`)),
     condition(master),
+    master.tag && h('p.reason.member-tag', {}, h('bdi', {}, master.tag)),
     queue(master),
     h('p.caption', {},
       own.length + guests.length > 0
@@ -146,6 +147,7 @@ function place(worker, master, named) {
     h('span', {}, gap ? `→ ${worker.at.name}` : activity(worker)),
     worker.borrowers.length > 0 && h('span', {}, `helps ${partners([worker], 'borrowers')}`),
     worker.neighbours.length > 0 && h('span', {}, `helps ${worker.neighbours.join(' and ')}`),
+    worker.tag && h('span.member-tag', {}, h('bdi', {}, worker.tag)),
     worker.host && h('span', {}, worker.host),
     guest && h('span', {}, `from ${worker.home.name}`));
 }

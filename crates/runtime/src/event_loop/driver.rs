@@ -56,9 +56,11 @@ pub(super) fn startup(
         }
         stock.checkpoints = true;
         stock.terms = protocols.terms.is_some();
+        stock.tag = protocols.tag.take().filter(|tag| !tag.is_empty());
         startup.stock(stock);
         startup.fallback(protocols.fallback.take());
     }
+    startup.tag(protocols.tag.take());
     Ok(startup)
 }
 

@@ -12,7 +12,7 @@ use super::inside::InsideSender;
 use super::scheduler::Scheduler;
 use super::timers::TimerOwner;
 use crate::host::sampler::Sampler;
-use crate::limits::{FIRST_REGISTRY, LIVE_REGISTRIES, LIVE_REGISTRY_PAUSE};
+use crate::limits::{FIRST_REGISTRY, HELP_WITHIN, LIVE_REGISTRIES, LIVE_REGISTRY_PAUSE};
 use crate::supervisor::Reporter;
 use crate::{Reporting, Settings, Watcher};
 
@@ -119,6 +119,7 @@ impl Observers {
     pub(super) fn show_registry(&mut self, watcher: &mut dyn Watcher, node: CoreView<'_>, now: Time) {
         if let Some(farm) = node.farm_view(now) {
             watcher.farm(farm);
+            watcher.no_help(node.why_nothing_is_borrowed(HELP_WITHIN, now));
         }
         let nodes = node.registry(now);
         watcher.registry(node.identity(), &node.load(), node.group_standing(), &nodes);

@@ -38,9 +38,8 @@ mod recover;
 mod tests;
 mod writer;
 
-use std::fmt;
-use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
 
 use mutirao_state_machine::{LogTicket, StoredGroup};
 use mutirao_wire::{GroupId, ServerId};
@@ -49,10 +48,14 @@ pub use writer::GroupWriter;
 
 use self::log::Log;
 use super::log::disk::FileDisk;
+use super::state_dir::io_error;
 use super::{Dir, StateError, reserve};
 
 /// The directory of the log in the state directory, and the prefix of the file names.
 pub(super) const GROUP: &str = "group";
+
+/// An empty file in the state directory, which shows that the master has run with a secret.
+pub(super) const PROTECTED: &str = "protected";
 
 /// A message from the thread that stores the group. The event loop passes it to the core.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,6 +115,17 @@ impl GroupStore {
         })
     }
 
+    /// Closes the store and renames its directory, so that the master has no group. Returns the new path.
+    #[doc(hidden)]
+    pub fn set_aside(self, dir: &Dir) -> Result<PathBuf, StateError> {
+        drop(self);
+        let mut names = (1..).map(|number| dir.join(&format!("{GROUP}.old{number}")));
+        let aside = names.find(|name| !name.exists()).expect("the numbers are unlimited");
+        let own = dir.join(GROUP);
+        fs::rename(&own, &aside).and_then(|()| mutirao_os::sync_dir(&dir.path)).map_err(io_error("rename", &own))?;
+        Ok(aside)
+    }
+
     /// A store that keeps nothing (`--ephemeral`): every write is reported as written at once.
     pub fn in_memory() -> (GroupStore, StoredGroup) {
         (GroupStore { log: None }, StoredGroup::fresh(new_state_id()))
@@ -121,6 +135,17 @@ impl GroupStore {
     pub fn start(self, tell: impl Fn(GroupNote) + Send + 'static) -> io::Result<GroupWriter> {
         writer::start(self.log, tell)
     }
+}
+
+/// Notes that the master runs with a secret.
+pub fn mark_protected(dir: &Dir) -> Result<(), StateError> {
+    let path = dir.join(PROTECTED);
+    reserve::with_room(&dir.path, || fs::write(&path, "").map_err(io_error("write", &path)))
+}
+
+/// Whether the master has ever run with a secret or a seal. Release 0.3.0 has left a sign only if it revoked a token.
+pub fn was_protected(dir: &Dir) -> bool {
+    dir.seal.is_on() || [PROTECTED, super::revocations::FILE].iter().any(|name| dir.join(name).exists())
 }
 
 /// A summary such as `group 3fa9c1d2, member 2, term 7, 41 entries behind snapshot 1200`. Does not contain the key.

@@ -35,6 +35,10 @@ pub const SCHEDULE_PREFIX: &str = "mutirao.schedule:";
 #[doc(hidden)]
 pub const RUN_PREFIX: &str = "mutirao.run:";
 
+/// The beginning of the key that holds the tag of a member. Its id follows.
+#[doc(hidden)]
+pub const TAG_PREFIX: &str = "mutirao.tag:";
+
 /// The lease whose schedule or latest run has this key.
 #[doc(hidden)]
 pub fn lease_of(key: &str) -> Option<&str> {

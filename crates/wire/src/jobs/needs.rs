@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::checkpoint;
 use crate::declaration::codecs::{Offers, Within};
-use crate::declaration::declare::{Codec, Declared, Flat, Plain, Sparse, Value, codec, declare};
+use crate::declaration::declare::{Codec, Declared, Flat, Name, Plain, Sparse, Value, codec, declare};
 use crate::declaration::parts::{Fault, Parts};
 use crate::declaration::schema::Schema;
 use crate::encode::Object;
@@ -116,6 +116,8 @@ declare! {
         pub not_lent: Option<String> = "NOT_LENT",
         /// `CHECKPOINTS`: it obeys `CHECKPOINT` and `STOP_WITHIN_MS`.
         pub checkpoints: bool = "CHECKPOINTS" as Sparse,
+        /// `TAG`: a text for people, 1 to 64 bytes.
+        pub tag: Option<String> = "TAG" as Name,
     }
 
     /// `{"TASK":"NEEDS",...}`: what the `JOB` that follows on this link takes of the worker. Nobody answers.

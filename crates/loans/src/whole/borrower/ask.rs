@@ -39,6 +39,9 @@ const PAUSE_MOST: Duration = Duration::from_secs(10);
 /// A master of generation 2026/2 refuses an asker for 5 s after its last request, even a refused one.
 const COURSE_PAUSE: Duration = Duration::from_secs(6);
 
+/// The most characters of a refusal that are shown.
+const MAX_REASON: usize = 240;
+
 /// Maximum number of services that one sentence names.
 const MAX_SAID: usize = 3;
 
@@ -339,7 +342,7 @@ impl Loans {
         match answer {
             LoanAnswer::Rejected { reason, .. } => {
                 self.ctx.trace_received("response_rejected", Some(&ask.request_id), peer.as_str());
-                let reason = quote(&reason, MAX_QUOTE);
+                let reason = quote(&reason, MAX_REASON);
                 self.refused(&ask.whom, &format!("{name} refuses: {reason}"));
             }
             LoanAnswer::Accepted { offered, workers: named, dialect, .. } => {

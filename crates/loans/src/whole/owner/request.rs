@@ -78,7 +78,9 @@ impl Loans {
                 }
                 self.ctx.record_repeatable(peer.as_str(), text.clone());
                 self.owner.last_asked = Some((text, now));
-                self.reject(reply, &peer, reason);
+                // Other programs compare the reason with the words of the course.
+                let is_native = request.native.is_some() && known.as_ref().is_some_and(|peer| peer.native);
+                self.reject(reply, &peer, &if is_native { format!("{reason}: {why}") } else { reason.to_owned() });
                 if reason == "no_workers_available" {
                     self.note_waiting(&peer, &name, request.needed, needed_services(&request), now);
                 }
@@ -238,7 +240,7 @@ impl Loans {
         }
     }
 
-    fn reject(&mut self, reply: Reply, borrower: &ServerId, reason: &'static str) {
+    fn reject(&mut self, reply: Reply, borrower: &ServerId, reason: &str) {
         self.ctx.trace_sent("response_rejected", reply.id.as_ref(), borrower.as_str());
         let answer = LoanAnswer::Rejected { master: Some(self.ctx.own.server_id.clone()), reason: reason.to_owned() };
         self.ctx.out.answer(reply, Body::LoanAnswer(Box::new(answer)));

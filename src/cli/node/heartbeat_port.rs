@@ -1,0 +1,192 @@
+//! Answers the heartbeats of peers on other machines, for a node that itself listens on loopback only.
+//!
+//! It gets the node's id and the addresses of the peers, and nothing else. It has sockets and threads of its own, so no
+//! line that arrives here can reach the node. Connections from other addresses are closed unread, and every task but
+//! `HEARTBEAT` is refused.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use mutirao_sorted::SortedMap;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Body, Decoded, Edge, ErrorAnswer, ErrorCode, HeartbeatAnswer, Message, Prepared, ServerId};
+
+/// The most connections of one peer. A further one replaces the oldest, because many programs never close theirs.
+const MAX_CONNECTIONS: usize = 16;
+
+/// A connection is closed after this many lines that are no heartbeats, so that no exchange of errors lasts.
+const MAX_REFUSALS: u32 = 8;
+
+/// A connection is closed if it neither sends nor reads for this long.
+const IDLE: Duration = Duration::from_secs(600);
+
+const ONLY_HEARTBEATS: &str = "this node answers other machines only {\"TASK\":\"HEARTBEAT\"}; for all tasks, start it \
+                               with --host 0.0.0.0 --insecure";
+
+/// What all listening sockets share.
+pub(super) struct HeartbeatPort {
+    id: ServerId,
+    /// The addresses that may call, each with its open connections, oldest first.
+    peers: Mutex<SortedMap<IpAddr, Vec<Arc<TcpStream>>>>,
+}
+
+impl HeartbeatPort {
+    pub(super) fn new(id: ServerId) -> Arc<HeartbeatPort> {
+        Arc::new(HeartbeatPort { id, peers: Mutex::default() })
+    }
+
+    /// Accepts new connections from these addresses only.
+    pub(super) fn allow(&self, addresses: &[IpAddr]) {
+        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.retain(|address, _| addresses.contains(address));
+        for address in addresses {
+            peers.entry(*address).or_default();
+        }
+    }
+
+    /// Listens at this address until the process ends, and returns it with the actual port.
+    pub(super) fn listen(self: &Arc<Self>, address: SocketAddr) -> io::Result<SocketAddr> {
+        let listener = TcpListener::bind(address)?;
+        let bound = listener.local_addr()?;
+        let port = Arc::clone(self);
+        thread::Builder::new().name("heartbeats".to_owned()).spawn(move || {
+            loop {
+                if listener.accept().and_then(|(stream, caller)| port.admit(stream, caller.ip())).is_err() {
+                    // Descriptors or threads are used up for now.
+                    thread::sleep(Duration::from_millis(100));
+                }
+            }
+        })?;
+        Ok(bound)
+    }
+
+    fn admit(self: &Arc<Self>, stream: TcpStream, caller: IpAddr) -> io::Result<()> {
+        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(open) = peers.get_mut(&caller) else { return Ok(()) };
+        // The thread of a connection holds the second reference.
+        open.retain(|stream| Arc::strong_count(stream) > 1);
+        if open.len() >= MAX_CONNECTIONS {
+            hang_up(&open.remove(0));
+        }
+        let stream = Arc::new(stream);
+        open.push(Arc::clone(&stream));
+        let id = self.id.clone();
+        thread::Builder::new().name("heartbeats".to_owned()).spawn(move || {
+            // Whatever has failed, the peer calls again.
+            let _: io::Result<()> = serve(&stream, &id);
+            hang_up(&stream);
+        })?;
+        Ok(())
+    }
+}
+
+fn hang_up(stream: &TcpStream) {
+    // This fails only if the other side has gone first.
+    let _: io::Result<()> = stream.shutdown(std::net::Shutdown::Both);
+}
+
+fn serve(mut stream: &TcpStream, id: &ServerId) -> io::Result<()> {
+    stream.set_write_timeout(Some(IDLE))?;
+    let prepared = Prepared::new(id);
+    let opened = Instant::now();
+    let now = || Time::ZERO + opened.elapsed();
+    let mut edge = Edge::inbound();
+    let mut buffer = [0; 1024];
+    let mut refusals = 0;
+    let mut is_open = true;
+    while is_open && refusals < MAX_REFUSALS {
+        let patience = edge.deadline().map(|due| due.since(now()) + Duration::from_millis(1));
+        stream.set_read_timeout(Some(patience.unwrap_or(IDLE)))?;
+        let is_due = |kind| matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut) && patience.is_some();
+        let count = match stream.read(&mut buffer) {
+            Err(error) if is_due(error.kind()) || error.kind() == ErrorKind::Interrupted => None,
+            outcome => Some(outcome?),
+        };
+        is_open = count != Some(0);
+        let mut input = &buffer[..count.unwrap_or(0)];
+        let mut out = Vec::new();
+        loop {
+            let decoded = match count {
+                None => edge.expire(&prepared, now(), &mut out),
+                Some(0) => edge.finish(&prepared, now(), &mut out),
+                Some(_) => edge.poll(&prepared, &mut input, now(), &mut out),
+            };
+            match decoded {
+                None => break,
+                Some(Decoded::Close(_)) => is_open = false,
+                Some(Decoded::Message(request)) => {
+                    refusals += u32::from(!matches!(request.body, Body::Heartbeat(_)));
+                    if let Some(body) = answer(&request.body, id) {
+                        edge.render(&Message { id: request.id, body }, &mut out);
+                    }
+                }
+                Some(Decoded::Refused(error) | Decoded::Ignored { refusal: Some(error), .. }) => {
+                    refusals += 1;
+                    edge.render(&error, &mut out);
+                }
+                Some(Decoded::Ignored { .. } | Decoded::Stray { .. }) => refusals += 1,
+            }
+        }
+        stream.write_all(&out)?;
+    }
+    Ok(())
+}
+
+fn answer(request: &Body, id: &ServerId) -> Option<Body> {
+    match request {
+        // With a presence, the caller would expect this node to take part in elections and loans.
+        Body::Heartbeat(_) => Some(Body::HeartbeatAnswer(HeartbeatAnswer { server_id: id.clone(), presence: None })),
+        Body::Error(_) | Body::HeartbeatAnswer(_) | Body::StatusAck(_) | Body::LoanAnswer(_) => None,
+        _ => Some(Body::Error(Box::new(ErrorAnswer::new(request.task(), ErrorCode::Forbidden, ONLY_HEARTBEATS)))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+
+    use super::*;
+
+    fn port_for(peer: &str) -> SocketAddr {
+        let port = HeartbeatPort::new(ServerId::new("me").unwrap());
+        port.allow(&[peer.parse().unwrap()]);
+        port.listen("127.0.0.1:0".parse().unwrap()).unwrap()
+    }
+
+    /// The next line after this text. It is empty if the connection ends instead.
+    fn ask(mut stream: &TcpStream, text: &str) -> String {
+        let mut line = String::new();
+        let _ = stream.write_all(text.as_bytes()).and_then(|()| BufReader::new(stream).read_line(&mut line));
+        line
+    }
+
+    #[test]
+    fn a_peer_gets_answers_to_heartbeats_of_any_form_and_to_nothing_else() {
+        let stream = TcpStream::connect(port_for("127.0.0.1")).unwrap();
+        let alive = "{\"TASK\":\"HEARTBEAT\",\"RESPONSE\":\"ALIVE\",\"SERVER_ID\":\"me\"}\n";
+        assert_eq!(ask(&stream, "{\"TASK\":\"LOAD\",\"RESPONSE\":\"OK\"}\n{\"TASK\":\"HEARTBEAT\"}\n"), alive);
+        assert!(ask(&stream, r#"{"SERVER_UUID":"A","TASK":"HEARTBEAT"}"#).starts_with(r#"{"SERVER_UUID":"me","#));
+        for task in ["LOAD", "ELECT", "JOBS", "SUBMIT"] {
+            let answer = ask(&stream, &format!("{{\"TASK\":\"{task}\",\"SERVICE\":\"sleep\"}}\n"));
+            assert!(answer.contains("FORBIDDEN") && answer.contains("--insecure"), "{answer}");
+        }
+        assert!((0..MAX_REFUSALS).any(|_| ask(&stream, "{\"TASK\":\"LOAD\"}\n").is_empty()));
+    }
+
+    #[test]
+    fn another_machine_gets_no_answer() {
+        let stream = TcpStream::connect(port_for("192.0.2.1")).unwrap();
+        assert_eq!(ask(&stream, "{\"TASK\":\"HEARTBEAT\"}\n"), "");
+    }
+
+    #[test]
+    fn a_peer_that_never_closes_its_connections_loses_the_oldest() {
+        let address = port_for("127.0.0.1");
+        let streams: Vec<_> = (0..=MAX_CONNECTIONS).map(|_| TcpStream::connect(address).unwrap()).collect();
+        assert!(ask(&streams[MAX_CONNECTIONS], "{\"TASK\":\"HEARTBEAT\"}\n").contains("ALIVE"));
+        assert_eq!(ask(&streams[0], "{\"TASK\":\"HEARTBEAT\"}\n"), "");
+    }
+}

@@ -1,0 +1,103 @@
+//! What a master on loopback does about a `--peer` on another machine, which cannot call it there.
+//!
+//! It prints the command that opens it to the network. If it has only the options of the first sprint, it also opens a
+//! [`HeartbeatPort`]. A thread follows the names of the peers and the routes to them, because a laptop may join its
+//! network after the start.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+use std::{env, io, thread};
+
+use mutirao_builders::Setup;
+use mutirao_builders::exercise::resolve;
+use mutirao_sorted::SortedMap;
+use mutirao_wire::{Address, ServerId};
+
+use super::heartbeat_port::HeartbeatPort;
+use super::options::RunArgs;
+use super::run::command_without;
+
+/// Time between two looks at names and routes.
+const LOOK_AGAIN: Duration = Duration::from_secs(3);
+
+/// Whether nothing is set but `--port`, `--peer`, `--interval`, `--timeout` and `--name`, in any source.
+pub(super) fn is_first_sprint(args: &RunArgs) -> bool {
+    RunArgs { port: None, peer: None, interval: None, timeout: None, name: None, ..args.clone() } == RunArgs::default()
+}
+
+/// Starts the thread, if the node has a peer that may be on another machine and listens on loopback at `bound`.
+pub(super) fn attend(setup: &Setup, bound: SocketAddr, id: &ServerId, is_first_sprint: bool) -> io::Result<()> {
+    let peers: Vec<Address> = setup.config.peers.iter().filter(|peer| !peer.is_loopback()).cloned().collect();
+    if peers.is_empty() || !Address::of(bound).is_loopback() {
+        return Ok(());
+    }
+    let protection = match (setup.security.secret.is_some(), setup.services.allow_exec) {
+        (true, _) => "",
+        (false, false) => " --insecure",
+        // An open node refuses to run commands.
+        (false, true) => " --insecure --allow-exec=false",
+    };
+    let id = id.clone();
+    thread::Builder::new().name("remote-peers".to_owned()).spawn(move || {
+        let first = loop {
+            match remote(&peers).first() {
+                Some(first) => break *first,
+                None => thread::sleep(LOOK_AGAIN),
+            }
+        };
+        let is_replaced = |word: &String| protection.contains(&format!(" {}", word.split('=').next().unwrap_or(word)));
+        let mut words = command_without(env::args_os(), "--host");
+        words.retain(|word| !is_replaced(word));
+        let command = format!("{} --host {}{protection}", words.join(" "), wildcard(first));
+        if !is_first_sprint {
+            let risk = if protection.is_empty() { "" } else { ", if you trust everybody on this network" };
+            return log::warn!(
+                "the peer at {first} cannot call this node, which listens only on {bound}. Start it like this{risk}: \
+                 {command}"
+            );
+        }
+        log::info!(
+            "peers on other machines get answers to HEARTBEAT only. For load, elections and workers, and if you trust \
+             everybody on this network, start each node like this: {command}"
+        );
+        answer_heartbeats(&peers, bound.port(), id)
+    })?;
+    Ok(())
+}
+
+/// Listens at each address from which this machine calls a peer.
+fn answer_heartbeats(peers: &[Address], port: u16, id: ServerId) -> ! {
+    let heartbeats = HeartbeatPort::new(id);
+    let mut is_open = SortedMap::new();
+    loop {
+        let remote = remote(peers);
+        heartbeats.allow(&remote);
+        for own in remote.into_iter().filter_map(|peer| source_for(peer).ok()) {
+            if is_open.get(&own) == Some(&true) {
+                continue;
+            }
+            let address = SocketAddr::new(own, port);
+            let outcome = heartbeats.listen(address);
+            if let (None, Err(error)) = (is_open.insert(own, outcome.is_ok()), outcome) {
+                log::warn!("cannot answer heartbeats at {address}: {error}; trying again");
+            }
+        }
+        thread::sleep(LOOK_AGAIN);
+    }
+}
+
+/// The addresses of these peers that are not on loopback.
+fn remote(peers: &[Address]) -> Vec<IpAddr> {
+    peers.iter().flat_map(resolve).filter(|address| !address.is_loopback() && !address.is_unspecified()).collect()
+}
+
+/// Asks the table of routes. Nothing is sent.
+fn source_for(peer: IpAddr) -> io::Result<IpAddr> {
+    let socket = UdpSocket::bind((wildcard(peer), 0))?;
+    socket.connect((peer, 9))?;
+    Ok(socket.local_addr()?.ip())
+}
+
+fn wildcard(like: IpAddr) -> IpAddr {
+    if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+}
