@@ -176,7 +176,7 @@ impl Farm {
         let mut lost = Vec::new();
         let mut again = Vec::new();
         let mut waiting = Vec::new();
-        let ordered = worker.unseen_order();
+        let ordered = if worker.awaits_disk() { None } else { worker.unseen_order() };
         let down = worker.loss_if_down();
         // Other workers need list their attempts only on a new link.
         let lists_always = welcome.reply.id.as_ref().is_some_and(|id| id.as_str() == self.server_id.as_str());

@@ -100,3 +100,16 @@ fn a_waiting_order_does_not_go_to_a_worker_that_is_back_as_an_older_version() {
     give_later(&mut world, "a", Gate { is_unstored: true, is_alone: false });
     assert_eq!(losses(&world.native(2, "N", 4, &["primes"], &[])), [("a", Loss::TakenAway)]);
 }
+
+#[test]
+fn an_order_to_go_does_not_overtake_a_waiting_job_when_the_worker_registers_again() {
+    let moves = |effects: &[Effect]| format!("{effects:?}").matches("WorkerMove").count();
+    let mut world = working(&[]);
+    give_later(&mut world, "a", Gate { is_unstored: true, is_alone: false });
+    let epoch = mutirao_wire::Epoch { generation: 0, counter: 1 };
+    world.farm.send_to_host(&id("N"), epoch, (id("B"), "10.0.0.2:9101".parse().unwrap()), world.now);
+    assert_eq!(moves(&world.native(2, "N", 4, &["primes"], &[])), 0);
+    world.farm.stored(&id("N"), &attempt("a", 1), world.now);
+    let effects = world.effects();
+    assert_eq!((orders(&effects), moves(&effects)), (1, 1));
+}
