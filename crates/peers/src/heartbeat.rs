@@ -80,7 +80,7 @@ pub(crate) struct Heartbeat {
     mute: u32,
     /// Whether heartbeats are paused. An open connection then counts as a sign of life.
     quiet: bool,
-    /// Whether a request waits for its answer without a limit, so that the connection is not closed.
+    /// Whether the connection stays open without an answer. The request is repeated there if an earlier one was answered.
     is_patient: bool,
     /// `Some` while gossip watches the peer, with whether it is alive. Only wanted heartbeats are sent then.
     spared: Option<bool>,
@@ -129,7 +129,7 @@ impl Heartbeat {
             Channel::Open { asked: None, answered: true, .. } if self.is_spared() && !self.wanted => Time::FAR,
             Channel::Idle { due } => due,
             Channel::Dialling { .. } => Time::FAR,
-            Channel::Open { asked: Some(_), .. } if self.is_patient => Time::FAR,
+            Channel::Open { asked: Some(_), answered: false, .. } if self.is_patient => Time::FAR,
             Channel::Open { asked: Some(asked), .. } => asked + self.timeout,
             Channel::Open { asked: None, .. } if self.quiet => Time::FAR,
             Channel::Open { asked: None, .. } => self.next,
@@ -145,11 +145,11 @@ impl Heartbeat {
         match self.channel {
             Channel::Idle { .. } => Some(Step::Dial { within: DIAL_WITHIN.min(self.timeout) }),
             Channel::Dialling { .. } => None,
-            Channel::Open { link, asked: Some(_), .. } => {
+            Channel::Open { link, asked: Some(_), .. } if !self.is_patient => {
                 self.back_off(now, rng);
                 Some(Step::HangUp { link })
             }
-            Channel::Open { link, asked: None, answered } => {
+            Channel::Open { link, answered, .. } => {
                 self.channel = Channel::Open { link, asked: Some(now), answered };
                 self.next = now + rng.shortened(self.interval);
                 self.sequence += 1;
@@ -209,6 +209,15 @@ impl Heartbeat {
     /// Keeps connections open although their request is not answered, until an answer comes or a connection is refused.
     pub(crate) fn be_patient(&mut self) {
         self.is_patient = true;
+    }
+
+    /// Sends no heartbeat for half an interval, because a task may follow the answer of a foreign master.
+    pub(crate) fn leave_room(&mut self, now: Time) {
+        self.next = self.next.max(now + self.interval / 2);
+    }
+
+    pub(crate) fn is_patient(&self) -> bool {
+        self.is_patient
     }
 
     /// How many attempts have failed since the last answer.

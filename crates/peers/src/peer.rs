@@ -62,6 +62,10 @@ pub struct Peer {
     pub(crate) mute: bool,
     /// Whether it has closed a connection instead of answering the heartbeat.
     pub(crate) has_hung_up: bool,
+    /// Whether it has answered a heartbeat with ALIVE, and not only with some line.
+    pub(crate) has_said_alive: bool,
+    /// Whether it sends tasks or other lines unasked.
+    pub(crate) pushes: bool,
     /// What it has done that shows that it works, such as "gives this worker tasks".
     pub(crate) deed: Option<&'static str>,
     /// The label of a master of generation 2026/2.
@@ -94,6 +98,8 @@ impl Peer {
             trouble: None,
             mute: false,
             has_hung_up: false,
+            has_said_alive: false,
+            pushes: false,
             deed: None,
             label: None,
             remark: None,
@@ -117,6 +123,9 @@ impl Peer {
             None => sample,
             Some(old) => (old.saturating_mul(RTT_WEIGHT - 1).saturating_add(sample)) / RTT_WEIGHT,
         });
+        if self.is_stranger() {
+            self.beat.leave_room(now);
+        }
         self.seen = Some(now);
         self.silent = now;
         self.trouble = None;

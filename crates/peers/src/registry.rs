@@ -149,7 +149,7 @@ impl Registry {
             peer.beat.ask_again(now);
             let detail = format!("no answer for {} s", Seconds(now.since(peer.silent)));
             // An answer on the old connection would come too late, and a new connection may work.
-            let stale = peer.beat.redial(now);
+            let stale = if peer.beat.is_patient() { None } else { peer.beat.redial(now) };
             self.out.notice(Notice::changed(peer, EventKind::PeerTimeout, detail));
             self.hang_up(stale);
         }
@@ -165,13 +165,17 @@ impl Registry {
                 Some(Step::Ask { link, sequence }) => {
                     // The connection works, so earlier problems are over.
                     peer.trouble = None;
+                    if peer.may_push_here(self.is_master) {
+                        peer.beat.be_patient();
+                    }
                     self.out.notice(Notice::Ask { link, sequence });
                 }
                 Some(Step::HangUp { link }) => {
                     peer.mute = true;
                     peer.trouble.get_or_insert_with(|| "it accepted the connection but did not answer".to_owned());
-                    if !self.is_master && peer.deed.is_some() && peer.beat.failures() >= deeds::OTHER_FORMS {
-                        peer.keep_connection();
+                    let works_silently = peer.deed.is_some() && peer.seen.is_none();
+                    if !self.is_master && works_silently && peer.beat.failures() >= deeds::OTHER_FORMS {
+                        peer.beat.be_patient();
                     }
                     self.hang_up(Some(link));
                 }
@@ -199,6 +203,7 @@ impl Registry {
             peer.beat.refused(now, rng);
             peer.mute = false;
             peer.deed = None;
+            peer.pushes = false;
             peer.trouble = Some(reason);
             peer.refusal = None;
         });
@@ -280,7 +285,8 @@ impl Registry {
     pub fn stray(&mut self, link: LinkId, line: &str, now: Time) {
         let Some(&key) = self.by_link.get(&link) else { return };
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        let waited = if peer.is_stranger() { peer.beat.answered(None, now) } else { None };
+        let is_prompt = self.is_master || peer.beat.waited(now).is_some_and(|waited| waited <= deeds::PROMPT);
+        let waited = if peer.is_stranger() && is_prompt { peer.beat.answered(None, now) } else { None };
         if let Some(rtt) = waited {
             self.replied(key, named_in(line), rtt, now);
         }
@@ -343,6 +349,7 @@ impl Registry {
         self.identify(key, &server_id, presence.as_deref(), now);
         let Some(peer) = self.peers.get_mut(&key) else { return };
         peer.is_self = false;
+        peer.has_said_alive = true;
         // An id that is just the address was only a substitute, so no real node was replaced.
         let unnamed = |old: &ServerId| old.as_str() == address.to_string();
         let replaced = peer.server_id.replace(server_id.clone()).filter(|old| *old != server_id && !unnamed(old));
@@ -590,11 +597,15 @@ impl Registry {
         found.into_values().collect()
     }
 
-    /// What this node says about itself has changed: sends a heartbeat to every connected peer soon.
+    /// What this node says about itself has changed: sends a heartbeat soon to every connected peer that may be native.
     pub fn hurry(&mut self, now: Time) {
         let keys: Vec<Key> = self.by_link.values().copied().collect();
         for key in keys {
-            self.on_row(key, |peer, _| peer.beat.hurry(now));
+            self.on_row(key, |peer, _| {
+                if peer.seen.is_none() || !peer.is_stranger() {
+                    peer.beat.hurry(now);
+                }
+            });
         }
         self.tick(now);
     }

@@ -45,7 +45,7 @@ use std::process::Command;
 use std::time::Duration;
 
 pub use allotment::{check_devices, usable_memory, variables as allotment_variables};
-pub use builtin::{Primes, Query, Sleep, SumRange, System, builtins};
+pub use builtin::{Primes, Query, Sleep, SlowQuery, SumRange, System, builtins};
 pub use cache::{CacheCounts, Redis};
 pub use context::Context;
 pub use executor::Executor;

@@ -5,6 +5,7 @@
 //! socket, clock, thread or source of randomness.
 
 pub mod attempts;
+pub mod balances;
 pub mod config;
 mod contract;
 pub mod histogram;

@@ -14,7 +14,7 @@
 //! - A borrower may always send the worker home. Running jobs are finished, or stopped after a grace period.
 //! - The worker enforces its lease itself. It counts the lease from when it *asked*, so it stops before its owner
 //!   expects it to.
-//! - A worker that gets no task from a foreign borrower for long goes home, because many borrowers never release it.
+//! - A worker that gets no steady work from a foreign borrower for long goes home, because many borrowers never release it.
 //!
 //! What a worker obeys and believes depends on where it is:
 //!
@@ -41,17 +41,11 @@ use mutirao_wire::{Address, Epoch, LoanId, MoveKind, NativeMove, ServerId, Terms
 use super::Standing;
 use super::masters::{ROUND_FIRST, backoff};
 use super::phases::{Owner, Place, Worker};
-use super::session::ANSWER;
+use super::session::{ANSWER, Stage};
+use super::usage::Usage;
 
 /// How long a worker may finish its jobs after its lease has ended, so that jobs that are almost done are not repeated.
 const GRACE: Duration = Duration::from_secs(10);
-
-/// How long a worker of an owner of 2025/2 or 2026/1 waits for a task at a foreign borrower.
-const IDLE: Duration = Duration::from_secs(30);
-
-/// The same for other workers, unless their lease is longer. It matters at borrowers of 2026/2, whose heartbeats renew
-/// a lease, and which may keep a worker idle for a minute before they use it again.
-const IDLE_ON_NAMED_LOAN: Duration = Duration::from_secs(120);
 
 /// How many loans of a foreign owner may follow each other closely before the worker pauses between them.
 const HASTY_LOANS: u32 = 2;
@@ -109,22 +103,10 @@ pub(super) struct Loan {
     pub(super) at: Address,
     /// The worker still has to register there before it asks for work.
     pub(super) registers: bool,
-    /// Since when the worker has had no task. `None` if the borrower is native, and so releases it.
-    idle_since: Option<Time>,
+    /// How much the borrower uses the worker. `None` if the borrower is native, and so releases it.
+    usage: Option<Usage>,
     /// The owner is of generation 2026/1, and expects `notify_worker_returned`.
     needs_notice: bool,
-}
-
-impl Loan {
-    /// How long the worker waits for a task.
-    fn patience(&self) -> Duration {
-        if self.id.is_some() { IDLE_ON_NAMED_LOAN.max(self.lease.unwrap_or_default()) } else { IDLE }
-    }
-
-    /// When the worker goes home for want of tasks. [`Time::FAR`]: never.
-    fn idle_until(&self) -> Time {
-        self.idle_since.map_or(Time::FAR, |since| since + self.patience())
-    }
 }
 
 /// A move that waits for the running jobs.
@@ -140,7 +122,8 @@ impl Assignment {
     /// When the lease ends or a move is due.
     pub(super) fn deadline(&self) -> Time {
         let loan = self.loan.as_ref().filter(|_| self.moving.is_none());
-        let loan = loan.map_or(Time::FAR, |loan| loan.until.min(loan.idle_until()));
+        let loan =
+            loan.map_or(Time::FAR, |loan| loan.until.min(loan.usage.as_ref().map_or(Time::FAR, |usage| usage.due)));
         loan.min(self.moving.as_ref().map_or(Time::FAR, |moving| moving.until))
     }
 
@@ -169,17 +152,14 @@ impl Assignment {
         }
     }
 
-    /// The borrower has given a task, or one has ended.
-    pub(super) fn is_needed(&mut self, now: Time) {
-        if let Some(since) = self.loan.as_mut().and_then(|loan| loan.idle_since.as_mut()) {
-            *since = now;
-        }
+    pub(super) fn usage(&mut self) -> Option<&mut Usage> {
+        self.loan.as_mut()?.usage.as_mut()
     }
 
     /// The master is native, so it sends the worker home when it does not need it.
     pub(super) fn has_native_master(&mut self) {
         if let Some(loan) = &mut self.loan {
-            loan.idle_since = None;
+            loan.usage = None;
         }
     }
 
@@ -256,10 +236,10 @@ impl Worker {
         }
         if let Some(loan) = &self.assignment.loan {
             let id = loan.id.as_ref().map_or(String::new(), |id| format!(" {id}"));
-            let rest = match self.assignment.rest_of_lease(now) {
-                Some(rest) => format!("{} s of its lease left", Seconds(rest)),
-                None if loan.idle_since.is_some() => format!("until it has no task for {} s", Seconds(loan.patience())),
-                None => "open-ended".to_owned(),
+            let rest = match (self.assignment.rest_of_lease(now), &loan.usage) {
+                (Some(rest), _) => format!("{} s of its lease left", Seconds(rest)),
+                (None, Some(usage)) => format!("until it has no steady work for {} s", Seconds(usage.patience)),
+                (None, None) => "open-ended".to_owned(),
             };
             why.push_str(&format!("; lent to {} on loan{id}, {rest}", loan.at));
         }
@@ -409,7 +389,7 @@ impl Worker {
             let lease = native.lease;
             let at = target.clone();
             let registers = order.registers;
-            Loan { id: Some(id), lease, until, last, stranger, at, registers, idle_since: None, needs_notice: false }
+            Loan { id: Some(id), lease, until, last, stranger, at, registers, usage: None, needs_notice: false }
         });
         let is_hosted = is_home && order.target_id.is_some_and(|host| host != native.owner);
         let (home, why) = match &loan {
@@ -504,9 +484,9 @@ impl Worker {
                 let last = Time::FAR;
                 let stranger = false;
                 let at = target.clone();
-                let idle_since = None;
+                let usage = None;
                 let needs_notice = registers;
-                let loan = Loan { id: None, lease, until, last, stranger, at, registers, idle_since, needs_notice };
+                let loan = Loan { id: None, lease, until, last, stranger, at, registers, usage, needs_notice };
                 self.begin_move(target, Some(loan), Time::FAR, "its master lends it", now);
             }
             // Some borrowers give a worker back with REDIRECT. Wherever it points, they have stopped using the worker.
@@ -535,9 +515,9 @@ impl Worker {
         let until = Time::FAR;
         let last = Time::FAR;
         let target = at.clone();
-        let idle_since = None;
+        let usage = None;
         let needs_notice = false;
-        let loan = Loan { id, lease: None, until, last, stranger: true, at, registers: true, idle_since, needs_notice };
+        let loan = Loan { id, lease: None, until, last, stranger: true, at, registers: true, usage, needs_notice };
         self.begin_move(target, Some(loan), Time::FAR, "its master lends it", now);
     }
 
@@ -605,16 +585,29 @@ impl Worker {
         true
     }
 
-    /// Goes home if a foreign borrower has given no task for long. Returns whether the time for that had come.
+    /// Goes home if a foreign borrower has had no steady work for long. Returns whether it was time to check that.
     fn leave_if_idle(&mut self, now: Time) -> bool {
-        let here = self.tied().map(|tie| tie.address.clone());
-        let Some(loan) = self.assignment.loan.as_mut().filter(|loan| loan.idle_until() <= now) else { return false };
-        let is_idle_there = here.as_ref() == Some(&loan.at) && self.jobs.is_idle();
-        loan.idle_since = Some(now);
-        if let Some(home) = self.assignment.home.clone().filter(|_| is_idle_there) {
-            let why = format!("{} has had no task for it for {} s", loan.at, Seconds(loan.patience()));
-            self.assignment.reports_return = loan.needs_notice;
-            self.begin_move(home, None, Time::FAR, &why, now);
+        let Some(Loan { usage: Some(usage), at, needs_notice, .. }) = &self.assignment.loan else { return false };
+        if now < usage.due {
+            return false;
+        }
+        // The answer may be a task, which would be lost.
+        let has_asked = matches!(self.session(), Some((_, Stage::Asked { .. } | Stage::Requested { .. })));
+        let is_free =
+            self.tied().is_some_and(|tie| tie.address == *at && tie.pushed.is_empty() && !(has_asked && tie.declines));
+        // A master that pushes may never acknowledge the last result.
+        let has_reported = matches!(self.session(), Some((_, Stage::Reported { .. })));
+        let is_done = self.jobs.is_idle() || (has_reported && self.jobs.running() == 0);
+        if is_free
+            && is_done
+            && !usage.is_between_tasks(now)
+            && let Some(home) = self.assignment.home.clone()
+        {
+            let why = format!("{at} has had no steady work for it for {} s", Seconds(usage.patience));
+            self.assignment.reports_return = *needs_notice;
+            self.begin_move(home, None, now, &why, now);
+        } else if let Some(usage) = self.assignment.usage() {
+            usage.postpone(now);
         }
         true
     }
@@ -622,7 +615,7 @@ impl Worker {
     /// Begins the loan of a move, or ends the current one if the move leads home.
     fn take_up(&mut self, mut loan: Option<Loan>, now: Time) {
         if let Some(loan) = loan.as_mut().filter(|loan| loan.stranger || loan.id.is_none()) {
-            loan.idle_since = Some(now);
+            loan.usage = Some(Usage::new(loan.lease, now));
         }
         self.assignment.loan = loan;
     }

@@ -173,6 +173,9 @@ impl Worker {
         };
         self.course.next_beat = None;
         self.course.beats = 0;
+        if let Some(usage) = self.assignment.usage() {
+            usage.allow_long_pauses();
+        }
         let request = self.stamp(payload, now);
         self.send_request(request, 0, now);
         true
@@ -358,10 +361,15 @@ impl Worker {
                 return self.registration_refused(&request.payload, refusal, now);
             }
             (Payload::TaskRequest { .. }, Payload::Assignment(task)) => {
-                self.assignment.is_needed(now);
+                if let Some(usage) = self.assignment.usage() {
+                    usage.task_began(true, now);
+                }
                 return self.begin_task(task, request.request_id, now);
             }
             (Payload::TaskRequest { .. }, Payload::NoTask { retry_after_ms }) => {
+                if let Some(usage) = self.assignment.usage() {
+                    usage.found_no_task();
+                }
                 Duration::from_millis(*retry_after_ms).clamp(PAUSE.0, PAUSE.1)
             }
             (Payload::Result(_), Payload::TaskAck { .. } | Payload::Error { .. }) => {

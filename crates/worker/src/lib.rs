@@ -37,6 +37,7 @@ mod terms;
 #[cfg(test)]
 mod tests;
 mod tie;
+mod usage;
 
 pub use assignment::AssignmentView;
 pub use phases::Worker;

@@ -83,7 +83,7 @@ pub struct Worker {
     pub(super) name: String,
     grace: Duration,
     pub(super) interval: Duration,
-    timeout: Duration,
+    pub(super) timeout: Duration,
     /// After this silence the native master considers the worker lost, as it has said.
     pub(super) patience: Duration,
     pub(super) services: Vec<ServiceOffer>,
@@ -251,7 +251,7 @@ impl Worker {
                 {
                     trials.hung_up(&address);
                 }
-                self.give_up(&format!("closed the link before it answered: {reason}"), now);
+                self.turned_away(&format!("closed the link before it answered: {reason}"), now);
             }
         }
         self.tick(now);
@@ -286,7 +286,9 @@ impl Worker {
             self.fails(run, Cause::HandedBack);
             outcome = Outcome::Failed { detail: DRAINING.to_owned(), result: None, retry: true };
         }
-        self.assignment.is_needed(now);
+        if let Some(usage) = self.assignment.usage() {
+            usage.task_ended(now);
+        }
         match self.jobs.finished(run, outcome) {
             Ended::Job(status) => {
                 if let Some(link) = self.native_link() {
@@ -360,6 +362,11 @@ impl Worker {
             // Foreign masters may not answer heartbeats on the port for workers, so silence alone means nothing.
             if native || tie.beats.is_some() {
                 tie.beats = Some(false);
+                if let Line::Up { stage: Stage::Listening { until }, .. } = &mut tie.line
+                    && *until < Time::FAR
+                {
+                    *until = now;
+                }
             }
         }
         self.tick(now);
@@ -446,6 +453,8 @@ impl Worker {
         match (tie.away, &tie.line) {
             _ if !tie.joined => Time::FAR,
             (Some(away), _) => away + self.stays(),
+            // A foreign master may answer no heartbeat while it waits for a result. Its answer to ALIVE decides.
+            _ if self.is_foreign_owner() => Time::FAR,
             (None, Line::Up { .. } | Line::Down { .. }) if tie.beats == Some(false) => tie.contact + self.stays(),
             _ => Time::FAR,
         }

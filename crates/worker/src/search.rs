@@ -13,8 +13,8 @@ use super::masters::Next;
 use super::phases::{Owner, Place, Source, Worker};
 
 /// After this many rounds without a master, only one in [`RARE_ROUNDS`] is logged.
-const LOGGED_ROUNDS: u32 = 3;
-const RARE_ROUNDS: u32 = 30;
+pub(super) const LOGGED_ROUNDS: u32 = 3;
+pub(super) const RARE_ROUNDS: u32 = 30;
 
 /// Maximum number of names of masters in a log line.
 const MAX_LISTED: usize = 20;

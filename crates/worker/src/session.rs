@@ -513,6 +513,9 @@ impl Worker {
             tie.drops = 0;
             tie.declines |= said == Said::NoTask;
         }
+        if let (Said::NoTask, Some(usage)) = (&said, self.assignment.usage()) {
+            usage.found_no_task();
+        }
         if let Said::Query(_) = said {
             self.got_task(now);
             if matches!(stage, Stage::Resting { .. } | Stage::Listening { .. } | Stage::Working) {
@@ -560,6 +563,8 @@ impl Worker {
                     self.close(link);
                     self.redial_later(now, now);
                     self.reason = format!("its master answered ALIVE with {code}: {detail}");
+                } else if !joined && matches!(error.code, ErrorCode::Other(_) | ErrorCode::UnknownTask) {
+                    self.turned_away(&format!("answered ALIVE with {code}: {detail}"), now);
                 } else {
                     self.give_up(&format!("answered ALIVE with {code}: {detail}"), now);
                 }

@@ -12,14 +12,17 @@
 
 use std::time::Duration;
 
+use mutirao_state_machine::worker_timing::DIAL;
 use mutirao_state_machine::{LinkId, LogLevel, StateMachine};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Body, Json, Message, Registration, RequestId, Returned};
 
 use super::Notice;
+use super::masters::{ROUND_FIRST, backoff};
 use super::phases::{Place, Source, Worker};
-use super::session::Stage;
+use super::search::{LOGGED_ROUNDS, RARE_ROUNDS};
+use super::session::{ANSWER, Stage};
 
 /// How long to wait for the answer to a registration. Many masters never send one. The others wait a quarter of a
 /// second for an ALIVE before they answer. A later answer does not matter, because ALIVE brings another one.
@@ -32,6 +35,9 @@ const AFTER_REGISTRATION: Duration = Duration::from_secs(2);
 /// How long a master that only pushes may be silent if the worker has another one to go to. It sends KEEPALIVE every
 /// 10 s, so two of them may be late.
 const PUSHES_WITHIN: Duration = Duration::from_secs(30);
+
+/// A task that follows ALIVE within this time was waiting in the master's queue.
+const AT_ONCE: Duration = Duration::from_millis(500);
 
 impl Worker {
     /// Registers a borrowed worker if its order says so. The answer is not specified: ACK, QUERY, NO_TASK, or none.
@@ -97,19 +103,24 @@ impl Worker {
     pub(super) fn alive_unanswered(&mut self, link: LinkId, now: Time) {
         let Some(address) = self.tied().map(|tie| tie.address.clone()) else { return };
         let is_lent = self.assignment.is_lent_to_stranger(&address) || self.assignment.is_lent_by_stranger(&address);
-        let is_single = matches!(&self.source, Source::List(masters) if masters.is_single());
-        let is_only_master = is_single && self.native_owner().is_none();
+        let is_only_master = self.has_only_one_master();
+        let timeout = self.timeout;
         let is_foreign_owner = self.is_foreign_owner();
         let Some(tie) = self.tie() else { return };
         let has_served = tie.joined && is_foreign_owner;
         // A borrower has tasks waiting, so one that has said nothing at all gets only one more chance.
         let may_have_tasks = has_served || tie.beats == Some(true) || !tie.is_silent;
         let stays = !tie.declines && if is_lent { may_have_tasks } else { is_only_master };
+        let is_silent_everywhere = tie.beats == Some(false) && tie.contact + timeout <= now;
         if tie.registered_on == Some(link) && !tie.joined {
             self.set_due(now);
+        } else if is_silent_everywhere && (is_lent || !is_only_master) {
+            self.give_up("is TIMEOUT: it answers neither heartbeats nor ALIVE", now);
         } else if tie.beats == Some(true) && (has_served || is_only_master) {
+            // The master may have missed the ALIVE, or give tasks only when it is asked.
+            let until = now + if tie.declines { ANSWER } else { PUSHES_WITHIN };
             self.join_foreign();
-            self.turn(Stage::Listening { until: Time::FAR });
+            self.turn(Stage::Listening { until });
         } else if has_served && (stays || (tie.pushes && now < tie.contact + PUSHES_WITHIN)) {
             let until = if stays { now + PUSHES_WITHIN } else { tie.contact + PUSHES_WITHIN };
             self.note_pushes();
@@ -125,6 +136,39 @@ impl Worker {
             self.say_alive(link, now);
         } else {
             self.give_up("did not answer ALIVE within 5 s", now);
+        }
+    }
+
+    /// Whether the worker knows a single master, and no native one has accepted it.
+    fn has_only_one_master(&self) -> bool {
+        matches!(&self.source, Source::List(masters) if masters.is_single()) && self.native_owner().is_none()
+    }
+
+    /// A master that has not accepted the worker does not understand ALIVE. One of sprint 1 knows only heartbeats, so
+    /// these go on if there is no other master to try.
+    pub(super) fn turned_away(&mut self, why: &str, now: Time) {
+        let has_no_other = self.has_only_one_master() && self.assignment.loan.is_none();
+        let tie = match &mut self.place {
+            Place::Tied(tie) if has_no_other && tie.watched => tie,
+            _ => return self.give_up(why, now),
+        };
+        let pause = backoff(ROUND_FIRST, tie.refusals, &mut self.rng);
+        let (but, longest) = if tie.beats == Some(true) { ("answers heartbeats, but ", ANSWER) } else { ("", DIAL) };
+        self.reason = format!("master {} {but}{why}", tie.address);
+        if tie.refusals < LOGGED_ROUNDS || tie.refusals.is_multiple_of(RARE_ROUNDS) {
+            self.out.log(LogLevel::Warn, format!("{}; this worker goes on asking it for work", self.reason));
+        }
+        tie.refusals = tie.refusals.wrapping_add(1);
+        if let Some(link) = tie.link() {
+            self.close(link);
+        }
+        self.set_due(now + pause.min(longest));
+    }
+
+    /// A line that means nothing here, such as another word for KEEPALIVE, still shows that a foreign master is there.
+    pub fn heard_unknown_line(&mut self, now: Time) {
+        if self.is_foreign_owner() {
+            self.heard(now);
         }
     }
 
@@ -150,9 +194,12 @@ impl Worker {
         }
     }
 
-    /// The foreign master has given a task, so a borrower still needs the worker.
+    /// The foreign master has given a task.
     pub(super) fn got_task(&mut self, now: Time) {
-        self.assignment.is_needed(now);
+        let was_ready = matches!(self.session(), Some((_, Stage::Asked { until })) if now + ANSWER < until + AT_ONCE);
+        if let Some(usage) = self.assignment.usage() {
+            usage.task_began(was_ready, now);
+        }
         if let Some(address) = self.tied().map(|tie| tie.address.clone()) {
             self.renewed_by_life(&address, now);
         }

@@ -36,6 +36,8 @@ pub(super) struct Tie {
     pub(super) away: Option<Time>,
     /// How many links in a row have dropped.
     pub(super) drops: u32,
+    /// How often the master has turned the worker away before accepting it.
+    pub(super) refusals: u32,
     /// The master pushes tasks and answers little: it sent one unasked, did not acknowledge a STATUS, or sent KEEPALIVE.
     pub(super) pushes: bool,
     /// The master has said NO_TASK, so it answers ALIVE also when it has nothing to do.
@@ -93,6 +95,7 @@ impl Tie {
             contact: now,
             away: None,
             drops: 0,
+            refusals: 0,
             pushes: false,
             declines: false,
             is_silent: false,

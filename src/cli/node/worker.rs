@@ -8,7 +8,7 @@ use mutirao_builders::worker_defaults;
 use mutirao_cli_support::option_types::{self, BindHost, Bytes, Discovery, Label, Peer, Peers, Span};
 use mutirao_cli_support::options::{OptionError, check};
 use mutirao_process::confine::Confinement;
-use mutirao_service::{SumRange, check_devices, confining_shell};
+use mutirao_service::{Query, Service, SlowQuery, SumRange, check_devices, confining_shell};
 use mutirao_state_machine::WorkerConfig;
 use mutirao_wire::needs::Stock;
 use mutirao_wire::{DISCOVERY_PORT, course};
@@ -157,7 +157,7 @@ pub(crate) struct WorkerArgs {
     #[serde(skip)]
     shared: SharedArgs,
 
-    /// Time that each job of the built-in service sum_range takes [default: 0]
+    /// Time that each job of the built-in services query and sum_range takes [default: 0]
     #[arg(long, value_name = "SECONDS", help_heading = "Class of 2026/2")]
     work: Option<Span>,
 
@@ -283,7 +283,10 @@ impl WorkerArgs {
             options.setup.services.services.push(confining_shell(confinement, &private).map_err(OptionError)?);
         }
         if let Some(Span(work)) = self.work {
-            options.setup.services.services.push(Box::new(SumRange(work)));
+            let services = &mut options.setup.services.services;
+            services.retain(|service| service.offer().name != Query.offer().name);
+            services.push(Box::new(SlowQuery(work)));
+            services.push(Box::new(SumRange(work)));
         }
         Ok(options.knowing(&masters, team))
     }

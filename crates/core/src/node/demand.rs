@@ -20,6 +20,8 @@ pub(super) struct ReportedLoad {
     at: Time,
     /// Whether workers were borrowed at that time.
     borrowing: bool,
+    /// Whether workers were borrowed since the queue last had no open job.
+    has_borrowed: bool,
 }
 
 impl Demand<'_> {
@@ -44,15 +46,26 @@ impl Demand<'_> {
         let Some(borrowing) = self.loans.as_ref().map(|loans| loans.is_borrowing()) else { return };
         // The waiting services matter only when they decide which master is asked or which guest goes home.
         let counts = borrowing || self.load.report().saturated;
-        let mut load = self.saturation(if counts { self.needs() } else { Vec::new() });
+        let has_borrowed = borrowing || (self.reported.has_borrowed && self.has_open_jobs());
+        let mut load = self.saturation(if counts || has_borrowed { self.needs() } else { Vec::new() });
+        if !counts {
+            // Such as a job that waited for its retry when the guests went home. It may never saturate the queue.
+            load.needs.retain(|need| !need.own);
+            load.has_leftovers = !load.needs.is_empty();
+        }
         load.absent = self.farm.absent_guests(now).cloned().collect();
         let Some(loans) = &mut self.loans else { return };
-        let told = ReportedLoad { load: load.clone(), at: now, borrowing };
+        let told = ReportedLoad { load: load.clone(), at: now, borrowing, has_borrowed };
         self.load_report.due = None;
         let before = std::mem::replace(&mut *self.reported, told);
         if before.load != load {
             loans.load(load, now);
         }
+    }
+
+    fn has_open_jobs(&self) -> bool {
+        let counts = self.queue.counts();
+        counts.queued + counts.delayed + counts.running > 0
     }
 
     fn saturation(&self, needs: Vec<Need>) -> Saturation {
@@ -61,6 +74,7 @@ impl Demand<'_> {
         Saturation {
             saturated: report.saturated,
             released: !report.saturated && report.pending < config.release,
+            has_leftovers: false,
             pending: report.pending,
             capacity: config.capacity,
             release: config.release,
@@ -321,5 +335,20 @@ mod tests {
         assert_eq!(goes_home(&[(0, "query")]), Some(10_000));
         assert_eq!(goes_home(&[(0, "query"), (5_000, "slepp")]), None);
         assert_eq!(goes_home(&[(0, "slepp"), (5_000, "query")]), Some(15_000));
+    }
+
+    #[test]
+    fn a_master_asks_again_for_a_job_that_borrowed_workers_have_left_behind() {
+        for has_borrowed in [false, true] {
+            let mut node = master(0);
+            if has_borrowed {
+                promised(&mut node, &LoanId::new("B-1").unwrap());
+            }
+            submit(&mut node, "query", Time::ZERO);
+            while let Some(due) = node.deadline().filter(|due| *due <= at(20_000)) {
+                node.handle(Input::Tick, due);
+            }
+            assert_eq!(node.loans.as_ref().unwrap().wants_neighbours(at(30_000)), has_borrowed);
+        }
     }
 }

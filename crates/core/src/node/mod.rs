@@ -24,6 +24,7 @@ mod directory;
 mod dispatch;
 mod distant;
 mod drains;
+mod errands;
 mod favours;
 mod files;
 mod flood;
@@ -190,6 +191,7 @@ machines::node! {
         /// Whether a request for new owners of orphans waits for the group's answer.
         adopting: bool,
         permits: commands::Permits,
+        errands: errands::Errands,
         bookkeeping: favours::Bookkeeping,
         /// Whether [`CoreOutput::CaughtUp`] is due.
         has_caught_up: bool,
@@ -359,7 +361,10 @@ impl Node {
             Input::Stray { link, line, wrong: Some(why) } if self.outgoing.is_dialled(link) => {
                 self.lending().outgoing_failed(link, &format!("its answer cannot be read: {why}: `{line}`"), now);
             }
-            Input::Stray { link, line, .. } => self.registry.stray(link, &line, now),
+            Input::Stray { link, line, .. } => match &mut self.worker {
+                Some(worker) if worker.is_session(link) => worker.heard_unknown_line(now),
+                _ => self.registry.stray(link, &line, now),
+            },
             Input::Ignored { link, turn, why, line, refusal } => {
                 self.comm.links.asked(link, turn);
                 self.unread().ignore(link, why, &line, refusal, now);

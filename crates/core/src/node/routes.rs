@@ -34,6 +34,9 @@ impl Node {
         if link.is_outbound() && self.agreement().group_answered(link, id.as_ref(), &body, now) {
             return;
         }
+        if let Body::Piggyback(line) = &body {
+            self.work().take_piggybacked_errand(link, line);
+        }
         match body {
             Body::Heartbeat(heartbeat) => self.peers().heartbeat(link, id, heartbeat, now),
             Body::HeartbeatAnswer(answer) => self.peers().heartbeat_answered(link, id.as_ref(), answer, now),
@@ -115,6 +118,7 @@ impl Node {
             Body::LoanRequest(_) | Body::Release(_) | Body::Returned(_)
                 if link.is_outbound()
                     && (self.own.protected || !self.registry.row_on(link).is_some_and(|row| row.is_stranger())) => {}
+            Body::KeepAlive if link.is_outbound() => self.work().keepalive_beside_heartbeats(link, id),
             Body::Query { user } if link.is_outbound() => self.work().task_after_heartbeat(link, &user, now),
             Body::Submit(_) | Body::SubmitWith(_) | Body::Call(_) | Body::InnerCall(_) | Body::Broadcast(_)
                 if link.is_outbound() =>

@@ -218,7 +218,7 @@ subjects! {
         /// others.
         Work as work {
             reads: own;
-            changes: comm, registry, worker, keeper, permits;
+            changes: comm, registry, worker, keeper, permits, errands;
         }
     }
 }

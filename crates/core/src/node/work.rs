@@ -4,27 +4,42 @@ use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{Config, Identity, LinkId, LogLevel, Output};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    Address, Body, Datagram, ErrorAnswer, ErrorCode, EventKind, Host, Json, MasterOffer, MoveKind, ServerId, StatusAck,
-    WorkerMove,
+    Address, Body, Datagram, ErrorAnswer, ErrorCode, EventKind, Host, Json, MasterOffer, Message, MoveKind, RequestId,
+    ServerId, StatusAck, WorkerMove,
 };
 use mutirao_worker::Worker;
 
+use super::errands::ReportAs;
 use super::subjects::Work;
 
 impl Work<'_> {
     /// Handles a task that a peer sends in answer to a heartbeat. A worker takes it if the peer is its master, and
-    /// reports the result on the same link. Heartbeats pause until then. Tasks of others are only logged.
+    /// reports the result on the same link. Heartbeats pause until then. A master does it as an errand.
     pub(super) fn task_after_heartbeat(&mut self, link: LinkId, user: &Json, now: Time) {
         let Some(worker) = &mut self.worker else {
             if !self.registry.gives_tasks(link) {
                 self.registry.stray(link, r#"{"TASK":"QUERY"}"#, now);
+                // The task was the answer itself.
+                self.registry.gives_tasks(link);
             }
-            return;
+            return self.take_errand(link, user, ReportAs::Status);
         };
         let Some(address) = self.registry.pause(link) else { return };
         if !worker.task_after_heartbeat(link, &address, user, now) {
             self.registry.go_on(link, now);
         }
+    }
+
+    /// Handles KEEPALIVE on a link for heartbeats. It answers none, but shows that the peer may push tasks there.
+    pub(super) fn keepalive_beside_heartbeats(&mut self, link: LinkId, id: Option<RequestId>) {
+        let Some(row) = self.registry.row_on(link) else { return };
+        if self.worker.is_some() && row.may_hear_worker() {
+            let body = Body::Pong { worker: Some(self.own.identity.server_id.clone()) };
+            self.comm.send(link, Message { id, body });
+        }
+        let address = row.address.clone();
+        self.registry.saw(&address, "sends KEEPALIVE");
+        self.registry.keep_connection_to(&address);
     }
 
     /// Handles an order to move on a link that this node has opened for its heartbeats.

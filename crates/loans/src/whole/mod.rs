@@ -203,6 +203,9 @@ pub struct Saturation {
     pub saturated: bool,
     /// The queue is not saturated, and fewer jobs than `release` are pending: guests that are not needed go home.
     pub released: bool,
+    /// The queue is not saturated, but borrowed workers have left jobs behind that no own worker can run. `needs` has
+    /// only these.
+    pub has_leftovers: bool,
     pub pending: u64,
     /// The queue becomes saturated above this number of pending jobs.
     pub capacity: u64,

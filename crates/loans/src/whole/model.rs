@@ -198,7 +198,17 @@ fn load(saturated: bool, service: &str) -> Saturation {
     let hold = std::time::Duration::ZERO;
     let need = || Need { service: ServiceName::new(service).unwrap(), waiting: pending, own: true };
     let needs = if saturated { vec![need()] } else { Vec::new() };
-    Saturation { saturated, released, pending, capacity: 100, release: 60, hold, workers: 1, needs, absent: Vec::new() }
+    Saturation {
+        saturated,
+        released,
+        pending,
+        capacity: 100,
+        release: 60,
+        hold,
+        workers: 1,
+        needs,
+        ..Saturation::default()
+    }
 }
 
 impl Worker {

@@ -131,17 +131,7 @@ fn calm(pending: u64) -> Saturation {
     let needs = needs(&[("query", pending / 2), ("sleep", pending - pending / 2)]);
     let released = pending < 60;
     let hold = seconds(2);
-    Saturation {
-        saturated: false,
-        released,
-        pending,
-        capacity: 100,
-        release: 60,
-        hold,
-        workers: 4,
-        needs,
-        absent: Vec::new(),
-    }
+    Saturation { released, pending, capacity: 100, release: 60, hold, workers: 4, needs, ..Saturation::default() }
 }
 
 /// A state machine, with everything that it has reported.

@@ -3,6 +3,8 @@
 //! Such a master is shown as ALIVE until it refuses a connection. A worker keeps its connection for heartbeats to it
 //! open, because many masters do not notice a closed connection and go on pushing tasks into it.
 
+use std::time::Duration;
+
 use mutirao_wire::Address;
 
 use super::Registry;
@@ -10,6 +12,10 @@ use crate::peer::Peer;
 
 /// How many other forms of the heartbeat a worker tries, each on a new connection, before it keeps the last one.
 pub(super) const OTHER_FORMS: u32 = 2;
+
+/// A worker takes an unknown line for the answer to its heartbeat only within this time. Idle masters send such lines
+/// of their own accord.
+pub(super) const PROMPT: Duration = Duration::from_secs(1);
 
 impl Registry {
     /// Records that the peer at this address works, although it may answer no heartbeat. `deed` is the reason that
@@ -20,7 +26,7 @@ impl Registry {
         }
     }
 
-    /// The master at this address pushes tasks, so this worker closes no connection to it for want of an answer.
+    /// The master at this address pushes tasks, so this node closes no connection to it for want of an answer.
     pub fn keep_connection_to(&mut self, address: &Address) {
         if let Some(key) = self.find(|peer| peer.address == *address) {
             self.on_row(key, |peer, _| peer.keep_connection());
@@ -29,18 +35,22 @@ impl Registry {
 }
 
 impl Peer {
-    /// Waits for the first answer without a limit. The silence of a peer that has answered before is a failure.
     pub(super) fn keep_connection(&mut self) {
-        if self.seen.is_none() {
+        if self.is_stranger() {
+            self.pushes = true;
             self.beat.be_patient();
         }
+    }
+
+    /// Whether it may take the connection for heartbeats for that of a worker, and push tasks into it.
+    pub(super) fn may_push_here(&self, is_called_by_master: bool) -> bool {
+        let is_named_in_vain = !is_called_by_master && self.may_hear_worker() && !self.has_said_alive;
+        is_named_in_vain || (self.pushes && self.is_stranger())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use mutirao_state_machine::{Config, Effect, Output, StateMachine};
     use mutirao_wire::time::Time;
     use mutirao_wire::{Role, ServerId, Status};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mutirao_wire::{ServiceName, ServiceOffer};
 pub use primes::Primes;
-pub use query::Query;
+pub use query::{Query, SlowQuery};
 use serde_json::Value;
 pub use sleep::Sleep;
 pub use sum_range::SumRange;

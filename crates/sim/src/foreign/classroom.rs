@@ -327,6 +327,7 @@ impl Classroom {
     fn new(seed: u64, is_traced: bool) -> Classroom {
         let habits = Habits::draw(seed).with_more(seed);
         let habits = habits.with_some(seed, Habit::PushesToEveryName..=Habit::QueryWithUserIsTask, 6);
+        let habits = habits.with_some(seed, Habit::SendsKeepalive..=Habit::ClosesOnNameless, 4);
         let cast = CASTS[(seed / 3) as usize % CASTS.len()];
         let mut world = World::new(plan(seed, cast));
         world.context.calm = Some(Time::ZERO);
@@ -335,6 +336,21 @@ impl Classroom {
         let partners = SortedMap::new();
         let awaited = WORKERS.to_vec();
         Classroom { habits, cast, laws, world, partners, done: 0, results: Rc::default(), awaited, is_traced }
+    }
+
+    fn with_habits(seed: u64, habits: &[Habit]) -> Classroom {
+        let mut room = Classroom::new(seed, false);
+        room.habits.list = habits.to_vec();
+        room.laws = Laws::of(&room.habits, room.cast, false);
+        room
+    }
+
+    /// Gives their busy master more tasks after a pause.
+    fn add_tasks_after(&mut self, pause: Duration, count: u64) -> Check {
+        self.pass(pause)?;
+        let first = self.world.context.now.since(Time::ZERO).as_secs() * 10;
+        (first..first + count).for_each(|number| self.partners[&self.cast.busy].borrow_mut().add_task(number));
+        Ok(())
     }
 
     fn start(&mut self, host: Host) -> Check {
@@ -449,6 +465,18 @@ impl Classroom {
         if busy == OURS {
             self.submit()?;
         }
+        self.settle()?;
+        if busy == THEIRS && owner == THEIRS && self.laws.is_work_possible {
+            // An idle period, and then a trickle.
+            [45, 6, 6].into_iter().try_for_each(|pause| self.add_tasks_after(SECOND * pause, 1))?;
+            self.settle()?;
+        }
+        Ok(())
+    }
+
+    /// Runs until all laws hold.
+    fn settle(&mut self) -> Check {
+        let busy = self.cast.busy;
         let mut unsettled = Time::ZERO;
         loop {
             self.pass(SECOND)?;
@@ -501,9 +529,7 @@ fn dozens_of_generated_partners_are_served() {
 #[ignore = "slow without optimisation"]
 fn a_borrower_stops_asking_for_workers_that_are_committed_and_never_come() {
     // With this seed, a master of 2026/2 lends its own two workers to ours.
-    let mut room = Classroom::new(17, false);
-    room.habits.list = vec![Habit::NeverRedirects];
-    room.laws = Laws::of(&room.habits, room.cast, false);
+    let mut room = Classroom::with_habits(17, &[Habit::NeverRedirects]);
     room.run().unwrap();
     room.pass(SECOND * 700).unwrap();
 }
@@ -511,9 +537,7 @@ fn a_borrower_stops_asking_for_workers_that_are_committed_and_never_come() {
 #[test]
 fn a_borrower_closes_the_loans_of_workers_whose_registrations_are_invalid() {
     // With this seed, a master of 2026/2 lends its own two workers to ours.
-    let mut room = Classroom::new(17, false);
-    room.habits.list = vec![Habit::IdsWithPrefix];
-    room.laws = Laws::of(&room.habits, room.cast, false);
+    let mut room = Classroom::with_habits(17, &[Habit::IdsWithPrefix]);
     room.run().unwrap();
     assert_eq!(room.world.machines[OURS].node().unwrap().loan_counts(), (0, 0));
 }
@@ -521,20 +545,37 @@ fn a_borrower_closes_the_loans_of_workers_whose_registrations_are_invalid() {
 #[test]
 fn no_task_is_lost_at_a_master_that_pushes_into_every_connection_that_has_named_a_worker() {
     use Habit::*;
-    // With this seed, our two workers belong to a master of 2026/1.
-    let mut room = Classroom::new(4, false);
-    assert_eq!((room.habits.generation, room.cast.busy), (Generation::Of2026_1, THEIRS));
-    room.habits.list =
-        vec![PushesToEveryName, KeepsDeadSockets, IgnoresHeartbeats, SilentWhenEmpty, QueryWithUserIsTask];
-    [THEIRS, WORKERS[0], WORKERS[1]].into_iter().try_for_each(|host| room.start(host)).unwrap();
-    let client = room.world.context.call(CLIENT, THEIRS, SECOND);
-    let pauses = [7, 2, 45, 13, 90];
-    for pause in pauses {
-        room.pass(SECOND * pause).unwrap();
-        room.world.context.send(CLIENT, client, b"{\"TASK\":\"QUERY\",\"USER\":\"ana\"}\n".to_vec()).unwrap();
+    let pushes = [PushesToEveryName, KeepsDeadSockets, IgnoresHeartbeats, SilentWhenEmpty];
+    for more in [&[][..], &[ClosesOnNameless], &[ClosesOnNameless, SendsKeepalive], &[ClosesOnNameless, SendsPing]] {
+        // With this seed, our two workers belong to a master of 2026/1.
+        let mut room = Classroom::with_habits(4, &[&pushes, more].concat());
+        room.run().unwrap();
+        room.results.set(0);
+        let pauses = [7, 2, 45, 13, 600];
+        pauses.into_iter().try_for_each(|pause| room.add_tasks_after(SECOND * pause, TASKS)).unwrap();
+        room.pass(WINDOW).unwrap();
+        assert_eq!(room.results.get(), TASKS * pauses.len() as u64, "{more:?}");
     }
-    room.pass(WINDOW).unwrap();
-    assert_eq!(room.results.get(), TASKS + pauses.len() as u64);
+}
+
+#[test]
+fn a_trickle_of_tasks_keeps_no_worker_at_a_borrower_that_never_releases() {
+    // With these seeds, our master or one of theirs lends our workers, in each generation.
+    for (seed, pause) in [(6, 1), (7, 6), (8, 6), (18, 20), (19, 1), (19, 6), (20, 3)] {
+        let mut room = Classroom::with_habits(seed, &[Habit::NeverReleases]);
+        let Cast { owner, busy, .. } = room.cast;
+        [owner, busy, WORKERS[0], WORKERS[1]].into_iter().try_for_each(|host| room.start(host)).unwrap();
+        room.pass(WINDOW).unwrap();
+        let is_lent = |room: &Classroom, host: Host| {
+            room.world.machines[host].node().unwrap().master_address() == Some(Address::of(address(busy)))
+        };
+        let lent = WORKERS.into_iter().find(|host| is_lent(&room, *host)).unwrap();
+        let comes_home = (0..130).any(|second| {
+            room.add_tasks_after(SECOND, u64::from(second % pause == 0)).unwrap();
+            !is_lent(&room, lent)
+        });
+        assert!(comes_home, "seed {seed}, a task every {pause} s");
+    }
 }
 
 #[test]

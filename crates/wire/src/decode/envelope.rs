@@ -114,11 +114,17 @@ const REQUESTER: Why = "a request_help whose `master_id` is no string of 1 to 12
 
 fn request_help(said: &Loose, line: &Parts) -> Result<LoanRequest, Why> {
     let number = |keys: &[&str]| said.maybe(keys, loose::whole);
-    let address = said.address(
-        &["master_address", "reply_address"],
+    let mut address = said.address(
+        &["worker_address", "workers_address", "master_address", "reply_address"],
         &[("master_host", "master_port"), ("host", "port"), ("target_host", "target_port")],
     )?;
-    let port = said.maybe(&["master_port", "port", "target_port"], loose::port)?.filter(|_| address.is_none());
+    // The address is where workers are sent, and some borrowers serve them on a port of their own.
+    let for_workers = said.maybe(&["worker_port", "workers_port"], loose::port)?;
+    let mut port = for_workers.or(said.maybe(&["master_port", "port", "target_port"], loose::port)?);
+    if let Some(address) = &mut address {
+        address.port = for_workers.unwrap_or(address.port);
+        port = None;
+    }
     let needed = number(&["workers_needed", "needed"])?.unwrap_or(1);
     let mut master = said.need(MASTER, loose::id, REQUESTER)?;
     let name = name(said, &["master_name"])?;

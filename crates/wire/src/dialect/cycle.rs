@@ -56,8 +56,9 @@ pub(super) fn meaning(body: &Body, outbound: bool, works: bool) -> Meaning {
         (Body::ElectionAccepted { .. } | Body::WorkerWelcome(_) | Body::Query { .. }, true, true) => Meaning::Message,
         (Body::Job(_), false, _) => Meaning::Order("JOB"),
         (Body::JobStop(_), false, _) => Meaning::Order("STOP"),
+        (Body::KeepAlive, true, false) => Meaning::Message,
         (Body::KeepAlive, false, _) => Meaning::Order("KEEPALIVE"),
-        (Body::Job(_) | Body::JobStop(_) | Body::KeepAlive | Body::NoTask | Body::StatusAck(_), _, _) => Meaning::Stray,
+        (Body::Job(_) | Body::JobStop(_) | Body::NoTask | Body::StatusAck(_), _, _) => Meaning::Stray,
         (Body::ElectionAccepted { .. } | Body::WorkerWelcome(_), _, _) => Meaning::Stray,
         // What a worker says to its master, and a client to any node. Both open the link themselves.
         (Body::WorkerAlive(_) | Body::WorkerStatus(_) | Body::TaskRequest { .. }, true, _) => Meaning::Stray,

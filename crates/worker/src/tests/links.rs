@@ -146,3 +146,48 @@ fn a_native_borrower_keeps_an_idle_worker_of_a_foreign_owner() {
     }
     assert!(!harness.has_closed(link));
 }
+
+#[test]
+fn a_master_of_sprint_1_goes_on_getting_heartbeats() {
+    let mut harness = Harness::new(&[1]);
+    for _ in 0..10 {
+        let link = harness.open();
+        harness.close(link);
+        harness.worker.master_alive(&at(1), harness.now);
+        harness.pass(Duration::from_secs(5));
+    }
+    assert!(!harness.seen.contains(&Effect::Notice(Notice::Unwatch(at(1)))));
+    assert!(harness.logged("answers heartbeats, but") && !harness.logged("no master can be reached"));
+}
+
+#[test]
+fn heartbeats_neither_end_a_task_nor_replace_the_request_for_the_next() {
+    let (mut harness, link, run) = Harness::at_work();
+    harness.worker.master_alive(&at(1), harness.now);
+    harness.worker.master_timeout(&at(1), harness.now);
+    harness.pass(Duration::from_secs(20));
+    harness.finish(run, true);
+    assert!(!harness.has_closed(link));
+
+    harness.worker.master_alive(&at(1), harness.now);
+    harness.say(link, ack(None));
+    harness.take();
+    harness.pass(Duration::from_secs(35));
+    assert!(matches!(&harness.said()[..], [Body::WorkerAlive(_)]));
+}
+
+#[test]
+fn a_borrower_that_pushes_keeps_a_worker_only_with_steady_work() {
+    for (pause, stays) in [(1, true), (3, false), (6, false), (20, false)] {
+        let (mut harness, link) = Harness::registering();
+        let has_stayed = (0..60 / pause).all(|_| {
+            harness.take();
+            harness.say(link, query());
+            let run = harness.started()[0];
+            harness.finish(run, true);
+            harness.pass(Duration::from_secs(pause));
+            !harness.has_closed(link)
+        });
+        assert_eq!(has_stayed, stays, "a task every {pause} s");
+    }
+}

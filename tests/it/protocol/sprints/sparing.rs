@@ -1,7 +1,7 @@
 //! Masters of other teams with habits that the course's documents do not tell of: our node needs no hint to get on with
 //! them.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -23,6 +23,15 @@ fn owes_ack(talk: &mut Talk, line: Value) {
     if is_alive(&line) {
         talk.say(&json!({"TASK": "QUERY", "USER": "1"}));
     }
+}
+
+#[test]
+fn the_option_work_sets_the_time_of_a_query() {
+    let master = FakePeer::master("MASTER_1", owes_ack);
+    let begun = Instant::now();
+    let _worker = start_worker(&[&master], &["--work", "1s"]);
+    master.wait_count("STATUS OK", 1, |line| line["STATUS"] == "OK");
+    assert!(begun.elapsed() >= Duration::from_secs(1));
 }
 
 /// The tests of the worker's state machine check on virtual time how long it waits.
@@ -121,7 +130,7 @@ fn tasks_behind_heartbeats_are_done_by_a_worker_which_says_so_on_the_same_connec
 }
 
 #[test]
-fn a_neighbour_that_gives_tasks_behind_heartbeats_loses_one_task_to_a_master_and_stays_alive() {
+fn a_neighbour_that_gives_tasks_behind_heartbeats_gets_the_result_from_a_master_and_stays_alive() {
     let neighbour = FakePeer::start(free_port(), "MASTER_1", true, |talk| {
         while let Some(line) = talk.hear_all() {
             if is_beat(&line) {
@@ -132,6 +141,7 @@ fn a_neighbour_that_gives_tasks_behind_heartbeats_loses_one_task_to_a_master_and
     });
     let master = Master::start(&["--interval", "0.2", "--timeout", "1", "--peer", &neighbour.address()]);
     wait_log(&master.node.process, &["answers heartbeats with tasks"]);
+    neighbour.wait_count("STATUS OK", 1, |line| line["STATUS"] == "OK");
     let beats = neighbour.count(is_beat);
     // Several intervals, and longer than the timeout.
     watch(Duration::from_secs(3), || {

@@ -492,7 +492,7 @@ impl Loans {
             let needed = workers(ask.needed as usize);
             return format!("waits for {name}, which was asked for {needed} {} ago", span(now.since(ask.sent)));
         }
-        if !load.saturated {
+        if !load.saturated && !load.has_leftovers {
             let pending = load.pending;
             let capacity = load.capacity;
             let hold = span(load.hold);

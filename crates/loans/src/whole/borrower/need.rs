@@ -43,9 +43,10 @@ impl Saturation {
     ///
     /// Of the jobs above the capacity, only those count that the additional workers can run. The result is never higher
     /// than the number of these jobs, or than [`MAX_LOANS`]. A master without workers counts as having one.
+    /// Leftovers need one worker.
     pub(super) fn extra(&self, runnable: u64) -> u32 {
         if !self.saturated {
-            return 0;
+            return u32::from(self.has_leftovers && runnable > 0);
         }
         let excess = self.pending.saturating_sub(self.capacity).min(runnable);
         let wanted = (u128::from(self.workers.max(1)) * u128::from(excess)).div_ceil(u128::from(self.capacity.max(1)));

@@ -179,6 +179,14 @@ habits! {
     HangsAtRegistration: OF_2026_1, MISTAKE;
     /// The worker loses the first order that it gets.
     LosesFirstOrder: OLDER, ALLOWED;
+
+    // What shows only after a while.
+    /// The master sends KEEPALIVE every 10 s to each worker that waits.
+    SendsKeepalive: OLDER, ALLOWED;
+    /// The same with a word of its own.
+    SendsPing: OLDER, ALLOWED;
+    /// The master closes the connection after a heartbeat that names no worker.
+    ClosesOnNameless: OLDER, MISTAKE;
 }
 
 const FIRST_OF_MORE: Habit = Habit::IgnoresHeartbeats;

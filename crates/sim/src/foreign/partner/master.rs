@@ -40,7 +40,7 @@ pub(super) struct Master {
     neighbour: Option<SocketAddr>,
     /// The id with which the neighbour has answered a heartbeat.
     neighbour_id: Value,
-    queue: VecDeque<u64>,
+    pub(super) queue: VecDeque<u64>,
     seats: SortedMap<String, Seat>,
     /// The connections that it has opened, and when it gives each up.
     calls: SortedMap<Link, Duration>,
@@ -73,6 +73,7 @@ impl Master {
         let id = &if line["source"].is_null() { self.seat_name(id, link, wire) } else { id.to_owned() };
         let is_of_sprint_one = ["", "heartbeat", "register_worker"].contains(&kind.as_str());
         match if wire.has(Habit::OnlySprintOne) && !is_of_sprint_one { "unsupported" } else { &kind } {
+            "HEARTBEAT" if wire.has(Habit::ClosesOnNameless) && id.is_empty() => wire.close(link),
             "HEARTBEAT" if wire.has(Habit::IgnoresHeartbeats) => {}
             "HEARTBEAT" => self.heartbeat(link, line, wire),
             _ if self.hangs => {}
@@ -115,7 +116,7 @@ impl Master {
             "notify_worker_returned" if line.get("version").is_some() => {
                 reply(link, line, "return_ack", json!({ "loan_id": payload["loan_id"], "loan_state": "closed" }), wire);
             }
-            "notify_worker_returned" | "RELEASE_COMPLETED" | "heartbeat_ack" | "protocol_error" => {}
+            "notify_worker_returned" | "RELEASE_COMPLETED" | "heartbeat_ack" | "protocol_error" | "PONG" => {}
             _ => {
                 if !kind.is_empty() && line.get("version").is_some() {
                     let error = json!({ "error_code": "unsupported_type", "error_message": "not known" });
@@ -367,6 +368,15 @@ impl Master {
         self.calls.retain(|link, _| wire.links.contains_key(link));
         if self.rounds % 6 == 2 && wire.habits.generation != Generation::Of2026_2 {
             self.call(self.neighbour, json!({ "SERVER_UUID": uuid(wire.me, 0), "TASK": "HEARTBEAT" }), wire);
+        }
+        let word = if wire.has(Habit::SendsPing) { "PING" } else { "KEEPALIVE" };
+        if self.rounds.is_multiple_of(10)
+            && self.is_done()
+            && (wire.has(Habit::SendsKeepalive) || wire.has(Habit::SendsPing))
+        {
+            for seat in self.seats.values().filter(|seat| seat.is_waiting) {
+                wire.send(seat.link, json!({ "TASK": word }));
+            }
         }
         let capacity = if wire.has(Habit::ReleasesOnlyInvited) { 14 } else { 0 };
         if self.rounds % 6 == 4 && self.queue.len() > capacity && !wire.has(Habit::OnlySprintOne) {

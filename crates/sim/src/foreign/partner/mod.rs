@@ -64,6 +64,13 @@ impl Partner {
         Partner { wire: Wire::new(habits, me), role: Role::Worker(Worker::new(home)) }
     }
 
+    /// Gives a master one more task.
+    pub(crate) fn add_task(&mut self, number: u64) {
+        if let Role::Master(master) = &mut self.role {
+            master.queue.push_back(number);
+        }
+    }
+
     /// Takes a connection that somebody has opened, and gives it a number.
     pub(crate) fn accept(&mut self, from: SocketAddr) -> Link {
         self.wire.add(from, None)

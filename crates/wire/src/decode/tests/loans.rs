@@ -261,6 +261,18 @@ fn table() -> Vec<(&'static str, Option<&'static str>, Body, Shape)> {
             request(LoanRequest { port: Some(8000), ..asked(Some("A"), None, 0, 0, 1) }),
             Envelope,
         ),
+        (
+            r#"{"type":"request_help","payload":{"master_id":"A","master_address":"10.0.0.1:7","worker_address":"10.0.0.1:8000"}}"#,
+            None,
+            request(asked(Some("A"), a(), 0, 0, 1)),
+            Envelope,
+        ),
+        (
+            r#"{"type":"request_help","payload":{"master_id":"A","master_address":"10.0.0.1:7","worker_port":8000}}"#,
+            None,
+            request(asked(Some("A"), a(), 0, 0, 1)),
+            Envelope,
+        ),
         // Numbers as strings, ids as numbers, marks of every kind, fields that nobody knows.
         (
             r#"{"type":"request_help","request_id":7,"payload":{"master_id":5,"current_load":"150","capacity":100.0,"workers_needed":" 2 "}}"#,

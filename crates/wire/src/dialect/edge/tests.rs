@@ -519,9 +519,9 @@ fn orders_of_a_master_count_only_on_the_link_that_a_worker_opened() {
 
     let mut asking = Link::new(Edge::outbound(None));
     asking.feed(orders);
-    assert_eq!((asking.bodies().len(), asking.said(), asking.edge.take_ignored()), (1, String::new(), 4));
+    assert_eq!((asking.bodies().len(), asking.said(), asking.edge.take_ignored()), (2, String::new(), 3));
     let strays = asking.decoded.iter().filter(|decoded| matches!(decoded, Decoded::Stray { .. }));
-    assert_eq!(strays.count(), 4, "people are told; a QUERY may come behind the answer to a heartbeat");
+    assert_eq!(strays.count(), 3, "people are told; QUERY and KEEPALIVE may come beside heartbeats");
 
     let mut accepted = Link::inbound();
     accepted.feed(orders);
