@@ -227,7 +227,7 @@ fn answer_of(effects: &[Effect]) -> &LoanAnswer {
 
 fn refusal_of(effects: &[Effect]) -> &str {
     let LoanAnswer::Rejected { reason, .. } = answer_of(effects) else { panic!("{effects:?}") };
-    reason.split(':').next().unwrap().to_owned()
+    reason.split(':').next().unwrap()
 }
 
 fn orders(effects: &[Effect]) -> Vec<(ServerId, WorkerMove)> {
