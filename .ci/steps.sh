@@ -24,9 +24,11 @@ step plain cuts "networks that are cut" root_tests cuts::
 step plain histories "settings and leases in networks that are cut" root_tests histories::
 step plain labs "labs with guests, and the tutorial" root_tests joining:: tutorial::
 step plain root "the rest of tests/root" root_tests --skip cuts:: --skip histories:: --skip joining:: --skip tutorial::
+step plain confined "small real programs, confined and not" confined_programs light
 step plain python "the Python package, from its wheel" python_package
 
 step all other-programs "the tests of tests/it with Chromium, Redis, nginx and others" tests_with_other_programs
+step all confined-heavy "R, MPI, PyTorch and other large programs, confined and not" confined_programs heavy
 step all openapi "/openapi.json, with schemathesis" openapi
 step all recipes "the recipes for Snakemake and Slurm" recipes
 step all windows "types for Windows" other_system x86_64-pc-windows-msvc
@@ -36,6 +38,7 @@ for name in $(basename -s .rs benches/*.rs); do
     step all "bench-$name" "a short run of benches/$name.rs" bench "$name"
 done
 step all bench-lending "a short run of benches/lending" bench_lending
+step all bench-owner "a short run of benches/owner.py" bench_owner
 step all bench-files "a short run of benches/files" bench_files
 step all bench-python "a short run of benches/python" python_package --bench
 step all fuzz "a short run of each fuzz target" fuzz
@@ -73,7 +76,7 @@ has() {
     nodejs) command -v node ;;
     python3-venv) python3 -c 'import ensurepip' ;;
     python3-*) /usr/bin/python3 -c "import ${1#python3-}" ;;
-    *) command -v "$1" ;;
+    *) type -P "$1" || [ "$(dpkg-query -W -f '${db:Status-Status}' "$1")" = installed ] ;;
     esac &>/dev/null
 }
 
@@ -201,6 +204,33 @@ root_tests() {
     cargo test --test root -- --ignored "$@"
 }
 
+# Runs the `light` or the `heavy` rows of .ci/programs.
+confined_programs() {
+    local packages package environments=()
+    needs_namespaces
+    needs python3
+    setpriv --reuid nobody unshare --user --net true || skip "an ordinary account gets no namespaces here"
+    [ "$1" = light ] || has micromamba || skip "needs micromamba"
+    read -ra packages < <(python3 .ci/programs --packages apt "$1")
+    # The ordinary account that runs the rows cannot use programs in root's home.
+    local system_path=/usr/sbin:/usr/bin:/sbin:/bin
+    PATH=$system_path needs "${packages[@]}"
+    if [ "$1" = heavy ]; then
+        PATH=$system_path needs python3-venv
+        chmod go+x "$work"
+        /usr/bin/python3 -m venv "$work/pip"
+        python3 .ci/programs --packages pip heavy | xargs "$work/pip/bin/pip" install --quiet
+        environments+=(--pip "$work/pip")
+        # Each gets its own environment, so that their libraries cannot conflict.
+        for package in $(python3 .ci/programs --packages conda heavy); do
+            micromamba create -y -q -p "$work/conda/$package" -c conda-forge "$package"
+            environments+=(--conda "$work/conda/$package")
+        done
+    fi
+    build_programs
+    python3 .ci/programs "${environments[@]}" "$1"
+}
+
 python_package() {
     needs libpython3.11-testsuite python3 python3-venv
     build_programs
@@ -254,6 +284,13 @@ bench_lending() {
     build_programs
     timeout 180 python3 benches/lending --node target/debug/mutirao --systems mutirao --side-by-side 2 \
         --only "3x4x1 6 x 5 s" --only "3x4x1 chain" --only "helper has a slow link"
+}
+
+bench_owner() {
+    [ -w /sys/fs/cgroup/cpu/cgroup.procs ] || [ -w /sys/fs/cgroup/cgroup.procs ] || skip "control groups cannot be made here"
+    needs procps python3
+    build_programs
+    timeout 180 python3 benches/owner.py --node target/debug/mutirao --seconds 2
 }
 
 bench_files() {

@@ -11,7 +11,8 @@ In the rows "owner", a master gets jobs while its slots are lent to jobs of 5 s.
 ideal is its own farm, had it lent nothing. A pool has no owners, so HyperQueue and Dask skip these rows.
 
 In the rows "helper", 64 commands of 1 s with an input of 4 MB run on one farm, and then with a neighbour that is
-imperfect in some way. The ratio is time with help / time alone.
+imperfect in some way. The ratio is time with help / time alone. In "is slow", 16 commands of 3 s take ten times as long
+at the helper. In "is busy", 6 commands compute for 2 s, each farm has one core, and the helper's owner uses all of it.
 
 Exit code: 0; 1 if a ratio of mutirao is above --most; 2 if something could not be measured.
 """
