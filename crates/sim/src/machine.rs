@@ -10,7 +10,7 @@ use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, Identity, Input, Lineage, QueueConfig, WorkerConfig};
 use mutirao_wire::course::SUM_RANGE;
-use mutirao_wire::slots::FEATURES;
+use mutirao_wire::slots::{FEATURES, GUEST, ISOLATED};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Role, ServerId, ServiceName, ServiceOffer};
 
@@ -268,15 +268,19 @@ impl Machine {
 /// The services that a worker offers.
 fn offers(host: Host, plan: &Plan) -> Input {
     let name = |text: &str| ServiceName::new(text).expect("a name of letters");
-    let offer =
-        |service, method| ServiceOffer { name: name(service), methods: vec![name(method)], idempotent: Vec::new() };
+    let offer = |service, methods: &[&str]| ServiceOffer {
+        name: name(service),
+        methods: methods.iter().copied().map(name).collect(),
+        idempotent: Vec::new(),
+    };
     let services = match plan.slots.services.get(&host) {
         Some(services) => services.clone(),
         None if plan.kind == super::Kind::Fleet => vec!["shell"],
         None => vec!["query", if plan.is_course { SUM_RANGE } else { "work" }],
     };
-    let mark = plan.slots.lendable.contains(&host).then(|| offer("system", FEATURES));
-    Input::Offers(services.into_iter().map(|service| offer(service, "run")).chain(mark).collect())
+    let mark = plan.slots.lendable.contains(&host).then(|| offer("system", &[FEATURES]));
+    let methods: &[&str] = if plan.slots.isolates { &["run", GUEST, ISOLATED] } else { &["run"] };
+    Input::Offers(services.into_iter().map(|service| offer(service, methods)).chain(mark).collect())
 }
 
 /// The native worker with this id, `worker-N`.

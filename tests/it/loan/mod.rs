@@ -6,5 +6,7 @@ mod confinement;
 mod favours;
 #[cfg(unix)]
 mod slots;
+#[cfg(target_os = "linux")]
+mod speculation;
 #[cfg(unix)]
 mod terms;

@@ -70,8 +70,10 @@ impl Jobs<'_> {
                 Some(found) => found,
                 None => {
                     let Some((number, worker)) = self.choose() else {
-                        let Some((number, worker)) = self.take_over(now) else { break };
-                        self.start_on(number, worker, now);
+                        if !self.give_way(now) {
+                            let Some((number, worker)) = self.take_over(now) else { break };
+                            self.start_on(number, worker, now);
+                        }
                         row = None;
                         continue;
                     };
@@ -226,7 +228,9 @@ impl Jobs<'_> {
             // Until that is stored, a restart could count the attempt.
             changed = self.queue.number(&attempt.job_id);
         }
-        if let Finish::Recorded(number) = self.finish(&attempt, (&ack.worker, None), outcome, cause, now) {
+        let raced = self.queue.speculation_ended(&attempt, &ack.worker, matches!(outcome, Outcome::Ok(_)), now);
+        let finished = raced.as_ref().unwrap_or(&attempt);
+        if let Finish::Recorded(number) = self.finish(finished, (&ack.worker, None), outcome, cause, now) {
             changed = Some(number);
         }
         match changed {

@@ -281,6 +281,10 @@ impl Jobs<'_> {
                 self.farm.unwanted(&worker, &attempt, reason, now);
                 self.assignments.may_assign = true;
             }
+            Notice::Outrun { attempt, worker } => {
+                self.farm.stop_guest(&worker, &attempt, "it is speculative, and not needed any more".to_owned(), now);
+                self.assignments.may_assign = true;
+            }
             Notice::Ended { job, kind, mut detail, worker } => {
                 let describe = |worker| self.farm.describe(&worker).or_else(|| self.slots.as_ref()?.describe(&worker));
                 if let Some(known) = worker.and_then(describe) {

@@ -60,6 +60,7 @@ mod routes;
 mod settings;
 mod slots;
 mod small_dialects;
+mod speculation;
 mod startup;
 mod statistics;
 mod strangers;
@@ -540,6 +541,7 @@ impl Node {
             self.jobs().share_slots(now);
             self.jobs().review_places(now);
             self.sharing().trade_slots(now);
+            self.jobs().speculate(now);
             self.farm.end_of_input(now);
             if !self.carry_out_effects(now) {
                 break;

@@ -71,6 +71,7 @@ impl Node {
             Notice::Call { worker, address, order } => self.lending().call_worker(worker, address, *order, now),
             Notice::HangUp { worker } => self.lending().hang_up_on(worker, now),
             Notice::Lost { attempt, worker, reason, loss } => {
+                self.queue.speculation_ended(&attempt, &worker, false, now);
                 match self.slots.as_deref_mut().filter(|slots| slots.is_guest(&worker, &attempt)) {
                     Some(slots) => slots.guest_lost(&worker, attempt, &reason, loss, now),
                     None => self.queue.lost(&attempt, loss, &reason, now),

@@ -104,6 +104,10 @@ impl Jobs<'_> {
                     order.output = if self.waiters.watch(number) { Watch::Bytes } else { Watch::No };
                     self.queue.placed(Pair::new(lane.number), offer.worker(), || true);
                     self.queue.goes_to_lender(number);
+                    // Lines that a client has shown cannot be replaced by those of a speculative attempt.
+                    if offer.is_isolated() && !order.output.is_wanted() {
+                        self.queue.runs_isolated(number);
+                    }
                     let gate = self.queue.gate(number);
                     let user = self.queue.options_of(number).and_then(|options| options.owner.as_deref());
                     slots.run(lane, order, user, gate, now);

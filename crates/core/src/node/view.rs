@@ -353,11 +353,16 @@ impl<'a> CoreView<'a> {
         node.slots.as_deref().map(|slots| slots.kept_guests(node.own.now)).unwrap_or_default()
     }
 
-    /// Whether this attempt is the one that its job runs.
+    /// Whether this attempt is the one that its job runs, or races that one.
     pub fn runs(self, attempt: &mutirao_wire::Attempt) -> bool {
         let queue = &self.node().queue;
         let running = queue.number(&attempt.job_id).and_then(|number| queue.running_at(number));
-        running.is_some_and(|(nth, _)| nth == attempt.attempt)
+        running.is_some_and(|(nth, _)| nth == attempt.attempt) || queue.speculative(attempt).is_some()
+    }
+
+    /// The worker of an attempt, if that is speculative and still wanted.
+    pub fn speculating_worker(self, attempt: &mutirao_wire::Attempt) -> Option<&'a ServerId> {
+        self.node().queue.speculative(attempt).map(|(_, worker)| worker)
     }
 
     /// All jobs with attempts that do not count, with the number of these attempts.

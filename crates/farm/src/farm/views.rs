@@ -90,6 +90,12 @@ impl Farm {
         figures
     }
 
+    /// Whether this worker lists the method by name. One that lists none gets jobs of all methods.
+    pub fn lists_method(&self, worker: &ServerId, service: &ServiceName, method: &ServiceName) -> bool {
+        let mut offers = self.get(worker).into_iter().flat_map(|worker| &worker.services);
+        offers.any(|offer| offer.name == *service && offer.methods.contains(method))
+    }
+
     /// Whether this worker says that the method is idempotent.
     pub fn is_idempotent(&self, worker: WorkerKey, service: &ServiceName, method: &ServiceName) -> bool {
         let offers = self.workers.get(&worker).map(|worker: &Worker| worker.services.as_slice()).unwrap_or_default();

@@ -352,6 +352,7 @@ impl Queue {
             let reason = "it has ended at another master";
             self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
         }
+        self.end_speculation(number);
         self.withdraw(number);
         match (status.is_ended(), copy.status.is_ended()) {
             (true, false) => self.open_lane(pair),

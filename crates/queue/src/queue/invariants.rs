@@ -23,6 +23,7 @@ impl Queue {
             self.lanes.check_invariants();
             self.disk.check_invariants();
             self.check_holds();
+            self.check_speculation();
             assert_eq!(self.lanes.opened(), self.table.open(), "the lanes count all open jobs");
             self.names.check_invariants();
             assert_eq!(self.names.uses(), self.table.len(), "each job has a pair of names");

@@ -50,6 +50,7 @@ mod retry;
 mod setbacks;
 mod shares;
 mod spans;
+mod speculation;
 mod starts;
 mod state_machine;
 mod subtotals;
@@ -109,6 +110,8 @@ pub enum Notice {
     Stored { attempt: Attempt, worker: ServerId },
     /// The job with this set of files is removed.
     FilesUnused(ServiceName),
+    /// Stop this speculative attempt. That is no failure of its worker.
+    Outrun { attempt: Attempt, worker: ServerId },
     /// Stop this attempt, because nobody needs it any more.
     Unwanted {
         attempt: Attempt,

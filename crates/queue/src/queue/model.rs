@@ -221,7 +221,7 @@ impl World {
                     }
                 }
                 Effect::Notice(Notice::Stored { attempt, .. }) => self.send(attempt),
-                Effect::Notice(Notice::Unwanted { .. })
+                Effect::Notice(Notice::Unwanted { .. } | Notice::Outrun { .. })
                 | Effect::Event { .. }
                 | Effect::Notice(Notice::Ended { .. })
                 | Effect::Output(Output::Log { .. }) => {}

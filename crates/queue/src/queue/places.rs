@@ -155,6 +155,8 @@ pub(super) struct Places {
     pub(super) is_loose: bool,
     /// How many of its jobs have not ended.
     pub(super) open: u64,
+    /// How many have succeeded as isolated guests since none was open.
+    pub(super) done_by_guests: u64,
     table: SortedMap<ServerId, Place>,
     pub(super) has_failures: bool,
     /// A job has succeeded, or has run much longer than the failures took.
@@ -188,6 +190,9 @@ impl Places {
     /// Call it before a job is added or tried again on request.
     #[inline]
     pub(super) fn expect_job(&mut self, now: Time) {
+        if self.open == 0 {
+            self.done_by_guests = 0;
+        }
         if self.open == 0 && now.since(self.active_at) >= NEW_RUN_AFTER {
             if self.is_batch {
                 *self = Places::new(!self.is_loose, self.is_loose);

@@ -123,6 +123,9 @@ impl Queue {
         others: &Others,
         now: Time,
     ) -> Finish {
+        if self.replace_attempt(attempt, now) {
+            return Finish::Late;
+        }
         let nth = attempt.attempt;
         let found = self.number(&attempt.job_id).and_then(|number| Some((number, self.table.get(number)?)));
         let (Some((number, job)), Outcome::Failed { detail, result, retry }) = (found, &outcome) else {
@@ -211,6 +214,9 @@ impl Queue {
 
     /// Reports that a worker could not start an attempt for want of something. The attempt does not count.
     pub fn unfit(&mut self, attempt: &Attempt, site: &Site<'_>, cause: Cause, detail: &str, now: Time) {
+        if self.replace_attempt(attempt, now) {
+            return;
+        }
         let Some(number) = self.number(&attempt.job_id) else { return };
         let Some(job) = self.table.get(number).filter(|job| job.is_run_by(attempt.attempt, site.worker)) else {
             return;
@@ -240,6 +246,9 @@ impl Queue {
 
     /// Like [`Queue::lost`] for an attempt on a borrowed slot. A job that is lost there again and again stays at home.
     pub fn lost_away(&mut self, attempt: &Attempt, loss: Loss, reason: &str, others: &Others, now: Time) {
+        if self.replace_attempt(attempt, now) {
+            return;
+        }
         let Some(number) = self.number(&attempt.job_id) else { return };
         let Some(job) = self.table.get(number).filter(|job| job.running().is_some_and(|it| it.0 == attempt.attempt))
         else {

@@ -86,7 +86,7 @@ impl Queue {
     /// The parameters for the order of a command that states one slot. Its worker is told of no needs, because any
     /// worker will do.
     #[inline]
-    fn with_one_thread(&self, number: JobNumber) -> Option<Json> {
+    pub(super) fn with_one_thread(&self, number: JobNumber) -> Option<Json> {
         let job = self.table.get(number)?;
         job.options().filter(|options| options.needs.states_one_slot())?;
         let members = job.params.as_ref()?.as_str().trim_start().strip_prefix('{')?;

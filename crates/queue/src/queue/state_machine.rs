@@ -75,6 +75,7 @@ pub struct Queue {
     pub(super) earlier: super::spans::Earlier,
     pub(super) reviews: super::setbacks::Reviews,
     pub(super) fetching: super::takeovers::Fetching,
+    pub(super) speculation: super::speculation::Speculation,
     pub(super) out: Outbox<Notice>,
     /// How many jobs were removed since the start: those that were OK, and those that were NOK or BURIED.
     pub(super) forgotten: (u64, u64),
@@ -107,6 +108,7 @@ impl Queue {
             earlier: Default::default(),
             reviews: Default::default(),
             fetching: Default::default(),
+            speculation: Default::default(),
             out: Outbox::default(),
             forgotten: (0, 0),
             mute: false,
@@ -393,6 +395,9 @@ impl Queue {
         let pair = job.pair;
         let took = job.last_run(Moment::at(now)).map(|(_, took)| took).unwrap_or_default();
         let decides = status == JobStatus::Ok && self.names.places_mut(pair).succeeded(worker, took, now);
+        if status == JobStatus::Ok && self.end_speculation(number) {
+            self.names.places_mut(pair).done_by_guests += 1;
+        }
         if nth < begun {
             // An earlier attempt may have got other outputs of its predecessors than the last one.
             self.set_seen(number, None, now);
@@ -503,6 +508,7 @@ impl Queue {
         unwanted: Option<&str>,
         now: Time,
     ) {
+        self.end_speculation(number);
         self.withdraw(number);
         if let Some(reason) = unwanted
             && let Some((attempt, worker)) = self.table.get(number).and_then(Job::running)
@@ -538,6 +544,7 @@ impl Queue {
             Failure::TakenAway => AttemptState::Recalled,
         };
         self.note_span(number, state, now);
+        self.end_speculation(number);
         let Some(job) = self.table.get(number) else { return };
         let taken = matches!(failure, Failure::TakenAway | Failure::OfPlace);
         let is_repetition = job.pair.reach() == Reach::Undecided;
@@ -616,6 +623,7 @@ impl Queue {
             let attempt = Attempt { job_id: self.id(number), attempt };
             self.out.notice(Notice::Unwanted { attempt, worker, reason: reason.to_owned() });
         }
+        self.end_speculation(number);
         self.withdraw(number);
         let job = self.drop_job(number)?;
         if !matches!(job.state, State::Ended(_)) {
@@ -696,7 +704,7 @@ impl StateMachine for Queue {
         let agenda = self.agenda.first().map(|(due, _)| due.time());
         let retention = self.retention.deadline(&self.config, self.kept_bytes());
         let disk = earlier(self.disk.deadline(), self.notes_due());
-        earlier(earlier(agenda, retention), earlier(disk, self.reviews.due))
+        earlier(earlier(agenda, retention), earlier(disk, earlier(self.reviews.due, self.speculation.due)))
     }
 
     fn tick(&mut self, now: Time) {
@@ -704,6 +712,9 @@ impl StateMachine for Queue {
             let Some((due, number)) = self.agenda.first().copied().filter(|(due, _)| *due <= Moment::at(now)) else {
                 break;
             };
+            if self.replace_guest(number, now) {
+                continue;
+            }
             let Some(job) = self.table.get(number) else { break };
             let nth = job.attempt;
             let timeout = job.timeout();
@@ -727,6 +738,7 @@ impl StateMachine for Queue {
             }
         }
         self.reviews.is_wanted |= self.reviews.due.take_if(|due| *due <= now).is_some();
+        self.speculation.due.take_if(|due| *due <= now);
         self.forget_old(now);
         self.flush(now);
         self.note_runs(now);

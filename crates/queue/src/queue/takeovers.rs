@@ -68,7 +68,7 @@ impl Queue {
     pub fn may_take_over(&self, number: JobNumber, worker: &ServerId, is_borrowed: bool, now: Time) -> bool {
         let Some(job) = self.table.get(number).filter(|_| self.is_fetching(number)) else { return false };
         let State::Running(run) = &job.state else { return false };
-        if self.filter_of(job.pair).is_some_and(|filter| !filter.admits(worker, is_borrowed)) {
+        if self.is_raced(number) || self.filter_of(job.pair).is_some_and(|filter| !filter.admits(worker, is_borrowed)) {
             return false;
         }
         // At home a job starts as soon as it would have without any help.

@@ -10,6 +10,7 @@ use mutirao_files::refused;
 use mutirao_files::store::{Folder, Scope};
 use mutirao_os::wall_clock;
 use mutirao_wire::files::{INPUTS, OF_APP, attempt_of, folder_of, is_optional};
+use mutirao_wire::slots::SPECULATIVE_STEP;
 use mutirao_wire::spelling::spelled;
 use mutirao_wire::{Attempt, ErrorAnswer, ErrorCode, JobId, Permission, ServerId, ServiceName};
 
@@ -158,10 +159,23 @@ impl Transfers<'_> {
         })
     }
 
-    fn grant_to_attempt(&mut self, folder: String, lender: Option<String>, request: &Request) -> io::Result<Grant> {
+    fn grant_to_attempt(&mut self, mut folder: String, lender: Option<String>, request: &Request) -> io::Result<Grant> {
         let over = || forbidden("the job of this pass has ended");
-        let attempt = attempt_of(&folder).ok_or_else(over)?;
-        let (set, job) = self.core.view().files_of(&attempt.job_id, self.scheduler.now).ok_or_else(over)?;
+        let mut attempt = attempt_of(&folder).ok_or_else(over)?;
+        let (set, mut job) = self.core.view().files_of(&attempt.job_id, self.scheduler.now).ok_or_else(over)?;
+        // The job may have had further attempts since the one that was raced.
+        let is_speculative = attempt.attempt.saturating_sub(job.attempt) > SPECULATIVE_STEP / 2;
+        if is_speculative {
+            job.worker = Some(self.core.view().speculating_worker(&attempt).ok_or_else(over)?.clone());
+            if request.saving.is_some() {
+                return Err(forbidden("a speculative attempt saves no checkpoints"));
+            }
+            if request.action == Action::Put {
+                // Clients look there if it wins. The folder of the guest is named after another worker.
+                folder = folder_of(&job);
+                attempt.attempt = job.attempt;
+            }
+        }
         if request.action == Action::Put && request.saving.is_some() {
             return self.grant_saving(set.to_string(), attempt, lender, request);
         }
@@ -182,7 +196,7 @@ impl Transfers<'_> {
             return self.core.view().runs(&attempt).then_some(Grant::Start).ok_or_else(not_now);
         }
         if !request.next {
-            if request.action == Action::Roots && self.awaits_checkpoint(&attempt) {
+            if request.action == Action::Roots && !is_speculative && self.awaits_checkpoint(&attempt) {
                 return Ok(Grant::Nothing { wait: true });
             }
             return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(over);

@@ -290,12 +290,19 @@ impl Transfers<'_> {
     #[inline]
     fn file_order(&mut self, order: &JobOrder, to_lender: Option<LinkId>) -> Option<FileOrder> {
         let view = self.core.view();
-        let (set, job) = view.files_of(&order.attempt.job_id, self.scheduler.now)?;
+        let (set, mut job) = view.files_of(&order.attempt.job_id, self.scheduler.now)?;
         // This master may store the copy of a guest job, whose files come from its borrower all the same.
         if job.status != JobStatus::Running {
             return None;
         }
         let options = view.job_options(&job.job_id)?;
+        let mut time_after_term = options.time_after_term();
+        if let Some(worker) = view.speculating_worker(&order.attempt) {
+            job.attempt = order.attempt.attempt;
+            job.worker = Some(worker.clone());
+            // It saves nothing, and a job may be waiting for its slot.
+            time_after_term = time_after_term.and(Some(Duration::ZERO));
+        }
         let mut files = FileOrder {
             set: set.to_string(),
             folder: folder_of(&job),
@@ -304,7 +311,7 @@ impl Transfers<'_> {
             after: view.after_of(&job.job_id).is_some(),
             next: view.has_own_inputs(&job.job_id),
             checkpoint: options.checkpoint.clone(),
-            stop_within_ms: options.time_after_term().map(|time| time.as_millis() as u64),
+            stop_within_ms: time_after_term.map(|time| time.as_millis() as u64),
             owner: Preparation::may_be_in(&order.params).then(|| options.owner.clone().unwrap_or_default()),
             ..FileOrder::default()
         };

@@ -20,7 +20,7 @@ use mutirao_process::tree::{self, End, Handle, Rules, Tree};
 use mutirao_wire::ServiceOffer;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::STDIN_FILE;
-use mutirao_wire::slots::GUEST;
+use mutirao_wire::slots::{GUEST, ISOLATED};
 use mutirao_wire::text::bytes_text;
 use serde_json::{Map, Value};
 
@@ -49,7 +49,7 @@ const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
 /// With `setup`, another command runs first, once for all jobs of a run. With `resident` too, the process stays for the
 /// next job. See [`mutirao_wire::setup`].
 ///
-/// `shell.guest` is the same for the command of a confined neighbour.
+/// `shell.guest` is the same for the command of a confined neighbour, and `shell.isolated` for a speculative attempt.
 #[derive(Default)]
 pub(super) struct Shell {
     /// `None`: it confines nothing, and takes no such guests.
@@ -86,6 +86,9 @@ impl Service for Shell {
                 "this worker cannot confine commands: {why}; those of confined neighbours {what} --lend-unconfined"
             );
         }
+        if self.terms(ISOLATED).is_some_and(|terms| !terms.has_network) {
+            return super::builtin::offer("shell", &["run", GUEST, ISOLATED], &[]);
+        }
         super::builtin::offer("shell", if takes_guests { &["run", GUEST] } else { &["run"] }, &[])
     }
 
@@ -116,7 +119,9 @@ pub fn confining_shell(mut terms: Confinement, private: &[PathBuf]) -> Result<Bo
 impl Shell {
     /// The terms on which a command of this method is confined, if it is.
     fn terms(&self, method: &str) -> Option<&Confinement> {
-        self.confinement.as_ref().filter(|it| self.obstacle.is_none() && (method == GUEST || it.is_for_all))
+        self.confinement
+            .as_ref()
+            .filter(|it| self.obstacle.is_none() && (matches!(method, GUEST | ISOLATED) || it.is_for_all))
     }
 
     /// Gives a command the variables, the directory and the confinement of its job.
@@ -275,7 +280,8 @@ fn run(command: &Command, input: Option<&str>, cell: Option<&Cell>, context: &Co
     }
     // `cat FILE | wc -l` ends with 0 even if it may not read the file.
     let was_denied = || result["STDERR"].as_str().is_some_and(|text| text.contains("Permission denied"));
-    if cell.is_some_and(|cell| cell.is_guest) && status.is_some_and(|status| status.success()) && was_denied() {
+    let may_run_unconfined = cell.is_some_and(|cell| cell.is_guest) || context.0.run.method.as_str() == ISOLATED;
+    if may_run_unconfined && status.is_some_and(|status| status.success()) && was_denied() {
         let failure = Failure::refused("the command was denied something, so its result may be wrong");
         return Err(failure.with(outputs.result(None, &end)));
     }

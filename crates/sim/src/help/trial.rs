@@ -8,7 +8,7 @@ use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, LinkId, Outcome, Output, RunId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FETCHED, FETCHING};
-use mutirao_wire::slots::{FILES_OUT_OF_REACH, SlotMessage};
+use mutirao_wire::slots::{FILES_OUT_OF_REACH, ISOLATED, SlotMessage};
 use mutirao_wire::time::{Time, micros};
 use mutirao_wire::{Attempt, Body, JobStatus, Json, Progress, decode};
 use serde_json::json;
@@ -45,13 +45,17 @@ struct Command {
     takes: Duration,
     has_begun: bool,
     was_reported: bool,
+    /// When it was ordered, if it is speculative.
+    speculative_since: Option<Time>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Figures {
     pub(super) took: Duration,
-    /// How many commands have begun on workers that can run them.
+    /// How many commands have begun on workers that can run them, without the speculative ones.
     pub(super) starts: usize,
+    /// The slot time of speculative attempts.
+    pub(super) speculated: Duration,
     /// When a mishap last hit a job that the borrower could not take over.
     pub(super) interrupted: Option<Duration>,
 }
@@ -74,6 +78,11 @@ impl Trial<'_> {
         let mut plan = scale::plan(case.size, [].into(), case.seed);
         plan.jobs.count = case.jobs.len();
         plan.slots.services = plan.slots.lendable.iter().map(|worker| (*worker, vec!["shell"])).collect();
+        if case.is_isolated {
+            plan.programs[..case.size.masters].fill(Program::Master { peers: Vec::new() });
+            plan.slots.outsider = Some(HOME);
+            plan.slots.isolates = true;
+        }
         let mut world = World::new(plan);
         world.machines.iter_mut().for_each(|machine| machine.guests = Some(Vec::new()));
         world.begin();
@@ -104,6 +113,8 @@ impl Trial<'_> {
                 return Err(format!("{failed} jobs have failed, and the batch has not ended: {:?}", trial.figures));
             }
         }
+        let unfinished = trial.commands.values().filter_map(|command| command.speculative_since);
+        trial.figures.speculated += unfinished.map(|since| trial.world.context.now.since(since)).sum();
         Ok(trial.figures)
     }
 
@@ -166,7 +177,14 @@ impl Trial<'_> {
             let life = self.world.machines[worker].life;
             if let Output::Start(run) = order {
                 let takes = Duration::from_micros(run.params.value()["MICROS"].as_u64().unwrap());
-                let command = Command { attempt: run.attempt.unwrap(), takes, has_begun: false, was_reported: false };
+                let speculative_since = (run.method.as_str() == ISOLATED).then_some(now);
+                let command = Command {
+                    attempt: run.attempt.unwrap(),
+                    takes,
+                    has_begun: false,
+                    was_reported: false,
+                    speculative_since,
+                };
                 self.start((worker, life, run.run), command);
             } else if let Output::StopRun { run } = order {
                 self.after(
@@ -184,7 +202,7 @@ impl Trial<'_> {
     fn start(&mut self, key: RunKey, command: Command) {
         self.commands.insert(key, command);
         match self.case.flaws[self.owner_of(key.0)] {
-            Flaw::None => self.after(Duration::ZERO, Due::Fetched(key)),
+            Flaw::None | Flaw::Slow(_) => self.after(Duration::ZERO, Due::Fetched(key)),
             Flaw::FullDisk => self.after(SECOND / 100, Due::Fails(key, Cause::DiskFull, DISK_IS_FULL)),
             Flaw::LacksSoftware(code) => {
                 let result = Some(Json::of(&json!({"EXIT": code, "STDERR": "no module named numpy"})));
@@ -220,9 +238,11 @@ impl Trial<'_> {
                 self.happen(Due::End(key, Outcome::Failed { detail: detail.to_owned(), result: None, retry: true }))?;
             }
             Due::End(key, outcome) => {
-                self.commands
-                    .remove(&key)
-                    .map_or(Ok(()), |_| self.tell(key.0, Input::Finished { run: key.2, outcome }))?;
+                let Some(command) = self.commands.remove(&key) else { return Ok(()) };
+                if let Some(since) = command.speculative_since {
+                    self.figures.speculated += self.world.context.now.since(since);
+                }
+                self.tell(key.0, Input::Finished { run: key.2, outcome })?;
             }
         }
         Ok(())
@@ -241,8 +261,9 @@ impl Trial<'_> {
             self.tell(HOME, CoreInput::Files(Box::new(attempt), FileNews::Starts))?;
             self.report(key, FETCHED)?;
         }
-        self.figures.starts += 1;
-        self.after(takes, Due::End(key, Outcome::Ok(Json::of(&json!({"EXIT": 0})))));
+        self.figures.starts += usize::from(self.commands[&key].speculative_since.is_none());
+        let factor = if let Flaw::Slow(factor) = self.case.flaws[self.owner_of(key.0)] { factor } else { 1 };
+        self.after(takes * factor, Due::End(key, Outcome::Ok(Json::of(&json!({"EXIT": 0})))));
         Ok(())
     }
 

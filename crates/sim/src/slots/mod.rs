@@ -55,6 +55,8 @@ pub(super) struct SlotPlan {
     pub(super) services: SortedMap<Host, Vec<&'static str>>,
     /// A master that belongs to another cluster, and calls all others as their neighbour.
     pub(super) outsider: Option<Host>,
+    /// Whether the first master is the outsider, and all workers can isolate its commands.
+    pub(super) isolates: bool,
     /// Whether further faults hit borrowers and lenders while a job or its result is on its way.
     pub(super) aims_faults: bool,
     /// Deliberate fault: masters let guests run for an hour, whatever the grace time is.
@@ -88,7 +90,8 @@ impl SlotPlan {
 
     /// The settings of a master. `None` if it does not know slots.
     pub(super) fn config(&self, master: Host) -> Option<SlotConfig> {
-        let others = if self.outsider == Some(master) { 0..master } else { 0..0 };
+        let called = if self.isolates { 1..self.rules.len() } else { 0..master };
+        let others = if self.outsider == Some(master) { called } else { 0..0 };
         let neighbours = others.map(|other| Neighbour { address: Address::of(address(other)), grant: grant(other) });
         let rule = Some(*self.rules.get(&master)?);
         Some(SlotConfig { rule, neighbours: neighbours.collect(), ..SlotConfig::default() })
@@ -96,7 +99,7 @@ impl SlotPlan {
 
     /// What the token allows that this machine shows on the connections that it opens.
     pub(super) fn token_of(&self, host: Host) -> Option<Grant> {
-        (self.outsider == Some(host)).then(|| grant(host))
+        (self.outsider == Some(host)).then(|| Grant { confined: self.isolates, ..grant(host) })
     }
 
     /// Whether a master lends and borrows slots.

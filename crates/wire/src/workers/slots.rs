@@ -50,6 +50,18 @@ pub const GUEST: &str = "guest";
 /// How the `DETAIL` of such a command ends if it has failed.
 pub const RAN_CONFINED: &str = "; it ran confined";
 
+/// The method of `shell` for speculative attempts: confined, without a network, and at the usual priority. A worker has
+/// it only if its [`GUEST`] commands are confined and have no network either.
+pub const ISOLATED: &str = "isolated";
+
+/// [`ISOLATED`] as a name.
+pub fn isolated_method() -> ServiceName {
+    ServiceName::new(ISOLATED).expect("a name of letters")
+}
+
+/// The number of a speculative attempt is that of the attempt which it races, plus a multiple of this.
+pub const SPECULATIVE_STEP: u32 = 1_000_000;
+
 /// How the failure of a job begins if its worker cannot exchange its files with the borrower.
 pub const FILES_OUT_OF_REACH: &str = "the worker cannot exchange files with the master of the job";
 
@@ -272,6 +284,8 @@ declare! {
         pub count: u32 = "COUNT",
         /// `METHODS`: those of the wanted methods that it may run.
         pub methods: Vec<Method> = "METHODS",
+        /// `ISOLATED`: commands run there confined and without a network.
+        pub is_isolated: bool = "ISOLATED" as Sparse,
         /// `NEEDS`: the offer is only for jobs with exactly these. `COUNT` then counts jobs.
         pub needs: Needs = "NEEDS" as Nested,
     }
@@ -331,6 +345,8 @@ declare! {
         pub retry: bool = "RETRY" as Sparse,
         /// `METHODS`: if there are any, the slot is offered again for these.
         pub methods: Vec<Method> = "METHODS" as Sparse,
+        /// `ISOLATED` of that offer.
+        pub is_isolated: bool = "ISOLATED" as Sparse,
         /// `RESULT`, with OK and NOK.
         pub result: Option<Json> = "RESULT" as Opaque,
     }

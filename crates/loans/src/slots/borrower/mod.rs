@@ -36,6 +36,11 @@ impl Offer {
         &self.slots.worker
     }
 
+    /// Whether its lender says that commands run there confined and without a network.
+    pub fn is_isolated(&self) -> bool {
+        self.slots.is_isolated
+    }
+
     /// The methods that it may run.
     pub fn methods(&self) -> &[Method] {
         &self.slots.methods
@@ -287,7 +292,7 @@ impl Slots {
 
     fn ended(&mut self, id: &ServerId, ended: Ended, now: Time) {
         let cause = ended.cause.unwrap_or_else(|| sentences::of_guest(&ended));
-        let Ended { worker, attempt, ending, detail, retry, methods, result, .. } = ended;
+        let Ended { worker, attempt, ending, detail, retry, methods, is_isolated, result, .. } = ended;
         let Some(lender) = self.borrowing.lenders.get_mut(id) else { return };
         if let Some(session) = &mut lender.session {
             session.unstored.push_back(attempt.clone());
@@ -298,7 +303,14 @@ impl Slots {
         if !methods.is_empty() {
             self.offered(
                 id,
-                Offered { worker: worker.clone(), name: name.clone(), count: 1, methods, needs: Needs::default() },
+                Offered {
+                    worker: worker.clone(),
+                    name: name.clone(),
+                    count: 1,
+                    methods,
+                    is_isolated,
+                    needs: Needs::default(),
+                },
             );
         }
         if self.borrowing.running.get(&attempt).is_none_or(|it| it.lender != *id || it.worker != worker) {

@@ -13,7 +13,17 @@ const CANNOT_RUN: [u64; 2] = [126, 127];
 
 pub(super) fn without_result((attempt, worker): GuestKey, ending: Ending, cause: Cause, detail: &str) -> Ended {
     let detail = Some(detail.to_owned());
-    Ended { worker, attempt, ending, cause: Some(cause), detail, retry: false, methods: Vec::new(), result: None }
+    Ended {
+        worker,
+        attempt,
+        ending,
+        cause: Some(cause),
+        detail,
+        retry: false,
+        methods: Vec::new(),
+        is_isolated: false,
+        result: None,
+    }
 }
 
 /// `is_early`: the time limit of the job is not over.

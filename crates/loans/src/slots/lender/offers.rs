@@ -9,7 +9,7 @@ use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
 use mutirao_state_machine::room::Room;
 use mutirao_wire::cause::Cause;
-use mutirao_wire::slots::{Hello, MAX_OFFERED_AGAIN, Method, Offered, Refusal, SlotMessage, Want};
+use mutirao_wire::slots::{Hello, ISOLATED, MAX_OFFERED_AGAIN, Method, Offered, Refusal, SlotMessage, Want};
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{Needs, ServerId, ServiceName, ServiceOffer};
 
@@ -73,6 +73,13 @@ impl Borrower {
         self.partner.grant.as_ref()?.confining(method)
     }
 
+    /// Whether its commands run confined and without a network on this worker.
+    fn is_isolated_on(&self, spare: &Spare<'_>) -> bool {
+        let shell = spare.services.iter().filter(|service| service.name.as_str() == "shell");
+        self.partner.grant.as_ref().is_some_and(|grant| grant.confined)
+            && shell.flat_map(|service| &service.methods).any(|method| method.as_str() == ISOLATED)
+    }
+
     /// What it wants with these needs that a worker may run.
     fn wants_of<'a>(
         &'a self,
@@ -116,6 +123,7 @@ impl Borrower {
             if let Some(offer) = offers.iter_mut().find(fits) {
                 offer.count -= 1;
                 ended.methods.clone_from(&offer.methods);
+                ended.is_isolated = offer.is_isolated;
             }
             links.send(link, SlotMessage::Ended(ended), now);
         }
@@ -352,6 +360,7 @@ impl Slots {
                 worker: spare.worker.clone(),
                 name: spare.name.to_owned(),
                 count: 1,
+                is_isolated: borrower.is_isolated_on(spare),
                 methods: borrower.wants_of(spare, &needs, &self.links.own).map(|want| want.method.clone()).collect(),
                 needs: needs.clone(),
             }),

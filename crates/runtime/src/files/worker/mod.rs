@@ -26,7 +26,7 @@ use mutirao_transport::Certificates;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FOR_ONE_JOB, FileOrder, PARAMS_FILE, shared_set_of};
 use mutirao_wire::setup::Preparation;
-use mutirao_wire::slots::FILES_OUT_OF_REACH;
+use mutirao_wire::slots::{FILES_OUT_OF_REACH, ISOLATED};
 use mutirao_wire::spelling::spelled;
 use mutirao_wire::{Address, Json, ServiceName};
 
@@ -152,7 +152,9 @@ impl Transfers<'_> {
         let has_directory = order.has_directory() && prepared.is_none();
         if let Some(asked) = order.stop_within_ms.map(Duration::from_millis) {
             let checkpoint = order.checkpoint.as_ref().and_then(|path| Name::parse(path)?.to_path().ok());
-            workspace.set_stop(asked, self.files.max_stop_within, checkpoint);
+            // A speculative attempt begins with the checkpoint of the guest, which goes on saving its own.
+            let to_save = if run.method.as_str() == ISOLATED { None } else { checkpoint };
+            workspace.set_stop(asked, self.files.max_stop_within, to_save);
         }
         let workspace = Arc::new(workspace);
         let (wanted, stop) = bounded(0);

@@ -1,0 +1,83 @@
+//! An idle worker at home races a guest that never ends.
+
+use std::fs;
+
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::support::farm::{Master, worker, worker_command};
+use crate::support::process::{Process, command, succeeds};
+use crate::support::wait::wait_until;
+
+const ONE_SLOT: [&str; 3] = ["--allow-exec", "--slots", "1"];
+
+/// A borrower without workers, and its confined neighbour.
+struct Labs {
+    home: Master,
+    lender: Master,
+    dir: TempDir,
+}
+
+impl Labs {
+    fn start() -> Labs {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| format!("{}/{name}", dir.path().display());
+        let admin = |line: &str| succeeds(command(line.split(' ')).current_dir(&dir));
+        admin("admin secret secret");
+        fs::write(path("token"), admin("admin token --secret-file secret --role neighbour --confined")).unwrap();
+        let lender = Master::start(&["--secret-file", &path("secret")]);
+        let home = Master::start(&["--neighbour", &format!("{},token-file={}", lender.address(), path("token"))]);
+        Labs { home, lender, dir }
+    }
+
+    fn helper(&self, name: &str, options: &[&str]) -> Process {
+        let secret = self.dir.path().join("secret");
+        let mut helper = worker_command(&self.lender.address(), name, &ONE_SLOT);
+        Process::spawn(helper.args(options).arg("--secret-file").arg(secret))
+    }
+
+    fn wait_running(&self, count: u64) {
+        wait_until("the guests to start", || self.home.count("RUNNING") == count);
+    }
+}
+
+#[test]
+#[ignore = "needs Landlock"]
+fn a_confined_speculative_attempt_ends_the_batch_with_only_its_own_files_and_lines() {
+    for options in ["--attempts=2", "--checkpoint=state"] {
+        let labs = Labs::start();
+        let _helper = labs.helper("helper", &[]);
+        fs::write(labs.dir.path().join("data"), "").unwrap();
+        let line = format!(
+            "seq $ATTEMPT | tee state >out; echo $ATTEMPT; test $ATTEMPT = 1 && sleep 1000; cat {}/token 2>&-; : {{}}",
+            labs.dir.path().display()
+        );
+        let mut each = labs.home.node.command("each --input data --output out");
+        each.args([options, &line, ":::", "1"]).current_dir(&labs.dir);
+        let client = std::thread::spawn(move || succeeds(&mut each));
+        labs.wait_running(1);
+        let _own = worker(&labs.home, "own", &ONE_SLOT);
+        assert_eq!(client.join().unwrap(), "1000001\n");
+        assert!(fs::read_to_string(labs.dir.path().join("out")).unwrap().ends_with("\n1000001\n"));
+    }
+}
+
+#[test]
+#[ignore = "needs Landlock"]
+fn a_speculative_attempt_gives_way_and_a_guest_with_a_network_gets_none() {
+    let labs = Labs::start();
+    let home = &labs.home;
+    let _open = labs.helper("open", &["--guest-network"]);
+    // As the older job, it would be raced first.
+    home.submit("shell", json!({"line": "test $ATTEMPT != 1 || sleep 1000"}));
+    labs.wait_running(1);
+    let _isolated = labs.helper("isolated", &[]);
+    let raced = home.submit("shell", json!({"line": "test $ATTEMPT = 2000001 || sleep 1000"}));
+    labs.wait_running(2);
+    let _own = worker(home, "own", &ONE_SLOT);
+    home.wait_worker("own", "BUSY");
+    assert_eq!(home.result(&home.submit("shell", json!({"line": "true"})))["STATUS"], "OK");
+    let end = home.result(&raced);
+    assert_eq!((&end["STATUS"], &end["ATTEMPT"]), (&json!("OK"), &json!(1)), "{end}");
+    assert_eq!(home.count("RUNNING"), 1);
+}
