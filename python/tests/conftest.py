@@ -25,6 +25,8 @@ def own_account(tmp_path_factory):
         patch.setenv("UV_CACHE_DIR", os.environ.get("UV_CACHE_DIR", str(cache / "uv")))
         patch.setenv("XDG_STATE_HOME", str(home / "state"))
         patch.setenv("XDG_CACHE_HOME", str(home / "cache"))
+        # Workers must not take the other tests for programs of their owner.
+        patch.setenv("MUTIRAO_CPU_TIMES", os.devnull)
         # Tests start programs in other directories.
         for key in {"MUTIRAO_PROGRAM", "PYTHONPATH"} & os.environ.keys():
             patch.setenv(key, os.pathsep.join(map(os.path.abspath, os.environ[key].split(os.pathsep))))

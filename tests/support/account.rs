@@ -56,6 +56,8 @@ impl Account {
         let mut shell = Command::new("env");
         shell.args(["-i", "USER=owner", &format!("HOME={}", self.home.path().display())]);
         shell.arg(format!("PATH={}:/usr/bin:/bin", self.path("bin").display()));
+        let (variable, value) = super::process::IGNORE_LOAD;
+        shell.arg(format!("{variable}={value}"));
         shell.args(&self.shell).args(["-ec", lines]).current_dir(&self.home);
         shell
     }

@@ -148,6 +148,9 @@ fn heedful(program: &str) -> Command {
     command
 }
 
+/// With this variable, a worker does not take the other tests for programs of its owner, and lends all its slots.
+pub(crate) const IGNORE_LOAD: (&str, &str) = ("MUTIRAO_CPU_TIMES", "/dev/null");
+
 /// A command that runs the program under test with a clean environment: no option comes from outside the test. Nodes
 /// log everything, single jobs and messages that repeat included.
 pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Command {
@@ -156,7 +159,7 @@ pub(crate) fn command<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Com
     for (key, _) in std::env::vars_os().filter(|(key, _)| key.to_string_lossy().starts_with("NODE_")) {
         command.env_remove(key);
     }
-    command.env("NODE_LOG_LEVEL", "debug");
+    command.env("NODE_LOG_LEVEL", "debug").envs([IGNORE_LOAD]);
     command
 }
 

@@ -33,7 +33,10 @@ impl Site {
     pub(crate) fn shell(&self, lines: &str) -> Command {
         let mut shell = Command::new("sh");
         shell.args(["-ec", &format!("node() {{ \"$0\" \"$@\"; }}\n{lines}"), PROGRAM]).current_dir(self.0.path());
-        shell.env_clear().envs(std::env::vars_os().filter(|(key, _)| key == "PATH"));
+        shell
+            .env_clear()
+            .envs(std::env::vars_os().filter(|(key, _)| key == "PATH"))
+            .envs([super::process::IGNORE_LOAD]);
         shell.env("XDG_STATE_HOME", self.path("state")).env("SITE", self.0.path());
         shell
     }

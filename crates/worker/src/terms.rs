@@ -9,6 +9,7 @@ use mutirao_state_machine::refusals::{MOVING, NO_GUESTS};
 use mutirao_state_machine::{LogLevel, Output, RunId, StateMachine};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::FileOrder;
+use mutirao_wire::slots::GUEST;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder};
 
@@ -30,7 +31,7 @@ pub struct Withheld {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Guest {
     /// Its master has said so, and wants to know what it uses.
-    Marked,
+    Marked { is_confined: bool },
     /// The worker is lent whole, or an older master has named a borrower for the files of the job.
     Inferred,
 }
@@ -54,6 +55,18 @@ impl Worker {
             self.evict();
         }
         self.tick(now);
+    }
+
+    /// Tells the master how many cores the owner's programs leave to confined guests, if it takes any. `None`: all.
+    pub fn set_free_cores(&mut self, cores: Option<u32>, now: Time) {
+        let confines = self.services.iter().flat_map(|offer| &offer.methods).any(|method| method.as_str() == GUEST);
+        if confines && let Some(stock) = &mut self.jobs.bookings.stock {
+            stock.free_cores = cores;
+            if let Some(tie) = self.tie() {
+                tie.abridged = true;
+            }
+            self.refresh(now);
+        }
     }
 
     fn evict(&mut self) {
@@ -89,7 +102,7 @@ impl Worker {
         let bookings = &self.jobs.bookings;
         bookings.stock.as_ref().filter(|stock| stock.terms && !order.call)?;
         if bookings.announced.as_ref().is_some_and(|it| it.is_guest && it.attempt == order.attempt) {
-            return Some(Guest::Marked);
+            return Some(Guest::Marked { is_confined: order.method.as_str() == GUEST });
         }
         // The search spares most jobs the parser.
         let has_borrower = order.params.as_str().contains("\"SCOPE\"")
@@ -102,9 +115,11 @@ impl Worker {
         !self.jobs.guests.is_empty() || self.is_at_borrower()
     }
 
-    /// The running guests of which the master wants to know what they use.
-    pub fn measured_guests(&self) -> impl Iterator<Item = (RunId, &Attempt)> {
-        let marked = self.jobs.guests.iter().filter(|(_, guest)| **guest == Guest::Marked);
-        marked.filter_map(|(run, _)| Some((*run, self.jobs.attempt_of(*run)?)))
+    /// The running guests of which the master wants to know what they use, each with whether it is confined.
+    pub fn measured_guests(&self) -> impl Iterator<Item = (RunId, &Attempt, bool)> {
+        self.jobs.guests.iter().filter_map(|(run, guest)| match guest {
+            Guest::Marked { is_confined } => Some((*run, self.jobs.attempt_of(*run)?, *is_confined)),
+            Guest::Inferred => None,
+        })
     }
 }

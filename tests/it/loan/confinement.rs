@@ -58,6 +58,7 @@ impl Desk {
             }
             owner.uid(NOBODY).gid(NOBODY);
         }
+        owner.envs([crate::support::process::IGNORE_LOAD]);
         Desk { worker: Process::spawn(&mut owner), borrower, lender, home, _shm: shm }
     }
 

@@ -7,6 +7,8 @@ mod favours;
 #[cfg(unix)]
 mod slots;
 #[cfg(target_os = "linux")]
+mod spare;
+#[cfg(target_os = "linux")]
 mod speculation;
 #[cfg(unix)]
 mod terms;

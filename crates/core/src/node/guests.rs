@@ -62,8 +62,8 @@ impl<'a> CoreView<'a> {
         self.node().worker.as_ref().is_some_and(|worker| worker.has_guests())
     }
 
-    /// The guests of this worker of which its master wants to know what they use.
-    pub fn measured_guests(self) -> impl Iterator<Item = (RunId, &'a Attempt)> {
+    /// The guests of this worker of which its master wants to know what they use, each with whether it is confined.
+    pub fn measured_guests(self) -> impl Iterator<Item = (RunId, &'a Attempt, bool)> {
         self.node().worker.iter().flat_map(|worker| worker.measured_guests())
     }
 }

@@ -88,11 +88,11 @@ impl Node {
         }
     }
 
-    pub(super) fn withhold(&mut self, withheld: Option<mutirao_worker::Withheld>, now: Time) {
+    pub(super) fn tell_worker(&mut self, now: Time, tell: impl FnOnce(&mut mutirao_worker::Worker, Time)) {
         self.settle(now);
         let now = self.begin_input(now);
         if let Some(worker) = self.worker.as_mut().filter(|_| !self.own.stopped) {
-            worker.withhold(withheld, now);
+            tell(worker, now);
         }
         self.settle(now);
     }

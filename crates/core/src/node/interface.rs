@@ -63,6 +63,8 @@ pub enum CoreInput {
     Fails(mutirao_state_machine::RunId, Cause),
     /// The terms of this machine forbid lending this worker, or with `None` allow it again.
     Withhold(Option<mutirao_worker::Withheld>),
+    /// The owner's programs leave this many cores to confined guests, or with `None` all.
+    FreeCores(Option<u32>),
     /// A service asks for a call. Exactly one answer follows, on [`super::SERVICES_LINK`].
     ServiceCall(Box<super::ServiceCall>),
     /// The files of [`CoreOutput::PushFiles`] are durable on the other master, or the push has failed for this reason.
@@ -252,7 +254,8 @@ impl Core {
                 self.node.settle(now);
             }
             CoreInput::Fails(run, cause) => self.node.worker.iter_mut().for_each(|worker| worker.fails(run, cause)),
-            CoreInput::Withhold(withheld) => self.node.withhold(withheld, now),
+            CoreInput::Withhold(withheld) => self.node.tell_worker(now, |worker, now| worker.withhold(withheld, now)),
+            CoreInput::FreeCores(cores) => self.node.tell_worker(now, |worker, now| worker.set_free_cores(cores, now)),
             CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),
             CoreInput::Files(attempt, news) => self.node.file_news(&attempt, news, now),

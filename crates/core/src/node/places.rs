@@ -8,7 +8,7 @@ use mutirao_farm::farm::{Demand, Farm, WorkerKey};
 use mutirao_loans::slots::Slots;
 use mutirao_peers::registry::Registry;
 use mutirao_queue::queue::{Finish, Others, Pair, Queue, Site};
-use mutirao_state_machine::attempts::{Admission, Filter, Reach};
+use mutirao_state_machine::attempts::{Admission, Filter, Loss, Reach};
 use mutirao_state_machine::{JobNumber, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::is_fetching;
@@ -90,6 +90,29 @@ impl Jobs<'_> {
     pub(super) fn unfit(&mut self, attempt: &Attempt, worker: &ServerId, cause: Cause, detail: &str, now: Time) {
         let site = self.site(worker);
         self.queue.unfit(attempt, &site, cause, detail, now);
+    }
+
+    /// Takes back a job that gets almost no CPU at its lender, if another place can run it. The attempt does not count.
+    pub(super) fn starved(&mut self, attempt: &Attempt, now: Time) {
+        const REASON: &str = "it got almost no CPU, because the lender's own programs are busy";
+        let Some(number) = self.queue.number(&attempt.job_id) else { return };
+        let Some((pair, ..)) = self.queue.pair_of(number) else { return };
+        let Some(slots) = self.slots.as_deref() else { return };
+        let Some(worker) = slots.borrowed_worker(attempt).cloned() else { return };
+        let demand = demand_of(self.queue, pair);
+        let is_hope =
+            |other: &ServerId| *other != worker && demand.filter.is_none_or(|filter| filter.admits(other, true));
+        if self.farm.could_take(None, &demand) {
+            let others = self.others(attempt);
+            self.queue.lost_away(attempt, Loss::Recalled, REASON, &others, now);
+        } else if slots.offered_workers().any(is_hope) && self.queue.may_try_another_lender(number) {
+            self.unfit(attempt, &worker, Cause::Busy, REASON, now);
+        } else {
+            return;
+        }
+        if let Some(slots) = self.slots.as_deref_mut() {
+            slots.unwanted(attempt, REASON, now);
+        }
     }
 
     /// Takes what a job has printed so far, or the news that it waits for its files.

@@ -3,13 +3,14 @@
 //! After the node has given its jobs to its own workers, [`Jobs::share_slots`] gives those that are left to borrowed
 //! slots, and offers the slots that are left to others.
 
-use mutirao_farm::farm::Demand;
+use mutirao_farm::farm::{Demand, Farm};
 use mutirao_loans::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
 use mutirao_queue::queue::{Pair, Queue};
 use mutirao_state_machine::attempts::{Filter, Loss};
 use mutirao_state_machine::links::Reply;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::Extra;
+use mutirao_wire::guests::is_starvation;
 use mutirao_wire::slots::{Method, SlotMessage, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
@@ -67,7 +68,7 @@ fn add_takeovers(waiting: &mut Vec<Waiting>, queue: &mut Queue, slots: &Slots, n
         let (takers, except): (Vec<_>, Vec<_>) =
             slots.offered_workers().cloned().partition(|worker| queue.may_take_over(number, worker, true, now));
         if !takers.is_empty() {
-            waiting.push(Waiting { lane, count: 1, since: Time::ZERO, is_slow: true, except });
+            waiting.push(Waiting { lane, count: 1, since: Time::ZERO, is_slow: true, has_home: true, except });
         }
     }
 }
@@ -124,7 +125,8 @@ impl Jobs<'_> {
                     slots.offered_workers().filter(|it| !filter.admits(it, true)).cloned().collect()
                 };
                 let except = self.queue.filter_of(pair).map(avoided).unwrap_or_default();
-                Waiting { lane, count, since, is_slow, except }
+                let has_home = self.farm.could_take(None, &demand_of(self.queue, pair));
+                Waiting { lane, count, since, is_slow, has_home, except }
             });
             let mut waiting = waiting.collect();
             add_takeovers(&mut waiting, self.queue, slots, now);
@@ -178,6 +180,7 @@ impl Jobs<'_> {
                 self.queue.lost_away(&attempt, loss, &reason, &others, now);
             }
             Notice::Printed(link, output) => return self.printed(link, &output),
+            Notice::Progress(progress) if is_starvation(&progress) => self.starved(&progress.attempt, now),
             Notice::Progress(progress) => return self.note_progress(progress, true, now),
             Notice::GuestEnded(guest) => return self.history.add_guest(guest, now),
             Notice::Caller { id, name, gone } => {
@@ -229,7 +232,7 @@ impl Sharing<'_> {
         let is_retiring = self.availability().is_retiring();
         let Some(slots) = self.slots.as_deref_mut() else { return };
         self.farm.settle_loose();
-        slots.set_withheld(self.farm.none_is_lent());
+        slots.set_withheld(self.farm.none_is_lent(), self.farm.lacks_cores());
         slots.review_wants(&|needs| self.farm.why_unmet(needs), &|worker, Want { method, needs, .. }| {
             worker.is_none_or(|worker| self.farm.not_lent(worker).is_none())
                 && self.farm.could_take(
@@ -285,6 +288,12 @@ impl Sharing<'_> {
         let is_unchecked = !from.is_loopback() && !self.own.protected;
         Some(Acquaintance { host: Address::of(remote).host, address, is_unchecked })
     }
+}
+
+/// Why this master offers no slots of a worker whose terms allow guests.
+pub(super) fn why_not_offered(slots: &Slots, farm: &Farm, worker: &ServerId, now: Time) -> Option<String> {
+    let busy = if slots.has_confined_borrower() { farm.why_no_core(worker) } else { None };
+    slots.why_rests(worker, now).or(busy.map(str::to_owned))
 }
 
 /// The other masters that offer a service, by name, according to their heartbeats.

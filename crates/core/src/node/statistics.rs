@@ -16,6 +16,7 @@ use mutirao_wire::{
     ServerId, ServiceStats, StatsAnswer, WorkersAnswer, WorkersReport,
 };
 
+use super::slots::why_not_offered;
 use super::subjects::Figures;
 use crate::report::Reports;
 
@@ -142,7 +143,9 @@ impl Figures<'_> {
     pub(super) fn workers(&mut self, reply: &Reply, after: Option<&ServerId>, now: Time) {
         let (mut workers, more) = self.farm.view(after, now);
         for view in &mut workers {
-            if let Some(why) = self.slots.as_ref().and_then(|slots| slots.why_rests(&view.worker, now)) {
+            if let Some(why) =
+                self.slots.as_ref().and_then(|slots| why_not_offered(slots, self.farm, &view.worker, now))
+            {
                 let at = view.reason.rfind(mutirao_wire::guests::HAS).unwrap_or(view.reason.len());
                 view.reason.insert_str(at, &format!("{}{why}", mutirao_wire::guests::NOT_LENT));
             }

@@ -222,7 +222,11 @@ impl Explainer<'_> {
         let slots = self.slots.as_deref()?;
         let loans = slots.views(now).filter(|view| view.worker == *worker);
         let mut loans: Vec<String> = loans.map(|view| format!("{} on loan {}", view.reason, view.loan_id)).collect();
-        let withheld = self.farm.not_lent(worker).map(str::to_owned).or_else(|| slots.why_rests(worker, now));
+        let withheld = self
+            .farm
+            .not_lent(worker)
+            .map(str::to_owned)
+            .or_else(|| super::slots::why_not_offered(slots, self.farm, worker, now));
         loans.extend(withheld.map(|why| format!("not lent: {why}")));
         if !loans.is_empty() {
             return Some(loans.join("; "));

@@ -29,6 +29,15 @@ impl Worker {
         self.stock()?.not_lent.as_deref()
     }
 
+    fn free_cores(&self) -> Option<u32> {
+        self.stock()?.free_cores
+    }
+
+    /// The free cores that no job and no offer takes.
+    fn spare_cores(&self) -> u32 {
+        self.free_cores().map_or(u32::MAX, |free| free.saturating_sub(self.whole().slots() - self.room().slots()))
+    }
+
     /// Whether this attempt is a guest, and the worker wants to know that.
     pub(super) fn wants_mark(&self, attempt: &Attempt) -> bool {
         self.stock().is_some_and(|stock| stock.terms) && self.running.get(attempt).is_some_and(|it| it.is_guest)
@@ -53,6 +62,7 @@ impl Farm {
             room: self.spare_room(it),
             whole: it.whole(),
             services: &it.services,
+            cores: it.spare_cores(),
         })
         .collect()
     }
@@ -70,6 +80,18 @@ impl Farm {
     /// The reason of one worker, if the terms of all allow no guests now.
     pub fn none_is_lent(&self) -> Option<&str> {
         self.workers.values().try_fold("", |_, worker| worker.not_lent()).filter(|why| !why.is_empty())
+    }
+
+    /// Why confined guests get none of the cores of a worker, if that is so.
+    pub fn why_no_core(&self, worker: &ServerId) -> Option<&'static str> {
+        let worker = self.get(worker).filter(|worker| worker.not_lent().is_none())?;
+        (worker.free_cores() == Some(0)).then_some("its owner's programs leave no core free")
+    }
+
+    /// Whether that is so on all workers that are lent.
+    pub fn lacks_cores(&self) -> bool {
+        let lacks = |worker: &Worker| worker.free_cores() == Some(0) || worker.not_lent().is_some();
+        !self.workers.is_empty() && self.workers.values().all(lacks)
     }
 
     /// Whether there may be own workers that can only be lent whole.

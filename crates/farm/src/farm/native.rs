@@ -105,6 +105,7 @@ impl Farm {
         // A change of the terms alone takes no job away.
         if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref()) {
             self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
+            self.changed |= std::mem::replace(&mut old.free_cores, new.free_cores) != new.free_cores;
         }
         // A long list of names follows the first ALIVE. The orders that fitted without it still do.
         if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref())

@@ -82,6 +82,8 @@ pub(super) struct Partner {
     pub(super) is_open: bool,
     /// It wants to know what its jobs have printed so far.
     pub(super) takes_progress: bool,
+    /// It wants to know which of its jobs get almost no CPU.
+    pub(super) takes_starved: bool,
     /// It knows that jobs have needs.
     pub(super) takes_needs: bool,
     /// The pass for links to a lender that passes files on.
@@ -260,6 +262,7 @@ impl Links {
             is_recognised: known_address.is_some(),
             address: entry.called.clone().or(known_address).unwrap_or(Address { host: known.host, port }),
             takes_progress: hello.takes_progress,
+            takes_starved: hello.takes_starved,
             takes_needs: hello.takes_needs,
             // It goes into the head of an HTTP request.
             files: hello.files.filter(|pass| pass.len() <= 1024 && pass.bytes().all(|byte| byte.is_ascii_graphic())),

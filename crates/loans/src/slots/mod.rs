@@ -85,6 +85,8 @@ pub struct Waiting {
     pub since: Time,
     /// Such jobs have been slow here, or no worker here can run them.
     pub is_slow: bool,
+    /// A worker here can run them when it is free.
+    pub has_home: bool,
     /// Those of [`Slots::offered_workers`] that must not get them.
     pub except: Vec<ServerId>,
 }

@@ -35,6 +35,7 @@ struct Watched {
     /// The highest count since it was first seen.
     peak: u64,
     is_slow: bool,
+    has_home: bool,
     except: Vec<ServerId>,
     /// It stays short until it is empty.
     is_short: bool,
@@ -81,13 +82,14 @@ impl Shortage {
     /// Takes all lanes with waiting jobs.
     pub(super) fn look(&mut self, all: Vec<Waiting>, grace: Duration, now: Time) {
         let mut before = std::mem::take(&mut self.lanes);
-        for Waiting { lane, count, since, is_slow, except } in all {
+        for Waiting { lane, count, since, is_slow, has_home, except } in all {
             let new = Watched {
                 first_seen: now,
                 since: now,
                 count,
                 peak: count,
                 is_slow,
+                has_home,
                 except: Vec::new(),
                 is_short: false,
             };
@@ -95,6 +97,7 @@ impl Shortage {
             watched.since = since.max(watched.first_seen);
             watched.count = count;
             watched.is_slow = is_slow;
+            watched.has_home = has_home;
             watched.except = except;
             watched.peak = watched.peak.max(count);
             watched.is_short |= watched.short_at() <= now || now < self.warm_until;
@@ -110,6 +113,10 @@ impl Shortage {
     /// The workers that must not get the jobs of a lane.
     pub(super) fn except(&self, lane: &Lane) -> &[ServerId] {
         self.lanes.get(lane).map_or(&[], |it| &it.except)
+    }
+
+    pub(super) fn has_home(&self, lane: &Lane) -> bool {
+        self.lanes.get(lane).is_some_and(|watched| watched.has_home)
     }
 
     /// The lanes for which slots are borrowed, each with the number of its jobs.

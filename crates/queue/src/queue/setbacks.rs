@@ -293,6 +293,18 @@ impl Queue {
         }
     }
 
+    /// Counts a move of a starved job that cannot run at home. Returns false once it has to stay, because all lenders
+    /// may be busy.
+    pub fn may_try_another_lender(&mut self, number: JobNumber) -> bool {
+        let count = |job: &mut Job| {
+            let recalls = &mut job.setbacks_mut().recalls;
+            let may_move = *recalls < MAX_RECALLS;
+            *recalls += u8::from(may_move);
+            may_move
+        };
+        self.table.change(number, count).unwrap_or(false)
+    }
+
     fn has_home(&self, pair: Pair, others: &Others) -> bool {
         let places = self.names.places(pair);
         others.own.iter().any(|worker| places.trouble(worker).is_none_or(|it| !it.is_avoided))

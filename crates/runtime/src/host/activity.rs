@@ -11,7 +11,7 @@ use mutirao_wire::usage::Usage;
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
 
 /// The unit of the times in `/proc`.
-const TICK_MS: u64 = 10;
+pub(super) const TICK_MS: u64 = 10;
 
 /// A chain of parents is followed this far. Ids that are reused could form a circle.
 const MAX_DEPTH: usize = 64;
@@ -29,6 +29,32 @@ fn process_of_linux(id: u32) -> Option<Process> {
     let numbers = || rest.split(' ').map(|field| field.parse::<u64>().unwrap_or(0));
     let cpu = Duration::from_millis(numbers().skip(11).take(4).sum::<u64>() * TICK_MS);
     Some(Process { name: name.to_owned(), parent: numbers().nth(1)?.try_into().ok()?, cpu })
+}
+
+/// The CPU time of these processes and of the children that they have collected.
+pub(super) fn cpu_of(ids: &[i32]) -> Duration {
+    ids.iter().filter_map(|id| Some(process_of_linux(id.cast_unsigned())?.cpu)).sum()
+}
+
+/// The content of this file for each thread of a process.
+fn of_threads(id: i32, file: &str) -> impl Iterator<Item = String> {
+    let threads = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
+    threads.filter_map(move |thread| fs::read_to_string(thread.path().join(file)).ok())
+}
+
+/// How many threads of these processes run or wait for a core.
+pub(super) fn runnable_threads(ids: &[i32]) -> usize {
+    let stats = ids.iter().flat_map(|id| of_threads(*id, "stat"));
+    stats.filter(|stat| stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('R'))).count()
+}
+
+/// This process and its descendants.
+pub(super) fn own_family() -> Vec<i32> {
+    let children = |parents: &Vec<i32>| {
+        let lists: String = parents.iter().flat_map(|id| of_threads(*id, "children")).collect();
+        (!lists.is_empty()).then(|| lists.split(' ').filter_map(|id| id.parse().ok()).collect())
+    };
+    std::iter::successors(Some(vec![std::process::id().cast_signed()]), children).take(MAX_DEPTH).flatten().collect()
 }
 
 /// What these processes have used so far, with their present memory. `None` if there are none, or without Linux.

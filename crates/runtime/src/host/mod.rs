@@ -1,6 +1,8 @@
 //! Measurements of this machine: its load, the ports on which its programs listen, and whether it may be lent.
 
 pub(crate) mod activity;
+mod cores;
 pub(crate) mod open_ports;
 pub(crate) mod sampler;
+mod spare;
 pub mod terms;

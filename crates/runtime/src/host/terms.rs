@@ -1,7 +1,7 @@
 //! The terms on which the owner lends this machine, and the thread that applies them to a worker.
 //!
 //! Once a second the thread looks at the pause, the time of day and the load, and measures the guests. It wakes the
-//! event loop only if its verdict has changed, guests run, or the owner waits for an answer.
+//! event loop only if its verdict or the free cores have changed, guests run, or the owner waits for an answer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,6 +16,7 @@ use mutirao_store::pause::{Answer, Pause, PauseDir};
 use mutirao_wire::guests::measurement;
 
 use super::activity::{OtherPrograms, is_on_battery, usage_of};
+use super::spare::{Confined, SpareTime};
 use crate::event_loop::mailbox::Post;
 
 const PACE: Duration = Duration::from_secs(1);
@@ -127,7 +128,8 @@ impl Terms {
         let has_guests = Arc::new(AtomicBool::new(false));
         let warden = Warden { _alive: alive, has_guests: Arc::clone(&has_guests) };
         let name = name.to_owned();
-        let mut guests = Guests { post: post.clone(), are_there: has_guests, due: mutirao_os::now() };
+        let mut guests =
+            Guests { post: post.clone(), are_there: has_guests, due: mutirao_os::now(), spare: SpareTime::default() };
         let mut answered: Option<Answer> = None;
         thread::Builder::new().name("terms".into()).stack_size(256 * 1024).spawn(move || {
             while ended.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout) {
@@ -161,6 +163,7 @@ struct Guests {
     are_there: Arc<AtomicBool>,
     /// When they may be measured again.
     due: mutirao_wire::time::Time,
+    spare: SpareTime,
 }
 
 impl Guests {
@@ -168,6 +171,7 @@ impl Guests {
     /// has ended. With `must_ask`, it waits for the loop even if there were none.
     fn measure(&mut self, must_ask: bool) -> Option<bool> {
         if !must_ask && !self.are_there.load(Ordering::Relaxed) {
+            self.spare.look(&Confined::new(), &self.post);
             return Some(false);
         }
         let (tell, told) = bounded(1);
@@ -176,13 +180,17 @@ impl Guests {
             let node = reactor.core.view();
             are_there.store(node.has_guests(), Ordering::Relaxed);
             let services = reactor.work.services.as_ref();
-            let trees = node.measured_guests().filter_map(|(run, it)| Some((it.clone(), services?.tree(run)?)));
+            let trees = node.measured_guests().filter_map(|(run, attempt, is_confined)| {
+                Some((run, (attempt.clone(), services?.tree(run)?), is_confined))
+            });
             let _ = tell.send(Vec::from_iter(trees));
         });
         let trees = told.recv().ok()?;
+        let confined = trees.iter().filter(|(.., is_confined)| *is_confined);
+        self.spare.look(&confined.map(|(run, guest, _)| (*run, guest.clone())).collect(), &self.post);
         let begun = mutirao_os::now();
         if self.due <= begun {
-            for (attempt, tree) in trees {
+            for (_, (attempt, tree), _) in trees {
                 if let Some(usage) = tree.upgrade().and_then(|tree| usage_of(&tree.members())) {
                     self.post.progress(measurement(attempt, usage));
                 }

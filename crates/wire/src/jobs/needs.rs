@@ -114,6 +114,8 @@ declare! {
         pub terms: bool = "TERMS" as Sparse,
         /// `NOT_LENT`: why it takes no guests now.
         pub not_lent: Option<String> = "NOT_LENT",
+        /// `FREE_CORES`: how many cores the owner's programs leave to confined guests. Left out if they leave all.
+        pub free_cores: Option<u32> = "FREE_CORES",
         /// `CHECKPOINTS`: it obeys `CHECKPOINT` and `STOP_WITHIN_MS`.
         pub checkpoints: bool = "CHECKPOINTS" as Sparse,
         /// `TAG`: a text for people, 1 to 64 bytes.

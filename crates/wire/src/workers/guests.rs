@@ -174,6 +174,19 @@ pub fn measurement(attempt: Attempt, usage: Usage) -> Progress {
     Progress { attempt, result: Json::of(&result) }
 }
 
+/// It begins like a measurement, which lenders of earlier releases do not pass on.
+const STARVED: &str = r#"{"MEASURED":true,"STARVED":true}"#;
+
+/// The message in which a worker says that a guest wants CPU time and gets almost none.
+pub fn starvation(attempt: Attempt) -> Progress {
+    Progress { attempt, result: Json::trusted(STARVED) }
+}
+
+/// Whether this is a [`starvation`].
+pub fn is_starvation(progress: &Progress) -> bool {
+    progress.result.as_str() == STARVED
+}
+
 /// Whether this is a [`measurement`], which has no output.
 pub fn is_measurement(progress: &Progress) -> bool {
     progress.result.as_str().starts_with(r#"{"MEASURED":"#)

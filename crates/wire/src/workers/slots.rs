@@ -240,6 +240,8 @@ declare! {
         pub open: bool = "OPEN" as Sparse,
         /// `PROGRESS`: whether the speaker understands the message of that name.
         pub takes_progress: bool = "PROGRESS" as Sparse,
+        /// `STARVED`: whether the speaker wants to know which of its jobs get almost no CPU.
+        pub takes_starved: bool = "STARVED" as Sparse,
         /// `NEEDS`: whether the speaker understands the fields of that name.
         pub takes_needs: bool = "NEEDS" as Sparse,
         /// `FILES`: the lender passes files on. A borrower that has opened the connection opens links for them with
@@ -256,6 +258,8 @@ declare! {
         pub count: u64 = "COUNT",
         /// `EXCEPT`: workers that must not be offered for them.
         pub except: Vec<ServerId> = "EXCEPT" as Sparse,
+        /// `HAS_HOME`: workers of the borrower can run them too, so they are not to wait for a busy core.
+        pub has_home: bool = "HAS_HOME" as Sparse,
         /// `NEEDS` of each job. `COUNT` then counts jobs.
         pub needs: Needs = "NEEDS" as Nested,
     }

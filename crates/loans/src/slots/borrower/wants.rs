@@ -180,9 +180,18 @@ impl Slots {
             let unwanted = self.shortage.except(lane).iter().chain(self.borrowing.released.keys());
             let except =
                 Vec::from_iter(unwanted.filter(|it| session.is_some_and(|own| own.workers.contains(*it))).cloned());
-            let new = Want { method: lane.method.clone(), count: 0, except: except.clone(), needs: lane.needs.clone() };
+            let may_be_confined = partner.grant.is_some() && lane.method.service.as_str() == "shell";
+            let has_home = may_be_confined && self.shortage.has_home(lane);
+            let new = Want {
+                method: lane.method.clone(),
+                count: 0,
+                except: except.clone(),
+                has_home,
+                needs: lane.needs.clone(),
+            };
             let want = by_method.entry((&lane.method, &lane.needs)).or_insert(new);
             want.count += count;
+            want.has_home &= has_home;
             // A worker that may run one of the lanes is still wanted.
             want.except.retain(|worker| except.contains(worker));
         }
@@ -251,6 +260,7 @@ impl Slots {
             let excepts_no_more = told.except.iter().all(|worker| want.except.contains(worker));
             told.method == want.method
                 && told.needs == want.needs
+                && told.has_home == want.has_home
                 && want.count <= told.count.saturating_mul(2)
                 && excepts_no_more
         };

@@ -1,7 +1,7 @@
 //! Explains what the lenders mean for jobs that wait.
 
 use mutirao_wire::cause::Cause;
-use mutirao_wire::{ServerId, ServiceName, quote};
+use mutirao_wire::{Attempt, ServerId, ServiceName, quote};
 
 use super::Lender;
 use crate::slots::refusals::{MAX_LENGTH, concerning};
@@ -58,6 +58,11 @@ impl Slots {
             0 => asks,
             slots => format!("runs {} on slots of {}, and {asks}", counted(slots as u64), listed(&using)),
         }
+    }
+
+    /// The worker of an attempt that runs on a borrowed slot.
+    pub fn borrowed_worker(&self, attempt: &Attempt) -> Option<&ServerId> {
+        Some(&self.borrowing.running.get(attempt)?.worker)
     }
 
     /// How many jobs run at a lender, and what it refuses.

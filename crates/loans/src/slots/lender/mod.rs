@@ -17,7 +17,7 @@ use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::{FileOrder, is_fetching};
-use mutirao_wire::guests::{GuestView, is_measurement};
+use mutirao_wire::guests::{GuestView, is_measurement, is_starvation};
 use mutirao_wire::slots::{
     Ended, Ending, MAX_WANTS, Method, RAN_CONFINED, RECALLED, Refusal, Side, SlotMessage, Unused, Want,
 };
@@ -131,6 +131,8 @@ pub(super) struct Lending {
     pub(super) resting: SortedMap<ServerId, Time>,
     /// Why no worker takes guests, if the terms of all their machines say so.
     withheld: Option<String>,
+    /// Whether the owners' programs leave no core free on any worker.
+    lacks_cores: bool,
     /// When the next cool-down ends.
     warms_at: Option<Time>,
     turns: u64,
@@ -414,7 +416,8 @@ impl Slots {
             return is_measurement(progress);
         };
         guest.note_usage(&progress.result);
-        if is_measurement(progress) {
+        let takes_starved = self.lending.borrowers[&guest.borrower].partner.takes_starved;
+        if is_measurement(progress) && !(takes_starved && is_starvation(progress)) {
             return true;
         }
         let waits = is_fetching(progress) == Some(true);

@@ -44,6 +44,8 @@ pub struct Spare<'a> {
     /// All of it, as if it ran nothing.
     pub whole: Room<'a>,
     pub services: &'a [ServiceOffer],
+    /// The cores that are left for further confined guests.
+    pub cores: u32,
 }
 
 /// Room on a worker that no other guest gets, until a large job of this borrower fits. Jobs of the owner ignore it.
@@ -80,6 +82,11 @@ impl Borrower {
             && shell.flat_map(|service| &service.methods).any(|method| method.as_str() == ISOLATED)
     }
 
+    /// Whether these jobs are better off waiting at home than for a busy core here.
+    fn needs_free_cores(&self, want: &Want) -> bool {
+        want.has_home && self.confining(&want.method).is_some()
+    }
+
     /// What it wants with these needs that a worker may run.
     fn wants_of<'a>(
         &'a self,
@@ -87,11 +94,15 @@ impl Borrower {
         needs: &'a Needs,
         own: &'a Hello,
     ) -> impl Iterator<Item = &'a Want> {
-        self.wants.iter().filter(move |want| want.needs == *needs).filter(move |Want { method, except, .. }| {
-            let has = |name: &ServiceName| spare.services.iter().any(|it| it.name == method.service && it.has(name));
-            let is_offered = has(&method.method) && self.confining(method).as_ref().is_none_or(has);
-            is_offered && !except.contains(spare.worker) && self.may_run(method, own)
-        })
+        let has_cores = move |want| needs.slots() <= spare.cores || !self.needs_free_cores(want);
+        self.wants.iter().filter(move |want| want.needs == *needs && has_cores(*want)).filter(
+            move |Want { method, except, .. }| {
+                let has =
+                    |name: &ServiceName| spare.services.iter().any(|it| it.name == method.service && it.has(name));
+                let is_offered = has(&method.method) && self.confining(method).as_ref().is_none_or(has);
+                is_offered && !except.contains(spare.worker) && self.may_run(method, own)
+            },
+        )
     }
 
     fn slots(&self) -> u32 {
@@ -181,9 +192,15 @@ impl Slots {
         })
     }
 
-    /// Sets why no worker takes guests, for the borrowers. Call it before [`Slots::lend`].
-    pub fn set_withheld(&mut self, why: Option<&str>) {
+    /// Sets why no worker takes guests, and whether none has a free core. Call it before [`Slots::lend`].
+    pub fn set_withheld(&mut self, why: Option<&str>, lacks_cores: bool) {
+        self.lending.lacks_cores = lacks_cores;
         self.lending.withheld = why.map(str::to_owned);
+    }
+
+    /// Whether any borrower's commands are confined here.
+    pub fn has_confined_borrower(&self) -> bool {
+        self.lending.borrowers.values().flat_map(|borrower| &borrower.partner.grant).any(|grant| grant.confined)
     }
 
     /// How many guests run on workers that `fits`.
@@ -294,7 +311,7 @@ impl Slots {
         let grant = borrower.partner.grant.as_ref();
         let mut clauses = Vec::new();
         let mut wanted: u64 = 0;
-        for Want { method, count, needs, .. } in &borrower.wants {
+        for want @ Want { method, count, needs, .. } in &borrower.wants {
             let (cause, detail) = if grant.is_some_and(|grant| !grant.may_run(method)) {
                 (Cause::Other, refusals::of_method(method))
             } else if !borrower.may_run(method, &self.links.own) {
@@ -303,6 +320,8 @@ impl Slots {
                 (Cause::Other, refusals::CANNOT_CONFINE.to_owned())
             } else if let Some((_, (cause, remark))) = borrower.unmet.iter().find(|(it, _)| it == needs) {
                 (if needs.is_large() { *cause } else { Cause::TooOld }, refusals::of_needs(needs) + remark)
+            } else if self.lending.lacks_cores && borrower.needs_free_cores(want) {
+                (Cause::Busy, "has no free core, because its own programs are busy".to_owned())
             } else {
                 wanted = wanted.saturating_add(count.saturating_mul(needs.slots().into()));
                 continue;
@@ -329,16 +348,19 @@ impl Slots {
             if self.is_kept(spare.worker, healthy) || self.lending.resting.contains_key(spare.worker) {
                 continue;
             }
+            let mut spare = *spare;
             let mut room = spare.room;
             while room.slots() > 0
-                && let Some((id, needs)) = self.next_in_line(spare, room, &spares[at + 1..], eligible, now)
+                && let Some((id, needs)) = self.next_in_line(&spare, room, &spares[at + 1..], eligible, now)
             {
                 if !self.fits_beside_holds(spare.worker, room, id, &needs) {
                     self.lending.holds.push(Hold { borrower: id.clone(), needs, worker: spare.worker.clone() });
                     continue;
                 }
                 room.take(&needs);
-                self.offer(spare, id, needs, offers.entry(id.clone()).or_default(), now);
+                let cores_left = spare.cores.saturating_sub(needs.slots());
+                self.offer(&spare, id, needs, offers.entry(id.clone()).or_default(), now);
+                spare.cores = cores_left;
             }
             if room.slots() < spare.room.slots() {
                 self.tell_reserved(spare.worker);

@@ -64,6 +64,7 @@ impl Slots {
                 is_recognised: false,
                 is_open: true,
                 takes_progress: false,
+                takes_starved: false,
                 takes_needs: false,
                 files: None,
                 timeout: self.links.own.timeout,

@@ -130,6 +130,7 @@ pub(super) fn hello(master: usize) -> Hello {
         timeout: TIMEOUT,
         open: false,
         takes_progress: true,
+        takes_starved: true,
         takes_needs: true,
         files: None,
     }
@@ -422,6 +423,7 @@ impl Master {
                 room: Room::new(it.free(), None),
                 whole: Room::new(it.slots, None),
                 services: &it.services,
+                cores: u32::MAX,
             });
             self.slots.lend(&spares.collect::<Vec<_>>(), (self.workers.len(), false), &|_| false, now);
         }
@@ -441,6 +443,7 @@ impl Master {
                         count: 1,
                         since: job.since,
                         is_slow: self.is_slow,
+                        has_home: !self.workers.is_empty(),
                         except,
                     });
                 }

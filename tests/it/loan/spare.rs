@@ -1,0 +1,39 @@
+//! A lender whose owner keeps its only core busy.
+
+use std::fs;
+use std::process::Command;
+
+use crate::support::farm::{Master, worker};
+use crate::support::process::{Process, command, succeeds};
+use crate::support::wait::wait_until;
+
+#[test]
+#[ignore = "needs Landlock and taskset"]
+fn a_busy_lender_runs_only_jobs_that_have_no_other_place() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| format!("{}/{name}", dir.path().display());
+    let secret = format!("--secret-file={}", path("secret"));
+    succeeds(&mut command(["admin", "secret", &path("secret")]));
+    let token = succeeds(&mut command(["admin", "token", &secret, "--role=neighbour", "--confined"]));
+    fs::write(path("token"), token).unwrap();
+    let lender = Master::start(&[&secret]);
+    let home = Master::start(&["--neighbour", &format!("{},token-file={}", lender.address(), path("token"))]);
+    let core = rustix::thread::sched_getcpu().to_string();
+    let on_core = |words: &[&str]| Process::spawn(Command::new("taskset").args(["-c", &core]).args(words));
+    let _owner = on_core(&["sh", "-c", "while :; do :; done"]);
+    let program = env!("CARGO_BIN_EXE_mutirao");
+    let _desk = on_core(&[program, "worker", "--master", &lender.address(), &secret, "--allow-exec", "--ephemeral"]);
+    let why = "its owner's programs leave no core free";
+    wait_until("the lender to be busy", || lender.node.ok(&format!("member ls {secret}")).contains(why));
+
+    let submit = || {
+        let line = ["submit", "--to", &home.address(), "--attempts=1", "shell.run", "--", "sha1sum", "/dev/zero"];
+        succeeds(&mut command(line)).split_whitespace().next().unwrap().to_owned()
+    };
+    let says = |job: &str, text: &str| wait_until(text, || home.node.ok(&format!("why {job}")).contains(text));
+    let job = submit();
+    says(&job, "runs on worker");
+    let _own = worker(&home, "own-room", &["--allow-exec", "--slots=1"]);
+    says(&job, "runs on worker own-room");
+    says(&submit(), "has no free core");
+}
