@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import sys
+import traceback
 from pathlib import Path
 
 import joblib
@@ -44,7 +45,7 @@ def test_a_function_at_a_neighbour_is_confined_and_returns_only_data_unless_it_i
     (tmp_path / "private").touch()
     with mutirao.Executor() as pool:
         assert pool.submit(lambda data: len(data), bytes(1 << 20)).result() == 1 << 20
-        for forbidden in (lambda: open(tmp_path / "private").close(), lambda: socket.socket().close()):  # noqa: SIM115
+        for forbidden in ((tmp_path / "private").read_text, lambda: socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)):
             error = pool.submit(forbidden).exception()
             assert isinstance(error, PermissionError) and isinstance(error, mutirao.RemoteError)
         error = pool.submit(lambda: {}["k"]).exception()
@@ -54,6 +55,20 @@ def test_a_function_at_a_neighbour_is_confined_and_returns_only_data_unless_it_i
     with mutirao.Executor(trust=["rui"]) as pool:
         assert pool.submit(Path, "a").result() == Path("a")
         assert type(pool.submit(lambda: {}["k"]).exception()) is KeyError
+
+
+def test_a_call_that_hides_a_denial_has_no_result_but_one_that_does_without_a_setting_has(labs, tmp_path):
+    def size(path, otherwise=lambda: 0):
+        try:
+            return len(Path(path).read_bytes())
+        except OSError:
+            return otherwise()
+
+    (tmp_path / "rows").write_text("abc")
+    with mutirao.Executor() as pool:
+        assert "was denied" in str(pool.submit(size, tmp_path / "rows").exception())
+        assert "was denied" in str(pool.submit(size, "/etc/shadow", traceback.format_exc).exception())
+        assert pool.submit(size, "/etc/shadow").result() == 0
 
 
 def test_the_caller_is_told_which_pythons_both_labs_have(labs, monkeypatch):

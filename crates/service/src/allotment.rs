@@ -1,7 +1,6 @@
 //! What this machine has for jobs, and how a job is told what it has got of that.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
 use std::{env, fs};
 
 use mutirao_wire::ServiceName;
@@ -10,7 +9,7 @@ use serde_json::{Map, Value};
 
 /// The name that stands for the devices in [`DEVICES`].
 const GPU: &str = "gpu";
-const DEVICES: &str = "CUDA_VISIBLE_DEVICES";
+pub(super) const DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 
 /// The bytes of memory that this process may use: those of the machine, or the lowest limit of its control groups.
 pub fn usable_memory() -> u64 {
@@ -75,21 +74,12 @@ pub fn variables(allotment: Option<&Allotment>) -> Vec<(String, String)> {
     variables
 }
 
-/// The device files of the GPUs that a run has got, for a command that can open no others. CUDA then counts only these.
-/// Tests name a stand-in for `/dev` in `MUTIRAO_DEVICES`.
-pub(super) fn only_devices(allotment: &Allotment, command: &mut Command) -> Vec<PathBuf> {
-    let gpus = units(allotment).filter(|(name, _)| name.as_str() == GPU).flat_map(|(_, units)| units);
-    let gpus = Vec::from_iter(gpus.filter_map(|unit| unit.parse::<u16>().ok()));
-    if gpus.is_empty() {
-        return Vec::new();
-    }
-    command.env(DEVICES, Vec::from_iter((0..gpus.len()).map(|nth| nth.to_string())).join(","));
-    let dir = PathBuf::from(env::var_os("MUTIRAO_DEVICES").unwrap_or("/dev".into()));
-    let own = gpus.into_iter().map(|gpu| match dir.join(format!("nvidia{gpu}")) {
-        nvidia if nvidia.exists() => nvidia,
-        _ => dir.join(format!("dri/renderD{}", 128 + u32::from(gpu))),
-    });
-    own.chain(["nvidiactl", "nvidia-uvm", "nvidia-uvm-tools", "kfd"].map(|name| dir.join(name))).collect()
+/// The GPUs of a run that needs any, as CUDA calls them. The inner `None` stands for all of the machine, which a run gets
+/// from a worker that neither counts them nor is limited to some.
+pub(super) fn gpus(allotment: &Allotment) -> Option<Option<Vec<String>>> {
+    let counted = units(allotment).find(|(name, units)| name.as_str() == GPU && !units.is_empty());
+    let is_needed = allotment.needs.named().iter().any(|(name, _)| name.as_str() == GPU);
+    is_needed.then(|| counted.map(|(_, units)| units).or_else(visible_devices))
 }
 
 /// The fields for the request to a program, each after a comma.

@@ -400,7 +400,6 @@ const READERS: &[(&str, &str)] = &[
     // These read what other programs have written.
     ("crates/classroom/", ""),
     ("crates/worker/src/course.rs", ""),
-    ("crates/service/src/shell/mod.rs", "Permission denied"),
     ("crates/runtime/src/files/worker/outputs.rs", "ermission denied"),
     ("src/cli/lab/autostart.rs", "no crontab"),
     ("src/cli/launcher.rs", "bad option"),

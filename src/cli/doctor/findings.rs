@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use mutirao_client::ask::AskError;
+use mutirao_process::confine::{ALLOW_NAMESPACES, missing_namespaces};
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::expiry::{Lifetime, Urgency};
 use mutirao_wire::gossip::Bits;
@@ -42,6 +43,11 @@ pub(super) fn ok(detail: impl Display) -> Finding {
 
 fn warning(detail: impl Display, solution: &'static str) -> Finding {
     Finding { level: Level::Warning, solution: Some(solution), ..ok(detail) }
+}
+
+/// What confined commands lack on this machine, if anything.
+pub(super) fn namespaces() -> Option<Finding> {
+    missing_namespaces().map(|missing| warning(missing, ALLOW_NAMESPACES))
 }
 
 fn problem(detail: impl Display, solution: &'static str) -> Finding {

@@ -91,6 +91,7 @@ pub(crate) fn run(args: &DoctorArgs) -> u8 {
     if end == RecvTimeoutError::Timeout {
         all.push(Finding { node: named.clone(), check: "time", ..findings::unfinished() });
     }
+    all.extend(findings::namespaces().map(|finding| Finding { node: named.clone(), check: "guests", ..finding }));
     all.order_by_key(|it| (it.node != named, it.node.clone(), it.check));
     // Several masters may know of the same credential.
     let mut expiring = HashSet::new();

@@ -15,6 +15,7 @@ use mutirao_lab::admission::Request;
 use mutirao_lab::home::{Home, POLL, host_name};
 use mutirao_lab::roster::Role;
 use mutirao_lab::{CredentialError, Outcome, renewal};
+use mutirao_process::confine::{ALLOW_NAMESPACES, missing_namespaces};
 use mutirao_wire::spelling::spelled;
 
 use super::machine::Machine;
@@ -212,6 +213,9 @@ impl Change {
 
     fn report(&self, survives: &str) -> Outcome<String> {
         let Change { home, machine, .. } = self;
+        if let Some(missing) = missing_namespaces() {
+            eprintln!("note: {missing}. To change that, {ALLOW_NAMESPACES}");
+        }
         let program = ProgramName::typed();
         let word = |name: &str| shell_word(&home.path(name).to_string_lossy());
         let master = machine.masters(home)?.into_iter().next().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! What the command of a confined neighbour can do on the machine of an owner, who has an ordinary account and no user
-//! namespaces.
+//! What the command of a confined neighbour can do on the machine of an owner, who has an ordinary account. In the mode
+//! `plain` it gets no namespaces.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -13,10 +13,12 @@ use tempfile::{NamedTempFile, TempDir};
 use crate::support::farm::{Master, worker};
 use crate::support::process::{Process, command, exits, fails, succeeds};
 use crate::support::slots::wait_why;
-use crate::support::wait::{wait_for, wait_until, wait_within};
+use crate::support::wait::wait_within;
 
 const PYTHON: &str = "/usr/bin/python3";
-const NOBODY: u32 = 65534;
+/// Like the accounts of LDAP, this one is not in `/etc/passwd`.
+const OWNER: u32 = 61020;
+const MODES: [&str; 2] = ["plain", "namespaces"];
 
 /// A lender with one worker, and a confined neighbour without any.
 struct Desk {
@@ -28,7 +30,7 @@ struct Desk {
 }
 
 impl Desk {
-    fn start(landlock: &str, options: &str) -> Desk {
+    fn start(mode: &str, landlock: &str, options: &str) -> Desk {
         let home = tempfile::tempdir().unwrap();
         let shm = NamedTempFile::new_in("/dev/shm").unwrap();
         let path = |name: &str| format!("{}/{name}", home.path().display());
@@ -47,16 +49,16 @@ impl Desk {
         // Another account may not reach the directory of the build.
         succeeds(Command::new("cp").args([env!("CARGO_BIN_EXE_mutirao"), &path("mutirao")]));
         let mut owner = Command::new(PYTHON);
-        owner.args(["shared/test.py", "plant"]).arg(shm.path()).current_dir(&home).env_clear();
+        owner.args(["shared/test.py", "plant"]).arg(shm.path()).arg(mode).current_dir(&home).env_clear();
         owner.args(["./mutirao", "worker", "--master", &lender.address(), "--token-file", "worker.token"]);
         owner.args(format!("--allow-exec --slots 1 --has gpu=2 --share shared {options}").split_whitespace());
         owner.envs([("HOME", path("")), ("TMPDIR", path("tmp")), ("MUTIRAO_DEVICES", path("dev"))]);
         owner.env("MUTIRAO_LANDLOCK_ABI", landlock);
         if rustix::process::geteuid().is_root() {
             for own in ["", "shared", "tmp", "worker.token"].map(path).iter().map(AsRef::as_ref).chain([shm.path()]) {
-                chown(own, Some(NOBODY), Some(NOBODY)).unwrap();
+                chown(own, Some(OWNER), Some(OWNER)).unwrap();
             }
-            owner.uid(NOBODY).gid(NOBODY);
+            owner.uid(OWNER).gid(OWNER);
         }
         owner.envs([crate::support::process::IGNORE_LOAD]);
         Desk { worker: Process::spawn(&mut owner), borrower, lender, home, _shm: shm }
@@ -82,8 +84,19 @@ impl Desk {
         succeeds(&mut self.submit(&self.lender, "--secret-file secret", line))
     }
 
+    fn script(&self, part: &str) -> String {
+        format!("exec {PYTHON} {} {part}", self.path("shared/test.py"))
+    }
+
     fn probe(&self) -> String {
-        format!("exec {PYTHON} {} probe {}", self.path("shared/test.py"), self.path("shared/planted"))
+        self.script(&format!("probe {}", self.path("shared/planted")))
+    }
+
+    /// The probes that work for a confined command. It ends with 0, but fails because it was denied the owner's files.
+    fn reached(&self, to: &Master, options: &str) -> Value {
+        let (printed, error) = exits(1, &mut self.submit(to, options, &self.probe()));
+        assert!(error.contains("was denied"), "{error}");
+        parsed(&printed)["worked"].take()
     }
 }
 
@@ -94,10 +107,18 @@ fn parsed(text: &str) -> Value {
 #[test]
 #[ignore = "needs Landlock, python3, cc, make and ffmpeg"]
 fn a_guest_can_work_and_reaches_nothing_of_the_owner_with_any_version_of_landlock() {
-    for landlock in ["1", "2", "4", "newest"] {
-        let desk = Desk::start(landlock, "");
-        assert_eq!(parsed(&desk.guest("", &desk.probe()))["worked"], json!([]), "{landlock}");
-        assert_eq!(desk.guest("", &format!("{PYTHON} {} work", desk.path("shared/test.py"))), "works\n");
+    let [plain, private] = MODES;
+    for (mode, landlock) in
+        [(plain, "1"), (plain, "2"), (plain, "4"), (plain, "newest"), (private, "1"), (private, "newest")]
+    {
+        let desk = Desk::start(mode, landlock, "");
+        assert_eq!(desk.reached(&desk.borrower, ""), json!([]), "{mode} {landlock}");
+        assert_eq!(desk.guest("", &desk.script("work")), "works\n");
+        // The second command finds nothing of the first.
+        for _ in 0..if mode == private { 2 } else { 0 } {
+            assert_eq!(desk.guest("", &desk.script("private")), "works\n");
+        }
+        desk.guest("--needs gpu", &desk.script("start_cuda"));
         let open =
             "for it in nvidia0 nvidia1 nvidiactl; do (: <>$it) 2>&- && echo $it; done; head -c4 /proc/self/status";
         assert_eq!(desk.guest("--needs gpu", &format!("cd {}; {open}", desk.path("dev"))), "nvidia0\nnvidiactl\nName");
@@ -110,30 +131,32 @@ fn a_guest_can_work_and_reaches_nothing_of_the_owner_with_any_version_of_landloc
 #[test]
 #[ignore = "needs Landlock and python3"]
 fn an_owner_can_confine_all_commands_and_allow_the_network_but_only_guests_yield() {
-    let desk = Desk::start("1", "--confine --guest-network");
-    assert_eq!(parsed(&desk.own(&desk.probe()))["worked"], json!(["tcp", "udp"]));
-    assert!(desk.guest("", "chrt -p $$").contains("SCHED_IDLE"));
-    assert!(desk.own("chrt -p $$").contains("SCHED_OTHER"));
-    desk.borrower.submit("shell", json!({"line": "echo $$ >pid; exec sleep 1000"}));
-    let guest: u32 = wait_for("the guest", || {
-        let home = fs::read_dir(desk.path("tmp")).ok()?.next()?.ok()?.path();
-        fs::read_to_string(home.join("pid")).ok()?.trim().parse().ok()
-    });
-    let session = |id: u32| fs::read_to_string(format!("/proc/{id}/autogroup")).ok();
-    wait_until("its session to yield", || session(guest).is_none_or(|it| it.ends_with("nice 19\n")));
-    assert_eq!(session(desk.worker.id()), session(std::process::id()));
+    for mode in MODES {
+        let desk = Desk::start(mode, "1", "--confine --guest-network");
+        assert_eq!(desk.reached(&desk.lender, "--secret-file secret"), json!(["tcp", "udp"]));
+        assert!(desk.guest("", "chrt -p $$").contains("SCHED_IDLE"));
+        assert!(desk.own("chrt -p $$").contains("SCHED_OTHER"));
+        desk.guest("", "while grep -qsv 'nice 19' /proc/self/autogroup; do sleep 0.1; done");
+        let session = |id: u32| fs::read_to_string(format!("/proc/{id}/autogroup")).ok();
+        assert_eq!(session(desk.worker.id()), session(std::process::id()));
+    }
 }
 
 #[test]
 #[ignore = "needs Landlock and python3"]
 fn a_guest_is_stopped_above_each_limit() {
-    for landlock in ["1", "newest"] {
-        let desk = Desk::start(landlock, "--guest-limit memory=30M,disk=1M,processes=8");
+    for (mode, landlock) in [("plain", "1"), ("plain", "newest"), ("namespaces", "newest")] {
+        let desk = Desk::start(mode, landlock, "--guest-limit memory=30M,disk=1M,processes=8");
         for (line, why) in [
             ("python3 -c 'x = b\"x\" * (60 << 20); import signal; signal.pause()'", "of memory"),
             ("head -c 2M /dev/urandom >big", "on the disk"),
             ("exec >big; rm big; head -c 2M /dev/urandom", "on the disk"),
-            ("mkdir -m 300 hidden", "cannot be measured"),
+            ("head -c 2M /dev/urandom >/dev/shm/big", "on the disk"),
+            if mode == "plain" {
+                ("mkdir -m 300 hidden", "cannot be measured")
+            } else {
+                ("mkdir -m 300 /tmp/hidden; head -c 2M /dev/urandom >/tmp/hidden/big", "on the disk")
+            },
             ("for n in $(seq 9); do sleep 1000 & done", "more than 8 processes"),
         ] {
             let params = json!({"line": format!("{line}; sleep 1000")});
@@ -152,56 +175,66 @@ fn a_guest_is_stopped_above_each_limit() {
 #[test]
 #[ignore = "needs Landlock and python3"]
 fn files_come_back_but_not_those_behind_links() {
-    let desk = Desk::start("1", "");
-    fs::write(desk.path("output"), "abc").unwrap();
-    let line = format!("tr a-z A-Z <$INPUT >$OUTPUT; ln -s {} stolen; touch ~/cache", desk.path("private/diary"));
-    let (_, error) = exits(1, &mut desk.submit(&desk.borrower, "--input output --output-dir back", &line));
-    assert!(error.contains("left behind: \"stolen\""), "{error}");
-    let back = fs::read_dir(desk.path("back")).unwrap().map(|file| fs::read_to_string(file.unwrap().path()).unwrap());
-    assert_eq!(Vec::from_iter(back), ["ABC"]);
+    for mode in MODES {
+        let desk = Desk::start(mode, "1", "");
+        fs::write(desk.path("output"), "abc").unwrap();
+        let line = format!("tr a-z A-Z <$INPUT >$OUTPUT; ln -s {} stolen; touch ~/cache", desk.path("private/diary"));
+        let (_, error) = exits(1, &mut desk.submit(&desk.borrower, "--input output --output-dir back", &line));
+        assert!(error.contains("left behind: \"stolen\""), "{error}");
+        let back =
+            fs::read_dir(desk.path("back")).unwrap().map(|file| fs::read_to_string(file.unwrap().path()).unwrap());
+        assert_eq!(Vec::from_iter(back), ["ABC"]);
+    }
 }
 
 #[test]
 #[ignore = "needs Landlock and python3"]
 fn what_confinement_would_spoil_runs_at_home() {
-    let desk = Desk::start("newest", "");
-    let home = &desk.borrower;
-    let _worker = worker(home, "own", &["--allow-exec", "--slots", "1"]);
-    let gate = format!("until test -e {}; do sleep 0.02; done", desk.path("gate"));
-    succeeds(home.node.command("submit --local shell.run").args(["--", "sh", "-c", &gate]));
-    home.wait_worker("own", "BUSY");
-    // After a success, the failures on this worker would otherwise count as those of the jobs.
-    let submit = |params: Value| {
-        let job = home.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "BATCH": "b"}));
-        job["JOB_ID"].as_str().unwrap().to_owned()
-    };
-    let shared = submit(json!({"line": "wc -l <data", "dir": desk.path("shared")}));
-    assert_eq!(home.result(&shared)["RESULT"]["STDOUT"], "1\n");
-    let diary = desk.path("private/diary");
-    let jobs = [
-        (json!({"line": format!("wc -l <{diary}")}), "it ran confined"),
-        (json!({"line": format!("cat {diary} | wc -l")}), "was denied"),
-        (json!({"line": "ls | grep diary | wc -l", "dir": desk.path("private")}), "is not shared"),
-    ];
-    let jobs = jobs.map(|(params, why)| {
-        let job = submit(params);
-        wait_why(home, &job, why);
-        job
-    });
-    fs::write(desk.path("gate"), "").unwrap();
-    for job in jobs {
-        assert_eq!(home.result(&job)["RESULT"]["STDOUT"], "1\n");
+    for mode in MODES {
+        let desk = Desk::start(mode, "newest", "");
+        let home = &desk.borrower;
+        let _worker = worker(home, "own", &["--allow-exec", "--slots", "1"]);
+        let gate = format!("until test -e {}; do sleep 0.02; done", desk.path("gate"));
+        succeeds(home.node.command("submit --local shell.run").args(["--", "sh", "-c", &gate]));
+        home.wait_worker("own", "BUSY");
+        // After a success, the failures on this worker would otherwise count as those of the jobs.
+        let submit = |params: Value| {
+            let job = home.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "BATCH": "b"}));
+            job["JOB_ID"].as_str().unwrap().to_owned()
+        };
+        fs::write(desk.path(".settings"), "").unwrap();
+        let shared =
+            submit(json!({"line": "cat /etc/shadow ../.settings 2>&-; wc -l <data", "dir": desk.path("shared")}));
+        assert_eq!(home.result(&shared)["RESULT"]["STDOUT"], "1\n");
+        let diary = desk.path("private/diary");
+        let jobs = [
+            (json!({"line": format!("wc -l <{diary}")}), "it ran confined"),
+            (json!({"line": format!("cat {diary} | wc -l")}), "was denied"),
+            (json!({"line": format!("cat {diary} 2>&- | wc -l")}), "was denied"),
+            (json!({"line": format!("if test -e {diary}; then cat {diary}; fi | wc -l")}), "was denied"),
+            (json!({"line": format!("echo {diary}* | grep -v '[*]' | wc -l")}), "was denied"),
+            (json!({"line": "ls | grep diary | wc -l", "dir": desk.path("private")}), "is not shared"),
+        ];
+        let jobs = jobs.map(|(params, why)| {
+            let job = submit(params);
+            wait_why(home, &job, why);
+            job
+        });
+        fs::write(desk.path("gate"), "").unwrap();
+        for job in jobs {
+            assert_eq!(home.result(&job)["RESULT"]["STDOUT"], "1\n");
+        }
     }
 }
 
 #[test]
 #[ignore = "needs python3"]
 fn without_landlock_commands_are_lent_only_if_the_owner_says_so() {
-    let desk = Desk::start("0", "");
+    let desk = Desk::start("plain", "0", "");
     let job = desk.borrower.submit("shell", json!({"line": "true"}));
     wait_why(&desk.borrower, &job, "has no worker that can confine commands");
-    assert_eq!(Desk::start("0", "--lend-unconfined").guest("", "echo $PASSWORD"), "the owner's\n");
-    assert_eq!(Desk::start("0", "--confine").worker.wait().0.code(), Some(2));
+    assert_eq!(Desk::start("plain", "0", "--lend-unconfined").guest("", "echo $PASSWORD"), "the owner's\n");
+    assert_eq!(Desk::start("plain", "0", "--confine").worker.wait().0.code(), Some(2));
 }
 
 #[test]

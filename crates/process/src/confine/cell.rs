@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 /// What one command may use. The paths of directories have no links.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Cell {
     /// Its home and its place for temporary files. The guard deletes it.
     pub home: PathBuf,
+    /// Holds its `/tmp`, its `/dev/shm` and the notes of its guard, which deletes it.
+    pub scratch: PathBuf,
     /// All directories in which it may write.
     pub own: Vec<PathBuf>,
     /// Holds its inputs, its outputs and what it has printed.
@@ -17,8 +19,11 @@ pub struct Cell {
     pub shared: Vec<PathBuf>,
     pub devices: Vec<PathBuf>,
     pub has_network: bool,
+    pub has_namespaces: bool,
     /// Whether it gets only the time that nobody else wants.
     pub is_guest: bool,
+    /// Whether its job goes on unconfined at home if it fails here.
+    pub may_run_unconfined: bool,
     /// In bytes.
     pub memory: u64,
     /// In bytes.
@@ -28,6 +33,21 @@ pub struct Cell {
 }
 
 impl Cell {
+    /// Whether its processes have a network of their own, which has only a loopback.
+    pub fn has_own_loopback(&self) -> bool {
+        self.has_namespaces && !self.has_network
+    }
+
+    /// A path with data of the owner that the command has asked for so far, and has not got.
+    pub fn denied_path(&self) -> Option<String> {
+        super::system::denied_path(self).map(|path| path.display().to_string())
+    }
+
+    /// Says that the command only tries this directory, so that it is no [`Cell::denied_path`]. What is in it still is.
+    pub fn may_try(&self, dir: &Path) {
+        super::system::excuse(self, dir);
+    }
+
     /// Lets the command read a further directory.
     pub fn let_read(&mut self, dir: &Path) {
         self.shared.push(dir.to_owned());
@@ -52,6 +72,7 @@ impl Cell {
         let harmless = ["LANG", "LC_ALL", "TZ", "LD_LIBRARY_PATH", "MUTIRAO_LANDLOCK_ABI"];
         let kept = harmless.into_iter().chain(crate::THREAD_VARIABLES);
         guard.env_clear().envs(kept.filter_map(|name| Some((name, env::var_os(name)?))));
+        guard.envs(["USER", "LOGNAME"].map(|name| (name, &*USER)));
         let open = || super::PROGRAMS.iter().map(Path::new).chain(self.shared.iter().map(AsRef::as_ref));
         let is_open = |dir: &PathBuf| dir.canonicalize().is_ok_and(|dir| open().any(|open| dir.starts_with(open)));
         let path = env::var_os("PATH").unwrap_or_default();
@@ -59,3 +80,11 @@ impl Cell {
         guard.envs(env::join_paths(dirs).map(|path| ("PATH", path)));
     }
 }
+
+/// The name of this account. Services often lack the variable, and only the system's own programs ask LDAP.
+#[cfg(unix)]
+static USER: std::sync::LazyLock<String> = std::sync::LazyLock::new(|| {
+    let of_system = || String::from_utf8(std::process::Command::new("id").arg("-un").output().ok()?.stdout).ok();
+    let name = std::env::var("USER").ok().or_else(of_system).unwrap_or_default();
+    if name.trim().is_empty() { "user".to_owned() } else { name.trim().to_owned() }
+});

@@ -9,10 +9,11 @@ mod system;
 
 use std::env;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 pub use cell::Cell;
 #[cfg(unix)]
-pub(crate) use system::Confined;
+pub(crate) use system::{Confined, namespaces};
 
 /// The directories with the system's programs and libraries.
 const PROGRAMS: [&str; 7] = ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/nix/store"];
@@ -82,6 +83,24 @@ impl Confinement {
         let is_open = |path: &Path| path.canonicalize().is_ok_and(|real| open().any(|open| real.starts_with(open)));
         is_open(program) && program.parent().is_some_and(is_open)
     }
+}
+
+/// What an administrator can do about [`missing_namespaces`].
+pub const ALLOW_NAMESPACES: &str = "an administrator could allow this program unprivileged user namespaces: on Ubuntu \
+    by an AppArmor profile with the rule `userns,`, elsewhere by the settings user.max_user_namespaces and \
+    kernel.unprivileged_userns_clone, or by those of the container";
+
+/// What confined commands lack because this account gets no namespaces, as a sentence. `None` if it gets them, or if this
+/// machine cannot confine at all. The first call starts a guard to find out.
+pub fn missing_namespaces() -> Option<&'static str> {
+    static MISSING: LazyLock<Option<String>> = LazyLock::new(|| {
+        let why = system::check().ok().and_then(|()| system::try_namespaces().err())?;
+        Some(format!(
+            "confined commands have no /tmp, loopback or sessions of their own on this machine, because this account \
+             gets no namespaces ({why}); a neighbour's jobs that need them run at home"
+        ))
+    });
+    MISSING.as_deref()
 }
 
 /// Where confined commands get their homes. The path is short, because that of a socket in there has at most 108 bytes.

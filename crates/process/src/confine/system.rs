@@ -10,6 +10,27 @@ pub(super) fn check() -> io::Result<()> {
     Err(unsupported())
 }
 
+pub(super) fn try_namespaces() -> io::Result<()> {
+    Err(unsupported())
+}
+
+pub(super) fn excuse(_: &super::Cell, _: &std::path::Path) {}
+
+pub(super) fn denied_path(_: &super::Cell) -> Option<std::path::PathBuf> {
+    None
+}
+
+#[cfg(unix)]
+pub(crate) mod namespaces {
+    pub(crate) fn make(_: bool) -> std::io::Result<()> {
+        Err(super::unsupported())
+    }
+
+    pub(crate) fn move_in() -> std::io::Result<()> {
+        Err(super::unsupported())
+    }
+}
+
 /// No such value exists here.
 #[cfg(unix)]
 pub(crate) enum Confined {}
@@ -22,6 +43,10 @@ impl Confined {
 
     pub(crate) fn breach(&mut self, _: &[i32]) -> Option<String> {
         match *self {}
+    }
+
+    pub(crate) fn finish(self) -> Option<String> {
+        match self {}
     }
 
     pub(crate) fn kill(&self, _: &[i32]) {

@@ -118,7 +118,7 @@ impl Guard {
             }
         }
         let Kept { status, stopped, left_behind, killed_at, meter, confined, breach, .. } = tree;
-        drop(confined);
+        let denied = confined.and_then(Confined::finish);
         let usage = meter.as_ref().and_then(Meter::usage);
         let excess = meter.as_ref().and_then(Meter::excess);
         self.report(&Report::Ended {
@@ -130,6 +130,7 @@ impl Guard {
             usage,
             excess,
             breach,
+            denied,
         });
     }
 
@@ -177,7 +178,7 @@ impl Guard {
         let group = rules.group.is_none().then_some(first);
         let mut tree = Kept {
             rules,
-            members: Members { guard, first: Some(first), group, mark: start.mark },
+            members: Members { guard, is_nested: false, first: Some(first), group, mark: start.mark },
             deadlines: Deadlines::new(rules.lease),
             extensions,
             first_ends,

@@ -108,6 +108,7 @@ pub(super) enum Report {
         usage: Option<Usage>,
         excess: Option<u64>,
         breach: Option<String>,
+        denied: Option<String>,
     },
 }
 

@@ -42,6 +42,8 @@ struct Entry {
 pub(super) struct Members {
     /// The guard, if it is a process that adopts the orphans of the tree.
     pub(super) guard: Option<i32>,
+    /// Whether that process has only made namespaces, and its child is the guard.
+    pub(super) is_nested: bool,
     /// The first process, until it is reaped.
     pub(super) first: Option<Pid>,
     /// The process group, if no other tree or program has processes in it.
@@ -114,7 +116,11 @@ impl Members {
         let mut found = SortedMap::new();
         // A process whose parent ends during the first search has become a root by the second one.
         for _ in 0..2 {
-            let mut next = self.guard.map_or_else(|| self.roots_without_guard(), children_of);
+            let mut next = match self.guard {
+                Some(outer) if self.is_nested => children_of(outer).into_iter().flat_map(children_of).collect(),
+                Some(guard) => children_of(guard),
+                None => self.roots_without_guard(),
+            };
             while let Some(id) = next.pop() {
                 if !found.contains_key(&id)
                     && let Some(entry) = read(id)

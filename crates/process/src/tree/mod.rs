@@ -37,7 +37,7 @@ mod members;
 #[cfg(unix)]
 mod meter;
 #[cfg(unix)]
-mod this_process;
+pub(crate) mod this_process;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]
@@ -154,6 +154,8 @@ pub struct End {
     pub excess: Option<u64>,
     /// How a confined tree has passed its limit of disk or processes, for which it was killed.
     pub breach: Option<String>,
+    /// A path with data of the owner that a confined tree has asked for in vain.
+    pub denied: Option<String>,
 }
 
 mod micros {

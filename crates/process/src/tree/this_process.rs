@@ -14,9 +14,17 @@ use mutirao_os::is_ignored;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 
 use super::guard;
+use crate::confine::{Cell, namespaces};
 
 /// The argument that makes this program a guard. Its standard input is the socket to the owner.
-pub(super) const GUARD: &str = "__guard";
+const GUARD: &str = "__guard";
+
+/// These make it start a guard in new namespaces, with a loopback of its own or with the network of the machine.
+const OUTER: &str = "__guard-outer";
+const OUTER_WITH_NETWORK: &str = "__guard-outer-network";
+
+/// The argument of that guard.
+const INNER: &str = "__guard-inner";
 
 /// The first argument that makes this program become a command which dies with its guard. The guard's process id and
 /// the command follow.
@@ -37,7 +45,9 @@ pub(super) fn use_guards() {
     USES_GUARDS.store(true, Ordering::Relaxed);
     let mut args = env::args_os().skip(1);
     let code = match args.next() {
-        Some(word) if word == GUARD => be_guard(),
+        Some(word) if word == GUARD => be_guard(serve),
+        Some(word) if word == OUTER || word == OUTER_WITH_NETWORK => be_guard(|_| enclose(word == OUTER_WITH_NETWORK)),
+        Some(word) if word == INNER => be_guard(|socket| namespaces::move_in().and_then(|()| serve(socket))),
         Some(word) if word == TIED => become_command(args),
         _ => return,
     };
@@ -58,11 +68,48 @@ pub(super) fn myself(word: &str) -> Option<Command> {
 }
 
 /// Returns the exit code, or `None` if no owner has started this process.
-fn be_guard() -> Option<i32> {
+fn be_guard(work: impl FnOnce(UnixStream) -> io::Result<()>) -> Option<i32> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
     socket.local_addr().ok()?;
-    let served = prepare().and_then(|children| guard::serve(socket, Some(children)));
+    let served = work(socket);
     Some(i32::from(served.inspect_err(|error| eprintln!("error: the guard of a process has failed: {error}")).is_err()))
+}
+
+fn serve(socket: UnixStream) -> io::Result<()> {
+    guard::serve(socket, Some(prepare()?))
+}
+
+/// Starts the guard in new namespaces, because a process cannot enter one for process ids itself. This process keeps the
+/// socket open, so the owner sees its end only when all processes in there have ended.
+fn enclose(has_network: bool) -> io::Result<()> {
+    let _children = prepare()?;
+    let mut inner = myself(INNER).ok_or(io::ErrorKind::NotFound)?;
+    namespaces::make(has_network)?;
+    process::exit(inner.status()?.code().unwrap_or(1))
+}
+
+/// The argument for the guard of a tree in this cell.
+pub(super) fn word_for(cell: Option<&Cell>) -> &'static str {
+    match cell {
+        Some(cell) if cell.has_own_loopback() => OUTER,
+        Some(cell) if cell.has_namespaces => OUTER_WITH_NETWORK,
+        _ => GUARD,
+    }
+}
+
+/// Starts a guard in namespaces whose owner is gone already. Fails with what it says unless it ends in order.
+#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
+pub(crate) fn try_namespaces() -> io::Result<()> {
+    let (_, socket) = UnixStream::pair()?;
+    let mut command = myself(OUTER).ok_or(io::ErrorKind::NotFound)?;
+    command.stdin(std::os::fd::OwnedFd::from(socket)).stderr(process::Stdio::piped());
+    let guard = super::children::start_guard(&mut command)?;
+    let id = guard.id();
+    let end = guard.wait_with_output();
+    super::children::forget(id);
+    let process::Output { status, stderr, .. } = end?;
+    let said = String::from_utf8_lossy(&stderr);
+    if status.success() { Ok(()) } else { Err(io::Error::other(said.rsplit(':').next().unwrap_or_default().trim())) }
 }
 
 /// Makes this process fit to be a guard. Returns a socket that becomes readable whenever a child ends.

@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal};
 
 use super::link::{Link, Order, Report, Start, line};
 use super::members::Members;
-use super::this_process::{GUARD, myself};
+use super::this_process::{myself, word_for};
 use super::{End, Lease, Rules, Streams, children, guard, meter};
 use crate::confine::Cell;
 
@@ -34,15 +34,14 @@ const LAST_BYTES: usize = 2 << 20;
 
 thread_local! {
     /// The guards without a tree, by [`Kind`], which this thread uses for its next ones. They end with the thread.
-    static SPARES: RefCell<[Option<Guard>; 3]> = const { RefCell::new([None, None, None]) };
+    static SPARES: RefCell<Vec<(Kind, Guard)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Which trees a guard keeps. It cannot get back the variables and the priority that it gives up for them.
-#[derive(Clone, Copy)]
+/// Which trees a guard keeps. It cannot get back the variables, the priority and the network that it gives up for them.
+#[derive(Clone, Copy, PartialEq)]
 enum Kind {
     Free,
-    Confined,
-    Guest,
+    Confined { is_guest: bool, has_network: bool },
 }
 
 /// A guard, as its owner sees it. Dropping it kills it.
@@ -56,7 +55,7 @@ impl Guard {
     fn start(is_detached: bool, cell: Option<&Cell>) -> io::Result<Guard> {
         let (ours, theirs) = children::open_privately(UnixStream::pair)?;
         let link = Link::new(ours);
-        let Some(mut command) = myself(GUARD) else {
+        let Some(mut command) = myself(word_for(cell)) else {
             if cell.is_some() {
                 return Err(io::Error::other("only a guard process can confine it"));
             }
@@ -128,7 +127,8 @@ impl Tree {
         streams: Streams,
         rules: Rules,
     ) -> io::Result<(Tree, Ending)> {
-        let kind = cell.map_or(Kind::Free, |cell| if cell.is_guest { Kind::Guest } else { Kind::Confined });
+        let kind =
+            cell.map_or(Kind::Free, |cell| Kind::Confined { is_guest: cell.is_guest, has_network: cell.has_network });
         let start = Start::of(command, rules, cell.cloned())?;
         let mark = start.mark.clone();
         let order = Order::Start(Box::new(start));
@@ -144,17 +144,19 @@ impl Tree {
             extensions = Some(writer);
         }
         let sent: Vec<BorrowedFd<'_>> = streams.iter().map(AsFd::as_fd).collect();
-        let spare = SPARES.with_borrow_mut(|spares| spares[kind as usize].take());
+        let spare = SPARES.with_borrow_mut(|spares| Some(spares.extract_if(.., |spare| spare.0 == kind).last()?.1));
         let guard = match spare.filter(|spare| rules.is_detached && spare.link.send(&order, &sent).is_ok()) {
             Some(spare) => spare,
             None => Guard::start(rules.is_detached, cell)
                 .and_then(|guard| guard.link.send(&order, &sent).map(|()| guard))?,
         };
         let id = guard.process.as_ref().map(|process| process.id().cast_signed());
-        let members = Members { guard: id, first: None, group: None, mark };
+        let is_nested = cell.is_some_and(|cell| cell.has_namespaces);
+        let members = Members { guard: id, is_nested, first: None, group: None, mark };
         let state = Mutex::new(State { socket: Some(Arc::clone(&guard.link.socket)), members });
         let shared = Arc::new(Shared { state, ended: Condvar::new() });
-        let leads_group = rules.group.is_none();
+        // The ids that a guard in namespaces reports mean other processes here.
+        let leads_group = rules.group.is_none() && !is_nested;
         let ending = Ending {
             shared: Arc::clone(&shared),
             guard: Some(guard),
@@ -336,7 +338,7 @@ impl Ending {
         }
         let usage = self.end.as_ref().and_then(|end| end.as_ref().ok()?.usage);
         let spare = self.guard.take().filter(|_| usage.is_none_or(meter::leaves_guard_usable));
-        SPARES.with_borrow_mut(|spares| spares[self.kind as usize] = spare);
+        SPARES.with_borrow_mut(|spares| spares.extend(spare.map(|guard| (self.kind, guard))));
         self.wait()
     }
 
@@ -354,12 +356,12 @@ impl Ending {
                 Report::FirstEnded => self.has_first = false,
                 Report::Failed { code: Some(code), .. } => self.conclude(Err(io::Error::from_raw_os_error(code))),
                 Report::Failed { text, .. } => self.conclude(Err(io::Error::new(io::ErrorKind::InvalidInput, text))),
-                Report::Ended { status, stopped, killed, left_behind, survivors, usage, excess, breach } => {
+                Report::Ended { status, stopped, killed, left_behind, survivors, usage, excess, breach, denied } => {
                     if !survivors.is_empty() {
                         log::warn!("these processes cannot be stopped and go on: {}", survivors.join(", "));
                     }
                     let status = status.map(ExitStatus::from_raw);
-                    self.conclude(Ok(End { status, stopped, killed, left_behind, usage, excess, breach }));
+                    self.conclude(Ok(End { status, stopped, killed, left_behind, usage, excess, breach, denied }));
                 }
             }
         }

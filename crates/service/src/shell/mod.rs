@@ -1,5 +1,7 @@
 //! `shell`: runs any command of the operating system, if the owner of this node allows it.
 
+mod denial;
+mod gpus;
 mod outputs;
 mod prepared;
 mod residents;
@@ -132,7 +134,7 @@ impl Shell {
             set_unless_given(&mut command, "ATTEMPT", attempt.attempt.to_string());
             command.envs(crate::allotment::variables(context.0.allotment.as_deref()));
         }
-        let stay = self.terms(method).map(|terms| Stay::new(terms, method == GUEST, &mut command, context)).transpose();
+        let stay = self.terms(method).map(|terms| Stay::new(terms, method, &mut command, context)).transpose();
         let stay = stay.map_err(|why| Failure::refused(format!("the command cannot run confined: {why}")))?;
         if let Some(files) = context.files() {
             files.named().for_each(|(name, path)| set_unless_given(&mut command, name, path));
@@ -274,16 +276,16 @@ fn run(command: &Command, input: Option<&str>, cell: Option<&Cell>, context: &Co
     outputs.finish(&end.left_behind);
     let status = end.status.filter(|_| !end.stopped && end.excess.is_none() && end.breach.is_none());
     let result = outputs.result(status, &end);
+    let denial = denial::explain(end.denied.as_deref(), outputs.refusals.has_found);
     let lost = outputs.keep_what_is_left_out(&result).filter(|_| context.files().is_some());
     if let Some(why) = limit_passed(&end, cell, context) {
         return Err(Failure::refused(why).with(result));
     }
     // `cat FILE | wc -l` ends with 0 even if it may not read the file.
-    let was_denied = || result["STDERR"].as_str().is_some_and(|text| text.contains("Permission denied"));
-    let may_run_unconfined = cell.is_some_and(|cell| cell.is_guest) || context.0.run.method.as_str() == ISOLATED;
-    if may_run_unconfined && status.is_some_and(|status| status.success()) && was_denied() {
-        let failure = Failure::refused("the command was denied something, so its result may be wrong");
-        return Err(failure.with(outputs.result(None, &end)));
+    if let Some(why) = denial
+        && status.is_some_and(|status| status.success())
+    {
+        return Err(Failure::refused(why).with(outputs.result(None, &end)));
     }
     let failure = match (status, lost) {
         (None, _) => {
@@ -355,6 +357,7 @@ fn execute(
     };
     let (stdout, stdout_writer) = tree::pipe()?;
     let (stderr, stderr_writer) = tree::pipe()?;
+    outputs.refusals = denial::Search::in_errors(cell);
     let rules = rules_for(cell, outputs.context);
     let workspace = outputs.context.0.workspace.as_ref();
     let checkpoint = workspace.and_then(|it| it.checkpoint.clone()).filter(|_| !outputs.is_of_setup);

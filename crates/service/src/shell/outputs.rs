@@ -11,6 +11,7 @@ use mutirao_process::tree::End;
 use mutirao_wire::{MAX_JSON_BYTES, Stream};
 use serde_json::{Value, json};
 
+use super::denial::Search;
 use super::signal_of;
 use crate::Context;
 use crate::output::Joiner;
@@ -32,6 +33,8 @@ pub(super) struct Outputs<'a> {
     pub(super) is_of_setup: bool,
     /// How many bytes of a line the result leaves free.
     pub(super) reserved: usize,
+    /// Looks at standard error.
+    pub(super) refusals: Search,
     kept: usize,
     streams: [(Printed, Joiner); 2],
     /// Whether there is output that the master has not been told of.
@@ -46,7 +49,16 @@ impl<'a> Outputs<'a> {
         let stream = |stream| (Printed::new(stream, kept, context.0.workspace.clone()), Joiner::default());
         let streams = [Stream::Out, Stream::Err].map(stream);
         let tell_at = Instant::now() + PROGRESS_PAUSE;
-        Outputs { context, is_of_setup: false, reserved: 0, kept, streams, has_news: false, tell_at }
+        Outputs {
+            context,
+            is_of_setup: false,
+            reserved: 0,
+            refusals: Search::default(),
+            kept,
+            streams,
+            has_news: false,
+            tell_at,
+        }
     }
 
     pub(super) fn of_setup(context: &'a Context) -> Outputs<'a> {
@@ -76,6 +88,9 @@ impl<'a> Outputs<'a> {
     pub(super) fn push(&mut self, stream: Stream, bytes: &[u8]) {
         let (printed, joiner) = &mut self.streams[usize::from(stream == Stream::Err)];
         printed.push(bytes);
+        if stream == Stream::Err {
+            self.refusals.push(bytes);
+        }
         if !self.is_of_setup {
             self.context.print_bytes(stream, &joiner.whole(bytes));
         }

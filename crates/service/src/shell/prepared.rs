@@ -101,7 +101,12 @@ impl Shell {
         let status = end.status.filter(|_| !end.stopped);
         let why = match (super::limit_passed(&end, start.cell(), context), status) {
             (Some(why), _) => why,
-            (None, Some(status)) if status.success() => return Ok(()),
+            (None, Some(status)) if status.success() => {
+                match super::denial::explain(end.denied.as_deref(), outputs.refusals.has_found) {
+                    Some(why) => why,
+                    None => return Ok(()),
+                }
+            }
             (None, Some(status)) => said(status),
             (None, None) => context.0.stopped(context.0.why().unwrap_or(Why::Stopped)).detail,
         };

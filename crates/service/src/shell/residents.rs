@@ -21,6 +21,7 @@ use mutirao_wire::{Stream, abridge};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::denial::{self, Search, Searched};
 use super::outputs::KEPT;
 use super::{Outputs, Start, cannot_start, failure_of, limit_passed, rules_for};
 use crate::output::Tail;
@@ -78,6 +79,8 @@ struct Reply {
     /// `None` if it is in the file `output`.
     answer: Option<Vec<u8>>,
     failure: Option<(Cause, String)>,
+    /// Whether the answer tells of a refusal.
+    has_refusal: bool,
 }
 
 fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -225,16 +228,41 @@ impl Process {
             }
         });
         let mut outputs = Outputs::new(context);
+        if let Some(cell) = self.start.cell()
+            && let Some(dir) = denial::tried_directory(&resident.request)
+        {
+            cell.may_try(dir.as_ref());
+        }
+        outputs.refusals = Search::in_errors(self.start.cell());
         let inputs = context.files().filter(|_| resident.has_inputs).map(|files| &*files.dir);
         let reply = self.showing(inputs, |process, inputs| process.exchange(resident, inputs, &mut outputs));
         let was_stopped = locked(&serving).take().is_none();
         match reply {
             Ok(reply) => {
                 self.idle_since = Instant::now();
-                (conclude(reply, outputs), Some(self).filter(|_| !was_stopped))
+                let denied = self.start.cell().and_then(|cell| cell.denied_path());
+                match denial::explain(denied.as_deref(), outputs.refusals.has_found || reply.has_refusal) {
+                    // What the process has loaded without that file would spoil its next jobs too.
+                    Some(why) => (self.reject(reply, why, outputs), None),
+                    None => (conclude(reply, outputs), (!was_stopped).then_some(self)),
+                }
             }
             Err(error) => (Err(self.explain(&error, outputs)), None),
         }
+    }
+
+    /// The outcome of a job that was denied something. An exception stays, but that of a guest is not final.
+    fn reject(&self, mut reply: Reply, why: String, mut outputs: Outputs<'_>) -> Result<Value, Failure> {
+        let Some((cause, _)) = &mut reply.failure else {
+            outputs.finish(&[]);
+            let result = outputs.result(None, &End::default());
+            outputs.keep_what_is_left_out(&result);
+            return Err(Failure::refused(why).with(result));
+        };
+        if self.start.cell().is_some_and(|cell| cell.is_guest) {
+            *cause = Cause::Other;
+        }
+        conclude(reply, outputs)
     }
 
     /// Lets the process read the `inputs` of its job during `work`. The rights of a confined process cannot grow, so
@@ -262,13 +290,15 @@ impl Process {
         });
         self.requests.as_mut().ok_or(ErrorKind::BrokenPipe)?.write_all(format!("{request}\n").as_bytes())?;
         let mut failure = None;
+        let mut search = Search::in_answer(self.start.cell());
         loop {
             let mut head = [0; 9];
             self.frames.read_exact(&mut head)?;
             let [kind, length @ ..] = head;
             let length = u64::from_le_bytes(length);
             if kind == b'A' && length > MAX_INLINE {
-                return self.save_answer(length, context).map(|()| Reply { answer: None, failure });
+                self.save_answer(length, &mut search, context)?;
+                return Ok(Reply { answer: None, failure, has_refusal: search.has_found });
             }
             if length > MAX_INLINE || !b"AOERF".contains(&kind) {
                 return Err(io::Error::new(ErrorKind::InvalidData, "it has written something that is no frame"));
@@ -281,12 +311,15 @@ impl Process {
                 b'E' => _ = outputs.take(Some((Stream::Err, &bytes))),
                 b'R' => failure = Some((Cause::Raised, format!("{RAISED}{}", text()))),
                 b'F' => failure = Some((Cause::Other, format!("failed with {}", text()))),
-                _ => return Ok(Reply { answer: Some(bytes), failure }),
+                _ => {
+                    search.push(&bytes);
+                    return Ok(Reply { answer: Some(bytes), failure, has_refusal: search.has_found });
+                }
             }
         }
     }
 
-    fn save_answer(&mut self, length: u64, context: &Context) -> io::Result<()> {
+    fn save_answer(&mut self, length: u64, search: &mut Search, context: &Context) -> io::Result<()> {
         let workspace = context.0.workspace.as_ref().ok_or(ErrorKind::InvalidInput)?;
         if length > workspace.max_bytes {
             let detail =
@@ -296,7 +329,8 @@ impl Process {
         if self.start.cell().is_some_and(|cell| length > cell.disk) {
             return Err(io::Error::other("its answer is larger than the worker's --guest-limit allows"));
         }
-        let copied = io::copy(&mut (&mut self.frames).take(length), &mut workspace.create_beside(OUTPUT_FILE)?)?;
+        let copied =
+            io::copy(&mut Searched(&mut self.frames, search).take(length), &mut workspace.create_beside(OUTPUT_FILE)?)?;
         if copied == length { Ok(()) } else { Err(ErrorKind::UnexpectedEof.into()) }
     }
 
@@ -338,7 +372,7 @@ impl Drop for Process {
     }
 }
 
-fn conclude(Reply { answer, failure }: Reply, mut outputs: Outputs<'_>) -> Result<Value, Failure> {
+fn conclude(Reply { answer, failure, .. }: Reply, mut outputs: Outputs<'_>) -> Result<Value, Failure> {
     outputs.finish(&[]);
     let answer = answer.map(|bytes| BASE64_STANDARD.encode(bytes));
     outputs.reserved = ORIGIN_BYTES + answer.as_ref().map_or(0, String::len);

@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{fs, io};
+use std::{env, fs, io};
 
-use mutirao_process::confine::{Cell, Confinement, place_of_homes};
+use mutirao_process::confine::{Cell, Confinement, missing_namespaces, place_of_homes};
 use mutirao_wire::files::OUTPUT_FILE;
+use mutirao_wire::slots::{GUEST, ISOLATED};
 use mutirao_wire::text::bytes_text;
 use tempfile::TempDir;
 
@@ -14,14 +15,14 @@ use crate::{Context, allotment, set_unless_given};
 /// A cell whose directories exist. Drop it when the command has ended.
 pub(super) struct Stay {
     pub(super) cell: Cell,
-    _home: TempDir,
+    _dirs: [TempDir; 2],
     /// Where the command writes its only output and where that belongs, if an input has the usual name.
     output: Option<(TempDir, PathBuf)>,
 }
 
 impl Stay {
     /// Makes the cell, and sets the directory and the variables of the command. Fails if it cannot run in there.
-    pub(super) fn new(terms: &Confinement, is_guest: bool, command: &mut Command, run: &Context) -> io::Result<Stay> {
+    pub(super) fn new(terms: &Confinement, method: &str, command: &mut Command, run: &Context) -> io::Result<Stay> {
         let for_slots = |limit: u64| limit.saturating_mul(run.slots().into());
         let memory = run.memory_limit().unwrap_or(for_slots(terms.limits.usual_memory));
         if memory > for_slots(terms.limits.memory) {
@@ -51,19 +52,28 @@ impl Stay {
             output = Some((place, files.output.clone()));
         }
         command.env("HOME", home.path()).env("TMPDIR", home.path());
+        let may_run_unconfined = matches!(method, GUEST | ISOLATED);
+        if may_run_unconfined {
+            // Refusals are recognised by their English words. This changes only messages, not numbers or sorting.
+            command.env("LANGUAGE", "C");
+        }
+        let scratch = private_dir_in(&place_of_homes())?;
         let cell = Cell {
+            scratch: scratch.path().to_owned(),
+            has_namespaces: missing_namespaces().is_none(),
             home: home.path().to_owned(),
             own,
             workspace,
             shared: terms.shared.clone(),
-            devices: run.0.allotment.as_ref().map(|it| allotment::only_devices(it, command)).unwrap_or_default(),
+            devices: devices(command, run)?,
             has_network: terms.has_network,
-            is_guest,
+            is_guest: method == GUEST,
+            may_run_unconfined,
             memory,
             disk: for_slots(terms.limits.disk),
             processes: for_slots(terms.limits.processes),
         };
-        Ok(Stay { cell, _home: home, output })
+        Ok(Stay { cell, _dirs: [home, scratch], output })
     }
 }
 
@@ -74,6 +84,16 @@ impl Drop for Stay {
             let _: io::Result<()> = fs::rename(place.path().join(OUTPUT_FILE), output);
         }
     }
+}
+
+/// The device files of the run's GPUs, which the command is told to use. Tests name a stand-in for `/dev` in
+/// `MUTIRAO_DEVICES`.
+fn devices(command: &mut Command, run: &Context) -> io::Result<Vec<PathBuf>> {
+    let Some(wanted) = run.0.allotment.as_deref().and_then(allotment::gpus) else { return Ok(Vec::new()) };
+    let dir = PathBuf::from(env::var_os("MUTIRAO_DEVICES").unwrap_or("/dev".into()));
+    let devices = super::gpus::find(wanted.as_deref(), &dir, "/proc/driver/nvidia/gpus".as_ref())?;
+    command.envs(devices.visible.map(|visible| (allotment::DEVICES, visible)));
+    Ok(devices.files)
 }
 
 fn private_dir_in(place: &Path) -> io::Result<TempDir> {

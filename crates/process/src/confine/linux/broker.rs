@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use libc::*;
-use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags, ResolveFlags, Timespec, Timestamps};
+use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags, Timespec, Timestamps};
 use rustix::io::{Errno, Result};
 use rustix::net::{self, SocketAddrUnix};
 use rustix::process;
@@ -21,9 +21,9 @@ use seccompy::{
     return_syscall,
 };
 
-use super::caller::{Caller, path_in, path_of};
+use super::caller::{Caller, Task, path_in, path_of};
 use super::filter::{ON_A_PROCESS, RENAMEAT};
-use crate::confine::Cell;
+use super::{namespaces, opening, sessions};
 
 /// The descriptor that stands for the working directory.
 const HERE: u64 = AT_FDCWD as u64;
@@ -32,19 +32,21 @@ enum Answer {
     /// The kernel carries out the call.
     GoOn,
     Done,
-    /// The call returns this file.
-    Opened(OwnedFd),
+    /// The call returns this file, which it has asked for with these flags.
+    Opened(OwnedFd, OFlags),
+    /// The call has got its answer.
+    Given,
 }
 
-/// The cell of the command that this guard keeps. It is locked while the broker changes a file.
-static CELL: Mutex<Option<Arc<Cell>>> = Mutex::new(None);
+/// The command that this guard keeps. It is locked while the broker changes a file.
+static TASK: Mutex<Option<Arc<Task>>> = Mutex::new(None);
 
 /// Set while the command is being killed.
 pub(super) static REFUSES_ALL: AtomicBool = AtomicBool::new(false);
 
 /// Turns to the next command, or to none. After that, no file of the last one is changed any more.
-pub(super) fn work_for(cell: Option<Arc<Cell>>) {
-    *CELL.lock().unwrap_or_else(PoisonError::into_inner) = cell;
+pub(super) fn work_for(task: Option<Arc<Task>>) {
+    *TASK.lock().unwrap_or_else(PoisonError::into_inner) = task;
     REFUSES_ALL.store(false, Ordering::SeqCst);
 }
 
@@ -59,13 +61,14 @@ pub(super) fn serve(calls: OwnedFd) {
                 Err(_) => return,
             };
             let (number, arguments) = in_newest_form(call.data.nr.into(), call.data.args);
-            let locked = CELL.lock().unwrap_or_else(PoisonError::into_inner);
-            let cell = locked.clone().filter(|_| !REFUSES_ALL.load(Ordering::SeqCst)).ok_or(Errno::PERM);
+            let locked = TASK.lock().unwrap_or_else(PoisonError::into_inner);
+            let task =
+                if REFUSES_ALL.load(Ordering::SeqCst) { Err(Errno::PERM) } else { locked.clone().ok_or(Errno::PERM) };
             let answer = move || {
                 respond(
                     calls,
                     call,
-                    cell.and_then(|cell| decide(&Caller { thread: call.pid, cell: &cell }, number, arguments)),
+                    task.and_then(|task| decide(&Caller { calls, call, task: &task }, number, arguments)),
                 );
             };
             // Only connecting can take long.
@@ -82,8 +85,12 @@ fn respond(calls: RawFd, call: seccomp_notif, answer: Result<Answer>) {
     let response = match answer {
         Ok(Answer::GoOn) => continue_syscall(call),
         Ok(Answer::Done) => return_syscall(call, 0),
-        Ok(Answer::Opened(file)) => {
-            let options = AddDescriptorOptions { set_descriptor_close_on_exec: true, ..Default::default() };
+        Ok(Answer::Given) => return,
+        Ok(Answer::Opened(file, flags)) => {
+            let options = AddDescriptorOptions {
+                set_descriptor_close_on_exec: flags.contains(OFlags::CLOEXEC),
+                ..Default::default()
+            };
             let added = add_descriptor_to_target(calls, &call, file.as_raw_fd(), options);
             added.map_or(fail_syscall(call, EMFILE as u16), |number| return_syscall(call, number.into()))
         }
@@ -115,7 +122,16 @@ fn in_newest_form(number: c_long, [a, b, c, d, e, _]: [u64; 6]) -> (c_long, [u64
 
 fn decide(caller: &Caller<'_>, number: c_long, arguments: [u64; 5]) -> Result<Answer> {
     let [first, second, third, ..] = arguments.map(|argument| argument as c_int);
+    let cell = &caller.task.cell;
     let allowed = match number {
+        // Without namespaces, only its session shows that a process belongs to the command.
+        SYS_setsid if !cell.has_namespaces => Err(Errno::PERM),
+        SYS_setsid if cell.is_guest => {
+            let allow = || respond(caller.calls, caller.call, Ok(Answer::GoOn));
+            return sessions::start(caller.call.pid.cast_signed(), allow).map(|()| Answer::Given);
+        }
+        SYS_setsid => Ok(()),
+        SYS_kill if first < -1 && cell.has_namespaces => Ok(()),
         // A group has the id of the process that has begun it.
         SYS_kill if first < -1 => check_member(first.wrapping_neg()),
         SYS_setpgid if second != process::getpid().as_raw_pid() => Ok(()),
@@ -123,15 +139,37 @@ fn decide(caller: &Caller<'_>, number: c_long, arguments: [u64; 5]) -> Result<An
         SYS_setpriority if first == 0 => check_member(second),
         _ if ON_A_PROCESS.contains(&number) => check_member(first),
         SYS_socket => match (first, second & 0xf, third) {
-            (AF_UNIX, SOCK_STREAM, _) => Ok(()),
-            (AF_INET | AF_INET6, ..) | (AF_NETLINK, _, NETLINK_ROUTE) if caller.cell.has_network => Ok(()),
+            (AF_UNIX, SOCK_STREAM | SOCK_SEQPACKET, _) => Ok(()),
+            (AF_INET | AF_INET6, ..) | (AF_NETLINK, _, NETLINK_ROUTE) if cell.has_network => Ok(()),
+            (AF_INET | AF_INET6, SOCK_STREAM | SOCK_DGRAM, 0 | IPPROTO_TCP | IPPROTO_UDP)
+            | (AF_NETLINK, _, NETLINK_ROUTE)
+                if cell.has_own_loopback() =>
+            {
+                Ok(())
+            }
             _ => Err(Errno::ACCESS),
         },
+        // The broker could not serve a process that forbids inspection, as gpg-agent does.
+        SYS_prctl => return Ok(Answer::Done),
+        SYS_rt_sigaction => restart_after_handler(caller, arguments[1]).or(Ok(())),
         SYS_ioctl => Err(Errno::NOTTY),
-        SYS_openat => return open_file(caller, arguments[1], OFlags::from_bits_retain(third as u32)),
+        SYS_openat => {
+            let flags = OFlags::from_bits_retain(third as u32);
+            let opened = opening::open(caller, arguments[0], arguments[1], flags)?;
+            return Ok(opened.map_or(Answer::GoOn, |file| Answer::Opened(file, flags)));
+        }
         _ => return carry_out(caller, number, arguments),
     };
     allowed.map(|()| Answer::GoOn)
+}
+
+/// Adds `SA_RESTART` to the handler for SIGCHLD that the caller is about to install. A signal interrupts a call that waits
+/// for the broker, which programs do not expect: beside a child that ends, `*` would match nothing in dash.
+fn restart_after_handler(caller: &Caller<'_>, action: u64) -> Result<()> {
+    let bytes = caller.bytes::<16>(action)?;
+    let has_handler = usize::from_ne_bytes(part(&bytes, 0)) > SIG_IGN;
+    let flags = u64::from_ne_bytes(part(&bytes, 8)) | SA_RESTART as u64;
+    if has_handler { caller.write(action.wrapping_add(8), &flags.to_ne_bytes()) } else { Ok(()) }
 }
 
 /// Fails unless this process or thread belongs to the command.
@@ -141,8 +179,10 @@ pub(super) fn check_member(id: i32) -> Result<()> {
     let mut fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
     let group = fields.nth(2);
     let session = fields.next();
+    let guard = std::process::id().to_string();
     // Only the guard is in the first group of its session.
-    if session == Some(&std::process::id().to_string()) && group != session { Ok(()) } else { Err(Errno::PERM) }
+    let is_member = group != Some(&guard) && (namespaces::is_inside() || session == Some(&guard));
+    if is_member { Ok(()) } else { Err(Errno::PERM) }
 }
 
 fn carry_out(caller: &Caller<'_>, number: c_long, arguments: [u64; 5]) -> Result<Answer> {
@@ -182,12 +222,18 @@ fn carry_out(caller: &Caller<'_>, number: c_long, arguments: [u64; 5]) -> Result
         (SYS_connect, [socket, address, length, ..]) => {
             let mut address = caller.bytes(address)?;
             address.iter_mut().skip(length as u32 as usize).for_each(|byte| *byte = 0);
-            connect_to(caller, &caller.descriptor(socket)?, &address)?;
+            match connect_to(caller, &caller.descriptor(socket)?, &address, length as u32 as usize) {
+                // The network is there, but not for this command.
+                Err(Errno::NETUNREACH) if caller.task.cell.has_own_loopback() => return Err(Errno::ACCESS),
+                outcome => outcome?,
+            }
         }
         (SYS_listen, [socket, backlog, ..]) => {
             let socket = caller.descriptor(socket)?;
-            // Under an abstract name, it could pose as a service of the desktop.
-            if SocketAddrUnix::try_from(net::getsockname(&socket)?).is_ok_and(|it| it.path_bytes().is_none()) {
+            if let Ok(address) = SocketAddrUnix::try_from(net::getsockname(&socket)?)
+                && address.path_bytes().is_none()
+                && !may_listen_at(caller.task, address.abstract_name().unwrap_or_default())
+            {
                 return Err(Errno::ACCESS);
             }
             net::listen(socket, backlog as i32)?;
@@ -197,28 +243,9 @@ fn carry_out(caller: &Caller<'_>, number: c_long, arguments: [u64; 5]) -> Result
     Ok(Answer::Done)
 }
 
-fn open_file(caller: &Caller<'_>, path: u64, flags: OFlags) -> Result<Answer> {
-    let writes = flags.intersects(OFlags::RWMODE);
-    // Landlock takes the first for neither reading nor writing, and the second only for reading.
-    if flags.contains(OFlags::RWMODE) || (flags.contains(OFlags::TRUNC) && !writes) {
-        return Err(Errno::ACCESS);
-    }
-    let path = caller.text(path).unwrap_or_default();
-    let safely = (flags & OFlags::RWMODE) | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    if let Some((dir, name)) = caller.shared_memory(&path) {
-        let creation = flags & (OFlags::CREATE | OFlags::EXCL | OFlags::TRUNC);
-        return fs::openat(dir, name, safely | creation, Mode::RUSR | Mode::WUSR).map(Answer::Opened);
-    }
-    // Drivers of GPUs read about their process and name their threads. Landlock has no rule for "its own".
-    let names: &[&str] = if writes { &["comm"] } else { &["comm", "maps", "stat", "statm", "status", "cmdline"] };
-    match path.strip_prefix("/proc/self") {
-        Ok(rest) if names.iter().any(|name| rest.ends_with(name)) => {
-            let dir = fs::open(caller.in_proc(""), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-            let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-            fs::openat2(dir, rest, safely, Mode::empty(), within).map(Answer::Opened)
-        }
-        _ => Ok(Answer::GoOn),
-    }
+/// Whether a command may listen at this abstract name. In the machine's network, it could pose as a service of the desktop.
+fn may_listen_at(task: &Task, name: &[u8]) -> bool {
+    task.cell.has_own_loopback() || (!task.cell.devices.is_empty() && name.starts_with(b"cuda-uvmfd-"))
 }
 
 fn part<const COUNT: usize>(bytes: &[u8], start: usize) -> [u8; COUNT] {
@@ -232,14 +259,17 @@ fn times_at(caller: &Caller<'_>, address: u64) -> Result<Timestamps> {
     Ok(Timestamps { last_access: time(0), last_modification: time(16) })
 }
 
-/// A command without the network has no socket that takes an IP address.
-fn connect_to(caller: &Caller<'_>, socket: &OwnedFd, address: &[u8; 110]) -> Result<()> {
+/// A command without the machine's network has no socket that could reach it.
+fn connect_to(caller: &Caller<'_>, socket: &OwnedFd, address: &[u8; 110], length: usize) -> Result<()> {
     let port = u16::from_be_bytes(part(address, 2));
     let path = path_in(&address[2..]);
     match u16::from_ne_bytes(part(address, 0)).into() {
         AF_UNIX if path != Path::new("") => {
             let file = caller.own_file(HERE, path, 0)?;
             net::connect(socket, &SocketAddrUnix::new(path_of(&file))?)
+        }
+        AF_UNIX if caller.task.cell.has_own_loopback() => {
+            net::connect(socket, &SocketAddrUnix::new_abstract_name(address.get(3..length).ok_or(Errno::INVAL)?)?)
         }
         AF_INET => net::connect(socket, &SocketAddrV4::new(part::<4>(address, 4).into(), port)),
         AF_INET6 => {

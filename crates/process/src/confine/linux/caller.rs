@@ -1,29 +1,48 @@
 //! Reads the arguments of a system call that waits for the broker, and finds the files that they name.
 //!
 //! The command can change its memory and its links at any time. So each argument is read once, a file is opened before
-//! it is checked, and the broker acts only on that descriptor.
+//! it is checked, and the broker acts only on that descriptor. The caller may also die, and a process of the owner get
+//! its id. So whatever is opened by that id counts only if the call still waits afterwards.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::{Errno, Result};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
+use super::namespaces;
 use super::usage::field;
 use crate::confine::Cell;
+
+const STREAMS: [&str; 3] = ["/dev/stdin", "/dev/stdout", "/dev/stderr"];
 
 /// A directory of the command, and a name in it that has no slash.
 pub(super) type Entry = (OwnedFd, PathBuf);
 
+/// The command for which the broker works.
+pub(super) struct Task {
+    pub(super) cell: Arc<Cell>,
+    /// The mounts in its private directories on which all files are its own.
+    pub(super) own_mounts: Vec<u64>,
+}
+
 /// The thread that has made a call.
 pub(super) struct Caller<'a> {
-    pub(super) thread: u32,
-    pub(super) cell: &'a Cell,
+    /// The descriptor on which the call has come.
+    pub(super) calls: RawFd,
+    pub(super) call: libc::seccomp_notif,
+    pub(super) task: &'a Task,
+}
+
+/// Where an open file is, without links.
+pub(super) fn real_path(file: &OwnedFd) -> Result<PathBuf> {
+    fs::read_link(path_of(file)).map_err(|_| Errno::ACCESS)
 }
 
 /// A path that leads to exactly this open file.
@@ -38,14 +57,30 @@ pub(super) fn path_in(bytes: &[u8]) -> &Path {
 
 impl Caller<'_> {
     pub(super) fn in_proc(&self, name: impl AsRef<Path>) -> PathBuf {
-        Path::new(&format!("/proc/{}", self.thread)).join(name)
+        Path::new(&format!("/proc/{}", self.call.pid)).join(name)
+    }
+
+    /// Returns what was opened by the caller's id, if that id is still the caller's.
+    fn confirmed<T>(&self, opened: T) -> Result<T> {
+        if matches!(seccompy::check_validity(self.calls, &self.call), Ok(true)) { Ok(opened) } else { Err(Errno::SRCH) }
+    }
+
+    fn process(&self) -> Result<Pid> {
+        field(&self.in_proc("status"), "Tgid:").and_then(|id| Pid::from_raw(id.parse().ok()?)).ok_or(Errno::SRCH)
     }
 
     /// Bytes of its memory. Those beyond the end of that are 0.
     pub(super) fn bytes<const COUNT: usize>(&self, address: u64) -> Result<[u8; COUNT]> {
         let mut bytes = [0; COUNT];
         let memory = File::open(self.in_proc("mem")).map_err(|_| Errno::PERM)?;
-        memory.read_at(&mut bytes, address).map(|_| bytes).map_err(|_| Errno::FAULT)
+        memory.read_at(&mut bytes, address).map_err(|_| Errno::FAULT)?;
+        self.confirmed(bytes)
+    }
+
+    /// Changes its memory.
+    pub(super) fn write(&self, address: u64, bytes: &[u8]) -> Result<()> {
+        let memory = File::options().write(true).open(self.in_proc("mem")).map_err(|_| Errno::PERM)?;
+        self.confirmed(memory)?.write_all_at(bytes, address).map_err(|_| Errno::FAULT)
     }
 
     /// The path at an address, which is empty for 0.
@@ -53,25 +88,49 @@ impl Caller<'_> {
         Ok(if address == 0 { PathBuf::new() } else { path_in(&self.bytes::<4096>(address)?).to_owned() })
     }
 
-    /// Opens what `path` names from the caller's descriptor `from`, if that is in the command's own directories.
-    /// `flags` may have `AT_SYMLINK_NOFOLLOW`.
-    pub(super) fn own_file(&self, from: u64, path: &Path, flags: u64) -> Result<OwnedFd> {
-        let mut full =
+    /// Finds what `path` names from the caller's descriptor `from`, as the caller would.
+    pub(super) fn find(&self, from: u64, path: &Path, stops_at_link: bool) -> Result<OwnedFd> {
+        let start =
             self.in_proc(if from as i32 == libc::AT_FDCWD { "cwd".into() } else { format!("fd/{}", from as i32) });
         let mut how = OFlags::PATH | OFlags::CLOEXEC;
-        if !path.as_os_str().is_empty() {
-            full = path.strip_prefix("/proc/self").map_or_else(|_| full.join(path), |rest| self.in_proc(rest));
-            how.set(OFlags::NOFOLLOW, flags as i32 & libc::AT_SYMLINK_NOFOLLOW != 0);
+        if path.as_os_str().is_empty() {
+            return self.confirmed(open(start, how, Mode::empty())?);
         }
-        let file = open(full, how, Mode::empty())?;
-        let real = fs::read_link(path_of(&file)).map_err(|_| Errno::ACCESS)?;
-        if self.cell.own.iter().any(|dir| real.starts_with(dir)) { Ok(file) } else { Err(Errno::ACCESS) }
+        how.set(OFlags::NOFOLLOW, stops_at_link);
+        // These links would lead to the guard.
+        let full = if let Ok(rest) = path.strip_prefix("/proc/self") {
+            Path::new(&format!("/proc/{}", self.process()?.as_raw_pid())).join(rest)
+        } else if let Ok(rest) = path.strip_prefix("/proc/thread-self") {
+            self.in_proc(format!("task/{}", self.call.pid)).join(rest)
+        } else if let Ok(rest) = path.strip_prefix("/dev/fd") {
+            self.in_proc("fd").join(rest)
+        } else if let Some(number) = STREAMS.iter().position(|stream| path == Path::new(stream)) {
+            self.in_proc(format!("fd/{number}"))
+        } else {
+            start.join(path)
+        };
+        self.confirmed(open(full, how, Mode::empty())?)
     }
 
-    /// The file in the command's home that stands for one in `/dev/shm`, where the owner has files too.
+    /// The same, if that is in the command's own directories. `flags` may have `AT_SYMLINK_NOFOLLOW`.
+    pub(super) fn own_file(&self, from: u64, path: &Path, flags: u64) -> Result<OwnedFd> {
+        let file = self.find(from, path, flags as i32 & libc::AT_SYMLINK_NOFOLLOW != 0)?;
+        let real = real_path(&file)?;
+        // A path says nothing in a private directory: the owner's files have the same, and the command can rename.
+        let is_own = match namespaces::covered(&real) {
+            Some(_) => self.task.own_mounts.contains(&namespaces::mount_of(&file)?),
+            None => self.task.cell.own.iter().any(|dir| real.starts_with(dir)),
+        };
+        if is_own { Ok(file) } else { Err(Errno::ACCESS) }
+    }
+
+    /// Without namespaces: the file in the command's home that stands for one in `/dev/shm`.
     pub(super) fn shared_memory(&self, path: &Path) -> Option<Entry> {
-        let name = path.to_str()?.strip_prefix("/dev/shm/").filter(|name| !name.contains('/'))?;
-        Some((self.own_file(0, &self.cell.home, 0).ok()?, format!(".shm.{name}").into()))
+        if namespaces::is_inside() {
+            return None;
+        }
+        let name = path.to_str()?.strip_prefix("/dev/shm/").filter(|name| !name.is_empty() && !name.contains('/'))?;
+        Some((self.own_file(0, &self.task.cell.home, 0).ok()?, format!(".shm.{name}").into()))
     }
 
     /// The entry that the path at `address` names, if it is the command's own.
@@ -83,8 +142,7 @@ impl Caller<'_> {
 
     /// A copy of one of its descriptors.
     pub(super) fn descriptor(&self, number: u64) -> Result<OwnedFd> {
-        let process = field(&self.in_proc("status"), "Tgid:").and_then(|id| Pid::from_raw(id.parse().ok()?));
-        let process = pidfd_open(process.ok_or(Errno::SRCH)?, PidfdFlags::empty())?;
+        let process = self.confirmed(pidfd_open(self.process()?, PidfdFlags::empty())?)?;
         pidfd_getfd(process, number as i32, PidfdGetfdFlags::empty())
     }
 }

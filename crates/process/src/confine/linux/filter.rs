@@ -38,8 +38,10 @@ const UNSUPPORTED: &[c_long] = &[
 const FORBIDDEN: &[c_long] = &[
     SYS_ptrace, SYS_process_vm_readv, SYS_process_vm_writev, SYS_process_madvise, SYS_pidfd_getfd, SYS_kcmp,
     SYS_perf_event_open, SYS_bpf, SYS_userfaultfd, SYS_syslog, SYS_unshare, SYS_setns, SYS_open_by_handle_at,
-    SYS_setsid, SYS_sched_setscheduler, SYS_sched_setattr, SYS_ioprio_set,
 ];
+
+/// These succeed without any effect. A command must keep its priority, and libraries such as ZeroMQ abort at a refusal.
+const IGNORED: &[c_long] = &[SYS_sched_setscheduler, SYS_sched_setattr, SYS_ioprio_set];
 
 /// The first argument of these is a process, or 0 for the caller.
 #[rustfmt::skip]
@@ -51,7 +53,7 @@ pub(super) const ON_A_PROCESS: &[c_long] = &[
 #[rustfmt::skip]
 const BROKERED: &[c_long] = &[
     SYS_fchmod, SYS_fchmodat, SYS_fchown, SYS_fchownat, SYS_utimensat, SYS_truncate, SYS_linkat,
-    SYS_socket, SYS_connect, SYS_listen, SYS_setpgid, SYS_setpriority,
+    SYS_socket, SYS_connect, SYS_listen, SYS_setpgid, SYS_setpriority, SYS_setsid,
 ];
 
 /// The kinds of `ioctl` with which file systems change a file that is open only for reading.
@@ -66,8 +68,8 @@ const SIOCSPGRP: c_int = 0x8902;
 pub(super) const RENAMEAT: c_long = if cfg!(target_arch = "x86_64") { 264 } else { 38 };
 
 /// Filters this thread, and all that it starts. Returns the descriptor for the broker.
-pub(super) fn install(has_devices: bool) -> io::Result<OwnedFd> {
-    let program = &program(has_devices).map_err(io::Error::other)?;
+pub(super) fn install() -> io::Result<OwnedFd> {
+    let program = &program().map_err(io::Error::other)?;
     rustix::thread::set_no_new_privs(true)?;
     // From Linux 5.19 on, a signal need not interrupt a call at which the broker is working.
     let patient = FilterWithListenerFlags { ignore_non_fatal_signals: paths::version() > 1, ..Default::default() };
@@ -78,18 +80,18 @@ pub(super) fn install(has_devices: bool) -> io::Result<OwnedFd> {
 
 /// A filter of `seccompiler` has one answer, and that cannot be the broker. So the refusals are put before it, and its
 /// answer is replaced.
-fn program(has_devices: bool) -> Result<Vec<sock_filter>, BackendError> {
+fn program() -> Result<Vec<sock_filter>, BackendError> {
     let step = |code: u32, k: u32, jf: u8| sock_filter { code: code as u16, jt: 0, jf, k };
     let refuse = |test: u32, call: c_long, error: c_int| {
         [step(BPF_JMP | test, call as u32, 1), step(BPF_RET, SECCOMP_RET_ERRNO | error as u32, 0)]
     };
     let mut program = vec![step(BPF_LD | BPF_W | BPF_ABS, 0, 0)];
     program.extend(refuse(BPF_JGT, LAST_KNOWN, ENOSYS));
-    for (calls, error) in [(ABSENT, ENOSYS), (UNSUPPORTED, EOPNOTSUPP), (FORBIDDEN, EPERM)] {
+    for (calls, error) in [(ABSENT, ENOSYS), (UNSUPPORTED, EOPNOTSUPP), (FORBIDDEN, EPERM), (IGNORED, 0)] {
         program.extend(calls.iter().flat_map(|call| refuse(BPF_JEQ, *call, error)));
     }
     let architecture = std::env::consts::ARCH.try_into()?;
-    let filter = SeccompFilter::new(held(has_devices)?, SeccompAction::Allow, SeccompAction::Trap, architecture)?;
+    let filter = SeccompFilter::new(held()?, SeccompAction::Allow, SeccompAction::Trap, architecture)?;
     program.extend(BpfProgram::try_from(filter)?.into_iter().map(|it| match (u32::from(it.code), it.k) {
         (BPF_RET, SECCOMP_RET_TRAP) => step(BPF_RET, SECCOMP_RET_USER_NOTIF, 0),
         _ => sock_filter { code: it.code, jt: it.jt, jf: it.jf, k: it.k },
@@ -98,7 +100,7 @@ fn program(has_devices: bool) -> Result<Vec<sock_filter>, BackendError> {
 }
 
 /// The calls for the broker. One that has rules goes there only if any of them fits.
-fn held(has_devices: bool) -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
+fn held() -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
     #[cfg(target_arch = "x86_64")]
     let [older, renames]: [&[c_long]; 2] = [
         &[SYS_chmod, SYS_chown, SYS_lchown, SYS_utime, SYS_utimes, SYS_futimesat, SYS_link, SYS_unlink],
@@ -120,6 +122,8 @@ fn held(has_devices: bool) -> Result<BTreeMap<c_long, Vec<SeccompRule>>, Backend
     // Even a connected socket for datagrams can send to any address.
     hold(SYS_socketpair, 1, bits(0xf), &[SOCK_DGRAM, SOCK_RAW])?;
     hold(SYS_socketpair, 0, Ne, &[AF_UNIX])?;
+    hold(SYS_rt_sigaction, 0, Eq, &[SIGCHLD])?;
+    hold(SYS_prctl, 0, Eq, &[PR_SET_DUMPABLE])?;
     hold(SYS_fcntl, 1, Eq, &[F_SETOWN, F_SETOWN_EX, F_SETLEASE])?;
     hold(SYS_ioctl, 1, Eq, &[FIOSETOWN, SIOCSPGRP])?;
     hold(SYS_ioctl, 1, bits(0xff00), &DISK_IOCTLS.map(|kind| c_int::from(kind) << 8))?;
@@ -128,15 +132,8 @@ fn held(has_devices: bool) -> Result<BTreeMap<c_long, Vec<SeccompRule>>, Backend
         #[cfg(target_arch = "x86_64")]
         (SYS_open, 1),
     ];
-    let access = O_WRONLY | O_RDWR;
     for (call, flags) in opens {
-        // The first two get past Landlock. The others are how the C library opens semaphores and shared memory.
-        for wanted in [O_TRUNC, access, O_RDWR | O_EXCL, O_RDWR | O_NOFOLLOW] {
-            hold(call, flags, bits(access | wanted), &[wanted])?;
-        }
-        if has_devices {
-            hold(call, flags, bits(O_PATH), &[0])?;
-        }
+        hold(call, flags, bits(O_PATH), &[0])?;
     }
     Ok(held)
 }

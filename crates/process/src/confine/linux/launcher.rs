@@ -13,8 +13,8 @@ use crate::confine::Cell;
 
 type Launch = Box<dyn FnOnce() + Send>;
 
-/// For commands without devices and with them. The commands of one guard are all guests, or none is.
-static LAUNCHERS: Mutex<[Option<Sender<Launch>>; 2]> = Mutex::new([None, None]);
+/// The commands of one guard are all guests, or none is.
+static LAUNCHER: Mutex<Option<Sender<Launch>>> = Mutex::new(None);
 
 /// Calls `spawn` on a new thread that has all restrictions of the cell.
 pub(super) fn launch<T: Send + 'static>(
@@ -22,11 +22,10 @@ pub(super) fn launch<T: Send + 'static>(
     spawn: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let rules = paths::rules(cell).map_err(io::Error::other)?;
-    let has_devices = !cell.devices.is_empty();
-    let mut launchers = LAUNCHERS.lock().unwrap_or_else(PoisonError::into_inner);
-    let launcher = match &mut launchers[usize::from(has_devices)] {
+    let mut kept = LAUNCHER.lock().unwrap_or_else(PoisonError::into_inner);
+    let launcher = match &mut *kept {
         Some(launcher) => launcher,
-        none => none.insert(start(cell.is_guest, has_devices)?),
+        none => none.insert(start(cell.is_guest)?),
     };
     let (tell, started) = mpsc::channel();
     // A launch that gets no thread is dropped, which closes the channel.
@@ -34,12 +33,12 @@ pub(super) fn launch<T: Send + 'static>(
     started.recv().map_err(|_| io::Error::other("the system has no thread left for it"))?
 }
 
-fn start(is_guest: bool, has_devices: bool) -> io::Result<Sender<Launch>> {
+fn start(is_guest: bool) -> io::Result<Sender<Launch>> {
     let (launcher, launches) = mpsc::channel::<Launch>();
     let (tell, ready) = mpsc::channel();
     thread::Builder::new().name("launcher".into()).spawn(move || {
         // After an error the other channel is closed, so nothing is launched.
-        let _ = tell.send(restrict(is_guest, has_devices));
+        let _ = tell.send(restrict(is_guest));
         for launch in launches {
             drop(thread::Builder::new().spawn(launch));
         }
@@ -48,7 +47,7 @@ fn start(is_guest: bool, has_devices: bool) -> io::Result<Sender<Launch>> {
 }
 
 /// Starts the broker, which inherits the loss of privileges but not the filter, and then filters this thread.
-fn restrict(is_guest: bool, has_devices: bool) -> io::Result<()> {
+fn restrict(is_guest: bool) -> io::Result<()> {
     let none = CapabilitySet::empty();
     set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
     let (tell, calls) = mpsc::channel();
@@ -56,7 +55,7 @@ fn restrict(is_guest: bool, has_devices: bool) -> io::Result<()> {
     if is_guest {
         become_idle()?;
     }
-    tell.send(filter::install(has_devices)?).map_err(io::Error::other)
+    tell.send(filter::install()?).map_err(io::Error::other)
 }
 
 /// Gives this thread SCHED_IDLE, from which Linux also derives the idle class for the disk.

@@ -1,4 +1,4 @@
-//! The guard's side of a confined command. It needs Landlock of any version, but no namespaces and no privileges.
+//! The guard's side of a confined command. It needs Landlock of any version, and no privileges.
 //!
 //! ```text
 //!   guard ──> launcher ──> a thread that takes on Landlock and ends ──> command
@@ -6,13 +6,19 @@
 //! ```
 //!
 //! Landlock decides which files can be opened (`paths`). What its first version does not cover goes to the `broker`.
-//! The guard leads a session that the command cannot leave, so every other process in it belongs to the command.
+//! With `namespaces`, every process that the guard sees belongs to the command. Without them, the guard leads a session
+//! that the command cannot leave.
 
 mod broker;
 mod caller;
+mod denials;
+mod facts;
 mod filter;
 mod launcher;
+pub(crate) mod namespaces;
+mod opening;
 mod paths;
+mod sessions;
 mod usage;
 
 use std::sync::Arc;
@@ -24,7 +30,9 @@ use rustix::process::{
     Pid, Resource, Rlimit, Signal, getpgid, getpid, getrlimit, getsid, kill_process_group, setrlimit,
 };
 
+pub(super) use self::denials::{denied_path, excuse};
 use super::Cell;
+pub(super) use crate::tree::this_process::try_namespaces;
 
 /// A command that forks without end is held at this many times its limit of processes, until the next look stops it.
 const FORK_RESERVE: u64 = 16;
@@ -38,7 +46,7 @@ pub(super) fn check() -> io::Result<()> {
     if paths::version() == 0 || !fs::exists("/proc/self/fd")? {
         return Err(io::Error::other("that needs /proc, and Linux 5.13 or later with Landlock turned on"));
     }
-    let trial = thread::Builder::new().spawn(|| filter::install(false).map(drop))?;
+    let trial = thread::Builder::new().spawn(|| filter::install().map(drop))?;
     trial.join().unwrap_or_else(|_| Err(io::Error::other("seccomp does not work")))
 }
 
@@ -54,29 +62,40 @@ impl Confined {
         cell: Cell,
         spawn: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<(T, Confined)> {
+        if cell.has_namespaces != namespaces::is_inside() {
+            return Err(io::Error::other("its guard is of another kind"));
+        }
         if !IS_PREPARED.load(Ordering::Relaxed) {
             prepare_guard(&cell)?;
             IS_PREPARED.store(true, Ordering::Relaxed);
         }
         let confined = Confined { cell: Arc::new(cell), next_look_at_disk: Instant::now() };
         confined.let_session_yield();
-        broker::work_for(Some(Arc::clone(&confined.cell)));
+        let own_mounts = if namespaces::is_inside() { namespaces::mount_all(&confined.cell)? } else { Vec::new() };
+        broker::work_for(Some(Arc::new(caller::Task { cell: Arc::clone(&confined.cell), own_mounts })));
         Ok((launcher::launch(&confined.cell, spawn)?, confined))
     }
 
-    /// Linux may share the CPU among sessions before it looks at the priority of a process. It lets ordinary users
-    /// change the weight of a session only ten times a second, so this is tried at each look until it has worked.
+    /// Lowers the session of the guard. This is tried at each look until it has worked.
     fn let_session_yield(&self) {
         if self.cell.is_guest && !SESSION_YIELDS.load(Ordering::Relaxed) {
-            let is_early =
-                fs::write("/proc/self/autogroup", "19").is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock);
-            SESSION_YIELDS.store(!is_early, Ordering::Relaxed);
+            SESSION_YIELDS.store(sessions::lower([getpid().as_raw_pid()]).unwrap_or(true), Ordering::Relaxed);
         }
+    }
+
+    /// Cleans up after the last process has ended. Returns a path of the owner that the command was denied.
+    pub(crate) fn finish(self) -> Option<String> {
+        detach();
+        self.cell.denied_path()
     }
 
     /// Measures the command's processes and disk use. Returns the reason if it exceeds either limit.
     pub(crate) fn breach(&mut self, members: &[i32]) -> Option<String> {
         self.let_session_yield();
+        let has_own_session = |id: &i32| getsid(Pid::from_raw(*id)).is_ok_and(|session| session != getpid());
+        if self.cell.is_guest && sessions::lower(members.iter().copied().filter(has_own_session)).is_err() {
+            return Some("it has a session whose priority cannot be lowered".to_owned());
+        }
         if usage::threads(members) > self.cell.processes {
             return Some(format!("it has more than {} processes and threads", self.cell.processes));
         }
@@ -100,10 +119,20 @@ impl Confined {
 
 impl Drop for Confined {
     fn drop(&mut self) {
-        broker::work_for(None);
-        self.cell.own.iter().for_each(|dir| usage::make_removable(dir));
-        // The worker tries again, unless it has died.
-        let _: io::Result<()> = fs::remove_dir_all(&self.cell.home);
+        detach();
+        self.cell.own.iter().chain([&self.cell.scratch]).for_each(|dir| usage::make_removable(dir));
+        for dir in [&self.cell.home, &self.cell.scratch] {
+            // The worker tries again, unless it has died.
+            let _: io::Result<()> = fs::remove_dir_all(dir);
+        }
+    }
+}
+
+/// Turns the guard away from its command. Paths then mean what they mean to the owner.
+fn detach() {
+    broker::work_for(None);
+    if namespaces::is_inside() {
+        namespaces::unmount_all();
     }
 }
 

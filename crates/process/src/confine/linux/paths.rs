@@ -9,23 +9,23 @@ use landlock::{
     RulesetError, RulesetStatus, Scope, path_beneath_rules,
 };
 
+use super::namespaces::PRIVATE;
 use crate::confine::{Cell, PROGRAMS};
 
 /// What programs need to know about the system, by directory. `*` stands for any end of a name. All of `/etc` would
-/// include credentials, and all of `/proc` the command lines of others.
-const FACTS: [(&str, &str); 7] = [
+/// include credentials, and all of `/proc` the command lines of others. `facts` has more of `/proc` and `/sys`, but
+/// some systems do not let the broker read the memory of a command.
+const FACTS: [(&str, &str); 9] = [
     ("/etc", "ld.so.cache alternatives localtime timezone locale.alias os-release passwd group nsswitch.conf"),
     ("/etc", "hosts host.conf resolv.conf gai.conf services protocols mime.types magic fonts papersize OpenCL"),
     ("/etc", "ssl/certs ssl/openssl.cnf pki/ca-trust pki/tls/openssl.cnf crypto-policies ca-certificates"),
-    ("/etc", "python* java* perl R texmf ImageMagick* matplotlibrc gitconfig"),
-    ("/var", "cache/fontconfig lib/texmf"),
+    ("/etc", "python* java* perl R texmf ImageMagick* matplotlibrc gitconfig octave* openmpi pmix* ucx libibverbs.d"),
+    ("/etc", "profile profile.d bash.bashrc bashrc inputrc terminfo shells hostname debian_version lsb-release issue"),
+    ("/etc", "ld.so.conf* ghostscript groff xml sgml gnutls mailcap magic.mime xattr.conf networks libnl* ncbi"),
+    ("/var", "cache/fontconfig lib/texmf lib/ghostscript"),
     ("/proc", "cpuinfo meminfo stat loadavg uptime version filesystems sys/vm"),
     ("/sys", "devices/system/cpu devices/system/node kernel/mm/transparent_hugepage"),
 ];
-
-/// What the drivers of GPUs read.
-const FACTS_FOR_DEVICES: [&str; 7] =
-    ["/proc/driver", "/proc/devices", "/proc/modules", "/sys/devices", "/sys/bus", "/sys/class", "/sys/module"];
 
 const DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
 
@@ -65,13 +65,14 @@ pub(super) fn rules(cell: &Cell) -> Result<RulesetCreated, RulesetError> {
     if version() >= 6 {
         rules = rules.scope(Scope::Signal)?;
     }
+    let private = if cell.has_namespaces { &PRIVATE[..] } else { &[] };
+    let own = cell.own.iter().map(PathBuf::as_path).chain(private.iter().map(|(dir, _)| Path::new(dir)));
     rules
         .create()?
         .add_rules(path_beneath_rules(READABLE.iter().chain(&cell.shared), read))?
-        .add_rules(path_beneath_rules(FACTS_FOR_DEVICES.iter().filter(|_| !cell.devices.is_empty()), read))?
         .add_rules(path_beneath_rules(DEVICES, all))?
         .add_rules(path_beneath_rules(&cell.devices, AccessFs::from_file(abi)))?
-        .add_rules(path_beneath_rules(&cell.own, all & !(AccessFs::MakeChar | AccessFs::MakeBlock)))
+        .add_rules(path_beneath_rules(own, all & !(AccessFs::MakeChar | AccessFs::MakeBlock)))
 }
 
 /// Restricts this thread, and all that it starts.

@@ -51,7 +51,9 @@ pub(super) fn check_disk(cell: &Cell, members: &[i32]) -> Result<(), String> {
     open.flat_map(|it| it.path().metadata())
         .filter(|it| it.is_file() && it.nlink() == 0)
         .try_for_each(|it| count(&it))?;
-    let mut dirs = Vec::from_iter(cell.workspace.iter().chain([&cell.home]).cloned());
+    let mut dirs = Vec::from_iter(
+        cell.workspace.iter().chain([&cell.home, &cell.scratch]).map(|dir| super::namespaces::outside(dir)),
+    );
     while let Some(dir) = dirs.pop() {
         for entry in unless_gone(fs::read_dir(dir))?.into_iter().flatten().flatten() {
             if let Some(found) = unless_gone(entry.metadata())? {

@@ -1,0 +1,143 @@
+//! Notices when a confined command asks for data of the owner. It may hide the error, and end with a wrong result.
+//!
+//! The broker sees each file that is opened, and notes the first such path in [`Cell::scratch`]. Programs also look for
+//! settings and libraries and do without them, which does not count. Nothing here protects the owner.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+
+use mutirao_sorted::SortedSet;
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::io::Errno;
+
+use super::namespaces::{self, PRIVATE};
+use crate::confine::{Cell, PROGRAMS};
+
+/// The file with the path that was denied.
+const DENIED: &str = "denied";
+
+/// The file with the paths that do not count for this command, one in each line.
+const EXCUSED: &str = "excused";
+
+/// So much is read of a list of paths.
+const MAX_LIST_BYTES: u64 = 1 << 16;
+
+/// The directories of the system, beside those with its programs.
+const SYSTEM: [&str; 8] = ["/etc", "/proc", "/sys", "/dev", "/run", "/var", "/boot", "/snap"];
+
+/// The places among them where users keep data.
+const FOR_DATA: [&str; 3] = ["/var/tmp", "/dev/shm", "/run/media"];
+
+/// Whether a command cannot open this path, and probably needs it for its result.
+fn is_data_of_owner(cell: &Cell, path: &Path) -> bool {
+    let is_below = |dirs: &[&str]| dirs.iter().any(|dir| path.starts_with(dir));
+    let is_of_system = (is_below(&PROGRAMS) || is_below(&SYSTEM)) && !is_below(&FOR_DATA)
+        || cell.devices.iter().any(|device| device.parent() == path.parent());
+    let given = || cell.own.iter().chain(&cell.shared);
+    // Many tools search the directories above their own.
+    let is_searched =
+        cell.own.iter().any(|dir| dir.starts_with(path)) || PRIVATE.iter().any(|(dir, _)| path == Path::new(dir));
+    let is_optional = |name: &OsStr| {
+        let name = name.to_string_lossy();
+        name.starts_with('.') || name.starts_with("hsperfdata_") || name.split('.').skip(1).any(|part| part == "so")
+    };
+    // A hidden directory above the command's own says nothing about what else is in it.
+    let mut own_part = path.ancestors().take_while(|above| !given().any(|dir| dir.starts_with(above)));
+    path.is_absolute()
+        && !is_of_system
+        && !is_searched
+        && !given().any(|dir| path.starts_with(dir))
+        && !own_part.any(|above| above.file_name().is_some_and(is_optional))
+        && !listed(&namespaces::outside(&cell.scratch).join(EXCUSED)).any(|excused| excused.starts_with(path))
+}
+
+/// The command has tried to open this path, which exists or is in a locked directory.
+pub(super) fn note(cell: &Cell, path: &Path) {
+    if is_data_of_owner(cell, path) {
+        // This fails if an earlier path is noted.
+        let _: io::Result<()> = File::create_new(namespaces::outside(&cell.scratch).join(DENIED))
+            .and_then(|mut file| file.write_all(path.to_string_lossy().as_bytes()));
+    }
+}
+
+/// This path, and those above it, shall not count. For example, the command has a private file of that name.
+pub(in crate::confine) fn excuse(cell: &Cell, path: &Path) {
+    if is_data_of_owner(cell, path) {
+        let list = File::options().append(true).create(true).open(namespaces::outside(&cell.scratch).join(EXCUSED));
+        // Without the note, the job is only repeated at home.
+        let _: io::Result<()> = list.and_then(|mut list| writeln!(list, "{}", path.display()));
+    }
+}
+
+/// The command opens this file of the system or of a shared path. If it lists editable packages of the owner, every start
+/// of Python looks into their directories, whatever it imports.
+pub(super) fn excuse_search_path(cell: &Cell, file: &Path) {
+    let is_among_packages =
+        || file.parent().is_some_and(|dir| dir.ends_with("site-packages") || dir.ends_with("dist-packages"));
+    if file.extension() == Some("pth".as_ref()) && is_among_packages() {
+        // In its private `/tmp`, the command could have put anything at that path.
+        listed(&namespaces::outside(file)).for_each(|dir| excuse(cell, &dir));
+    }
+}
+
+fn listed(file: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let lines = File::open(file).into_iter().flat_map(|file| BufReader::new(file.take(MAX_LIST_BYTES)).lines());
+    lines.map_while(Result::ok).map(PathBuf::from)
+}
+
+/// A path of the owner that the command has asked for in vain. The caller must see the machine's own `/tmp`.
+pub(in crate::confine) fn denied_path(cell: &Cell) -> Option<PathBuf> {
+    let noted = fs::read_to_string(cell.scratch.join(DENIED)).ok().map(PathBuf::from);
+    noted.or_else(|| PRIVATE.iter().find_map(|(dir, name)| missed_in(cell, dir.as_ref(), name)))
+}
+
+/// A file that the command has looked for in a private directory, as with `test -e`, and that the owner has there.
+///
+/// Calls such as `stat` do not go to the broker, because programs do not expect a signal to interrupt them. Instead the
+/// kernel remembers which names were not found, except on a file system in memory.
+fn missed_in(cell: &Cell, dir: &Path, name: &str) -> Option<PathBuf> {
+    let private = File::open(cell.scratch.join(name)).ok()?;
+    let was_missed = |path: &Path| {
+        let only_known = ResolveFlags::CACHED | ResolveFlags::NO_SYMLINKS;
+        let find = |rest| openat2(&private, rest, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), only_known);
+        path.strip_prefix(dir).is_ok_and(|rest| find(rest).err() == Some(Errno::NOENT))
+    };
+    let above = namespaces::kept(cell).into_iter().flat_map(|path| path.ancestors().skip(1));
+    let covered = SortedSet::from_iter(above.filter(|above| above.starts_with(dir)).chain([dir]));
+    let entries = covered.into_iter().flat_map(fs::read_dir).flatten().flatten();
+    entries.map(|entry| entry.path()).find(|path| was_missed(path) && is_data_of_owner(cell, path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_of_the_owner_count_and_what_programs_only_look_for_does_not() {
+        let own = vec!["/home/o/.state/work".into()];
+        let cell = Cell { own, shared: vec!["/data/open".into()], ..Cell::default() };
+        for path in ["/home/o/a.csv", "/data", "/data/closed", "/tmp/a", "/dev/shm/a", "/var/tmp/a", "/opt/a.sorted"] {
+            assert!(is_data_of_owner(&cell, path.as_ref()), "{path}");
+        }
+        let looks = ["/", "/home/o", "/home/o/.config/a", "/etc/shadow", "/tmp", "/opt/libz.so.1", "pipe:[1]"];
+        for path in looks.into_iter().chain(["/data/open/a", "/home/o/.state/work/a"]) {
+            assert!(!is_data_of_owner(&cell, path.as_ref()), "{path}");
+        }
+    }
+
+    #[test]
+    fn the_directory_of_an_editable_package_does_not_count_but_its_files_do() {
+        let scratch = tempfile::tempdir().unwrap();
+        let cell = Cell { scratch: scratch.path().into(), ..Cell::default() };
+        let list = scratch.path().join("site-packages/own.pth");
+        fs::create_dir(list.parent().unwrap()).unwrap();
+        fs::write(&list, "import os\n/home/o/project\n").unwrap();
+        excuse_search_path(&cell, &list);
+        for path in ["/home/o/project", "/home/o/project/a.csv"] {
+            note(&cell, path.as_ref());
+        }
+        assert_eq!(cell.denied_path().unwrap(), "/home/o/project/a.csv");
+    }
+}

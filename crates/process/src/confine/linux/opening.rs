@@ -1,0 +1,63 @@
+//! What the broker does when a command opens a file. Most go on in the kernel, where Landlock judges them.
+
+use std::os::fd::OwnedFd;
+use std::path::{Component, Path};
+
+use rustix::fs::{self, Mode, OFlags};
+use rustix::io::{Errno, Result};
+
+use super::caller::{Caller, real_path};
+use super::{denials, facts, namespaces};
+use crate::confine::PROGRAMS;
+
+/// The file that the command gets for the path at `address`. `None`: the kernel decides.
+pub(super) fn open(caller: &Caller<'_>, from: u64, address: u64, flags: OFlags) -> Result<Option<OwnedFd>> {
+    let cell = &*caller.task.cell;
+    let writes = flags.intersects(OFlags::RWMODE);
+    // Landlock takes the first for neither reading nor writing, and the second only for reading.
+    if flags.contains(OFlags::RWMODE) || (flags.contains(OFlags::TRUNC) && !writes) {
+        return Err(Errno::ACCESS);
+    }
+    let path = caller.text(address).unwrap_or_default();
+    let is_direct = !path.components().any(|part| part == Component::ParentDir);
+    let mut readable = PROGRAMS.iter().map(Path::new).chain(cell.shared.iter().map(AsRef::as_ref));
+    if path.as_os_str().is_empty() || (is_direct && readable.any(|dir| path.starts_with(dir))) {
+        denials::excuse_search_path(cell, &path);
+        return Ok(None);
+    }
+    if let Some((dir, name)) = caller.shared_memory(&path) {
+        let asked = flags & (OFlags::RWMODE | OFlags::CREATE | OFlags::EXCL | OFlags::TRUNC | OFlags::APPEND);
+        let how = asked | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        match fs::openat(dir, name, how, Mode::RUSR | Mode::WUSR) {
+            // It may be a file of the owner.
+            Err(Errno::NOENT) => {}
+            opened => return opened.map(Some),
+        }
+    }
+    if !writes && let Some(table) = facts::completed_table(cell, &path) {
+        return Ok(Some(table));
+    }
+    let is_hidden = || is_direct && namespaces::covered(&path).is_some_and(|real| real.try_exists().unwrap_or(true));
+    match caller.find(from, &path, flags.contains(OFlags::NOFOLLOW)) {
+        Ok(file) => {
+            let Ok(real) = real_path(&file) else { return Ok(None) };
+            if namespaces::covered(&real).is_none() || is_unlisted(&file) {
+                denials::note(cell, &real);
+            }
+            return Ok(facts::open_for(cell, &real, flags));
+        }
+        Err(Errno::ACCESS) if namespaces::covered(&path).is_none() => denials::note(cell, &path),
+        Err(Errno::NOENT) if is_hidden() && flags.contains(OFlags::CREATE) => denials::excuse(cell, &path),
+        Err(Errno::NOENT) if is_hidden() => {
+            denials::note(cell, &path);
+            return Err(Errno::ACCESS);
+        }
+        Err(_) => {}
+    }
+    Ok(None)
+}
+
+/// Whether this stands for a directory of the owner on the way to a shared one.
+fn is_unlisted(file: &OwnedFd) -> bool {
+    fs::fstat(file).is_ok_and(|found| found.st_mode == libc::S_IFDIR | namespaces::PASSAGE)
+}
