@@ -78,7 +78,7 @@ def measure(stack: ExitStack, node: str, seconds: float) -> tuple[float, float]:
     os.environ["BENCH_NODE"] = node
     Path(lender.node).write_text(f'#!/bin/sh -e\necho $$ >{lender_group}\nexec "$BENCH_NODE" "$@"\n')
     Path(lender.node).chmod(0o755)
-    lender.start(1, CORES, borrower.invite(borrower.port))
+    lender.start(1, CORES, borrower.invite(borrower.port) + ",confined=yes")
     Path("guest.py").write_text(GUEST)
     command = f"/usr/bin/python3 guest.py {2 * seconds + 120} {{}}"
     stack.callback(borrower.begin("each", "--input=guest.py", command, ":::", f"1..{CORES}").kill)

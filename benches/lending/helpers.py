@@ -54,12 +54,14 @@ MISHAP_AFTER = 2.5
 
 
 def start_worker(lab: Lab, slots: int, tool: str | None) -> None:
+    programs = lab.home / "bin"
+    programs.mkdir()
     if tool:
-        (lab.home / "the-tool").write_text(f"#!/bin/sh\n{tool}\n")
-        (lab.home / "the-tool").chmod(0o755)
+        (programs / "the-tool").write_text(f"#!/bin/sh\n{tool}\n")
+        (programs / "the-tool").chmod(0o755)
     options = [f"--master=127.0.0.1:{lab.port}", f"--slots={slots}", "--allow-exec", f"--data-dir={lab.home}/disk"]
-    command = [f"PATH={lab.home}:{os.defpath}", lab.node, "worker", "--port=0", *options, *lab.credentials("worker")]
-    lab.processes.append(spawn("env", f"{lab.name}-w", *command))
+    command = [f"PATH={programs}:{os.defpath}", lab.node, "worker", "--port=0", *options, *lab.credentials("worker")]
+    lab.processes.append(spawn("env", f"{lab.name}-w", *command, f"--share={programs}"))
     until(f"{lab.name} has its worker", lambda: lab.has_workers(1))
 
 
@@ -101,7 +103,7 @@ def run_row(node: str, kind: str) -> None:
     set_up_loopback()
     home = Lab(node, is_protected=True).start(0, 0)
     relay = Relay(home.port, 0, SLOW_RATE if kind == "has a slow link" else float("inf"))
-    helper = Lab(node, is_protected=True).start(0, 0, home.invite(relay.port))
+    helper = Lab(node, is_protected=True).start(0, 0, home.invite(relay.port) + ",confined=yes")
     if kind == "has a full disk":
         (helper.home / "disk").mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2m", "none", helper.home / "disk"], check=True)

@@ -9,10 +9,10 @@ use std::net::TcpStream;
 use crate::support::account::Account;
 use crate::support::netns::two_labs;
 
-/// Each job writes where it has run, and whether it could see the home directory of the desktop's owner.
+/// Each job writes where it has run, and 1 if it is confined.
 const SWEEP: &str = r#"
 for n in $(seq 24); do seq $n 20000 > $n.in; done
-node each --input {}.in --output {}.out "sleep 1; (uname -n; ls $DESK/bin/ 2>/dev/null | wc -l; cat {}.in) > {}.out" ::: 1..24
+node each --input {}.in --output {}.out "sleep 1; (uname -n; cat /etc/login.defs >/dev/null 2>&1; echo \$?; cat {}.in) > {}.out" ::: 1..24
 for n in $(seq 24); do tail -n +3 $n.out | cmp - $n.in; done
 for n in $(seq 24); do echo $(head -n 2 $n.out); done | sort -u"#;
 
@@ -37,7 +37,6 @@ fn five_lines_make_a_lab_with_a_desktop_behind_nat() {
     for (machine, account) in [(&open[0], &first), (&open[1], &second), (&hidden[0], &desk)] {
         machine.within(|| account.ok("node up --slots 2"));
     }
-    let sweep = format!("DESK={}{SWEEP}", desk.path("").display());
-    assert_eq!(open[1].within(|| second.ok(&sweep)), "desk 0\nlab-1 0\nlab-2 0");
-    assert_eq!(hidden[0].within(|| desk.ok(&sweep)), "desk 5\nlab-1 0\nlab-2 0");
+    assert_eq!(open[1].within(|| second.ok(SWEEP)), "desk 1\nlab-1 0\nlab-2 0");
+    assert_eq!(hidden[0].within(|| desk.ok(SWEEP)), "desk 0\nlab-1 1\nlab-2 1");
 }

@@ -50,7 +50,7 @@ fn shown(terminal: &Terminal, pattern: &str) -> String {
 #[ignore = "needs root"]
 fn the_four_sprints_run_on_two_machines_as_the_examples_say() {
     let (_switch, machines) = machines(2);
-    let students = [0, 1].map(|side| Student::after_the_readme(&machines[side], 61011 + side as u32));
+    let students = [0, 1].map(|side| Student::after_the_readme(&machines[side], 61031 + side as u32));
     let (sprints, _) = include_str!("../../run_examples.txt").split_once("# BEYOND THE SPRINTS").unwrap();
     let mut terminals: Vec<(String, Terminal)> = Vec::new();
     let mut later = [String::new(), String::new()];

@@ -243,7 +243,7 @@ mod tests {
 
     const SHARED: &str = "secret-file = 's'\nallow-open = ['::1', '10.0.0.0/8']\ntls-cert = 'c'\ntls-key = 'k'\n\
         tls-ca = 'a'\ntls-client-auth = 'optional'\nhttp-host = 'h'\nhttp-origin = 'http://h'\n\
-        redis-url = 'redis://h'\nredis-password-file = 'p'\ngroup-label = 7\nlabel = 'l'\nmanifest = 'm'\n\
+        redis-url = 'redis://h'\nredis-password-file = 'p'\ngroup-label = 7\nlabel = 'l'\ntag = 't'\nmanifest = 'm'\n\
         redis-ca = 'a'\nredis-cert = 'c'\nredis-key = 'k'\nseal-key-file = 'k'\nunseal = false\n";
 
     #[test]

@@ -22,7 +22,7 @@ use seccompy::{
 };
 
 use super::caller::{Caller, Task, path_in, path_of};
-use super::filter::{ON_A_PROCESS, RENAMEAT};
+use super::filter::{LOOKS, LOOKS_AT, ON_A_PROCESS, RENAMEAT};
 use super::{namespaces, opening, sessions};
 
 /// The descriptor that stands for the working directory.
@@ -153,6 +153,10 @@ fn decide(caller: &Caller<'_>, number: c_long, arguments: [u64; 5]) -> Result<An
         SYS_prctl => return Ok(Answer::Done),
         SYS_rt_sigaction => restart_after_handler(caller, arguments[1]).or(Ok(())),
         SYS_ioctl => Err(Errno::NOTTY),
+        _ if LOOKS.contains(&number) || LOOKS_AT.contains(&number) => {
+            opening::look(caller, arguments[usize::from(LOOKS_AT.contains(&number))]);
+            Ok(())
+        }
         SYS_openat => {
             let flags = OFlags::from_bits_retain(third as u32);
             let opened = opening::open(caller, arguments[0], arguments[1], flags)?;

@@ -88,10 +88,14 @@ impl Caller<'_> {
         Ok(if address == 0 { PathBuf::new() } else { path_in(&self.bytes::<4096>(address)?).to_owned() })
     }
 
+    /// A link to the directory that this descriptor of the caller stands for.
+    pub(super) fn directory(&self, number: u64) -> PathBuf {
+        self.in_proc(if number as i32 == libc::AT_FDCWD { "cwd".into() } else { format!("fd/{}", number as i32) })
+    }
+
     /// Finds what `path` names from the caller's descriptor `from`, as the caller would.
     pub(super) fn find(&self, from: u64, path: &Path, stops_at_link: bool) -> Result<OwnedFd> {
-        let start =
-            self.in_proc(if from as i32 == libc::AT_FDCWD { "cwd".into() } else { format!("fd/{}", from as i32) });
+        let start = self.directory(from);
         let mut how = OFlags::PATH | OFlags::CLOEXEC;
         if path.as_os_str().is_empty() {
             return self.confirmed(open(start, how, Mode::empty())?);

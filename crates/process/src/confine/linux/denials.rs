@@ -8,10 +8,6 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
-use mutirao_sorted::SortedSet;
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
-use rustix::io::Errno;
-
 use super::namespaces::{self, PRIVATE};
 use crate::confine::{Cell, PROGRAMS};
 
@@ -20,6 +16,9 @@ const DENIED: &str = "denied";
 
 /// The file with the paths that do not count for this command, one in each line.
 const EXCUSED: &str = "excused";
+
+/// The file with the paths that the command has looked for in a private directory, and that the owner has there.
+const MISSED: &str = "missed";
 
 /// So much is read of a list of paths.
 const MAX_LIST_BYTES: u64 = 1 << 16;
@@ -64,9 +63,21 @@ pub(super) fn note(cell: &Cell, path: &Path) {
 
 /// This path, and those above it, shall not count. For example, the command has a private file of that name.
 pub(in crate::confine) fn excuse(cell: &Cell, path: &Path) {
-    if is_data_of_owner(cell, path) {
-        let list = File::options().append(true).create(true).open(namespaces::outside(&cell.scratch).join(EXCUSED));
-        // Without the note, the job is only repeated at home.
+    add_to(EXCUSED, cell, path);
+}
+
+/// The command has looked for this path, as with `test -e`, and a private directory hides it. That counts unless the
+/// command then makes a file of that name.
+pub(super) fn note_missed(cell: &Cell, path: &Path) {
+    add_to(MISSED, cell, path);
+}
+
+fn add_to(list: &str, cell: &Cell, path: &Path) {
+    let list = namespaces::outside(&cell.scratch).join(list);
+    let has_room = list.metadata().map_or(0, |found| found.len()) < MAX_LIST_BYTES;
+    if has_room && is_data_of_owner(cell, path) && !listed(&list).any(|known| known == path) {
+        let list = File::options().append(true).create(true).open(list);
+        // The command's call goes on, whether or not it could be noted.
         let _: io::Result<()> = list.and_then(|mut list| writeln!(list, "{}", path.display()));
     }
 }
@@ -90,24 +101,11 @@ fn listed(file: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 /// A path of the owner that the command has asked for in vain. The caller must see the machine's own `/tmp`.
 pub(in crate::confine) fn denied_path(cell: &Cell) -> Option<PathBuf> {
     let noted = fs::read_to_string(cell.scratch.join(DENIED)).ok().map(PathBuf::from);
-    noted.or_else(|| PRIVATE.iter().find_map(|(dir, name)| missed_in(cell, dir.as_ref(), name)))
-}
-
-/// A file that the command has looked for in a private directory, as with `test -e`, and that the owner has there.
-///
-/// Calls such as `stat` do not go to the broker, because programs do not expect a signal to interrupt them. Instead the
-/// kernel remembers which names were not found, except on a file system in memory.
-fn missed_in(cell: &Cell, dir: &Path, name: &str) -> Option<PathBuf> {
-    let private = File::open(cell.scratch.join(name)).ok()?;
-    let was_missed = |path: &Path| {
-        let only_known = ResolveFlags::CACHED | ResolveFlags::NO_SYMLINKS;
-        let find = |rest| openat2(&private, rest, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), only_known);
-        path.strip_prefix(dir).is_ok_and(|rest| find(rest).err() == Some(Errno::NOENT))
+    let was_made = |path: &Path| {
+        let private = |(dir, name): &(&str, &str)| Some(cell.scratch.join(name).join(path.strip_prefix(dir).ok()?));
+        PRIVATE.iter().filter_map(private).any(|own| own.symlink_metadata().is_ok())
     };
-    let above = namespaces::kept(cell).into_iter().flat_map(|path| path.ancestors().skip(1));
-    let covered = SortedSet::from_iter(above.filter(|above| above.starts_with(dir)).chain([dir]));
-    let entries = covered.into_iter().flat_map(fs::read_dir).flatten().flatten();
-    entries.map(|entry| entry.path()).find(|path| was_missed(path) && is_data_of_owner(cell, path))
+    noted.or_else(|| listed(&cell.scratch.join(MISSED)).find(|path| !was_made(path) && is_data_of_owner(cell, path)))
 }
 
 #[cfg(test)]

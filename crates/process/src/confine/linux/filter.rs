@@ -13,7 +13,7 @@ use seccompiler::{
 };
 use seccompy::{FilterWithListenerFlags, set_filter_with_listener};
 
-use super::paths;
+use super::{namespaces, paths};
 
 /// The last call of Linux 5.16. Later ones may do anything, so they seem not to exist, and programs use older ones.
 const LAST_KNOWN: c_long = 449;
@@ -55,6 +55,18 @@ const BROKERED: &[c_long] = &[
     SYS_fchmod, SYS_fchmodat, SYS_fchown, SYS_fchownat, SYS_utimensat, SYS_truncate, SYS_linkat,
     SYS_socket, SYS_connect, SYS_listen, SYS_setpgid, SYS_setpriority, SYS_setsid,
 ];
+
+/// These ask whether a path exists. It is the first argument of the former, and follows a directory in the latter.
+pub(super) const LOOKS: &[c_long] = &[
+    SYS_chdir,
+    #[cfg(target_arch = "x86_64")]
+    SYS_stat,
+    #[cfg(target_arch = "x86_64")]
+    SYS_lstat,
+    #[cfg(target_arch = "x86_64")]
+    SYS_access,
+];
+pub(super) const LOOKS_AT: &[c_long] = &[SYS_newfstatat, SYS_statx, SYS_faccessat, SYS_faccessat2];
 
 /// The kinds of `ioctl` with which file systems change a file that is open only for reading.
 const DISK_IOCTLS: [u8; 7] = [b'f', b'v', b'r', b'X', 0x94, 0xbc, 0xf5];
@@ -134,6 +146,11 @@ fn held() -> Result<BTreeMap<c_long, Vec<SeccompRule>>, BackendError> {
     ];
     for (call, flags) in opens {
         hold(call, flags, bits(O_PATH), &[0])?;
+    }
+    // Without namespaces, nothing is hidden.
+    if namespaces::is_inside() {
+        LOOKS_AT.iter().try_for_each(|call| hold(*call, 0, Eq, &[AT_FDCWD]))?;
+        held.extend(LOOKS.iter().map(|call| (*call, Vec::new())));
     }
     Ok(held)
 }

@@ -115,7 +115,7 @@ pub(super) fn mount_of(file: impl AsFd) -> rustix::io::Result<u64> {
 }
 
 /// The paths of a cell that its private directories would hide, each after those above it.
-pub(super) fn kept(cell: &Cell) -> Vec<&Path> {
+fn kept(cell: &Cell) -> Vec<&Path> {
     let all = cell.own.iter().chain(&cell.shared).chain(&cell.devices).map(PathBuf::as_path);
     let hidden = all.filter(|path| PRIVATE.iter().any(|(dir, _)| path.starts_with(dir)));
     Vec::from_iter(mutirao_sorted::SortedSet::from_iter(hidden))

@@ -1,7 +1,7 @@
-//! What the broker does when a command opens a file. Most go on in the kernel, where Landlock judges them.
+//! What the broker does when a command opens a file or looks for one. Most calls go on in the kernel, where Landlock judges them.
 
 use std::os::fd::OwnedFd;
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{self, Mode, OFlags};
 use rustix::io::{Errno, Result};
@@ -37,7 +37,6 @@ pub(super) fn open(caller: &Caller<'_>, from: u64, address: u64, flags: OFlags) 
     if !writes && let Some(table) = facts::completed_table(cell, &path) {
         return Ok(Some(table));
     }
-    let is_hidden = || is_direct && namespaces::covered(&path).is_some_and(|real| real.try_exists().unwrap_or(true));
     match caller.find(from, &path, flags.contains(OFlags::NOFOLLOW)) {
         Ok(file) => {
             let Ok(real) = real_path(&file) else { return Ok(None) };
@@ -47,14 +46,35 @@ pub(super) fn open(caller: &Caller<'_>, from: u64, address: u64, flags: OFlags) 
             return Ok(facts::open_for(cell, &real, flags));
         }
         Err(Errno::ACCESS) if namespaces::covered(&path).is_none() => denials::note(cell, &path),
-        Err(Errno::NOENT) if is_hidden() && flags.contains(OFlags::CREATE) => denials::excuse(cell, &path),
-        Err(Errno::NOENT) if is_hidden() => {
-            denials::note(cell, &path);
-            return Err(Errno::ACCESS);
-        }
+        Err(Errno::NOENT) => match hidden(caller, from, &path) {
+            Some(path) if flags.contains(OFlags::CREATE) => denials::excuse(cell, &path),
+            Some(path) => {
+                denials::note(cell, &path);
+                return Err(Errno::ACCESS);
+            }
+            None => {}
+        },
         Err(_) => {}
     }
     Ok(None)
+}
+
+/// Notes it if the command looks for a path that a private directory hides, as `stat` does.
+pub(super) fn look(caller: &Caller<'_>, address: u64) {
+    if let Some(path) = caller.text(address).ok().and_then(|path| hidden(caller, libc::AT_FDCWD as u64, &path)) {
+        denials::note_missed(&caller.task.cell, &path);
+    }
+}
+
+/// The whole path, if the owner has something there and the command has not.
+fn hidden(caller: &Caller<'_>, from: u64, path: &Path) -> Option<PathBuf> {
+    let start = if path.is_absolute() { PathBuf::new() } else { std::fs::read_link(caller.directory(from)).ok()? };
+    let mut whole = PathBuf::new();
+    for part in start.join(path).components() {
+        if part == Component::ParentDir { _ = whole.pop() } else { whole.push(part) }
+    }
+    let real = namespaces::covered(&whole)?;
+    (whole.symlink_metadata().is_err() && real.try_exists().unwrap_or(true)).then_some(whole)
 }
 
 /// Whether this stands for a directory of the owner on the way to a shared one.
