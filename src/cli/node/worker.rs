@@ -368,7 +368,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 49);
+        assert_eq!(count, 50);
     }
 
     #[test]

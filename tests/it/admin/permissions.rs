@@ -221,8 +221,7 @@ fn each_credential_allows_the_same_over_every_transport() {
 
 #[test]
 fn the_matrix_has_every_task() {
-    let refusal = NodeProcess::start(&[]).ask(r#"{"TASK":"?"}"#);
-    let all: BTreeSet<&str> = refusal["DETAIL"].as_str().unwrap().split_once("are ").unwrap().1.split(", ").collect();
+    let all = BTreeSet::from_iter(mutirao_wire::schema::task_names());
     let between_nodes = ["COPY", "GOSSIP", "LEAVE", "REPLICATE", "SLOTS"];
     assert_eq!(TASKS.iter().map(|row| row.0).chain(between_nodes).collect::<BTreeSet<_>>(), all);
 }

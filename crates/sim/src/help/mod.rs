@@ -114,7 +114,7 @@ impl Case {
 
     /// Returns whether help has made the batch quicker.
     fn check(&self) -> Result<bool, String> {
-        let alone = Trial::run(self, true)?.took;
+        let alone = Trial::run(self, true)?.makespan;
         let helped = Trial::run(self, false)?;
         let longest = self.jobs.iter().copied().max().unwrap_or_default();
         let excused = if !self.is_isolated {
@@ -124,7 +124,7 @@ impl Case {
         } else {
             alone + longest
         };
-        if helped.took > excused.mul_f64(1.1) + SECOND * 2 {
+        if helped.makespan > excused.mul_f64(1.1) + SECOND * 2 {
             return Err(format!("the batch took {alone:?} alone, and with help: {helped:?}"));
         }
         let loses_nothing = self.mishaps.iter().all(|(.., it)| matches!(it, Mishap::Drops | Mishap::Restarts));
@@ -133,7 +133,7 @@ impl Case {
         if loses_nothing && (helped.starts > self.jobs.len() || is_start_missing) {
             return Err(format!("{} commands were started {} times", self.jobs.len(), helped.starts));
         }
-        Ok(helped.took < alone.mul_f64(0.9))
+        Ok(helped.makespan < alone.mul_f64(0.9))
     }
 }
 
@@ -167,7 +167,7 @@ fn among_healthy_machines_speculation_takes_at_most_a_twentieth_of_ten_rounds() 
         let mut case = Case::with_neighbour(78, Flaw::None);
         case.jobs.fill_with(|| dice.duration(SECOND * 10 - spread, SECOND * 10 + spread));
         let figures = Trial::run(&case, false).unwrap();
-        assert!(figures.took < SECOND * 120 && figures.speculated * 20 <= case.jobs.iter().sum(), "{figures:?}");
+        assert!(figures.makespan < SECOND * 120 && figures.speculated * 20 <= case.jobs.iter().sum(), "{figures:?}");
     }
 }
 

@@ -51,7 +51,8 @@ struct Command {
 
 #[derive(Debug, Default)]
 pub(super) struct Figures {
-    pub(super) took: Duration,
+    /// In simulated time.
+    pub(super) makespan: Duration,
     /// How many commands have begun on workers that can run them, without the speculative ones.
     pub(super) starts: usize,
     /// The slot time of speculative attempts.
@@ -107,9 +108,9 @@ impl Trial<'_> {
         trial.submit(is_local)?;
         while trial.count(JobStatus::Ok) < case.jobs.len() as u64 {
             trial.step()?;
-            trial.figures.took = trial.world.context.now.since(BEGIN);
+            trial.figures.makespan = trial.world.context.now.since(BEGIN);
             let failed = trial.count(JobStatus::Nok) + trial.count(JobStatus::Buried);
-            if failed > 0 || trial.figures.took > SECOND * 600 {
+            if failed > 0 || trial.figures.makespan > SECOND * 600 {
                 return Err(format!("{failed} jobs have failed, and the batch has not ended: {:?}", trial.figures));
             }
         }

@@ -29,6 +29,11 @@ pub struct TaskSchema {
     pub answers: Vec<Form>,
 }
 
+/// The names of all tasks, also of those without a route.
+pub fn task_names() -> impl Iterator<Item = &'static str> {
+    TASKS.iter().map(|task| task.name)
+}
+
 /// Every task that has a route.
 pub fn http_tasks() -> &'static [TaskSchema] {
     static ALL: LazyLock<Vec<TaskSchema>> = LazyLock::new(|| {
