@@ -6,7 +6,7 @@
 mod tasks;
 
 use serde_json::{Map, Value, json};
-pub use tasks::{TaskSchema, http_tasks};
+pub use tasks::{TaskSchema, http_tasks, task_names};
 pub use tasks::{http_task, is_text_field};
 
 /// The values that a field can have.
