@@ -22,6 +22,7 @@ use super::event_stream::{EventStream, StreamEvent};
 use super::failover::{ask_about, go_to_key};
 use super::files::inputs::{Exclusions, Inputs, Naming};
 use super::files::outputs::JobOutputs;
+use super::files::saved::Saved;
 use super::files::upload::Hold;
 use super::lock::Lock;
 use super::masters::{Masters, parse_addresses};
@@ -166,12 +167,13 @@ impl Client {
     }
 
     /// Waits until a job with files has ended, in whatever way, and saves all that it has written in `dir`. The
-    /// directory is created if necessary, and files with the same names are replaced.
+    /// directory is created if necessary, and files with the same names are replaced. One that was edited since an
+    /// earlier download is kept as `.NAME.edited-1`, and an equal one is not fetched again.
     pub fn download(&mut self, job: &JobId, dir: impl AsRef<Path>) -> Result<JobView, Error> {
         let job = self.result(job, None, Watch::No, &mut |_| ())?;
         let outputs = JobOutputs::new(&self.node, &job.job_id, job.result.as_ref(), Default::default());
         std::fs::create_dir_all(&dir).map_err(Error::Files)?;
-        outputs.save_all(dir.as_ref(), &Default::default(), &[]).map_err(Error::Files)?;
+        outputs.save_all(dir.as_ref(), &Default::default(), &[], &Saved::default()).map_err(Error::Files)?;
         Ok(job)
     }
 

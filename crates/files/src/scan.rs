@@ -44,7 +44,9 @@ impl Scan {
         // The files of /proc claim to be empty.
         if !metadata.is_dir() && (!metadata.is_file() || metadata.len() == 0) {
             let stamp = metadata.is_file().then(|| Stamp::of(&metadata));
-            return File::open(path).and_then(|pipe| self.add_copy(name, pipe, stamp)).map_err(at(path));
+            return File::open(path)
+                .and_then(|pipe| self.add_copy(name, exclusions.limited(pipe), stamp))
+                .map_err(at(path));
         }
         let hashes = Hashes::open(self.hashes.as_deref(), path, &metadata);
         let ignoring = Ignoring::new(exclusions, base, typed, metadata.is_dir())?;

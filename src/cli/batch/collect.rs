@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Instant;
 
 use crossbeam_channel::Receiver;
@@ -11,8 +12,9 @@ use indicatif::ProgressBar;
 use mutirao_client::command_result::{is_cut, printed};
 use mutirao_client::engine::exchange::Exchange;
 use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
-use mutirao_client::engine::saving::{Links, Work, save_folder, save_named, status, unwritten, write};
+use mutirao_client::engine::saving::{Links, Work, left_behind, save_folder, save_named, status, unwritten, write};
 use mutirao_client::files::outputs::JobOutputs;
+use mutirao_client::files::saved::Saved;
 use mutirao_files::attached::Attached;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::LEFT_BEHIND_FIELD;
@@ -64,6 +66,11 @@ pub(crate) struct Collector<'a> {
     /// Whether the jobs come from `each --update`, which runs the failed ones again when it is repeated.
     pub(crate) is_update: bool,
     links: Links,
+    saved: Arc<Saved>,
+    /// Whether a failed job has paths of `--output`.
+    has_postponed: bool,
+    /// Whether the user has been warned of files that have stayed on a worker.
+    has_warned: bool,
     /// How many jobs have written files that stay on the master.
     with_files: usize,
     /// How many jobs have not run because their setup has failed.
@@ -76,9 +83,10 @@ impl<'a> Collector<'a> {
         RequestArgs { to, json }: &'a RequestArgs,
         batch: &'a BatchName,
         dir: Option<&'a Path>,
+        saved: Arc<Saved>,
         bar: ProgressBar,
     ) -> Result<Self, String> {
-        dir.map_or(Ok(()), |dir| fs::create_dir_all(dir).map_err(|error| unwritten(dir, &error)))?;
+        dir.map_or(Ok(()), |dir| saved.make_dir(dir).map_err(|error| unwritten(dir, &error)))?;
         Ok(Collector {
             to,
             batch,
@@ -93,6 +101,9 @@ impl<'a> Collector<'a> {
             can_retry: false,
             is_update: false,
             links: Links::default(),
+            saved,
+            has_postponed: false,
+            has_warned: false,
             with_files: 0,
             unprepared: 0,
         })
@@ -116,6 +127,11 @@ impl<'a> Collector<'a> {
         let is_repeated = is_unprepared && self.unprepared > 1;
         let is_saved = self.dir.is_some() || !job.about.outputs.is_empty();
         self.with_files += usize::from(!is_saved && job.result.and_then(Attached::of).is_some_and(|it| it.count > 0));
+        if job.status != "OK" && !job.about.outputs.is_empty() {
+            self.saved.postpone(job.id, &job.about.outputs);
+            self.has_postponed = true;
+        }
+        self.warn_of_left_behind(job);
         if self.json {
             self.bar.suspend(|| writeln!(io::stdout(), "{}", Form::here(true).value(&json_line(job))))?;
         } else if !is_saved && job.status == "OK" && job.about.is_shell && job.result.and_then(printed) == Some(0) {
@@ -125,9 +141,9 @@ impl<'a> Collector<'a> {
             let mut out = Printed(None);
             let outputs = self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result);
             // What a failed job has written must not replace a good file.
-            let named = if job.status == "OK" { save_named(&outputs, &job.about.outputs) } else { Ok(()) };
+            let named = if job.status == "OK" { save_named(&outputs, &job.about.outputs, &self.saved) } else { Ok(()) };
             let written = match self.dir {
-                Some(dir) => save_folder(job, &outputs, dir),
+                Some(dir) => save_folder(job, &outputs, dir, &self.saved),
                 None if self.json || is_repeated => Ok(()),
                 None => print(job, &outputs, &mut out),
             };
@@ -148,6 +164,19 @@ impl<'a> Collector<'a> {
             }
             Ok(())
         })
+    }
+
+    /// Warns once. With `--output-dir` it is an error instead.
+    fn warn_of_left_behind(&mut self, job: &Outcome<'_, Work>) {
+        let has_left = job.result.is_some_and(|result| result.as_str().contains(LEFT_BEHIND_FIELD));
+        if has_left
+            && !self.has_warned
+            && self.dir.is_none()
+            && let Some(text) = left_behind(&self.links.outputs_of(&self.to.open_at(job.master), job.id, job.result))
+        {
+            self.bar.suspend(|| eprintln!("warning: job {}: {text}", job.id));
+            self.has_warned = true;
+        }
     }
 
     /// Whoever reads `DIR/*/stdout` would mix these results with those of another run.
@@ -199,7 +228,8 @@ impl<'a> Collector<'a> {
             // `batch retry` would run the old files, also after the user has corrected them.
             eprintln!("to run the failed jobs again, with your files as they are then: repeat this command");
         } else if self.can_retry {
-            eprintln!("to run the failed jobs again: node batch retry {batch} --failed");
+            let wait = if self.has_postponed { " --wait" } else { "" };
+            eprintln!("to run the failed jobs again: node batch retry {batch} --failed{wait}");
         }
         if self.is_incomplete { exit::FAILURE } else { code }
     }

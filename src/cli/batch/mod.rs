@@ -4,6 +4,7 @@ pub(super) mod collect;
 pub(super) mod jobs;
 mod lacks;
 mod ls;
+pub(super) mod retried;
 pub(super) mod table;
 
 use std::error::Error;
@@ -19,6 +20,7 @@ pub(super) use mutirao_client::batches::total;
 use mutirao_client::command_result;
 use mutirao_client::connection::WATCH_EVERY;
 use mutirao_client::engine::saving::Work;
+use mutirao_client::files::saved::Saved;
 use mutirao_client::masters::AWAY;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::text::printable;
@@ -129,7 +131,11 @@ pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
         BatchCommand::Retry { batch, changes, wait, .. } => {
             let failed = batch.jobs(|status| status.is_ended() && status != JobStatus::Ok)?;
             let code = changes.many(&batch.request.to, failed).shown(RETRIED, batch.request.form()).print();
-            if code == exit::OK && wait.wait.is_some() { batch.follow(&wait) } else { Ok(code) }
+            if code == exit::OK && wait.wait.is_some() {
+                Ok(batch.follow(&wait)?.max(batch.save_retried()?))
+            } else {
+                Ok(code)
+            }
         }
         BatchCommand::Cancel(batch) => {
             // The newest first: otherwise each freed slot would start a job that is about to be cancelled.
@@ -152,7 +158,9 @@ pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
             mutirao_batch::table::in_input_order(all)
                 .into_iter()
                 .try_for_each(move |job| add.send((job.view.job_id.clone(), work(&job))))?;
-            let collector = Collector::new(&batch.request, &batch.name, dir.as_deref(), progress_bar(jobs.len()))?;
+            let saved = Saved::new(Some(&batch.name), dir.clone(), false).into();
+            let collector =
+                Collector::new(&batch.request, &batch.name, dir.as_deref(), saved, progress_bar(jobs.len()))?;
             Ok(lacks.report(collector.run(&jobs, until)))
         }
     }

@@ -3,17 +3,21 @@
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
 use clap::Args;
 use mutirao_batch::inputs::{Input, Inputs, PathTemplate};
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::naming::name_in_job;
+use mutirao_client::files::incidental::Incidental;
 use mutirao_client::files::inputs::{self as files, Exclusions, Naming};
+use mutirao_client::files::saved::Saved;
 use mutirao_files::after::Pattern;
 use mutirao_files::{Name, Object, listing};
+use mutirao_wire::Json;
 
 use crate::cli::submit::files::ExcludeArgs;
-use crate::cli::submit::job_args::check_patterns;
+use crate::cli::submit::job_args::{JobSettings, check_patterns};
 
 /// The options of `node each` for files.
 #[derive(Args, Debug)]
@@ -38,20 +42,26 @@ impl FileArgs {
         !self.input.is_empty() || !self.output.is_empty()
     }
 
-    /// `take`: the patterns of `--take`. `output_dir`: that of `--output-dir`.
+    /// `output_dir`: that of `--output-dir`.
     pub(super) fn paths(
         &self,
         master: Connection,
         inputs: &Inputs,
-        take: &[String],
+        job: &JobSettings,
         output_dir: Option<&Path>,
     ) -> Result<Paths, String> {
         let template = |path: &Path| inputs.path(path.as_os_str().as_encoded_bytes());
+        let fixed_start =
+            |path: &PathBuf| path.iter().take_while(|part| !part.as_encoded_bytes().contains(&b'{')).collect();
+        let places = self.output.iter().map(fixed_start).chain(output_dir.map(Path::to_owned));
         let mut paths = Paths {
+            saved: Arc::new(Saved::new(job.options().batch.as_ref(), places, job.update)),
+            incidental: Incidental::default(),
+            is_continued: false,
             shared: Vec::new(),
             inputs: Vec::new(),
             outputs: self.output.iter().map(|path| template(path)).collect(),
-            take: take.iter().map(|pattern| inputs.path(pattern.as_bytes())).collect(),
+            take: job.take.iter().map(|pattern| inputs.path(pattern.as_bytes())).collect(),
             exclusions: self.exclude.exclusions(master, output_dir)?,
             targets: HashMap::new(),
             has_warned: false,
@@ -71,6 +81,11 @@ impl FileArgs {
 
 /// The files of a batch.
 pub(super) struct Paths {
+    pub(super) saved: Arc<Saved>,
+    /// What does not count among the inputs of all jobs.
+    incidental: Incidental,
+    /// Whether jobs of an interrupted run may be kept, which have not seen the edits since then.
+    pub(super) is_continued: bool,
     /// The inputs of all jobs.
     shared: Vec<PathBuf>,
     inputs: Vec<PathTemplate>,
@@ -91,11 +106,15 @@ pub(super) struct JobFiles {
     pub(super) take: Vec<String>,
     /// Whether an output replaces one of its own inputs.
     pub(super) is_in_place: bool,
+    /// What does not count among its own inputs.
+    pub(super) incidental: Incidental,
 }
 
 impl Paths {
-    pub(super) fn shared_inputs(&self) -> Result<files::Inputs, String> {
-        files::Inputs::for_many(&self.shared, Naming::AsTyped, &self.exclusions)
+    pub(super) fn shared_inputs(&mut self) -> Result<files::Inputs, String> {
+        let mut inputs = files::Inputs::for_many(&self.shared, Naming::AsTyped, &self.exclusions)?;
+        self.incidental = inputs.leave_out_saved(&self.saved);
+        Ok(inputs)
     }
 
     fn inputs_of(&self, input: &Input) -> Vec<PathBuf> {
@@ -125,12 +144,28 @@ impl Paths {
     /// Those of them that it may find up to date, as a formatter or `make` does: what `--input` names too, and `{}`. Any
     /// other output that is among the inputs is left from an earlier run.
     pub(super) fn in_place(&self, input: &Input) -> Vec<String> {
-        let is_named = |output: &Name| {
-            let value = if let [only] = &input.values[..] { Some(path_of(only.clone())) } else { None };
-            self.inputs_of(input).iter().chain(&self.shared).chain(&value).any(|path| name_in_job(path) == *output)
-        };
         let outputs = self.outputs_of(input).into_iter().map(|path| name_in_job(&path_of(path)));
-        outputs.filter(is_named).map(|name| listing::escape(&name)).collect()
+        outputs.filter(|name| self.is_in_place(input, name)).map(|name| listing::escape(&name)).collect()
+    }
+
+    fn is_in_place(&self, input: &Input, output: &Name) -> bool {
+        let value = if let [only] = &input.values[..] { Some(path_of(only.clone())) } else { None };
+        self.inputs_of(input).iter().chain(&self.shared).chain(&value).any(|path| name_in_job(path) == *output)
+    }
+
+    /// The files that count for a job only because it names them. `own` comes from [`Paths::files_of`].
+    pub(super) fn named(&self, input: &Input, params: &Json, own: &Incidental) -> Vec<(Name, PathBuf)> {
+        let outputs = self.outputs_of(input).into_iter().map(path_of);
+        let outputs = outputs.filter(|path| !(self.is_in_place(input, &name_in_job(path)) && path.is_file()));
+        let outputs = Vec::from_iter(outputs.map(|path| name_in_job(&path)));
+        [&self.incidental, own].map(|files| files.named(params, &outputs, &self.saved)).concat()
+    }
+
+    /// See [`Saved::expect`].
+    pub(super) fn expect_outputs(&self, input: &Input) {
+        for path in self.outputs_of(input).into_iter().map(path_of) {
+            self.saved.expect(&path, !self.is_continued && self.is_in_place(input, &name_in_job(&path)));
+        }
     }
 
     /// Warns once if a command has the path of a file that its job has under another name.
@@ -163,14 +198,15 @@ impl Paths {
         for path in paths.iter().cloned().chain(outputs.iter().cloned().map(path_of)) {
             self.warn_if_elsewhere(&path, &input.line);
         }
-        let inputs = (!paths.is_empty())
+        let mut inputs = (!paths.is_empty())
             .then(|| files::Inputs::for_many(&paths, Naming::AsTyped, &self.exclusions))
             .transpose()?;
+        let incidental = inputs.as_mut().map(|own| own.leave_out_saved(&self.saved)).unwrap_or_default();
         let is_in_place =
             inputs.as_ref().is_some_and(|inputs| outputs.iter().any(|path| inputs.has(&path_of(path.clone()))));
         let take = self.take.iter().flat_map(|pattern| pattern.fill(*number, values, as_text));
         let take = Vec::from_iter(take.map(|pattern| String::from_utf8_lossy(&pattern).into_owned()));
-        check_patterns(&take).map(|()| JobFiles { inputs, outputs, take, is_in_place })
+        check_patterns(&take).map(|()| JobFiles { inputs, outputs, take, is_in_place, incidental })
     }
 }
 

@@ -53,7 +53,7 @@ impl<'a> Template<'a> {
     pub(super) fn job(&mut self, input: Input) -> Result<(Draft, String, Numbered), String> {
         let wrong = |what: String| format!("input {}: {what}", input.number);
         let submit = self.submit(&input).map_err(wrong)?;
-        let JobFiles { inputs, outputs, take, is_in_place } = self.paths.files_of(&input).map_err(wrong)?;
+        let JobFiles { inputs, outputs, take, is_in_place, incidental } = self.paths.files_of(&input).map_err(wrong)?;
         self.twice.check(&submit.params).map_err(|error| wrong(error.to_string()))?;
         let mut draft = Draft { files: inputs, ..Draft::new(submit, self.options.clone()) };
         let is_update = self.args.job.update;
@@ -66,6 +66,17 @@ impl<'a> Template<'a> {
             let root = own.map(|own| own.root().to_string()).unwrap_or_default();
             let work = format!("{}{root}{}", draft.submit.params, take.concat());
             mark = format!("{mark}-{:x}", Uuid::new_v5(&Uuid::NAMESPACE_URL, work.as_bytes()).as_u64_pair().1);
+        }
+        let named = self.paths.named(&input, &draft.submit.params, &incidental);
+        if !named.is_empty() {
+            let own = draft.files.get_or_insert_default();
+            own.add_named(named, &self.paths.saved).map_err(|error| wrong(error.to_string()))?;
+            if is_update {
+                draft.content = own.digest();
+            }
+        }
+        if !self.args.dry_run {
+            self.paths.expect_outputs(&input);
         }
         if let Some(after) = &mut draft.options.after {
             after.take = take;

@@ -128,11 +128,11 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Failure> {
     if !args.dry_run {
         args.job.go_to_predecessors(&mut args.request.to).map_err(Failure::Other)?;
     }
-    let (mut inputs, total, paths) = args.open().map_err(Failure::unsent)?;
+    let (mut inputs, total, mut paths) = args.open().map_err(Failure::unsent)?;
     if args.dry_run && !args.job.update {
         return Ok(print_commands(inputs, args.request.json));
     }
-    let mut plan = args.plan(total, &paths)?;
+    let mut plan = args.plan(total, &mut paths)?;
     let mut template = Template::new(&args, paths, &plan)?;
     let Some(first) = inputs.next().transpose().map_err(Failure::unsent)? else { return args.end_without_inputs() };
     if args.dry_run {
@@ -142,8 +142,9 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Failure> {
     let first_job = template.check_first(&first, &mut plan)?;
     let mut inputs = Arriving::start(first, inputs)?;
     earlier::resume(&mut plan, &template, &first_job, &mut inputs)?;
+    template.paths.is_continued = plan.is_continued();
     let batch = template.name_batch(&mut plan)?;
-    let (outputs, news) = Outputs::new(&args, &batch, &plan)?;
+    let (outputs, news) = Outputs::new(&args, &batch, &plan, template.paths.saved.clone())?;
     let run = plan.start()?;
     let watch = watch(&run, &batch, &outputs.collector.bar)?;
     let mut jobs = Jobs::new(template, &batch, inputs, news);
@@ -164,7 +165,7 @@ fn watch(run: &Run, batch: &BatchName, bar: &ProgressBar) -> Result<Watch, Failu
 }
 
 impl EachArgs {
-    fn plan(&self, total: Option<usize>, paths: &Paths) -> Result<Plan, Failure> {
+    fn plan(&self, total: Option<usize>, paths: &mut Paths) -> Result<Plan, Failure> {
         let mut plan = self.job.plan(&self.request.to, self.again, !self.files.input.is_empty());
         plan.total = total;
         plan.wait = if self.detach { None } else { Some(None) };
@@ -200,7 +201,7 @@ impl EachArgs {
     /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.
     fn open(&self) -> Result<(Inputs, Option<usize>, Paths), String> {
         let inputs = self.inputs.open(self.shell())?;
-        let paths = self.files.paths(self.request.to.open(), &inputs, &self.job.take, self.results.as_deref())?;
+        let paths = self.files.paths(self.request.to.open(), &inputs, &self.job, self.results.as_deref())?;
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
         if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
             return Ok((Box::new(inputs), total, paths));

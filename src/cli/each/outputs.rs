@@ -2,6 +2,7 @@
 //! inputs, and tells the thread that submits when it may go on and when `--halt` stops it.
 
 use std::io;
+use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use indicatif::ProgressBar;
@@ -11,6 +12,7 @@ use mutirao_client::engine::exchange::Exchange;
 use mutirao_client::engine::results::{Outcome, ResultsError, Tally, results};
 use mutirao_client::engine::saving::Work;
 use mutirao_client::engine::shelf::{Backlog, Shelf};
+use mutirao_client::files::saved::Saved;
 use mutirao_wire::cause::Cause;
 use mutirao_wire::{Address, BatchName, Body, JobId, Json};
 use serde::{Deserialize, Serialize};
@@ -57,6 +59,16 @@ pub(super) struct Outputs<'a> {
     news: Sender<News>,
 }
 
+/// How the collecting has ended.
+pub(super) struct Ending {
+    /// The exit code.
+    pub(super) code: u8,
+    /// Whether the same command should begin anew instead of continuing.
+    pub(super) is_over: bool,
+    /// Whether the outputs of all accepted jobs have arrived.
+    pub(super) is_whole: bool,
+}
+
 /// How far the jobs have come.
 #[derive(Default)]
 struct Course {
@@ -77,19 +89,19 @@ impl<'a> Outputs<'a> {
         args: &'a EachArgs,
         batch: &'a BatchName,
         plan: &Plan,
+        saved: Arc<Saved>,
     ) -> Result<(Self, Receiver<News>), Failure> {
         let total = plan.total.unwrap_or_default();
         let bar = if args.detach { ProgressBar::hidden() } else { progress_bar(total) };
         let mut collector =
-            Collector::new(&args.request, batch, args.results.as_deref(), bar).map_err(Failure::Other)?;
+            Collector::new(&args.request, batch, args.results.as_deref(), saved, bar).map_err(Failure::Other)?;
         collector.is_update = args.job.update;
         let has_files = plan.shared.is_some() || plan.options.files.is_some() || plan.options.checkpoint.is_some();
         let (news, heard) = unbounded();
         Ok((Outputs { args, collector, total, has_files, news }, heard))
     }
 
-    /// Returns the exit code, and whether the same command should begin anew instead of continuing.
-    pub(super) fn run(mut self, jobs: &Backlog<Numbered>) -> (u8, bool) {
+    pub(super) fn run(mut self, jobs: &Backlog<Numbered>) -> Ending {
         let mut course = Course::default();
         let mut exchange = Exchange::patient(&self.args.request.to.open(), show);
         exchange.may_gather = self.args.most_open().is_none();
@@ -98,7 +110,7 @@ impl<'a> Outputs<'a> {
             ended.iter().try_for_each(|job| self.take(job, &mut course))
         });
         if jobs.count() == 0 {
-            return (exit::OK, true);
+            return Ending { code: exit::OK, is_over: true, is_whole: false };
         }
         let outcome = outcome.and_then(|_| Ok(self.print_early(&mut course, true)?)).map(|()| course.tally);
         // If this fails they stay BURIED, and do not run either.
@@ -112,10 +124,11 @@ impl<'a> Outputs<'a> {
         self.collector.can_retry &= course.halted.is_none();
         self.collector.has_failure |= course.tally.failed > 0;
         let code = self.collector.conclude(outcome);
-        match self.args.halt {
-            Some(halt) if is_whole => (course.halted.unwrap_or_else(|| halt.code(course.tally, self.total)), is_over),
-            _ => (code, is_over),
-        }
+        let code = match self.args.halt {
+            Some(halt) if is_whole => course.halted.unwrap_or_else(|| halt.code(course.tally, self.total)),
+            _ => code,
+        };
+        Ending { code, is_over, is_whole }
     }
 
     fn take(&mut self, job: &Outcome<'_, Numbered>, course: &mut Course) -> io::Result<()> {

@@ -2,7 +2,7 @@
 //! wrong or refused, `--halt` applies, or nobody reads the outputs.
 
 use std::collections::BTreeMap;
-use std::{fs, io, thread};
+use std::{io, thread};
 
 use crossbeam_channel::{Receiver, Select, TryRecvError};
 use mutirao_cli_support::interrupts::is_interrupted;
@@ -18,7 +18,7 @@ use serde_json::json;
 use super::earlier::Arriving;
 use super::halt::When;
 use super::jobs::Template;
-use super::outputs::{News, Numbered};
+use super::outputs::{Ending, News, Numbered};
 use crate::cli::exit;
 use crate::cli::job::change::change_many;
 use crate::cli::submit::job_args::note_time_limit;
@@ -54,8 +54,8 @@ impl<'a> Jobs<'a> {
     }
 
     /// Says what is left to do, and returns the exit code. `ending` comes from the thread that collects.
-    pub(super) fn conclude(self, sent: Summary<Numbered>, ending: (u8, bool), watch: &Watch) -> Result<u8, Failure> {
-        let (code, is_over) = ending;
+    pub(super) fn conclude(self, sent: Summary<Numbered>, ending: Ending, watch: &Watch) -> Result<u8, Failure> {
+        let Ending { code, is_over, is_whole } = ending;
         self.course.refused.name("input");
         sent.outcome.map_err(|error| watch.failure(error))?;
         if let Some(what) = self.course.fault {
@@ -66,6 +66,9 @@ impl<'a> Jobs<'a> {
             sent.submitter.record.finish();
         } else {
             eprintln!("the same command within 20 h does only what is left");
+        }
+        if is_whole && self.course.halted.is_none() {
+            self.template.paths.saved.remove_leftovers()?;
         }
         Ok(code.max(self.course.announced.unwrap_or(exit::OK)))
     }
@@ -197,7 +200,7 @@ impl Supply for Jobs<'_> {
         let Some(dir) = &self.template.args.results else { return };
         for job in jobs {
             // A folder that stays is reported with the results.
-            let _: io::Result<()> = fs::remove_dir_all(folder_of(dir, job));
+            let _: io::Result<()> = self.template.paths.saved.remove_folder(&folder_of(dir, job));
         }
     }
 

@@ -13,6 +13,7 @@ use mutirao_wire::sentences::shown;
 use mutirao_wire::{Address, JobRecord, JobRef, JobStatus, MAX_SLOTS, Retry, RetryOptions, literal};
 
 use super::change::{Changed, change_at};
+use crate::cli::batch::retried::note_unsaved;
 use crate::cli::node_args::{RequestArgs, ToArgs};
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::submit::files::ExcludeArgs;
@@ -101,7 +102,8 @@ impl RetryArgs {
         change_at(to, master, &Vec::from_iter(retries.into_iter().map(request)), count)
     }
 
-    fn note_what_stays<'a>(&self, mut jobs: impl Iterator<Item = &'a JobRecord>) {
+    fn note_what_stays<'a>(&self, mut jobs: impl Iterator<Item = &'a JobRecord> + Clone) {
+        note_unsaved(jobs.clone());
         if self.input.is_empty() {
             // Records do not tell whether a job has inputs, but a command with `dir` has none.
             if jobs

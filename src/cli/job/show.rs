@@ -73,7 +73,7 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
     let outcome = ask_for(args, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
     let mut printed = lock(&printed);
     let faults = printed.finish(outcome.as_ref().ok());
-    let saving = Saving { files: &args.save, dir: args.save_dir.as_deref(), inputs: None };
+    let saving = Saving { files: &args.save, dir: args.save_dir.as_deref(), inputs: None, saved: &Default::default() };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
     saving.conclude(&master, outcome, args.json, printed.any(), rest).with_faults(faults).print()
 }

@@ -12,14 +12,15 @@ use mutirao_client::ask::{AskError, Reply};
 use mutirao_client::command_result;
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::naming::{name_in_job, naming};
-use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind};
+use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind, save_directory};
 use mutirao_client::files::inputs::{Exclusions, Inputs};
 use mutirao_client::files::outputs::JobOutputs;
+use mutirao_client::files::saved::Saved;
 use mutirao_client::files::{WATCHER, Watcher, is_dash, max_file_bytes, replace};
 use mutirao_files::attached::{all_ours, wanted};
 use mutirao_files::local::at;
 use mutirao_files::{Name, Node};
-use mutirao_wire::files::{PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE};
+use mutirao_wire::files::{LEFT_BEHIND_FIELD, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Body, JobStatus, JobView, Json, Stream};
 
 use crate::cli::output::command_output::CommandOutput;
@@ -74,14 +75,14 @@ pub(crate) struct FileArgs {
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["params", "command", "file", "follow"])]
     params_file: Option<PathBuf>,
 
-    /// Wait, and save the job's file of this name; a new file can also get its only output; - for standard output; can be
-    /// repeated
+    /// Wait, and save the job's file or directory of this name; a new file can also get its only output; - for standard
+    /// output; can be repeated
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "follow"])]
-    output: Vec<PathBuf>,
+    pub(super) output: Vec<PathBuf>,
 
     /// Wait, and save all files and directories that the job has written in this directory
     #[arg(long, value_name = "DIR", help_heading = "Files", value_parser = path::parser(), conflicts_with_all = ["file", "follow"])]
-    output_dir: Option<PathBuf>,
+    pub(super) output_dir: Option<PathBuf>,
 }
 
 /// Where the outputs of a job go.
@@ -90,11 +91,12 @@ pub(crate) struct Saving<'a> {
     pub(crate) dir: Option<&'a Path>,
     /// Those of `files` that were inputs of the job. `None` if only its master can tell.
     pub(crate) inputs: Option<&'a [PathBuf]>,
+    pub(crate) saved: &'a Saved,
 }
 
 impl FileArgs {
-    pub(crate) fn saving(&self) -> Saving<'_> {
-        Saving { files: &self.output, dir: self.output_dir.as_deref(), inputs: None }
+    pub(crate) fn saving<'a>(&'a self, saved: &'a Saved) -> Saving<'a> {
+        Saving { files: &self.output, dir: self.output_dir.as_deref(), inputs: None, saved }
     }
 
     /// The paths of `--input` and `--output`.
@@ -119,7 +121,7 @@ impl FileArgs {
 
     /// Whether a job with these inputs runs in a directory of its own.
     pub(crate) fn are_sent(&self, inputs: &Inputs) -> bool {
-        !inputs.is_empty() || !self.input.is_empty() || self.saving().is_wanted()
+        !inputs.is_empty() || !self.input.is_empty() || self.has_outputs()
     }
 
     /// The files of `--output` that are among these inputs.
@@ -133,12 +135,13 @@ impl Saving<'_> {
         !self.files.is_empty() || self.dir.is_some()
     }
 
-    /// Finds wrong paths before the job runs.
+    /// Creates the directories, so that wrong paths show before the job runs.
     pub(super) fn check(&self) -> io::Result<()> {
-        let has_dir = |path: &Path| path.parent().is_some_and(|dir| Path::new(".").join(dir).is_dir());
-        self.dir.map_or(Ok(()), |dir| fs::create_dir_all(dir).map_err(at(dir)))?;
-        let wrong = self.files.iter().find(|path| path.is_dir() || !has_dir(path));
-        wrong.map_or(Ok(()), |path| Err(at(path)(io::Error::other("expected a file in a directory that exists"))))
+        if let Some(path) = self.files.iter().find(|path| name_in_job(path).is_empty()) {
+            return Err(at(path)(io::Error::other("expected the path of a file; --output-dir saves all files")));
+        }
+        let mut dirs = self.files.iter().filter_map(|path| path.parent()).chain(self.dir);
+        dirs.try_for_each(|dir| self.saved.make_dir(dir).map_err(at(dir)))
     }
 
     /// Saves the outputs of a job that has ended, and prints what was too long for its result. `conclude` makes the
@@ -165,7 +168,11 @@ impl Saving<'_> {
         let is_cut = !streamed && command_result::left_out(result).is_some();
         let is_stored = || is_long || (is_cut && outputs.tree().is_ok_and(|tree| !tree.is_empty()));
         if !self.is_wanted() && (json || !is_stored()) {
-            return conclude(outcome, streamed);
+            let mut shown = conclude(outcome, streamed);
+            if result.member(LEFT_BEHIND_FIELD).is_some() {
+                shown.err.extend(left_behind(&outputs).map(|text| format!("warning: {text}\n")));
+            }
+            return shown;
         }
         let mut shown = conclude(outcome, true);
         // With `--output` alone, the user has named all that is wanted.
@@ -175,6 +182,9 @@ impl Saving<'_> {
             None => {}
         }
         let done = self.save(&outputs, &job).and_then(|took_result| {
+            if job.status == JobStatus::Ok {
+                self.saved.remove_leftovers()?;
+            }
             let prints = !took_result && !self.files.iter().any(|path| is_dash(path));
             if json {
                 return Ok(());
@@ -199,17 +209,20 @@ impl Saving<'_> {
         let outputs = JobOutputs::new(master, &job.job_id, None, Arc::default());
         match outputs.tree() {
             Ok(tree) if tree.is_empty() => eprintln!("note: the job has saved no checkpoint yet"),
-            Ok(_) => self.check().and_then(|()| outputs.save_all(dir, &Name::default(), &[]))?,
+            Ok(_) => self.check().and_then(|()| outputs.save_all(dir, &Name::default(), &[], self.saved))?,
             Err(error) => eprintln!("note: nothing is saved: {error}"),
         }
         Ok(())
     }
 
     /// Returns whether the result, or the standard output of a command, was saved in place of a file.
-    fn save(&self, outputs: &JobOutputs, job: &JobView) -> io::Result<bool> {
+    pub(crate) fn save(&self, outputs: &JobOutputs, job: &JobView) -> io::Result<bool> {
         self.check()?;
+        if job.status != JobStatus::Ok {
+            self.saved.postpone(&job.job_id, self.files);
+        }
         let tree = outputs.tree()?;
-        let all = self.dir.map_or(Ok(()), |dir| outputs.save_all(dir, &Name::default(), &[]));
+        let mut all = self.dir.map_or(Ok(()), |dir| outputs.save_all(dir, &Name::default(), &[], self.saved));
         // What a failed job has written must not replace a good file.
         if job.status != JobStatus::Ok {
             return all.map(|()| false);
@@ -217,14 +230,17 @@ impl Saving<'_> {
         let mut found = Vec::new();
         let mut missing = Vec::new();
         for path in self.files {
-            match wanted(tree, &outputs.result, &name_in_job(path), self.files.len() == 1)
-                .and_then(|name| tree.get(&name))
-            {
-                Some(Node::File(file)) => found.push((path.clone(), *file)),
+            let name = wanted(tree, &outputs.result, &name_in_job(path), self.files.len() == 1);
+            match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
+                Some((_, Node::File(file))) => {
+                    self.saved.make_way(path, fs::Metadata::is_file)?;
+                    found.push((path.clone(), *file));
+                }
+                Some((name, _)) if !is_dash(path) => all = all.and(save_directory(outputs, name, path, self.saved)),
                 _ => missing.push(path),
             }
         }
-        let saved = all.and(outputs.save(found));
+        let saved = all.and(outputs.save(found, self.saved));
         let ours = all_ours(tree, &outputs.result);
         let own = Vec::from_iter(tree.files().filter(|(name, _)| !ours.contains(name)));
         let at_top = Vec::from_iter(own.iter().filter(|(name, _)| name.depth() == 1));
@@ -244,7 +260,10 @@ impl Saving<'_> {
         // Nothing is lost if an empty file, a device or a pipe gets what the user may have meant.
         let has_content = !is_dash(path) && path.metadata().is_ok_and(|it| it.len() > 0);
         let was_input = || self.inputs.map_or_else(|| outputs.had_as_input(path), |inputs| inputs.contains(path));
+        // An update saves what its first run would have saved, unless the job has delivered nothing.
+        let is_updated = self.saved.updates(path) && !(at_top.is_empty() && is_empty(&outputs.result));
         if has_content
+            && !is_updated
             && (!own.is_empty() || is_empty(&outputs.result) || left_behind(outputs).is_some() || was_input())
         {
             let detail = format!("the job has delivered no such output; the file is unchanged{hint}");
@@ -254,14 +273,14 @@ impl Saving<'_> {
             if !is_dash(path) {
                 eprintln!("note: the job wrote no such file, so {} gets its only one, {name:?}", path.display());
             }
-            return saved.and(outputs.save(vec![(path.clone(), **file)])).map(|()| false);
+            return saved.and(outputs.save(vec![(path.clone(), **file)], self.saved)).map(|()| false);
         }
         if !hint.is_empty() && !is_dash(path) {
             eprintln!("warning: {} gets what the job has printed{hint}", path.display());
         }
         let printed = match outputs.ours(Stream::Out.as_str())?.or(outputs.ours(RESULT_FILE)?) {
-            Some(file) => outputs.save(vec![(path.clone(), file)]),
-            None => replace(path, job.job_id.as_str(), |out| copy_result(outputs, out)),
+            Some(file) => outputs.save(vec![(path.clone(), file)], self.saved),
+            None => replace(path, job.job_id.as_str(), self.saved, |out| copy_result(outputs, out)),
         };
         saved.and(printed).map(|()| true)
     }

@@ -52,8 +52,8 @@ const TOLD_EVERY: Duration = Duration::from_secs(10);
 pub(crate) fn submit(args: &SubmitArgs, path: &Path) -> Result<u8, Failure> {
     let mut plan = args.plan();
     let file = JobFile::new(args, path, &plan)?;
-    let inputs = file.find_inputs()?;
-    let (mut jobs, digest) = file.check(&mut plan)?;
+    let mut inputs = file.find_inputs()?;
+    let (mut jobs, digest) = file.check(&mut plan, &mut inputs)?;
     file.resume(&mut plan, digest, inputs);
     if args.dry_run {
         let drafts = iter::from_fn(|| jobs.next_valid().transpose()).map(|next| Ok(next?.1));
@@ -141,8 +141,8 @@ impl<'a> JobFile<'a> {
         Ok(next.map(|(place, draft)| (place, draft.and_then(review))))
     }
 
-    /// Checks every line, and completes the plan. Returns the jobs, and the digest of the file.
-    fn check(&self, plan: &mut Plan) -> Result<(Jobs<'_>, Vec<u8>), Failure> {
+    /// Checks every line, and completes the plan and the inputs. Returns the jobs, and the digest of the file.
+    fn check(&self, plan: &mut Plan, inputs: &mut Inputs) -> Result<(Jobs<'_>, Vec<u8>), Failure> {
         let JobFile { args, path, .. } = self;
         let unread = |error| self.unread(error);
         let source: Box<dyn Read> =
@@ -150,11 +150,16 @@ impl<'a> JobFile<'a> {
         let mut text = Copying::new(Decoder::new(source));
         let mut reader = Reader::new(&mut text);
         let mut survey = Survey::default();
+        let saved = &args.files.saved(&args.job);
+        let incidental = inputs.leave_out_saved(saved);
         plan.batches.clear();
         // A line that is too long may have no end.
         while (args.skip_bad || !reader.is_in_long_line)
             && let Some((place, draft)) = self.read(&mut reader)?
         {
+            if let Ok(draft) = &draft {
+                inputs.add_named(incidental.named(&draft.submit.params, &[], saved), saved)?;
+            }
             if let Err(what) = draft.and_then(|draft| survey.add(place, draft, plan)) {
                 survey.bad.add(place.line, what);
             }

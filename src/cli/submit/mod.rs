@@ -5,6 +5,7 @@ pub(super) mod files;
 pub(super) mod job_args;
 pub(super) mod job_file;
 pub(super) mod needs_args;
+mod outputs;
 pub(super) mod paths;
 pub(super) mod progress;
 pub(super) mod work;
@@ -20,6 +21,7 @@ use mutirao_client::ask::{AskError, Conversation, Reply};
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::twice::WrittenTwice;
 use mutirao_client::engine::{Draft, Plan, for_long_output, new_key, single};
+use mutirao_client::files::saved::Saved;
 use mutirao_client::waiting::{Waiting, nobody_offers};
 use mutirao_wire::{Address, Body, JobAnswer, JobId, JobOutput, Json, Submit, Watch};
 
@@ -150,16 +152,18 @@ fn submit_one(args: &SubmitArgs) -> Result<u8, Failure> {
     let submit = args.submit().map_err(Failure::Usage)?;
     warn_of_mistakes(args, &submit);
     let plan = args.plan();
-    let mut draft = draft(args, submit, &plan)?;
+    let saved = &args.files.saved(&args.job);
+    let mut draft = draft(args, submit, &plan, saved)?;
     if args.dry_run {
         return preview(plan, [Ok(draft)], args.json);
     }
     let among_inputs = draft.files.as_ref().map(|inputs| args.files.outputs_among(inputs)).unwrap_or_default();
     let mut master = plan.prepare_one(&mut draft, args.key.is_some())?;
+    args.files.expect_outputs(&mut draft.submit, saved);
     let mut printed = OutputWriter::of_new_job(draft.options.retry_on_exit);
     let outcome = send(args, &draft, &mut master, &mut printed);
     let faults = printed.finish(outcome.as_ref().ok());
-    let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving() };
+    let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving(saved) };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
     let shown = match args.time_limit() {
         Some(_) => saving.conclude(&master, outcome, args.json, printed.any(), rest),
@@ -185,12 +189,16 @@ fn warn_of_mistakes(args: &SubmitArgs, submit: &Submit) {
 }
 
 /// Checks the paths of the job, and finds its inputs.
-fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan) -> Result<Draft, Failure> {
+fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Result<Draft, Failure> {
     if !args.dry_run {
-        args.files.saving().check()?;
         WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths()).check(&submit.params)?;
     }
-    let inputs = args.files.inputs(&args.to.open(), &submit.params)?;
+    let mut inputs = args.files.inputs(&args.to.open(), &submit.params)?;
+    args.files.leave_out_saved(&mut inputs, &submit.params, saved)?;
+    if !args.dry_run {
+        // Only now, so that the new directories are no inputs.
+        args.files.saving(saved).check()?;
+    }
     // All versions of the only job of a batch have the same input.
     let mut draft = Draft { input: Some(String::new()), ..Draft::new(submit, plan.options.clone()) };
     let are_sent = args.files.are_sent(&inputs);
@@ -215,7 +223,7 @@ impl SubmitArgs {
     /// How the job is waited for, from now on.
     fn waiting<'a>(&self, print: &'a mut dyn FnMut(&JobOutput), pause: &'a mut dyn FnMut(Duration)) -> Waiting<'a> {
         // Output that may be saved as a file is fetched afterwards.
-        let output = if self.is_shell() && !self.files.saving().is_wanted() { Watch::Bytes } else { Watch::No };
+        let output = if self.is_shell() && !self.files.has_outputs() { Watch::Bytes } else { Watch::No };
         let until = self.time_limit().flatten().map(|wait| Instant::now() + wait);
         Waiting { until, output, print, told: None, pause, tell: |text| eprintln!("{text}") }
     }
@@ -244,7 +252,7 @@ impl SubmitArgs {
 
     /// `None` if the command does not wait for the job, and `Some(None)` if it waits without a limit.
     fn time_limit(&self) -> Option<Option<Duration>> {
-        self.wait.map(|wait| wait.0).or(self.files.saving().is_wanted().then_some(None))
+        self.wait.map(|wait| wait.0).or(self.files.has_outputs().then_some(None))
     }
 
     fn is_shell(&self) -> bool {

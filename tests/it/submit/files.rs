@@ -109,7 +109,7 @@ fn commands_get_files_and_leave_files() {
     noise(&site, "large", 2 << 20);
     site.fails(&format!("{submit} --input large -- cat"), 1, "--max-file-bytes");
     site.fails(&format!("{submit} --input absent -- cat"), 1, "absent: ");
-    site.fails(&format!("{submit} --output no/dir -- cat"), 1, "a directory that exists");
+    site.fails(&format!("{submit} --output large/dir -- cat"), 1, "large: ");
 }
 
 #[test]

@@ -15,7 +15,7 @@ struct Desk {
 
 impl Desk {
     fn new() -> Desk {
-        let master = Master::start(&[]);
+        let master = Master::start(&["--max-file-bytes", "2000000"]);
         Desk { _worker: worker(&master, "w", &["--allow-exec"]), master, site: Site::new() }
     }
 
@@ -114,4 +114,86 @@ fn times_travel_both_ways_and_what_the_command_writes_is_no_input() {
     desk.ok("touch -t 200101010000 old; mkdir out; touch out/a skipped");
     desk.ok("node each --input . --exclude 'sk*' --output-dir out --output copy 'ls; cp -p {} copy' ::: old > log");
     assert_eq!(desk.ok("cat out/*/stdout; find copy -newer old"), "old\n");
+}
+
+#[test]
+fn an_equal_file_stays_and_an_edited_one_is_set_aside() {
+    let desk = Desk::new();
+    let line = "node each --batch b --update --output {} 'echo 1 > {}' ::: a; ls -i a";
+    assert_eq!(desk.ok(line), desk.ok(line));
+    for edit in [2, 3] {
+        desk.says(&format!("echo {edit} > a; {line}"), 0, "set aside");
+    }
+    assert_eq!(desk.ok("cat a .a.edited-*"), "1\n2\n3\n");
+}
+
+#[test]
+fn a_file_that_jobs_rewrite_stays_the_users_and_an_edit_during_the_job_is_kept() {
+    let desk = Desk::new();
+    let line = "node each --batch b --update --input {} --output {}";
+    desk.ok(&format!("for n in 1 2; do echo $n | tee a b; {line} 'echo job >> {{}}' ::: a b; done"));
+    desk.ok(&format!("{line} \"echo new > {{}}; echo edit > $PWD/a\" ::: a"));
+    assert_eq!(desk.ok("cat a b .*.edited-*"), "new\n2\njob\nedit\n");
+}
+
+#[test]
+fn an_update_removes_its_own_unchanged_leftovers_and_nothing_else() {
+    let desk = Desk::new();
+    let split = "node submit --batch split --update --input n --output-dir $to -- split -l 1 n";
+    desk.ok(&format!("seq 4 > n; for to in copy parts; do {split}; done; echo mine | tee parts/xad parts/notes"));
+    desk.ok("node submit --batch other --output-dir parts -- sh -c 'echo 3 > xac'");
+    assert_eq!(desk.ok(&format!("seq 1 > n; to=parts; {split}; ls parts")), "notes\nxaa\nxac\nxad\n");
+    assert_eq!(desk.ok("cat copy/*"), "1\n2\n3\n4\n");
+
+    let each = "node each --batch b --update --output-dir jobs --output out/{}";
+    desk.ok(&format!(
+        "{each} 'mkdir out/{{}}; touch out/{{}}/x' ::: a b; for job in jobs/*; do touch $job/notes; done"
+    ));
+    desk.ok(&format!("{each} 'touch out/{{}}' ::: a"));
+    assert_eq!(desk.ok("find out; ls jobs/* | grep -e notes -e exit | sort"), "out\nout/a\nexit\nnotes\nnotes\n");
+}
+
+#[test]
+fn saved_outputs_and_caches_are_no_inputs_unless_they_are_named() {
+    let desk = Desk::new();
+    let each = "node each --batch b --update --input . --output out/{}";
+    let list = format!("{each} 'ls out | tee out/{{}}' ::: a 'b c'");
+    desk.ok(&format!("mkdir .git; {list}; mkdir __pycache__; touch .git/index __pycache__/m.pyc"));
+    desk.says(&list, 0, "2 kept");
+    assert_eq!(desk.ok(&format!("{each} 'ls out; cp \"out/b c\" out/{{}}' ::: d")), "b c\n");
+    assert_eq!(desk.ok("ls out"), "b c\nd\n");
+    let submit = "node submit --batch one --update --input . --output new/list -- ls";
+    desk.says(&format!("{submit} && {submit}"), 0, "1 kept");
+    let file =
+        r#"echo '{"SERVICE":"shell","PARAMS":{"line":"ls"}}' | node submit --file - --batch f --update --input ."#;
+    desk.says(&format!("{file}; node batch results f --wait --output-dir f; {file}"), 0, "1 kept");
+}
+
+#[test]
+fn a_retry_that_waits_saves_the_outputs_of_the_failed_jobs() {
+    let desk = Desk::new();
+    desk.says("node each --batch b --output {} \"cp $PWD/late {}\" ::: a", 1, "--failed --wait");
+    desk.says("node submit --batch b --output b -- cat $PWD/late", 1, "late");
+    desk.says("echo 1 > late; node batch retry b", 0, "--output stay old");
+    desk.ok("node batch retry b --wait");
+    assert_eq!(desk.ok("cat a b"), "1\n1\n");
+}
+
+#[test]
+fn a_single_job_gets_the_directories_of_its_output_and_can_save_a_directory() {
+    let desk = Desk::new();
+    desk.ok("node submit --output a/b/c -- sh -c 'echo 1 > a/b/c'");
+    desk.ok("node submit --output d/e -- sh -c 'mkdir d d/e && echo 2 > d/e/f'");
+    assert_eq!(desk.ok("cat a/b/c d/e/f"), "1\n2\n");
+}
+
+#[test]
+fn only_a_wanted_file_fails_a_job_by_its_size() {
+    let desk = Desk::new();
+    for line in ["node each --output o/r \"$job # {}\" ::: 1", "node submit --output o/r -- sh -c \"$job\""] {
+        desk.says(&format!("job='seq 400000 > scratch; echo 1 > o/r'; {line}"), 0, "left behind: \"scratch\"");
+        desk.says(&format!("job='seq 400000 > o/r'; {line}"), 1, "--max-file-bytes");
+    }
+    desk.says("(head -c 50000000 /dev/zero && touch read) | node submit --input - -- wc", 1, "--max-file-bytes");
+    assert_eq!(desk.ok("ls; cat o/r"), "o\n1\n");
 }

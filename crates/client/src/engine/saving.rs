@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use mutirao_files::attached::{Attached, all_ours, wanted};
 use mutirao_files::local::at;
-use mutirao_files::{Name, Node};
+use mutirao_files::{MAX_ENTRIES, Name, Node};
 use mutirao_sorted::SortedMap;
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Address, JobId, Json, Stream};
@@ -19,6 +19,7 @@ use crate::command_result::{self, exit_code};
 use crate::connection::Connection;
 use crate::files::outputs::{JobOutputs, Pool};
 use crate::files::replace;
+use crate::files::saved::Saved;
 
 /// What a job runs.
 pub struct Work {
@@ -54,16 +55,17 @@ pub fn write(job: &Outcome<'_, Work>, outputs: &JobOutputs, stream: Stream, out:
 }
 
 /// Saves the files and directories that `--output` names, at their paths.
-pub fn save_named(outputs: &JobOutputs, paths: &[PathBuf]) -> io::Result<()> {
+pub fn save_named(outputs: &JobOutputs, paths: &[PathBuf], saved: &Saved) -> io::Result<()> {
     let save = |path: &PathBuf| {
         let tree = outputs.tree()?;
         let name = wanted(tree, &outputs.result, &name_in_job(path), paths.len() == 1);
         match name.as_ref().and_then(|name| Some((name, tree.get(name)?))) {
             Some((_, Node::File(file))) => {
-                path.parent().map_or(Ok(()), fs::create_dir_all).map_err(at(path))?;
-                outputs.save(vec![(path.clone(), *file)])
+                path.parent().map_or(Ok(()), |dir| saved.make_dir(dir)).map_err(at(path))?;
+                saved.make_way(path, fs::Metadata::is_file)?;
+                outputs.save(vec![(path.clone(), *file)], saved)
             }
-            Some((name, _)) => save_directory(outputs, name, path),
+            Some((name, _)) => save_directory(outputs, name, path, saved),
             // The worker has found it among the inputs, unchanged. One of an earlier release does not look.
             None if Attached::of(&outputs.result).is_some() && Name::of_path(path).is_some() && path.exists() => Ok(()),
             None => Err(at(path)(io::Error::other("the job has not written this output"))),
@@ -78,20 +80,29 @@ pub fn folder_of(dir: &Path, job: &JobId) -> PathBuf {
 }
 
 /// Writes the folder of a job. What an earlier command has saved there is replaced only by a complete output.
-pub fn save_folder(job: &Outcome<'_, Work>, outputs: &JobOutputs, dir: &Path) -> io::Result<()> {
+pub fn save_folder(job: &Outcome<'_, Work>, outputs: &JobOutputs, dir: &Path, saved: &Saved) -> io::Result<()> {
     let folder = folder_of(dir, job.id);
+    if job.result.is_none() {
+        saved.spare(&folder);
+    }
     if matches!(job.status, "FORGOTTEN" | "UNKNOWN") && folder.exists() {
         return Ok(());
     }
     let failed = |error| io::Error::other(unwritten(&folder, &error));
-    fs::create_dir_all(&folder).map_err(failed)?;
+    saved.make_dir(&folder).map_err(failed)?;
     let mut outcome = Ok(());
     for stream in [Stream::Out, Stream::Err] {
         let path = folder.join(stream.as_str());
         let is_new = !path.exists();
-        if is_new || job.result.is_some() {
+        let is_cut = command_result::stream(&outputs.result, stream).is_some_and(|(_, is_cut)| is_cut);
+        if is_cut
+            && job.about.is_shell
+            && let Ok(Some(file)) = outputs.ours(stream.as_str())
+        {
+            outcome = outcome.and(outputs.save(vec![(path, file)], saved));
+        } else if is_new || job.result.is_some() {
             let mut cut = Ok(());
-            let saved = replace(&path, stream.as_str(), |out| match write(job, outputs, stream, out) {
+            let replaced = replace(&path, stream.as_str(), saved, |out| match write(job, outputs, stream, out) {
                 // The end of an output is better than none.
                 Err(error) if is_new && error.kind() == io::ErrorKind::NotFound => {
                     cut = Err(error);
@@ -99,17 +110,17 @@ pub fn save_folder(job: &Outcome<'_, Work>, outputs: &JobOutputs, dir: &Path) ->
                 }
                 written => written,
             });
-            outcome = outcome.and(saved).and(cut);
+            outcome = outcome.and(replaced).and(cut);
         }
     }
     if job.result.is_some() && job.about.has_files {
         let within = Name::default().child(folder.file_name().unwrap_or_default()).child("files".as_ref());
-        outcome = outcome.and(save_own(outputs, dir, &within));
+        outcome = outcome.and(save_own(outputs, dir, &within, saved));
     }
     let code = if job.about.is_shell { job.result.and_then(exit_code).filter(|code| *code != 0) } else { None };
     let code = code.unwrap_or(u8::from(job.status != "OK"));
     for (name, text) in [("command", job.about.text.clone()), ("status", status(job)), ("exit", code.to_string())] {
-        fs::write(folder.join(name), text + "\n").map_err(failed)?;
+        replace(&folder.join(name), name, saved, |out| out.write_all((text + "\n").as_bytes()))?;
     }
     outcome
 }
@@ -125,20 +136,20 @@ pub fn unwritten(path: &Path, error: &io::Error) -> String {
 }
 
 /// Saves what a job has written beside its streams and its result, in a subdirectory of a directory.
-fn save_own(outputs: &JobOutputs, dir: &Path, within: &Name) -> io::Result<()> {
+fn save_own(outputs: &JobOutputs, dir: &Path, within: &Name, saved: &Saved) -> io::Result<()> {
     let tree = match outputs.tree() {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         tree => tree?,
     };
     let mut skipped = all_ours(tree, &outputs.result);
     skipped.retain(|name| name.at_top() != Some(LEFT_BEHIND_FILE));
-    outputs.save_all(dir, within, &skipped)?;
+    outputs.save_all(dir, within, &skipped, saved)?;
     left_behind(outputs).map_or(Ok(()), |text| Err(io::Error::other(text)))
 }
 
 /// Saves a directory that a job has written. Fails afterwards if something of it may have stayed on the worker.
-fn save_directory(outputs: &JobOutputs, name: &Name, path: &Path) -> io::Result<()> {
-    outputs.save_below(name, path)?;
+pub fn save_directory(outputs: &JobOutputs, name: &Name, path: &Path, saved: &Saved) -> io::Result<()> {
+    outputs.save_below(name, path, saved)?;
     // The text has the first names in quotes, and only counts the others.
     let mut start = format!("{:?}", format!("{name}/"));
     start.pop();
@@ -155,8 +166,8 @@ pub fn left_behind(outputs: &JobOutputs) -> Option<String> {
     }
     let names = mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end());
     Some(format!(
-        "links that lead out, special files and what the master does not take cannot be outputs, so these were left \
-         behind: {names}"
+        "links that lead out, special files and what the master does not take (too large, or more than {MAX_ENTRIES} files) \
+         cannot be outputs, so these were left behind: {names}"
     ))
 }
 

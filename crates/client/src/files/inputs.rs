@@ -1,6 +1,7 @@
 //! The files and directories that jobs get: finds them, and gives each the path under which a job sees it. Whatever cannot
 //! be sent is an error before the first byte is.
 
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -29,7 +30,9 @@ pub enum Naming {
 pub struct Inputs {
     pub(super) scan: Scan,
     /// Known once nothing is added any more.
-    root: Option<Object>,
+    pub(super) root: Option<Object>,
+    /// The files and directories that the user has named, with their paths here.
+    pub(super) named: HashMap<Name, PathBuf>,
     /// Whether the job may go to a worker of version 0.1, which drops the executable bit.
     pub is_mode_optional: bool,
 }
@@ -52,16 +55,20 @@ impl Inputs {
         exclusions: &Exclusions,
     ) -> io::Result<Inputs> {
         let mut scan = Scan { hashes: state_directory().ok().map(|dir| dir.join("hashes")), ..Scan::default() };
+        let mut named = HashMap::new();
         for typed in paths {
             let path = &base.join(typed);
             match is_dash(path) {
-                true => scan.add_copy(name(STDIN_FILE), io::stdin().lock(), None).map_err(at(path))?,
+                true => {
+                    scan.add_copy(name(STDIN_FILE), exclusions.limited(io::stdin().lock()), None).map_err(at(path))?
+                }
                 false => scan.add(name_of(typed, path, naming)?, base, typed, exclusions)?,
             }
+            named.insert(name_of(typed, path, naming)?, path.clone());
         }
         // It may be in a directory that a job of an earlier release has left.
         scan.tree.remove(&name(PARAMS_MARK));
-        Ok(Inputs { scan, ..Inputs::default() })
+        Ok(Inputs { scan, named, ..Inputs::default() })
     }
 
     /// Like [`Inputs::find`], for the many jobs of `each` and `--file`, which may come from standard input themselves.
@@ -117,14 +124,14 @@ impl Inputs {
         *self.root.get_or_insert_with(|| listing::write(&self.scan.tree, &mut self.scan.local.listings))
     }
 
-    /// Like [`Inputs::root`], but the times of files do not count.
+    /// Like [`Inputs::root`], but the times of files and the caches of tools do not count.
     pub fn digest(&self) -> String {
-        self.scan.tree.digest()
+        self.compared().digest()
     }
 
     /// The digest as if these paths, and the directories that were made for them, did not exist.
     pub fn digest_without(&self, paths: impl Iterator<Item = PathBuf>) -> String {
-        let mut tree = self.scan.tree.clone();
+        let mut tree = self.compared();
         for mut name in paths.filter_map(|path| Name::of_path(&path)).filter(|name| !name.is_empty()) {
             tree.remove(&name);
             while name.depth() > 1 && tree.below(&name.parent()).next().is_none() {

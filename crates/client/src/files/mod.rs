@@ -3,14 +3,18 @@
 //! ```text
 //!   inputs    finds the inputs of jobs;  upload: sends what the master lacks of them
 //!   outputs   lists and fetches the outputs of a job;  saving: writes them without harm to the user's files
+//!   saved     what may be replaced or deleted;  journal: its memory;  incidental: what does not count as an input
 //!   amend     newer inputs for jobs that are retried
 //!   apps      the inputs of an app
 //! ```
 
 pub mod amend;
 pub mod apps;
+pub mod incidental;
 pub mod inputs;
+mod journal;
 pub mod outputs;
+pub mod saved;
 mod saving;
 pub mod upload;
 

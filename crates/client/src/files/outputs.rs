@@ -19,6 +19,7 @@ use mutirao_files::{FileEntry, MAX_ENTRIES, Name, Node, Object, Tree, listing};
 use mutirao_wire::files::is_reserved;
 use mutirao_wire::{Address, JobId, JobRef, Json};
 
+use super::saved::Saved;
 use super::saving::{Saver, Streaming};
 use super::{Meter, failed, open_link, remote, showing};
 use crate::connection::Connection;
@@ -191,31 +192,40 @@ impl JobOutputs {
     }
 
     /// Saves some of them under these paths. One that cannot be saved keeps no others back; the error names it.
-    pub fn save(&self, files: Vec<(PathBuf, FileEntry)>) -> io::Result<()> {
-        let bytes = files.iter().map(|(_, file)| file.content.size).sum();
-        let mut saver = Saver::new(files, self.has_hashes()?);
+    pub fn save(&self, files: Vec<(PathBuf, FileEntry)>, saved: &Saved) -> io::Result<()> {
+        let mut saver = Saver::new(files, self.has_hashes()?, saved);
+        let bytes = saver.bytes();
         self.fetch(&mut saver, bytes).and(saver.end())
     }
 
     /// Saves all but `skipped` in the directory `within` of `dir`, which is created if there are any. Nothing is written
     /// outside `dir`.
-    pub fn save_all(&self, dir: &Path, within: &Name, skipped: &[Name]) -> io::Result<()> {
+    pub fn save_all(&self, dir: &Path, within: &Name, skipped: &[Name], saved: &Saved) -> io::Result<()> {
         let mut tree = self.tree()?.clone();
         skipped.iter().for_each(|name| _ = tree.remove(name));
         if tree.has_links() && !takes_links(dir) {
             tree = tree.without_links()?;
         }
-        self.save_entries(dir, tree.iter().map(|(name, node)| (within.join(name), node)))
+        if !tree.is_empty() && !within.is_empty() {
+            place(dir, within, &Node::Directory, saved)?;
+        }
+        self.save_entries(dir, saved, tree.iter().map(|(name, node)| (within.join(name), node)))
     }
 
     /// Saves what is below one of its directories in `dir`. Links become copies, because they may lead out of it.
-    pub fn save_below(&self, name: &Name, dir: &Path) -> io::Result<()> {
-        fs::create_dir_all(dir).map_err(at(dir))?;
+    pub fn save_below(&self, name: &Name, dir: &Path, saved: &Saved) -> io::Result<()> {
+        saved.make_way(dir, fs::Metadata::is_dir)?;
+        saved.make_dir(dir).map_err(at(dir))?;
         let tree = self.tree()?.without_links()?;
-        self.save_entries(dir, tree.below(name).map(|(below, node)| (below.within(name), node)))
+        self.save_entries(dir, saved, tree.below(name).map(|(below, node)| (below.within(name), node)))
     }
 
-    fn save_entries<'t>(&self, dir: &Path, entries: impl Iterator<Item = (Name, &'t Node)>) -> io::Result<()> {
+    fn save_entries<'t>(
+        &self,
+        dir: &Path,
+        saved: &Saved,
+        entries: impl Iterator<Item = (Name, &'t Node)>,
+    ) -> io::Result<()> {
         let mut outcome = Ok(());
         let mut in_lower_case = HashSet::new();
         // A name that differs from an earlier one only in case comes last, when the disk shows whether it tells them apart.
@@ -230,14 +240,13 @@ impl JobOutputs {
                     _ if is_doubtful && is_mistaken(dir, &name) => {
                         Err(io::Error::other(format!("this disk cannot tell {name:?} from a name in another case")))
                     }
-                    Node::Directory => make_place(dir, &name, true).map(drop),
-                    Node::File(file) => make_place(dir, &name, false).map(|path| files.push((path, *file))),
-                    Node::Link(text) => place_link(dir, &name, text),
+                    Node::File(file) => place(dir, &name, node, saved).map(|path| files.push((path, *file))),
+                    _ => place(dir, &name, node, saved).map(drop),
                 };
                 outcome =
                     outcome.and(placed.map_err(|error| io::Error::other(format!("an output is not saved: {error}"))));
             }
-            outcome = outcome.and(self.save(files));
+            outcome = outcome.and(self.save(files, saved));
         }
         outcome
     }
@@ -263,11 +272,28 @@ fn is_mistaken(dir: &Path, name: &Name) -> bool {
     dir.join(&relative).is_file() && !relative.ancestors().take(name.depth()).all(is_listed)
 }
 
-/// Creates a link. It replaces only another link.
-fn place_link(dir: &Path, name: &Name, text: &[u8]) -> io::Result<()> {
+/// Creates a directory or a link, or makes room for a file. Returns its path.
+fn place(dir: &Path, name: &Name, node: &Node, saved: &Saved) -> io::Result<PathBuf> {
     let path = make_place(dir, &name.parent(), true)?.join(name.last().to_path()?);
-    if path.is_symlink() {
-        fs::remove_file(&path)?;
+    let is_right_kind = match node {
+        Node::Directory => fs::Metadata::is_dir,
+        Node::File(_) => fs::Metadata::is_file,
+        Node::Link(_) => fs::Metadata::is_symlink,
+    };
+    saved.make_way(&path, is_right_kind)?;
+    let is_new = path.symlink_metadata().is_err();
+    match node {
+        Node::Directory => make_place(dir, name, true).map(|_| saved.note_placed(&path, None, is_new))?,
+        Node::File(_) => _ = make_place(dir, name, false)?,
+        Node::Link(text) => place_link(&path, text).map(|()| saved.note_placed(&path, Some(text), is_new))?,
     }
-    make_link(text, &path).map_err(at(&path))
+    Ok(path)
+}
+
+/// Creates a link. It replaces only another link.
+fn place_link(path: &Path, text: &[u8]) -> io::Result<()> {
+    if path.is_symlink() {
+        fs::remove_file(path)?;
+    }
+    make_link(text, path).map_err(at(path))
 }

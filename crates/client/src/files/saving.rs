@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Seek, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
 use mutirao_files::link::{Part, Sink};
@@ -12,6 +12,7 @@ use mutirao_files::store::BATCH_OBJECTS;
 use mutirao_files::{FileEntry, Hasher, LARGE, Object, pass_on};
 
 use super::is_dash;
+use super::saved::Saved;
 
 /// A file of the user while it is being written.
 struct Replacement {
@@ -20,6 +21,8 @@ struct Replacement {
     /// The hidden file that is written, and the path that it is to get. `None` for a device or a pipe.
     rename: Option<(PathBuf, PathBuf)>,
     is_new: bool,
+    /// Has seen all that the file has so far.
+    hasher: Hasher,
 }
 
 /// The hidden file for a path, and the path that it is to get. `None` if the path is no regular file.
@@ -46,6 +49,7 @@ impl Replacement {
                 file: (!is_dash(path)).then(|| File::create(path)).transpose()?,
                 rename: None,
                 is_new: false,
+                hasher: Hasher::new(),
             });
         };
         let file = File::options().create(true).read(true).write(true).truncate(false).open(&hidden)?;
@@ -65,10 +69,12 @@ impl Replacement {
         if file.metadata()?.len() != from {
             file.set_len(from)?;
         }
-        Ok(Replacement { file: Some(file), rename: Some((hidden, real)), is_new: before.is_none() })
+        let mut hasher = Hasher::new();
+        pass_on((&file).take(from), |piece| hasher.write_all(piece))??;
+        Ok(Replacement { file: Some(file), rename: Some((hidden, real)), is_new: before.is_none(), hasher })
     }
 
-    fn commit(mut self, entry: Option<&FileEntry>) -> io::Result<()> {
+    fn commit(mut self, entry: Option<&FileEntry>, saved: &Saved) -> io::Result<()> {
         self.flush()?;
         let Some((file, (hidden, real))) = self.file.zip(self.rename) else { return Ok(()) };
         if let Some(modified) = entry.and_then(|entry| entry.modified) {
@@ -80,7 +86,8 @@ impl Replacement {
             let mode = Stamp::of(&file.metadata()?).mode;
             set_mode(&file, mode | ((mode & 0o444) >> 2));
         }
-        fs::rename(&hidden, real).inspect_err(|_| drop(fs::remove_file(&hidden)))
+        let ready = saved.before_replacing(&real, self.hasher.finish(), entry.and_then(|entry| entry.modified));
+        ready.and_then(|()| fs::rename(&hidden, real)).inspect_err(|_| drop(fs::remove_file(&hidden)))
     }
 
     fn discard(self) {
@@ -90,7 +97,9 @@ impl Replacement {
 
 impl Write for Replacement {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.as_mut().map_or_else(|| io::stdout().write(bytes), |file| file.write(bytes))
+        let count = self.file.as_mut().map_or_else(|| io::stdout().write(bytes), |file| file.write(bytes))?;
+        self.hasher.update(&bytes[..count]);
+        Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -99,67 +108,71 @@ impl Write for Replacement {
 }
 
 /// Lets `write` fill a hidden file, which then gets the name `path`. `source` tells it from what other commands write.
-pub fn replace(path: &Path, source: &str, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+pub fn replace(
+    path: &Path,
+    source: &str,
+    saved: &Saved,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
     let mut replacement = Replacement::begin(path, source, 0).map_err(at(path))?;
     match write(&mut replacement) {
-        Ok(()) => replacement.commit(None).map_err(at(path)),
+        Ok(()) => replacement.commit(None, saved).map_err(at(path)),
         Err(error) => Err(error).inspect_err(|_| replacement.discard()),
     }
 }
 
 /// Saves some files, one after the other.
-pub(super) struct Saver {
+pub(super) struct Saver<'a> {
+    saved: &'a Saved,
     files: VecDeque<(PathBuf, FileEntry)>,
     has_hashes: bool,
     /// The first of them, if its transfer was cut.
-    begun: Option<(Replacement, Hasher)>,
+    begun: Option<Replacement>,
     /// The first error of the disk, and how many have followed.
     failure: Option<(io::Error, usize)>,
 }
 
-impl Saver {
-    pub(super) fn new(files: Vec<(PathBuf, FileEntry)>, has_hashes: bool) -> Saver {
-        Saver { files: files.into(), has_hashes, begun: None, failure: None }
+impl<'a> Saver<'a> {
+    /// Leaves out the files that are there already.
+    pub(super) fn new(mut files: Vec<(PathBuf, FileEntry)>, has_hashes: bool, saved: &'a Saved) -> Saver<'a> {
+        if has_hashes {
+            files.retain(|(path, file)| hidden_file(path, "").is_none() || !saved.has(path, file));
+        }
+        Saver { saved, files: files.into(), has_hashes, begun: None, failure: None }
     }
 
-    fn begin(path: &Path, (object, from): Part) -> io::Result<(Replacement, Hasher)> {
-        let mut replacement = Replacement::begin(path, &object.to_string(), from)?;
-        let mut hasher = Hasher::new();
-        if let Some(file) = replacement.file.as_mut().filter(|_| from > 0) {
-            file.rewind()?;
-            pass_on(file.take(from), |piece| hasher.write_all(piece))??;
-        }
-        Ok((replacement, hasher))
+    /// The size of the files that are still to be saved.
+    pub(super) fn bytes(&self) -> u64 {
+        self.files.iter().map(|(_, file)| file.content.size).sum()
     }
 
     /// Writes the first file. The outer error is that of the transfer, and the inner one that of the disk.
-    fn write(&mut self, part @ (object, _): Part, bytes: &mut dyn Read) -> io::Result<io::Result<()>> {
+    fn write(&mut self, (object, from): Part, bytes: &mut dyn Read) -> io::Result<io::Result<()>> {
         let (path, entry) = &self.files[0];
-        let (mut replacement, mut hasher) = match self.begun.take().map_or_else(|| Saver::begin(path, part), Ok) {
+        let begin = || Replacement::begin(path, &object.to_string(), from);
+        let mut replacement = match self.begun.take().map_or_else(begin, Ok) {
             Ok(begun) => begun,
             Err(error) => return Ok(Err(error)),
         };
-        let passed = pass_on(bytes.take(object.size - hasher.size), |piece| {
-            replacement.write_all(piece).map(|()| hasher.update(piece))
-        });
+        let passed = pass_on(bytes.take(object.size - replacement.hasher.size), |piece| replacement.write_all(piece));
         match passed {
             Err(cut) => {
-                self.begun = Some((replacement, hasher));
+                self.begun = Some(replacement);
                 Err(cut)
             }
             Ok(Err(error)) => Ok(Err(error)).inspect(|_| replacement.discard()),
-            Ok(Ok(())) => match object.check(hasher.finish()) {
+            Ok(Ok(())) => match object.check(replacement.hasher.clone().finish()) {
                 // What has gone into a pipe cannot be taken back.
                 Err(wrong) if self.has_hashes && replacement.rename.is_none() => Ok(Err(wrong)),
                 Err(wrong) if self.has_hashes => Err(wrong).inspect_err(|_| replacement.discard()),
-                _ => Ok(replacement.commit(Some(entry))),
+                _ => Ok(replacement.commit(Some(entry), self.saved)),
             },
         }
     }
 
     /// Fails if any file could not be written.
     pub(super) fn end(mut self) -> io::Result<()> {
-        if let Some((replacement, _)) = self.begun.take().filter(|_| self.files[0].1.content.size < LARGE) {
+        if let Some(replacement) = self.begun.take().filter(|_| self.files[0].1.content.size < LARGE) {
             replacement.discard();
         }
         self.failure.map_or(Ok(()), |(error, more)| match more {
@@ -169,7 +182,7 @@ impl Saver {
     }
 }
 
-impl Sink for Saver {
+impl Sink for Saver<'_> {
     fn wanted(&mut self) -> io::Result<Vec<Part>> {
         let part_of = |(path, file): &(PathBuf, FileEntry)| {
             let hidden = (file.content.size >= LARGE).then(|| hidden_file(path, &file.content.to_string())).flatten();
@@ -177,8 +190,8 @@ impl Sink for Saver {
             (file.content, has.filter(|has| *has < file.content.size).unwrap_or(0))
         };
         let mut parts = Vec::from_iter(self.files.iter().take(BATCH_OBJECTS).map(part_of));
-        if let Some(((_, from), (_, hasher))) = parts.first_mut().zip(self.begun.as_ref()) {
-            *from = hasher.size;
+        if let Some(((_, from), begun)) = parts.first_mut().zip(self.begun.as_ref()) {
+            *from = begun.hasher.size;
         }
         Ok(parts)
     }

@@ -2,7 +2,7 @@
 //! the command itself writes there.
 
 use std::fs::{self, Metadata};
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,6 +19,9 @@ pub const IGNORE_FILE: &str = ".mutiraoignore";
 /// From this size in bytes, asking the master for its limit costs little beside the hash of a file.
 const SLOW_TO_HASH: u64 = 256 << 20;
 
+/// The same for the copy of a stream, whose size is not known before its end.
+const LONG_STREAM: u64 = 1 << 20;
+
 /// What a command leaves out of all its inputs.
 #[derive(Clone, Default)]
 pub struct Exclusions {
@@ -27,7 +30,7 @@ pub struct Exclusions {
     directories: Vec<PathBuf>,
     /// Files that the command writes, by the numbers of device and inode.
     files: Vec<(u64, u64)>,
-    /// Tells the size of the largest file that the master takes. It is asked only before a file whose hash takes long.
+    /// Tells the size of the largest file that the master takes. It is asked only about large inputs.
     pub max_bytes: Option<Arc<dyn Fn() -> u64 + Send + Sync>>,
 }
 
@@ -40,6 +43,33 @@ impl Exclusions {
         let patterns = (!patterns.is_empty()).then(|| matcher(given)).transpose()?;
         let directories = output_dir.and_then(|dir| fs::canonicalize(dir).ok()).into_iter().collect();
         Ok(Exclusions { patterns, directories, files: redirected(), max_bytes: None })
+    }
+
+    /// The same stream, which fails as soon as it is too long for the master.
+    pub fn limited(&self, stream: impl Read) -> impl Read {
+        Limited { stream, size: 0, exclusions: self }
+    }
+
+    fn check_size(&self, size: u64) -> io::Result<()> {
+        let limit = self.max_bytes.as_ref().map_or(u64::MAX, |ask| ask());
+        if size > limit { Err(too_large("it", limit)) } else { Ok(()) }
+    }
+}
+
+struct Limited<'a, R> {
+    stream: R,
+    size: u64,
+    exclusions: &'a Exclusions,
+}
+
+impl<R: Read> Read for Limited<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.stream.read(buffer)?;
+        self.size += count as u64;
+        if self.size >= LONG_STREAM {
+            self.exclusions.check_size(self.size)?;
+        }
+        Ok(count)
     }
 }
 
@@ -98,7 +128,8 @@ impl<'a> Ignoring<'a> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             text => to_utf8(text.map_err(at(&file))?),
         };
-        let patterns = matcher(String::from_utf8_lossy(&text).lines().map(str::to_owned)).map_err(at(&file))?;
+        let patterns =
+            matcher(String::from_utf8_lossy(&text).split(['\r', '\n']).map(str::to_owned)).map_err(at(&file))?;
         self.files.push((dir, patterns));
         Ok(())
     }
@@ -115,8 +146,7 @@ impl<'a> Ignoring<'a> {
 
     /// Fails if a file of this size would be read for a long time, only to be refused.
     pub(super) fn check_size(&self, size: u64) -> io::Result<()> {
-        let limit = self.exclusions.max_bytes.as_ref().filter(|_| size >= SLOW_TO_HASH).map(|ask| ask());
-        limit.filter(|limit| size > *limit).map_or(Ok(()), |limit| Err(too_large("it", limit)))
+        if size >= SLOW_TO_HASH { self.exclusions.check_size(size) } else { Ok(()) }
     }
 
     /// Whether to leave out the entry that has the path `within` inside the input.

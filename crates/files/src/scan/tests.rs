@@ -42,7 +42,7 @@ fn patterns_follow_the_rules_of_gitignore_and_never_hide_the_input_itself() {
         directory("p/a.log=1 p/keep.log=1 p/build/x=1 p/src/build=1 p/src/y.tmp=1 p/z.tmp=1 p/out/r=1 p/.git/h=1");
     // As Notepad saves it.
     fs::write(dir.path().join(IGNORE_FILE), "\u{feff}*.log\r\n!keep.log\r\nbuild/\r\n.mutiraoignore\r\n").unwrap();
-    fs::write(dir.path().join("p/src").join(IGNORE_FILE), "/*.tmp\n").unwrap();
+    fs::write(dir.path().join("p/src").join(IGNORE_FILE), "# CR alone ends a line too\r/*.tmp\r").unwrap();
     let exclusions = Exclusions::new(&[".git".to_owned()], Some(&dir.path().join("p/out"))).unwrap();
     for typed in [".", "p"] {
         assert_eq!(found(dir.path(), typed, &exclusions).unwrap(), "p/keep.log p/src/build p/z.tmp", "{typed}");

@@ -20,6 +20,8 @@ pub struct Outputs {
     pub left_behind: Vec<String>,
     /// Why files at the top cannot be sent. They fail the job.
     pub refusals: Vec<String>,
+    /// The files that are too large or unreadable, each with the sentence that says so.
+    lost: Vec<(Name, String)>,
     /// The size of the largest file that the master takes.
     max_bytes: u64,
 }
@@ -85,6 +87,26 @@ impl Checkout {
 }
 
 impl Outputs {
+    /// Why the output with this name cannot be sent, if the run has written it.
+    pub fn why_lost(&self, name: &Name) -> Option<String> {
+        if let Some((_, why)) = self.lost.iter().find(|(lost, _)| lost == name) {
+            return Some(why.clone());
+        }
+        let mut left = self.left_behind.iter().filter_map(|left| Name::parse(left.trim_end_matches('/')));
+        left.any(|left| *name == left || name.is_below(&left)).then(|| {
+            format!(
+                "the output {name:?} is lost: it is no regular file, or the job has more than {MAX_ENTRIES} outputs"
+            )
+        })
+    }
+
+    /// Lets the files at the top that cannot be sent stay behind, without failing the job.
+    pub fn leave_refused_behind(&mut self) {
+        self.refusals.clear();
+        self.left_behind
+            .extend(self.lost.iter().filter(|(name, _)| name.depth() == 1).map(|(name, _)| name.to_string()));
+    }
+
     /// Adds an entry that may have been touched, unless it is still the input that was `placed` there. Returns whether
     /// it is something else, also if that cannot be sent.
     fn add(&mut self, name: &Name, path: &Path, found: &Metadata, placed: Option<&Placed>) -> bool {
@@ -120,10 +142,14 @@ impl Outputs {
             self.local.files.insert(content, Origin::Path(path.to_owned(), stamp));
             self.tree.insert(name.clone(), Node::File(stamp.entry(content)))
         });
-        match added {
-            Err(error) if name.depth() == 1 => self.refusals.push(format!("the output {name:?} is lost: {error}")),
-            Err(_) => self.left_behind.push(name.to_string()),
-            Ok(()) => {}
+        if let Err(error) = added {
+            let why = format!("the output {name:?} is lost: {error}");
+            if name.depth() == 1 {
+                self.refusals.push(why.clone())
+            } else {
+                self.left_behind.push(name.to_string())
+            }
+            self.lost.push((name.clone(), why));
         }
         true
     }

@@ -44,6 +44,10 @@ pub const LEFT_BEHIND_FILE: &str = "left-behind.txt";
 pub const OUTPUTS_FIELD: &str = "outputs";
 /// The field beside it that names those of them which may also be inputs that the command leaves as they are.
 pub const IN_PLACE_FIELD: &str = "in_place";
+/// Like [`OUTPUTS_FIELD`], for paths that the command need not write.
+pub const OPTIONAL_OUTPUTS_FIELD: &str = "optional_outputs";
+/// The field that names those of them above which the worker creates no directories.
+pub const WITHOUT_DIRECTORIES_FIELD: &str = "without_directories";
 /// The `RESULT` of a `PROGRESS` with which a worker says that it waits for inputs, and will ask before it starts.
 pub const FETCHING: &str = r#"{"mutirao.fetching":true}"#;
 /// The same when they have arrived.

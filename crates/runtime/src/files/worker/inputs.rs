@@ -95,7 +95,8 @@ pub(super) struct Provided {
 /// Puts the inputs into the workspace, and makes the directories above the `expected` outputs.
 pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expected]) -> io::Result<Provided> {
     let root = &workspace.root;
-    let outputs = &Vec::from_iter(expected.iter().map(|it| it.name.clone()).chain(supply.checkpoint()));
+    let nested = expected.iter().filter(|output| output.needs_directories);
+    let outputs = &Vec::from_iter(nested.map(|it| it.name.clone()).chain(supply.checkpoint()));
     let mut waited = Duration::ZERO;
     let (inputs, checkout) = match supply.order.pass {
         Some(_) => supply.with_peer(|peer| {

@@ -16,8 +16,8 @@ use mutirao_files::{Name, Node, is_passing, listing, refused};
 use mutirao_service::Workspace;
 use mutirao_state_machine::Outcome;
 use mutirao_wire::files::{
-    FILE_NAME, IN_PLACE_FIELD, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, OUTPUTS_FIELD, RESULT_FILE,
-    RESULT_IN_FILE,
+    FILE_NAME, IN_PLACE_FIELD, LEFT_BEHIND_FIELD, LEFT_BEHIND_FILE, OPTIONAL_OUTPUTS_FIELD, OUTPUT_FILE, OUTPUTS_FIELD,
+    RESULT_FILE, RESULT_IN_FILE, WITHOUT_DIRECTORIES_FIELD,
 };
 use mutirao_wire::{Json, MAX_JSON_BYTES, Stream};
 use serde_json::Value;
@@ -27,12 +27,16 @@ use super::Supply;
 /// Outputs of this many bytes are sent without asking which of them are missing. That saves a round trip.
 const SENT_AT_ONCE: u64 = 64 << 10;
 
-/// An output without which a command has failed.
+/// An output that the client waits for.
 #[derive(Clone)]
 pub(super) struct Expected {
     pub(super) name: Name,
     /// Whether an input of that name will do, although the command has not touched it.
     pub(super) is_in_place: bool,
+    /// Whether the worker creates the directories above it.
+    pub(super) needs_directories: bool,
+    /// Whether the command has failed if it has not written it.
+    is_required: bool,
 }
 
 /// The outputs that the parameters of a command name.
@@ -43,7 +47,15 @@ pub(super) fn expected(params: &Json) -> Vec<Expected> {
         Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)))
     };
     let in_place = names(IN_PLACE_FIELD);
-    names(OUTPUTS_FIELD).into_iter().map(|name| Expected { is_in_place: in_place.contains(&name), name }).collect()
+    let bare = names(WITHOUT_DIRECTORIES_FIELD);
+    let expect = |name, is_required| Expected {
+        is_in_place: in_place.contains(&name),
+        needs_directories: !bare.contains(&name),
+        name,
+        is_required,
+    };
+    let required = names(OUTPUTS_FIELD).into_iter().map(|name| expect(name, true));
+    required.chain(names(OPTIONAL_OUTPUTS_FIELD).into_iter().map(|name| expect(name, false))).collect()
 }
 
 /// Delivers the files that are new or changed, and what is too long for the result. A file that is refused or missing
@@ -60,9 +72,7 @@ pub(super) fn deliver(
     checkout.add_ours(&mut outputs, OUTPUT_FILE);
     let count = outputs.tree.iter().filter(|(_, node)| **node != Node::Directory).count();
     if let Outcome::Ok(result) = outcome {
-        let missing = expected.iter().filter(|it| !is_there(it, expected.len() == 1, checkout, &outputs, result));
-        let missing = Vec::from_iter(missing.map(|it| format!("the command has not written its output {:?}", it.name)));
-        outputs.refusals.extend(missing);
+        check_expected(expected, checkout, &mut outputs, result);
         if result.as_str().len() > MAX_JSON_BYTES {
             fs::write(workspace.root.join(RESULT_FILE), format!("{result}\n"))?;
             *result = Json::trusted(RESULT_IN_FILE);
@@ -88,9 +98,31 @@ pub(super) fn deliver(
     if outputs.refusals.is_empty() { Ok(()) } else { Err(refused(some_of(&outputs.refusals, "; "))) }
 }
 
+/// Refuses the outputs if an expected one is missing. If all are there, no other file fails the job.
+fn check_expected(expected: &[Expected], checkout: &Checkout, outputs: &mut Outputs, result: &Json) {
+    let mut has_all = !expected.is_empty();
+    for output in expected {
+        let name = &output.name;
+        if let Some(why) = outputs.why_lost(name) {
+            has_all = false;
+            if !outputs.refusals.contains(&why) {
+                outputs.refusals.push(why);
+            }
+        } else if !is_there(output, expected.len() == 1, checkout, outputs, result) {
+            has_all = false;
+            if output.is_required {
+                outputs.refusals.push(format!("the command has not written its output {name:?}"));
+            }
+        }
+    }
+    if has_all {
+        outputs.leave_refused_behind();
+    }
+}
+
 /// Whether an expected output was written, or is an input that the command had no need to change.
 fn is_there(expected: &Expected, is_only: bool, checkout: &Checkout, outputs: &Outputs, result: &Json) -> bool {
-    let Expected { name, is_in_place } = expected;
+    let Expected { name, is_in_place, .. } = expected;
     // An input that was written again with the same content and time is not among the outputs.
     let is_input = || checkout.has_input(name) && (*is_in_place || checkout.is_touched(name));
     attached::wanted(&outputs.tree, result, name, is_only).is_some() || is_input()

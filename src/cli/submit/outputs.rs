@@ -1,0 +1,66 @@
+//! What `--output` and `--output-dir` of `node submit` mean for the job before it is sent.
+
+use std::io;
+
+use mutirao_client::engine::naming::name_in_job;
+use mutirao_client::files::incidental::named_paths;
+use mutirao_client::files::inputs::Inputs;
+use mutirao_client::files::is_dash;
+use mutirao_client::files::saved::Saved;
+use mutirao_files::listing::escape;
+use mutirao_wire::files::{OPTIONAL_OUTPUTS_FIELD, WITHOUT_DIRECTORIES_FIELD};
+use mutirao_wire::{Json, MAX_JSON_BYTES, Submit, is_shell};
+
+use super::files::FileArgs;
+use super::job_args::JobSettings;
+
+impl FileArgs {
+    pub(super) fn has_outputs(&self) -> bool {
+        !self.output.is_empty() || self.output_dir.is_some()
+    }
+
+    pub(super) fn saved(&self, job: &JobSettings) -> Saved {
+        Saved::new(job.options().batch.as_ref(), self.output.iter().chain(&self.output_dir).cloned(), job.update)
+    }
+
+    /// Leaves the outputs of the batch out of the inputs, unless the job names them.
+    pub(super) fn leave_out_saved(&self, inputs: &mut Inputs, params: &Json, saved: &Saved) -> io::Result<()> {
+        let outputs = Vec::from_iter(self.output.iter().map(|path| name_in_job(path)));
+        let named = inputs.leave_out_saved(saved).named(params, &outputs, saved);
+        inputs.add_named(named, saved)
+    }
+
+    /// Tells `saved` and the worker which outputs are wanted. Call it after the job was compared, because another
+    /// `--output` does not make it another job.
+    pub(super) fn expect_outputs(&self, submit: &mut Submit, saved: &Saved) {
+        for path in self.output.iter().chain(&self.output_dir) {
+            saved.expect(path, self.input.iter().any(|input| name_in_job(input) == name_in_job(path)));
+        }
+        let mut params = submit.params.value();
+        if self.output.is_empty() || !is_shell(&submit.service, &submit.method) || !params.is_object() {
+            return;
+        }
+        let named = named_paths(&submit.params, true);
+        let mut outputs = Vec::new();
+        let mut without_directories = Vec::new();
+        for path in self.output.iter().filter(|path| !is_dash(path)) {
+            let name = name_in_job(path);
+            // `mkdir out` fails if the directory is there, and so may a script that was written for an earlier release.
+            // Those releases demanded that the user has made the directory here.
+            let is_expected = || named.contains(&name) || path.parent().is_some_and(|dir| saved.has_made(dir));
+            if name.depth() > 1 && (named.iter().any(|dir| name.is_below(dir)) || !is_expected()) {
+                without_directories.push(escape(&name));
+            }
+            outputs.push(escape(&name));
+        }
+        for (field, names) in [(OPTIONAL_OUTPUTS_FIELD, outputs), (WITHOUT_DIRECTORIES_FIELD, without_directories)] {
+            if !names.is_empty() {
+                params[field] = names.into();
+            }
+        }
+        let params = Json::of(&params);
+        if params.as_str().len() <= MAX_JSON_BYTES {
+            submit.params = params;
+        }
+    }
+}
