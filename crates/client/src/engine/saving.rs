@@ -166,8 +166,8 @@ pub fn left_behind(outputs: &JobOutputs) -> Option<String> {
     }
     let names = mutirao_wire::text::one_line(String::from_utf8_lossy(&names).trim_end());
     Some(format!(
-        "links that lead out, special files and what the master does not take (too large, or more than {MAX_ENTRIES} files) \
-         cannot be outputs, so these were left behind: {names}"
+        "links that lead out, special files and what the master does not take (too large, or more than \
+         {MAX_ENTRIES} files) cannot be outputs, so these were left behind: {names}"
     ))
 }
 
