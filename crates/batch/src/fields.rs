@@ -1,10 +1,11 @@
 //! Checks and defaults for the fields of a job, which are the same in a file and on the command line.
 
 use mutirao_cli_support::option_types::Bytes;
+use mutirao_wire::checkpoint::{MORE_PATHS, NEED_PATHS};
 use mutirao_wire::needs::{MAX_MEMORY, MAX_NEEDED, Needs};
 use mutirao_wire::setup::{self, Setup};
 use mutirao_wire::text::typographic_quote;
-use mutirao_wire::{Json, MAX_JSON_BYTES, ServiceName, Submit, is_shell};
+use mutirao_wire::{JobOptions, Json, MAX_JSON_BYTES, ServiceName, Submit, is_shell};
 
 /// Longest excerpt on either side of a JSON error, in characters.
 const AROUND: usize = 30;
@@ -86,10 +87,29 @@ pub fn add_setup(submit: &mut Submit, setup: Option<&Setup>) -> Result<(), Strin
     }
 }
 
-/// The needs of a job that has a setup.
-pub fn needs_with_setup(needs: &Needs) -> Result<Needs, String> {
-    let too_many = || format!("a job with --setup can need at most {} names", MAX_NEEDED - 1);
-    needs.with_name(setup::NEED).ok_or_else(too_many)
+/// The needs of a job that has a setup. `once`: see [`Setup::once`].
+pub fn needs_with_setup(needs: &Needs, once: bool) -> Result<Needs, String> {
+    let names: &[&str] = if once { &[setup::NEED, setup::NEED_ONCE] } else { &[setup::NEED] };
+    let too_many = || format!("a job with --setup can need at most {} names", MAX_NEEDED - names.len());
+    names.iter().try_fold(needs.clone(), |needs, name| needs.with_name(name)).ok_or_else(too_many)
+}
+
+/// Gives a command a checkpoint with these paths, if there are any.
+pub fn set_checkpoint(submit: &mut Submit, options: &mut JobOptions, paths: &[String]) -> Result<(), String> {
+    let Some((first, more)) = paths.split_first() else { return Ok(()) };
+    options.checkpoint = Some(first.clone());
+    if more.is_empty() {
+        return Ok(());
+    }
+    options.needs =
+        options.needs.with_name(NEED_PATHS).ok_or("the job needs too many names for a second --checkpoint")?;
+    let mut params = submit.params.value();
+    params
+        .as_object_mut()
+        .ok_or("--checkpoint needs a command, after `--` or in PARAMS")?
+        .insert(MORE_PATHS.to_owned(), more.into());
+    submit.params = Json::of(&params);
+    Ok(())
 }
 
 /// Parses the memory of a job or a worker, in bytes.

@@ -19,7 +19,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
 
-use crate::fields::{add_env, add_setup, json_fault, needs_with_setup, parse_batch, parse_key, parse_name};
+use crate::fields::{
+    add_env, add_setup, json_fault, needs_with_setup, parse_batch, parse_key, parse_name, set_checkpoint,
+};
 
 /// The most bytes of one job in a file, with its blanks. A line may be longer only if it has an array.
 const LONGEST: usize = 1 << 20;
@@ -88,6 +90,8 @@ pub struct Settings<'a> {
     pub env: &'a [(String, String)],
     /// What runs before them, once on each worker.
     pub setup: Option<&'a mutirao_wire::setup::Setup>,
+    /// The paths of the checkpoint, for jobs that name none.
+    pub checkpoints: &'a [String],
 }
 
 /// The position of a job, and the job or what is wrong with it.
@@ -142,9 +146,12 @@ impl<R: Read> Reader<R> {
             add_env(&mut submit, settings.env)?;
             add_setup(&mut submit, settings.setup)?;
             let mut options = job_options(&fields, settings.options)?;
-            if settings.setup.is_some() {
+            if options.checkpoint == settings.options.checkpoint {
+                set_checkpoint(&mut submit, &mut options, settings.checkpoints)?;
+            }
+            if let Some(setup) = settings.setup {
                 // The line may have names of its own.
-                options.needs = needs_with_setup(&options.needs)?;
+                options.needs = needs_with_setup(&options.needs, setup.once)?;
             }
             Ok(Draft::new(submit, options))
         });
@@ -508,7 +515,8 @@ mod tests {
 
     /// Returns the positions and services of the jobs in a file, and its errors.
     fn found(text: &[u8]) -> (Vec<String>, Vec<(usize, String)>) {
-        let settings = Settings { defaults: &defaults, options: &JobOptions::default(), env: &[], setup: None };
+        let settings =
+            Settings { defaults: &defaults, options: &JobOptions::default(), env: &[], setup: None, checkpoints: &[] };
         let mut reader = Reader::new(text);
         let mut jobs = Vec::new();
         let mut bad = Vec::new();

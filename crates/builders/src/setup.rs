@@ -282,7 +282,11 @@ impl Setup {
         if let Some(worker) = &config.worker {
             services.threads = services.threads.max(worker.slots as usize + CALL_THREADS).min(4096);
             if services.allow_exec {
-                for name in [mutirao_wire::setup::NEED.to_owned()].into_iter().chain(mutirao_service::pythons::names())
+                let newer = [mutirao_wire::setup::NEED_ONCE, mutirao_wire::checkpoint::NEED_PATHS].map(str::to_owned);
+                for name in [mutirao_wire::setup::NEED.to_owned()]
+                    .into_iter()
+                    .chain(mutirao_service::pythons::names())
+                    .chain(newer)
                 {
                     // This fails if the owner has given the name already, or too many others.
                     let _: Result<(), String> = protocols.stock.named.add(&name);

@@ -43,12 +43,12 @@ impl Context {
 
     /// Time after which nobody waits for the result.
     pub fn deadline(&self) -> Instant {
-        self.0.deadline
+        self.0.deadline()
     }
 
     /// Time until the deadline; zero afterwards.
     pub fn remaining(&self) -> Duration {
-        self.0.deadline.saturating_duration_since(Instant::now())
+        self.0.deadline().saturating_duration_since(Instant::now())
     }
 
     /// Whether nobody waits for the result any more, because the run was stopped or its time is over.

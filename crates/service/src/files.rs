@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mutirao_wire::checkpoint::time_to_stop;
+use mutirao_wire::checkpoint::{Unkept, time_to_stop};
 use mutirao_wire::files::OUTPUT_FILE;
 
 use super::STOP_GRACE;
@@ -48,6 +48,9 @@ pub struct Workspace {
     has_spilled: AtomicBool,
     #[doc(hidden)]
     pub checkpoint: Option<Arc<Checkpoint>>,
+    /// If the run goes on from a checkpoint: what earlier attempts have written outside it.
+    #[doc(hidden)]
+    pub unkept: OnceLock<Unkept>,
     /// For a command with a setup.
     #[doc(hidden)]
     pub setups: Option<super::setup::Access>,
@@ -66,6 +69,7 @@ impl Workspace {
             files: OnceLock::new(),
             has_spilled: AtomicBool::new(false),
             checkpoint: None,
+            unkept: OnceLock::new(),
             setups: None,
             grace: STOP_GRACE,
             time_to_stop: STOP_GRACE,
@@ -73,12 +77,12 @@ impl Workspace {
     }
 
     /// Gives a command the time after TERM that it has `asked` for, within the `limit` of this worker for a whole stop.
-    /// `checkpoint` is a path in [`JobFiles::dir`].
+    /// `checkpoint` has paths in [`JobFiles::dir`].
     #[doc(hidden)]
-    pub fn set_stop(&mut self, asked: Duration, limit: Duration, checkpoint: Option<PathBuf>) {
+    pub fn set_stop(&mut self, asked: Duration, limit: Duration, checkpoint: Option<Vec<PathBuf>>) {
         self.grace = asked.min(limit);
         self.time_to_stop = time_to_stop(asked, checkpoint.is_some()).min(limit);
-        self.checkpoint = checkpoint.map(|path| Arc::new(Checkpoint::new(self.dir(), path)));
+        self.checkpoint = checkpoint.map(|paths| Arc::new(Checkpoint::new(self.dir(), paths)));
     }
 
     #[doc(hidden)]

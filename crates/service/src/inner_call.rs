@@ -42,7 +42,7 @@ pub(super) fn ask(
         let detail = format!("the parameters for {name} have {bytes} bytes; at most {MAX_JSON_BYTES} are allowed");
         return Err(Failure::refused(detail));
     }
-    let left = running.deadline.saturating_duration_since(Instant::now());
+    let left = running.deadline().saturating_duration_since(Instant::now());
     let timeout = timeout.map_or(left, |timeout| timeout.min(left)).clamp(Duration::from_millis(1), MAX_CALL);
     let counts = Arc::clone(&running.counts);
     let count = |open: usize| (open < MAX_OPEN).then_some(open + 1);

@@ -87,8 +87,11 @@ pub(super) struct Running {
     pub(super) workspace: Option<Arc<Workspace>>,
     /// What it has got, if its job has needs.
     pub(super) allotment: Option<Arc<mutirao_wire::needs::Allotment>>,
-    /// Time at which the run must stop.
-    pub(super) deadline: Instant,
+    /// Time at which the run must stop, unless it has a setup.
+    deadline: Instant,
+    /// When it has begun to run or await its setup, and how long that has taken.
+    setup_begun: OnceLock<Instant>,
+    setup_took: OnceLock<Duration>,
     /// The time limit of its service, if that ends before its own.
     service_limit: Option<Duration>,
     pub(super) counts: Arc<Counts>,
@@ -152,6 +155,8 @@ impl Running {
             run,
             workspace,
             deadline,
+            setup_begun: OnceLock::new(),
+            setup_took: OnceLock::new(),
             service_limit,
             counts,
             is_inner: false,
@@ -162,6 +167,21 @@ impl Running {
             state: Mutex::default(),
             changed: Condvar::new(),
         }
+    }
+
+    /// Time at which the run must stop. It moves on during a setup.
+    pub(super) fn deadline(&self) -> Instant {
+        let Some(begun) = self.setup_begun.get() else { return self.deadline };
+        let took = self.setup_took.get().copied().unwrap_or_else(|| begun.elapsed());
+        self.deadline + took.min(mutirao_wire::setup::time_limit(self.run.timeout))
+    }
+
+    /// Does `work` in the time that a setup has. Call it at most once.
+    pub(super) fn in_time_of_setup<T>(&self, work: impl FnOnce() -> T) -> T {
+        let begun = self.setup_begun.get_or_init(Instant::now);
+        let result = work();
+        self.setup_took.get_or_init(|| begun.elapsed());
+        result
     }
 
     pub(super) fn files(&self) -> Option<&JobFiles> {
@@ -222,13 +242,13 @@ impl Running {
     /// Why the run shall stop; `None` if it may continue.
     pub(super) fn why(&self) -> Option<Why> {
         let told = self.state().stop;
-        told.or_else(|| (Instant::now() >= self.deadline).then_some(Why::TimedOut))
+        told.or_else(|| (Instant::now() >= self.deadline()).then_some(Why::TimedOut))
     }
 
     /// Waits for `time`, but returns early when the run shall stop. Returns whether all of `time` has passed.
     pub(super) fn wait(&self, time: Duration) -> bool {
         let now = Instant::now();
-        let until = now.checked_add(time).unwrap_or(self.deadline).min(self.deadline);
+        let until = now.checked_add(time).unwrap_or(self.deadline()).min(self.deadline());
         let waits = until.saturating_duration_since(now);
         let state = self.state();
         let state = self.changed.wait_timeout_while(state, waits, |state| state.stop.is_none());

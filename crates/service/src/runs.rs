@@ -92,7 +92,7 @@ impl Runs {
     pub(super) fn add(&self, running: Arc<Running>) -> bool {
         let mut state = self.state();
         let id = running.run.run;
-        let alarm = running.deadline;
+        let alarm = running.deadline();
         if state.runs.contains_key(&id) {
             return false;
         }
@@ -218,6 +218,16 @@ impl Runs {
             };
             if alarm > now {
                 state = self.changed.wait_timeout(state, alarm - now).expect("no holder of this lock panics").0;
+                continue;
+            }
+            // A setup has moved the deadline.
+            if let Some(entry) =
+                state.runs.get_mut(&run).filter(|entry| !entry.is_told && entry.running.deadline() > now)
+            {
+                let later = entry.running.deadline();
+                entry.alarm = later;
+                state.alarms.remove(&(alarm, run));
+                state.alarms.insert((later, run));
                 continue;
             }
             let entry = state.runs.get(&run).map(|entry| (Arc::clone(&entry.running), entry.is_told));

@@ -6,6 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
+use mutirao_batch::fields::parse_checkpoint;
 use mutirao_batch::inputs::{Input, Inputs, PathTemplate};
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::naming::name_in_job;
@@ -63,6 +64,7 @@ impl FileArgs {
             outputs: self.output.iter().map(|path| template(path)).collect(),
             take: job.take.iter().map(|pattern| inputs.path(pattern.as_bytes())).collect(),
             exclusions: self.exclude.exclusions(master, output_dir)?,
+            checkpoints: Vec::new(),
             targets: HashMap::new(),
             has_warned: false,
         };
@@ -91,6 +93,7 @@ pub(super) struct Paths {
     inputs: Vec<PathTemplate>,
     outputs: Vec<PathTemplate>,
     take: Vec<PathTemplate>,
+    pub(super) checkpoints: Vec<PathTemplate>,
     exclusions: Exclusions,
     /// The hashes of the paths of all outputs so far, each with the number of its input.
     targets: HashMap<u128, u64>,
@@ -128,6 +131,14 @@ impl Paths {
 
     pub(super) fn outputs_of(&self, input: &Input) -> Vec<Vec<u8>> {
         self.outputs.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).collect()
+    }
+
+    pub(super) fn checkpoints_of(&self, input: &Input) -> Result<Vec<String>, String> {
+        let parse = |path: Vec<u8>| {
+            let path = String::from_utf8(path).map_err(|_| "--checkpoint: expected a path in UTF-8")?;
+            parse_checkpoint(&path).map_err(|why| format!("--checkpoint {path:?}: {why}"))
+        };
+        self.checkpoints.iter().flat_map(|path| path.fill(input.number, &input.values, as_it_is)).map(parse).collect()
     }
 
     /// The outputs that a command must write, as `PARAMS` names them.

@@ -1,6 +1,6 @@
 //! Makes the job of each input of `node each`. An error is a mistake in the command or in that input, and names it.
 
-use mutirao_batch::fields::{add_env, add_setup};
+use mutirao_batch::fields::{add_env, add_setup, set_checkpoint};
 use mutirao_batch::inputs::Input;
 use mutirao_client::engine::twice::WrittenTwice;
 use mutirao_client::engine::{Draft, Plan};
@@ -56,6 +56,8 @@ impl<'a> Template<'a> {
         let JobFiles { inputs, outputs, take, is_in_place, incidental } = self.paths.files_of(&input).map_err(wrong)?;
         self.twice.check(&submit.params).map_err(|error| wrong(error.to_string()))?;
         let mut draft = Draft { files: inputs, ..Draft::new(submit, self.options.clone()) };
+        let checkpoints = self.paths.checkpoints_of(&input).map_err(wrong)?;
+        set_checkpoint(&mut draft.submit, &mut draft.options, &checkpoints).map_err(wrong)?;
         let is_update = self.args.job.update;
         // An interrupted run may have replaced the input by its output, which must not be processed a second time.
         let own = if is_update || !is_in_place { draft.files.as_mut() } else { None };

@@ -53,7 +53,7 @@ pub(crate) struct EachArgs {
     results: Option<PathBuf>,
 
     /// Directory in which the commands run; . is the worker's own [default: the current directory]
-    #[arg(long, value_name = "DIR", conflicts_with = "checkpoint")]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["checkpoint", "setup_input"])]
     workdir: Option<String>,
 
     /// The shell of the workers [default: sh, but cmd on Windows if the master is on the same machine]
@@ -128,6 +128,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Failure> {
     if !args.dry_run {
         args.job.go_to_predecessors(&mut args.request.to).map_err(Failure::Other)?;
     }
+    args.job.complete(&mut args.files.input).map_err(Failure::Usage)?;
     let (mut inputs, total, mut paths) = args.open().map_err(Failure::unsent)?;
     if args.dry_run && !args.job.update {
         return Ok(print_commands(inputs, args.request.json));
@@ -201,7 +202,8 @@ impl EachArgs {
     /// The inputs, and their number if that is known. A percentage of `--halt` needs it, so then all are read first.
     fn open(&self) -> Result<(Inputs, Option<usize>, Paths), String> {
         let inputs = self.inputs.open(self.shell())?;
-        let paths = self.files.paths(self.request.to.open(), &inputs, &self.job, self.results.as_deref())?;
+        let mut paths = self.files.paths(self.request.to.open(), &inputs, &self.job, self.results.as_deref())?;
+        paths.checkpoints = self.job.checkpoint.iter().map(|path| inputs.path(path.as_bytes())).collect();
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
         if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
             return Ok((Box::new(inputs), total, paths));
@@ -225,7 +227,7 @@ impl EachArgs {
     /// here, and otherwise from the worker's own.
     fn directory(&self) -> Result<Option<String>, &'static str> {
         let here = match self.workdir.as_deref() {
-            None if self.job.checkpoint.is_some() => return Ok(None),
+            None if !self.job.checkpoint.is_empty() => return Ok(None),
             None if self.files.are_given() || self.job.options().after.is_some() => return Ok(None),
             None => env::current_dir(),
             Some(dir) if dir != "." && Path::new(dir).is_dir() => std::path::absolute(dir),

@@ -11,6 +11,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use mutirao_client::ask::{AskError, Reply};
 use mutirao_client::command_result;
 use mutirao_client::connection::Connection;
+use mutirao_client::engine::checkpoints::Warnings;
 use mutirao_client::engine::naming::{name_in_job, naming};
 use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind, save_directory};
 use mutirao_client::files::inputs::{Exclusions, Inputs};
@@ -162,6 +163,7 @@ impl Saving<'_> {
             }
             _ => return conclude(outcome, streamed),
         };
+        Warnings::default().tell(&job.job_id, job.result.as_ref(), super::progress::show);
         let outputs = JobOutputs::new(master, &job.job_id, job.result.as_ref(), Arc::default());
         let result = &outputs.result;
         let is_long = result.as_str() == RESULT_IN_FILE;

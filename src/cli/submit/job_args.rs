@@ -1,5 +1,6 @@
 //! The options of a job that `node submit` and `node each` share.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -8,6 +9,7 @@ use mutirao_batch::inputs::Shell;
 use mutirao_cli_support::option_types::{JobTimeout, Span};
 use mutirao_client::ask::Conversation;
 use mutirao_client::batches::Keep;
+use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::{Mode, Plan, for_long_output};
 use mutirao_client::waiting::record_of;
 use mutirao_wire::batch::digest;
@@ -47,12 +49,13 @@ pub(crate) struct JobSettings {
     retry_on_exit: bool,
 
     /// Save this file or directory of a command when an attempt is stopped, and at least every ten minutes; the next
-    /// attempt finds it. The command then runs in a directory of its own
-    #[arg(long, value_name = "PATH", value_parser = parse_checkpoint)]
-    pub(crate) checkpoint: Option<String>,
+    /// attempt finds it. The command then runs in a directory of its own. `node each` fills in placeholders; can be
+    /// repeated
+    #[arg(long, value_name = "PATH", value_parser = parse_checkpoint_template)]
+    pub(crate) checkpoint: Vec<String>,
 
-    /// How long a command may take to end after SIGTERM, up to the worker's --max-stop-within [default: 2, or 10 with
-    /// --checkpoint]
+    /// How long a command may take to end after SIGTERM, up to the worker's --max-stop-within, normally 60
+    /// [default: 2, or 10 with --checkpoint]
     #[arg(long, value_name = "SECONDS", value_parser = Span::within(Duration::from_millis(100), Duration::from_secs(3600), "100 ms to 1 h"))]
     stop_within: Option<Span>,
 
@@ -69,10 +72,14 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
     pub(crate) env: Vec<(String, String)>,
 
-    /// Run this line once on each worker before its first job, in a directory that has the inputs and is kept for the
-    /// next run. The jobs find what it has made
+    /// Run this line once on each worker before its first job, in a directory that has the inputs of all jobs and
+    /// is kept while these are unchanged. The jobs find what it has made
     #[arg(long, value_name = "COMMAND")]
     setup: Option<String>,
+
+    /// Give the setup only this file or directory, and do not run it again while that is unchanged; can be repeated
+    #[arg(long, value_name = "PATH", requires = "setup")]
+    setup_input: Vec<String>,
 
     /// The queue in which the jobs wait; queues share the workers [default: the batch, or else default]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
@@ -115,6 +122,33 @@ impl JobSettings {
         Ok(())
     }
 
+    /// Adds the files of `--setup-input` to the `inputs`, and notes an option that may not do all that it says.
+    pub(crate) fn complete(&self, inputs: &mut Vec<PathBuf>) -> Result<(), String> {
+        if self.stop_within.is_some_and(|span| span.0 > Duration::from_secs(60)) {
+            eprintln!(
+                "note: a worker cuts --stop-within to 60 s, unless it was started with a longer --max-stop-within"
+            );
+        }
+        // A predecessor may write them, and a file of the same name here may be an old one.
+        if self.options().after.is_some() {
+            return Ok(());
+        }
+        for path in self.setup_input.iter().map(Path::new) {
+            let whole = path.metadata().and_then(|_| std::path::absolute(path));
+            let whole = whole.map_err(|error| format!("--setup-input {}: {error}", path.display()))?;
+            if !inputs.iter().any(|input| std::path::absolute(input).is_ok_and(|input| whole.starts_with(input))) {
+                inputs.push(path.to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// The paths that earlier releases had no options for, in the name of a stored record.
+    pub(crate) fn spelled_paths(&self) -> Spelled {
+        let is_newer = self.checkpoint.len() > 1 || !self.setup_input.is_empty();
+        spelled(if is_newer { ", checkpoints: %, setup_input: %" } else { "" }, &[&self.checkpoint, &self.setup_input])
+    }
+
     /// The plan of a run with these settings.
     pub(crate) fn plan(&self, to: &ToArgs, again: bool, has_inputs: bool) -> Plan {
         let keep = if again { Keep::Nothing } else { Keep::Good };
@@ -131,7 +165,8 @@ impl JobSettings {
 
     /// These settings in the name of a stored record. A new option may add to the text only when it is given.
     pub(crate) fn spelled(&self) -> Spelled {
-        let JobSettings { priority, attempts, retry_on_exit, checkpoint, batch, update, env, queue, copies, .. } = self;
+        let JobSettings { priority, attempts, retry_on_exit, batch, update, env, queue, copies, .. } = self;
+        let checkpoint = &spelled("%%", &[&self.checkpoint.first().cloned(), &self.spelled_paths()]);
         let spans = [self.delay, self.timeout, self.stop_within];
         let [delay, timeout, stop_within] = &spans.map(|span| span.map(|span| spelled("Span(%)", &[&span.0])));
         let setup = &spelled(if self.setup.is_some() { ", setup: %" } else { "" }, &[&self.setup]);
@@ -150,11 +185,19 @@ impl JobSettings {
     /// What `--setup` says. Each directory of the user is a project of its own, and so gets its own setups.
     pub(crate) fn setup(&self, shell: Shell) -> Result<Option<Setup>, String> {
         let Some(line) = &self.setup else { return Ok(None) };
-        needs_with_setup(&self.needs.0)?;
+        let once = !self.setup_input.is_empty();
+        needs_with_setup(&self.needs.0, once)?;
+        let paths = Vec::from_iter(
+            self.setup_input
+                .iter()
+                .map(|path| String::from_utf8_lossy(&name_in_job(path.as_ref()).to_bytes()).into_owned()),
+        );
+        // The name of `.` is empty.
+        let inputs = (once && !paths.iter().any(String::is_empty)).then_some(paths);
         let command = shell.words().iter().copied().chain([line.as_str()]).map(str::to_owned).collect();
         let project = std::env::current_dir().unwrap_or_default();
         let name = format!("{:x}", digest([project.as_os_str().as_encoded_bytes()]));
-        Ok(Some(Setup { command, name, ..Setup::default() }))
+        Ok(Some(Setup { command, name, inputs, once, ..Setup::default() }))
     }
 
     /// The job settings that the options give, for any target.
@@ -175,20 +218,26 @@ impl JobSettings {
         let any = self.after_any.iter().filter(|name| !self.after.contains(name));
         let mut after = After::with_any(self.after.iter().cloned(), any.cloned());
         after.iter_mut().for_each(|after| after.take.clone_from(&self.take));
-        let needs = self.setup.as_ref().and_then(|_| needs_with_setup(&self.needs.0).ok());
+        let needs =
+            self.setup.as_ref().and_then(|_| needs_with_setup(&self.needs.0, !self.setup_input.is_empty()).ok());
         literal!(JobOptions {
             batch,
             queue,
             retry_on_exit: self.retry_on_exit,
             copies: self.copies,
             local: self.local,
-            checkpoint: self.checkpoint.clone(),
+            checkpoint: self.checkpoint.first().cloned(),
             stop_within: self.stop_within.map(|span| span.0),
             after,
             needs: needs.unwrap_or_else(|| self.needs.0.clone()),
             ..JobOptions::default()
         })
     }
+}
+
+/// The slashes of a placeholder such as `{//}` must stay as they are.
+fn parse_checkpoint_template(text: &str) -> Result<String, String> {
+    parse_checkpoint(text).map(|path| if text.contains('{') { text.to_owned() } else { path })
 }
 
 pub(crate) fn parse_timeout(text: &str) -> Result<Span, String> {

@@ -130,7 +130,13 @@ impl<'a> JobFile<'a> {
     fn read(&self, reader: &mut Reader<impl Read>) -> Result<Option<Checked>, Failure> {
         let job = &self.args.job;
         let defaults = &|target: &_| job.defaults(target);
-        let settings = Settings { defaults, options: &self.options, env: &job.env, setup: self.setup.as_ref() };
+        let settings = Settings {
+            defaults,
+            options: &self.options,
+            env: &job.env,
+            setup: self.setup.as_ref(),
+            checkpoints: &job.checkpoint,
+        };
         let review = |draft: Draft| {
             if job.update && (draft.submit.key.is_some() || draft.options.batch != self.options.batch) {
                 return Err("with --update, a job can have neither a `KEY` nor another `BATCH`".to_owned());
@@ -202,6 +208,7 @@ impl<'a> JobFile<'a> {
         if let Some(Setup { command, name, .. }) = &self.setup {
             work.extend(spelled("Setup { command: %, name: %, run: None, inputs: None }", &[command, name]).0.bytes());
         }
+        work.extend(self.args.job.spelled_paths().0.bytes());
         // In the record of an earlier release, the times of the files count too.
         let with_times = [&work, inputs.root().to_string().as_bytes()].concat();
         if !inputs.is_empty() {

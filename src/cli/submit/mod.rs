@@ -15,7 +15,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mutirao_batch::fields::{add_env, add_setup, parse_key};
+use mutirao_batch::fields::{add_env, add_setup, parse_key, set_checkpoint};
 use mutirao_batch::inputs::{Shell, bash_warning, quoted};
 use mutirao_client::ask::{AskError, Conversation, Reply};
 use mutirao_client::connection::Connection;
@@ -38,7 +38,7 @@ use work::{Target, WaitLimit, command_params, parse_json};
 /// Options of `node submit`.
 #[derive(Args, Debug)]
 #[command(after_long_help = EXAMPLES)]
-#[command(group = clap::ArgGroup::new("repeatable").args(["file", "update"]).multiple(true))]
+#[command(group = clap::ArgGroup::new("repeatable").args(["file", "update", "setup"]).multiple(true))]
 pub(crate) struct SubmitArgs {
     /// Service and method to run; a service alone means its method run. A command after -- needs none
     #[arg(value_name = "SERVICE.METHOD", required_unless_present_any = ["file", "command"])]
@@ -67,7 +67,7 @@ pub(crate) struct SubmitArgs {
     pub(crate) file: Option<PathBuf>,
 
     /// Submit every job of the file, including those that an interrupted run has already submitted; with
-    /// --update, keep no job
+    /// --update, keep no job. With --setup, start that in an empty directory
     #[arg(long, requires = "repeatable")]
     pub(crate) again: bool,
 
@@ -141,6 +141,7 @@ pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, Failure> {
     if !args.dry_run {
         args.job.go_to_predecessors(&mut args.to).map_err(Failure::Other)?;
     }
+    args.job.complete(&mut args.files.input).map_err(Failure::Usage)?;
     check_patterns(&args.job.take).map_err(Failure::Usage)?;
     match &args.file {
         Some(file) => job_file::submit(&args, file),
@@ -201,6 +202,7 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Resul
     }
     // All versions of the only job of a batch have the same input.
     let mut draft = Draft { input: Some(String::new()), ..Draft::new(submit, plan.options.clone()) };
+    set_checkpoint(&mut draft.submit, &mut draft.options, &args.job.checkpoint).map_err(Failure::Usage)?;
     let are_sent = args.files.are_sent(&inputs);
     if plan.options.batch.is_some() && (are_sent || plan.options.after.is_some()) {
         draft.content = inputs.digest();

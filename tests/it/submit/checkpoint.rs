@@ -198,3 +198,52 @@ fn a_checkpoint_that_cannot_work_is_refused_or_named() {
     let (out, _) = exits(1, large.arg("mkdir state; head -c 2000000 /dev/zero > state/large; false"));
     assert!(out.contains("checkpoint is not saved") && out.contains("--max-file-bytes"), "{out}");
 }
+
+#[test]
+fn what_a_resumed_job_lacks_is_named_and_a_second_path_keeps_it() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &EXEC);
+    let run = |options: &str| {
+        let words =
+            format!("each --to {} --retry-on-exit --checkpoint {{}}.state --output rows {options}", master.address());
+        let line = "echo $ATTEMPT | tee -a rows; test -e {}.state || { echo 1 > {}.state; false; }";
+        exits(0, site.command(&words).args([line, ":::", "a"])).1
+    };
+    let said = run("--checkpoint typo");
+    for words in ["may be incomplete: rows", "standard output may be incomplete", "typo has never appeared"] {
+        assert!(said.contains(words), "{said}");
+    }
+    let said = run("--checkpoint rows");
+    assert!(!said.contains("incomplete: rows") && !said.contains("never appeared"), "{said}");
+    assert_eq!(fs::read_to_string(site.path("rows")).unwrap(), "1\n2\n");
+}
+
+#[test]
+fn an_update_of_limits_hands_the_checkpoint_of_a_running_job_on() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &EXEC);
+    let line = format!("{RESUME}; trap 'echo last > state; exit' TERM; {STAY}");
+    let update =
+        |limits: &str| submit(&site, &master, &format!("--batch b --update --checkpoint state {limits}"), &line);
+    update("--attempts 1");
+    wait_file(&site, "ready");
+    update("--needs what-nobody-has");
+    assert_eq!(printed(&master, &update("--attempts 2")), "last\n");
+}
+
+#[test]
+fn the_empty_checkpoint_of_a_failed_command_does_not_reach_another_worker() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let mut broken = worker(&master, "broken", &EXEC);
+    let job = submit(&site, &master, "--checkpoint state", &format!("{RESUME}; cat $SITE/data > state && cat state"));
+    assert_eq!(master.result(&job)["STATUS"], "NOK");
+    broken.signal(Signal::TERM);
+    broken.wait();
+    fs::write(site.path("data"), "whole").unwrap();
+    let _healthy = worker(&master, "healthy", &EXEC);
+    site.ok(&format!("job retry --to {} {job}", master.address()));
+    assert_eq!(printed(&master, &job), "whole");
+}

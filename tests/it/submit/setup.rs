@@ -44,7 +44,7 @@ fn worker(master: &Master, name: &str) -> Process {
 }
 
 #[test]
-fn a_setup_runs_once_for_each_run_in_a_kept_directory_and_the_jobs_find_what_it_has_made() {
+fn a_setup_runs_once_for_each_run_and_its_directory_is_kept_until_an_input_changes() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w");
     let project = Project::new();
@@ -60,7 +60,13 @@ fn a_setup_runs_once_for_each_run_in_a_kept_directory_and_the_jobs_find_what_it_
     assert_eq!(project.read("log"), "w\n", "unchanged jobs are kept");
     project.write("source", "second\n");
     let said = run("--update");
-    assert_eq!([project.read("log"), project.read("1.out")], ["w\nw\n", "first second "], "{said}");
+    assert_eq!([project.read("log"), project.read("1.out")], ["w\nw\n", "second "], "{said}");
+    run("-k");
+    assert_eq!(project.read("1.out"), "second second ");
+    for afresh in ["--again", "--env CFLAGS=-O2"] {
+        run(afresh);
+        assert_eq!(project.read("1.out"), "second ", "{afresh}");
+    }
 
     let other = Project::new();
     let (printed, _) =
@@ -69,7 +75,7 @@ fn a_setup_runs_once_for_each_run_in_a_kept_directory_and_the_jobs_find_what_it_
 }
 
 #[test]
-fn jobs_without_inputs_run_where_their_setup_has_run() {
+fn jobs_without_inputs_find_what_their_setup_has_made() {
     let master = Master::start(&[]);
     let _worker = worker(&master, "w");
     let project = Project::new();
@@ -105,4 +111,43 @@ fn a_setup_that_fails_everywhere_shows_its_output_once() {
     assert!(said.contains("the setup has failed: exit status 3") && said.contains("9 jobs have not run"), "{said}");
     let (_, said) = exits(3, &mut project.command(&pair.alpha, "submit --wait", setup, &["--", "true"]));
     assert_eq!(said.matches("no such 2 packages").count(), 1, "{said}");
+}
+
+#[test]
+fn a_setup_with_named_inputs_sees_only_those_and_runs_again_when_they_change() {
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w");
+    let project = Project::new();
+    for (edited, log) in [("script", "w\n"), ("script", "w\n"), ("source", "w\nw\n")] {
+        project.write(edited, &uuid::Uuid::new_v4().to_string());
+        let words = "submit --wait --input script --setup-input source";
+        let (printed, _) = exits(0, &mut project.command(&master, words, "ls > seen", &["--", "cat", "seen"]));
+        assert_eq!([printed, project.read("log")], ["seen\nsource\n", log]);
+    }
+}
+
+#[test]
+fn a_job_gets_real_files_and_nothing_of_another_job() {
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w");
+    let project = Project::new();
+    ["a", "b", "c"].iter().for_each(|name| project.write(name, ""));
+    let setup = "mkdir made env && ls > made/list && cp made/list env/pyvenv.cfg && rm source";
+    for file in ["$(find made -type f)", "env/pyvenv.cfg"] {
+        let line = format!("test ! -e source && echo {{}} >> {file} && xargs < {file}");
+        let mut each =
+            project.command(&master, "each -k --input source --input {}", setup, &[&line, ":::", "a", "b", "c"]);
+        assert_eq!(exits(0, &mut each).0, "env made source a\nenv made source b\nenv made source c\n");
+    }
+}
+
+#[test]
+fn the_time_limit_of_a_job_begins_after_its_setup() {
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w");
+    let project = Project::new();
+    let words = "each --input source --attempts 1 --job-timeout 3";
+    let (printed, said) =
+        exits(1, &mut project.command(&master, words, "sleep 9", &["sleep {}; echo {}", ":::", "0", "100"]));
+    assert!(printed == "0\n" && said.contains("no result within 3"), "{printed} {said}");
 }

@@ -102,13 +102,17 @@ pub(crate) struct Comparison {
     unclaimed: BTreeSet<(Option<u64>, Reverse<usize>)>,
     pub(super) leaving: Vec<JobId>,
     pub(super) moves: Vec<NewPlace>,
+    /// Whether no work of the earlier jobs is to be used.
+    starts_afresh: bool,
+    /// The job that the last new one has replaced, if its checkpoint is as good for that one.
+    unfinished: Option<(usize, BatchJob)>,
     report: UpdateReport,
 }
 
 impl Comparison {
     /// `jobs`: what the batch has, oldest first.
     pub(crate) fn new(jobs: impl IntoIterator<Item = BatchJob>, keep: Keep) -> Comparison {
-        let mut comparison = Comparison::default();
+        let mut comparison = Comparison { starts_afresh: keep == Keep::Nothing, ..Comparison::default() };
         for (index, job) in jobs.into_iter().enumerate() {
             let identity = Identity::of_job(&job);
             let is_keepable = match job.status {
@@ -127,6 +131,7 @@ impl Comparison {
 
     /// Takes the next job that the batch should have. Returns the earlier job that is kept for it, if there is one.
     pub(crate) fn find(&mut self, identity: Identity, place: Option<u64>) -> Option<JobId> {
+        self.unfinished = None;
         let same_work = (identity.work(), None, Reverse(usize::MAX))..=(identity.work(), Some(u64::MAX), Reverse(0));
         while let Some(entry) = self.keepable.range(same_work.clone()).next().copied() {
             self.keepable.remove(&entry);
@@ -162,9 +167,27 @@ impl Comparison {
             _ if old.settings != new.settings => "with changed options",
             _ => "unchanged",
         };
+        // A command that has failed with the same limits may have failed because of its checkpoint.
+        let may_go_on = job.status != JobStatus::Ok && (job.status != JobStatus::Nok || old.settings != new.settings);
+        if may_go_on && old.work() == new.work() && !job.is_outdated && !self.starts_afresh {
+            self.unfinished = Some((index, job.clone()));
+        }
         // A result stays until the end, but no slot is spent on a job that is going to leave.
         self.leaving.extend(self.earlier[index].take_if(|job| job.status != JobStatus::Ok).map(|job| job.job_id));
         Some(why)
+    }
+
+    /// The job from whose checkpoint the last new one may go on.
+    pub(crate) fn unfinished(&self) -> Option<&BatchJob> {
+        self.unfinished.as_ref().map(|(_, job)| job)
+    }
+
+    /// Lets that job stay until the end, so that an interrupted update loses no checkpoint. `for_good`: also beyond.
+    pub(crate) fn spare_unfinished(&mut self, for_good: bool) {
+        let Some((index, job)) = self.unfinished.take() else { return };
+        self.leaving.retain(|id| *id != job.job_id);
+        self.keepable.retain(|(.., Reverse(other))| *other != index);
+        self.earlier[index] = (!for_good).then_some(job);
     }
 
     /// Lets the replaced jobs leave. `is_whole`: so do those that no new job stands for.

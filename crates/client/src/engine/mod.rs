@@ -13,9 +13,11 @@
 //!   single     one job, whose output is passed on while it runs
 //!   relay      the calls of another program, which arrive as lines and may be cancelled
 //!   results    follows accepted jobs to their ends;  failing: names bad workers;  saving: writes their outputs
+//!   checkpoints  pass to the jobs of an update, and may not cover all outputs
 //!   exchange   many requests over one connection;  pipeline: which are due;  shelf: many values in little memory
 //! ```
 
+pub mod checkpoints;
 pub mod exchange;
 mod failing;
 pub mod naming;

@@ -103,6 +103,7 @@ pub fn results<T>(
     let mut arrived = Instant::now();
     let mut late_failures = 0;
     let mut failing = super::failing::Failing::default();
+    let mut warnings = super::checkpoints::Warnings::default();
     let mut told_away = Vec::new();
     let mut silence = Silence { since: Instant::now(), free: None, told: None };
     loop {
@@ -188,6 +189,7 @@ pub fn results<T>(
         }
         if !outcomes.is_empty() {
             print(&outcomes, tally)?;
+            outcomes.iter().filter(|job| job.ended).for_each(|job| warnings.tell(job.id, job.result, exchange.show));
         }
         for job in settled.iter() {
             _ = asked.remove(job);

@@ -1,6 +1,7 @@
 //! The steps of every run: it finds and marks its batch, compares each job with the earlier ones, and closes the batch.
 //! A run that is dropped before its end leaves the batch marked as incomplete.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use mutirao_wire::batch::OPTIONS;
@@ -12,6 +13,7 @@ use crate::Client;
 use crate::ask::AskError;
 use crate::batches::{Census, Identity, OpenBatches, Update, UpdateReport, has_records};
 use crate::connection::Connection;
+use crate::files::amend::Estate;
 use crate::files::inputs::Inputs;
 use crate::files::upload::{Hold, Sharing};
 
@@ -25,12 +27,31 @@ pub struct Draft {
     pub files: Option<Inputs>,
     /// The digest of its own inputs.
     pub content: String,
+    /// Holds its set of files, if it has inherited that with a checkpoint.
+    pub estate: Option<Arc<Estate>>,
 }
 
 impl Draft {
     /// A job without inputs of its own.
     pub fn new(submit: Submit, options: JobOptions) -> Draft {
-        Draft { submit, options, input: None, files: None, content: String::new() }
+        Draft { submit, options, input: None, files: None, content: String::new(), estate: None }
+    }
+
+    /// Tells the setup of the job, if it has one, what only the whole run knows.
+    fn complete_setup(&mut self, plan: &Plan) {
+        let [own, typed] = [&self.options, &plan.options]
+            .map(|options| options.after.as_ref().map_or(&[][..], |after| &after.take[..]));
+        let has_placeholders = !typed.is_empty() && !own.is_empty() && own != typed;
+        if !(plan.again || has_placeholders) || !is_shell(&self.submit.service, &self.submit.method) {
+            return;
+        }
+        let mut params = self.submit.params.value();
+        let Some(setup) = params.get_mut("setup").filter(|setup| setup.is_object()) else { return };
+        setup["afresh"] = plan.again.into();
+        if has_placeholders {
+            setup["take"] = own.iter().filter(|pattern| typed.contains(pattern)).cloned().collect();
+        }
+        self.submit.params = Json::of(&params);
     }
 
     /// Lets the master keep all output of a command in a batch, because that output is collected later.
@@ -59,6 +80,7 @@ pub struct Run {
     pub(super) master: Connection,
     pub(super) update: Option<Update>,
     pub(super) sharing: Option<(Sharing, Hold)>,
+    pub(super) estate: Option<Arc<Estate>>,
     /// Whether the master stores `IDENTITY`.
     has_records: bool,
 }
@@ -104,7 +126,7 @@ impl Run {
         let mut ids = Vec::new();
         for mut draft in drafts {
             draft.keep_output();
-            ids.push(self.compare(&mut draft).map_or_else(|| send(draft), Ok)?);
+            ids.push(self.admit(&mut draft)?.map_or_else(|| send(draft), Ok)?);
         }
         Ok((ids, self.close(0)?))
     }
@@ -128,7 +150,7 @@ impl Run {
             _ => None,
         };
         let has_records = update.is_some() || plan.options.batch.is_some() && has_records(&mut master);
-        Ok(Run { plan, marks: OpenBatches::none(), master, update, sharing: None, has_records })
+        Ok(Run { plan, marks: OpenBatches::none(), master, update, sharing: None, estate: None, has_records })
     }
 
     pub(super) fn tell_of_earlier_jobs(&self) {
@@ -191,6 +213,15 @@ impl Run {
             update.compare(keep)?;
         }
         Ok(())
+    }
+
+    /// Compares the next job, and completes it with what is no part of its identity. Returns the job that is kept instead.
+    pub(super) fn admit(&mut self, draft: &mut Draft) -> Result<Option<JobId>, Error> {
+        if let Some(kept) = self.compare(draft) {
+            return Ok(Some(kept));
+        }
+        draft.complete_setup(&self.plan);
+        self.inherit_checkpoint(draft)
     }
 
     /// Gives the next job its identity. Returns the earlier job that is kept in its place.

@@ -26,7 +26,7 @@ impl Plan {
         } else if !has_own_key {
             run.tell_of_earlier_jobs();
         }
-        let kept = run.compare(draft);
+        let kept = run.admit(draft)?;
         if let Some(id) = &kept {
             // With the key of the kept job, the master answers about that one instead of making another.
             run.master.find(&JobRef::Id(id.clone()));

@@ -158,7 +158,7 @@ impl Run {
             }
             let Next::Job(mut draft, mark, about) = next else { break };
             submitter.record.note_input(draft.input.as_deref().unwrap_or_default());
-            if let Some(kept) = self.compare(&mut draft) {
+            if let Some(kept) = self.admit(&mut draft)? {
                 submitter.keep(kept, about);
                 continue;
             }
@@ -171,8 +171,8 @@ impl Run {
         Ok(self.update.as_mut().map_or(Ok(()), |update| update.flush())?)
     }
 
-    fn add_files(&mut self, Draft { submit, options, files, .. }: &mut Draft) -> Result<(), Error> {
-        let Some((sharing, _)) = &mut self.sharing else { return Ok(()) };
+    fn add_files(&mut self, Draft { submit, options, files, estate, .. }: &mut Draft) -> Result<(), Error> {
+        let (Some((sharing, _)), None) = (&mut self.sharing, estate) else { return Ok(()) };
         options.files.clone_from(&self.plan.options.files);
         options.tree = self.plan.options.tree;
         let added = match files.take() {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use mutirao_auth::nonce;
 use mutirao_files::link::{Amendment, Peer, Pool, Request};
 use mutirao_files::listing;
-use mutirao_wire::{JobOptions, JobRecord, Retry, ServiceName, quote};
+use mutirao_wire::{JobId, JobOptions, JobRecord, Retry, ServiceName, quote};
 
 use super::inputs::{Exclusions, Inputs, Naming, name_of};
 use super::upload::{Hold, Sharing};
@@ -33,7 +33,7 @@ pub fn amend<'a>(
     let from = uploaded.files.expect("an upload names its set").to_string();
     let pool = Pool::default();
     let dial = |_| open_link(master);
-    let amendment = Some(Amendment { from, paths });
+    let amendment = Some(Amendment { from, paths, for_heir: false });
     let mut added = BTreeSet::new();
     for (job, retry) in jobs {
         let about =
@@ -48,6 +48,41 @@ pub fn amend<'a>(
         note(&format!("these inputs are new, and replace nothing: {}", quote(&names.join(", "), 300)));
     }
     Ok(hold)
+}
+
+/// Whether a job that has ended has a checkpoint. It waits for one that is still being saved.
+pub(crate) fn has_checkpoint(master: &Connection, job: &JobId) -> io::Result<bool> {
+    let about = Request { job_id: Some(job.to_string()), ..Request::default() };
+    match Peer::new(&Pool::default(), Some(&|_| open_link(master)), about, &|| Ok(())).newest_roots() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        answer => Ok(answer.map_err(failed("the checkpoint", master))?.checkpoint.is_some()),
+    }
+}
+
+/// Makes the sets for jobs that inherit checkpoints, and holds them until it is dropped.
+pub struct Estate {
+    parent: String,
+    _hold: Hold,
+}
+
+impl Estate {
+    pub(crate) fn open(master: &mut Connection) -> io::Result<Estate> {
+        let mut uploaded = JobOptions::default();
+        let (_, hold) = Sharing::begin(Inputs::default(), &nonce(), master, &mut uploaded)?;
+        Ok(Estate { parent: uploaded.files.expect("an upload names its set").to_string(), _hold: hold })
+    }
+
+    /// A set with the inputs and the checkpoint of `job`. `None` if the master is too old for that, or the job is that of
+    /// another master or person.
+    pub(crate) fn set_for_heir(&self, master: &Connection, job: &JobId) -> io::Result<Option<ServiceName>> {
+        let amendment = Some(Amendment { from: self.parent.clone(), paths: Vec::new(), for_heir: true });
+        let about = Request { job_id: Some(job.to_string()), amendment, ..Request::default() };
+        match Peer::new(&Pool::default(), Some(&|_| open_link(master)), about, &|| Ok(())).amend() {
+            Ok(answer) => Ok(answer.checkpoint.and(ServiceName::new(answer.set))),
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => Ok(None),
+            Err(error) => Err(failed("the checkpoint", master)(error)),
+        }
+    }
 }
 
 /// What the paths are called among the inputs. `.` stands for each of its entries.

@@ -85,6 +85,7 @@ impl JobOutputs {
             let read = |root: &Object| listing::read(*root, MAX_ENTRIES, &mut |level| peer.load(level));
             let mut tree = answer.roots.first().map(read).transpose()?.unwrap_or_default();
             if let Some(mut checkpoint) = answer.checkpoint.as_ref().map(read).transpose()? {
+                checkpoint.remove(&Name::default().child(mutirao_wire::checkpoint::NOTES_FILE.as_ref()));
                 // What a failed attempt has left in its place may be half-written.
                 checkpoint.underlay(&tree);
                 tree = checkpoint;

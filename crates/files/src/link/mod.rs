@@ -122,6 +122,9 @@ pub struct Amendment {
     pub from: String,
     /// The files and directories of that set that the job gets, escaped as in a listing.
     pub paths: Vec<String>,
+    /// Whether the set is for a new job that takes the place of this one, and inherits its checkpoint.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub for_heir: bool,
 }
 
 /// The first line of an answer.

@@ -5,7 +5,7 @@ use std::io;
 use std::time::UNIX_EPOCH;
 
 use mutirao_sorted::Order;
-use mutirao_wire::checkpoint::rank_of;
+use mutirao_wire::checkpoint::{INHERITED, rank_of};
 
 use super::index::Index;
 use super::{Folder, Store};
@@ -37,9 +37,10 @@ impl Index {
 }
 
 impl Store {
-    /// The checkpoints of a series of which nothing is missing, the newest first.
+    /// The checkpoints of a series of which nothing is missing, the newest first. An inherited one is the oldest.
     pub fn checkpoints(&self, set: &str, series: &str) -> io::Result<Vec<Folder>> {
-        let folders = self.index()?.series(set, series);
+        let mut folders = self.index()?.series(set, series);
+        folders.extend(self.index()?.series(set, INHERITED));
         let mut whole = Vec::new();
         for folder in folders {
             match self.survey(&folder.roots).and_then(|survey| self.check_presence(&survey.objects)) {

@@ -438,12 +438,20 @@ impl Job {
     /// Lets the running attempt begin now, with this much time on top of its limit. Returns when it is overdue.
     #[inline]
     pub(super) fn set_clock(&mut self, now: Moment, extra: Duration) -> Moment {
-        let due = now.after(self.timeout()).after(MARGIN + extra + self.time_to_stop());
+        let due = now.after(self.timeout()).after(MARGIN + extra + self.time_to_stop() + self.time_for_setup());
         if let State::Running(run) = &mut self.state {
             run.begun = now;
             run.due = due;
         }
         due
+    }
+
+    /// The time that its worker allows for a setup.
+    #[inline]
+    fn time_for_setup(&self) -> Duration {
+        let named = self.options().map_or(&[][..], |options| options.needs.named());
+        let has_setup = named.iter().any(|(name, _)| name.as_str() == mutirao_wire::setup::NEED);
+        if has_setup { mutirao_wire::setup::time_limit(self.timeout()) } else { Duration::ZERO }
     }
 
     /// The pause after attempt `nth` failed. It doubles with each attempt of a round.

@@ -9,7 +9,7 @@ use mutirao_auth::Rights;
 use mutirao_files::link::{Amendment, Answer, Request};
 use mutirao_files::store::{Folder, Scope};
 use mutirao_files::{MAX_ENTRIES, Name, Object, Pulse, Tree, listing, refused};
-use mutirao_wire::checkpoint::series_of;
+use mutirao_wire::checkpoint::{INHERITED, series_of};
 use mutirao_wire::files::{INPUTS, STDIN_FILE};
 use mutirao_wire::spelling::spelled;
 use mutirao_wire::{JobId, JobRef};
@@ -29,6 +29,8 @@ pub(super) struct Amending {
     before: Option<String>,
     /// Whether the job finds its inputs under their whole paths, as those of `node each` do.
     keeps_paths: bool,
+    /// Whether the set is for a new job in the place of this one.
+    for_heir: bool,
     /// The set to make.
     set: String,
     /// What the sender calls that set.
@@ -38,7 +40,8 @@ pub(super) struct Amending {
 impl Transfers<'_> {
     pub(super) fn grant_amending(&self, rights: &Rights, request: &Request) -> io::Result<Amending> {
         let both = request.job_id.as_deref().and_then(JobId::new).zip(request.amendment.clone());
-        let (job, Amendment { from, paths }) = both.ok_or_else(|| refused("expected JOB_ID and AMENDMENT"))?;
+        let (job, Amendment { from, paths, for_heir }) =
+            both.ok_or_else(|| refused("expected JOB_ID and AMENDMENT"))?;
         let newer = self.stored_set(rights, request, &from, false)?;
         let view = self.core.view();
         let named = JobRef::Id(job.clone());
@@ -53,11 +56,15 @@ impl Transfers<'_> {
         let options = view.job_options(&job);
         let before = options.and_then(|options| options.files.as_ref()).map(ToString::to_string);
         let keeps_paths = options.is_some_and(|options| options.row.is_some());
-        // Jobs that share a set also share the new one.
-        let digest = Object::of(spelled("% % %", &[&before, &keeps_paths, &paths]).0.as_bytes()).to_string();
+        // Jobs that share a set also share the new one, but no two share an inherited checkpoint.
+        let mut text = spelled("% % %", &[&before, &keeps_paths, &paths]).0;
+        if for_heir {
+            text += job.as_str();
+        }
+        let digest = Object::of(text.as_bytes()).to_string();
         let name = format!("{from}-{}", &digest[..19]);
         let set = self.stored_set(rights, request, &name, false)?;
-        Ok(Amending { job, newer, paths, before, keeps_paths, set, name })
+        Ok(Amending { job, newer, paths, before, keeps_paths, for_heir, set, name })
     }
 }
 
@@ -76,11 +83,21 @@ impl Amending {
                 tree = Tree::default();
             }
             answer.added = replace(&mut tree, &inputs_in(&self.newer)?, &self.paths, self.keeps_paths)?;
-            let roots = vec![intake.add_tree(&tree)?];
+            let roots = match &self.before {
+                // The roots tell a setup which inputs all jobs share.
+                Some(before) if self.paths.is_empty() && !tree.is_empty() => shared.inputs(before, pulse)?,
+                _ => vec![intake.add_tree(&tree)?],
+            };
             folders.push(Folder { set: self.set.clone(), folder: INPUTS.to_owned(), roots });
         }
         if let Some(before) = &self.before {
-            let newest = shared.store.checkpoints(before, &series_of(&self.job))?.into_iter().next();
+            let mut newest = shared.store.checkpoints(before, &series_of(&self.job))?.into_iter().next();
+            if self.for_heir
+                && let Some(checkpoint) = &mut newest
+            {
+                checkpoint.folder = format!("{INHERITED}0-0");
+                answer.checkpoint = checkpoint.roots.first().copied();
+            }
             folders.extend(newest.map(|checkpoint| Folder { set: self.set.clone(), ..checkpoint }));
         }
         intake.record(&folders).map(|()| answer)

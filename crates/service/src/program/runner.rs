@@ -457,7 +457,7 @@ impl Runner {
     fn ask(&mut self, running: Arc<Running>, now: Instant) {
         let Some(process) = &self.process else { return };
         self.last_id += 1;
-        let left = running.deadline.saturating_duration_since(now).as_millis() as u64;
+        let left = running.deadline().saturating_duration_since(now).as_millis() as u64;
         process.write(lines::request(
             self.last_id,
             &running.run,
@@ -465,7 +465,7 @@ impl Runner {
             running.allotment.as_deref(),
             left.max(1),
         ));
-        let deadline = running.deadline;
+        let deadline = running.deadline();
         self.flights
             .insert(self.last_id, Flight { running: Some(running), is_health: false, deadline, open_calls: None });
     }

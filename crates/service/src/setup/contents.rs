@@ -1,9 +1,9 @@
-//! Brings the inputs of a setup into its directory, finds what it has made there, and shows that to jobs.
+//! Brings the inputs of a setup into its directory, and finds what it has made there.
 //!
 //! A confined command may have put links anywhere in these directories, so none is followed. Nothing else writes in a
 //! directory while these functions work on it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -19,9 +19,6 @@ const RECORD: &str = "inputs.json";
 
 /// What a file counts as at least, in bytes.
 const BLOCK: u64 = 4096;
-
-/// The most entries below a directory that is shown to a job entry by entry.
-const MAX_MIRRORED: usize = 256;
 
 #[derive(Default, Deserialize, Serialize)]
 struct Record {
@@ -103,7 +100,7 @@ fn key_of(path: &Path) -> String {
 }
 
 /// Visits everything below `top` by its relative path, a directory before its entries. `visit` says whether to enter it.
-fn walk(top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<bool>) -> io::Result<()> {
+pub(super) fn walk(top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<bool>) -> io::Result<()> {
     let mut dirs = vec![PathBuf::new()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(top.join(&dir))?.collect::<io::Result<Vec<_>>>()? {
@@ -117,11 +114,10 @@ fn walk(top: &Path, mut visit: impl FnMut(&Path, &Metadata) -> io::Result<bool>)
     Ok(())
 }
 
-/// Makes the inputs in the directory of a setup those in `from`. What the setup has made stays.
+/// Makes the inputs in the directory of a setup `only` these paths in `from`. What the setup has made stays.
 ///
-/// An unchanged input keeps its time, and a changed one gets the present time. So `make` rebuilds the right things,
-/// whatever the clock of the client says.
-pub(super) fn update(root: &Path, from: Option<&Path>, only: Option<&[String]>) -> io::Result<()> {
+/// An unchanged input keeps its time, and a new one gets the present time, whatever the clock of the client says.
+pub(super) fn update(root: &Path, from: Option<&Path>, only: &HashSet<PathBuf>) -> io::Result<()> {
     let dir = root.join(FILES);
     let old = match Record::read(root) {
         Some(record) => record,
@@ -132,7 +128,7 @@ pub(super) fn update(root: &Path, from: Option<&Path>, only: Option<&[String]>) 
     let mut wanted = Vec::new();
     if let Some(from) = from {
         walk(from, |path, found| {
-            let is_wanted = only.is_none_or(|names| names.iter().any(|name| path.starts_with(name)));
+            let is_wanted = only.contains(path);
             if is_wanted {
                 wanted.push((path.to_owned(), found.clone(), digest_at(&from.join(path), found)?));
             }
@@ -162,6 +158,10 @@ pub(super) fn update(root: &Path, from: Option<&Path>, only: Option<&[String]>) 
             Err(_) if found.is_symlink() => link(&fs::read_link(source)?, &target)?,
             Err(_) => {
                 let before = old.inputs.get(&key_of(&path)).filter(|it| it.digest == digest);
+                // Python misses an edit that keeps the size and the second.
+                if before.is_none() && old.inputs.contains_key(&key_of(&path)) {
+                    remove_all(&target.with_file_name("__pycache__"))?;
+                }
                 copy(&source, &target, before.map_or_else(SystemTime::now, |it| it.modified))?;
             }
         }
@@ -171,7 +171,7 @@ pub(super) fn update(root: &Path, from: Option<&Path>, only: Option<&[String]>) 
     record.write(root)
 }
 
-fn copy(source: &Path, target: &Path, modified: SystemTime) -> io::Result<()> {
+pub(super) fn copy(source: &Path, target: &Path, modified: SystemTime) -> io::Result<()> {
     let mut source = File::open(source)?;
     let mut file = File::create_new(target)?;
     io::copy(&mut source, &mut file)?;
@@ -187,41 +187,25 @@ fn copy(source: &Path, target: &Path, modified: SystemTime) -> io::Result<()> {
 }
 
 #[cfg(unix)]
-fn link(to: &Path, path: &Path) -> io::Result<()> {
+pub(super) fn link(to: &Path, path: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(to, path)
 }
 
-#[cfg(unix)]
-fn leads_to(path: &Path, to: &Path) -> bool {
-    fs::read_link(path).is_ok_and(|found| found == to)
-}
-
 /// Symbolic links need special rights on Windows, so a file gets a hard link, or a copy if that fails.
-/// For the same reason, directories are always [mirrored](is_mirrored) there.
 #[cfg(windows)]
-fn link(to: &Path, path: &Path) -> io::Result<()> {
+pub(super) fn link(to: &Path, path: &Path) -> io::Result<()> {
     if to.is_dir() {
-        // Directories are mirrored, so this one is a symbolic link that the setup itself has made.
+        // Directories are copied, so this one is a symbolic link that the setup itself has made.
         return std::os::windows::fs::symlink_dir(to, path);
     }
     fs::hard_link(to, path).or_else(|_| fs::copy(to, path).map(drop))
 }
 
-/// A hard link and a copy both have the size and the time of their original.
-#[cfg(windows)]
-fn leads_to(path: &Path, to: &Path) -> bool {
-    let stamp = |path: &Path| path.symlink_metadata().and_then(|it| Ok((it.len(), it.modified()?))).ok();
-    stamp(path).is_some_and(|found| Some(found) == stamp(to))
-}
-
-/// What a setup has created or changed, without what is below these paths. Each with whether it was an input.
-#[derive(Debug, Default)]
-pub(crate) struct Made(Vec<(PathBuf, bool)>);
-
-/// Looks at the directory of a setup that has ended, and notes its size.
-pub(super) fn survey(root: &Path) -> io::Result<Made> {
+/// Looks at the directory of a setup that has ended, and notes its size. Returns what it has created or changed, without
+/// what is below these paths.
+pub(super) fn survey(root: &Path) -> io::Result<Vec<PathBuf>> {
     let mut record = Record::read(root).ok_or(ErrorKind::NotFound)?;
-    let mut made = Made::default();
+    let mut made = Vec::new();
     let mut bytes: u64 = 0;
     let is_input_directory = |path: &Path| record.inputs.get(&key_of(path)).is_some_and(|it| it.digest.is_empty());
     walk(&root.join(FILES), |path, found| {
@@ -229,7 +213,7 @@ pub(super) fn survey(root: &Path) -> io::Result<Made> {
         if path.parent().is_none_or(|above| above.as_os_str().is_empty() || is_input_directory(above)) {
             match record.inputs.get(&key_of(path)) {
                 Some(input) if input.is_untouched(found) => {}
-                input => made.0.push((path.to_owned(), input.is_some())),
+                _ => made.push(path.to_owned()),
             }
         }
         Ok(true)
@@ -244,79 +228,16 @@ pub(super) fn age_and_bytes(root: &Path) -> (Duration, u64) {
     age().zip(Record::read(root).map(|record| record.bytes)).unwrap_or((Duration::MAX, 0))
 }
 
-/// The links in the directory of a job to what its setup has made. Dropping this removes them, so they are no outputs.
-#[derive(Default)]
-pub(crate) struct Links {
-    /// Each with where it leads.
-    links: Vec<(PathBuf, PathBuf)>,
-    /// The directories that were made for them, each before those in it.
-    dirs: Vec<PathBuf>,
-}
-
-/// Whether a job gets a directory of its own in place of this one, so that the files that it adds there are outputs.
-/// Environments are too large for that, or hidden.
-fn is_mirrored(dir: &Path) -> bool {
-    let mut entries = 0;
-    let count = |_: &Path, _: &Metadata| {
-        entries += 1;
-        if entries <= MAX_MIRRORED { Ok(true) } else { Err(ErrorKind::FileTooLarge.into()) }
-    };
-    dir.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b".")) && walk(dir, count).is_ok()
-}
-
-impl Made {
-    /// Links the files that the setup has made in `from` into the directory of a job. Its own inputs take precedence.
-    pub(crate) fn link(&self, from: &Path, job: &Path) -> io::Result<Links> {
-        let job = job.canonicalize()?;
-        let mut links = Links::default();
-        let mut open = self.0.clone();
-        while let Some((path, was_input)) = open.pop() {
-            let source = from.join(&path);
-            let target = job.join(&path);
-            let Some(made) = source.symlink_metadata().ok().filter(|_| is_reached_without_links(&target)) else {
-                continue;
-            };
-            match target.symlink_metadata() {
-                Ok(found) if found.is_dir() && made.is_dir() => {}
-                Ok(_) if !was_input => continue,
-                Err(_) if made.is_dir() && (cfg!(windows) || is_mirrored(&source)) => {
-                    fs::create_dir(&target)?;
-                    links.dirs.push(target);
-                }
-                _ => {
-                    remove_all(&target).and_then(|()| link(&source, &target))?;
-                    links.links.push((source, target));
-                    continue;
-                }
-            }
-            open.extend(fs::read_dir(&source)?.flatten().map(|entry| (path.join(entry.file_name()), false)));
-        }
-        Ok(links)
-    }
-}
-
-fn is_reached_without_links(path: &Path) -> bool {
-    path.parent().is_some_and(|above| above.canonicalize().is_ok_and(|real| real == above))
-}
-
-impl Drop for Links {
-    fn drop(&mut self) {
-        for (source, target) in &self.links {
-            if is_reached_without_links(target) && leads_to(target, source) {
-                // A link that stays is named among what the job has left behind.
-                let _: io::Result<()> = remove_all(target);
-            }
-        }
-        for dir in self.dirs.iter().rev().filter(|dir| is_reached_without_links(dir)) {
-            // This fails if the job has put outputs there.
-            let _: io::Result<()> = fs::remove_dir(dir);
-        }
-    }
-}
-
 #[cfg(all(test, unix))]
 mod tests {
     use super::*;
+    use crate::setup::{Given, Made};
+
+    fn update(root: &Path, from: &Path) {
+        let mut all = HashSet::new();
+        walk(from, |path, _| Ok(all.insert(path.to_owned()))).unwrap();
+        super::update(root, Some(from), &all).unwrap();
+    }
 
     fn write(dir: &Path, files: &[(&str, &str)]) {
         for (name, text) in files {
@@ -337,12 +258,12 @@ mod tests {
         let dir = root.path().join(FILES);
         let modified = |name: &str| dir.join(name).metadata().unwrap().modified().unwrap();
         let first = inputs(&[("src/a.c", "a"), ("src/b.c", "b"), ("old/c.c", "c"), ("config", "plain")]);
-        update(root.path(), Some(first.path()), None).unwrap();
+        update(root.path(), first.path());
         let before = modified("src/a.c");
         write(&dir, &[("src/a.o", "made"), ("config", "patched by the setup")]);
         let second = inputs(&[("src/a.c", "a"), ("src/b.c", "B"), ("config", "plain")]);
         File::open(second.path().join("src/b.c")).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        update(root.path(), Some(second.path()), None).unwrap();
+        update(root.path(), second.path());
         let texts = ["src/a.o", "src/b.c", "config"].map(|name| fs::read_to_string(dir.join(name)).unwrap());
         assert_eq!(texts, ["made", "B", "plain"]);
         assert!(!dir.join("old").exists());
@@ -350,21 +271,23 @@ mod tests {
     }
 
     #[test]
-    fn a_job_sees_what_was_made_or_changed_and_keeps_no_link() {
+    fn a_job_sees_what_was_made_or_changed_and_keeps_only_what_it_has_written() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join(FILES);
         let sent = [("src/a.c", "a"), ("program", "stale")];
-        update(root.path(), Some(inputs(&sent).path()), None).unwrap();
+        update(root.path(), inputs(&sent).path());
         write(&dir, &[("src/a.o", "o"), ("program", "rebuilt"), (".venv/bin/python", "p"), ("own", "made")]);
         write(&dir, &[("out/deep/table", "t"), ("unused/table", "t")]);
         let job = inputs(&[sent[0], sent[1], ("own", "input")]);
-        let links = survey(root.path()).unwrap().link(&dir, job.path()).unwrap();
+        let given = Given { own: HashSet::from(["own".into()]), ..Given::default() };
+        let made = Made::find(root.path(), &given).unwrap();
+        let lent = made.lend(job.path(), &given).unwrap();
         let read = |name: &str| fs::read_to_string(job.path().join(name)).ok();
         let texts = ["src/a.o", "program", ".venv/bin/python", "own"].map(|name| read(name).unwrap());
         assert_eq!(texts, ["o", "rebuilt", "p", "input"]);
         assert_eq!(read("out/deep/table").unwrap(), "t");
         write(job.path(), &[("out/result", "1")]);
-        drop(links);
+        drop(lent);
         assert!(!job.path().join("out/deep").exists() && !job.path().join("unused").exists());
         assert_eq!([read("src/a.o"), read(".venv/bin/python"), read("out/result")], [None, None, Some("1".into())]);
     }
@@ -375,13 +298,14 @@ mod tests {
         let dir = root.path().join(FILES);
         let outside = inputs(&[("a.c", "the owner's")]);
         let sent = inputs(&[("src/a.c", "a")]);
-        update(root.path(), Some(sent.path()), None).unwrap();
+        update(root.path(), sent.path());
         remove_all(&dir.join("src")).and_then(|()| link(outside.path(), &dir.join("src"))).unwrap();
-        update(root.path(), Some(sent.path()), None).unwrap();
+        update(root.path(), sent.path());
         write(&dir, &[("src/a.o", "o")]);
         let job = inputs(&[]);
         link(outside.path(), &job.path().join("src")).unwrap();
-        let _links = survey(root.path()).unwrap().link(&dir, job.path()).unwrap();
+        let made = Made::find(root.path(), &Given::default()).unwrap();
+        let _lent = made.lend(job.path(), &Given::default()).unwrap();
         assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 1);
         assert_eq!(fs::read_to_string(outside.path().join("a.c")).unwrap(), "the owner's");
     }

@@ -1,28 +1,33 @@
 //! The directories in which the setups of commands run, and which a worker keeps from one run to the next.
 //!
-//! Setups of one *family* may use the same directory: they have the same command and name, and come from the same user
-//! of the same master or neighbour. A directory is prepared for one *run* at a time, and only while no job uses it.
+//! Setups of one *family* may use the same directory: they have the same command, variables and name, and come from the
+//! same user of the same master or neighbour. A directory is prepared for one *run* at a time, and only while no job uses
+//! it. It is emptied first, unless a setup has succeeded there with the same inputs and nothing has changed since.
 //!
 //! ```text
 //!   setups/FAMILY-N/files          the inputs, and what the setup has made
 //!   setups/FAMILY-N/inputs.json    which of these are inputs; its time is that of the last setup
+//!   setups/FAMILY-N/succeeded      the digest of the inputs, and the fingerprint of `files` after the setup
+//!   setups/FAMILY-N/spares         copies for the next jobs
 //! ```
 //!
-//! All of it is a cache. Which run a directory is prepared for is not stored, so a setup runs again after a restart.
+//! All of it is a cache. Which run a directory is prepared for is not stored.
 
+mod changes;
 mod contents;
+mod products;
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-pub(crate) use contents::Made;
 use mutirao_sorted::Order;
 use mutirao_wire::Json;
 use mutirao_wire::setup::{Preparation, Setup};
 use mutirao_wire::spelling::spelled;
+pub(crate) use products::Made;
 
 use crate::Failure;
 
@@ -35,6 +40,15 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 /// A directory is deleted when it has not been prepared for this long, or when so many others are newer.
 const KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
 const MAX_KEPT: usize = 64;
+
+const SUCCEEDED: &str = "succeeded";
+
+/// The clock of a disk moves on within this time, so that a write by the first job shows in the time of a file.
+const CLOCK_STEP: Duration = Duration::from_millis(12);
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// The directories of a worker.
 #[derive(Debug)]
@@ -50,14 +64,29 @@ struct Table {
     dirs: Vec<Entry>,
     /// The last runs whose directories went to others. If such a run comes back, it takes none from another run, so
     /// that two runs do not repeat their setups in turn.
-    displaced: VecDeque<(String, String)>,
+    displaced: VecDeque<Purpose>,
+    /// The last runs in which a job has changed the directory. Their jobs do not use one at the same time any more.
+    unshared: VecDeque<Purpose>,
     preparations: u64,
+}
+
+/// What a directory is prepared for.
+#[derive(Clone, Debug, PartialEq)]
+struct Purpose {
+    family: String,
+    /// The digest of the inputs.
+    version: String,
+    run: String,
 }
 
 #[derive(Debug)]
 struct Entry {
     name: String,
-    run: String,
+    purpose: Purpose,
+    /// Whether it has had two users at once since it last had none.
+    is_shared: bool,
+    /// Whether another run has started afresh since, so that no later run may use it.
+    is_superseded: bool,
     /// Tells this preparation from all others of the worker.
     number: u64,
     users: usize,
@@ -70,16 +99,38 @@ enum State {
     Preparing,
     Ready(Arc<Made>),
     Failed(Failure, Instant),
+    /// A job has changed it.
+    Spoiled,
+}
+
+/// How the files of a job concern its setup. All paths but `source` begin in the directory of the job.
+#[derive(Debug, Default)]
+pub struct Given {
+    /// The inputs of the setup with their directories, and the digest of their contents.
+    pub paths: HashSet<PathBuf>,
+    pub digest: String,
+    /// The directory that has them, if a checkpoint has replaced some in that of the job.
+    pub source: Option<PathBuf>,
+    /// What belongs to this job alone. Nothing of the setup takes its place.
+    pub own: HashSet<PathBuf>,
+    /// Its named outputs and its checkpoint. What the setup has made there is a part of them.
+    pub outputs: Vec<PathBuf>,
+    /// The file that is its standard input.
+    pub stdin: Option<PathBuf>,
 }
 
 /// The directories as one job sees them.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Access {
     pub setups: Arc<Setups>,
     /// Stands for the master or neighbour, and the user.
     pub owner: String,
     /// The run of the job, unless its setup names one.
     pub run: String,
+    /// The parameters of the job.
+    pub params: Json,
+    /// It is set when the inputs have arrived, if the job has any.
+    pub given: OnceLock<Given>,
 }
 
 /// Keeps a directory as it is, until it is dropped.
@@ -87,6 +138,7 @@ pub struct Access {
 pub struct Lease {
     setups: Arc<Setups>,
     name: String,
+    purpose: Purpose,
     pub(crate) number: u64,
     /// `None`: the holder has to run the setup.
     pub(crate) made: Option<Arc<Made>>,
@@ -99,11 +151,13 @@ impl Setups {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.table)
     }
 
     /// Deletes the directories that are too old or too many.
     fn trim(&self) {
+        let idle = Vec::from_iter(self.table().dirs.iter().filter(|entry| entry.users == 0).filter_map(Entry::made));
+        idle.iter().for_each(|made| made.rest());
         let entries = fs::read_dir(&self.place).into_iter().flatten().flatten();
         let mut kept = Vec::from_iter(entries.map(|entry| (contents::age_and_bytes(&entry.path()), entry)));
         kept.order_by_key(|((age, _), _)| *age);
@@ -134,10 +188,19 @@ impl Access {
     pub fn without_inputs(&self, params: &Json) -> Option<Lease> {
         let Preparation { setup, resident, python } = serde_json::from_str(params.as_str()).ok()?;
         resident.filter(|resident| !resident.has_inputs)?;
-        let (family, run) = self.names(&setup?, python.as_deref());
+        let purpose = self.purpose(&setup?, python.as_deref(), true);
         let mut table = self.setups.table();
-        let entry = table.dirs.iter_mut().find(|it| it.name.starts_with(&family) && it.run == run)?;
-        matches!(entry.state, State::Ready(_)).then(|| self.lease(entry))
+        let entry = table.dirs.iter_mut().find(|entry| entry.purpose == purpose)?;
+        matches!(entry.state, State::Ready(_)).then(|| self.lease(entry, &purpose))
+    }
+
+    /// The setup of the job, unless its parameters are wrong.
+    pub fn setup(&self) -> Option<Setup> {
+        serde_json::from_str::<Preparation>(self.params.as_str()).ok()?.setup
+    }
+
+    pub(crate) fn given(&self) -> &Given {
+        self.given.get_or_init(Given::default)
     }
 
     /// Takes the directory for a setup, and waits while another job prepares it. `None` if `is_stopped` meanwhile.
@@ -148,23 +211,27 @@ impl Access {
         &self,
         setup: &Setup,
         python: Option<&str>,
+        is_resident: bool,
         is_stopped: impl Fn() -> bool,
     ) -> Result<Option<Lease>, Failure> {
-        let (family, run) = self.names(setup, python);
+        let purpose = self.purpose(setup, python, is_resident);
         let mut table = self.setups.table();
         loop {
-            let at = table.dirs.iter().position(|it| it.name.starts_with(&family) && it.run == run);
-            let at = at.unwrap_or_else(|| table.assign(&family, &run));
+            let is_unshared = table.unshared.contains(&purpose);
+            let at =
+                table.dirs.iter().position(|entry| entry.serves(setup, &purpose) && !(is_unshared && entry.users > 0));
+            let at = at.unwrap_or_else(|| table.assign(&purpose, &self.setups.place));
             table.preparations += 1;
             let number = table.preparations;
             let entry = &mut table.dirs[at];
             match &entry.state {
-                State::Ready(_) => return Ok(Some(self.lease(entry))),
+                State::Ready(_) => return Ok(Some(self.lease(entry, &purpose))),
                 State::Failed(failure, at) if at.elapsed() < FAILURE_LASTS => return Err(failure.clone()),
                 _ if entry.users == 0 => {
                     entry.state = State::Preparing;
                     entry.number = number;
-                    return Ok(Some(self.lease(entry)));
+                    entry.purpose = purpose.clone();
+                    return Ok(Some(self.lease(entry, &purpose)));
                 }
                 _ if is_stopped() => return Ok(None),
                 _ => {}
@@ -173,31 +240,71 @@ impl Access {
         }
     }
 
-    /// The family and the run.
-    fn names(&self, setup: &Setup, python: Option<&str>) -> (String, String) {
-        let text = spelled("(%, %, %, %)", &[&self.owner, &setup.name, &setup.command, &python]).0;
-        (contents::digest_of(text.as_bytes()), setup.run.clone().unwrap_or_else(|| self.run.clone()))
+    /// The setup of a resident command keeps its directory up to date itself: Python's packages outlast a change of the
+    /// caller's modules and variables.
+    fn purpose(&self, setup: &Setup, python: Option<&str>, is_resident: bool) -> Purpose {
+        let mut text = spelled("(%, %, %, %)", &[&self.owner, &setup.name, &setup.command, &python]).0;
+        let mut version = String::new();
+        if !is_resident {
+            let params = self.params.value();
+            text += &serde_json::json!([params["env"], params["dir"], setup.inputs]).to_string();
+            version.clone_from(&self.given().digest);
+        }
+        let run = setup.run.clone().unwrap_or_else(|| self.run.clone());
+        Purpose { family: contents::digest_of(text.as_bytes()), version, run }
     }
 
-    fn lease(&self, entry: &mut Entry) -> Lease {
+    fn lease(&self, entry: &mut Entry, purpose: &Purpose) -> Lease {
+        entry.is_shared = entry.users > 0;
         entry.users += 1;
-        let made = if let State::Ready(made) = &entry.state { Some(Arc::clone(made)) } else { None };
-        Lease { setups: Arc::clone(&self.setups), name: entry.name.clone(), number: entry.number, made }
+        let setups = Arc::clone(&self.setups);
+        Lease { setups, name: entry.name.clone(), purpose: purpose.clone(), number: entry.number, made: entry.made() }
     }
 }
 
-impl Table {
-    /// Gives a run the first directory of its family that it may take, and returns its place in the table.
-    fn assign(&mut self, family: &str, run: &str) -> usize {
-        let has_returned = self.displaced.iter().any(|(of, it)| of == family && it == run);
-        let is_free = |name: &String| self.dirs.iter().all(|it| it.name != *name || it.users == 0 && !has_returned);
-        let name = (0..).map(|nth| format!("{family}-{nth}")).find(is_free).expect("the numbers do not end");
-        let former = self.dirs.extract_if(.., |it| it.name == name).map(|it| (family.to_owned(), it.run));
-        self.displaced.extend(former);
-        if self.displaced.len() > MAX_KEPT {
-            self.displaced.pop_front();
+impl Entry {
+    fn made(&self) -> Option<Arc<Made>> {
+        if let State::Ready(made) = &self.state { Some(Arc::clone(made)) } else { None }
+    }
+
+    fn serves(&self, setup: &Setup, purpose: &Purpose) -> bool {
+        let is_alike = self.purpose.family == purpose.family && self.purpose.version == purpose.version;
+        match self.state {
+            State::Spoiled => false,
+            _ if self.purpose == *purpose => true,
+            State::Failed(..) => false,
+            _ => is_alike && setup.once && !setup.afresh && !self.is_superseded,
         }
-        self.dirs.push(Entry { name, run: run.to_owned(), number: 0, users: 0, state: State::Preparing });
+    }
+}
+
+fn remember(last: &mut VecDeque<Purpose>, purpose: Purpose) {
+    last.retain(|other| *other != purpose);
+    last.push_front(purpose);
+    last.truncate(MAX_KEPT);
+}
+
+/// The fingerprint that the last setup has left in a directory, if it has succeeded with this version of the inputs.
+fn success_in(root: &Path, version: &str) -> Option<u64> {
+    fs::read_to_string(root.join(SUCCEEDED)).ok()?.strip_prefix(version)?.strip_prefix(' ')?.parse().ok()
+}
+
+impl Table {
+    /// Gives a run a directory of its family, if possible one with the same inputs. Returns its place in the table.
+    fn assign(&mut self, purpose: &Purpose, place: &Path) -> usize {
+        let has_returned = self.displaced.contains(purpose);
+        let is_spoiled = |entry: &Entry| matches!(entry.state, State::Spoiled);
+        let gives_way = |entry: &Entry| entry.users == 0 && (!has_returned || is_spoiled(entry));
+        let is_free = |name: &String| self.dirs.iter().all(|entry| entry.name != *name || gives_way(entry));
+        let free = || (0..).map(|nth| format!("{}-{nth}", purpose.family)).filter(is_free);
+        let alike = free().take(MAX_KEPT).find(|name| success_in(&place.join(name), &purpose.version).is_some());
+        let name = alike.or_else(|| free().next()).expect("the numbers do not end");
+        for former in self.dirs.extract_if(.., |entry| entry.name == name).filter(|entry| !is_spoiled(entry)) {
+            remember(&mut self.displaced, former.purpose);
+        }
+        let purpose = purpose.clone();
+        let state = State::Preparing;
+        self.dirs.push(Entry { name, purpose, is_shared: false, is_superseded: false, number: 0, users: 0, state });
         self.dirs.len() - 1
     }
 }
@@ -212,21 +319,65 @@ impl Lease {
         self.root().join(contents::FILES)
     }
 
-    /// Creates the directory if it is new, and gives it the `inputs` of a job: `only` these names, or else all.
-    pub(crate) fn update(&self, inputs: Option<&Path>, only: Option<&[String]>) -> io::Result<()> {
+    /// Whether the directory is as a successful setup with the same inputs has left it.
+    pub(crate) fn is_current(&self) -> bool {
+        let left = success_in(&self.root(), &self.purpose.version);
+        left.is_some() && left == changes::fingerprint(&self.dir(), |_| {}).ok()
+    }
+
+    /// Keeps later runs from all that the setups of this family have made so far.
+    pub(crate) fn supersede(&self) -> io::Result<()> {
+        let family = &self.purpose.family;
+        for entry in self.setups.table().dirs.iter_mut().filter(|entry| entry.purpose.family == *family) {
+            entry.is_superseded = entry.purpose != self.purpose;
+        }
+        (0..MAX_KEPT).try_for_each(|nth| {
+            mutirao_os::remove_all(&self.setups.place.join(format!("{family}-{nth}")).join(SUCCEEDED))
+        })
+    }
+
+    /// Gives the directory its inputs from that of a `job`. It is emptied first, unless it `is_reused`.
+    pub(crate) fn update(&self, job: Option<&Path>, given: &Given, is_reused: bool) -> io::Result<()> {
+        mutirao_os::remove_all(&self.root().join(SUCCEEDED))?;
+        if !is_reused {
+            mutirao_os::remove_all(&self.root())?;
+        }
         mutirao_os::create_scratch_dir(&self.dir())?;
-        contents::update(&self.root(), inputs, only)
+        contents::update(&self.root(), given.source.as_deref().or(job), &given.paths)
+    }
+
+    /// Whether the directory has changed since its setup. No further job gets it then.
+    pub(crate) fn is_spoiled(&self, is_confined: bool) -> bool {
+        if self.made.as_ref().is_none_or(|made| made.is_intact(is_confined)) {
+            return false;
+        }
+        if let Some(entry) = self.setups.table().dirs.iter_mut().find(|entry| entry.name == self.name) {
+            entry.state = State::Spoiled;
+        }
+        true
+    }
+
+    /// Keeps the jobs of this run apart from now on. Returns whether another one has used this directory meanwhile.
+    pub(crate) fn stop_sharing(&self) -> bool {
+        let mut table = self.setups.table();
+        remember(&mut table.unshared, self.purpose.clone());
+        table.dirs.iter().any(|entry| entry.name == self.name && entry.is_shared)
     }
 
     /// Notes how the setup has ended, for all jobs of the run.
     pub(crate) fn conclude(
         &mut self,
         outcome: Result<(), Failure>,
+        given: &Given,
         unreadable: fn(io::Error) -> Failure,
     ) -> Result<(), Failure> {
         // What a failed setup has left counts for the limit too.
-        let surveyed = contents::survey(&self.root()).map_err(unreadable);
-        let made = outcome.and(surveyed).map(Arc::new);
+        let surveyed = Made::find(&self.root(), given).map_err(unreadable);
+        let made = outcome.and(surveyed).and_then(|made| {
+            let success = format!("{} {}", self.purpose.version, made.fingerprint);
+            fs::write(self.root().join(SUCCEEDED), success).map(|()| Arc::new(made)).map_err(unreadable)
+        });
+        std::thread::sleep(CLOCK_STEP);
         let state = made.clone().map_or_else(|failure| State::Failed(failure, Instant::now()), State::Ready);
         if let Some(entry) = self.setups.table().dirs.iter_mut().find(|it| it.name == self.name) {
             entry.state = state;
@@ -259,8 +410,14 @@ mod tests {
         }
 
         fn take(&self, owner: &str, run: &str) -> Result<Option<Lease>, Failure> {
-            let access = Access { setups: Arc::clone(&self.1), owner: owner.to_owned(), run: run.to_owned() };
-            access.take(&Setup::default(), None, || true)
+            let access = Access {
+                setups: Arc::clone(&self.1),
+                owner: owner.to_owned(),
+                run: run.to_owned(),
+                params: Json::null(),
+                given: OnceLock::new(),
+            };
+            access.take(&Setup::default(), None, false, || true)
         }
 
         /// The lease of a job, and whether it had to run the setup.
@@ -268,9 +425,9 @@ mod tests {
             let mut lease = self.take(owner, run).unwrap().unwrap();
             let is_first = lease.made.is_none();
             if is_first {
-                lease.update(None, None).unwrap();
+                lease.update(None, &Given::default(), false).unwrap();
                 fs::write(lease.dir().join("made"), [0; 5000]).unwrap();
-                lease.conclude(Ok(()), |error| panic!("{error}")).unwrap();
+                lease.conclude(Ok(()), &Given::default(), |error| panic!("{error}")).unwrap();
             }
             (lease, is_first)
         }
@@ -285,6 +442,19 @@ mod tests {
         let (next, is_first) = worker.job("ana", "2");
         assert!(is_first && next.dir() == dir);
         assert_ne!(worker.job("ana", "3").0.dir(), dir, "a job of the second run still uses it");
+    }
+
+    #[test]
+    fn a_directory_is_not_current_after_an_interrupted_setup_or_a_write() {
+        let worker = Worker::with_limit(u64::MAX);
+        let first = worker.job("ana", "1").0;
+        assert!(first.is_current());
+        first.update(None, &Given::default(), true).unwrap();
+        assert!(!first.is_current());
+        let second = worker.job("ana", "2").0;
+        assert!(!second.is_spoiled(false));
+        fs::write(second.dir().join("made"), [1; 5000]).unwrap();
+        assert!(second.is_spoiled(false) && !second.is_current());
     }
 
     #[test]
@@ -303,7 +473,10 @@ mod tests {
         let mut second = worker.take("ana", "1").unwrap().unwrap();
         assert!(second.made.is_none());
         let failure = Failure::refused("no uv");
-        assert_eq!(second.conclude(Err(failure.clone()), |_| Failure::refused("")), Err(failure.clone()));
+        assert_eq!(
+            second.conclude(Err(failure.clone()), &Given::default(), |_| Failure::refused("")),
+            Err(failure.clone())
+        );
         assert_eq!(worker.take("ana", "1").unwrap_err(), failure);
     }
 

@@ -146,6 +146,10 @@ impl Shell {
         if let Some(threads) = slots.or_else(|| params["threads"].as_u64()) {
             limit_threads(&mut command, threads);
         }
+        if context.0.workspace.as_ref().is_some_and(|workspace| workspace.checkpoint.is_some()) {
+            // What Python has in its buffer when it is stopped would be lost unnoticed.
+            set_unless_given(&mut command, "PYTHONUNBUFFERED", "1");
+        }
         set_pwd(&mut command);
         Ok(Start { command, stay })
     }
@@ -361,6 +365,7 @@ fn execute(
     let rules = rules_for(cell, outputs.context);
     let workspace = outputs.context.0.workspace.as_ref();
     let checkpoint = workspace.and_then(|it| it.checkpoint.clone()).filter(|_| !outputs.is_of_setup);
+    checkpoint.iter().for_each(|checkpoint| checkpoint.note_others());
     let streams = [stdin, Some(stdout_writer.into()), Some(stderr_writer.into())];
     #[cfg(unix)]
     let (tree, ending) = Tree::spawn_in(cell, command, streams, rules)?;
@@ -379,7 +384,9 @@ fn execute(
         }
     });
     let end = ending.follow(input, [stdout, stderr], |printed| outputs.take(printed))?;
-    checkpoint.inspect(|checkpoint| checkpoint.ended(&end));
+    checkpoint.inspect(|checkpoint| {
+        checkpoint.ended(&end, denial::explain(end.denied.as_deref(), outputs.refusals.has_found).is_some())
+    });
     Ok(end)
 }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mutirao_process::tree::End;
+use mutirao_wire::checkpoint::{INCOMPLETE, NEVER_SEEN, Unkept};
 use mutirao_wire::{MAX_JSON_BYTES, Stream};
 use serde_json::{Value, json};
 
@@ -70,6 +71,9 @@ impl<'a> Outputs<'a> {
     pub(super) fn take(&mut self, printed: Option<(Stream, &[u8])>) -> Option<Instant> {
         if let Some((stream, bytes)) = printed {
             self.push(stream, bytes);
+            if let Some(checkpoint) = self.workspace().and_then(|workspace| workspace.checkpoint.as_ref()) {
+                checkpoint.note_printed(stream);
+            }
             self.has_news = self.context.attempt().is_some() && !self.is_of_setup;
         }
         let now = Instant::now();
@@ -115,11 +119,29 @@ impl<'a> Outputs<'a> {
             if !end.left_behind.is_empty() {
                 result["PROCESSES_STOPPED"] = end.left_behind.as_slice().into();
             }
+            self.add_gaps(&mut result);
             if let Some(usage) = end.usage.filter(|_| self.context.attempt().is_some()) {
                 usage.add_to(&mut result);
             }
             result
         })
+    }
+
+    /// That of the job, unless the command is its setup.
+    fn workspace(&self) -> Option<&crate::Workspace> {
+        if self.is_of_setup { None } else { self.context.0.workspace.as_deref() }
+    }
+
+    /// Says in a result what the checkpoint does not cover.
+    fn add_gaps(&self, result: &mut Value) {
+        let Some(workspace) = self.workspace() else { return };
+        if let Some(unkept) = workspace.unkept.get().filter(|unkept| **unkept != Unkept::default()) {
+            result[INCOMPLETE] = json!(unkept);
+        }
+        let unseen = workspace.checkpoint.as_ref().map(|checkpoint| checkpoint.never_seen()).unwrap_or_default();
+        if !unseen.is_empty() {
+            result[NEVER_SEEN] = unseen.iter().take(10).map(|path| path.to_string_lossy()).collect();
+        }
     }
 
     /// Writes the streams that are too long for `result` to files. Returns the error if that has failed.

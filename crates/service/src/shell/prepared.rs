@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mutirao_wire::cause::Cause;
-use mutirao_wire::setup::{Preparation, SETUP_FAILED, Setup};
+use mutirao_wire::setup::{Preparation, SETUP_FAILED, Setup, time_limit};
+use mutirao_wire::time::spoken;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Outputs, Shell, Start, execute, read, read_for, run, said};
 use crate::running::Why;
-use crate::setup::Lease;
+use crate::setup::{Access, Lease};
 use crate::{Context, Failure, pythons, set_unless_given};
 
 /// The variable that names the directory of the setup.
@@ -39,16 +40,9 @@ impl Shell {
         // A mistake in the command is reported before the setup has taken its time.
         let (command, input) = read_for(params, context)?;
         let blame_setup = |_: &Failure| context.0.fails(Cause::SetupFailed);
-        let lease = access.take(setup, python, || context.is_stopped()).inspect_err(blame_setup)?;
-        let mut lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
-        if lease.made.is_none() {
-            self.residents.end_those_in(&lease.dir());
-            let outcome = self.set_up(setup, python, method, params, &lease, context);
-            match context.0.why() {
-                Some(Why::Stopped) if outcome.is_err() => return Err(context.0.stopped(Why::Stopped)),
-                _ => lease.conclude(outcome, unusable).inspect_err(blame_setup)?,
-            }
-        }
+        let prepare = || self.prepare(access, setup, python, method, params, context);
+        let lease = context.0.in_time_of_setup(prepare).inspect_err(blame_setup)?;
+        let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
         if let Some(resident) = resident {
             let start = || self.start_resident(command, python, method, params, &lease, context);
             return self.residents.serve(resident, params, &lease, context, start);
@@ -56,16 +50,69 @@ impl Shell {
         let dir = crate::real_dir(&lease.dir()).map_err(unusable).inspect_err(blame_setup)?;
         let mut command = self.with_python(command, python, method).inspect_err(blame_setup)?;
         let own_dir = command.get_current_dir().filter(|dir| *dir != Path::new(".")).map(Path::to_owned);
-        let files = context.files().filter(|_| own_dir.is_none());
-        let links = files.zip(lease.made.as_ref()).map(|(files, made)| made.link(&dir, &files.dir));
-        let _links = links.transpose().map_err(unusable).inspect_err(blame_setup)?;
         set_unless_given(&mut command, SETUP_DIR, own_dir.as_ref().unwrap_or(&dir));
         let mut start = self.equip(command, method, params, context)?;
-        if own_dir.is_none() {
-            start.move_to(files.map_or(&dir, |files| &files.dir));
-        }
         start.stay.iter_mut().for_each(|stay| stay.cell.let_read(&dir));
-        run(&start.command, input.as_deref(), start.cell(), context)
+        let (Some(made), None) = (&lease.made, own_dir) else {
+            return run(&start.command, input.as_deref(), start.cell(), context);
+        };
+        let scratch;
+        let place = match (context.files(), start.cell()) {
+            (Some(files), _) => files.dir.clone(),
+            (None, Some(cell)) => cell.home.clone(),
+            (None, None) => {
+                scratch = tempfile::tempdir_in(dir.with_file_name("")).map_err(unusable).inspect_err(blame_setup)?;
+                scratch.path().to_owned()
+            }
+        };
+        start.move_to(&place);
+        let _lent = made.lend(&place, access.given()).map_err(unusable).inspect_err(blame_setup)?;
+        let outcome = run(&start.command, input.as_deref(), start.cell(), context);
+        if lease.is_spoiled(start.stay.is_some()) && lease.stop_sharing() {
+            return Err(Failure::broken(
+                "a job has changed an environment or a large file of the setup while several jobs used it; make that \
+                 change in --setup, or on a copy",
+            ));
+        }
+        outcome
+    }
+
+    /// Returns a directory in which the setup has succeeded. `None` if the job is stopped before that.
+    fn prepare(
+        &self,
+        access: &Access,
+        setup: &Setup,
+        python: Option<&str>,
+        method: &str,
+        params: &Value,
+        context: &Context,
+    ) -> Result<Option<Lease>, Failure> {
+        let is_resident = !params["resident"].is_null();
+        let mut lease = loop {
+            match access.take(setup, python, is_resident, || context.is_stopped())? {
+                Some(lease) if lease.made.is_none() => break lease,
+                Some(lease) if !is_resident && lease.is_spoiled(self.terms(method).is_some()) => {}
+                ready => return Ok(ready),
+            }
+        };
+        self.residents.end_those_in(&lease.dir());
+        if setup.afresh {
+            lease.supersede().map_err(unusable)?;
+        }
+        let run_line = |is_reused| {
+            lease.update(context.files().map(|files| &*files.dir), access.given(), is_reused).map_err(unusable)?;
+            self.set_up(setup, python, method, params, &lease, context)
+        };
+        let is_reused = params["dir"].as_str().is_none_or(|dir| dir == ".") && lease.is_current();
+        let mut outcome = if is_reused && setup.once { Ok(()) } else { run_line(is_reused) };
+        // A line such as `mkdir build` works only once.
+        if outcome.is_err() && is_reused && !context.is_stopped() {
+            outcome = run_line(false);
+        }
+        if outcome.is_err() && context.0.why() == Some(Why::Stopped) {
+            return Ok(None);
+        }
+        lease.conclude(outcome, access.given(), unusable).map(|()| Some(lease))
     }
 
     /// Runs the setup with the variables of the job. If the job names a directory, the setup runs there too.
@@ -78,7 +125,6 @@ impl Shell {
         lease: &Lease,
         context: &Context,
     ) -> Result<(), Failure> {
-        lease.update(context.files().map(|files| &*files.dir), setup.inputs.as_deref()).map_err(unusable)?;
         let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
         let own_dir = params["dir"].as_str().filter(|dir| *dir != ".");
         let (command, _) = read(&json!({"command": setup.command, "env": params["env"], "dir": own_dir}))
@@ -108,6 +154,12 @@ impl Shell {
                 }
             }
             (None, Some(status)) => said(status),
+            (None, None) if context.0.why() == Some(Why::TimedOut) => {
+                format!(
+                    "it has not ended within {}; raise --job-timeout above that",
+                    spoken(time_limit(context.0.run.timeout))
+                )
+            }
             (None, None) => context.0.stopped(context.0.why().unwrap_or(Why::Stopped)).detail,
         };
         let mut result = outputs.result(status.filter(|status| !status.success()), &end);

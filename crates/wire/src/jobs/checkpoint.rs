@@ -5,12 +5,56 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::declaration::declare::codec;
 use crate::declaration::schema::Schema;
 use crate::{JobId, JobOptions};
 
 /// The name among the needs of a job with one of these options.
 pub const NEED: &str = "mutirao-checkpoints";
+
+/// The member of `PARAMS` with further paths of the checkpoint, and the name that such a job needs.
+pub const MORE_PATHS: &str = "checkpoints";
+pub const NEED_PATHS: &str = "mutirao-checkpoint-paths";
+
+/// The file in a saved checkpoint with what the next worker must know about it. It is no file of the job.
+pub const NOTES_FILE: &str = ".mutirao-checkpoint";
+
+/// The series of the checkpoint that a job has from the one that it replaces. Such a job has a set of its own.
+pub const INHERITED: &str = "inherited_checkpoint-";
+
+/// The member of a result with the [`Unkept`] work of earlier attempts.
+pub const INCOMPLETE: &str = "INCOMPLETE";
+
+/// The member of a result with the paths of the checkpoint that have not appeared.
+pub const NEVER_SEEN: &str = "CHECKPOINTS_NOT_SEEN";
+
+/// What attempts have written outside their checkpoint, so that the next one does not have it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
+pub struct Unkept {
+    pub stdout: bool,
+    pub stderr: bool,
+    /// Paths in the directory of the job.
+    pub files: Vec<String>,
+    /// Whether there are more files than these.
+    pub has_more: bool,
+}
+
+impl Unkept {
+    /// Adds a path, as long as all of them leave enough room in a result.
+    pub fn add(&mut self, path: String) {
+        if self.files.contains(&path) {
+            return;
+        }
+        if self.files.len() < 20 && self.files.concat().len() + path.len() <= 1024 {
+            self.files.push(path);
+        } else {
+            self.has_more = true;
+        }
+    }
+}
 
 /// The field in the answer to `HELLO` with which a master says that it obeys them.
 pub const MARK: &str = "CHECKPOINTS";

@@ -272,7 +272,7 @@ impl fmt::Display for Needs {
 impl fmt::Display for Stock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "memory={}", size_text(self.memory))?;
-        self.named.texts().filter(|text| text != super::setup::NEED).try_for_each(|text| write!(f, " {text}"))
+        self.named.texts().filter(|text| !text.starts_with("mutirao-")).try_for_each(|text| write!(f, " {text}"))
     }
 }
 

@@ -1,12 +1,22 @@
 //! Commands with a *setup*, which runs once on each worker, and *resident* commands, whose process serves one job after
 //! the other. Both are members of the `PARAMS` of `shell.run`; `docs/protocol/setup.md` describes them.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::{Json, MAX_JSON_BYTES, Needs};
 
 /// The name that a job with a setup needs. It keeps the job from workers that would ignore the setup.
 pub const NEED: &str = "mutirao-setup";
+
+/// The same for a setup with [`Setup::once`].
+pub const NEED_ONCE: &str = "mutirao-setup-once";
+
+/// How much time a job may spend on its setup before its own time limit, `of_job`, begins to run.
+pub fn time_limit(of_job: Duration) -> Duration {
+    of_job.max(Duration::from_secs(3600))
+}
 
 /// A worker has a name with this beginning for each version of Python, such as `python3-11`.
 pub const PYTHON: &str = "python3-";
@@ -37,9 +47,18 @@ pub struct Setup {
     /// Jobs with the same value share one execution of the setup. By default, that is all jobs with the same shared set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run: Option<String>,
-    /// The inputs that it gets, by their names at the top. `None`: all.
+    /// The inputs that it gets, by their paths. `None`: those that the jobs of its run share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs: Option<Vec<String>>,
+    /// If `TAKE` differs among the jobs of the run: the patterns that all have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub take: Option<Vec<String>>,
+    /// Whether a later run with the same inputs uses what it has made, without running it again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub once: bool,
+    /// Whether this run begins with an empty directory in any case.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub afresh: bool,
 }
 
 /// `resident` in the `PARAMS` of a command.

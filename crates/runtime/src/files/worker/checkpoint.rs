@@ -12,11 +12,13 @@ use mutirao_auth::nonce;
 use mutirao_files::link::{Peer, Pool, Request};
 use mutirao_files::store::Folder;
 use mutirao_files::worker::Checkout;
-use mutirao_files::{AWAY, Name, Pulse, listing, refused, stopped};
-use mutirao_service::checkpoint::{Checkpoint, Version};
+use mutirao_files::{AWAY, Pulse, listing, refused, stopped};
+use mutirao_service::checkpoint::{Checkpoint, Trust, Version};
 use mutirao_state_machine::{Outcome, RunId};
+use mutirao_wire::checkpoint::{NOTES_FILE, Unkept};
 
 use super::Supply;
+use super::resuming::{Notes, THIS_WORKER};
 use crate::event_loop::subjects::Transfers;
 use crate::files::{Files, HOUR};
 
@@ -62,7 +64,7 @@ impl Transfers<'_> {
     /// Begins to save the checkpoint of a run that has started, if it has one.
     pub(super) fn keep_checkpoint(&mut self, run: RunId) {
         let Some(entry) = self.files.runs.get_mut(&run) else { return };
-        let Some((checkpoint, name)) = entry.workspace.checkpoint.clone().zip(entry.supply.checkpoint()) else {
+        let Some(checkpoint) = entry.workspace.checkpoint.clone() else {
             return;
         };
         let (running, ended) = bounded(0);
@@ -71,7 +73,17 @@ impl Transfers<'_> {
         entry.saving = Some(Saving { running, copied, saved });
         let supply = Arc::clone(&entry.supply);
         let scratch = self.files.scratch.clone();
-        let saver = Saver { supply, checkpoint, name, scratch, ended, count: 0, saved: Version::default() };
+        let earlier = entry.workspace.unkept.get().cloned();
+        let saver = Saver {
+            supply,
+            checkpoint,
+            earlier,
+            notes: Notes::default(),
+            scratch,
+            ended,
+            count: 0,
+            saved: Version::default(),
+        };
         self.files.saving += 1;
         self.on_thread(
             move || saver.run(copying, &failure),
@@ -86,11 +98,6 @@ impl Transfers<'_> {
 }
 
 impl Supply {
-    /// The path of the checkpoint in the directory of the run.
-    pub(super) fn checkpoint(&self) -> Option<Name> {
-        Name::parse(self.order.checkpoint.as_ref()?)
-    }
-
     /// Tells the master whether this attempt may save more, and why it has not saved. That is given up soon, because
     /// the master does not wait long for a silent attempt.
     fn say(&self, pool: &Pool, may_save: bool, unsaved: Option<String>) {
@@ -108,25 +115,27 @@ fn is_closed(channel: &Receiver<()>) -> bool {
 }
 
 /// A version of the checkpoint, in a directory that nothing else writes.
-struct Snapshot(Version, Checkout);
+struct Snapshot(Version, Notes, Checkout);
 
 struct Saver {
     supply: Arc<Supply>,
     checkpoint: Arc<Checkpoint>,
-    name: Name,
+    /// `None` unless the attempt has begun with a checkpoint.
+    earlier: Option<Unkept>,
     scratch: PathBuf,
     ended: Receiver<()>,
     /// How many uploads it has begun.
     count: u32,
     /// What the master has.
     saved: Version,
+    notes: Notes,
 }
 
 impl Saver {
     fn run(mut self, copying: Sender<()>, failure: &Sender<String>) -> io::Result<()> {
         let _speaking = self.speak()?;
         let unsent = self.save_now_and_then();
-        let last = self.checkpoint.last().and_then(|version| self.snapshot(&version, true));
+        let last = self.last_snapshot();
         drop(copying);
         let (snapshot, found) = match last {
             Ok(snapshot) => (snapshot, Ok(())),
@@ -168,7 +177,7 @@ impl Saver {
         while ended.recv_timeout(BEAT) == Err(RecvTimeoutError::Timeout) {
             let is_due = due <= Instant::now();
             // It also looks when nothing is due, to know a whole checkpoint if the command is killed.
-            let take = |version: &Version| if is_due { self.snapshot(version, false) } else { Ok(None) };
+            let take = |version: &Version| if is_due { self.snapshot(version, None, false) } else { Ok(None) };
             let Some(taken) = self.checkpoint.while_whole(due.elapsed(), take) else { continue };
             let Some(snapshot) = taken.transpose() else {
                 due = due.max(Instant::now());
@@ -188,17 +197,42 @@ impl Saver {
         unsent
     }
 
-    /// `None` if there is nothing new.
-    fn snapshot(&self, version: &Version, has_ended: bool) -> io::Result<Option<Snapshot>> {
-        if version.is_empty() || *version == self.saved {
-            return Ok(None);
+    /// What the next attempt should find, unless the master has that already.
+    fn last_snapshot(&self) -> io::Result<Option<Snapshot>> {
+        let last = self.checkpoint.last();
+        let has_better = self.saved.has_bytes() || self.earlier.is_some() && self.checkpoint.has_begun_with_bytes();
+        match self.checkpoint.trust(last.as_ref().unwrap_or(&Version::default())) {
+            Trust::Sound => self.snapshot(&last?, None, true),
+            Trust::Doubtful if has_better => {
+                Err(io::Error::other("the command seems to have failed before it had written it"))
+            }
+            Trust::Doubtful => self.snapshot(&last?, Some(THIS_WORKER.clone()), true),
+            Trust::Void if self.count == 0 => Ok(None),
+            // A snapshot without files takes back those that were sent.
+            Trust::Void => self.copy(&Version::default(), Notes::default(), true).map(Some),
         }
-        let place = Checkout::of(&self.scratch.join(nonce()));
-        version.copy(&place.dir().join(self.name.to_path()?), has_ended)?;
-        Ok(Some(Snapshot(version.clone(), place)))
     }
 
-    fn send(&mut self, Snapshot(version, place): &mut Snapshot, go_on: Pulse<'_>) -> io::Result<()> {
+    /// `None` if there is nothing new.
+    fn snapshot(&self, version: &Version, only_for: Option<String>, has_ended: bool) -> io::Result<Option<Snapshot>> {
+        if version.is_empty() || *version == self.saved && !has_ended {
+            return Ok(None);
+        }
+        let notes =
+            Notes { unkept: self.checkpoint.unkept(self.earlier.clone().unwrap_or_default(), version), only_for };
+        let is_new = *version != self.saved || notes != self.notes;
+        is_new.then(|| self.copy(version, notes, has_ended)).transpose()
+    }
+
+    fn copy(&self, version: &Version, notes: Notes, has_ended: bool) -> io::Result<Snapshot> {
+        let place = Checkout::of(&self.scratch.join(nonce()));
+        mutirao_os::create_scratch_dir(&place.dir())?;
+        std::fs::write(place.dir().join(NOTES_FILE), serde_json::to_vec(&notes)?)?;
+        version.copy(&place.dir(), has_ended)?;
+        Ok(Snapshot(version.clone(), notes, place))
+    }
+
+    fn send(&mut self, Snapshot(version, notes, place): &mut Snapshot, go_on: Pulse<'_>) -> io::Result<()> {
         let mut files = place.outputs(self.supply.order.max_bytes)?;
         let unfit = |name| format!("{name:?} is a link that leads out, or exceeds the master's --max-file-bytes");
         if let Some(why) = files.refusals.pop().or(files.left_behind.pop().map(unfit)) {
@@ -215,9 +249,20 @@ impl Saver {
         let pool = &Pool::default();
         self.supply.with_peer(|peer| {
             let about = Request { saving: Some(true), checkpoint: Some(self.count), ..peer.about.clone() };
-            Peer { pool, about, pulse, progress, ..peer }.put(vec![folder], &[], &mut &files.local, &|_| {})
+            let peer = Peer { pool, about, pulse, progress, ..peer };
+            if version.is_empty()
+                && let Some(root) = self.supply.first_checkpoint.get()
+            {
+                let first = Folder { roots: vec![*root], ..Folder::default() };
+                // If its files have left the cache, the next attempt begins from nothing.
+                if peer.put(vec![first], &[], &mut self.supply.shared.store.reader(), &|_| {}).is_ok() {
+                    return Ok(());
+                }
+            }
+            peer.put(vec![folder], &[], &mut &files.local, &|_| {})
         })?;
         self.saved = version.clone();
+        self.notes = notes.clone();
         Ok(())
     }
 }

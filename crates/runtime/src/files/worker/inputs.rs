@@ -17,8 +17,8 @@ use mutirao_service::Workspace;
 use mutirao_wire::files::{AFTER_FILE, AFTER_VERSION_FILE, Listing, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_optional};
 use mutirao_wire::{Json, MAX_LINE_BYTES};
 
-use super::Supply;
 use super::outputs::Expected;
+use super::{Supply, resuming, setups};
 use crate::files::Shared;
 use crate::files::folders::check_inputs;
 
@@ -61,20 +61,19 @@ impl Inputs {
         Ok(Inputs { tree, objects, input, gives_params })
     }
 
-    /// Fetches a checkpoint, and puts it in the place of the inputs at `path`. Another lab may have made it, so whatever
-    /// it has elsewhere is left out.
+    /// Fetches the files of a checkpoint, and puts them in the place of the inputs at its paths.
     fn with_checkpoint(
         &self,
-        Supply { shared, scope, .. }: &Supply,
+        Supply { shared, scope, checkpoints, .. }: &Supply,
         peer: &Peer<'_>,
-        path: &Name,
-        root: Object,
+        saved: &Tree,
         pin: &Pin,
     ) -> io::Result<Arc<Inputs>> {
-        let saved = peer.fetch_tree(&shared.store, *scope, root, MAX_ENTRIES)?;
         let mut tree = self.tree.clone();
-        tree.remove(path);
-        for (name, node) in saved.iter().filter(|(name, _)| *name == path || name.is_below(path)) {
+        for path in checkpoints {
+            tree.remove(path);
+        }
+        for (name, node) in saved.iter() {
             tree.insert(name.clone(), node.clone())?;
         }
         let objects = Vec::from_iter(tree.files().map(|(_, file)| file.content));
@@ -96,7 +95,9 @@ pub(super) struct Provided {
 pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expected]) -> io::Result<Provided> {
     let root = &workspace.root;
     let nested = expected.iter().filter(|output| output.needs_directories);
-    let outputs = &Vec::from_iter(nested.map(|it| it.name.clone()).chain(supply.checkpoint()));
+    let outputs = &Vec::from_iter(nested.map(|it| it.name.clone()).chain(supply.checkpoints.clone()));
+    let setup = workspace.setups.as_ref().and_then(|access| access.setup());
+    let mut for_setup = None;
     let mut waited = Duration::ZERO;
     let (inputs, checkout) = match supply.order.pass {
         Some(_) => supply.with_peer(|peer| {
@@ -106,14 +107,21 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
             let roots = told.map_or_else(|| peer.newest_roots(), |roots| Ok(Answer { roots, ..Answer::default() }))?;
             waited = begun.elapsed();
             let peer = Peer { waits_for_room: false, ..peer };
-            let Some((path, saved)) = supply.checkpoint().zip(roots.checkpoint) else {
+            if let Some(setup) = &setup {
+                let after = if setup.take.is_some() { None } else { roots.after };
+                let common = Answer { roots: Vec::from_iter(roots.roots.first().copied()), after, ..roots.clone() };
+                let pin = supply.shared.store.pin()?;
+                for_setup = Some((fetch(supply, &peer, &roots, &pin)?, fetch(supply, &peer, &common, &pin)?, pin));
+            }
+            let saved = roots.checkpoint.map(|saved| resuming::read(supply, &peer, saved, outputs)).transpose()?;
+            let Some((saved, unkept)) = saved.flatten() else {
                 return check_out(&supply.shared, root, outputs, peer.pulse, |pin| fetch(supply, &peer, &roots, pin));
             };
-            let resume =
-                |pin: &Pin| fetch(supply, &peer, &roots, pin)?.with_checkpoint(supply, &peer, &path, saved, pin);
+            let resume = |pin: &Pin| fetch(supply, &peer, &roots, pin)?.with_checkpoint(supply, &peer, &saved, pin);
             let (inputs, mut checkout) = check_out(&supply.shared, root, outputs, peer.pulse, resume)?;
             // The outputs of a job must not depend on which attempt has written them.
-            checkout.count_as_output(&path);
+            supply.checkpoints.iter().for_each(|path| checkout.count_as_output(path));
+            workspace.unkept.get_or_init(|| unkept);
             Ok((inputs, checkout))
         })?,
         None if supply.order.checkpoint.is_some() => return Err(io::Error::other("its checkpoint cannot get here")),
@@ -129,6 +137,16 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
         let json = serde_json::from_slice::<&serde_json::value::RawValue>(&text);
         params =
             Some(Json::compact(json.map_err(|error| refused(format!("{PARAMS_FILE} is not JSON: {error}")))?.get()));
+    }
+    if let Some((access, setup)) = workspace.setups.as_ref().zip(setup) {
+        let (all, common) = for_setup.as_ref().map_or((&inputs, &inputs), |(all, common, _)| (all, common));
+        let mut given = setups::given(supply, workspace, &setup, &all.tree, &common.tree)?;
+        given.outputs = setups::paths_of(outputs);
+        given.stdin = inputs.input.as_ref().map(Name::to_path).transpose()?;
+        access.given.get_or_init(|| given);
+    }
+    if let Some(checkpoint) = &workspace.checkpoint {
+        checkpoint.expect(setups::paths_of(expected.iter().map(|output| &output.name)));
     }
     workspace.set_inputs(inputs.input.as_ref().map(Name::to_path).transpose()?.as_deref());
     Ok(Provided { checkout, params, waited })

@@ -4,10 +4,12 @@
 mod checkpoint;
 mod inputs;
 mod outputs;
+mod resuming;
+mod setups;
 mod slow;
 
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
@@ -47,6 +49,10 @@ const MAX_PREFETCHING: usize = 64;
 struct Supply {
     shared: Arc<Shared>,
     order: FileOrder,
+    /// The paths of the checkpoint in the directory of the run.
+    checkpoints: Vec<Name>,
+    /// The root of the checkpoint that the attempt was offered.
+    first_checkpoint: OnceLock<mutirao_files::Object>,
     /// Its own master. For a guest job without a pass: the borrower.
     master: Address,
     tls: Option<Certificates>,
@@ -147,11 +153,14 @@ impl Transfers<'_> {
             setups: Arc::clone(&self.files.setups),
             owner: spelled("(%, %, %, %)", &[&master, &order.scope, &run.method, &user()]).0,
             run: shared_set_of(&order.set).to_owned(),
+            params: params.clone(),
+            given: OnceLock::new(),
         });
         let prepared = workspace.setups.as_ref().and_then(|setups| setups.without_inputs(&params));
         let has_directory = order.has_directory() && prepared.is_none();
+        let checkpoints = resuming::paths(&order, &params);
         if let Some(asked) = order.stop_within_ms.map(Duration::from_millis) {
-            let checkpoint = order.checkpoint.as_ref().and_then(|path| Name::parse(path)?.to_path().ok());
+            let checkpoint = Some(setups::paths_of(&checkpoints)).filter(|paths: &Vec<_>| !paths.is_empty());
             // A speculative attempt begins with the checkpoint of the guest, which goes on saving its own.
             let to_save = if run.method.as_str() == ISOLATED { None } else { checkpoint };
             workspace.set_stop(asked, self.files.max_stop_within, to_save);
@@ -164,6 +173,8 @@ impl Transfers<'_> {
             pool: self.files.pool_to(&master),
             tls: self.tls_like(link),
             order,
+            checkpoints,
+            first_checkpoint: OnceLock::new(),
             master,
             stop,
             wait: slow::Wait::default(),

@@ -6,6 +6,9 @@
 //!
 //! Open files can be detected only on Linux and Windows. All functions block.
 
+mod losses;
+
+use std::collections::HashMap;
 use std::fs::{self, File, FileType};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -14,7 +17,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use mutirao_process::tree::{End, Tree, small_thread};
 use mutirao_sorted::Order;
+use mutirao_wire::checkpoint::Unkept;
 
+pub use self::losses::Trust;
 use super::shell::signal_of;
 
 /// How long nothing must have changed. A program closes one file of a checkpoint before it opens the next.
@@ -34,6 +39,8 @@ const TERM: i32 = 15;
 /// A file, directory or link, as far as it is known without reading it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Entry {
+    /// Its path in the checkpoint, and where it really is.
+    name: PathBuf,
     path: PathBuf,
     kind: FileType,
     bytes: u64,
@@ -41,7 +48,7 @@ struct Entry {
     changed: SystemTime,
 }
 
-/// The checkpoint at one time. It begins with its top, and is empty if there is none.
+/// The checkpoint at one time. Each directory comes before its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Version(Vec<Entry>);
 
@@ -55,12 +62,11 @@ impl Version {
         !self.0.iter().any(|entry| entry.kind.is_file())
     }
 
-    /// Puts it at the path `to`. `may_link`: nothing writes its files any more.
+    /// Puts it into the directory `to`. `may_link`: nothing writes its files any more.
     pub fn copy(&self, to: &Path, may_link: bool) -> io::Result<()> {
-        to.parent().map_or(Ok(()), mutirao_os::create_scratch_dir)?;
-        for Entry { path, kind, modified, .. } in &self.0 {
-            let mut copy = to.to_owned();
-            copy.extend(path.strip_prefix(&self.0[0].path).map_err(io::Error::other)?);
+        for Entry { name, path, kind, modified, .. } in &self.0 {
+            let copy = to.join(name);
+            copy.parent().map_or(Ok(()), mutirao_os::create_scratch_dir)?;
             if kind.is_dir() {
                 #[cfg(target_os = "linux")]
                 open_without_links(path)?;
@@ -105,8 +111,8 @@ fn open_without_links(path: &Path) -> io::Result<File> {
 pub struct Checkpoint {
     /// The directory of the job.
     dir: PathBuf,
-    /// Its path in there.
-    path: PathBuf,
+    /// Its paths in there. None is below another.
+    paths: Vec<PathBuf>,
     /// Where the copy from before SIGTERM goes.
     reserve: PathBuf,
     state: Mutex<State>,
@@ -126,45 +132,60 @@ struct State {
     /// Whether the programs of the command had handlers for SIGTERM at the last look.
     handles_term: bool,
     end: Option<End>,
+    /// Whether its confinement has denied the command something.
+    is_denied: bool,
+    /// The paths at which nothing has been seen so far.
+    unseen: Vec<PathBuf>,
+    /// The outputs that the job names, and the files outside the checkpoint when the command began.
+    outputs: Vec<PathBuf>,
+    others: HashMap<PathBuf, Entry>,
+    /// The streams on which the command has printed.
+    printed: Unkept,
 }
 
 impl Checkpoint {
-    pub(super) fn new(dir: PathBuf, path: PathBuf) -> Checkpoint {
-        Checkpoint { reserve: dir.with_file_name("checkpoint"), dir, path, state: Mutex::default() }
+    pub(super) fn new(dir: PathBuf, paths: Vec<PathBuf>) -> Checkpoint {
+        let state = Mutex::new(State { unseen: paths.clone(), ..State::default() });
+        Checkpoint { reserve: dir.with_file_name("checkpoint"), dir, paths, state }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is there now. The path itself may be a link to the newest of several checkpoints.
+    /// What is there now.
     fn version(&self) -> io::Result<Version> {
-        match self.dir.join(&self.path).canonicalize() {
-            Ok(top) if top.starts_with(self.dir.canonicalize()?) => version_at(top),
-            Ok(_) => Err(io::Error::other("it is a link that leads out of the directory of the job")),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Version::default()),
-            Err(error) => Err(error),
-        }
+        self.note_seen();
+        version_in(&self.dir, &self.paths)
+    }
+
+    fn note_seen(&self) {
+        self.state().unseen.retain(|path| self.dir.join(path).symlink_metadata().is_err());
     }
 
     /// Notes what the command will find, which need not be saved.
     pub(super) fn begin(&self) {
-        self.state().first = self.version().unwrap_or_default();
+        let first = self.version().unwrap_or_default();
+        self.state().first = first;
     }
 
     pub(super) fn started(&self, tree: &Arc<Tree>) {
         self.state().tree = Arc::downgrade(tree);
     }
 
-    pub(super) fn ended(&self, end: &End) {
-        self.state().end = Some(end.clone());
+    pub(super) fn ended(&self, end: &End, is_denied: bool) {
+        self.note_seen();
+        let mut state = self.state();
+        state.end = Some(end.clone());
+        state.is_denied = is_denied;
     }
 
     /// What is there now, if it is not open for writing and has not changed for the time `quiet`.
     fn look(&self, tree: &Tree, quiet: Duration) -> Option<Version> {
         let version = self.version().ok()?;
         let is_quiet = version.is_quiet_for(quiet);
-        if version.0.first().is_some_and(|top| tree.members().into_iter().any(|id| writes_below(id, &top.path))) {
+        let mut tops = version.0.iter().filter(|entry| self.paths.contains(&entry.name));
+        if tops.any(|top| tree.members().into_iter().any(|id| writes_below(id, &top.path))) {
             self.state().open = version;
             return None;
         }
@@ -264,7 +285,7 @@ impl Checkpoint {
         match &state.end {
             _ if version == state.first && !state.has_reserve => Ok(Version::default()),
             Some(end) if is_whole(end) => Ok(version),
-            _ if state.has_reserve => version_at(self.reserve.canonicalize()?),
+            _ if state.has_reserve => version_in(&self.reserve, &self.paths),
             _ => Err(io::Error::other("the command may have been writing it when it ended")),
         }
     }
@@ -279,14 +300,35 @@ fn is_orderly(end: &End, handles_term: bool) -> bool {
     signal_of(status).or(of_child).is_none_or(|signal| signal == TERM && (end.stopped || handles_term))
 }
 
-fn version_at(top: PathBuf) -> io::Result<Version> {
-    let mut entries = Vec::new();
-    let mut paths = vec![top];
-    while let Some(path) = paths.pop() {
-        let found = path.symlink_metadata()?;
-        if found.is_dir() {
-            fs::read_dir(&path)?.try_for_each(|entry| entry.map(|entry| paths.push(entry.path())))?;
+/// What is at these paths in `dir`. Each may be a link to the newest of several checkpoints.
+fn version_in(dir: &Path, names: &[PathBuf]) -> io::Result<Version> {
+    let mut open = Vec::new();
+    for name in names {
+        match dir.join(name).canonicalize() {
+            Ok(top) if top.starts_with(dir.canonicalize()?) => open.push((name.clone(), top)),
+            Ok(_) => return Err(io::Error::other("it is a link that leads out of the directory of the job")),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
         }
+    }
+    let mut entries = Vec::new();
+    while let Some((name, path)) = open.pop() {
+        let entry = Entry::at(name, path)?;
+        if entry.kind.is_dir() {
+            for below in fs::read_dir(&entry.path)? {
+                let below = below?;
+                open.push((entry.name.join(below.file_name()), below.path()));
+            }
+        }
+        entries.push(entry);
+    }
+    entries.order_by(|one, other| one.name.cmp(&other.name));
+    Ok(Version(entries))
+}
+
+impl Entry {
+    fn at(name: PathBuf, path: PathBuf) -> io::Result<Entry> {
+        let found = path.symlink_metadata()?;
         let modified = found.modified()?;
         #[cfg(unix)]
         let changed = {
@@ -295,10 +337,8 @@ fn version_at(top: PathBuf) -> io::Result<Version> {
         };
         #[cfg(not(unix))]
         let changed = modified;
-        entries.push(Entry { path, kind: found.file_type(), bytes: found.len(), modified, changed });
+        Ok(Entry { name, path, kind: found.file_type(), bytes: found.len(), modified, changed })
     }
-    entries.order_by(|one, other| one.path.cmp(&other.path));
-    Ok(Version(entries))
 }
 
 /// Whether any process has this file open for writing. The check opens the file, which briefly keeps writers out.
@@ -341,7 +381,7 @@ mod tests {
                 fs::create_dir_all(dir.join("state")).unwrap();
                 fs::write(dir.join("state/file"), "text").unwrap();
             }
-            let version = version_at(job.join("state/file")).unwrap();
+            let version = version_in(&job, &["state/file".into()]).unwrap();
             version.copy(&place.path().join("before"), false).unwrap();
             fs::rename(job.join(swapped), job.join("aside")).unwrap();
             std::os::unix::fs::symlink(owner.join(swapped), job.join(swapped)).unwrap();

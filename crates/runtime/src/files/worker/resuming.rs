@@ -1,0 +1,77 @@
+//! Decides whether an attempt goes on from a saved checkpoint. Another lab may have made it, so only the paths that the
+//! job names are taken from it.
+
+use std::io::{self, Read};
+use std::sync::LazyLock;
+
+use mutirao_files::link::Peer;
+use mutirao_files::{MAX_ENTRIES, Name, Object, Source, Tree};
+use mutirao_wire::Json;
+use mutirao_wire::checkpoint::{MORE_PATHS, NOTES_FILE, Unkept, parse_path};
+use mutirao_wire::files::FileOrder;
+use serde::{Deserialize, Serialize};
+
+use super::Supply;
+
+const MAX_NOTES_BYTES: u64 = 8 << 10;
+
+/// Stands for this process.
+pub(super) static THIS_WORKER: LazyLock<String> = LazyLock::new(mutirao_auth::nonce);
+
+/// The content of [`NOTES_FILE`].
+#[derive(Clone, Default, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE", default)]
+pub(super) struct Notes {
+    pub(super) unkept: Unkept,
+    /// The worker that has made the checkpoint, if it may be broken. Any other one begins from nothing.
+    pub(super) only_for: Option<String>,
+}
+
+/// The paths of the checkpoint of a job, without those that are within another one.
+pub(super) fn paths(order: &FileOrder, params: &Json) -> Vec<Name> {
+    let Some(first) = &order.checkpoint else { return Vec::new() };
+    let more: Option<Vec<String>> =
+        params.member(MORE_PATHS).and_then(|paths| serde_json::from_str(paths.as_str()).ok());
+    let mut paths =
+        Vec::from_iter(more.iter().flatten().chain([first]).filter_map(|path| Name::parse(parse_path(path)?)));
+    paths.sort();
+    paths.dedup_by(|later, earlier| later == earlier || later.is_below(earlier));
+    paths
+}
+
+/// The files of the checkpoint at `root`, and what it lacks. `None` if the attempt must begin from nothing.
+/// `outputs`: those that the job names.
+pub(super) fn read(
+    supply: &Supply,
+    peer: &Peer<'_>,
+    root: Object,
+    outputs: &[Name],
+) -> io::Result<Option<(Tree, Unkept)>> {
+    let Supply { shared, scope, .. } = supply;
+    let saved = peer.fetch_tree(&shared.store, *scope, root, MAX_ENTRIES)?;
+    supply.first_checkpoint.get_or_init(|| root);
+    let mut text = Vec::new();
+    if let Some(file) = saved.file(NOTES_FILE).filter(|file| file.content.size <= MAX_NOTES_BYTES) {
+        let pin = shared.store.pin()?;
+        peer.fetch(&shared.store, *scope, &[file.content], &pin)?;
+        shared.store.reader().read(file.content, 0)?.take(file.content.size).read_to_end(&mut text)?;
+    }
+    let notes = serde_json::from_slice(&text).unwrap_or_else(|_| {
+        // An earlier release has saved it, so anything may be missing.
+        let mut unkept = Unkept { stdout: true, ..Unkept::default() };
+        outputs.iter().filter(|name| !supply.is_in_checkpoint(name)).for_each(|name| unkept.add(name.to_string()));
+        Notes { unkept, only_for: None }
+    });
+    let mut tree = Tree::default();
+    for (name, node) in saved.iter().filter(|(name, _)| supply.is_in_checkpoint(name)) {
+        tree.insert(name.clone(), node.clone())?;
+    }
+    let is_usable = !tree.is_empty() && notes.only_for.is_none_or(|worker| worker == *THIS_WORKER);
+    Ok(is_usable.then_some((tree, notes.unkept)))
+}
+
+impl Supply {
+    pub(super) fn is_in_checkpoint(&self, name: &Name) -> bool {
+        self.checkpoints.iter().any(|path| name == path || name.is_below(path))
+    }
+}

@@ -1,0 +1,82 @@
+//! Tells whether files have changed, without reading them. Python's caches do not count, because any import may write them.
+
+use std::fs::Metadata;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
+use std::path::Path;
+
+use super::contents::walk;
+
+pub(super) fn is_cache(path: &Path) -> bool {
+    path.ends_with("__pycache__")
+}
+
+/// Stands for the kind, mode, size and time of an entry. It also notices a write that restores the time, if the file
+/// `is_private`: a new hard link would look the same.
+pub(super) fn stamp(found: &Metadata, is_private: bool) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    if !found.is_dir() {
+        (found.len(), found.modified().ok(), is_private).hash(&mut hasher);
+    }
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::MetadataExt;
+        (found.mode(), found.ino()).hash(&mut hasher);
+        if is_private && !found.is_dir() {
+            (found.ctime(), found.ctime_nsec()).hash(&mut hasher);
+        }
+    }
+    hasher.finish()
+}
+
+/// Stands for all that is below `top`. Another release may compute another value, which only repeats a setup.
+/// `enter` gets each directory before it is read.
+pub(super) fn fingerprint(top: &Path, mut enter: impl FnMut(&Path)) -> io::Result<u64> {
+    let mut sum: u64 = 0;
+    enter(top);
+    walk(top, |path, found| {
+        if is_cache(path) {
+            return Ok(false);
+        }
+        if found.is_dir() {
+            enter(&top.join(path));
+        }
+        let mut hasher = DefaultHasher::new();
+        (path, stamp(found, false)).hash(&mut hasher);
+        sum = sum.wrapping_add(hasher.finish());
+        Ok(true)
+    })?;
+    Ok(sum)
+}
+
+/// Saves a look at each file of an environment after each job, as long as the kernel reports no write.
+#[derive(Debug, Default)]
+pub(super) struct Watch {
+    #[cfg(target_os = "linux")]
+    events: Option<std::os::fd::OwnedFd>,
+}
+
+impl Watch {
+    /// Whether `top` still has the `expected` fingerprint.
+    #[cfg(target_os = "linux")]
+    pub(super) fn confirms(&mut self, top: &Path, expected: u64) -> bool {
+        use rustix::fs::inotify::{self, CreateFlags, WatchFlags as On};
+        if self.events.as_ref().is_some_and(|events| rustix::io::ioctl_fionread(events) == Ok(0)) {
+            return true;
+        }
+        let writes = On::MODIFY | On::CLOSE_WRITE | On::ATTRIB | On::CREATE | On::DELETE | On::MOVE | On::MOVE_SELF;
+        self.events = inotify::init(CreateFlags::CLOEXEC).ok();
+        // If the user has no watches left, every check looks at all files.
+        let watch = |dir: &Path| drop(self.events.take_if(|events| inotify::add_watch(&*events, dir, writes).is_err()));
+        let is_same = fingerprint(top, watch).is_ok_and(|found| found == expected);
+        if !is_same {
+            self.events = None;
+        }
+        is_same
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    pub(super) fn confirms(&mut self, top: &Path, expected: u64) -> bool {
+        fingerprint(top, |_| {}).is_ok_and(|found| found == expected)
+    }
+}
