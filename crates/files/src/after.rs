@@ -11,9 +11,10 @@
 //! With `TAKE`, the last two have only the files that its patterns match. Links arrive as copies of their targets.
 //! It is an error if anything that the job should get was cut or left behind.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read};
 use std::ops::Bound;
+use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -219,6 +220,12 @@ impl Layout {
 
     /// What a job with these patterns gets; without any, everything. Fails if a pattern matches nothing.
     pub fn select(&self, take: &[String]) -> io::Result<Tree> {
+        self.select_with_clashes(take).map(|(tree, _)| tree)
+    }
+
+    /// Like [`Layout::select`], and also the paths that are not at the top because several predecessors have used them.
+    pub fn select_with_clashes(&self, take: &[String]) -> io::Result<(Tree, Vec<Name>)> {
+        let mut clashes = Vec::new();
         let chosen = self.choose(take)?;
         let mut tree = self.summaries.clone();
         for (name, writers) in &chosen {
@@ -231,15 +238,17 @@ impl Layout {
             let is_reserved =
                 top.at_top().is_some_and(|top| top == DIRECTORY || (take.is_empty() && RESERVED.contains(&top)));
             let mut files = writers.iter().filter(|it| it.node != Node::Directory && !it.is_ours);
+            let (Some(first), false) = (files.next(), is_reserved) else { continue };
             // A job that is named both by its id and by its batch is there twice.
-            if let Some(first) = files.next().filter(|_| !is_reserved)
-                && files.all(|other| self.jobs[other.job].0 == self.jobs[first.job].0)
-            {
+            if files.all(|other| self.jobs[other.job].0 == self.jobs[first.job].0) {
                 // Another predecessor may have a file where this one has a directory.
                 let _: io::Result<()> = tree.insert(name.clone(), first.node.clone());
+            } else {
+                clashes.push(name.clone());
             }
         }
-        Ok(tree)
+        mark_clashes(&mut tree, &clashes);
+        Ok((tree, clashes))
     }
 
     /// Adds the paths that a pattern matches, and all below them.
@@ -256,6 +265,61 @@ impl Layout {
         }
         Ok(())
     }
+}
+
+/// Puts the empty directory `a.several-writers.out` in place of `a.out`, if other files of that kind are beside it. A script
+/// that reads `*.out` then fails, instead of taking these for all.
+fn mark_clashes(tree: &mut Tree, clashes: &[Name]) {
+    let kind =
+        |name: &Name| (name.parent(), name.last().to_string().rsplit_once('.').map(|(_, end)| format!(".{end}")));
+    let at_top = tree.files().filter(|(name, _)| name.first().at_top() != Some(DIRECTORY));
+    let kinds = BTreeSet::from_iter(at_top.map(|(name, _)| kind(name)));
+    for name in clashes.iter().filter(|name| kinds.contains(&kind(name))) {
+        let extension = kind(name).1.unwrap_or_default();
+        let mark = format!("{}.several-writers{extension}", name.to_string().trim_end_matches(&extension));
+        if let Some(mark) = Name::parse(mark).filter(|mark| mark.last().len() <= 255) {
+            let _: io::Result<()> = tree.insert(mark, Node::Directory);
+        }
+    }
+}
+
+/// Fails if a pattern in a command would find some of its files in this tree, and miss others because they clash.
+pub fn check_clashes(params: &Json, tree: &Tree, clashes: &[Name]) -> io::Result<()> {
+    if clashes.is_empty() {
+        return Ok(());
+    }
+    for word in words_read_at_top(params) {
+        if let Ok(pattern @ Pattern::Glob(_)) = Pattern::new(&word)
+            && let Some(path) = clashes.iter().find(|path| pattern.matches(path))
+            && tree.files().any(|(name, _)| pattern.matches(name))
+        {
+            return Err(refused(format!(
+                "several predecessors have written {path:?}, so {word} would miss it; give their files different names, or \
+                 read {DIRECTORY}/*/*/{word}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Splits the command into words, and drops quotes and operators. `>` is kept, so that callers can recognise outputs.
+pub fn words(params: &Json) -> Vec<String> {
+    let params = params.value();
+    let arguments = params["command"].as_array().into_iter().flatten().chain([&params["line"]]);
+    let line = Vec::from_iter(arguments.filter_map(|argument| argument.as_str())).join(" ").replace('>', " > ");
+    let words = line.split(|letter: char| letter.is_whitespace() || "'\"`;|&<()=".contains(letter));
+    words.filter(|word| !word.is_empty()).map(str::to_owned).collect()
+}
+
+/// The words of a command that may stand for files of its predecessors under their plain paths.
+pub fn words_read_at_top(params: &Json) -> Vec<String> {
+    let words = words(params);
+    // A command that knows of the numbered folders may well use the same names in or beside them.
+    if words.iter().any(|word| Path::new(word).starts_with(DIRECTORY) && !word.ends_with(".stdout")) {
+        return Vec::new();
+    }
+    let is_written = |word: &str| words.windows(2).any(|pair| pair == [">", word] || pair == ["-o", word]);
+    words.iter().filter(|word| word.contains(char::is_alphanumeric) && !is_written(word)).cloned().collect()
 }
 
 /// A pattern of `TAKE`.

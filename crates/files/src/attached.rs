@@ -7,10 +7,12 @@
 //! Some outputs are not the job's files, but *ours*, such as what was too long for the result. Each has its plain name,
 //! such as `stdout`, unless the job has a file of that name. Then it is `.mutirao-stdout`.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use mutirao_wire::batch::digest;
 use mutirao_wire::files::{ATTACHED_FIELD, LEFT_BEHIND_FILE, OUTPUT_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Json, MAX_JSON_BYTES};
 use serde::{Deserialize, Serialize};
@@ -18,10 +20,13 @@ use serde_json::Value;
 
 use crate::listing::{self, Listings};
 use crate::local::Local;
-use crate::{Name, Object, Tree};
+use crate::{Name, Node, Object, Tree};
 
 /// The most bytes of outputs and their listing in a result. The master keeps results in memory.
 const MAX_BYTES: u64 = 1024;
+
+/// The most bytes of `PATHS` in a result, roughly.
+const MAX_PATHS_BYTES: usize = 16 << 10;
 
 /// The plain names of our outputs.
 pub const OURS: [&str; 5] = [OUTPUT_FILE, RESULT_FILE, LEFT_BEHIND_FILE, "stdout", "stderr"];
@@ -41,6 +46,9 @@ pub struct Attached {
     /// The contents of the files, in Base64.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     contents: Vec<String>,
+    /// A number for each output that changes with it. The master tells by these which successors are affected.
+    #[serde(default, skip_deserializing, skip_serializing_if = "BTreeMap::is_empty")]
+    paths: BTreeMap<String, u64>,
 }
 
 impl Attached {
@@ -53,7 +61,10 @@ impl Attached {
     /// Adds the member to the result of a command, if that has room. Returns whether all outputs are in it. `root` is
     /// that of `tree`.
     pub fn add(result: &mut Json, count: usize, tree: &Tree, root: Object, local: &Local) -> io::Result<bool> {
-        let mut member = Attached { count, digest: tree.digest(), listing: None, contents: Vec::new() };
+        let room = MAX_PATHS_BYTES.min(MAX_JSON_BYTES.saturating_sub(result.as_str().len() + 4 * MAX_BYTES as usize));
+        let copies = tree.without_links().unwrap_or_default();
+        let paths = [usize::MAX, 2, 1].into_iter().find_map(|depth| paths_of(&copies, depth, room)).unwrap_or_default();
+        let mut member = Attached { count, digest: tree.digest(), listing: None, contents: Vec::new(), paths };
         if root.size.saturating_add(tree.bytes()) <= MAX_BYTES && local.listings.len() == 1 {
             member.listing = Some(String::from_utf8_lossy(&local.listings[&root]).into_owned());
             for (_, file) in tree.files().filter(|(_, file)| file.content.size > 0) {
@@ -73,6 +84,17 @@ impl Attached {
         Ok(fits && member.listing.is_some())
     }
 
+    /// Notes in a result with this member that the command has opened no file in `after`.
+    pub fn note_unread(result: &mut Json) {
+        let mut fields = result.value();
+        let Some(Value::Object(member)) = fields.get_mut(ATTACHED_FIELD) else { return };
+        member.insert("AFTER_UNREAD".to_owned(), true.into());
+        let longer = Json::of(&fields);
+        if longer.as_str().len() <= MAX_JSON_BYTES {
+            *result = longer;
+        }
+    }
+
     /// The outputs and their bytes, if they are in the result.
     pub fn outputs(self) -> io::Result<Option<(Tree, Local)>> {
         let Some(listing) = self.listing.map(String::into_bytes) else { return Ok(None) };
@@ -86,6 +108,31 @@ impl Attached {
         }
         Ok(Some((tree, Local { contents, ..Local::default() })))
     }
+}
+
+/// A number below 2^48 for each path of at most `depth` parts. Deeper ones count for their directory, with `/` behind it.
+/// `None` if that takes more than `room` bytes.
+fn paths_of(tree: &Tree, depth: usize, mut room: usize) -> Option<BTreeMap<String, u64>> {
+    let mut paths = BTreeMap::new();
+    for (name, node) in tree.iter() {
+        let content = match node {
+            Node::File(file) => format!("{} {}", file.content, file.is_executable()),
+            _ if tree.below(name).next().is_some() => continue,
+            _ => String::new(),
+        };
+        let name = name.to_bytes();
+        let path = String::from_iter(String::from_utf8_lossy(&name).split_inclusive('/').take(depth));
+        if !paths.contains_key(&path) {
+            room = room.checked_sub(Json::string(&path).as_str().len() + 17)?;
+        }
+        *paths.entry(path).or_default() ^= digest([&name[..], content.as_bytes()]) >> 16;
+    }
+    Some(paths)
+}
+
+/// Whether this result says that its job has written files.
+pub fn has_written(result: &Json) -> bool {
+    Attached::of(result).is_some_and(|member| member.count > 0)
 }
 
 /// The name of one of our outputs if the job has a file with its plain name.

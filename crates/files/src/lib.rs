@@ -11,6 +11,7 @@
 //!   link                    objects travel; whoever sends asks first what is missing
 //!   worker                  a run gets a directory, and its outputs are collected
 //!   after                   what a job gets from its predecessors
+//!   unread                  whether it has opened any of that
 //!   attached                tiny outputs travel in the result of a command
 //!   sets                    plain files and tar archives over HTTP, for curl and for earlier releases
 //! ```
@@ -31,6 +32,7 @@ pub mod scan;
 pub mod sets;
 pub mod store;
 mod tree;
+pub mod unread;
 pub mod worker;
 
 use std::io::{self, ErrorKind, Read, Seek};

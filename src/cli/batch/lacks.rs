@@ -17,6 +17,7 @@ pub(super) struct Lacks {
     pub(super) may_end: bool,
     /// Whether a master of it is too old to tell.
     is_unknown: bool,
+    warning: Option<String>,
 }
 
 impl Lacks {
@@ -28,6 +29,7 @@ impl Lacks {
             sentences: gaps.describe(name.as_str()),
             may_end: gaps.is_growing() || may_return,
             is_unknown: is_complete.is_none(),
+            warning: batch.and_then(BatchView::warning),
         }
     }
 
@@ -56,6 +58,7 @@ impl Lacks {
     /// Like [`Lacks::code`], and names what is missing.
     pub(super) fn report(&self, code: u8) -> u8 {
         self.sentences.iter().for_each(|sentence| eprintln!("error: these are not all results: {sentence}"));
+        self.warning.iter().for_each(|warning| eprintln!("{warning}"));
         self.code(code)
     }
 }

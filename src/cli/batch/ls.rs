@@ -44,6 +44,7 @@ pub(super) fn list(request: &RequestArgs) -> u8 {
         for BatchView { name, .. } in batches.iter().filter(|batch| batch.gaps != Default::default()) {
             eprintln!("note: `{name}` is incomplete; see: node batch show {name}");
         }
+        batches.iter().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
         batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
         grid(&BATCHES, &batches.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
     };

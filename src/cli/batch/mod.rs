@@ -311,6 +311,7 @@ fn describe(batch: &BatchView) -> String {
     let mut lines = vec![progress(batch)];
     lines.extend(batch.held.as_ref().map(|why| format!("it {}", printable(why))));
     lines.extend(batch.gaps.describe(batch.name.as_str()).iter().map(|lack| format!("incomplete: {lack}")));
+    lines.extend(batch.warning());
     if batch.gaps.cut > 0 {
         let advice = format!("`node batch results {} --output-dir DIR` names them", batch.name);
         lines.push(format!("incomplete: outputs of {} jobs were cut or left behind; {advice}", batch.gaps.cut));

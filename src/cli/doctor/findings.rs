@@ -198,6 +198,13 @@ pub(super) fn disks_of_workers(disk: &DiskAnswer) -> Option<Finding> {
     disk.worker_is_full.then(|| problem("a worker hands jobs back, because its disk is full", solution))
 }
 
+pub(super) fn lost_outputs(jobs: u64) -> Finding {
+    problem(
+        format!("the outputs of {jobs} jobs are missing from its store of files"),
+        "run them again with --update, or remove their batches, which `node batch ls` names",
+    )
+}
+
 /// A worker on which jobs fail, as its master describes it.
 pub(super) fn failing(reason: String) -> Finding {
     warning(reason, "correct that machine or the jobs; `node member resume NAME` then tries the worker again at once")

@@ -184,6 +184,16 @@ impl Doctor {
         }
     }
 
+    /// Reports the outputs that the master `named` has lost, or its `peer`. The check covers all jobs, whatever batch it names.
+    fn check_outputs(&self, named: &Address, peer: Option<&NodeEntry>) {
+        let answer = self.ask_through(named, peer, "batch?name=any&check=true").map(|line| decode(line.as_bytes()));
+        if let Some(Ok(Message { body: Body::BatchAnswer(answer), .. })) = answer
+            && let Some(jobs @ 1..) = answer.lost
+        {
+            self.report(peer.map_or(named, |peer| &peer.address), "files", findings::lost_outputs(jobs));
+        }
+    }
+
     /// Reports the neighbours of the master `named`, or those of its `peer`.
     fn check_neighbours(&self, named: &Address, peer: Option<&NodeEntry>) {
         let answer = self.ask_through(named, peer, "loans?guests=true").map(|line| decode(line.as_bytes()));
@@ -225,6 +235,7 @@ impl Doctor {
                 doctor.check_expiry(&at, peer.as_ref());
                 doctor.check_workers(&at, peer.as_ref());
                 doctor.check_neighbours(&at, peer.as_ref());
+                doctor.check_outputs(&at, peer.as_ref());
             });
         }
         for peer in peers.into_iter().take(sample) {

@@ -56,6 +56,7 @@ impl<'a> Jobs<'a> {
     /// Says what is left to do, and returns the exit code. `ending` comes from the thread that collects.
     pub(super) fn conclude(self, sent: Summary<Numbered>, ending: Ending, watch: &Watch) -> Result<u8, Failure> {
         let Ending { code, is_over, is_whole } = ending;
+        let code = if sent.is_mixed { code.max(exit::FAILURE) } else { code };
         self.course.refused.name("input");
         sent.outcome.map_err(|error| watch.failure(error))?;
         if let Some(what) = self.course.fault {

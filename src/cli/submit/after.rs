@@ -51,12 +51,13 @@ pub(crate) fn home_of(to: &ToArgs, names: &[ServiceName]) -> Result<Address, Str
         let batches = jobs::views(&talk, Some(name)).map_err(|error| error.to_string())?.found.1;
         for gaps in batches.iter().map(|batch| &batch.gaps) {
             let lacks = gaps.describe(name.as_str()).join("; ");
-            if !gaps.elsewhere.is_empty() || gaps.expired > 0 && gaps.open.is_empty() {
+            if !gaps.elsewhere.is_empty() || gaps.needs_update() && gaps.open.is_empty() {
                 return Err(format!("nothing was submitted: {lacks}"));
             } else if !lacks.is_empty() {
                 eprintln!("note: {lacks}");
             }
         }
+        batches.iter().filter_map(|batch| batch.warning()).for_each(|warning| eprintln!("{warning}"));
         sizes.push(batches.first().map_or(1, |batch| total(&batch.counts)));
     }
     let mut masters = Vec::new();

@@ -293,6 +293,10 @@ pub(crate) fn check_patterns(patterns: &[String]) -> Result<(), String> {
     if patterns.len() > mutirao_wire::MAX_AFTER {
         return Err(format!("--take is given more than {} times; use a pattern with *", mutirao_wire::MAX_AFTER));
     }
+    let bytes: usize = patterns.iter().map(String::len).sum();
+    if bytes > mutirao_wire::MAX_JSON_BYTES {
+        return Err(format!("--take has {bytes} bytes; expected at most {}", mutirao_wire::MAX_JSON_BYTES));
+    }
     patterns
         .iter()
         .try_for_each(|it| mutirao_files::after::Pattern::new(it).map(drop).map_err(|error| error.to_string()))

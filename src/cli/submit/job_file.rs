@@ -260,7 +260,7 @@ impl Jobs<'_> {
 
     /// Prints the summary, and returns the exit code.
     fn conclude(self, sent: Summary<Awaited>, results: Option<Results>, watch: &Watch) -> Result<u8, Failure> {
-        let Summary { outcome, took, submitter } = sent;
+        let Summary { outcome, took, submitter, is_mixed } = sent;
         self.bar.finish_and_clear();
         self.refused.name("line");
         let sum = summary(&submitter.exchange.jobs, self.unsure, submitter.earlier, self.survey.bad.count, took);
@@ -277,7 +277,7 @@ impl Jobs<'_> {
         } else if have_ended {
             submitter.record.finish();
         }
-        Ok(if self.refused.count == 0 && printed.is_ok() { code } else { exit::FAILURE })
+        Ok(if self.refused.count == 0 && printed.is_ok() && !is_mixed { code } else { exit::FAILURE })
     }
 }
 

@@ -163,6 +163,9 @@ fn submit_one(args: &SubmitArgs) -> Result<u8, Failure> {
     args.files.expect_outputs(&mut draft.submit, saved);
     let mut printed = OutputWriter::of_new_job(draft.options.retry_on_exit);
     let outcome = send(args, &draft, &mut master, &mut printed);
+    if let (Ok(_), Some(batch)) = (&outcome, &draft.options.batch) {
+        mutirao_client::batches::Census::await_part(&master, batch);
+    }
     let faults = printed.finish(outcome.as_ref().ok());
     let saving = files::Saving { inputs: Some(&among_inputs), ..args.files.saving(saved) };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);

@@ -11,6 +11,7 @@ mod failover;
 mod files;
 mod job_file;
 #[cfg(unix)]
+mod mixed;
 mod needs;
 #[cfg(unix)]
 mod own_files;

@@ -19,6 +19,9 @@ use crate::question::{all_pages, question};
 /// How much longer than other requests BATCH may take, because it may work on very many files.
 const FOR_FILES: Duration = Duration::from_secs(60);
 
+/// How long a client waits for other masters to hear of its jobs.
+const TOLD_WITHIN: Duration = Duration::from_secs(1);
+
 /// The answer of one master to BATCHES.
 pub struct Holding {
     pub address: Address,
@@ -41,14 +44,47 @@ fn has_jobs(batch: &BatchView) -> bool {
     batch.counts != JobCounts::default()
 }
 
+/// Lets a master that has listed these batches check its store of files. One that can do so tells `OUTDATED`.
+fn has_lost_outputs(talk: &mut Connection, pages: &[BatchesAnswer]) -> bool {
+    let mut batches = pages.iter().flat_map(|page| &page.batches);
+    let Some(batch) = batches.find(|batch| batch.is_outdated.is_some() && batch.counts.ok > 0) else { return false };
+    let check = Body::Batch(Box::new(BatchQuery { wants_check: true, ..BatchQuery::of(&batch.name) }));
+    question::<BatchAnswer>(talk, check, FOR_FILES).is_ok_and(|(_, answer)| answer.lost > Some(0))
+}
+
 impl Census {
+    /// Waits a moment until the other masters know that this one has jobs of a batch, because it may die at any time.
+    pub fn await_part(master: &Connection, name: &BatchName) {
+        let until = Instant::now() + TOLD_WITHIN;
+        let is_untold = |census: Census| {
+            let [own, others @ ..] = &census.answers[..] else { return false };
+            let lists = |answer: &Holding, fits: &dyn Fn(&Part) -> bool| {
+                answer.batches.iter().any(|batch| batch.gaps.elsewhere.iter().any(fits))
+            };
+            // Copies of another master's jobs are no part.
+            let has_part = own.has_records && own.batches.iter().any(has_jobs) && !lists(own, &|part| part.is_copied);
+            has_part
+                && others.iter().any(|other| other.has_records && !lists(other, &|part| part.master == own.id.short()))
+        };
+        while master.masters().are_several()
+            && Instant::now() < until
+            && Census::take(master, Some(name)).is_ok_and(is_untold)
+        {
+            sleep(Duration::from_millis(10));
+        }
+    }
+
     /// Asks for one batch, or for all. Fails only if no master answers.
     pub fn take(talk: &Connection, name: Option<&BatchName>) -> Result<Census, AskError> {
         let ask = |other: &mut Connection| {
             let (_, hello) = question::<HelloAnswer>(other, Body::Hello, Duration::ZERO)?;
             other.patience = talk.patience;
             let page = |after| Body::Batches(Box::new(NamesQuery { name: name.cloned(), after }));
-            let (lines, pages) = all_pages::<BatchesAnswer>(other, Duration::ZERO, page)?;
+            let mut told = all_pages::<BatchesAnswer>(other, Duration::ZERO, page)?;
+            if has_lost_outputs(other, &told.1) {
+                told = all_pages(other, Duration::ZERO, page)?;
+            }
+            let (lines, pages) = told;
             let batches = pages.into_iter().flat_map(|page| page.batches).collect();
             let has_records = hello.dialects.iter().any(|word| word == MARK);
             Ok(Holding { address: other.address().clone(), id: hello.presence.server_id, has_records, lines, batches })
@@ -94,7 +130,15 @@ impl Census {
             whole.gaps.expired = whole.gaps.expired.max(view.gaps.expired);
             whole.gaps.expired_ok = whole.gaps.expired_ok.max(view.gaps.expired_ok);
             whole.gaps.cut = whole.gaps.cut.max(view.gaps.cut);
+            whole.gaps.lost = whole.gaps.lost.max(view.gaps.lost);
+            whole.is_outdated = whole.is_outdated.max(view.is_outdated);
         }
+        // A master with copies may lack their predecessors, and then cannot tell which changes matter.
+        let defers = |view: &BatchView| {
+            let is_here = |part: &Part| self.answers.iter().any(|answer| answer.id.short() == part.master);
+            view.is_outdated != Some(true) && view.gaps.elsewhere.iter().any(|part| part.is_copied && is_here(part))
+        };
+        whole.gaps.is_mixed = views.iter().any(|(_, view)| view.gaps.is_mixed && !defers(view));
         // The end of a mark reaches the other masters a moment later.
         let marks = holders.iter().filter(|(answer, _)| answer.has_records).map(|(_, view)| &view.gaps.open);
         if let Some(open) = marks.min_by_key(|open| open.len()) {
@@ -156,8 +200,9 @@ impl Census {
 
     /// The jobs of the batch, each with a master at which it has come furthest.
     pub fn jobs(&self, query: &BatchQuery) -> Result<Vec<(&Address, BatchJob)>, AskError> {
-        let progress =
-            |job: &BatchJob| (job.status == JobStatus::Ok, job.status != JobStatus::Delayed, !job.is_outdated);
+        let progress = |job: &BatchJob| {
+            (job.status == JobStatus::Ok, job.status != JobStatus::Delayed, job.is_lost, !job.is_outdated)
+        };
         let mut jobs = Vec::<(&Address, BatchJob)>::new();
         let mut places = HashMap::new();
         for Holding { address, .. } in self.holders() {

@@ -17,7 +17,7 @@ pub(crate) struct Identity {
     pub input: u64,
     /// The service, the parameters, and the names of the predecessors.
     pub command: u64,
-    files: u64,
+    pub files: u64,
     /// Limits and needs. They count only until the job has ended, because it may be waiting for the wrong ones.
     settings: u32,
 }
@@ -75,6 +75,8 @@ pub struct UpdateReport {
     pub run: BTreeMap<&'static str, usize>,
     /// How many jobs leave the batch without a new one in their place.
     pub removed: usize,
+    /// Some of the files whose changes make jobs run again.
+    pub changed: BTreeSet<String>,
 }
 
 impl fmt::Display for UpdateReport {
@@ -106,7 +108,7 @@ pub(crate) struct Comparison {
     starts_afresh: bool,
     /// The job that the last new one has replaced, if its checkpoint is as good for that one.
     unfinished: Option<(usize, BatchJob)>,
-    report: UpdateReport,
+    pub(crate) report: UpdateReport,
 }
 
 impl Comparison {
@@ -150,6 +152,13 @@ impl Comparison {
         None
     }
 
+    /// The job that a new one with this input would replace.
+    pub(crate) fn earlier_version(&self, input: u64) -> Option<&BatchJob> {
+        let versions = (Some(input), Reverse(usize::MAX))..=(Some(input), Reverse(0));
+        let (_, Reverse(index)) = self.unclaimed.range(versions).next()?;
+        self.earlier[*index].as_ref()
+    }
+
     /// Says why the earlier version of a job is not kept. `None` if there is none.
     fn replace(&mut self, new: Identity) -> Option<&'static str> {
         let input = Some(new.input);
@@ -162,6 +171,7 @@ impl Comparison {
             _ if old.files != new.files => "with changed input files",
             JobStatus::Nok | JobStatus::Buried => "failed before",
             JobStatus::Cancelled => "cancelled before",
+            _ if job.is_lost => "with lost outputs",
             _ if job.is_undecided => "with unfinished predecessors",
             _ if job.is_outdated => "with changed predecessors",
             _ if old.settings != new.settings => "with changed options",
@@ -218,6 +228,8 @@ mod tests {
             place: Some(place),
             is_outdated: false,
             is_undecided: false,
+            changed: None,
+            is_lost: false,
         };
         Comparison::new(jobs.iter().zip(1..).map(job), Keep::Good)
     }

@@ -26,13 +26,15 @@ impl Client {
     /// All jobs of a batch, in the order of their inputs. They need not have ended.
     ///
     /// It is [`Error::Refused`] with `WRONG_STATE` if these would not be all: somebody still submits the batch, results
-    /// have expired, or a master with a part of it is away. An unknown batch is `NOT_FOUND`.
+    /// have expired, are lost or come from two versions of their predecessors, or a master with a part of it is away.
+    /// An unknown batch is `NOT_FOUND`.
     pub fn batch(&mut self, name: &ServiceName) -> Result<Vec<JobId>, Error> {
         let whole = |census: Census| {
             let lacks = Vec::from_iter(census.merged().iter().flat_map(|(it, _)| it.gaps.describe(name.as_str())));
             if lacks.is_empty() { Ok(census) } else { Err(census.refusal(ErrorCode::WrongState, lacks.join("; "))) }
         };
         let census = whole(self.census(name)?)?;
+        census.merged().iter().filter_map(|(batch, _)| batch.warning()).for_each(|warning| log::warn!("{warning}"));
         let mut jobs = census.jobs(&BatchQuery::of(name))?;
         // Jobs may have expired while they were listed.
         whole(self.census(name)?)?;

@@ -9,6 +9,7 @@
 //!
 //!   plan       what a run is to do, and which run it continues;  record: what that run has done
 //!   run        the steps that all jobs go through;  naming: where inputs arrive;  twice: files with two writers
+//!   changes    names the files that make an update run jobs again
 //!   stream     many jobs at once;  submitter: sends each once, also if a master is lost
 //!   single     one job, whose output is passed on while it runs
 //!   relay      the calls of another program, which arrive as lines and may be cancelled
@@ -17,6 +18,7 @@
 //!   exchange   many requests over one connection;  pipeline: which are due;  shelf: many values in little memory
 //! ```
 
+mod changes;
 pub mod checkpoints;
 pub mod exchange;
 mod failing;
@@ -70,6 +72,8 @@ pub enum Event<'a> {
     AwaitsPredecessors,
     /// All jobs have been compared with those that the batch had.
     Compared(&'a BatchName, &'a UpdateReport),
+    /// Changes of these files make jobs run again.
+    Changed(&'a std::collections::BTreeSet<String>),
     /// The master of accepted jobs is away, for this reason.
     MasterAway(&'a str),
     /// A master explains why a job waits, or where jobs fail. The text is safe for a terminal.
@@ -102,6 +106,11 @@ impl fmt::Display for Event<'_> {
             }
             Event::AwaitsPredecessors => write!(f, "waiting for the predecessors, to see whether their outputs change"),
             Event::Compared(batch, report) => write!(f, "{batch}: {report}"),
+            Event::Changed(files) => {
+                let named =
+                    Vec::from_iter(files.iter().take(changes::MAX_NAMED).map(|file| mutirao_wire::quote(file, 200)));
+                write!(f, "changed: {}{}", named.join(", "), if files.len() > named.len() { " and more" } else { "" })
+            }
             Event::MasterAway(why) => write!(f, "waiting: {why}; the accepted jobs are kept"),
         }
     }

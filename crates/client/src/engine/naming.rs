@@ -3,18 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use mutirao_files::Name;
+pub(super) use mutirao_files::after::words;
 use mutirao_wire::Json;
 
 use crate::files::inputs::Naming;
-
-/// Splits the command into words, and drops quotes and operators. `>` is kept, so that callers can recognise outputs.
-pub(super) fn words(params: &Json) -> Vec<String> {
-    let params = params.value();
-    let arguments = params["command"].as_array().into_iter().flatten().chain([&params["line"]]);
-    let line = Vec::from_iter(arguments.filter_map(|argument| argument.as_str())).join(" ").replace('>', " > ");
-    let words = line.split(|letter: char| letter.is_whitespace() || "'\"`;|&<()=".contains(letter));
-    words.filter(|word| !word.is_empty()).map(str::to_owned).collect()
-}
 
 /// The path in the directory of a job that `--output` means. Of one that leads out of it, the last part counts.
 pub fn name_in_job(path: &Path) -> Name {

@@ -92,6 +92,11 @@ impl Plan {
         self.shared = Some(inputs);
     }
 
+    /// The batches that are not named after this run.
+    pub(super) fn named_batches(&self) -> impl Iterator<Item = &BatchName> {
+        self.batches.iter().filter(|batch| !batch.as_str().ends_with(self.record.short_id()))
+    }
+
     pub(super) fn is_update(&self) -> bool {
         matches!(self.mode, Mode::Update(_))
     }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mutirao_wire::batch::OPTIONS;
-use mutirao_wire::{Address, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
+use mutirao_wire::{Address, BatchName, JobId, JobOptions, Json, OPEN_PREFIX, ServiceName, Submit, is_shell};
 use uuid::Uuid;
 
+use super::changes::Changes;
 use super::{Error, Event, Mode, Plan};
 use crate::Client;
 use crate::ask::AskError;
@@ -83,6 +84,9 @@ pub struct Run {
     pub(super) estate: Option<Arc<Estate>>,
     /// Whether the master stores `IDENTITY`.
     has_records: bool,
+    changes: Changes,
+    /// The batches that other commands may name as soon as this one has ended.
+    named: Vec<BatchName>,
 }
 
 impl Plan {
@@ -106,6 +110,7 @@ impl Plan {
         for draft in drafts {
             run.compare(&mut draft?);
         }
+        run.name_changes();
         Ok(run.update.map(|mut update| update.comparison.end(true)).unwrap_or_default())
     }
 }
@@ -150,7 +155,17 @@ impl Run {
             _ => None,
         };
         let has_records = update.is_some() || plan.options.batch.is_some() && has_records(&mut master);
-        Ok(Run { plan, marks: OpenBatches::none(), master, update, sharing: None, estate: None, has_records })
+        Ok(Run {
+            changes: Changes::of(&plan),
+            named: plan.named_batches().cloned().collect(),
+            plan,
+            marks: OpenBatches::none(),
+            master,
+            update,
+            sharing: None,
+            estate: None,
+            has_records,
+        })
     }
 
     pub(super) fn tell_of_earlier_jobs(&self) {
@@ -225,14 +240,24 @@ impl Run {
     }
 
     /// Gives the next job its identity. Returns the earlier job that is kept in its place.
-    pub(super) fn compare(&mut self, Draft { submit, options, input, content, .. }: &mut Draft) -> Option<JobId> {
+    pub(super) fn compare(
+        &mut self,
+        Draft { submit, options, input, content, files, .. }: &mut Draft,
+    ) -> Option<JobId> {
         if !self.has_records {
             return None;
         }
         let input = input.as_deref().unwrap_or(submit.params.as_str());
         let identity = Identity::of(submit, options, input, &format!("{}{content}", self.plan.content));
         options.identity = identity.to_name();
+        self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
         self.update.as_mut()?.comparison.find(identity, options.place())
+    }
+
+    fn name_changes(&self) {
+        if let Some(update) = self.update.as_ref().filter(|update| !update.comparison.report.changed.is_empty()) {
+            (self.plan.show)(Event::Changed(&update.comparison.report.changed));
+        }
     }
 
     /// Says that the batch has all its jobs, except for `unsent` ones: see [`Update::finish`].
@@ -243,6 +268,12 @@ impl Run {
             (self.plan.show)(Event::Compared(batch, &report));
         } else if let Err(error) = self.marks.close() {
             (self.plan.show)(Event::Unclosed(error));
+        }
+        self.name_changes();
+        // If this fails, the next update names no files.
+        let _: Result<(), _> = self.changes.store();
+        if unsent == 0 {
+            self.named.iter().for_each(|batch| Census::await_part(&self.master, batch));
         }
         Ok(report)
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
 use mutirao_wire::JobId;
+use mutirao_wire::batch::BatchQuery;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -18,7 +19,8 @@ use super::naming::named_inputs;
 use super::record::Record;
 use super::shelf::Backlog;
 use super::submitter::{Job, Progress, Submitter, Verdict};
-use super::{Draft, Error, Mode, Run, new_key};
+use super::{Draft, Error, Event, Mode, Run, new_key};
+use crate::batches::Census;
 use crate::connection::Connection;
 
 /// The remaining jobs are given up if no master serves them for this long.
@@ -69,6 +71,8 @@ pub trait Supply {
 pub struct Summary<T> {
     /// Why it has ended early. Jobs that a master has refused are no error here.
     pub outcome: Result<(), Error>,
+    /// Whether the collected results come from two versions of their predecessors. The user has been told.
+    pub is_mixed: bool,
     /// How long the submitting took.
     pub took: Duration,
     /// Has the numbers of jobs, and the record. Finish that unless the same command is to continue the run.
@@ -101,8 +105,30 @@ impl Run {
             self.sharing = None;
             supply.await_results(&mut submitter.record);
             let collected = collecting.join().expect("collecting does not panic");
-            Ok((Summary { outcome: sent.and(closed), took, submitter }, collected))
+            let has_predecessors = self.plan.options.after.is_some() || self.plan.batches.len() > 1;
+            let is_mixed = self.plan.wait.is_some() && has_predecessors && self.tell_if_mixed(&submitter.record.run);
+            Ok((Summary { outcome: sent.and(closed), took, is_mixed, submitter }, collected))
         })
+    }
+
+    /// Says so if predecessors have changed while the jobs ran. Returns whether that has mixed the results of this `run`.
+    fn tell_if_mixed(&self, run: &str) -> bool {
+        let mut is_mixed = false;
+        for name in &self.plan.batches {
+            let Ok(census) = Census::take(&self.master, Some(name)) else { continue };
+            let Some((batch, _)) = census.merged().pop() else { continue };
+            let mut line = batch.warning();
+            if batch.gaps.is_mixed {
+                let own =
+                    BatchQuery { key_prefix: (!self.plan.is_update()).then(|| run.to_owned()), ..BatchQuery::of(name) };
+                let is_current = census.jobs(&own).is_ok_and(|jobs| jobs.iter().all(|(_, job)| !job.is_outdated));
+                is_mixed |= !is_current;
+                let level = if is_current { "warning" } else { "error" };
+                line = Some(format!("{level}: {}", batch.gaps.describe(name.as_str()).join("; ")));
+            }
+            line.iter().for_each(|line| (self.plan.show)(Event::Explained(line)));
+        }
+        is_mixed
     }
 
     fn submitter<T>(&mut self) -> Submitter<T> {

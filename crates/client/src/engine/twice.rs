@@ -2,12 +2,12 @@
 //! only in the numbered folders, and so would fail or miss it.
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_files::Name;
-use mutirao_files::after::{DIRECTORY, Pattern};
+use mutirao_files::after::{Pattern, words_read_at_top};
 use mutirao_wire::batch::{BatchJob, BatchQuery};
 use mutirao_wire::{BatchName, JobOptions, JobStatus, Json};
 
@@ -47,13 +47,7 @@ impl WrittenTwice {
         if self.0.is_empty() {
             return Ok(());
         }
-        let words = super::naming::words(params);
-        // A command that knows of the numbered folders may well use the same names in or beside them.
-        if words.iter().any(|word| Path::new(word).starts_with(DIRECTORY) && !word.ends_with(".stdout")) {
-            return Ok(());
-        }
-        let is_written = |word: &str| words.windows(2).any(|pair| pair == [">", word] || pair == ["-o", word]);
-        for word in words.iter().filter(|word| word.contains(char::is_alphanumeric) && !is_written(word)) {
+        for word in &words_read_at_top(params) {
             let found = match Pattern::new(word) {
                 Ok(Pattern::Path(path)) => self.0.get_key_value(&path),
                 Ok(pattern) => self.0.iter().find(|(path, _)| pattern.matches(path)),

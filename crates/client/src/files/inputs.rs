@@ -142,6 +142,14 @@ impl Inputs {
         tree.digest()
     }
 
+    /// The path of each file, and a number that changes with the file.
+    pub(crate) fn fingerprints(&self) -> impl Iterator<Item = (String, u64)> {
+        self.scan.tree.files().map(|(name, file)| {
+            let start = file.content.hash.first_chunk().copied().unwrap_or_default();
+            (name.to_string(), u64::from_le_bytes(start) ^ u64::from(file.is_executable()))
+        })
+    }
+
     /// Whether this file is one of them.
     pub fn has(&self, path: &Path) -> bool {
         let Some(stamp) = path.metadata().ok().filter(fs::Metadata::is_file).map(|it| Stamp::of(&it)) else {

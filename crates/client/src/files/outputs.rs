@@ -73,7 +73,21 @@ impl JobOutputs {
     }
 
     fn found(&self) -> io::Result<&(Tree, Bytes)> {
-        self.found.get_or_init(|| self.find()).as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()))
+        self.found
+            .get_or_init(|| self.find_promised())
+            .as_ref()
+            .map_err(|error| io::Error::new(error.kind(), error.to_string()))
+    }
+
+    /// Fails if the result tells of files that the master does not have.
+    fn find_promised(&self) -> io::Result<(Tree, Bytes)> {
+        let found = self.find();
+        let is_empty =
+            found.as_ref().map_or_else(|error| error.kind() == ErrorKind::NotFound, |(tree, _)| tree.is_empty());
+        if is_empty && attached::has_written(&self.result) {
+            return Err(io::Error::other("the master no longer has the outputs of the job; run it again"));
+        }
+        found
     }
 
     fn find(&self) -> io::Result<(Tree, Bytes)> {

@@ -28,6 +28,10 @@ pub enum FileNews {
     SavedCheckpoint,
     /// Its inputs have arrived late, and its worker asks whether to start it. [`super::CoreView::runs`] then says so.
     Starts,
+    /// Its worker asks what it gets from its predecessors.
+    Inherits,
+    /// It was OK, but its outputs are no longer stored.
+    Lost,
 }
 
 /// Work that the event loop has not taken yet, and what it has told.
@@ -56,6 +60,8 @@ impl Jobs<'_> {
         match news {
             FileNews::WantsNext => return self.files.promises.make(self.queue, attempt, now),
             FileNews::Starts => return self.queue.has_fetched(attempt),
+            FileNews::Inherits => return self.queue.note_supply(&attempt.job_id, now),
+            FileNews::Lost => return self.queue.lose_outputs(&attempt.job_id),
             FileNews::AwaitsRoom => self.files.full_until = now + FULL_FOR,
             FileNews::AwaitsCheckpoint => {
                 // Another worker would wait just as long, so none takes the job over.

@@ -291,6 +291,10 @@ impl Node {
             Notice::Changed(note) => {
                 gossip.set_values_digest(values.table().digest);
                 if let Some(note) = note {
+                    let is_part = note.key.starts_with(mutirao_wire::batch::PART_PREFIX);
+                    if is_part && note.key.ends_with(self.own.identity.server_id.short()) {
+                        gossip.tell_value_at_once(&note);
+                    }
                     gossip.spread_value(note, now);
                 }
                 self.jobs().read_shares();

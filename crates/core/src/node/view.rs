@@ -6,7 +6,7 @@ use std::time::Duration;
 use mutirao_group::{GroupStanding, GroupView};
 use mutirao_peers::values::Table;
 use mutirao_queue::history::History;
-use mutirao_state_machine::{Config, FarmView, Identity, LinkId};
+use mutirao_state_machine::{Config, FarmView, Identity, JobNumber, LinkId};
 use mutirao_wire::apps::Endpoint;
 use mutirao_wire::favours::Favours;
 use mutirao_wire::gossip::{State, WebServer};
@@ -425,6 +425,11 @@ impl<'a> CoreView<'a> {
         self.node().queue.predecessors_tag(self.node().queue.number(job)?)
     }
 
+    /// The parameters of a job.
+    pub fn params_of(self, job: &JobId) -> Option<mutirao_wire::Json> {
+        self.node().queue.params_of(self.node().queue.number(job)?)
+    }
+
     /// Whether a job would now get only a part of the outputs of its predecessors.
     pub fn lacks_predecessors(self, job: &JobId) -> bool {
         self.node().queue.number(job).is_some_and(|number| self.node().queue.lacks_predecessors(number))
@@ -439,6 +444,20 @@ impl<'a> CoreView<'a> {
     pub fn predecessors(self, job: &JobId, now: Time) -> Vec<crate::Predecessor> {
         let queue = &self.node().queue;
         queue.number(job).map(|number| queue.predecessors(number, now)).unwrap_or_default()
+    }
+
+    /// The OK jobs after this number that have a set of files.
+    pub fn jobs_with_outputs(
+        self,
+        after: Option<JobNumber>,
+        now: Time,
+    ) -> impl Iterator<Item = (JobNumber, ServiceName, JobView)> {
+        self.node().queue.jobs_with_outputs(after, now)
+    }
+
+    /// How many of the kept jobs have lost their outputs.
+    pub fn lost_outputs(self) -> u64 {
+        self.node().queue.lost_outputs()
     }
 
     /// The sets of files that must be kept. A set may appear several times.

@@ -109,6 +109,8 @@ pub(super) struct Index {
     pub(super) bytes: u64,
     /// Moves on with each new file and each trim. It numbers the files, too.
     pub(super) clock: u64,
+    /// How often something was found damaged or gone.
+    pub(super) losses: u64,
 }
 
 impl Scope {
@@ -199,6 +201,7 @@ impl Index {
     /// Forgets where an object is. Returns the name of its file if that holds nothing else.
     pub(super) fn forget(&mut self, object: Object) -> Option<Arc<FileName>> {
         let (id, _) = self.places.remove(&object)?;
+        self.losses += 1;
         if self.files.get(&id)?.name.content.starts_with(PACK) { None } else { self.remove(id) }
     }
 

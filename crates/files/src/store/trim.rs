@@ -132,6 +132,20 @@ impl Store {
         Ok(())
     }
 
+    /// Forgets the files that something else has deleted. Returns how many files are left, and a number that grows with
+    /// each loss.
+    pub fn take_stock(&self) -> io::Result<(usize, u64)> {
+        let known = Vec::from_iter(self.index()?.files.iter().map(|(id, file)| (*id, Arc::clone(&file.name))));
+        let found = HashSet::<FileName>::from_iter(self.disk.list()?.into_iter().map(|(name, ..)| name));
+        let mut index = self.index()?;
+        for (id, name) in known {
+            if name.is_complete && !found.contains(&*name) && index.remove(id).is_some() {
+                index.losses += 1;
+            }
+        }
+        Ok((found.len(), index.losses))
+    }
+
     /// The files that are only a cache now.
     pub fn cached_files(&self) -> io::Result<Vec<Arc<FileName>>> {
         Ok(self.unneeded()?.1.into_iter().map(|file| file.name).collect())

@@ -60,6 +60,16 @@ const isActive = batch => batch.waiting + batch.running > 0;
 /** @param {Fields} batch */
 const remaining = batch => batch.REMAINING_MS > 0 && `about ${duration(batch.REMAINING_MS / 1000)}`;
 
+/**
+ * A mark for a batch that needs an update, although its jobs may all be done.
+ * @param {Fields} batch
+ */
+function flaw(batch) {
+  const has = (/** @type {string} */ field) => batch.parts.some((/** @type {Fields} */ part) => part[field]);
+  const word = ['MIXED', 'LOST', 'EXPIRED'].some(has) ? 'incomplete' : has('OUTDATED') && 'outdated';
+  return word && !has('OPEN') && h('p', {}, state(word, 'warning'), ' run its command with --update');
+}
+
 /** @param {Fields} batch */
 function progress(batch) {
   const states = ORDER.filter(word => batch[word] > 0);
@@ -75,7 +85,8 @@ function progress(batch) {
     h('a', { key: word, class: `is-${word}`, href: addressOf('batches', batch.NAME, { state: word }) }, `${number(batch[word])} ${word}`);
   return h('div.progress', {},
     h('svg', { viewBox: `0 0 ${left} 1`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }, pieces),
-    h('p', {}, states.map(link), remaining(batch) && h('span.muted.end', {}, `${remaining(batch)} left`)));
+    h('p', {}, states.map(link), remaining(batch) && h('span.muted.end', {}, `${remaining(batch)} left`)),
+    flaw(batch));
 }
 
 /** @param {Fields} batch */

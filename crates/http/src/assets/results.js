@@ -101,6 +101,8 @@ function gapsOf(batch, rows, isMasterAway) {
     submitters.some(mark => !mark.STOPPED) && 'jobs are still being submitted',
     submitters.some(mark => mark.STOPPED) && 'not all jobs were submitted',
     sum(parts, 'EXPIRED') > 0 && `the results of ${count(sum(parts, 'EXPIRED'), 'job')} have expired`,
+    sum(parts, 'LOST') > 0 && `the outputs of ${count(sum(parts, 'LOST'), 'job')} are lost`,
+    parts.some(part => part.MIXED) && 'it mixes results from two versions of its predecessors',
     sum(parts, 'CUT') > 0 && `outputs of ${count(sum(parts, 'CUT'), 'job')} were cut or left behind`,
     (isMasterAway || !parts.flatMap(part => part.ELSEWHERE ?? []).every(isListed)) && 'a master that does not answer may have more jobs',
     rows.length < batch.total && `the page has loaded only ${number(rows.length)} of ${count(batch.total, 'job')}`,

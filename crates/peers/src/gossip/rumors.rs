@@ -68,6 +68,13 @@ impl Gossip {
         self.enqueue(note.bytes(), News::Value(note));
     }
 
+    /// Tells some members of a value without waiting for the next round, because they need it if this node dies.
+    pub fn tell_value_at_once(&mut self, note: &ValueNote) {
+        for member in self.others(GOODBYE_FANOUT, None) {
+            self.tell(&member, Vec::new(), vec![note.clone()]);
+        }
+    }
+
     pub(super) fn spread(&mut self, mut rumor: Rumor) {
         self.rumors.waiting.retain_mut(|it| match &mut it.news {
             News::Member(old) if old.server_id == rumor.server_id => {

@@ -30,6 +30,7 @@ use mutirao_wire::{
 
 use super::job::{End, Job, State};
 use super::moment::Moment;
+use super::passed_on::PassedOn;
 use super::past::Wait;
 use super::state_machine::{Queue, refusal};
 
@@ -37,10 +38,10 @@ use super::state_machine::{Queue, refusal};
 const EXPLAINED: usize = 100;
 
 /// A name in `AFTER`, and whether its jobs may end in any way.
-type Condition = (ServiceName, bool);
+pub(super) type Condition = (ServiceName, bool);
 
 /// What identifies a gate.
-type Key = Arc<[Condition]>;
+pub(super) type Key = Arc<[Condition]>;
 
 pub(super) fn key_of(after: &After) -> Key {
     after.names.iter().map(|name| (name.clone(), after.any.contains(name))).collect()
@@ -80,7 +81,11 @@ pub(super) struct Gates {
     /// The awaited names that have changed after they had released a job.
     disturbed: SortedSet<ServiceName>,
     /// The digests of the outputs of names whose jobs have all ended. They are made when they are needed.
-    pub(super) digests: BTreeMap<ServiceName, u64>,
+    pub(super) digests: BTreeMap<ServiceName, Arc<PassedOn>>,
+    /// The jobs at the gates whose last attempts have fetched the outputs that they started with.
+    pub(super) supplied: BTreeSet<JobNumber>,
+    /// The batches that a job has left mixed, for [`Queue::open_gates`] to review.
+    mixed: SortedSet<BatchName>,
     /// The awaited names that [`Queue::open_gates`] must look at.
     changed: SortedSet<ServiceName>,
     /// While jobs are being restored, a batch may look complete although it is not.
@@ -177,7 +182,7 @@ impl Queue {
                     all.is_incomplete |= row.shown[status as usize] != row.jobs[status as usize];
                 }
                 all.is_cancelled |= row.listed().cancelled > 0 && !may_fail;
-                all.is_incomplete |= batch.lacks_jobs();
+                all.is_incomplete |= batch.lacks_jobs() || self.is_mixed(name);
             }
             all.is_incomplete |= all.jobs == before;
         }
@@ -220,11 +225,11 @@ impl Queue {
         for name in &after.names {
             let standing = self.standing(&[(name.clone(), after.any.contains(name))]);
             let text = shown(name, owner);
-            let gaps = self.batches.all.get(name).map(|batch| &batch.gaps);
-            if let Some(gaps) = gaps.filter(|gaps| gaps.expired > 0 && gaps.open.is_empty()) {
+            let gaps = self.gaps_of(name);
+            if gaps.needs_update() && gaps.open.is_empty() {
                 return refuse(ErrorCode::WrongState, gaps.describe(text).swap_remove(0));
             }
-            if standing.jobs == 0 && gaps.is_none_or(|gaps| gaps.open.is_empty()) {
+            if standing.jobs == 0 && gaps.open.is_empty() {
                 let detail = "which is no job or batch here; it may be another master's, or forgotten";
                 return refuse(ErrorCode::NotFound, format!("`AFTER` names `{text}`, {detail}"));
             }
@@ -305,6 +310,9 @@ impl Queue {
         }
         if is_removed || matches!(job.status(), Some(JobStatus::Ok | JobStatus::Cancelled)) {
             self.after.leave(number, job);
+            if let Some(batch) = job.batch().filter(|batch| !is_removed && self.is_mixed(batch)) {
+                self.after.mixed.insert(batch.clone());
+            }
         }
     }
 
@@ -382,12 +390,17 @@ impl Queue {
         self.after.is_restoring = false;
         while let Some(name) = self.after.disturbed.pop_first() {
             for number in self.after.successors(&name) {
-                self.set_seen(number, None, now);
+                if !self.after.supplied.contains(&number) {
+                    self.doubt_outputs(number, now);
+                }
                 if self.table.get(number).is_some_and(|job| job.state == State::Queued) {
                     self.withdraw(number);
                     self.admit(number);
                 }
             }
+        }
+        while let Some(name) = self.after.mixed.pop_first() {
+            self.review_versions(&name, now);
         }
         let has_changed = !self.after.changed.is_empty();
         while let Some(name) = self.after.changed.pop_first() {
@@ -454,9 +467,9 @@ impl Queue {
         let after = job.after()?;
         // The cause may be several steps earlier in a pipeline.
         for name in self.upstream(&after.names, EXPLAINED) {
-            let gaps = self.batches.all.get(name).map(|batch| &batch.gaps);
-            let stuck = gaps.filter(|gaps| !gaps.is_growing() && (gaps.expired > 0 || !gaps.open.is_empty()));
-            let lack = stuck.map(|gaps| gaps.describe(shown(name, job.owner())).swap_remove(0));
+            let gaps = self.gaps_of(name);
+            let is_stuck = !gaps.is_growing() && (gaps.needs_update() || !gaps.open.is_empty());
+            let lack = is_stuck.then(|| gaps.describe(shown(name, job.owner())).swap_remove(0));
             if let Some(cause) = lack.or_else(|| self.failure_in(name).filter(|_| !after.any.contains(name))) {
                 return Some((Cause::AwaitsRetry, format!("{WAITS_FOR_RETRY}{cause}")));
             }
@@ -508,6 +521,11 @@ impl Queue {
     pub fn predecessors_tag(&self, number: JobNumber) -> Option<String> {
         let key = key_of(self.table.get(number)?.after()?);
         Some(format!("{} {} {}", self.after.gates.get(&key)?.first, self.standing(&key).ok, self.after.changes(&key)))
+    }
+
+    /// The parameters of a job, whose command may name files of its predecessors.
+    pub fn params_of(&self, number: JobNumber) -> Option<Json> {
+        self.table.get(number).map(Job::params)
     }
 
     /// Whether the predecessors of a job have changed, so that it would now get only a part of their outputs.
@@ -563,6 +581,7 @@ impl Gates {
     /// Takes a job that can never run again away from its gate, and removes the gate with its last job.
     fn leave(&mut self, number: JobNumber, job: &Job) {
         let Some(names) = &job.after().map(key_of) else { return };
+        self.supplied.remove(&number);
         let Some(gate) = self.gates.get_mut(names) else { return };
         if !gate.jobs.remove(&number) {
             return;

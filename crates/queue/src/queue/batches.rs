@@ -16,9 +16,13 @@ use mutirao_wire::{BatchName, ErrorAnswer, ErrorCode, JobId, JobOptions, JobStat
 
 use super::job::{Job, State};
 use super::state_machine::Queue;
+use super::versions::Review;
 
 /// The jobs in a page, which is about what fits into a line.
 const PAGE: usize = 450;
+
+/// For how many outdated jobs of a page a changed file is named.
+const EXPLAINED: usize = 8;
 
 /// The most jobs that one `REMOVE` takes, so that other inputs need not wait long.
 const REMOVED_AT_ONCE: usize = 50_000;
@@ -36,10 +40,11 @@ pub(super) struct Batch {
     copies: usize,
     /// How many of them no other master stores.
     uncopied: usize,
-    /// Without `cut`, which the subtotals count.
+    /// Without `cut` and `is_mixed`, which the subtotals count.
     pub(super) gaps: Gaps,
     /// The entry of the job log that has the counts of expired jobs.
     counter: Option<JobNumber>,
+    pub(super) review: Review,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -47,13 +52,17 @@ pub(super) struct Batches {
     pub(super) all: BTreeMap<BatchName, Batch>,
     /// Those whose [`Queue::own_part`] may have changed.
     changed: SortedSet<BatchName>,
+    /// The jobs whose outputs are lost, also those without a batch.
+    pub(super) lost: BTreeSet<JobNumber>,
+    /// A digest of the last version and patterns that were compared, and what a job sees with them.
+    pub(super) last_seen: Option<(u64, [u64; 2])>,
 }
 
 impl Batch {
     /// Whether it has jobs that are not here, or may get more.
     pub(super) fn lacks_jobs(&self) -> bool {
         let is_split = self.gaps.elsewhere.iter().any(|part| !part.is_copied || self.copies == 0);
-        is_split || self.gaps.expired > 0 || !self.gaps.open.is_empty()
+        is_split || self.gaps.needs_update() || !self.gaps.open.is_empty()
     }
 }
 
@@ -75,8 +84,13 @@ impl Batches {
     /// Notes a job that has left the table.
     #[inline]
     pub(super) fn remove(&mut self, number: JobNumber, job: &Job) {
+        let was_lost = self.lost.remove(&number);
         let Some(batch) = job.batch().map(|name| self.edit(name)) else { return };
         batch.jobs.remove(&number);
+        batch.gaps.lost -= u64::from(was_lost);
+        if batch.jobs.is_empty() {
+            batch.review = Review::default();
+        }
         batch.copies -= usize::from(job.is_copy());
         batch.uncopied -= usize::from(!job.has_copies());
     }
@@ -128,6 +142,14 @@ impl Queue {
     pub fn methods_in(&self, name: &BatchName) -> Vec<(&ServiceName, &ServiceName)> {
         let pairs = BTreeSet::from_iter(self.jobs_of(name, None).map(|(_, job)| job.pair));
         pairs.into_iter().map(|pair| self.method_of(pair)).collect()
+    }
+
+    /// All that this master lacks of a batch.
+    pub(super) fn gaps_of(&self, name: &BatchName) -> Gaps {
+        let mut gaps = self.batches.all.get(name).map(|batch| batch.gaps.clone()).unwrap_or_default();
+        gaps.cut = self.table.subtotals.batches.get(name).map_or(0, |row| row.cut);
+        gaps.is_mixed = self.is_mixed(name);
+        gaps
     }
 
     /// Sets the `open` and `elsewhere` of a batch.
@@ -201,6 +223,9 @@ impl Queue {
 
     /// Answers BATCH without `ACTION`. The page is empty if `AFTER` is no id of this master.
     pub fn batch(&mut self, query: &BatchQuery) -> BatchAnswer {
+        if query.wants_check {
+            return BatchAnswer { lost: Some(self.lost_outputs()), ..BatchAnswer::default() };
+        }
         if query.wants_size {
             let jobs = || self.jobs_of(&query.name, None).map(|(_, job)| job);
             return BatchAnswer {
@@ -214,12 +239,16 @@ impl Queue {
         let wanted =
             self.jobs_of(&query.name, after).filter(|(_, job)| job.key.as_deref().unwrap_or("").starts_with(prefix));
         let numbers = Vec::from_iter(wanted.map(|(number, _)| number).take(PAGE + 1));
-        let jobs = numbers.iter().take(PAGE).filter_map(|number| self.batch_job(*number)).collect();
+        let mut jobs = Vec::from_iter(numbers.iter().take(PAGE).filter_map(|number| self.batch_job(*number)));
+        for job in jobs.iter_mut().filter(|job| job.is_outdated).take(EXPLAINED) {
+            job.changed = self.number(&job.job_id).and_then(|number| self.changed_file(number));
+        }
         BatchAnswer { jobs, more: numbers.len() > PAGE, ..BatchAnswer::default() }
     }
 
     fn batch_job(&mut self, number: JobNumber) -> Option<BatchJob> {
-        let is_current = self.has_current_outputs(number);
+        let is_lost = self.batches.lost.contains(&number);
+        let is_current = if is_lost { Some(false) } else { self.has_current_outputs(number) };
         let job = self.table.get(number)?;
         let options = job.options()?;
         Some(BatchJob {
@@ -230,6 +259,8 @@ impl Queue {
             place: options.place(),
             is_outdated: is_current != Some(true),
             is_undecided: is_current.is_none(),
+            changed: None,
+            is_lost,
         })
     }
 
@@ -243,11 +274,20 @@ impl Queue {
             BatchChange::Edit { name, remove, moves, forgets_expired } => {
                 let removed = self.edit_batch(name, remove, moves, now)?;
                 if *forgets_expired {
+                    self.remember_version(name);
                     self.forget_expired(name, now);
                 }
                 Ok(BatchAnswer { removed, ..BatchAnswer::default() })
             }
             BatchChange::Close { name } => {
+                if self.is_mixed(name) {
+                    // They then count for no version, and the next update runs them again.
+                    for number in self.versioned_jobs(name) {
+                        if self.has_current_outputs(number) != Some(true) {
+                            self.set_seen(number, None, now);
+                        }
+                    }
+                }
                 self.forget_expired(name, now);
                 self.expect_fewer(name, now);
                 Ok(BatchAnswer::default())

@@ -37,11 +37,13 @@ mod invariants;
 mod job;
 mod lanes;
 mod list;
+mod lost;
 #[cfg(test)]
 mod model;
 mod moment;
 mod names;
 mod outdated;
+mod passed_on;
 mod past;
 mod places;
 mod progress;
@@ -58,6 +60,7 @@ mod table;
 mod takeovers;
 #[cfg(test)]
 mod tests;
+mod versions;
 mod views;
 mod writes;
 

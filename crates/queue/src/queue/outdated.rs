@@ -1,28 +1,77 @@
 //! Tells whether a job has run with the outputs that its predecessors have now.
 //!
-//! At each start, a job with `AFTER` and `IDENTITY` stores a digest of these outputs. It loses the digest if they change
-//! before it has ended, because it may then have got either. Ids and times do not count, so a predecessor that has run
-//! again with the same outputs changes nothing.
+//! At each start, a job with `AFTER` in a batch stores `AFTER_SEEN`: the id of a [`Version`], and the two digests of
+//! [`Version::seen_with`], with `-` between them. Version 0.3.0 has stored only the first. If the outputs change before the
+//! job has fetched them, it may get either, and counts as having a version of its own.
 
 use mutirao_state_machine::JobNumber;
-use mutirao_wire::batch::{digest, sort_by_place};
-use mutirao_wire::files::{ATTACHED_FIELD, RESULT_IN_FILE, is_optional};
+use mutirao_wire::batch::digest;
+use mutirao_wire::files::ATTACHED_FIELD;
 use mutirao_wire::time::Time;
-use mutirao_wire::usage::Usage;
-use mutirao_wire::{Json, ServiceName};
+use mutirao_wire::{JobId, ServiceName};
 
-use super::after::key_of;
+use super::after::{Condition, key_of};
 use super::job::{Job, State};
+use super::passed_on::Version;
 use super::state_machine::Queue;
+
+impl Job {
+    fn seen(&self, part: usize) -> Option<u64> {
+        u64::from_str_radix(self.after()?.seen.as_ref()?.as_str().split('-').nth(part)?, 16).ok()
+    }
+
+    /// The id of the [`Version`] that it has run with.
+    pub(super) fn version(&self) -> Option<u64> {
+        self.seen(0)
+    }
+
+    /// Whether its worker has seen that it opened no file in `after`.
+    fn has_used_only_top(&self) -> bool {
+        let State::Ended(end) = &self.state else { return false };
+        let is_resumed = self.has_checkpoint() && self.attempt > 1;
+        !is_resumed && end.result.as_ref().is_some_and(|result| result.value()[ATTACHED_FIELD]["AFTER_UNREAD"] == true)
+    }
+}
 
 impl Queue {
     /// Notes what a job that starts is going to get.
     #[inline]
     pub(super) fn note_outputs(&mut self, number: JobNumber, now: Time) {
-        if self.after.is_in_use() && self.options_of(number).is_some_and(|options| options.identity.is_some()) {
-            let seen = self.outputs_for(number);
-            self.set_seen(number, seen, now);
+        if self.after.is_in_use() && self.table.get(number).and_then(Job::batch).is_some() {
+            self.after.supplied.remove(&number);
+            let may_resume = self.table.get(number).is_some_and(|job| job.has_checkpoint() && job.version().is_some());
+            if may_resume && self.has_current_outputs(number) == Some(false) {
+                // Its checkpoint may come from the earlier outputs.
+                return self.doubt_outputs(number, now);
+            }
+            self.see_current_outputs(number, now);
         }
+    }
+
+    /// Notes that a worker asks which inputs a job has. Later changes of its predecessors do not reach that attempt.
+    pub fn note_supply(&mut self, job: &JobId, now: Time) {
+        let Some(number) = self.number(job) else { return };
+        let Some(seen) = self.table.get(number).and_then(Job::version) else { return };
+        if self.version_for(number).is_some_and(|version| version.id == seen) {
+            self.after.supplied.insert(number);
+        } else {
+            self.doubt_outputs(number, now);
+        }
+    }
+
+    /// Notes that nobody knows which outputs a running job has got.
+    pub(super) fn doubt_outputs(&mut self, number: JobNumber, now: Time) {
+        if self.table.get(number).and_then(Job::version).is_some() {
+            self.set_seen(number, ServiceName::new(format!("{:016x}", digest([self.id(number).as_str()]))), now);
+        }
+    }
+
+    pub(super) fn see_current_outputs(&mut self, number: JobNumber, now: Time) {
+        let seen = self.version_for(number).and_then(|version| {
+            let [visible, at_top] = self.seen_by(number, &version)?;
+            ServiceName::new(format!("{:016x}-{visible:x}-{at_top:x}", version.id))
+        });
+        self.set_seen(number, seen, now);
     }
 
     pub(super) fn set_seen(&mut self, number: JobNumber, seen: Option<ServiceName>, now: Time) {
@@ -37,53 +86,34 @@ impl Queue {
 
     /// True for a job that has no predecessors or has not started. `None` while its predecessors are not done.
     pub(super) fn has_current_outputs(&mut self, number: JobNumber) -> Option<bool> {
-        let Some(after) = self.table.get(number).filter(|job| job.attempt > 0).and_then(Job::after) else {
+        let Some(job) = self.table.get(number).filter(|job| job.attempt > 0 && job.after().is_some()) else {
             return Some(true);
         };
-        let Some(seen) = after.seen.clone() else { return Some(false) };
-        self.outputs_for(number).map(|outputs| outputs == seen)
-    }
-
-    /// The digest of what a job would get now. `None` unless it has predecessors, and they are done.
-    fn outputs_for(&mut self, number: JobNumber) -> Option<ServiceName> {
-        let key = key_of(self.table.get(number)?.after()?);
-        if !self.standing(&key).is_done() {
-            return None;
+        let Some(seen) = job.version() else { return Some(false) };
+        let version = self.version_for(number)?;
+        if version.id == seen {
+            return Some(true);
         }
-        let all = digest(key.iter().map(|(name, _)| self.outputs_of(name).to_le_bytes()));
-        ServiceName::new(format!("{all:016x}"))
+        let [visible, at_top] = self.seen_by(number, &version)?;
+        let job = self.table.get(number)?;
+        Some(job.seen(1) == Some(visible) || job.seen(2) == Some(at_top) && job.has_used_only_top())
     }
 
-    fn outputs_of(&mut self, name: &ServiceName) -> u64 {
-        if let Some(known) = self.after.digests.get(name) {
-            return *known;
-        }
-        let mut jobs = self.members(name);
-        sort_by_place(&mut jobs, |(_, job)| job.options()?.place());
-        let all = digest(jobs.into_iter().map(|(number, job)| self.passed_on(number, job)));
-        self.after.digests.insert(name.clone(), all);
-        all
+    /// The last answer is kept, because thousands of jobs may take the same thousands of files.
+    fn seen_by(&mut self, number: JobNumber, version: &Version) -> Option<[u64; 2]> {
+        let take = &self.table.get(number)?.after()?.take;
+        let question = version.id ^ digest(take);
+        let last = &mut self.batches.last_seen;
+        last.take_if(|(asked, _)| *asked != question);
+        Some(last.get_or_insert_with(|| (question, version.seen_with(take))).1)
     }
 
-    /// A text that stands for all that a successor can read of a job.
-    fn passed_on(&self, number: JobNumber, job: &Job) -> String {
-        let State::Ended(end) = &job.state else { return String::new() };
-        let result = end.result.as_ref().map_or_else(Json::null, Usage::removed_from);
-        let options = job.options();
-        let is_cut = result.as_str() == RESULT_IN_FILE || result.as_str().contains("_LEFT_OUT\"");
-        let has_inputs = options.and_then(|it| it.files.as_ref()).is_some_and(|set| !is_optional(set.as_str()));
-        let has_files = is_cut || has_inputs || job.after().is_some() || job.has_checkpoint();
-        let outputs = match has_files.then(|| result.member(ATTACHED_FIELD)?.member("DIGEST")) {
-            None => result.as_str().to_owned(),
-            Some(Some(files)) => {
-                let mut fields = result.value();
-                fields[ATTACHED_FIELD] = files.value();
-                fields.to_string()
-            }
-            // Nothing tells what its files contain, so only this very attempt counts as the same.
-            Some(None) => format!("{} {}", self.id(number), job.attempt),
-        };
-        let row = options.and_then(|it| it.row.as_ref()).map_or("", Json::as_str);
-        format!("{}\n{row}\n{}\n{outputs}", end.status.as_str(), job.params())
+    /// What a job would get now. `None` unless it has predecessors, and they are done.
+    pub(super) fn version_for(&mut self, number: JobNumber) -> Option<Version> {
+        self.finished_version(&key_of(self.table.get(number)?.after()?))
+    }
+
+    pub(super) fn finished_version(&mut self, key: &[Condition]) -> Option<Version> {
+        self.standing(key).is_done().then(|| self.version_of(key))
     }
 }

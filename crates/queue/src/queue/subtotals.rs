@@ -16,6 +16,7 @@ use super::lanes::MAX_LANES;
 use super::moment::Moment;
 use super::state_machine::Queue;
 use super::table::{STATUSES, column};
+use super::versions::Versions;
 
 /// The jobs of one batch, queue or owner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -29,12 +30,22 @@ pub(super) struct Row {
     /// The size of the jobs that have not ended.
     open_bytes: u64,
     /// How many jobs of a batch are OK without all their outputs.
-    cut: u64,
+    pub(super) cut: u64,
+    /// Only for a batch.
+    pub(super) versions: Versions,
 }
 
 impl Row {
     fn new(first: Moment) -> Row {
-        Row { jobs: [0; STATUSES], shown: [0; STATUSES], first, timed: (0, 0), open_bytes: 0, cut: 0 }
+        Row {
+            jobs: [0; STATUSES],
+            shown: [0; STATUSES],
+            first,
+            timed: (0, 0),
+            open_bytes: 0,
+            cut: 0,
+            versions: Versions::default(),
+        }
     }
 
     pub(super) fn listed(&self) -> JobCounts {
@@ -88,6 +99,11 @@ impl Subtotals {
             if row.jobs == [0; STATUSES] {
                 rows.remove(name);
             }
+        }
+        if options.after.is_some()
+            && let Some(row) = options.batch.as_ref().and_then(|name| self.batches.get_mut(name))
+        {
+            row.versions.count(job, step);
         }
     }
 
@@ -159,7 +175,19 @@ impl Queue {
     }
 
     /// A page of the batches. One without any job here is listed only if it is asked for by its name.
-    pub fn batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
+    pub fn batches(&mut self, query: &NamesQuery, now: Time) -> BatchesAnswer {
+        let mut page = self.count_batches(query, now);
+        for view in &mut page.batches {
+            view.is_outdated = Some(self.is_pipeline_outdated(&view.name, now));
+            view.gaps = self.gaps_of(&view.name);
+            if view.gaps.is_mixed {
+                view.is_complete = Some(false);
+            }
+        }
+        page
+    }
+
+    fn count_batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
         let asked = self.batches.all.iter().filter(|(name, _)| is_asked(query, name));
         let mut rows = asked.filter(|(_, batch)| !batch.jobs.is_empty() || query.name.is_some() && batch.lacks_jobs());
         let empty = Row::new(Moment::at(now));
@@ -175,8 +203,6 @@ impl Queue {
             let work = Duration::from_millis(work);
             let (sent_cause, held) = query.name.as_ref().and_then(|name| self.why_batch_is_held(name)).unzip();
             let is_complete = Some(halves + row.jobs[column(None)] + row.cut == 0 && !batch.lacks_jobs());
-            let mut gaps = batch.gaps.clone();
-            gaps.cut = row.cut;
             literal!(BatchView {
                 name: name.clone(),
                 counts,
@@ -186,7 +212,8 @@ impl Queue {
                 held,
                 sent_cause,
                 is_complete,
-                gaps
+                is_outdated: None,
+                gaps: Default::default()
             })
         });
         BatchesAnswer { batches: batches.collect(), more: rows.next().is_some() }

@@ -193,7 +193,7 @@ impl Reactor {
                 link,
                 turn,
                 message: Some(mutirao_wire::Message { id, body: Body::BatchAnswer(answer) }),
-            } if !answer.sets.is_empty() => self.answer_about_files(link, turn, id, answer),
+            } if !answer.sets.is_empty() || answer.lost.is_some() => self.answer_about_files(link, turn, id, answer),
             Output::Answer { link, turn, mut message } => self.gate().answer(link, turn, message.as_mut()),
             Output::Postpone { link, turn } => self.writer().postpone(link, turn),
             Output::Open { link, address, within } => {

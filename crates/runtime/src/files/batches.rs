@@ -1,4 +1,4 @@
-//! Measures or deletes the files of a batch, before the core's answer to BATCH goes out.
+//! Checks, measures or deletes the files of a batch, before the core's answer to BATCH goes out.
 
 use std::collections::HashSet;
 use std::io;
@@ -18,6 +18,10 @@ impl Files {
             let sets = HashSet::from_iter(answer.sets.drain(..).map(|set| set.to_string()));
             match &mut answer.bytes {
                 Some(bytes) => *bytes += shared.bytes_of(&sets)?,
+                None if answer.lost.is_some() => {
+                    shared.find_lost()?;
+                    answer.lost = Some(shared.post.ask_transfers(|transfers| transfers.core.view().lost_outputs())?);
+                }
                 None => shared.discard(&sets)?,
             }
             Ok(Body::BatchAnswer(answer))

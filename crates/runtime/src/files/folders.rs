@@ -8,13 +8,13 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
 use mutirao_core::Predecessor;
-use mutirao_files::after::{Ending, Header, Layout};
+use mutirao_files::after::{Ending, Header, Layout, check_clashes};
 use mutirao_files::attached::Attached;
 use mutirao_files::listing::{self, Listings};
 use mutirao_files::local::Local;
 use mutirao_files::sets::{Holding, Parcel, Unpacker};
 use mutirao_files::store::{Folder, Intake, Pin, Scope};
-use mutirao_files::{MAX_ENTRIES, Object, Pulse, Pulsing, Tree, refused};
+use mutirao_files::{MAX_ENTRIES, Name, Object, Pulse, Pulsing, Tree, refused};
 use mutirao_wire::batch::sort_by_place;
 use mutirao_wire::files::{INPUTS, Listing, folder_of, is_optional};
 use mutirao_wire::{JobId, JobStatus, Json};
@@ -92,6 +92,7 @@ pub(super) struct Inheritance {
     /// The same for two jobs only if they have the same predecessors, and the same right to read them.
     pub(super) tag: String,
     pub(super) take: Vec<String>,
+    pub(super) params: Json,
 }
 
 /// The tree of an [`Inheritance`]. Its listings are only in memory, because they can be made again.
@@ -99,6 +100,9 @@ pub(super) struct Inherited {
     pub(super) root: Object,
     pub(super) listings: Listings,
     pub(super) contents: HashSet<Object>,
+    tree: Tree,
+    /// The paths that several predecessors have written.
+    clashes: Vec<Name>,
     /// Keeps the contents in the store.
     _layout: Arc<(Layout, Pin)>,
 }
@@ -153,7 +157,7 @@ impl Shared {
     }
 
     /// What a job takes of each predecessor, in the order of [`headers`]. The pin keeps that in the store.
-    pub(super) fn taken(&self, Inheritance { job, tag, take }: &Inheritance) -> io::Result<(Vec<Tree>, Pin)> {
+    pub(super) fn taken(&self, Inheritance { job, tag, take, .. }: &Inheritance) -> io::Result<(Vec<Tree>, Pin)> {
         let layout = self.layouts.get(tag, &|| Ok(()), || self.lay_out(job.clone(), &|| Ok(())))?;
         Ok((layout.0.select_by_job(take)?, layout.1.clone()))
     }
@@ -207,21 +211,49 @@ impl Shared {
 
     pub(super) fn inherited(
         &self,
-        Inheritance { job, tag, take }: &Inheritance,
+        Inheritance { job, tag, take, params }: &Inheritance,
         pulse: Pulse<'_>,
     ) -> io::Result<Arc<Inherited>> {
-        self.inherited.get(&format!("{tag} {take:?}"), pulse, || {
+        let inherited = self.inherited.get(&format!("{tag} {take:?}"), pulse, || {
             let layout = self.layouts.get(tag, pulse, || self.lay_out(job.clone(), pulse))?;
-            let tree = layout.0.select(take)?;
+            let (tree, clashes) = layout.0.select_with_clashes(take)?;
             let mut listings = Listings::new();
             let root = listing::write(&tree, &mut listings);
             Ok(Inherited {
                 root,
                 listings,
                 contents: tree.files().map(|(_, file)| file.content).collect(),
+                tree,
+                clashes,
                 _layout: layout,
             })
-        })
+        })?;
+        check_clashes(params, &inherited.tree, &inherited.clashes).map(|()| inherited)
+    }
+
+    /// A root of the inputs in a set, in which the files that a job takes have replaced those with the same paths. Workers of
+    /// all releases let inputs come first, so this is done here.
+    pub(super) fn give_way(&self, set: &str, root: Object, taken: &Inherited, pulse: Pulse<'_>) -> io::Result<Object> {
+        let folder = format!("taken {root} {}", taken.root);
+        if let Some(&[replaced]) = self.store.roots(set, &folder)?.as_deref() {
+            return Ok(replaced);
+        }
+        let inputs = self.input_trees.get(&root.to_string(), pulse, || self.store.tree(&[root], MAX_ENTRIES))?;
+        let names = taken.tree.files().map(|(name, _)| name).chain(&taken.clashes);
+        let in_the_way = Vec::from_iter(names.filter(|name| inputs.get(name).is_some()));
+        if in_the_way.is_empty() {
+            return Ok(root);
+        }
+        let mut tree = Tree::clone(&inputs);
+        for name in in_the_way {
+            tree.remove(name);
+            if let Some(node) = taken.tree.get(name) {
+                tree.insert(name.clone(), node.clone())?;
+            }
+        }
+        let mut intake = self.store.intake(Scope::of(OWN), &self.store.pin()?);
+        let replaced = intake.add_tree(&tree)?;
+        intake.record(&[Folder { set: set.to_owned(), folder, roots: vec![replaced] }]).map(|()| replaced)
     }
 
     fn lay_out(&self, job: JobId, pulse: Pulse<'_>) -> io::Result<(Layout, Pin)> {
@@ -234,6 +266,14 @@ impl Shared {
         let mut layout = Layout::default();
         for (header, place) in headers(&predecessors) {
             pulse()?;
+            if let Some(place) = &place
+                && self.is_lost(place)?
+            {
+                let job = &header.job_id;
+                return Err(refused(format!(
+                    "the master has lost outputs of its predecessor {job}; run that job again"
+                )));
+            }
             let outputs = place.map(|place| self.outputs(&place, &mut intake, pulse)).transpose()?;
             layout.add(&header, &outputs.unwrap_or_default())?;
         }

@@ -199,6 +199,9 @@ impl Transfers<'_> {
             if request.action == Action::Roots && !is_speculative && self.awaits_checkpoint(&attempt) {
                 return Ok(Grant::Nothing { wait: true });
             }
+            if request.action == Action::Roots && self.core.view().after_of(&attempt.job_id).is_some() {
+                self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Inherits));
+            }
             return self.inputs_of(&attempt.job_id.clone(), Some(attempt)).ok_or_else(over);
         }
         if request.action == Action::Roots {
@@ -214,7 +217,7 @@ impl Transfers<'_> {
         let inheritance = match view.after_of(job) {
             Some(after) => {
                 let tag = view.predecessors_tag(job)? + &spelled(" %", &[&after.methods]).0;
-                Some(Inheritance { job: job.clone(), tag, take: after.take.clone() })
+                Some(Inheritance { job: job.clone(), tag, take: after.take.clone(), params: view.params_of(job)? })
             }
             None => None,
         };

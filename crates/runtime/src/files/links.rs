@@ -167,8 +167,15 @@ struct Offer {
 
 impl Offer {
     fn of_inputs(shared: &Shared, set: &str, inheritance: Option<&Inheritance>, pulse: Pulse<'_>) -> io::Result<Offer> {
-        let roots = shared.inputs(set, pulse)?;
+        let mut roots = shared.inputs(set, pulse)?;
         let inherited = inheritance.map(|it| shared.inherited(it, pulse)).transpose()?;
+        if let Some((inheritance, taken)) = inheritance.zip(inherited.as_ref())
+            && !inheritance.take.is_empty()
+        {
+            for root in &mut roots {
+                *root = shared.give_way(set, *root, taken, pulse)?;
+            }
+        }
         Ok(Offer {
             answer: Answer { roots, after: inherited.as_ref().map(|it| it.root), ..Answer::default() },
             inherited,

@@ -12,6 +12,7 @@
 //!   checkpoints   a master takes them, and lets an attempt wait for that of the one before
 //!   amend     makes the set for a job that is retried with newer inputs
 //!   sweep     deletes files;  claims: keeps a set from that while it is uploaded for a new job
+//!   lost      finds the jobs whose outputs are no longer stored
 //!   worker    fetches the inputs before a run, and delivers the outputs after it
 //!   apps      keeps the inputs of apps on every master, and gives each instance a copy
 //! ```
@@ -26,6 +27,7 @@ mod disk;
 mod folders;
 mod grants;
 mod links;
+mod lost;
 pub(crate) mod passes;
 mod relay;
 pub(crate) mod server;
@@ -91,6 +93,9 @@ struct Shared {
     parcels: Recent<Parcel>,
     layouts: Recent<(Layout, Pin)>,
     inherited: Recent<folders::Inherited>,
+    /// The inputs of jobs with `TAKE`, by root.
+    input_trees: Recent<mutirao_files::Tree>,
+    last_search: std::sync::Mutex<Option<lost::Search>>,
     /// Lets one thread at a time put the same plain files into the store.
     imports: Recent<()>,
     /// On a worker.
@@ -112,6 +117,7 @@ impl Shared {
     fn forget_older_than(&self, age: Duration) {
         self.closures.forget_older_than(age);
         self.parcels.forget_older_than(age);
+        self.input_trees.forget_older_than(age);
         self.imports.forget_older_than(age);
         self.trees.forget_older_than(age);
         // These take longer to make again.
@@ -204,6 +210,8 @@ impl Files {
             parcels: Recent::default(),
             layouts: Recent::default(),
             inherited: Recent::default(),
+            input_trees: Recent::default(),
+            last_search: Default::default(),
             imports: Recent::default(),
             trees: Recent::default(),
             spares: Spares::default(),
@@ -385,6 +393,10 @@ impl Transfers<'_> {
             self.review_relays();
         }
         if self.files.sweep_at <= self.scheduler.now {
+            if self.files.sweep_at == Time::ZERO && self.core.view().file_sets_in_use().next().is_some() {
+                // A trim also finds out whether the store has lost outputs while this master was down.
+                self.files.trim_at = Time::ZERO;
+            }
             self.files.sweep_at = self.scheduler.now + SWEEP_PAUSE;
             self.tend_app_inputs();
             self.sweep();

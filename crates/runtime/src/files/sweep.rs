@@ -103,7 +103,11 @@ impl Transfers<'_> {
         self.forget_savers();
         self.files.pools.values().for_each(|pool| pool.tidy());
         let shared = Arc::clone(&self.files.shared);
+        let is_master = self.core.view().config().role == mutirao_wire::Role::Master;
         let trim = move || {
+            if is_master && let Err(error) = shared.find_lost() {
+                log::warn!(target: crate::LOG, "cannot check the outputs of jobs: {error}");
+            }
             let begun = Instant::now();
             shared.forget_older_than(TRIM_AFTER_RELEASE / 2);
             shared.store.trim(0).and_then(|()| shared.trim_spares()).map(|()| begun.elapsed())

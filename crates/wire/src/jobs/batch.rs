@@ -4,7 +4,7 @@ use uuid::Uuid;
 
 use super::job_options::Label;
 use crate::declaration::codecs::Id;
-use crate::declaration::declare::{More, Page, Sparse, Value, codec, declare};
+use crate::declaration::declare::{More, Page, Sentence, Sparse, Value, codec, declare};
 use crate::declaration::schema::Schema;
 use crate::{BatchName, JobId, JobOptions, JobStatus, Json, OPEN_PREFIX, ServiceName, SetName, quote};
 
@@ -31,6 +31,10 @@ declare! {
         pub expired_ok: u64 = "EXPIRED_OK" as Sparse,
         /// `CUT`: how many jobs are OK, but have lost printed output or left files behind.
         pub cut: u64 = "CUT" as Sparse,
+        /// `LOST`: how many jobs are OK, but their outputs are no longer in the store of files.
+        pub lost: u64 = "LOST" as Sparse,
+        /// `MIXED`: it has results from two versions of its predecessors.
+        pub is_mixed: bool = "MIXED" as Sparse,
         /// `OPEN`: the clients that have not submitted all their jobs.
         pub open: Vec<OpenMark> = "OPEN" as Sparse,
         /// `ELSEWHERE`: the other masters that have accepted jobs of it.
@@ -72,6 +76,8 @@ declare! {
         pub key_prefix: Option<String> = "KEY_PREFIX" as Id,
         /// `SIZE`: give `BYTES` instead of the jobs.
         pub wants_size: bool = "SIZE" as Sparse,
+        /// `CHECK`: look for lost outputs, and give `LOST` instead of the jobs.
+        pub wants_check: bool = "CHECK" as Sparse,
     }
 
     /// What a client must know of a job to decide whether it stays in its batch.
@@ -89,6 +95,10 @@ declare! {
         pub is_outdated: bool = "OUTDATED" as Sparse,
         /// `UNDECIDED`: `OUTDATED` may change when its predecessors have ended.
         pub is_undecided: bool = "UNDECIDED" as Sparse,
+        /// `CHANGED`: a file of its predecessors that has made it `OUTDATED`. Only a few jobs of a page have it.
+        pub changed: Option<String> = "CHANGED" as Sentence<200>,
+        /// `LOST`: it is `OUTDATED` because its own outputs are no longer stored.
+        pub is_lost: bool = "LOST" as Sparse,
     }
 
     /// The new place of a job among the inputs.
@@ -105,6 +115,8 @@ declare! {
     pub struct BatchAnswer {
         /// `BYTES`: the size of its jobs, results and files. Only for `SIZE`.
         pub bytes: Option<u64> = "BYTES",
+        /// `LOST`: how many jobs of this master, in any batch or none, have lost their outputs. Only for `CHECK`.
+        pub lost: Option<u64> = "LOST",
         /// `REMOVED`: how many jobs the request has removed.
         pub removed: u64 = "REMOVED" as Sparse,
         /// The sets of files that the event loop must first add to `BYTES`, or else delete.
@@ -156,7 +168,7 @@ codec! {
 impl BatchQuery {
     /// Asks for the first page of all jobs.
     pub fn of(name: &BatchName) -> BatchQuery {
-        BatchQuery { name: name.clone(), after: None, key_prefix: None, wants_size: false }
+        BatchQuery { name: name.clone(), after: None, key_prefix: None, wants_size: false, wants_check: false }
     }
 }
 
@@ -187,6 +199,12 @@ impl Gaps {
         self.open.iter().any(|mark| !mark.is_stopped)
     }
 
+    /// Whether results have expired, are lost or are mixed. Waiting does not mend that.
+    #[doc(hidden)]
+    pub fn needs_update(&self) -> bool {
+        self.expired > 0 || self.lost > 0 || self.is_mixed
+    }
+
     /// A sentence for each kind of jobs that the batch lacks, with what the user can do. `cut` is not among them.
     #[doc(hidden)]
     pub fn describe(&self, batch: &str) -> Vec<String> {
@@ -211,6 +229,19 @@ impl Gaps {
                 self.expired, self.expired_ok
             ));
         }
+        if self.lost > 0 {
+            lines.push(format!(
+                "the master has lost the outputs of {} jobs of batch `{batch}`; run its command with --update",
+                self.lost
+            ));
+        }
+        // An update has old and new results until its end.
+        if self.is_mixed && !self.is_growing() {
+            lines.push(format!(
+                "batch `{batch}` mixes results from two versions of its predecessors; run its command with --update, \
+                 {or_close}"
+            ));
+        }
         for part in &self.elsewhere {
             lines.push(format!(
                 "batch `{batch}` lacks its jobs at master {}; if that master is lost for good: node batch close {batch}",
@@ -218,6 +249,20 @@ impl Gaps {
             ));
         }
         lines
+    }
+}
+
+impl crate::BatchView {
+    /// A warning if its results fit together, but not to what its predecessors have now.
+    #[doc(hidden)]
+    pub fn warning(&self) -> Option<String> {
+        (self.is_outdated == Some(true) && !self.gaps.is_mixed && !self.gaps.is_growing()).then(|| {
+            format!(
+                "warning: batch `{}` is outdated, because an earlier step has changed since it ran; run the steps \
+                 again with --update",
+                self.name
+            )
+        })
     }
 }
 

@@ -122,6 +122,8 @@ declare! {
         pub sent_cause: Option<Cause> = "CAUSE",
         /// `COMPLETE`: this master has all its jobs and their outputs, and all have ended. Older masters leave it out.
         pub is_complete: Option<bool> = "COMPLETE",
+        /// `OUTDATED`: an earlier step of its pipeline has changed since its jobs ran. Older masters leave it out.
+        pub is_outdated: Option<bool> = "OUTDATED",
         /// What it lacks.
         pub gaps: crate::batch::Gaps = "" as Flat,
     }

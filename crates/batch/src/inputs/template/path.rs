@@ -16,8 +16,8 @@ impl PathTemplate {
         let mut template = PathTemplate { gaps: Vec::new(), end: Vec::new() };
         let mut rest = text;
         while let [first, behind @ ..] = rest {
-            let name =
-                behind.iter().position(|byte| *byte == b'}').filter(|_| *first == b'{').map(|end| &behind[..end]);
+            let end = if *first == b'{' { behind.iter().position(|byte| b"{}".contains(byte)) } else { None };
+            let name = end.filter(|end| behind[*end] == b'}').map(|end| &behind[..end]);
             let found =
                 name.and_then(|name| Some((placeholder(str::from_utf8(name).ok()?, origin, names)?, name.len())));
             // On Windows, a backslash separates directories.

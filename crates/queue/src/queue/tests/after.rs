@@ -85,6 +85,8 @@ fn a_failure_is_named_all_along_a_pipeline_and_a_kick_lets_it_go_on() {
         harness.run_to(split, done());
         harness.run_to(process, done());
         harness.run_to(merge, done());
+        // These are only a cache, which goes with the predecessors.
+        harness.queue.after.digests.clear();
         assert_eq!(harness.queue.after, Default::default(), "nothing is left of the gates");
     }
 }

@@ -31,7 +31,7 @@ fn assert_shown(harness: &Harness, number: JobNumber, status: JobStatus) {
     assert_eq!(queue.shown(number, *now, false).unwrap().status, status);
     assert_eq!(queue.listed_counts(), expected);
     assert_eq!(queue.counts_of("ana").0, expected);
-    assert_eq!(queue.batches(&NamesQuery::default(), *now).batches[0].counts, expected);
+    assert_eq!(queue.clone().batches(&NamesQuery::default(), *now).batches[0].counts, expected);
     let queues = queue.queues(&NamesQuery::default()).queues;
     let in_queues: Vec<_> = queues.iter().map(|view| view.counts).filter(|it| *it != JobCounts::default()).collect();
     assert_eq!(in_queues, [expected]);

@@ -11,6 +11,7 @@ use mutirao_files::after::{DIRECTORY, MAX_SELECTED};
 use mutirao_files::link::{Answer, Peer, Request};
 use mutirao_files::sets::{Holding, Remote, bundle};
 use mutirao_files::store::{Folder, Pin, Scope};
+use mutirao_files::unread::Watch;
 use mutirao_files::worker::Checkout;
 use mutirao_files::{MAX_ENTRIES, Name, Node, Object, Pulse, Tree, refused};
 use mutirao_service::Workspace;
@@ -89,6 +90,7 @@ pub(super) struct Provided {
     pub(super) params: Option<Json>,
     /// How long it has waited for the master to have room, or for a checkpoint. That time is not the job's.
     pub(super) waited: Duration,
+    pub(super) watch: Option<Watch>,
 }
 
 /// Puts the inputs into the workspace, and makes the directories above the `expected` outputs.
@@ -149,7 +151,11 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
         checkpoint.expect(setups::paths_of(expected.iter().map(|output| &output.name)));
     }
     workspace.set_inputs(inputs.input.as_ref().map(Name::to_path).transpose()?.as_deref());
-    Ok(Provided { checkout, params, waited })
+    // A setup reads its own copies, and perhaps has done so before this run.
+    let given = workspace.setups.as_ref().and_then(|access| access.given.get());
+    let is_in_setup = given.is_some_and(|given| given.paths.contains(Path::new(DIRECTORY)));
+    let watch = if supply.order.after && !is_in_setup { Watch::begin(dir.join(DIRECTORY)) } else { None };
+    Ok(Provided { checkout, params, waited, watch })
 }
 
 /// Makes `root` the directory of a run. `fetch` gets all objects into the store, and adds them to the pin.

@@ -15,9 +15,11 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 pub(super) use inputs::{Inputs, provide_plain};
 use mutirao_auth::nonce;
+use mutirao_files::attached::Attached;
 use mutirao_files::link::{Link, Peer, Pool, Request};
 use mutirao_files::sets::Remote;
 use mutirao_files::store::Scope;
+use mutirao_files::unread::Watch;
 use mutirao_files::worker::Checkout;
 use mutirao_files::{Name, STALLED, is_passing, stopped};
 use mutirao_service::setup::{Access, Lease};
@@ -122,6 +124,8 @@ pub(super) struct FileRun {
     /// Dropped to stop the transfers.
     wanted: Option<Sender<()>>,
     saving: Option<checkpoint::Saving>,
+    /// Tells whether the run opens a file in `after`.
+    watch: Option<Watch>,
     /// Keeps the directory of its setup, if the run relies on that and has fetched no inputs.
     _prepared: Option<Lease>,
 }
@@ -189,6 +193,7 @@ impl Transfers<'_> {
             expected: expected.clone(),
             wanted: Some(wanted),
             saving: None,
+            watch: None,
             _prepared: prepared,
         };
         self.files.runs.insert(id, entry);
@@ -211,8 +216,9 @@ impl Transfers<'_> {
             }))
         };
         self.on_thread(fetch, move |transfers, fetched| match fetched.unwrap_or_else(|it| Err(failure(&it))) {
-            Ok(inputs::Provided { checkout, params, waited }) => {
-                if let Some(entry) = transfers.files.runs.get(&id) {
+            Ok(inputs::Provided { checkout, params, waited, watch }) => {
+                if let Some(entry) = transfers.files.runs.get_mut(&id) {
+                    entry.watch = watch;
                     entry
                         .workspace
                         .time_spent
@@ -266,7 +272,9 @@ impl Transfers<'_> {
         let expected = std::mem::take(&mut entry.expected);
         let delivers = entry.wanted.is_some() && workspace.is_used();
         let saving = entry.saving.take();
+        let watch = entry.watch.take();
         let step = move || {
+            let is_unread = watch.is_some_and(|watch| watch.is_unread());
             if let Some(saving) = saving {
                 saving.finish(&supply, &mut outcome);
             }
@@ -280,6 +288,9 @@ impl Transfers<'_> {
                     // A command that only printed too much is not repeated. Its result says what was left out.
                     outcome = with_lost_outputs(outcome, &error);
                 }
+            }
+            if is_unread && let Outcome::Ok(result) = &mut outcome {
+                Attached::note_unread(result);
             }
             // Should this fail, the directory is deleted like any that cannot be a spare.
             let _: io::Result<()> = put_away(&supply, checkout);

@@ -1,0 +1,97 @@
+//! Names the files whose changes make an update run jobs again.
+//!
+//! A master knows only a digest of the inputs of a job. So a client notes in `inputs/BATCH` in its state directory what the
+//! digests of its last run stand for. That decides nothing: without it, the files are just not named.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, io};
+
+use mutirao_os::{create_scratch_dir, state_directory};
+use serde::{Deserialize, Serialize};
+
+use super::Plan;
+use crate::batches::{Comparison, Identity};
+use crate::files::inputs::Inputs;
+
+/// The most files that are named.
+pub(super) const MAX_NAMED: usize = 5;
+
+/// No more jobs are noted once they have this many inputs of their own.
+const MAX_NOTED: usize = 20_000;
+
+const KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// A number for each path.
+type Files = BTreeMap<String, u64>;
+
+/// The inputs of one run.
+#[derive(Default, Deserialize, Serialize)]
+struct Noted {
+    shared: Files,
+    /// By the digest of all inputs of a job.
+    own: BTreeMap<u64, Files>,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct Changes {
+    path: Option<PathBuf>,
+    before: Noted,
+    now: Noted,
+    /// How many more files may be noted.
+    room: usize,
+    /// The shared inputs that have changed.
+    shared: Vec<String>,
+}
+
+fn differences(one: &Files, other: &Files) -> Vec<String> {
+    let changed = one.keys().filter(|path| one.get(*path) != other.get(*path));
+    changed.chain(other.keys().filter(|path| !one.contains_key(*path))).take(MAX_NAMED + 1).cloned().collect()
+}
+
+impl Changes {
+    pub(super) fn of(plan: &Plan) -> Changes {
+        let (Some(batch), Ok(dir)) = (plan.named_batches().next(), state_directory()) else {
+            return Changes::default();
+        };
+        let path = dir.join("inputs").join(batch.as_str());
+        let before: Noted = serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
+        let now = Noted { shared: plan.shared.iter().flat_map(Inputs::fingerprints).collect(), ..Noted::default() };
+        Changes { path: Some(path), shared: differences(&now.shared, &before.shared), before, now, room: MAX_NOTED }
+    }
+
+    /// Notes the `own` inputs of the next job, and adds what has changed for it to the report of the comparison.
+    pub(super) fn add(&mut self, job: Identity, own: Option<&Inputs>, comparison: Option<&mut Comparison>) {
+        let own = Files::from_iter(own.into_iter().flat_map(Inputs::fingerprints));
+        if let Some(comparison) = comparison.filter(|comparison| comparison.report.changed.len() <= MAX_NAMED)
+            && let Some(earlier) = comparison.earlier_version(job.input)
+        {
+            let mut changed = Vec::from_iter(earlier.changed.clone());
+            let replaced = Identity::of_job(earlier).filter(|earlier| earlier.files != job.files);
+            if let Some(before) = replaced.and_then(|earlier| self.before.own.get(&earlier.files)) {
+                changed.extend(self.shared.iter().cloned().chain(differences(&own, before)));
+            }
+            comparison.report.changed.extend(changed);
+        }
+        if self.room > 0 && own.len() + self.now.shared.len() > 0 {
+            self.room = self.room.saturating_sub(own.len().max(1));
+            self.now.own.insert(job.files, own);
+        }
+    }
+
+    /// Stores what was noted, and deletes old notes.
+    pub(super) fn store(&self) -> io::Result<()> {
+        let (Some(path), false) = (&self.path, self.now.own.is_empty()) else { return Ok(()) };
+        let dir = path.parent().unwrap_or(path);
+        create_scratch_dir(dir)?;
+        fs::write(path, serde_json::to_vec(&self.now)?)?;
+        for entry in fs::read_dir(dir)?.flatten() {
+            if entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > KEPT_FOR) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+}
