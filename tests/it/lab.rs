@@ -91,6 +91,57 @@ fn workers_and_clients_join_once_need_no_options_and_are_revoked_by_name() {
     alpha.ok("node submit --wait --needs far -- true");
 }
 
+fn sweep(batch: &str, word: &str) -> String {
+    format!("node each --batch {batch} --update 'echo {word}{{}}' ::: 1 2 2>&1")
+}
+
+#[test]
+fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpose() {
+    let alpha = lab("alpha");
+    let ana = invited(&alpha, "--client ana", "");
+    let bob = Account::new();
+    bob.ok(&format!("USER=bob {} {LOCAL} --name beta", alpha.invite("--master")));
+    let results = |person: &Account, batch: &str| person.ok(&format!("node batch results {batch} | xargs"));
+    let merge = |person: &Account, batch: &str| {
+        person
+            .ok(&format!("node submit --batch all --update --wait --after {batch} -- cat after/{batch}.stdout | xargs"))
+    };
+    ana.ok(&sweep("sweep", "a"));
+    bob.until("node job ls --local --batch sweep");
+    assert!(bob.ok("node batch results sweep 2>&1").contains("belongs to ana"));
+    assert_eq!(merge(&bob, "sweep"), "a1 a2");
+    assert!(bob.ok(&sweep("sweep", "b")).contains("call it ana__sweep"));
+    ana.until("node batch show sweep 2>&1 | grep bob__sweep");
+    assert_eq!([results(&ana, "sweep"), results(&bob, "sweep")], ["a1 a2", "b1 b2"]);
+    assert_eq!([merge(&ana, "sweep"), merge(&bob, "sweep"), merge(&bob, "ana__sweep")], ["a1 a2", "b1 b2", "a1 a2"]);
+    assert_eq!(bob.ok("node batch ls --owner ana | awk '/sweep/ {print $1, $NF}'"), "ana__sweep ana");
+    assert!(!ana.ok("node job ls --owner bob").contains("echo a1"));
+
+    bob.ok(&sweep("ana__sweep", "c"));
+    assert_eq!([results(&ana, "sweep"), results(&bob, "sweep")], ["c1 c2", "b1 b2"]);
+    assert!(ana.ok("node batch results sweep 2>&1").contains("several people: ana, bob"));
+
+    bob.ok("node submit --batch late --delay 1h -- true");
+    ana.until("node job ls --local --batch late");
+    ana.fails("node batch rm late", "call it bob__late");
+    ana.ok("node batch cancel late");
+    assert!(bob.ok("node why late").contains("ana cancelled it"));
+}
+
+#[test]
+fn members_who_begin_one_name_at_once_get_separate_batches() {
+    let alpha = lab("alpha");
+    let people = ["ana", "bob", "eva"].map(|name| (name, invited(&alpha, &format!("--client {name}"), "")));
+    std::thread::scope(|scope| {
+        for (name, person) in &people {
+            scope.spawn(move || person.ok(&sweep("sweep", name)));
+        }
+    });
+    for (name, person) in &people {
+        assert_eq!(person.ok("node batch results sweep | xargs"), format!("{name}1 {name}2"));
+    }
+}
+
 #[test]
 fn an_invitation_is_not_shown_to_a_master_of_another_lab() {
     let [alpha, beta] = ["alpha", "beta"].map(lab);

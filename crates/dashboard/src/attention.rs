@@ -208,8 +208,11 @@ fn failing_work(state: &State) -> Vec<(Kind, String, Concern)> {
         found.push((Kind::Schedule, name.clone(), Concern { occasion, ..concern }));
     }
     for (name, batch) in state.batches.iter().filter(|(_, batch)| batch.jobs.failed > 0) {
+        // `batch retry` would run the files that were sent before, whatever the user has corrected.
+        let advice = "Fix the cause, then repeat its command with --update. This shows the cause";
+        let command = if is_plain(name) { format!("why {name}") } else { "batch ls".to_owned() };
         let text = format!("Batch {name} has {}", counted(batch.jobs.failed, "failed job"));
-        let concern = concern(text, "Fix the cause, then", about("batch", "retry", name), link("batches", name));
+        let concern = concern(text, advice, command, link("batches", name));
         // After a retry, as many jobs may have failed as before, but hardly in the same time.
         let occasion = format!("{} {}", batch.jobs.failed, if batch.jobs.is_open() { 0 } else { batch.work });
         found.push((Kind::Batch, name.clone(), Concern { occasion, ..concern }));

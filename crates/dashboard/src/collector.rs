@@ -50,6 +50,8 @@ struct Source {
 /// What the masters have answered.
 #[derive(Default)]
 pub struct Collector {
+    /// Whether the masters are those of a lab, which understand the full names of batches.
+    pub is_lab: bool,
     sources: SortedMap<ServerId, Source>,
     pub(super) events: Events,
     /// The names of workers, for the time in which one is on its way and no master lists it.

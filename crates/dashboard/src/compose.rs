@@ -93,7 +93,7 @@ impl Collector {
         for (key, answer) in surveys.iter().filter_map(|(key, it)| Some((key, it.guests.as_ref()?))) {
             neighbours::add(state, key, answer);
         }
-        work::add_jobs(state, surveys.iter().map(|(_, findings)| *findings));
+        work::add_jobs(state, self.is_lab, surveys.iter().map(|(_, findings)| *findings));
         attention::add(state, &surveys);
     }
 

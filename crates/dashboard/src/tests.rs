@@ -167,7 +167,7 @@ fn each_trouble_is_one_sentence_with_its_command_and_the_most_pressing_is_first(
         "App mailer keeps crashing: exit code 1 | app logs mailer",
         "The last run of schedule backup failed: exit code 3 | schedule ls",
         "The token of worker ana expires in 2 h | admin token --help b:1",
-        "Batch photos has 3 failed jobs | batch retry photos",
+        "Batch photos has 3 failed jobs | why photos",
         "Queue night is paused with 3 waiting jobs | queue set night --limit none",
     ];
     assert_eq!(cluster.concerns(), expected);

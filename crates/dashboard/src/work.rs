@@ -3,8 +3,9 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use mutirao_sorted::{Order, SortedMap};
+use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_wire::apps::{AppView, InstanceState, InstanceView};
+use mutirao_wire::people::{full_name, short_name};
 use mutirao_wire::sentences::shown;
 use mutirao_wire::shared::{RUN_PREFIX, SCHEDULE_PREFIX, TAG_PREFIX};
 use mutirao_wire::{DEFAULT_QUEUE, JobCounts, MAX_NAME_BYTES, Share, quote};
@@ -80,12 +81,20 @@ fn cause_in(reason: &str) -> &str {
 }
 
 /// Adds up the batches and queues of these masters.
-pub(super) fn add_jobs<'a>(state: &mut State, masters: impl Iterator<Item = &'a Findings>) {
+pub(super) fn add_jobs<'a>(state: &mut State, is_lab: bool, masters: impl Iterator<Item = &'a Findings>) {
     let mut batches: SortedMap<String, (Duration, Batch)> = SortedMap::new();
     let mut queues: SortedMap<String, Queue> = SortedMap::new();
+    let masters = Vec::from_iter(masters);
+    let views = masters.iter().flat_map(|findings| &findings.batches);
+    let shared_names = SortedSet::from_iter(views.filter_map(|view| short_name(view.owners.first()?, &view.name)));
     for findings in masters {
         for view in &findings.batches {
-            let (age, batch) = batches.entry(view.name.to_string()).or_default();
+            // All viewers get the same state, so its names must mean the same to all of them.
+            let full = match view.owners.first() {
+                Some(owner) if is_lab && shared_names.contains(&view.name) => full_name(owner, &view.name),
+                _ => None,
+            };
+            let (age, batch) = batches.entry(full.as_ref().unwrap_or(&view.name).to_string()).or_default();
             *age = view.age.max(*age);
             batch.done = batch.done.saturating_add(view.counts.ok);
             batch.work = batch.work.saturating_add(view.work.as_millis() as u64);
@@ -94,7 +103,7 @@ pub(super) fn add_jobs<'a>(state: &mut State, masters: impl Iterator<Item = &'a 
         for view in &findings.queues {
             let name = view.name.as_str();
             // Each batch has a queue of its name, which tells nothing new unless it was set up.
-            let is_implied = name == DEFAULT_QUEUE || batches.contains_key(name);
+            let is_implied = name == DEFAULT_QUEUE || batches.contains_key(name) || shared_names.contains(&view.name);
             let is_open = view.counts.queued > 0 || view.counts.delayed > 0 || view.counts.running > 0;
             if view.share != Share::default() || (is_open && !is_implied) {
                 let queue = queues.entry(name.to_owned()).or_default();

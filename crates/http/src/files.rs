@@ -1,4 +1,4 @@
-//! The routes `/store`, `/files`, `/results` and `/backup`. They check a request, and describe it as a [`Transfer`], which the
+//! The routes `/store`, `/files`, `/inputs`, `/results` and `/backup`. They check a request, and describe it as a [`Transfer`], which the
 //! event loop hands to a thread together with the connection.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use mutirao_wire::files::{
 };
 use mutirao_wire::spelling::spelled;
 use mutirao_wire::time::Time;
-use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobRef, Permission, Role, ServiceName, SetName};
+use mutirao_wire::{ErrorAnswer, ErrorCode, JobId, JobRef, JobView, Permission, Role, ServiceName, SetName};
 
 use super::answers::Form;
 use super::context::{Action, Context, Handled, invalid, respond};
@@ -45,6 +45,8 @@ pub enum Operation {
         ticket: Option<String>,
     },
     List,
+    /// List the first inputs by their paths.
+    ListInputs,
     Delete,
     /// Keep the set even while no job uses it, or end that.
     Hold(bool),
@@ -153,8 +155,8 @@ fn of_predecessors(context: &Context<'_>, set: &SetName, folder: &str) -> Handle
     Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 
-/// The set and the folder with the outputs of a job, if a caller with these rights may have them now.
-pub fn outputs_of(node: CoreView<'_>, rights: &Rights, job: &str, now: Time) -> Result<(String, String), ErrorAnswer> {
+/// The set of a job and its state, if a caller with these rights may see its files.
+fn set_of(node: CoreView<'_>, rights: &Rights, job: &str, now: Time) -> Result<(String, JobView), ErrorAnswer> {
     let unknown = || ErrorAnswer::new("", ErrorCode::NotFound, "this master has no such job, or the job has no FILES");
     let job_id = JobId::new(job).ok_or_else(unknown)?;
     if rights.user().is_some_and(|user| node.owner_of(&JobRef::Id(job_id.clone())) != Some(user.name())) {
@@ -163,6 +165,17 @@ pub fn outputs_of(node: CoreView<'_>, rights: &Rights, job: &str, now: Time) -> 
     let (service, method) = node.method_of(&JobRef::Id(job_id.clone())).ok_or_else(unknown)?;
     rights.require_method(service.as_str(), method.as_str())?;
     let (set, job) = node.files_of(&job_id, now).ok_or_else(unknown)?;
+    Ok((set.to_string(), job))
+}
+
+/// The set and the folder with the outputs of a job, if a caller with these rights may have them now.
+pub fn outputs_of(
+    node: CoreView<'_>,
+    rights: &Rights,
+    job_id: &str,
+    now: Time,
+) -> Result<(String, String), ErrorAnswer> {
+    let (set, job) = set_of(node, rights, job_id, now)?;
     if !job.status.is_ended() {
         return Err(ErrorAnswer::new(
             "",
@@ -170,7 +183,7 @@ pub fn outputs_of(node: CoreView<'_>, rights: &Rights, job: &str, now: Time) -> 
             format!("job {job_id} has not ended; wait for it first"),
         ));
     }
-    Ok((set.to_string(), folder_of(&job)))
+    Ok((set, folder_of(&job)))
 }
 
 /// The predecessors of a job, unless its submitter may not read the outputs of one of them.
@@ -194,6 +207,14 @@ pub fn predecessors_of(node: CoreView<'_>, job: &JobId, now: Time) -> Result<Vec
 pub(super) fn of_job(context: &mut Context<'_>) -> Handled {
     let (set, folder) = outputs_of(context.view.node, &context.caller.rights, &context.argument(0), context.view.now)?;
     transfer(context, &set, &folder)
+}
+
+pub(super) fn inputs_of_job(context: &mut Context<'_>) -> Handled {
+    let (set, _) = set_of(context.view.node, &context.caller.rights, &context.argument(0), context.view.now)?;
+    let [folder, name] = [INPUTS, ""].map(str::to_owned);
+    let operation = Operation::ListInputs;
+    let transfer = Transfer { set, folder, name, operation, owner: None, claims: false, delivery: Delivery::default() };
+    Ok(Action::Wait(Need::Transfer(Box::new(transfer)), Form::Done))
 }
 
 pub(super) fn backup(context: &mut Context<'_>) -> Handled {

@@ -58,6 +58,7 @@ routes! {
     DELETE "/files/{set}" Submit files::of_set, "Delete a set that no job uses";
     GET "/results/{id}/{name}" Read files::of_job, "Download a file that a job has written";
     GET "/results/{id}" Read files::of_job, "List the files that a job has written";
+    GET "/inputs/{id}" Read files::inputs_of_job, "List the files that were sent with a job";
     GET "/store" Public files::link, "Open a link on which files travel by their hashes";
     GET "/tasks/{task}" Public tasks::any, "Send a task that changes nothing";
     POST "/tasks/{task}" Public tasks::any, "Send a task";
@@ -93,7 +94,7 @@ routes! {
 
 /// The routes that a token with the role `user` may use. They show no state, or send a task that is checked like a
 /// line, or check the owner of files themselves.
-const FOR_USERS: [&str; 17] = [
+const FOR_USERS: [&str; 18] = [
     "/rpc/{service}/{method}",
     "/local/call/{service}/{method}",
     "/jobs",
@@ -104,6 +105,7 @@ const FOR_USERS: [&str; 17] = [
     "/watch",
     "/files/{set}",
     "/files/{set}/{name}",
+    "/inputs/{id}",
     "/results/{id}",
     "/results/{id}/{name}",
     "/tasks/{task}",

@@ -79,6 +79,8 @@ pub struct Protocols {
     pub(crate) neighbour_logins: Vec<NeighbourLogin>,
     /// What a worker tells its master that it has. A memory of 0 stands for all that the process may use.
     pub stock: mutirao_wire::needs::Stock,
+    /// Whether the node belongs to a lab, where each person has their own names of batches.
+    pub is_lab: bool,
     /// The tag of the node. An empty one removes that of an earlier start, and `None` leaves it.
     pub tag: Option<String>,
     /// When a worker may be lent. `None`: always.

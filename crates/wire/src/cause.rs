@@ -158,6 +158,8 @@ pub enum Extra {
     Facts(Facts),
     /// `JOB_ID` of an event.
     Job(crate::JobId),
+    /// Of `CANCEL`.
+    Sender(crate::people::Sender),
     /// `LOAN_ID` of an event.
     Loan(crate::LoanId),
     /// `HAS` of each worker of a page, in its order.

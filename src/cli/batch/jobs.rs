@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use mutirao_client::ask::AskError;
@@ -100,7 +101,21 @@ pub(crate) fn oldest_first<T>(
 
 /// The progress of this batch or of all, with the answer that one master would give if it had all jobs.
 pub(crate) fn views(talk: &Connection, name: Option<&ServiceName>) -> Result<Gathered<Told<Vec<BatchView>>>, AskError> {
-    views_of(talk, Census::take(talk, name)?)
+    let census = Census::take(talk, name)?;
+    if let Some(name) = name {
+        tell_whose(&census, name);
+    }
+    views_of(talk, census)
+}
+
+/// Says who else has jobs in a batch, or a batch of its name. A command says that only once.
+pub(super) fn tell_whose(census: &Census, name: &ServiceName) {
+    static TOLD: Mutex<Vec<ServiceName>> = Mutex::new(Vec::new());
+    let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);
+    if !told.contains(name) && census.holders().next().is_some() {
+        told.push(name.clone());
+        census.notes(name).iter().for_each(|note| eprintln!("{note}"));
+    }
 }
 
 /// The same from the answers of the masters.

@@ -7,7 +7,7 @@ use mutirao_client::batches::{Census, Holding};
 use mutirao_sorted::Order;
 use mutirao_wire::batch::BatchQuery;
 use mutirao_wire::time::age_text;
-use mutirao_wire::{BatchName, BatchView, Body};
+use mutirao_wire::{BatchName, BatchView, BatchesAnswer, Body, quote};
 use serde_json::Value;
 
 use super::{grouped, jobs, remaining, total};
@@ -16,29 +16,42 @@ use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{Columns, grid};
 
 const BATCHES: Columns = Columns {
-    titles: &["BATCH", "JOBS", "WAITING", "RUNNING", "OK", "FAILED", "CANCELLED", "AGE", "LEFT", "SIZE"],
+    titles: &["BATCH", "JOBS", "WAITING", "RUNNING", "OK", "FAILED", "CANCELLED", "AGE", "LEFT", "SIZE", "OWNER"],
     numbers: &[1, 2, 3, 4, 5, 6, 7, 8, 9],
     dispensable: &[6, 7, 2],
     coloured: None,
 };
 
 /// Prints the list, and returns the exit code.
-pub(super) fn list(request: &RequestArgs) -> u8 {
+pub(super) fn list(request: &RequestArgs, owner: Option<&String>) -> u8 {
     let form = Form::here(request.json);
     let gather = || {
         let talk = request.to.join()?;
-        let census = Census::take(&talk, None)?;
+        let mut census = Census::take(&talk, None)?;
+        if let Some(owner) = owner {
+            for answer in &mut census.answers {
+                if answer.batches.iter().any(|batch| batch.owners.is_empty()) {
+                    eprintln!("note: batches at {} whose owner is not known are left out", answer.address);
+                }
+                answer.batches.retain(|batch| batch.owners.contains(owner));
+                let page = |batches, more| Body::BatchesAnswer(Box::new(BatchesAnswer { batches, more }));
+                answer.lines = Form::pages(&answer.batches, false, page);
+            }
+        }
         let sizes = sizes(&census);
         let (lines, batches) = jobs::views_of(&talk, census)?.noted();
         Ok::<_, AskError>((lines.iter().map(|line| with_sizes(line, &sizes)).collect(), (batches, sizes)))
     };
     let table = |(mut batches, sizes): (Vec<BatchView>, BTreeMap<BatchName, u64>)| {
+        let has_owners = batches.iter().any(|batch| !batch.owners.is_empty());
+        let columns = Columns { titles: &BATCHES.titles[..BATCHES.titles.len() - usize::from(!has_owners)], ..BATCHES };
         let row = |batch: &BatchView| {
             let size = sizes.get(&batch.name).map(|bytes| indicatif::HumanBytes(*bytes).to_string());
             let mut row = vec![batch.name.to_string(), total(&batch.counts).to_string()];
             row.extend(grouped(&batch.counts).map(|count| count.to_string()));
             row.push(age_text(batch.age));
             row.extend([remaining(batch), size].map(|cell| cell.unwrap_or_else(|| "-".to_owned())));
+            row.extend(has_owners.then(|| quote(&batch.owners.join(","), 80)));
             row
         };
         for BatchView { name, .. } in batches.iter().filter(|batch| batch.gaps != Default::default()) {
@@ -46,7 +59,7 @@ pub(super) fn list(request: &RequestArgs) -> u8 {
         }
         batches.iter().filter_map(BatchView::warning).for_each(|warning| eprintln!("{warning}"));
         batches.order_by_key(|batch| std::cmp::Reverse(batch.age));
-        grid(&BATCHES, &batches.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
+        grid(&columns, &batches.iter().map(row).collect::<Vec<_>>(), form.room()).join("\n")
     };
     CommandOutput::answer(gather(), form, table).print()
 }

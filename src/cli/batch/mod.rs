@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
-use mutirao_batch::fields::parse_name;
+use mutirao_batch::fields::{parse_key, parse_name};
 use mutirao_client::Client;
+use mutirao_client::batches::Census;
 pub(super) use mutirao_client::batches::total;
 use mutirao_client::command_result;
 use mutirao_client::connection::WATCH_EVERY;
@@ -56,7 +57,13 @@ pub(crate) struct ShowArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum BatchCommand {
     /// List the batches with their progress and their size
-    Ls(RequestArgs),
+    Ls {
+        /// List only the batches of this person
+        #[arg(long, value_name = "NAME", value_parser = parse_key)]
+        owner: Option<String>,
+        #[command(flatten)]
+        request: RequestArgs,
+    },
     /// Show the progress of a batch and the remaining time
     Show(ShowArgs),
     /// Queue the failed jobs of a batch again, also with other limits or inputs
@@ -98,7 +105,7 @@ pub(crate) enum BatchCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct Batch {
-    /// The name of the batch
+    /// The name of the batch; in a lab, OWNER__NAME is that of somebody else
     #[arg(value_parser = parse_name)]
     name: ServiceName,
     #[command(flatten)]
@@ -126,8 +133,8 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 pub(crate) fn run(command: BatchCommand) -> Outcome<u8> {
     match command {
         BatchCommand::Show(ShowArgs { name: Some(name), wait, request }) => Batch { name, request }.follow(&wait),
-        BatchCommand::Show(args) => Ok(list(&args.request)),
-        BatchCommand::Ls(request) => Ok(list(&request)),
+        BatchCommand::Show(args) => Ok(list(&args.request, None)),
+        BatchCommand::Ls { owner, request } => Ok(list(&request, owner.as_ref())),
         BatchCommand::Retry { batch, changes, wait, .. } => {
             let failed = batch.jobs(|status| status.is_ended() && status != JobStatus::Ok)?;
             let code = changes.many(&batch.request.to, failed).shown(RETRIED, batch.request.form()).print();
@@ -185,7 +192,9 @@ impl Batch {
         change: fn(&mut Client, &ServiceName) -> Result<(), mutirao_client::Error>,
         done: &str,
     ) -> Outcome<u8> {
-        change(&mut Client::over(self.request.to.open()), &self.name)?;
+        let talk = self.request.to.join()?;
+        jobs::tell_whose(&Census::take(&talk, Some(&self.name))?, &self.name);
+        change(&mut Client::over(talk), &self.name)?;
         let fields = serde_json::json!({"BATCH": self.name.as_str(), done.to_uppercase(): true});
         Ok(self.request.form().either(format!("{}: {done}", self.name), &fields).print())
     }
@@ -203,6 +212,9 @@ impl Batch {
         let mut jobs = all.noted();
         if jobs.is_empty() {
             return Err(self.unknown());
+        }
+        if jobs.iter().any(|(_, job)| job.options.owner.is_some()) {
+            jobs::tell_whose(&Census::take(&talk, Some(&self.name))?, &self.name);
         }
         jobs.retain(|(_, job)| wanted(job.view.status));
         Ok(jobs)
@@ -323,11 +335,11 @@ fn describe(batch: &BatchView) -> String {
 pub(super) fn explain(talk: &mutirao_client::connection::Connection, name: &ServiceName) -> Option<(String, String)> {
     let (lines, mut batches) = jobs::views(talk, Some(name)).ok()?.found;
     let mut text = describe(&batches.pop()?);
-    for status in [JobStatus::Queued, JobStatus::Nok, JobStatus::Buried] {
+    for status in [JobStatus::Queued, JobStatus::Nok, JobStatus::Buried, JobStatus::Cancelled] {
         if let Some(job) = jobs::newest(talk, name, status).next() {
             let reason = printable(job.view.reason.as_deref().unwrap_or_default());
             text += &format!("\njob {} is {}: {reason}", job.view.job_id, status.as_str());
-            if status != JobStatus::Queued && runs_command(&job.view) {
+            if matches!(status, JobStatus::Nok | JobStatus::Buried) && runs_command(&job.view) {
                 text += &format!("\n  command: {}", quote(&work_text(&job), 200));
                 text.extend(last_complaint(talk, &job.view.job_id).map(|line| format!("\n  last error: {line}")));
             }

@@ -52,6 +52,10 @@ pub(crate) struct JobsArgs {
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     batch: Option<BatchName>,
 
+    /// List only jobs that this person has submitted
+    #[arg(long, value_name = "NAME", value_parser = parse_key)]
+    owner: Option<String>,
+
     /// List only jobs of this queue
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     queue: Option<QueueName>,
@@ -69,7 +73,7 @@ pub(crate) struct JobsArgs {
     before: Option<Duration>,
 
     /// Show the number of jobs by status and the limits of each master, instead of the list
-    #[arg(long, conflicts_with_all = ["status", "service", "batch", "queue", "worker", "since", "before"])]
+    #[arg(long, conflicts_with_all = ["status", "service", "batch", "owner", "queue", "worker", "since", "before"])]
     summary: bool,
 
     #[command(flatten)]
@@ -92,6 +96,7 @@ impl JobsArgs {
             status: self.status,
             service: self.service.clone(),
             batch: self.batch.clone(),
+            owner: self.owner.clone(),
             queue: self.queue.clone(),
             worker: self.worker.clone(),
             max_age: self.since,

@@ -35,7 +35,7 @@ pub(crate) fn list(talk: &mut dyn Conversation, ended: bool) -> Vec<GuestView> {
 
 /// The guests that pass the filters of `node job ls`. They have no batch and no queue here.
 pub(crate) fn matching(talk: &mut dyn Conversation, query: &RecordsQuery) -> Vec<GuestView> {
-    if query.batch.is_some() || query.queue.is_some() {
+    if query.batch.is_some() || query.queue.is_some() || query.owner.is_some() {
         return Vec::new();
     }
     let mut all = if query.status == Some(JobStatus::Running) { Vec::new() } else { list(talk, true) };

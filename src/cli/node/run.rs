@@ -83,6 +83,7 @@ fn run_node(mut options: Options) -> Result<Stop, Failure> {
     let in_use =
         |error: Box<dyn std::error::Error>| Failure::Place { text: error.to_string(), code: exit::STATE_IN_USE };
     let (supervised, _claim) = Supervised::claim(is_worker).map_err(in_use)?.unzip();
+    options.setup.protocols.is_lab = supervised.is_some();
     let tls = trust(&options)?;
     check_services(&options.setup)?;
     let listener = listen(options.setup.config.bind)?;

@@ -34,7 +34,9 @@ pub struct Holding {
 
 /// The answers of all masters, beginning with that of the connection. Only [`Census::merged`] suits several batches.
 pub struct Census {
-    talk: Connection,
+    pub(super) talk: Connection,
+    /// The full names of other people's batches, which were taken out of the answers.
+    pub(super) namesakes: Vec<BatchName>,
     pub answers: Vec<Holding>,
     /// Why the others could not be asked.
     pub away: Vec<AskError>,
@@ -89,7 +91,7 @@ impl Census {
             let has_records = hello.dialects.iter().any(|word| word == MARK);
             Ok(Holding { address: other.address().clone(), id: hello.presence.server_id, has_records, lines, batches })
         };
-        let mut census = Census { talk: talk.another(), answers: Vec::new(), away: Vec::new() };
+        let mut census = Census { talk: talk.another(), namesakes: Vec::new(), answers: Vec::new(), away: Vec::new() };
         for (_, outcome) in talk.survey(ask) {
             match outcome {
                 // The user may have named a master by another address than the others know.
@@ -103,6 +105,12 @@ impl Census {
             return Err(census.away.remove(0));
         }
         census.away.retain(|error| !error.is_code(&ErrorCode::NotAMaster));
+        // A master that has not heard of the user's batch yet answers with that of somebody else.
+        if let Some(name) = name
+            && census.all_views().any(|batch| batch.is_own == Some(true))
+        {
+            census.drop_namesakes(name);
+        }
         Ok(census)
     }
 

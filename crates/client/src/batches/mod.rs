@@ -3,6 +3,7 @@
 mod census;
 mod comparison;
 mod marks;
+mod people;
 mod update;
 
 pub use census::{Census, Holding, has_records};
@@ -35,6 +36,7 @@ impl Client {
         };
         let census = whole(self.census(name)?)?;
         census.merged().iter().filter_map(|(batch, _)| batch.warning()).for_each(|warning| log::warn!("{warning}"));
+        census.notes(name).iter().for_each(|note| log::warn!("{note}"));
         let mut jobs = census.jobs(&BatchQuery::of(name))?;
         // Jobs may have expired while they were listed.
         whole(self.census(name)?)?;

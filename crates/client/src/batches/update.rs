@@ -21,7 +21,7 @@ const AT_ONCE: usize = 500;
 /// One update.
 pub(crate) struct Update {
     talk: Connection,
-    census: Census,
+    pub(crate) census: Census,
     query: BatchQuery,
     pub(crate) comparison: Comparison,
     /// The jobs that have left the batch so far.
@@ -32,7 +32,7 @@ impl Update {
     /// Finds the masters that have the batch, and changes nothing. `run`: only the jobs whose keys begin with this are
     /// compared, and only replaced ones leave.
     pub(crate) fn new(master: &Connection, name: &BatchName, run: Option<&str>) -> Result<Update, Error> {
-        let census = Census::take(master, Some(name))?;
+        let census = Census::take_own(master, name)?;
         if run.is_none() || census.holders().any(|holder| !holder.has_records) {
             census.check_changeable(name)?;
         }
@@ -122,7 +122,7 @@ impl Update {
 
     /// How many jobs the batch has now, including the expired ones.
     fn count(&self) -> Result<u64, Error> {
-        let census = Census::take(&self.talk, Some(&self.query.name))?;
+        let census = Census::take_own(&self.talk, &self.query.name)?;
         Ok(match census.merged().pop() {
             Some((batch, holders)) if holders.len() > 1 => census.jobs(&self.query)?.len() as u64 + batch.gaps.expired,
             Some((batch, _)) => super::total(&batch.counts) + batch.gaps.expired,

@@ -62,6 +62,8 @@ pub enum Event<'a> {
     MissesEdits,
     /// The batch has jobs of another run.
     AddsTo(&'a BatchName),
+    /// Others have jobs in the batch, or a batch of its name. The text is safe for a terminal.
+    People(&'a str),
     /// The batch cannot be marked as open.
     Unmarked(AskError),
     /// The batch has all its jobs, but its mark cannot be removed.
@@ -83,7 +85,7 @@ pub enum Event<'a> {
 impl fmt::Display for Event<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Event::Answer(text) | Event::Explained(text) => f.write_str(text),
+            Event::Answer(text) | Event::Explained(text) | Event::People(text) => f.write_str(text),
             Event::Unrecorded(why) => {
                 write!(f, "note: cannot record progress, so after an interruption all jobs would be sent again: {why}")
             }

@@ -146,6 +146,7 @@ impl Run {
                 master.require(Some(OPTIONS))?;
                 master.look_around();
                 let update = Update::new(&master, batch, None)?;
+                update.census.notes_for_update(batch)?.iter().for_each(|note| (plan.show)(Event::People(note)));
                 if plan.options.after.is_none() {
                     update.go_home(&mut master);
                 }
@@ -174,7 +175,9 @@ impl Run {
         }
         // A batch that is named after this run is new, so no master is asked.
         for batch in self.plan.batches.iter().filter(|batch| !batch.as_str().ends_with(self.plan.record.short_id())) {
-            if Census::take(&self.master, Some(batch)).is_ok_and(|census| census.holders().next().is_some()) {
+            let Ok(census) = Census::take_own(&self.master, batch) else { continue };
+            census.notes(batch).iter().for_each(|note| (self.plan.show)(Event::People(note)));
+            if census.holders().next().is_some() {
                 (self.plan.show)(Event::AddsTo(batch));
             }
         }

@@ -112,8 +112,11 @@ impl Batches<'_> {
         let master = self.own.identity.server_id.short().to_owned();
         let key = format!("{PART_PREFIX}{name}:{master}");
         let is_empty = !self.queue.has_jobs_of(name);
-        let wanted =
-            self.queue.own_part(name).map(|is_copied| literal!(Part { master, is_copied, is_empty }).to_value());
+        let owners = self.queue.owners_here(name);
+        let wanted = self
+            .queue
+            .own_part(name)
+            .map(|is_copied| literal!(Part { master, is_copied, is_empty, owners }).to_value());
         let live = values.table().live();
         let present = live.get(key.as_str()).and_then(|record| record.value.as_deref());
         let has_room = present.is_some() || live.len() < MAX_FOR_OWN_WRITES;

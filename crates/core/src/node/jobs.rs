@@ -66,6 +66,14 @@ impl Jobs<'_> {
         }
     }
 
+    pub(super) fn cancel_by(&mut self, reply: Reply, job: &JobRef, person: &str, now: Time) {
+        let Some(number) = self.known(&reply, "CANCEL", job) else { return };
+        match self.queue.cancel_by(number, person, now) {
+            Ok(()) => self.answer_when(number, waiter(reply, JobTask::Cancel, None, Watch::No, now), now),
+            Err(error) => self.comm.reply_error(&reply, error),
+        }
+    }
+
     pub(super) fn retry(&mut self, reply: Reply, retry: &Retry, now: Time) {
         let Some(number) = self.known(&reply, "RETRY", &retry.job) else { return };
         let waiter = Waiter { is_retry: true, ..waiter(reply, JobTask::Kick, None, Watch::No, now) };

@@ -5,7 +5,7 @@
 use mutirao_wire::shared::{KeyPage, Keys};
 use mutirao_wire::time::Time;
 use mutirao_wire::{
-    JobOptions, JobRef, JobsAnswer, JobsQuery, LeasesAnswer, NamesQuery, QueuesAnswer, ServiceName, Submit,
+    BatchName, JobOptions, JobRef, JobsAnswer, JobsQuery, LeasesAnswer, NamesQuery, QueuesAnswer, ServiceName, Submit,
 };
 
 use super::{CoreView, records, values};
@@ -15,6 +15,16 @@ impl<'a> CoreView<'a> {
     pub fn owner_of(self, job: &JobRef) -> Option<&'a str> {
         let queue = &self.node().queue;
         queue.options_of(queue.find(job)?)?.owner.as_deref()
+    }
+
+    /// Whose a stored batch is, as far as this master knows.
+    pub fn owners_of_batch(self, name: &BatchName) -> Vec<String> {
+        self.node().queue.owners_of(name)
+    }
+
+    /// The full names of the other batches that their owners call the same as this one.
+    pub fn namesakes_of(self, name: &BatchName) -> Vec<BatchName> {
+        self.node().queue.namesakes_of(name)
     }
 
     /// The answer to `JOBS`, as if there were only the jobs of this user.

@@ -165,7 +165,7 @@ impl Node {
     pub(super) fn serve(&mut self, reply: Reply, body: Body, now: Time) {
         let link = reply.link;
         if (self.own.stopped || self.worker.is_some())
-            && let Some(error) = self.cannot_serve(link, &body)
+            && let Some(error) = self.cannot_serve(link, body.bare())
         {
             return self.comm.reply_error(&reply, error);
         }
@@ -177,6 +177,7 @@ impl Node {
                 (Body::WorkerStatus(status), Extra::Facts(facts)) => {
                     self.jobs().status(reply, facts.cause(), *status, now)
                 }
+                (Body::Cancel(job), Extra::Sender(sender)) => self.jobs().cancel_by(reply, &job, &sender.person, now),
                 (body, _) => self.serve(reply, body, now),
             },
             Body::Result(query) => self.jobs().result(reply, &query, now),

@@ -18,7 +18,7 @@ const CONTROLS = {
 };
 // Waiting jobs are cancelled first, so that none of them starts in a slot that has just become free.
 const CHANGES = {
-  Retry: { TASK: 'KICK', statuses: ['NOK', 'BURIED'], done: 'Retried', help: 'A failed or buried job waits for a worker again, with the files that were sent before.' },
+  Retry: { TASK: 'KICK', statuses: ['NOK', 'BURIED'], done: 'Retried', help: 'A failed or buried job waits for a worker again, with the files that were sent before. After an edit, run its command with --update instead.' },
   Cancel: { TASK: 'CANCEL', statuses: ['DELAYED', 'QUEUED', 'RUNNING'], done: 'Cancelled', help: 'A running job is stopped. Only a retry with --cancelled runs it again.' },
 };
 

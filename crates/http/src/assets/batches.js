@@ -6,7 +6,7 @@ import { h } from './dom.js';
 import { count, duration, number } from './format.js';
 import { sum } from './model.js';
 import { addAskingView, ago, button, facts, gather, hint, masterName, panel, prose, span, state, table, trail } from './parts.js';
-import { STATUSES, isOriginal, jobsPanel } from './records.js';
+import { STATUSES, isOriginal, jobsPanel, ownerLink } from './records.js';
 import { resultsPanel } from './results.js';
 import { addressOf } from './views.js';
 
@@ -34,6 +34,7 @@ function joined(entries) {
       ...parts[0], ...Object.fromEntries(counts), AGE_MS: most('AGE_MS'), REMAINING_MS: most('REMAINING_MS'), WORK_MS: sum(parts, 'WORK_MS'),
       total: counts.reduce((all, [, jobs]) => all + Number(jobs), 0),
       parts,
+      owners: [...new Set(parts.flatMap(part => part.OWNERS ?? []))],
       masters: parts.map(part => part.master).sort((a, b) => a.name.localeCompare(b.name)),
     };
   });
@@ -55,6 +56,8 @@ async function findBatches(NAME) {
   return { batches: joined(entries.filter((_, index) => !isCopy[index])), notes, isCut: entries.length >= MOST };
 }
 
+/** @param {Fields} batch */
+const ownerLinks = batch => batch.owners.length > 0 && batch.owners.flatMap((/** @type {string} */ owner) => [ownerLink(owner), ' ']);
 /** @param {Fields} batch */
 const isActive = batch => batch.waiting + batch.running > 0;
 /** @param {Fields} batch */
@@ -97,13 +100,18 @@ function batchButtons(batch) {
 
 /** @param {import('./parts.js').Visit} visit */
 export async function batchesPanel({ query }) {
-  const { batches, isCut } = await findBatches();
+  const { batches: found, isCut } = await findBatches();
+  const owner = query.get('owner');
+  const batches = found.filter(batch => !owner || batch.owners.includes(owner));
+  /** @type {import('./parts.js').Column[]} */
+  const ownerColumn = batches.some(ownerLinks) ? [['owner', ownerLinks, 'short']] : [];
   batches.sort((a, b) => Number(isActive(b)) - Number(isActive(a)) || Math.trunc((a.AGE_MS - b.AGE_MS) / 1000) || a.NAME.localeCompare(b.NAME));
   const shown = query.has('batches') ? batches : batches.slice(0, FIRST_ROWS);
   const all = addressOf('jobs', '', { ...Object.fromEntries(query), batches: 'all' });
-  return panel('batches', 'Batches', shown.length < batches.length && h('a', { href: all }, `Show all ${number(batches.length)}`),
+  return panel('batches', owner ? `Batches of ${owner}` : 'Batches', shown.length < batches.length && h('a', { href: all }, `Show all ${number(batches.length)}`),
     table(shown, batch => batch.NAME, [
       ['batch', batch => [h('a', { href: addressOf('batches', batch.NAME) }, batch.NAME), h('p.muted', {}, ago(batch.AGE_MS))], 'short'],
+      ...ownerColumn,
       ['progress', progress, 'wide'],
       ['actions', batchButtons, 'tools'],
     ]) || hint('A batch is a set of jobs with a name. This starts one:', 'each', "--batch demo 'echo {}' ::: 1 2 3"),
@@ -129,7 +137,8 @@ export async function queuesPanel() {
 
 addAskingView('batches', async visit => {
   const { batches, notes } = await findBatches(visit.subject || undefined);
-  const batch = batches.find(({ NAME }) => NAME === visit.subject);
+  // The answer to a full name may have the short one.
+  const batch = batches.find(({ OWN }) => OWN) ?? batches[0];
   const title = trail('Jobs', visit.subject);
   if (!visit.subject) return [...notes, await batchesPanel(visit)];
   if (!batch) return panel('batch', title, '', notes, h('p.empty', {}, 'This batch was not found. A batch exists as long as one of its jobs is kept.'));
@@ -138,6 +147,8 @@ addAskingView('batches', async visit => {
       h('a', { href: addressOf('timeline', batch.NAME) }, 'Timeline'), batchButtons(batch)], notes, progress(batch),
       batch.HELD && h('p', {}, prose(batch.HELD)),
       facts({
+        owner: ownerLinks(batch),
+        'same name': batch.NAMESAKES?.flatMap((/** @type {string} */ name) => [h('a', { key: name, href: addressOf('batches', name) }, name), ' ']),
         size: count(batch.total, 'job'),
         submitted: ago(batch.AGE_MS),
         'time of the ended jobs': span(batch.WORK_MS),

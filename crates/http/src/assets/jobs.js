@@ -3,11 +3,11 @@
 import { ask } from './api.js';
 import { batchesPanel, queuesPanel } from './batches.js';
 import { h } from './dom.js';
-import { filesPanel } from './files.js';
+import { filesPanel, inputsPanel } from './files.js';
 import { number } from './format.js';
 import { guestsPanel } from './guests.js';
 import { addAskingView, ago, bytes, facts, gather, hint, masterName, panel, printed, prose, span, state, stateWord, trail } from './parts.js';
-import { batchLink, hasFailed, isOpen, jobButton, jobsPanel, withoutCopies, work } from './records.js';
+import { batchLink, hasFailed, isOpen, jobButton, jobsPanel, ownerLink, withoutCopies, work } from './records.js';
 import { commandLine, quote } from './shell.js';
 
 /** @typedef {import('./parts.js').Fields} Fields */
@@ -51,11 +51,12 @@ async function oneJob(id, memory) {
       job.SERVICE && printed('Command', work(job)),
       job.REASON && h('p', { class: hasFailed(job) && 'error' }, prose(job.REASON)),
       facts({
-        batch: batchLink(job), queue: job.QUEUE, master: masterName(job.master), worker: job.WORKER_NAME, owner: job.OWNER,
+        batch: batchLink(job), queue: job.QUEUE, master: masterName(job.master), worker: job.WORKER_NAME, owner: ownerLink(job.OWNER),
         submitted: ago(job.AGE_MS), started: ago(job.STARTED_MS), took: span(job.DURATION_MS), attempt: job.ATTEMPT || '',
         'exit code': job.EXIT, 'CPU time': span(job.CPU_MS), 'peak memory': job.PEAK_MEMORY && `at least ${bytes(job.PEAK_MEMORY)}`, key: job.KEY,
       }),
       job.PAST && h('p.muted', {}, prose(job.PAST))),
+    await inputsPanel(job, memory),
     await filesPanel(job, memory),
     panel('output', isOpen(job) ? 'Output so far' : 'Output', '', output(job)),
   ];

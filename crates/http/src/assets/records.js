@@ -39,12 +39,27 @@ export function withoutCopies(jobs) {
 }
 
 /**
+ * A line of `node each` with its input values in the places of the variables that carry them. It is only for reading.
+ * @param {string} line
+ */
+function withValues(line) {
+  /** @type {Map<string, string>} */
+  const words = new Map();
+  const rest = line.replace(/(_in\d+)=((?:'[^']*'|\\'|"[^"]*"|[^\s;'"\\])+); /gy, (_, name, word) => {
+    words.set(name, word);
+    return '';
+  });
+  return rest.replace(/"\$(_in\d+)"|\$\{(_in\d+)\}/g, (text, alone, quoted) =>
+    words.get(alone) ?? words.get(quoted)?.replace(/^'|'$/g, '').replaceAll("'\\''", "'") ?? text);
+}
+
+/**
  * The command of a job as it would be typed, or else its method and parameters.
  * @param {Fields} job
  */
 export function work({ SERVICE, METHOD, PARAMS }) {
   const words = SERVICE === 'shell' && Array.isArray(PARAMS?.command) ? PARAMS.command.map(String) : [];
-  if (words.length === 3 && ['sh', 'bash'].includes(words[0]) && words[1] === '-c') return words[2];
+  if (words.length === 3 && ['sh', 'bash'].includes(words[0]) && words[1] === '-c') return withValues(words[2]);
   if (words.length) return words.map(quote).join(' ');
   if (SERVICE === 'shell' && typeof PARAMS?.line === 'string') return PARAMS.line;
   return `${SERVICE}.${METHOD} ${PARAMS === undefined || PARAMS === null ? '' : JSON.stringify(PARAMS)}`;
@@ -52,6 +67,9 @@ export function work({ SERVICE, METHOD, PARAMS }) {
 
 /** @param {Fields} job */
 export const batchLink = job => job.BATCH && h('a', { href: addressOf('batches', job.BATCH) }, job.BATCH);
+
+/** @param {string} [owner] */
+export const ownerLink = owner => owner && h('a', { key: owner, href: addressOf('jobs', '', { owner }) }, owner);
 
 /** @param {Fields} job */
 export function jobButton(job) {
@@ -93,7 +111,7 @@ async function newest(filter, statuses, rows, masters) {
 }
 
 /**
- * The panel with the newest jobs. The address chooses their `state`, `service` and `queue`, and the number of `rows`.
+ * The panel with the newest jobs. The address chooses their `state`, `service`, `queue` and `owner`, and the number of `rows`.
  * @param {Visit} visit
  * @param {unknown} empty What it says if there is no job at all.
  * @param {import('./parts.js').Master[]} [masters] Those that have jobs of the batch that the visit is about.
@@ -102,19 +120,22 @@ export async function jobsPanel({ name, subject: batch, query }, empty, masters)
   const chosen = STATUSES.has(query.get('state') ?? '') ? query.get('state') ?? '' : '';
   const service = query.get('service') || undefined;
   const queue = query.get('queue') || undefined;
+  const owner = query.get('owner') || undefined;
   const rows = Math.min(MOST_ROWS, Math.max(FIRST_ROWS, Math.trunc(Number(query.get('rows'))) || 0));
-  const filter = { BATCH: batch || undefined, SERVICE: service, QUEUE: queue };
+  const filter = { BATCH: batch || undefined, SERVICE: service, QUEUE: queue, OWNER: owner };
   const { jobs, notes } = await newest(filter, STATUSES.get(chosen) ?? [undefined], rows, masters);
   const shown = jobs.slice(0, rows);
-  const address = (/** @type {Record<string, string>} */ change) => addressOf(name, batch, { state: chosen, service, queue, ...change });
+  const address = (/** @type {Record<string, string>} */ change) => addressOf(name, batch, { state: chosen, service, queue, owner, ...change });
   const choice = (/** @type {string} */ word) =>
     h('a', { key: word, href: address({ state: word }), 'aria-current': String(word === chosen) }, word || 'all');
-  const scope = [service && ` of the service ${service}`, queue && ` in the queue ${queue}`].filter(Boolean).join('');
+  const scope = [owner && ` of ${owner}`, service && ` of the service ${service}`, queue && ` in the queue ${queue}`].filter(Boolean).join('');
   const retryAll = () => changeJobs('Retry', shown);
   /** @type {import('./parts.js').Column[]} */
   const batchColumn = batch ? [] : [['batch', batchLink, 'short']];
+  /** @type {import('./parts.js').Column[]} */
+  const ownerColumn = shown.some(job => job.OWNER) ? [['owner', job => ownerLink(job.OWNER), 'short']] : [];
   return panel('jobs', `Jobs${scope}`,
-    [scope && h('a', { href: address({ service: '', queue: '' }) }, 'Show all jobs'),
+    [scope && h('a', { href: address({ service: '', queue: '', owner: '' }) }, 'Show all jobs'),
       !batch && chosen === 'failed' && shown.length > 1 && h('button', { name: 'Retry all', onclick: retryAll }, `Retry these ${shown.length}`),
       h('div.choices', { role: 'group', 'aria-label': 'State of the jobs' }, ['', ...STATUSES.keys()].map(choice))],
     notes,
@@ -123,6 +144,7 @@ export async function jobsPanel({ name, subject: batch, query }, empty, masters)
       ['state', job => state(stateWord(job.STATUS)), 'tight'],
       ['command', summary, 'wide'],
       ...batchColumn,
+      ...ownerColumn,
       ['master', job => masterName(job.master), 'short'],
       ['worker', job => job.WORKER_NAME, 'short'],
       ['took', job => span(job.DURATION_MS), 'figure'],

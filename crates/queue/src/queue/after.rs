@@ -519,8 +519,15 @@ impl Queue {
 
     /// A text that is the same for two jobs only if [`Queue::predecessors`] is. `None` if the job has no `AFTER`.
     pub fn predecessors_tag(&self, number: JobNumber) -> Option<String> {
-        let key = key_of(self.table.get(number)?.after()?);
-        Some(format!("{} {} {}", self.after.gates.get(&key)?.first, self.standing(&key).ok, self.after.changes(&key)))
+        let after = self.table.get(number)?.after()?;
+        let key = key_of(after);
+        let names = String::from_iter(after.aliases.iter().map(|alias| format!(" {}={}", alias.name, alias.batch)));
+        Some(format!(
+            "{} {} {}{names}",
+            self.after.gates.get(&key)?.first,
+            self.standing(&key).ok,
+            self.after.changes(&key)
+        ))
     }
 
     /// The parameters of a job, whose command may name files of its predecessors.
@@ -541,7 +548,11 @@ impl Queue {
         };
         let describe = |name: &ServiceName, (number, member): (JobNumber, &Job)| {
             Some(Predecessor {
-                name: ServiceName::new(shown(name, job.owner())).unwrap_or_else(|| name.clone()),
+                name: after
+                    .alias_of(name)
+                    .cloned()
+                    .or_else(|| ServiceName::new(shown(name, job.owner())))
+                    .unwrap_or_else(|| name.clone()),
                 job: self.view(number, now, true)?,
                 params: member.params.clone(),
                 row: member.options().and_then(|options| options.row.clone()),

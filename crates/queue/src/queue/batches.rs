@@ -36,6 +36,7 @@ const LEFT: &str = "it has left its batch";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Batch {
     pub(super) jobs: BTreeSet<JobNumber>,
+    pub(super) people: super::people::People,
     /// How many of them are copies of another master's jobs.
     copies: usize,
     /// How many of them no other master stores.
@@ -77,6 +78,7 @@ impl Batches {
     pub(super) fn add(&mut self, number: JobNumber, job: &Job) {
         let Some(batch) = job.batch().map(|name| self.edit(name)) else { return };
         batch.jobs.insert(number);
+        batch.people.count(job, 1);
         batch.copies += usize::from(job.is_copy());
         batch.uncopied += usize::from(!job.has_copies());
     }
@@ -91,6 +93,7 @@ impl Batches {
         if batch.jobs.is_empty() {
             batch.review = Review::default();
         }
+        batch.people.count(job, -1);
         batch.copies -= usize::from(job.is_copy());
         batch.uncopied -= usize::from(!job.has_copies());
     }
@@ -257,7 +260,7 @@ impl Queue {
             status: job.status().filter(|_| job.has_failed()).or(job.shown()).unwrap_or(JobStatus::Queued),
             identity: options.identity.clone(),
             place: options.place(),
-            is_outdated: is_current != Some(true),
+            is_outdated: is_current != Some(true) || self.follows_namesake(job),
             is_undecided: is_current.is_none(),
             changed: None,
             is_lost,

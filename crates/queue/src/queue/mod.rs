@@ -45,6 +45,7 @@ mod names;
 mod outdated;
 mod passed_on;
 mod past;
+mod people;
 mod places;
 mod progress;
 mod retention;

@@ -207,6 +207,11 @@ impl Queue {
     /// Cancels a job. A job that has ended stays as it is, unless it is buried. The node answers when the job is
     /// settled.
     pub fn cancel(&mut self, number: JobNumber, now: Time) -> Result<(), ErrorAnswer> {
+        self.cancel_by(number, "somebody", now)
+    }
+
+    /// Like [`Queue::cancel`], and the reason of the job names this person.
+    pub fn cancel_by(&mut self, number: JobNumber, person: &str, now: Time) -> Result<(), ErrorAnswer> {
         let job = self.reach(number, JobTask::Cancel)?;
         let status = job.status();
         if status.is_some_and(JobStatus::is_ended) && status != Some(JobStatus::Buried) {
@@ -214,7 +219,7 @@ impl Queue {
         }
         let attempt = job.attempt;
         let status = JobStatus::Cancelled;
-        let why = Some((Cause::Other, "somebody cancelled it".into()));
+        let why = Some((Cause::Other, format!("{person} cancelled it").into()));
         self.end(number, End::new(status, None, None), attempt, why, Some("it is cancelled"), now);
         Ok(())
     }

@@ -174,6 +174,18 @@ impl Queue {
                 || row.open_bytes + self.bytes() >= self.config.max_bytes)
     }
 
+    /// For each batch with running jobs, how long the oldest of their attempts has taken so far.
+    fn longest_runs(&self, now: Time) -> SortedMap<&BatchName, Duration> {
+        let mut all = SortedMap::new();
+        for (_, job) in self.table.listed_after(None, Some(JobStatus::Running)) {
+            if let Some((batch, (_, took))) = job.batch().zip(job.last_run(Moment::at(now))) {
+                let longest = all.entry(batch).or_insert(took);
+                *longest = took.max(*longest);
+            }
+        }
+        all
+    }
+
     /// A page of the batches. One without any job here is listed only if it is asked for by its name.
     pub fn batches(&mut self, query: &NamesQuery, now: Time) -> BatchesAnswer {
         let mut page = self.count_batches(query, now);
@@ -190,6 +202,7 @@ impl Queue {
     fn count_batches(&self, query: &NamesQuery, now: Time) -> BatchesAnswer {
         let asked = self.batches.all.iter().filter(|(name, _)| is_asked(query, name));
         let mut rows = asked.filter(|(_, batch)| !batch.jobs.is_empty() || query.name.is_some() && batch.lacks_jobs());
+        let running = self.longest_runs(now);
         let empty = Row::new(Moment::at(now));
         let batches = rows.by_ref().take(JOBS_PAGE).map(|(name, batch)| {
             let row = self.table.subtotals.batches.get(name).unwrap_or(&empty);
@@ -199,12 +212,20 @@ impl Queue {
             let halves = 2 * (counts.queued + counts.delayed) + counts.running;
             let remaining =
                 work.saturating_mul(halves).checked_div(2 * timed * counts.running).map(Duration::from_millis);
+            // The ended jobs say nothing about one that has run far longer than they did.
+            let usual = Duration::from_millis(work.checked_div(timed).unwrap_or(0)).saturating_mul(2);
+            let longest = running.get(name).copied().unwrap_or_default();
+            let remaining = remaining.filter(|remaining| longest <= usual.max(*remaining));
             let age = Moment::at(now).since(row.first);
             let work = Duration::from_millis(work);
             let (sent_cause, held) = query.name.as_ref().and_then(|name| self.why_batch_is_held(name)).unzip();
             let is_complete = Some(halves + row.jobs[column(None)] + row.cut == 0 && !batch.lacks_jobs());
             literal!(BatchView {
                 name: name.clone(),
+                owners: self.owners_of(name),
+                contributors: batch.people.contributors(),
+                is_own: None,
+                namesakes: Vec::new(),
                 counts,
                 age,
                 work,

@@ -2,10 +2,12 @@
 //! send, over lines and over HTTP alike. Others are answered `UNAUTHORIZED` or `FORBIDDEN` and change nothing.
 //!
 //! `handshake` authenticates connections between nodes, `neighbours` those with other clusters, and `revoke` stores and
-//! spreads revocations. `users` keeps users apart. `renewal` follows credentials that change or expire.
+//! spreads revocations. `users` keeps users apart, and `people` the batches of a lab. `renewal` follows credentials
+//! that change or expire.
 
 mod handshake;
 mod neighbours;
+mod people;
 mod renewal;
 mod revoke;
 mod users;
@@ -20,8 +22,10 @@ use mutirao_auth::{Authority, Key, Revocations, Rights, unauthorized};
 use mutirao_core::{CoreInput, CoreView, Forbidden};
 use mutirao_state_machine::LinkId;
 use mutirao_store::{Dir, revocations};
+use mutirao_wire::cause::Extra;
 use mutirao_wire::course::{Payload, SUM_RANGE};
 use mutirao_wire::gossip::Bits;
+use mutirao_wire::people::Sender;
 use mutirao_wire::slots::SlotMessage;
 use mutirao_wire::{
     Auth, AuthAnswer, Body, ErrorAnswer, JobId, JobRef, JobView, Message, Permission, RequestId, Role, ServiceName,
@@ -49,6 +53,7 @@ pub(super) struct AccessControl {
     /// The token of a worker that does not have the secret.
     token: Option<TokenFile>,
     neighbours: Vec<NeighbourLogin>,
+    pub(super) people: people::People,
     callers: renewal::Callers,
     saves: revoke::Saves,
     /// The accepted secrets, as of the last check of all connections.
@@ -112,6 +117,7 @@ impl AccessControl {
             allow_open,
             token,
             neighbours: logins,
+            people: people::People::default(),
             callers: renewal::Callers::default(),
             saves: revoke::Saves::new(dir),
             keys: Arc::default(),
@@ -155,11 +161,18 @@ impl AccessControl {
     }
 
     /// Removes from a list of jobs or batches what the client on this link could not ask for.
-    pub(super) fn hide_results_from(&self, connections: &mut Connections, link: LinkId, page: &mut Body) {
+    pub(super) fn hide_results_from(
+        &self,
+        connections: &mut Connections,
+        link: LinkId,
+        page: &mut Body,
+        node: CoreView<'_>,
+    ) {
         if let Some(slot) = connections.find(link).filter(|_| self.is_active) {
             let rights = self.rights(connections, slot);
             hide_results(page, &rights);
             users::show(page, rights.user());
+            self.people.show(&rights, page, node);
         }
     }
 }
@@ -181,6 +194,9 @@ impl Gate<'_> {
         };
         let rights = self.rights(slot);
         let now = wall_clock().as_secs();
+        // The checks below must see a plain CANCEL.
+        let stated_sender =
+            if matches!(message.body.bare(), Body::Cancel(_)) { message.body.take_extra() } else { None };
         let asker = Asker { link, turn, id: message.id.clone(), task: message.body.task() };
         if let Err(error) = self.access.authority.recheck(&rights, now) {
             self.reply(&asker, Err(error));
@@ -197,7 +213,11 @@ impl Gate<'_> {
                 self.reply(&asker, Ok(Some(listing)));
                 return Verdict::Handled;
             }
-            Ok(None) => permits(&rights, &message.body, self.core.view()),
+            Ok(None) => {
+                let resolved =
+                    self.access.people.resolve(&rights, &mut message.body, self.core.view(), self.scheduler.now);
+                resolved.and_then(|()| permits(&rights, &message.body, self.core.view()))
+            }
             Err(error) => Err(error),
         };
         let answer = match (checked, &mut message.body) {
@@ -251,6 +271,15 @@ impl Gate<'_> {
                 message.id = None;
                 return Verdict::Pass;
             }
+            (Ok(()), body @ Body::Cancel(_)) => {
+                let subject = rights.owner().map(|person| Extra::Sender(Sender { person: person.to_owned() }));
+                // Another master passes on the name of its own caller.
+                let sender = if rights == Rights::All { stated_sender } else { subject };
+                if let Some(sender) = sender {
+                    *body = body.clone().with(sender);
+                }
+                return Verdict::Pass;
+            }
             (Ok(()), _) => return Verdict::Pass,
         };
         self.reply(&asker, answer);
@@ -284,11 +313,12 @@ impl Gate<'_> {
     #[inline]
     pub(super) fn answer(&mut self, link: LinkId, turn: Turn, mut message: Option<&mut Message>) {
         if let Some(Message {
-            body: page @ (Body::JobsAnswer(_) | Body::RecordsAnswer(_) | Body::BatchesAnswer(_)),
+            body:
+                page @ (Body::JobsAnswer(_) | Body::RecordsAnswer(_) | Body::BatchesAnswer(_) | Body::TimelineAnswer(_)),
             ..
         }) = &mut message
         {
-            self.access.hide_results_from(&mut self.sockets.connections, link, page);
+            self.access.hide_results_from(&mut self.sockets.connections, link, page, self.core.view());
         }
         self.writer().answer(link, turn, message.as_deref());
     }

@@ -28,7 +28,10 @@ pub(super) fn sign(rights: &Rights, body: &mut Body) {
         return;
     }
     match (&mut *body, rights.owner()) {
-        (Body::SubmitWith(with), owner) => with.options.owner = owner.map(str::to_owned),
+        (Body::SubmitWith(with), owner) => {
+            with.options.owner = owner.map(str::to_owned);
+            with.options.batch_owner = None;
+        }
         (Body::Submit(submit), Some(owner)) => {
             let options = literal!(JobOptions { owner: Some(owner.to_owned()), ..JobOptions::default() });
             *body = Body::submit((**submit).clone(), options);

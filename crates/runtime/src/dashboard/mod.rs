@@ -181,6 +181,7 @@ impl Publisher<'_> {
             dashboard.to_skip -= 1;
             return;
         }
+        dashboard.collector.is_lab = self.access.people.is_lab;
         let mut state = dashboard.collector.state(&masters, self.access.authority.is_protected(), wall_clock());
         state.proxies = self.web.api.followers.list(&self.web.api.servers, self.core.view(), self.scheduler.now);
         dashboard.patch = dashboard.feed.advance(&state);

@@ -62,7 +62,8 @@ impl Reactor {
         let poller = Poller::new()?;
         let mut scheduler = Scheduler::new(poller.mailbox.post.clone());
         let logins = take(&mut protocols.neighbour_logins);
-        let access = AccessControl::new(security.clone(), logins, storage.dir.clone(), settings.config.role)?;
+        let mut access = AccessControl::new(security.clone(), logins, storage.dir.clone(), settings.config.role)?;
+        access.people.is_lab = protocols.is_lab;
         let files = Files::new(&storage, &settings.config, protocols.max_stop_within, &scheduler.post);
 
         let mut startup = driver::startup(&mut settings, &storage, &mut protocols, launcher.is_some())?;

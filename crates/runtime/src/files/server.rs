@@ -36,6 +36,9 @@ use crate::disk::backup::Source;
 use crate::event_loop::subjects::Transfers;
 use crate::limits::LINGER_BYTES;
 
+/// How many files `GET /inputs/JOB_ID` names.
+const LISTED_INPUTS: usize = 200;
+
 /// Requests for plain files that are served at a time. Each has a thread and one [`BUFFER`].
 const MAX_SERVING: usize = 64;
 
@@ -202,6 +205,12 @@ fn serve(
                 listing["owner"] = owner.into();
             }
             Response::json(&listing)
+        }),
+        Operation::ListInputs => shared.inputs(set, &|| Ok(())).and_then(|roots| {
+            let tree = shared.store.tree(&roots, mutirao_files::MAX_ENTRIES)?;
+            let files =
+                tree.files().take(LISTED_INPUTS).map(|(name, file)| (name.to_string(), file.content.size.into()));
+            Ok(Response::json(&json!({"files": serde_json::Map::from_iter(files), "count": tree.files().count()})))
         }),
         Operation::Delete => store.remove(set).map(|()| Response::json(&json!({"deleted": set}))),
         Operation::Hold(holds) => store.hold(set, holds).map(|()| Response::json(&json!({"held": holds}))),

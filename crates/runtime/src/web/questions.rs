@@ -115,7 +115,7 @@ impl Relay<'_> {
             if !shows_commands {
                 hide_results(page, &Rights::Open);
             }
-            self.access.hide_results_from(&mut self.sockets.connections, client, page);
+            self.access.hide_results_from(&mut self.sockets.connections, client, page, self.core.view());
         }
         if let Some(slot) = self.sockets.connections.find(client) {
             self.http().write(slot, answer.map(Message::plain).as_ref());
@@ -131,7 +131,7 @@ impl Relay<'_> {
         master: &ServerId,
         request: &Body,
     ) -> Option<(LinkId, Purpose)> {
-        let link = match self.relay_link(slot, master, request) {
+        let link = match self.relay_link(slot, master, request.bare()) {
             Ok(link) => link,
             Err(error) => {
                 self.http().respond(client, Response::from(error));

@@ -6,11 +6,12 @@ use super::cycle::{self, Form, Meaning};
 use super::loans::{self, Held, Known};
 use super::opening::{self, Opening};
 use super::{CloseReason, Decoded, Dialect, ErrorCounts, Prepared, gen2025_2, gen2026_1, native, seed, spelling};
-use crate::cause::Facts;
+use crate::cause::{Extra, Facts};
 use crate::classroom::version1;
 use crate::course::{Envelope, Payload, VERSION};
 use crate::decode::{Shape, Undecoded, guess, jobs, read_from, refusal, why_ignored, wrong_answer};
 use crate::encode::{encode, query};
+use crate::people::Sender;
 use crate::time::Time;
 use crate::{
     Body, ErrorAnswer, ErrorCode, HEAD_DEADLINE, Heartbeat, HeartbeatAnswer, LINE_DEADLINE, LoanForm, MAX_LINE_BYTES,
@@ -68,7 +69,7 @@ pub struct Edge {
     usual_id: Option<Box<ServerId>>,
     /// A registration that is held back, because an ALIVE may follow it.
     held: Option<Box<Held>>,
-    /// Whether a failed attempt comes as [`Body::Explained`] if it has a `CAUSE`.
+    /// Whether a failed attempt comes as [`Body::Explained`] if it has a `CAUSE`, and `CANCEL` if it has `BY`.
     pub(crate) reads_causes: bool,
 }
 
@@ -435,6 +436,12 @@ impl Edge {
                         && let Some(facts) = str::from_utf8(line).ok().and_then(Facts::in_line)
                     {
                         message.body = message.body.because(facts);
+                    }
+                    if self.reads_causes
+                        && matches!(message.body, Body::Cancel(_))
+                        && let Some(sender) = str::from_utf8(line).ok().and_then(Sender::in_line)
+                    {
+                        message.body = message.body.with(Extra::Sender(sender));
                     }
                     return Ok(Some(Decoded::Message(message)));
                 }

@@ -3,6 +3,7 @@
 use crate::ServiceName;
 use crate::declaration::declare::{Value, codec, maybe};
 use crate::declaration::schema::{Schema, field};
+use crate::people::Alias;
 
 /// The most names in `AFTER`. More jobs are named by their batch.
 #[doc(hidden)]
@@ -43,6 +44,9 @@ pub struct After {
     /// `AFTER_SEEN`: a digest of the outputs with which the job has started. The value of a client is ignored.
     #[doc(hidden)]
     pub seen: Option<ServiceName>,
+    /// `AFTER_AS`: how the submitter has named batches that are stored under other names. The master of a lab adds it.
+    #[doc(hidden)]
+    pub aliases: Vec<Alias>,
 }
 
 impl After {
@@ -62,8 +66,15 @@ impl After {
         let mut names = Vec::from_iter(names.into_iter().chain(any.iter().cloned()));
         names.sort();
         names.dedup();
-        (!names.is_empty())
-            .then(|| Box::new(After { names, any, jobs: 0, methods: None, take: Vec::new(), seen: None }))
+        (!names.is_empty()).then(|| {
+            Box::new(After { names, any, jobs: 0, methods: None, take: Vec::new(), seen: None, aliases: Vec::new() })
+        })
+    }
+
+    /// The name that the submitter has used for this one of the `names`, if it is recorded.
+    #[doc(hidden)]
+    pub fn alias_of(&self, batch: &ServiceName) -> Option<&ServiceName> {
+        self.aliases.iter().find(|alias| alias.batch == *batch).map(|alias| &alias.name)
     }
 
     /// Reads the JSON of `AFTER`: one name, or a list of names. `None` if it is not [`After::FORM`].
@@ -88,7 +99,8 @@ impl After {
             .chain(self.methods.iter().flatten().map(String::as_str));
         // Any character of a pattern may need an escape.
         let take: usize = self.take.iter().map(|pattern| crate::Json::string(pattern).as_str().len() + 1).sum();
-        texts.map(|text| text.len() + 3).sum::<usize>() + take + 80
+        let aliases = self.aliases.len() * (2 * crate::MAX_NAME_BYTES + 40);
+        texts.map(|text| text.len() + 3).sum::<usize>() + take + aliases + 80
     }
 }
 
@@ -114,6 +126,7 @@ codec! {
             let any = parts.read_value("AFTER_ANY", After::FORM, |json| After::read_names(json).filter(fits))?;
             let Some(mut after) = After::with_any(names, any.unwrap_or_default()) else { return Ok(None) };
             after.seen = maybe(parts, "AFTER_SEEN")?;
+            after.aliases = maybe(parts, "AFTER_AS")?.unwrap_or_default();
             after.jobs = maybe(parts, "AFTER_JOBS")?.unwrap_or_default();
             after.methods = maybe(parts, "AFTER_METHODS")?;
             let patterns = |json: &str| Vec::<String>::read_json(json).filter(|all| all.len() <= MAX_AFTER);
@@ -127,6 +140,7 @@ codec! {
             let object = object.texts(key, after.names.iter().map(ServiceName::as_str));
             let object = <Sparse as Codec<Vec<ServiceName>>>::write(&after.any, "AFTER_ANY", object);
             let object = object.maybe("AFTER_SEEN", after.seen.as_ref().map(ServiceName::as_str));
+            let object = <Sparse as Codec<Vec<Alias>>>::write(&after.aliases, "AFTER_AS", object);
             let object = Sparse::write(&after.jobs, "AFTER_JOBS", object);
             let object = <Sparse as Codec<Vec<String>>>::write(&after.take, "TAKE", object);
             <Plain as Codec<Option<Vec<String>>>>::write(&after.methods, "AFTER_METHODS", object)

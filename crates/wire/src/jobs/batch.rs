@@ -51,6 +51,8 @@ declare! {
         pub jobs: Option<u64> = "JOBS",
         /// `STOPPED`: it has ended, so waiting does not help.
         pub is_stopped: bool = "STOPPED" as Sparse,
+        /// `OWNER` of the batch. The master of a lab fills it in.
+        pub owner: Option<String> = "OWNER" as Id,
     }
 
     /// A master that has accepted jobs of a batch.
@@ -63,6 +65,8 @@ declare! {
         pub is_copied: bool = "COPIED" as Sparse,
         /// `EMPTY`: all of them have expired.
         pub is_empty: bool = "EMPTY" as Sparse,
+        /// `OWNERS` of the batch, according to these jobs.
+        pub owners: Vec<String> = "OWNERS" as Sparse,
     }
 
     /// `BATCH` without `ACTION`.

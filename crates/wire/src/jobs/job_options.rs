@@ -21,6 +21,9 @@ declare! {
     pub struct JobOptions {
         /// `BATCH`: the name of a set of jobs that are followed, retried and collected together.
         pub batch: Option<BatchName> = "BATCH" as Label,
+        /// `BATCH_OWNER`: whose batch that is, if not the submitter's. The master of a lab sets it.
+        #[doc(hidden)]
+        pub batch_owner: Option<String> = "BATCH_OWNER" as Id,
         /// `QUEUE` that shares the workers with other queues. Default: the `BATCH`, or else `default`.
         pub queue: Option<QueueName> = "QUEUE" as Label,
         /// `RETRY_ON_EXIT`: a failure that would end the job as NOK, such as an exit code, uses its attempts first.
@@ -39,7 +42,7 @@ declare! {
         /// as in `{"N":1,"INPUTS":{"rate":"0.5"}}`. Only `N` is kept if it has more than 60 KiB together with `PARAMS`.
         pub row: Option<Json> = "ROW" as Passed,
         /// `AFTER`: the jobs and batches that must end OK first, and whose outputs the job gets.
-        pub after: Option<Box<After>> = "AFTER" | "AFTER_ANY" | "AFTER_SEEN" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as Predecessors,
+        pub after: Option<Box<After>> = "AFTER" | "AFTER_ANY" | "AFTER_SEEN" | "AFTER_AS" | "AFTER_JOBS" | "AFTER_METHODS" | "TAKE" as Predecessors,
         /// `OWNER`: who has submitted the job. For a caller with a token, the master sets it to the token's subject.
         pub owner: Option<String> = "OWNER" as Id,
         /// `CHECKPOINT`: a file or directory in the directory of a command, which is saved for its next attempt.

@@ -10,6 +10,7 @@ pub(crate) mod job;
 pub(crate) mod job_options;
 pub mod needs;
 mod newer;
+pub mod people;
 pub(crate) mod records;
 pub(crate) mod retry;
 pub mod setup;

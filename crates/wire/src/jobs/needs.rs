@@ -25,6 +25,9 @@ pub const MAX_COUNT: u32 = 1024;
 /// The most bytes of memory that a job needs or a worker has. Other programs read numbers exactly only up to here.
 pub const MAX_MEMORY: u64 = MAX_TERM;
 
+/// Begins the names that keep a job from workers of earlier releases. No user has typed them, so they are not shown.
+const INTERNAL: &str = "mutirao-";
+
 /// At most `MOST` names in lower case, sorted, each with or without a count. On the wire it is `["gpu=2","linux"]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Amounts<const MOST: usize>(Vec<(ServiceName, Option<u32>)>);
@@ -263,7 +266,12 @@ impl fmt::Display for Needs {
         let NeedsFields { slots, memory, named } = self.fields();
         let slots = slots.filter(|slots| *slots > 1).map(|slots| format!("{slots} slots"));
         let memory = memory.map(|bytes| format!("{} of memory", size_text(bytes)));
-        let parts: Vec<String> = slots.into_iter().chain(memory).chain(named.texts()).collect();
+        let (internal, stated): (Vec<_>, Vec<_>) = named.texts().partition(|text| text.starts_with(INTERNAL));
+        let parts: Vec<String> = slots.into_iter().chain(memory).chain(stated).collect();
+        if parts.is_empty() && !internal.is_empty() {
+            let features = Vec::from_iter(internal.iter().map(|text| text.trim_start_matches(INTERNAL)));
+            return write!(f, "a worker that supports {}", features.join(" and "));
+        }
         f.write_str(&if parts.is_empty() { "1 slot".to_owned() } else { parts.join(", ") })
     }
 }
@@ -272,7 +280,7 @@ impl fmt::Display for Needs {
 impl fmt::Display for Stock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "memory={}", size_text(self.memory))?;
-        self.named.texts().filter(|text| !text.starts_with("mutirao-")).try_for_each(|text| write!(f, " {text}"))
+        self.named.texts().filter(|text| !text.starts_with(INTERNAL)).try_for_each(|text| write!(f, " {text}"))
     }
 }
 

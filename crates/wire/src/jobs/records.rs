@@ -124,6 +124,17 @@ declare! {
         pub is_complete: Option<bool> = "COMPLETE",
         /// `OUTDATED`: an earlier step of its pipeline has changed since its jobs ran. Older masters leave it out.
         pub is_outdated: Option<bool> = "OUTDATED",
+        /// `OWNERS`: at most 16 people whose batch it is. Earlier releases leave it out.
+        pub owners: Vec<String> = "OWNERS" as Sparse,
+        /// `CONTRIBUTORS`: at most 16 others who have put jobs into it on purpose.
+        #[doc(hidden)]
+        pub contributors: Vec<String> = "CONTRIBUTORS" as Sparse,
+        /// `OWN`: whether the caller is among the owners. Only in a lab.
+        #[doc(hidden)]
+        pub is_own: Option<bool> = "OWN",
+        /// `NAMESAKES`: the full names of other people's batches of this name. Only in a lab, for one `NAME`.
+        #[doc(hidden)]
+        pub namesakes: Vec<BatchName> = "NAMESAKES" as Sparse,
         /// What it lacks.
         pub gaps: crate::batch::Gaps = "" as Flat,
     }

@@ -43,6 +43,18 @@ impl Harness {
 }
 
 #[test]
+fn short_jobs_give_no_estimate_for_one_that_runs_far_longer() {
+    let mut harness = Harness::durable();
+    harness.finished();
+    let long = harness.add(Some("b"), &[]);
+    harness.begin(long, "W1");
+    harness.settle_all();
+    let mut remaining = |now| harness.queue.batches(&Default::default(), now).batches[0].remaining;
+    assert!(remaining(harness.now).is_some());
+    assert_eq!(remaining(harness.now + Duration::from_secs(60)), None);
+}
+
+#[test]
 fn expired_jobs_are_missing_also_after_a_restart_until_the_batch_is_closed() {
     let mut harness = Harness::new(QueueConfig { keep_for: SECOND, ..QueueConfig::default() });
     let [first, _] = [(); 2].map(|()| harness.finished());

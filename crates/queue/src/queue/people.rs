@@ -1,0 +1,73 @@
+//! Whose each batch is. That follows from its jobs, and from the marks of its clients and of other masters.
+
+use mutirao_sorted::{SortedMap, SortedSet};
+use mutirao_wire::BatchName;
+use mutirao_wire::people::{MAX_PEOPLE, Naming, full_name, short_name};
+
+use super::job::Job;
+use super::state_machine::Queue;
+
+/// How many jobs of a batch each person has at this master.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct People {
+    owners: SortedMap<String, u64>,
+    /// Those who have put jobs into the batch of somebody else on purpose.
+    contributors: SortedMap<String, u64>,
+}
+
+impl People {
+    /// Adds a job (`step` 1) or subtracts it (-1).
+    pub(super) fn count(&mut self, job: &Job, step: i64) {
+        let Some(options) = job.options() else { return };
+        let contributor = options.batch_owner.as_ref().and(job.owner());
+        for (counts, person) in [(&mut self.owners, options.owner_of_batch()), (&mut self.contributors, contributor)] {
+            let Some(person) = person else { continue };
+            let count = counts.entry(person.to_owned()).or_default();
+            *count = count.saturating_add_signed(step);
+            if *count == 0 {
+                counts.remove(person);
+            }
+        }
+    }
+
+    pub(super) fn contributors(&self) -> Vec<String> {
+        self.contributors.keys().take(MAX_PEOPLE).cloned().collect()
+    }
+}
+
+impl Queue {
+    /// The owners of a batch according to its jobs at this master.
+    pub fn owners_here(&self, name: &BatchName) -> Vec<String> {
+        let owners = self.batches.all.get(name).into_iter().flat_map(|batch| batch.people.owners.keys());
+        owners.take(MAX_PEOPLE).cloned().collect()
+    }
+
+    /// The owners of a batch in the whole cluster, sorted.
+    pub fn owners_of(&self, name: &BatchName) -> Vec<String> {
+        let Some(batch) = self.batches.all.get(name) else { return Vec::new() };
+        let submitting = batch.gaps.open.iter().filter_map(|mark| mark.owner.as_ref());
+        let elsewhere = batch.gaps.elsewhere.iter().flat_map(|part| &part.owners);
+        let all = SortedSet::from_iter(batch.people.owners.keys().chain(submitting).chain(elsewhere));
+        all.into_iter().take(MAX_PEOPLE).cloned().collect()
+    }
+
+    /// The full names of the other batches that their owners call the same as this one. Visits all batches.
+    pub fn namesakes_of(&self, name: &BatchName) -> Vec<BatchName> {
+        let short = self.owners_of(name).iter().find_map(|owner| short_name(owner, name)).unwrap_or(name.clone());
+        let as_namesake = |other: &BatchName| {
+            full_name(self.owners_of(other).first()?, &short).filter(|full| full == other || *other == short)
+        };
+        let similar =
+            self.batches.all.keys().filter(|other| *other != name && other.as_str().ends_with(short.as_str()));
+        similar.filter_map(as_namesake).take(MAX_PEOPLE).collect()
+    }
+
+    /// Whether a name in the `AFTER` of a job means another batch by now, such as a new one of its owner.
+    pub(super) fn follows_namesake(&self, job: &Job) -> bool {
+        let Some((after, person)) = job.after().zip(job.options().and_then(|options| options.owner_of_batch())) else {
+            return false;
+        };
+        let naming = Naming { person, owners: &|name| self.owners_of(name) };
+        after.names.iter().any(|name| naming.to_read(after.alias_of(name).unwrap_or(name)) != *name)
+    }
+}
