@@ -259,6 +259,33 @@ def many(settings: Settings) -> Iterator[Figure]:
         yield Figure(f"{most:,} / {fewer:,} {kind}, both with mutirao", "us", growth, Target(1.5))
 
 
+def written_by(pid: int) -> float:
+    """The MB that a process has written to disks, including files that it has deleted since."""
+    return int(re.findall(r"\bwrite_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text())[0]) / MB
+
+
+def dataset(settings: Settings) -> Iterator[Figure]:
+    """short jobs on eight slots, which each read one file of a dataset / its size, and the jobs with a local path"""
+    jobs, size = (8, MB // 10) if settings.smoke else (200, 5 * MB)
+    for number in range(1, jobs + 1):
+        write_random(Path(f"data/{number}"), size)
+    lines = [str(path.read_bytes().count(b"\n")) for path in Path("data").iterdir()]
+    lab = Lab(settings.node).start(1, 8)
+
+    def run(*options: str) -> float:
+        settle(settings)
+        return timed(lab, jobs, *options, "wc -l <data/{}", prints=lines)
+
+    run("--dataset=data")
+    written = written_by(lab.processes[1].pid)
+    total = jobs * size / MB
+    expect(settings.smoke or written >= total, "$TMPDIR is on a disk whose writes Linux counts")
+    yield Figure(f"{jobs} jobs over {total:,g} MB, written by the worker", "MB", [(written, total)], Target(1.1))
+    # The client's files may have left the cache of the system.
+    run()
+    yield Figure("a second run", "s", [(run("--dataset=data"), run()) for _ in range(settings.rounds)], Target(1.3))
+
+
 def settle(settings: Settings) -> None:
     """Keeps the writing of earlier data out of the next measurement."""
     if not settings.smoke:
@@ -266,5 +293,5 @@ def settle(settings: Settings) -> None:
 
 
 ROWS: dict[str, Callable[[Settings], Iterator[Figure]]] = {
-    row.__name__: row for row in [edit, start, neighbour, distance, tiny, memory, many]
+    row.__name__: row for row in [edit, start, neighbour, distance, tiny, memory, many, dataset]
 }

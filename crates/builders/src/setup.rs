@@ -291,6 +291,7 @@ impl Setup {
                     // This fails if the owner has given the name already, or too many others.
                     let _: Result<(), String> = protocols.stock.named.add(&name);
                 }
+                let _: Result<(), String> = protocols.stock.named.add(mutirao_wire::datasets::NEED);
             }
         }
         if dir.is_none() {

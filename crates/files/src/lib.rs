@@ -10,6 +10,7 @@
 //!   store                   masters and workers keep objects
 //!   link                    objects travel; whoever sends asks first what is missing
 //!   worker                  a run gets a directory, and its outputs are collected
+//!   datasets                large inputs of which all runs on a worker share one copy
 //!   after                   what a job gets from its predecessors
 //!   unread                  whether it has opened any of that
 //!   attached                tiny outputs travel in the result of a command
@@ -23,6 +24,7 @@
 
 pub mod after;
 pub mod attached;
+pub mod datasets;
 pub mod link;
 pub mod listing;
 pub mod local;

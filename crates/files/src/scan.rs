@@ -26,6 +26,8 @@ pub struct Scan {
     pub local: Local,
     /// The directory in which hashes are remembered between runs. Without it, every file is read.
     pub hashes: Option<PathBuf>,
+    /// Names that are left out of directories, because they are added on their own.
+    pub apart: Vec<Name>,
 }
 
 /// The search through one input.
@@ -86,7 +88,7 @@ impl Search<'_> {
     /// up without leaving the input, or the directory that another link has led to.
     fn add(&mut self, name: Name, path: &Path, within: &Name, metadata: &Metadata, depth: usize) -> io::Result<()> {
         if metadata.is_file() {
-            let known = self.hashes.get(within, Stamp::of(metadata));
+            let known = self.hashes.get(path, within, Stamp::of(metadata));
             let (content, stamp) = known.map_or_else(|| self.hash(path, within, metadata), Ok).map_err(at(path))?;
             self.scan.local.files.insert(content, Origin::Path(path.to_owned(), stamp));
             return self.scan.insert(name, Node::File(stamp.entry(content))).map_err(at(path));
@@ -120,6 +122,9 @@ impl Search<'_> {
         if self.ignoring.leaves_out(within, path, found) {
             return Ok(());
         }
+        if self.scan.apart.contains(&name) {
+            return Ok(());
+        }
         if !found.is_symlink() {
             return self.add(name, path, within, found, depth + 1);
         }
@@ -144,7 +149,7 @@ impl Search<'_> {
     fn hash(&mut self, path: &Path, within: &Name, metadata: &Metadata) -> io::Result<(Object, Stamp)> {
         let before = Stamp::of(metadata);
         self.ignoring.check_size(before.size)?;
-        let is_settled = before.settles_in().is_zero();
+        let is_settled = self.hashes.prepare(path, before);
         let (content, stamp) = hash_file(path)?;
         if is_settled && stamp == before {
             self.hashes.put(within, stamp, content);

@@ -33,6 +33,15 @@ impl JobFiles {
     }
 }
 
+/// A dataset that was sent with a job. Its worker has all its files.
+pub trait Dataset: std::fmt::Debug + Send + Sync + std::panic::RefUnwindSafe {
+    /// Fails if one of its files has been changed.
+    fn check(&self) -> io::Result<()>;
+    /// Puts it into `dir` for the time of `work`. Fails without that work if it cannot, and afterwards if it was changed.
+    /// An error of the kind `InvalidInput` would come again in another attempt.
+    fn show_in(&self, dir: &Path, work: &mut dyn FnMut()) -> io::Result<()>;
+}
+
 /// The directory of one run. It is created when it is first needed.
 #[derive(Debug)]
 pub struct Workspace {
@@ -45,6 +54,9 @@ pub struct Workspace {
     #[doc(hidden)]
     pub time_spent: OnceLock<Duration>,
     files: OnceLock<JobFiles>,
+    /// They are in [`JobFiles::dir`] only while the command runs.
+    #[doc(hidden)]
+    pub datasets: OnceLock<Vec<Arc<dyn Dataset>>>,
     has_spilled: AtomicBool,
     #[doc(hidden)]
     pub checkpoint: Option<Arc<Checkpoint>>,
@@ -67,6 +79,7 @@ impl Workspace {
             max_bytes,
             time_spent: OnceLock::new(),
             files: OnceLock::new(),
+            datasets: OnceLock::new(),
             has_spilled: AtomicBool::new(false),
             checkpoint: None,
             unkept: OnceLock::new(),

@@ -49,7 +49,7 @@ pub use builtin::{Primes, Query, Sleep, SlowQuery, SumRange, System, builtins};
 pub use cache::{CacheCounts, Redis};
 pub use context::Context;
 pub use executor::Executor;
-pub use files::{JobFiles, Workspace};
+pub use files::{Dataset, JobFiles, Workspace};
 pub use inner_call::Answer;
 pub use interface::{Services, ServicesAtRest};
 pub use mutirao_process::tree::use_guards;

@@ -38,6 +38,9 @@ pub const WORK: &str = "work";
 /// The directory with what the setups of commands have made. A sealed worker has none.
 pub const SETUPS: &str = "setups";
 
+/// The directory with the files of datasets. A sealed worker has none.
+pub const DATASETS: &str = "datasets";
+
 /// An upload is synced after this many bytes, because the sync of the job log may have to wait for them.
 const SYNC_EVERY: u64 = 1 << 20;
 

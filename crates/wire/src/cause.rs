@@ -33,6 +33,8 @@ words! {
         Raised = "RAISED",
         /// The worker lacks the directory of the command.
         NoDirectory = "NO_DIRECTORY",
+        /// The worker does not see a dataset that stays in place, so the command has not run.
+        NoDataset = "NO_DATASET",
         /// The command has failed while it ran confined.
         Confined = "CONFINED",
         /// The lender has stopped the job for one of its own.

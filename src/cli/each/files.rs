@@ -10,6 +10,7 @@ use mutirao_batch::fields::parse_checkpoint;
 use mutirao_batch::inputs::{Input, Inputs, PathTemplate};
 use mutirao_client::connection::Connection;
 use mutirao_client::engine::naming::name_in_job;
+use mutirao_client::files::datasets::Datasets;
 use mutirao_client::files::incidental::Incidental;
 use mutirao_client::files::inputs::{self as files, Exclusions, Naming};
 use mutirao_client::files::saved::Saved;
@@ -28,6 +29,12 @@ pub(super) struct FileArgs {
     #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), conflicts_with = "workdir")]
     pub(super) input: Vec<PathBuf>,
 
+    /// A large file or directory that commands only read. A relative path is sent, and each worker keeps one copy. An
+    /// absolute path stays in place, and only workers that see the same files get the job; takes placeholders, and
+    /// can be repeated
+    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), group = "sent")]
+    pub(super) dataset: Vec<PathBuf>,
+
     #[command(flatten)]
     pub(super) exclude: ExcludeArgs,
 
@@ -38,11 +45,6 @@ pub(super) struct FileArgs {
 }
 
 impl FileArgs {
-    /// Whether each job runs in a directory of its own because of them.
-    pub(super) fn are_given(&self) -> bool {
-        !self.input.is_empty() || !self.output.is_empty()
-    }
-
     /// `output_dir`: that of `--output-dir`.
     pub(super) fn paths(
         &self,
@@ -55,30 +57,44 @@ impl FileArgs {
         let fixed_start =
             |path: &PathBuf| path.iter().take_while(|part| !part.as_encoded_bytes().contains(&b'{')).collect();
         let places = self.output.iter().map(fixed_start).chain(output_dir.map(Path::to_owned));
-        let mut paths = Paths {
+        let (shared, own) = shared_and_own(&self.input, inputs);
+        let (shared_datasets, own_datasets) = shared_and_own(&self.dataset, inputs);
+        Ok(Paths {
             saved: Arc::new(Saved::new(job.options().batch.as_ref(), places, job.update)),
             incidental: Incidental::default(),
             is_continued: false,
-            shared: Vec::new(),
-            inputs: Vec::new(),
+            are_sent: !self.input.is_empty()
+                || !self.output.is_empty()
+                || shared_datasets.iter().any(|path| path.is_relative()),
+            shared,
+            inputs: own,
+            datasets: Datasets::shared(&shared_datasets).map_err(|error| format!("--dataset {error}"))?,
+            shared_datasets,
+            own_datasets,
             outputs: self.output.iter().map(|path| template(path)).collect(),
             take: job.take.iter().map(|pattern| inputs.path(pattern.as_bytes())).collect(),
             exclusions: self.exclude.exclusions(master, output_dir)?,
             checkpoints: Vec::new(),
             targets: HashMap::new(),
             has_warned: false,
-        };
-        for path in &self.input {
-            // A file may have braces in its name, but one that is named `{}` is the remains of a mistake.
-            let is_literal = path.exists() && !path.to_string_lossy().contains("{}");
-            match template(path) {
-                _ if is_literal => paths.shared.push(path.clone()),
-                fixed if fixed.is_fixed() => paths.shared.extend(fixed.fill(0, &[], as_it_is).into_iter().map(path_of)),
-                own => paths.inputs.push(own),
-            }
-        }
-        Ok(paths)
+        })
     }
+}
+
+/// The paths that are the same for all jobs, and those with a placeholder.
+fn shared_and_own(paths: &[PathBuf], inputs: &Inputs) -> (Vec<PathBuf>, Vec<PathTemplate>) {
+    let mut shared = Vec::new();
+    let mut own = Vec::new();
+    for path in paths {
+        // A file may have braces in its name, but one that is named `{}` is the remains of a mistake.
+        let is_literal = path.exists() && !path.to_string_lossy().contains("{}");
+        match inputs.path(path.as_os_str().as_encoded_bytes()) {
+            _ if is_literal => shared.push(path.clone()),
+            fixed if fixed.is_fixed() => shared.extend(fixed.fill(0, &[], as_it_is).into_iter().map(path_of)),
+            template => own.push(template),
+        }
+    }
+    (shared, own)
 }
 
 /// The files of a batch.
@@ -88,9 +104,15 @@ pub(super) struct Paths {
     incidental: Incidental,
     /// Whether jobs of an interrupted run may be kept, which have not seen the edits since then.
     pub(super) is_continued: bool,
+    /// Whether files travel, so that each job runs in a directory of its own.
+    pub(super) are_sent: bool,
     /// The inputs of all jobs.
     shared: Vec<PathBuf>,
     inputs: Vec<PathTemplate>,
+    shared_datasets: Vec<PathBuf>,
+    /// What was found at those paths.
+    datasets: Datasets,
+    own_datasets: Vec<PathTemplate>,
     outputs: Vec<PathTemplate>,
     take: Vec<PathTemplate>,
     pub(super) checkpoints: Vec<PathTemplate>,
@@ -115,9 +137,28 @@ pub(super) struct JobFiles {
 
 impl Paths {
     pub(super) fn shared_inputs(&mut self) -> Result<files::Inputs, String> {
-        let mut inputs = files::Inputs::for_many(&self.shared, Naming::AsTyped, &self.exclusions)?;
+        let mut inputs =
+            files::Inputs::for_many(&self.shared, &self.shared_datasets, Naming::AsTyped, &self.exclusions)?;
         self.incidental = inputs.leave_out_saved(&self.saved);
         Ok(inputs)
+    }
+
+    /// The paths of the datasets that only the job of this input has.
+    pub(super) fn own_datasets(&self, input: &Input) -> Vec<PathBuf> {
+        self.own_datasets
+            .iter()
+            .flat_map(|path| path.fill(input.number, &input.values, as_it_is))
+            .map(path_of)
+            .collect()
+    }
+
+    /// All datasets of the job for an input.
+    pub(super) fn datasets_of(&self, input: &Input) -> Result<Datasets, String> {
+        let own = self.own_datasets(input);
+        if !self.are_sent && own.iter().any(|path| path.is_relative()) {
+            return Err("--dataset: expected an absolute path, like that of the first input".to_owned());
+        }
+        self.datasets.clone().with(&own).map_err(|error| format!("--dataset {error}"))
     }
 
     fn inputs_of(&self, input: &Input) -> Vec<PathBuf> {
@@ -209,8 +250,9 @@ impl Paths {
         for path in paths.iter().cloned().chain(outputs.iter().cloned().map(path_of)) {
             self.warn_if_elsewhere(&path, &input.line);
         }
-        let mut inputs = (!paths.is_empty())
-            .then(|| files::Inputs::for_many(&paths, Naming::AsTyped, &self.exclusions))
+        let datasets = self.own_datasets(input);
+        let mut inputs = (!paths.is_empty() || datasets.iter().any(|path| path.is_relative()))
+            .then(|| files::Inputs::for_many(&paths, &datasets, Naming::AsTyped, &self.exclusions))
             .transpose()?;
         let incidental = inputs.as_mut().map(|own| own.leave_out_saved(&self.saved)).unwrap_or_default();
         let is_in_place =

@@ -26,16 +26,20 @@ pub(super) struct Template<'a> {
 
 impl<'a> Template<'a> {
     pub(super) fn new(args: &'a EachArgs, paths: Paths, plan: &Plan) -> Result<Template<'a>, Failure> {
-        let dir = args.directory().map_err(|what| Failure::Other(what.to_owned()))?;
+        let dir = args.directory(&paths).map_err(|what| Failure::Other(what.to_owned()))?;
         Ok(Template { args, dir, paths, options: plan.options.clone(), twice: WrittenTwice::default() })
     }
 
     /// Finds the mistakes that all jobs would have, and notes in the plan what their master must know.
     pub(super) fn check_first(&mut self, input: &Input, plan: &mut Plan) -> Result<Submit, Failure> {
-        let submit = self.submit(input).map_err(|what| Failure::unsent(format!("input {}: {what}", input.number)))?;
+        let mut submit =
+            self.submit(input).map_err(|what| Failure::unsent(format!("input {}: {what}", input.number)))?;
         self.twice = WrittenTwice::find(&self.args.request.to.open(), &self.options, &self.args.files.input);
         self.twice.check(&submit.params)?;
-        plan.newer_option = self.options.newer_option(&submit);
+        let mut options = self.options.clone();
+        let datasets = self.paths.datasets_of(input).map_err(Failure::unsent)?;
+        datasets.add_to(&mut submit, &mut options).map_err(Failure::unsent)?;
+        plan.newer_option = options.newer_option(&submit);
         Ok(submit)
     }
 
@@ -53,11 +57,13 @@ impl<'a> Template<'a> {
     pub(super) fn job(&mut self, input: Input) -> Result<(Draft, String, Numbered), String> {
         let wrong = |what: String| format!("input {}: {what}", input.number);
         let submit = self.submit(&input).map_err(wrong)?;
+        let datasets = self.paths.datasets_of(&input).map_err(wrong)?;
         let JobFiles { inputs, outputs, take, is_in_place, incidental } = self.paths.files_of(&input).map_err(wrong)?;
         self.twice.check(&submit.params).map_err(|error| wrong(error.to_string()))?;
         let mut draft = Draft { files: inputs, ..Draft::new(submit, self.options.clone()) };
         let checkpoints = self.paths.checkpoints_of(&input).map_err(wrong)?;
         set_checkpoint(&mut draft.submit, &mut draft.options, &checkpoints).map_err(wrong)?;
+        datasets.add_to(&mut draft.submit, &mut draft.options).map_err(wrong)?;
         let is_update = self.args.job.update;
         // An interrupted run may have replaced the input by its output, which must not be processed a second time.
         let own = if is_update || !is_in_place { draft.files.as_mut() } else { None };

@@ -128,7 +128,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Failure> {
     if !args.dry_run {
         args.job.go_to_predecessors(&mut args.request.to).map_err(Failure::Other)?;
     }
-    args.job.complete(&mut args.files.input).map_err(Failure::Usage)?;
+    args.job.complete(&mut args.files.input, &args.files.dataset).map_err(Failure::Usage)?;
     let (mut inputs, total, mut paths) = args.open().map_err(Failure::unsent)?;
     if args.dry_run && !args.job.update {
         return Ok(print_commands(inputs, args.request.json));
@@ -167,10 +167,11 @@ fn watch(run: &Run, batch: &BatchName, bar: &ProgressBar) -> Result<Watch, Failu
 
 impl EachArgs {
     fn plan(&self, total: Option<usize>, paths: &mut Paths) -> Result<Plan, Failure> {
-        let mut plan = self.job.plan(&self.request.to, self.again, !self.files.input.is_empty());
+        let mut plan =
+            self.job.plan(&self.request.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.total = total;
         plan.wait = if self.detach { None } else { Some(None) };
-        if self.files.are_given() {
+        if paths.are_sent {
             plan.share(paths.shared_inputs().map_err(Failure::Other)?);
         }
         Ok(plan)
@@ -205,6 +206,13 @@ impl EachArgs {
         let mut paths = self.files.paths(self.request.to.open(), &inputs, &self.job, self.results.as_deref())?;
         paths.checkpoints = self.job.checkpoint.iter().map(|path| inputs.path(path.as_bytes())).collect();
         let total = inputs.total().and_then(|total| usize::try_from(total).ok());
+        let mut inputs = inputs.peekable();
+        // With a placeholder, only a value tells whether the path of a dataset is relative.
+        if !self.files.dataset.is_empty()
+            && let Some(Ok(first)) = inputs.peek()
+        {
+            paths.are_sent |= paths.own_datasets(first).iter().any(|path| path.is_relative());
+        }
         if total.is_some() || !self.halt.is_some_and(|halt| halt.is_percent) {
             return Ok((Box::new(inputs), total, paths));
         }
@@ -225,10 +233,11 @@ impl EachArgs {
 
     /// The directory in which the commands run, unless each has its own. A relative one is meant from here if it exists
     /// here, and otherwise from the worker's own.
-    fn directory(&self) -> Result<Option<String>, &'static str> {
+    fn directory(&self, paths: &Paths) -> Result<Option<String>, &'static str> {
         let here = match self.workdir.as_deref() {
             None if !self.job.checkpoint.is_empty() => return Ok(None),
-            None if self.files.are_given() || self.job.options().after.is_some() => return Ok(None),
+            Some(_) if paths.are_sent => return Err("--workdir goes only with a --dataset whose path is absolute"),
+            None if paths.are_sent || self.job.options().after.is_some() => return Ok(None),
             None => env::current_dir(),
             Some(dir) if dir != "." && Path::new(dir).is_dir() => std::path::absolute(dir),
             Some(dir) => return Ok(Some(dir.to_owned())),

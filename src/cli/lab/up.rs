@@ -86,6 +86,10 @@ impl Change {
     pub(super) fn prepare(&mut self, given: &Given) -> Outcome<()> {
         let Change { home, before, machine, .. } = self;
         given.apply(machine)?;
+        if machine.role == Role::Master && !(before.exists() && before.role == Role::Master) {
+            // This is stored and no default, so that a master from an earlier release keeps its limit.
+            machine.master.entry("max-file-bytes".to_owned()).or_insert(vec!["1T".to_owned()]);
+        }
         if !machine.exists() {
             machine.name = machine.own.remove("name").and_then(|mut names| names.pop()).unwrap_or_else(host_name);
         }

@@ -14,6 +14,7 @@ use mutirao_client::connection::Connection;
 use mutirao_client::engine::checkpoints::Warnings;
 use mutirao_client::engine::naming::{name_in_job, naming};
 use mutirao_client::engine::saving::{copy_result, copy_stream, left_behind, save_directory};
+use mutirao_client::files::datasets::Datasets;
 use mutirao_client::files::inputs::{Exclusions, Inputs};
 use mutirao_client::files::outputs::JobOutputs;
 use mutirao_client::files::saved::Saved;
@@ -42,10 +43,11 @@ pub(crate) fn show_transfers() {
 
 /// What is left out of the inputs.
 #[derive(Args, Debug, Default)]
+#[command(group = clap::ArgGroup::new("sent").arg("input").multiple(true))]
 pub(crate) struct ExcludeArgs {
     /// Leave what this matches out of directories that are inputs, like a line of .gitignore or of .mutiraoignore; can be
     /// repeated
-    #[arg(long, value_name = "PATTERN", help_heading = "Files", requires = "input")]
+    #[arg(long, value_name = "PATTERN", help_heading = "Files", requires = "sent")]
     pub(crate) exclude: Vec<String>,
 }
 
@@ -68,6 +70,11 @@ pub(crate) struct FileArgs {
     /// in its request
     #[arg(long, value_name = "FILE", help_heading = "Files", value_parser = path::parser(), conflicts_with = "follow")]
     pub(crate) input: Vec<PathBuf>,
+
+    /// A large file or directory that commands only read. A relative path is sent, and each worker keeps one copy. An
+    /// absolute path stays in place, and only workers that see the same files get the job; can be repeated
+    #[arg(long, value_name = "PATH", help_heading = "Files", value_parser = crate::cli::path::parser(), group = "sent", conflicts_with = "follow")]
+    pub(crate) dataset: Vec<PathBuf>,
 
     #[command(flatten)]
     pub(crate) exclude: ExcludeArgs,
@@ -105,11 +112,16 @@ impl FileArgs {
         [&self.input[..], &self.output].concat()
     }
 
+    /// Looks at the paths of `--dataset`.
+    pub(crate) fn datasets(&self) -> Result<Datasets, String> {
+        Datasets::shared(&self.dataset).map_err(|error| format!("--dataset {error}"))
+    }
+
     /// Finds the inputs of one job.
     pub(crate) fn inputs(&self, master: &Connection, params: &Json) -> io::Result<Inputs> {
         let exclusions =
             self.exclude.exclusions(master.another(), self.output_dir.as_deref()).map_err(io::Error::other)?;
-        let mut inputs = Inputs::find(&self.input, naming(&self.input, params), &exclusions)?;
+        let mut inputs = Inputs::with_datasets(&self.input, &self.dataset, naming(&self.input, params), &exclusions)?;
         // On some disks every file is executable, and `sh job.sh` has always worked on older workers.
         inputs.is_mode_optional = !params.as_str().contains("./");
         self.params_file.as_deref().map_or(Ok(()), |path| inputs.add_params(path))?;

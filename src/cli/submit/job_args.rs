@@ -81,6 +81,10 @@ pub(crate) struct JobSettings {
     #[arg(long, value_name = "PATH", requires = "setup")]
     setup_input: Vec<String>,
 
+    /// The datasets that stay in place. A setup finds them there.
+    #[arg(skip)]
+    in_place: Vec<PathBuf>,
+
     /// The queue in which the jobs wait; queues share the workers [default: the batch, or else default]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     queue: Option<QueueName>,
@@ -123,7 +127,8 @@ impl JobSettings {
     }
 
     /// Adds the files of `--setup-input` to the `inputs`, and notes an option that may not do all that it says.
-    pub(crate) fn complete(&self, inputs: &mut Vec<PathBuf>) -> Result<(), String> {
+    pub(crate) fn complete(&mut self, inputs: &mut Vec<PathBuf>, datasets: &[PathBuf]) -> Result<(), String> {
+        self.in_place = datasets.iter().filter(|path| path.is_absolute()).cloned().collect();
         if self.stop_within.is_some_and(|span| span.0 > Duration::from_secs(60)) {
             eprintln!(
                 "note: a worker cuts --stop-within to 60 s, unless it was started with a longer --max-stop-within"
@@ -136,7 +141,9 @@ impl JobSettings {
         for path in self.setup_input.iter().map(Path::new) {
             let whole = path.metadata().and_then(|_| std::path::absolute(path));
             let whole = whole.map_err(|error| format!("--setup-input {}: {error}", path.display()))?;
-            if !inputs.iter().any(|input| std::path::absolute(input).is_ok_and(|input| whole.starts_with(input))) {
+            let mut known =
+                inputs.iter().chain(datasets.iter().filter(|dataset| dataset.is_absolute() == path.is_absolute()));
+            if !known.any(|input| std::path::absolute(input).is_ok_and(|input| whole.starts_with(input))) {
                 inputs.push(path.to_owned());
             }
         }
@@ -190,6 +197,7 @@ impl JobSettings {
         let paths = Vec::from_iter(
             self.setup_input
                 .iter()
+                .filter(|path| !self.in_place.iter().any(|dataset| Path::new(path).starts_with(dataset)))
                 .map(|path| String::from_utf8_lossy(&name_in_job(path.as_ref()).to_bytes()).into_owned()),
         );
         // The name of `.` is empty.

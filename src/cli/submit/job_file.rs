@@ -22,6 +22,7 @@ use mutirao_client::engine::shelf::Backlog;
 use mutirao_client::engine::submitter::{Job, Verdict};
 use mutirao_client::engine::twice::WrittenTwice;
 use mutirao_client::engine::{self, Draft, Next, Plan, Summary, Supply, naming};
+use mutirao_client::files::datasets::Datasets;
 use mutirao_client::files::inputs::{Inputs, Naming};
 use mutirao_client::waiting::nobody_offers;
 use mutirao_sorted::SortedMap;
@@ -75,6 +76,7 @@ struct JobFile<'a> {
     options: JobOptions,
     setup: Option<Setup>,
     twice: WrittenTwice,
+    datasets: Datasets,
 }
 
 /// What the check of a file has found.
@@ -113,12 +115,14 @@ impl<'a> JobFile<'a> {
     fn new(args: &'a SubmitArgs, path: &'a Path, plan: &Plan) -> Result<JobFile<'a>, Failure> {
         let setup = args.job.setup(Shell::Sh).map_err(Failure::Other)?;
         let twice = WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths());
-        Ok(JobFile { args, path, options: plan.options.clone(), setup, twice })
+        let datasets = args.files.datasets().map_err(Failure::Other)?;
+        Ok(JobFile { args, path, options: plan.options.clone(), setup, twice, datasets })
     }
 
     fn find_inputs(&self) -> Result<Inputs, Failure> {
         let exclusions = self.args.files.exclude.exclusions(self.args.to.open(), None).map_err(Failure::Other)?;
-        Inputs::for_many(&self.args.files.input, Naming::LastPart, &exclusions).map_err(Failure::Other)
+        Inputs::for_many(&self.args.files.input, &self.args.files.dataset, Naming::LastPart, &exclusions)
+            .map_err(Failure::Other)
     }
 
     fn unread(&self, error: io::Error) -> Failure {
@@ -137,7 +141,8 @@ impl<'a> JobFile<'a> {
             setup: self.setup.as_ref(),
             checkpoints: &job.checkpoint,
         };
-        let review = |draft: Draft| {
+        let review = |mut draft: Draft| {
+            self.datasets.add_to(&mut draft.submit, &mut draft.options)?;
             if job.update && (draft.submit.key.is_some() || draft.options.batch != self.options.batch) {
                 return Err("with --update, a job can have neither a `KEY` nor another `BATCH`".to_owned());
             }
@@ -209,6 +214,7 @@ impl<'a> JobFile<'a> {
             work.extend(spelled("Setup { command: %, name: %, run: None, inputs: None }", &[command, name]).0.bytes());
         }
         work.extend(self.args.job.spelled_paths().0.bytes());
+        work.extend(self.datasets.spelled().bytes());
         // In the record of an earlier release, the times of the files count too.
         let with_times = [&work, inputs.root().to_string().as_bytes()].concat();
         if !inputs.is_empty() {

@@ -141,7 +141,7 @@ pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, Failure> {
     if !args.dry_run {
         args.job.go_to_predecessors(&mut args.to).map_err(Failure::Other)?;
     }
-    args.job.complete(&mut args.files.input).map_err(Failure::Usage)?;
+    args.job.complete(&mut args.files.input, &args.files.dataset).map_err(Failure::Usage)?;
     check_patterns(&args.job.take).map_err(Failure::Usage)?;
     match &args.file {
         Some(file) => job_file::submit(&args, file),
@@ -197,6 +197,7 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Resul
     if !args.dry_run {
         WrittenTwice::find(&args.to.open(), &plan.options, &args.files.paths()).check(&submit.params)?;
     }
+    let datasets = args.files.datasets().map_err(Failure::Other)?;
     let mut inputs = args.files.inputs(&args.to.open(), &submit.params)?;
     args.files.leave_out_saved(&mut inputs, &submit.params, saved)?;
     if !args.dry_run {
@@ -206,6 +207,7 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Resul
     // All versions of the only job of a batch have the same input.
     let mut draft = Draft { input: Some(String::new()), ..Draft::new(submit, plan.options.clone()) };
     set_checkpoint(&mut draft.submit, &mut draft.options, &args.job.checkpoint).map_err(Failure::Usage)?;
+    datasets.add_to(&mut draft.submit, &mut draft.options).map_err(Failure::Usage)?;
     let are_sent = args.files.are_sent(&inputs);
     if plan.options.batch.is_some() && (are_sent || plan.options.after.is_some()) {
         draft.content = inputs.digest();
@@ -220,7 +222,9 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Resul
 
 impl SubmitArgs {
     fn plan(&self) -> Plan {
-        let mut plan = self.job.plan(&self.to, self.again, !self.files.input.is_empty());
+        let mut plan =
+            self.job.plan(&self.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
+        plan.forgotten.outputs.clone_from(&self.files.output);
         plan.wait = self.time_limit();
         plan
     }

@@ -4,6 +4,8 @@
 mod after;
 #[cfg(target_os = "linux")]
 mod checkpoint;
+#[cfg(target_os = "linux")]
+mod datasets;
 #[cfg(unix)]
 mod entrances;
 mod failover;

@@ -10,6 +10,7 @@
 //!   plan       what a run is to do, and which run it continues;  record: what that run has done
 //!   run        the steps that all jobs go through;  naming: where inputs arrive;  twice: files with two writers
 //!   changes    names the files that make an update run jobs again
+//!   forgotten  files that a command names and does not get
 //!   stream     many jobs at once;  submitter: sends each once, also if a master is lost
 //!   single     one job, whose output is passed on while it runs
 //!   relay      the calls of another program, which arrive as lines and may be cancelled
@@ -22,6 +23,7 @@ mod changes;
 pub mod checkpoints;
 pub mod exchange;
 mod failing;
+mod forgotten;
 pub mod naming;
 pub mod pipeline;
 mod plan;
@@ -60,6 +62,8 @@ pub enum Event<'a> {
     Unrecorded(io::Error),
     /// An update has no inputs to compare.
     MissesEdits,
+    /// A job names these files of the user, which are neither sent nor a dataset.
+    Forgotten(&'a [String]),
     /// The batch has jobs of another run.
     AddsTo(&'a BatchName),
     /// Others have jobs in the batch, or a batch of its name. The text is safe for a terminal.
@@ -92,6 +96,11 @@ impl fmt::Display for Event<'_> {
             Event::MissesEdits => f.write_str(
                 "warning: --update cannot see changes of files outside --input; name scripts and data with --input, or \
                  add --again to run all jobs",
+            ),
+            Event::Forgotten(paths) => write!(
+                f,
+                "note: named in the command, but neither sent nor checked for changes without --input or --dataset: {}",
+                mutirao_wire::text::printable(&paths.join(", "))
             ),
             Event::AddsTo(batch) => write!(
                 f,

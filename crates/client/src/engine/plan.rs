@@ -57,6 +57,8 @@ pub struct Plan {
     pub again: bool,
     /// Whether it is an update that compares no files.
     pub misses_edits: bool,
+    /// Looks for files that the jobs name and do not get.
+    pub forgotten: super::forgotten::Forgotten,
     /// What the interrupted run has done. It is not stored unless a `resume` method was called.
     pub record: Record,
     /// Whether the interrupted run has submitted every job, so that its masters need not be there.
@@ -81,6 +83,7 @@ impl Plan {
             shows_answers: false,
             again: false,
             misses_edits: false,
+            forgotten: Default::default(),
             record: Record::unkept(),
             is_submitted: false,
         }

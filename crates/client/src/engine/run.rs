@@ -243,15 +243,20 @@ impl Run {
     }
 
     /// Gives the next job its identity. Returns the earlier job that is kept in its place.
-    pub(super) fn compare(
-        &mut self,
-        Draft { submit, options, input, content, files, .. }: &mut Draft,
-    ) -> Option<JobId> {
+    pub(super) fn compare(&mut self, draft: &mut Draft) -> Option<JobId> {
+        let shared = self.sharing.as_ref().map(|(sharing, _)| &sharing.shared).or(self.plan.shared.as_ref());
+        let forgotten = self.plan.forgotten.find(draft, shared);
+        if !forgotten.is_empty() {
+            (self.plan.show)(Event::Forgotten(&forgotten));
+        }
+        let Draft { submit, options, input, content, files, .. } = draft;
         if !self.has_records {
             return None;
         }
+        let split = crate::files::datasets::split_versions(submit);
+        let (submit, versions) = split.as_ref().map_or((&*submit, ""), |(bare, versions)| (bare, versions.as_str()));
         let input = input.as_deref().unwrap_or(submit.params.as_str());
-        let identity = Identity::of(submit, options, input, &format!("{}{content}", self.plan.content));
+        let identity = Identity::of(submit, options, input, &format!("{}{content}{versions}", self.plan.content));
         options.identity = identity.to_name();
         self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
         self.update.as_mut()?.comparison.find(identity, options.place())

@@ -27,7 +27,7 @@ impl Archive {
     pub fn of(base: &Path, paths: &[PathBuf]) -> io::Result<Archive> {
         // Errors name the whole path.
         let base = std::path::absolute(Path::new(".").join(base))?;
-        let scan = Inputs::find_in(&base, paths, Naming::AsTyped, &Exclusions::new(&[], None)?)?.scan;
+        let scan = Inputs::find_in(&base, paths, &[], Naming::AsTyped, &Exclusions::new(&[], None)?)?.scan;
         let parcel = Parcel::of(&scan.tree, Holding::App, Some(u64::MAX))?;
         if !parcel.unfit.is_empty() {
             return Err(mutirao_files::listing::too_many(mutirao_wire::files::MAX_TREE_ENTRIES));

@@ -44,18 +44,35 @@ fn name(text: &str) -> Name {
 impl Inputs {
     /// Finds and hashes everything that these paths name. `-` is standard input, which is read to its end.
     pub fn find(paths: &[PathBuf], naming: Naming, exclusions: &Exclusions) -> io::Result<Inputs> {
-        Inputs::find_in(Path::new(""), paths, naming, exclusions)
+        Inputs::with_datasets(paths, &[], naming, exclusions)
     }
 
-    /// Like [`Inputs::find`], for paths that are relative to `base`.
+    /// Like [`Inputs::find`], and also finds those of the `datasets` that travel. These always keep their paths.
+    pub fn with_datasets(
+        paths: &[PathBuf],
+        datasets: &[PathBuf],
+        naming: Naming,
+        exclusions: &Exclusions,
+    ) -> io::Result<Inputs> {
+        Inputs::find_in(Path::new(""), paths, datasets, naming, exclusions)
+    }
+
+    /// Like [`Inputs::with_datasets`], for paths that are relative to `base`.
     pub(super) fn find_in(
         base: &Path,
         paths: &[PathBuf],
+        datasets: &[PathBuf],
         naming: Naming,
         exclusions: &Exclusions,
     ) -> io::Result<Inputs> {
         let mut scan = Scan { hashes: state_directory().ok().map(|dir| dir.join("hashes")), ..Scan::default() };
         let mut named = HashMap::new();
+        for typed in datasets.iter().filter(|path| path.is_relative()) {
+            let name = name_of(typed, &base.join(typed), Naming::AsTyped)?;
+            scan.add(name.clone(), base, typed, exclusions)?;
+            named.insert(name.clone(), base.join(typed));
+            scan.apart.push(name);
+        }
         for typed in paths {
             let path = &base.join(typed);
             match is_dash(path) {
@@ -72,11 +89,17 @@ impl Inputs {
     }
 
     /// Like [`Inputs::find`], for the many jobs of `each` and `--file`, which may come from standard input themselves.
-    pub fn for_many(paths: &[PathBuf], naming: Naming, exclusions: &Exclusions) -> Result<Inputs, String> {
+    pub fn for_many(
+        paths: &[PathBuf],
+        datasets: &[PathBuf],
+        naming: Naming,
+        exclusions: &Exclusions,
+    ) -> Result<Inputs, String> {
         if paths.iter().any(|path| is_dash(path)) {
             return Err("--input - is only for a single job; expected a file or a directory".to_owned());
         }
-        Inputs::find(paths, naming, exclusions).map_err(|error| format!("--input {error}"))
+        let option = if datasets.is_empty() { "--input" } else { "--input or --dataset" };
+        Inputs::with_datasets(paths, datasets, naming, exclusions).map_err(|error| format!("{option} {error}"))
     }
 
     /// Adds the file of `--params-file`. A text in UTF-16 or with a byte order mark is decoded.
@@ -148,6 +171,15 @@ impl Inputs {
             let start = file.content.hash.first_chunk().copied().unwrap_or_default();
             (name.to_string(), u64::from_le_bytes(start) ^ u64::from(file.is_executable()))
         })
+    }
+
+    /// Whether this file or directory is sent, under its path or under another one.
+    pub(crate) fn covers(&self, path: &Path) -> bool {
+        let tree = &self.scan.tree;
+        let last = Name::default().child(path.file_name().unwrap_or_default());
+        Name::of_path(path).is_some_and(|name| tree.resolve(&name).is_some())
+            || tree.get(&last) == Some(&Node::Directory)
+            || self.has(path)
     }
 
     /// Whether this file is one of them.

@@ -87,7 +87,7 @@ impl Inputs {
 pub struct Sharing {
     way: Way,
     set: String,
-    shared: Inputs,
+    pub(crate) shared: Inputs,
     /// The own inputs that are still to be sent, each with its set.
     unsent: Vec<(String, Inputs)>,
     /// `Some` for a master of an earlier release: whether it takes directories.

@@ -4,12 +4,14 @@
 //! It is only a cache, so errors are ignored.
 
 use std::collections::HashMap;
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use crate::local::{Stamp, shows_changes};
+use mutirao_os::{current_metadata, is_on_network};
+
+use crate::local::{Stamp, nanoseconds_of, shows_changes};
 use crate::{Name, Object};
 
 /// Inputs with fewer bytes and few files are hashed more quickly than their record is written.
@@ -18,6 +20,12 @@ const WORTH_FILES: usize = 500;
 
 /// The record of an input that has not changed for this long is deleted.
 const KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// By then the system has written a change to the disk. Linux usually takes half a minute.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(600);
+
+/// A smaller file is read again more quickly than it is written to the disk.
+const WORTH_WRITING: u64 = 16 << 10;
 
 type Hash = [u8; 32];
 
@@ -29,6 +37,8 @@ pub(super) struct Hashes {
     now: Vec<u8>,
     bytes: u64,
     has_news: bool,
+    /// By the number of a device: whether other machines may change its files.
+    is_remote: HashMap<u64, bool>,
 }
 
 impl Hashes {
@@ -45,12 +55,34 @@ impl Hashes {
         Hashes { file: Some(file), before, ..Hashes::default() }
     }
 
-    /// The content of the file with this path and stamp, if it is known.
-    pub(super) fn get(&mut self, path: &Name, stamp: Stamp) -> Option<(Object, Stamp)> {
+    /// The content of a file with this path in the input and this stamp, if it is known.
+    pub(super) fn get(&mut self, file: &Path, path: &Name, stamp: Stamp) -> Option<(Object, Stamp)> {
         let key = self.file.as_ref().map(|_| key_of(path, stamp))?;
         let content = Object { hash: *self.before.get(&key)?, size: stamp.size };
+        let is_remote =
+            self.is_remote.entry(stamp.id.0).or_insert_with(|| !cfg!(target_os = "linux") || is_on_network(file));
+        if *is_remote && Stamp::of(&current_metadata(file).ok()?) != stamp {
+            return None;
+        }
         self.note(key, content);
         Some((content, stamp))
+    }
+
+    /// Call it before a file is read. Returns whether every later change will show in its stamp.
+    ///
+    /// Through mapped memory, only the first write to a page moves the times, until that page goes to the disk.
+    pub(super) fn prepare(&self, file: &Path, stamp: Stamp) -> bool {
+        if self.file.is_none() || !stamp.settles_in().is_zero() {
+            return false;
+        }
+        let is_written = match stamp.size {
+            WORTH_BYTES.. if File::open(file).and_then(|file| file.sync_data()).is_ok() => true,
+            _ if stamp.changed < nanoseconds_of(SystemTime::now() - WRITTEN_WITHIN) => true,
+            WORTH_WRITING.. => File::open(file).is_ok_and(|file| begin_writing(&file)),
+            _ => false,
+        };
+        // A link may have led to another disk than that of the input.
+        is_written && shows_changes(file)
     }
 
     pub(super) fn put(&mut self, path: &Name, stamp: Stamp, content: Object) {
@@ -82,6 +114,17 @@ impl Hashes {
         };
         let _: io::Result<()> = write();
     }
+}
+
+/// Sends the changed pages of a file to the disk. Waiting for each of thousands of files would take minutes.
+#[cfg(target_os = "linux")]
+fn begin_writing(file: &File) -> bool {
+    rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).is_ok()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn begin_writing(_: &File) -> bool {
+    false
 }
 
 fn remove_old(dir: &Path) {

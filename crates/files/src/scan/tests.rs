@@ -62,14 +62,15 @@ fn a_remembered_hash_is_not_used_after_an_edit_that_keeps_the_size_and_the_time(
     let content = || {
         let mut scan = Scan { hashes: Some(dir.path().join("hashes")), ..Scan::default() };
         scan.add(Name::default(), &input, Path::new("."), &Exclusions::default()).unwrap();
-        scan.tree.get(&name("small")).cloned()
+        scan.tree.get(&name("large")).cloned()
     };
     let before = content();
     while crate::local::shows_changes(&input) && !dir.path().join("hashes").exists() {
         assert_eq!(content(), before);
     }
-    let time = input.join("small").metadata().unwrap().modified().unwrap();
-    fs::write(input.join("small"), "new").unwrap();
-    File::open(input.join("small")).unwrap().set_modified(time).unwrap();
-    assert!(matches!(content(), Some(Node::File(file)) if file.content == Object::of(b"new")));
+    let time = input.join("large").metadata().unwrap().modified().unwrap();
+    let edited = vec![1; 9 << 20];
+    fs::write(input.join("large"), &edited).unwrap();
+    File::open(input.join("large")).unwrap().set_modified(time).unwrap();
+    assert!(matches!(content(), Some(Node::File(file)) if file.content == Object::of(&edited)));
 }

@@ -21,7 +21,7 @@ use mutirao_sorted::Order;
 pub use outputs::Outputs;
 
 use crate::local::{self, Stamp, at, remove_all};
-use crate::store::{Reader, Store};
+use crate::store::Store;
 use crate::{FileEntry, Hasher, LARGE, Name, Node, Pulse, Pulsing, Source, Tree, pass_on};
 
 /// The directory of the files, inside that of a run.
@@ -267,7 +267,10 @@ impl Checkout {
             let made = match node {
                 Node::Directory => fs::create_dir(&path),
                 Node::Link(text) => local::make_link(text, &path),
-                Node::File(file) => match write_file(&path, file, now, &mut reader, pulse) {
+                Node::File(file) => match reader
+                    .read(file.content, 0)
+                    .and_then(|bytes| write_file(&path, file, now, &mut Pulsing(bytes, pulse)))
+                {
                     Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound) => {
                         store.forget(file.content)?;
                         damage = Err(io::Error::new(ErrorKind::InvalidData, format!("the input {name:?}: {error}")));
@@ -316,11 +319,10 @@ impl Checkout {
 }
 
 /// Copies an object to a new file. The store is not synced and jobs can reach it, so the bytes are checked.
-fn write_file(path: &Path, entry: &FileEntry, now: i64, reader: &mut Reader<'_>, pulse: Pulse<'_>) -> io::Result<()> {
+pub(crate) fn write_file(path: &Path, entry: &FileEntry, now: i64, bytes: &mut dyn Read) -> io::Result<()> {
     let mut file = File::create_new(path)?;
     let mut hasher = Hasher::new();
-    let bytes = Pulsing(reader.read(entry.content, 0)?, pulse).chain(io::repeat(0));
-    pass_on(bytes.take(entry.content.size), |piece| {
+    pass_on(bytes.chain(io::repeat(0)).take(entry.content.size), |piece| {
         hasher.update(piece);
         file.write_all(piece)
     })??;

@@ -77,10 +77,14 @@ impl Confinement {
         }
     }
 
+    /// Whether a confined command can read what is at this path, which has no links.
+    pub fn lets_read(&self, real: &Path) -> bool {
+        PROGRAMS.iter().map(Path::new).chain(self.shared.iter().map(AsRef::as_ref)).any(|open| real.starts_with(open))
+    }
+
     /// Whether a confined command can read this program, and the environment in which it is installed.
     pub fn lets_run(&self, program: &Path) -> bool {
-        let open = || PROGRAMS.iter().map(Path::new).chain(self.shared.iter().map(AsRef::as_ref));
-        let is_open = |path: &Path| path.canonicalize().is_ok_and(|real| open().any(|open| real.starts_with(open)));
+        let is_open = |path: &Path| path.canonicalize().is_ok_and(|real| self.lets_read(&real));
         is_open(program) && program.parent().is_some_and(is_open)
     }
 }

@@ -27,6 +27,7 @@ mod batches;
 mod checkpoints;
 mod copies;
 mod counts;
+mod datasets;
 mod disk;
 mod ends;
 mod forget;

@@ -69,6 +69,8 @@ pub(super) enum Fault {
     Full,
     /// The setup of the job has failed there.
     Setup,
+    /// It does not see a dataset that stays in place.
+    Dataset,
 }
 
 impl Fault {
@@ -77,7 +79,7 @@ impl Fault {
             Fault::Unclear => Backoff::new(seconds(10), seconds(600)),
             Fault::Unfit => Backoff::new(seconds(30), seconds(600)),
             Fault::Setup => Backoff::new(seconds(2), seconds(600)),
-            Fault::Full => Backoff::new(seconds(2), seconds(15)),
+            Fault::Full | Fault::Dataset => Backoff::new(seconds(2), seconds(15)),
         }
     }
 }
@@ -153,6 +155,7 @@ pub(super) struct Places {
     /// Whether its jobs belong together, so that one says something about the next.
     pub(super) is_batch: bool,
     pub(super) is_loose: bool,
+    pub(super) unseen: super::datasets::Unseen,
     /// How many of its jobs have not ended.
     pub(super) open: u64,
     /// How many have succeeded as isolated guests since none was open.
@@ -435,7 +438,7 @@ impl Places {
         let has_proof = self.is_batch && self.has_failures && self.has_proof();
         let is_broken = move |place: &Place, it: &Trouble| match it.fault {
             Fault::Unclear => !place.is_proved && !it.is_excused && (has_proof || place.streak() >= AVOIDED_AFTER),
-            Fault::Unfit | Fault::Full | Fault::Setup => true,
+            Fault::Unfit | Fault::Full | Fault::Setup | Fault::Dataset => true,
         };
         let recent = self.troubles().filter(move |(.., it)| it.streak > 0 && now.since(it.failed_at) < REPORTED_FOR);
         recent.filter(move |(_, place, it)| is_broken(place, it)).map(|(worker, _, trouble)| (worker, trouble))

@@ -139,6 +139,14 @@ impl Queue {
         let pair = job.pair;
         let is_borrowed = site.owner.is_some();
         let is_command = self.names.service(pair).as_str() == "shell";
+        if is_command && cause == Cause::NoDataset {
+            let lacking = self.names.places_mut(pair).unseen.note(&job.params(), site.worker, now);
+            if !self.may_work_elsewhere(pair, site, others, Fault::Dataset, &|worker| lacking.contains(worker)) {
+                return self.finish_as(attempt, site.worker, outcome, cause, now);
+            }
+            self.unfit(attempt, site, cause, detail, now);
+            return Finish::Recorded(number);
+        }
         if is_command {
             if cause == Cause::SetupFailed && self.setup_may_work_elsewhere(pair, site, others) {
                 self.unfit(attempt, site, cause, &last_error(detail, result.as_ref()), now);
@@ -200,6 +208,19 @@ impl Queue {
     fn setup_may_work_elsewhere(&self, pair: Pair, site: &Site<'_>, others: &Others) -> bool {
         let places = self.names.places(pair);
         let has_failed = |worker: &ServerId| places.trouble(worker).is_some_and(|it| it.fault == Fault::Setup);
+        self.may_work_elsewhere(pair, site, others, Fault::Setup, &has_failed)
+    }
+
+    /// Whether there may be a worker on which a job would not have this fault.
+    fn may_work_elsewhere(
+        &self,
+        pair: Pair,
+        site: &Site<'_>,
+        others: &Others,
+        fault: Fault,
+        has_failed: &dyn Fn(&ServerId) -> bool,
+    ) -> bool {
+        let places = self.names.places(pair);
         let is_hope = |worker: &ServerId| worker != site.worker && !has_failed(worker);
         let runs_elsewhere = || {
             let running = self.table.after(None, Some(JobStatus::Running));
@@ -207,8 +228,7 @@ impl Queue {
             same.any(|(_, job)| matches!(&job.state, State::Running(run) if is_hope(&run.worker)))
         };
         // The first pause of a worker gives the lenders time to offer others.
-        let is_early =
-            places.trouble(site.worker).is_none_or(|it| it.fault != Fault::Setup || it.paused_until.is_some());
+        let is_early = places.trouble(site.worker).is_none_or(|it| it.fault != fault || it.paused_until.is_some());
         others.own.iter().any(is_hope) || others.may_borrow && (is_early || places.has_proof() || runs_elsewhere())
     }
 
@@ -224,6 +244,7 @@ impl Queue {
         let fault = match cause {
             Cause::DiskFull => Fault::Full,
             Cause::SetupFailed => Fault::Setup,
+            Cause::NoDataset => Fault::Dataset,
             _ => Fault::Unfit,
         };
         let error = last_error(detail, None);

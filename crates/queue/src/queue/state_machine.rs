@@ -376,8 +376,9 @@ impl Queue {
             Outcome::Ok(result) => (JobStatus::Ok, Some(result), None),
             Outcome::Failed { detail, result, retry: false } if !tries_again => {
                 // The other causes are about the attempt, and mean nothing to a client.
-                let is_kept = matches!(cause, Cause::SetupFailed | Cause::Raised | Cause::NoDirectory)
-                    && self.names.service(job.pair).as_str() == "shell";
+                let is_kept =
+                    matches!(cause, Cause::SetupFailed | Cause::Raised | Cause::NoDirectory | Cause::NoDataset)
+                        && self.names.service(job.pair).as_str() == "shell";
                 (JobStatus::Nok, result, Some((if is_kept { cause } else { Cause::Other }, clipped(detail))))
             }
             Outcome::Failed { detail, result, .. } => {

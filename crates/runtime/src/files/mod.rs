@@ -36,7 +36,7 @@ mod worker;
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
@@ -44,6 +44,7 @@ use std::time::Duration;
 use mutirao_auth::{Secret, nonce};
 use mutirao_core::{CoreInput, FileNews, FilePush};
 use mutirao_files::after::Layout;
+use mutirao_files::datasets::Datasets;
 use mutirao_files::link::Pool;
 use mutirao_files::local::remove_all;
 use mutirao_files::sets::Parcel;
@@ -54,7 +55,7 @@ use mutirao_os::wall_clock;
 use mutirao_service::setup::Setups;
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::{Config, LinkId, RunId};
-use mutirao_store::files::{FILES, FileStore, SETUPS, WORK};
+use mutirao_store::files::{DATASETS, FILES, FileStore, SETUPS, WORK};
 use mutirao_store::{Dir, Seal};
 use mutirao_transport::Certificates;
 use mutirao_wire::files::{FileOrder, INPUTS, attempt_of, folder_of};
@@ -101,6 +102,7 @@ struct Shared {
     /// On a worker.
     trees: Recent<worker::Inputs>,
     spares: Spares,
+    datasets: Datasets,
     /// A sealed worker keeps no spares, because they are plain text.
     is_sealed: bool,
 }
@@ -134,6 +136,7 @@ impl Shared {
     }
 
     fn trim_spares(&self) -> io::Result<()> {
+        self.datasets.trim(0)?;
         self.room_for_spares().map(|bytes| self.spares.trim(bytes))
     }
 }
@@ -201,6 +204,11 @@ impl Files {
             }
         };
         let disk = disk::StateDisk(FileStore::new(dir, seal, u64::MAX, syncs));
+        // Datasets and what a setup makes are plain text, so a sealed worker keeps them only while it runs.
+        let is_kept = storage.dir.is_some() && !storage.is_sealed;
+        let plain: &Path = if is_kept { scratch.parent().unwrap_or(&scratch) } else { &scratch };
+        let setups = plain.join(SETUPS);
+        let slots = config.worker.as_ref().map_or(0, |worker| worker.slots as usize);
         let shared = Shared {
             store: Store::new(Box::new(disk), Box::new(needs), storage.max_cache_bytes),
             sets,
@@ -215,11 +223,9 @@ impl Files {
             imports: Recent::default(),
             trees: Recent::default(),
             spares: Spares::default(),
+            datasets: Datasets::new(plain.join(DATASETS), scratch.clone(), storage.max_cache_bytes, slots),
             is_sealed: storage.is_sealed,
         };
-        // What a setup makes is plain text, so a sealed worker keeps it only while it runs.
-        let kept = storage.dir.as_ref().filter(|_| !storage.is_sealed);
-        let setups = kept.and(scratch.parent()).unwrap_or(&scratch).join(SETUPS);
         Files {
             setups: Arc::new(Setups::new(setups, storage.max_cache_bytes)),
             shared: Arc::new(shared),
@@ -320,7 +326,8 @@ impl Transfers<'_> {
             next: view.has_own_inputs(&job.job_id),
             checkpoint: options.checkpoint.clone(),
             stop_within_ms: time_after_term.map(|time| time.as_millis() as u64),
-            owner: Preparation::may_be_in(&order.params).then(|| options.owner.clone().unwrap_or_default()),
+            owner: (Preparation::may_be_in(&order.params) || mutirao_wire::datasets::may_be_in(&order.params))
+                .then(|| options.owner.clone().unwrap_or_default()),
             ..FileOrder::default()
         };
         let has_directory = files.has_directory();

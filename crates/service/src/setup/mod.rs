@@ -25,6 +25,7 @@ use std::{fs, io};
 
 use mutirao_sorted::Order;
 use mutirao_wire::Json;
+use mutirao_wire::datasets::IN_PLACE;
 use mutirao_wire::setup::{Preparation, Setup};
 use mutirao_wire::spelling::spelled;
 pub(crate) use products::Made;
@@ -109,6 +110,8 @@ pub struct Given {
     /// The inputs of the setup with their directories, and the digest of their contents.
     pub paths: HashSet<PathBuf>,
     pub digest: String,
+    /// The datasets that the setup finds in its directory. The digest includes them.
+    pub datasets: Vec<Arc<dyn crate::Dataset>>,
     /// The directory that has them, if a checkpoint has replaced some in that of the job.
     pub source: Option<PathBuf>,
     /// What belongs to this job alone. Nothing of the setup takes its place.
@@ -249,6 +252,9 @@ impl Access {
             let params = self.params.value();
             text += &serde_json::json!([params["env"], params["dir"], setup.inputs]).to_string();
             version.clone_from(&self.given().digest);
+            for in_place in setup.datasets.iter().filter_map(|path| params[IN_PLACE][path].as_str()) {
+                version = contents::digest_of((version + in_place).as_bytes());
+            }
         }
         let run = setup.run.clone().unwrap_or_else(|| self.run.clone());
         Purpose { family: contents::digest_of(text.as_bytes()), version, run }

@@ -1,5 +1,6 @@
 //! `shell`: runs any command of the operating system, if the owner of this node allows it.
 
+mod datasets;
 mod denial;
 mod gpus;
 mod outputs;
@@ -99,12 +100,14 @@ impl Service for Shell {
     }
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
-        if !params["setup"].is_null() || !params["resident"].is_null() {
-            return self.run_prepared(method, params, context);
-        }
-        let (command, input) = read_for(params, context)?;
-        let start = self.equip(command, method, params, context)?;
-        run(&start.command, input.as_deref(), start.cell(), context)
+        self.with_datasets(method, params, context, || {
+            if !params["setup"].is_null() || !params["resident"].is_null() {
+                return self.run_prepared(method, params, context);
+            }
+            let (command, input) = read_for(params, context)?;
+            let start = self.equip(command, method, params, context)?;
+            run(&start.command, input.as_deref(), start.cell(), context)
+        })
     }
 }
 
@@ -269,7 +272,21 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
+/// Runs the command of a job, while its directory has the datasets.
 fn run(command: &Command, input: Option<&str>, cell: Option<&Cell>, context: &Context) -> Result<Value, Failure> {
+    let mut work = || run_and_judge(command, input, cell, context);
+    match context.files() {
+        Some(files) => datasets::shown_in(&files.dir, datasets::sent(context), &mut work),
+        None => work(),
+    }
+}
+
+fn run_and_judge(
+    command: &Command,
+    input: Option<&str>,
+    cell: Option<&Cell>,
+    context: &Context,
+) -> Result<Value, Failure> {
     let file = context.files().and_then(|files| files.input.as_ref());
     let file = file.filter(|file| input.is_none() && !names_file(command, file));
     let file = file.map(File::open).transpose();

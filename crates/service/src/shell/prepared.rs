@@ -101,7 +101,9 @@ impl Shell {
         }
         let run_line = |is_reused| {
             lease.update(context.files().map(|files| &*files.dir), access.given(), is_reused).map_err(unusable)?;
-            self.set_up(setup, python, method, params, &lease, context)
+            let mut work = || self.set_up(setup, python, method, params, &lease, context).map(|()| Value::Null);
+            super::datasets::shown_in(&lease.dir(), &access.given().datasets, &mut work)?;
+            self.check_datasets_in_place(method, params)
         };
         let is_reused = params["dir"].as_str().is_none_or(|dir| dir == ".") && lease.is_current();
         let mut outcome = if is_reused && setup.once { Ok(()) } else { run_line(is_reused) };

@@ -133,7 +133,7 @@ impl StateDir {
         }
         // Crashes and repairs leave these behind, with plain text.
         let leftovers = SMALL_FILES.iter().flat_map(|name| [format!(".{name}.tmp"), format!("{name}.damaged")]);
-        for name in leftovers.chain([files::WORK, files::SETUPS].map(str::to_owned)) {
+        for name in leftovers.chain([files::WORK, files::SETUPS, files::DATASETS].map(str::to_owned)) {
             remove(&dir.join(name))?;
         }
         mutirao_os::sync_dir(dir)?;

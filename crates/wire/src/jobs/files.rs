@@ -184,7 +184,7 @@ pub struct FileOrder {
     /// The time between SIGTERM and SIGKILL that the job asks for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_within_ms: Option<u64>,
-    /// For a command with a setup: stands for the owner of the job. The worker keeps the setups of each apart.
+    /// For a command with a setup or datasets: stands for the owner of the job. The worker keeps those of each apart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
 }

@@ -50,6 +50,9 @@ pub struct Setup {
     /// The inputs that it gets, by their paths. `None`: those that the jobs of its run share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs: Option<Vec<String>>,
+    /// The datasets that all jobs of its run have, as `PARAMS` names them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub datasets: Vec<String>,
     /// If `TAKE` differs among the jobs of the run: the patterns that all have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub take: Option<Vec<String>>,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
+use mutirao_wire::cause::Cause;
 use mutirao_wire::setup::{RAISED, SETUP_FAILED};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Body, Durability, JobStatus, ServerId, decode};
@@ -22,6 +23,7 @@ enum End {
     NoRoom,
     SetupFails,
     Raises,
+    NoDataset,
 }
 
 /// A master with workers `w0`, `w1`, ... of two slots each.
@@ -71,6 +73,7 @@ impl Lab {
                 End::SetupFails => {
                     (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": format!("{SETUP_FAILED}: x")}))
                 }
+                End::NoDataset => (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": "x", "CAUSE": "NO_DATASET"})),
                 End::Raises => (1, json!({"STATUS": "NOK", "RETRY": false, "DETAIL": format!("{RAISED}KeyError")})),
             };
             report["TASK"] = "JOB".into();
@@ -83,7 +86,12 @@ impl Lab {
     }
 
     fn says(&mut self, link: LinkId, line: &Value) {
-        self.give(Input::Message { link, message: decode(line.to_string().as_bytes()).unwrap() });
+        let mut message = decode(line.to_string().as_bytes()).unwrap();
+        // The session of a real link adds the cause.
+        if line["CAUSE"] == "NO_DATASET" {
+            message.body = message.body.because(Cause::NoDataset);
+        }
+        self.give(Input::Message { link, message });
     }
 
     fn submit(&mut self, batch: &str, count: u64, attempts: u32) {
@@ -220,6 +228,16 @@ fn a_setup_that_fails_everywhere_ends_all_jobs_at_once() {
         lab.submit("py", 20, 3);
         assert_eq!(lab.run(1), (0, 20), "{workers} workers");
     }
+}
+
+#[test]
+fn jobs_wait_for_a_worker_that_sees_their_dataset_and_fail_at_once_if_there_is_none() {
+    let mut lab =
+        Lab::new(3, |worker, key| if worker == 2 && key.starts_with("seen") { End::Ok } else { End::NoDataset });
+    lab.submit("seen", 20, 1);
+    assert_eq!(lab.run(30), (20, 0));
+    lab.submit("changed", 20, 3);
+    assert_eq!(lab.run(1), (20, 20));
 }
 
 #[test]

@@ -75,6 +75,7 @@ impl Transfers<'_> {
         let scratch = self.files.scratch.clone();
         let earlier = entry.workspace.unkept.get().cloned();
         let saver = Saver {
+            datasets: entry.workspace.datasets.get().cloned().unwrap_or_default(),
             supply,
             checkpoint,
             earlier,
@@ -120,6 +121,7 @@ struct Snapshot(Version, Notes, Checkout);
 struct Saver {
     supply: Arc<Supply>,
     checkpoint: Arc<Checkpoint>,
+    datasets: Vec<Arc<dyn mutirao_service::Dataset>>,
     /// `None` unless the attempt has begun with a checkpoint.
     earlier: Option<Unkept>,
     scratch: PathBuf,
@@ -233,6 +235,8 @@ impl Saver {
     }
 
     fn send(&mut self, Snapshot(version, notes, place): &mut Snapshot, go_on: Pulse<'_>) -> io::Result<()> {
+        // The next attempt must not go on from what was computed with changed data.
+        self.datasets.iter().try_for_each(|dataset| dataset.check())?;
         let mut files = place.outputs(self.supply.order.max_bytes)?;
         let unfit = |name| format!("{name:?} is a link that leads out, or exceeds the master's --max-file-bytes");
         if let Some(why) = files.refusals.pop().or(files.left_behind.pop().map(unfit)) {

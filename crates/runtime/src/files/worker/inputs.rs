@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
 use mutirao_files::after::{DIRECTORY, MAX_SELECTED};
+use mutirao_files::datasets::Wanted;
 use mutirao_files::link::{Answer, Peer, Request};
 use mutirao_files::sets::{Holding, Remote, bundle};
 use mutirao_files::store::{Folder, Pin, Scope};
@@ -30,8 +31,11 @@ const MAX_READ_PARAMS: u64 = 16 << 20;
 const PREFETCH_AFTER: Duration = Duration::from_millis(50);
 
 /// What a run finds in its directory.
+#[derive(Default)]
 pub(in crate::files) struct Inputs {
     tree: Tree,
+    /// They are not in the tree.
+    datasets: Vec<Arc<Wanted>>,
     /// The contents of its files.
     objects: Vec<Object>,
     /// The file that is its standard input.
@@ -41,11 +45,13 @@ pub(in crate::files) struct Inputs {
 }
 
 impl Inputs {
-    /// `after`: what it gets from its predecessors.
-    fn new(mut tree: Tree, after: Option<&Tree>) -> io::Result<Inputs> {
+    /// `after`: what it gets from its predecessors. `datasets`: the names of those among its inputs.
+    fn new(mut tree: Tree, after: Option<&Tree>, datasets: &[Name]) -> io::Result<Inputs> {
         let name = |text| Name::parse(text).expect("our names are valid");
         let gives_params = tree.remove(&name(PARAMS_MARK)).is_some();
-        let mut at_top = tree.iter().filter(|(it, _)| it.depth() == 1 && it.at_top() != Some(PARAMS_FILE));
+        let has_dataset = |top: &Name| datasets.iter().any(|dataset| dataset.first() == *top);
+        let mut at_top =
+            tree.iter().filter(|(it, _)| it.depth() == 1 && !has_dataset(it) && it.at_top() != Some(PARAMS_FILE));
         let only = at_top.next().filter(|_| at_top.next().is_none()).map(|(only, _)| only.clone());
         let input =
             [Some(name(STDIN_FILE)), only].into_iter().flatten().find(|it| matches!(tree.get(it), Some(Node::File(_))));
@@ -58,8 +64,12 @@ impl Inputs {
             }
             tree.underlay(after);
         }
+        // What the jobs of a setup have in common lacks the datasets of a single one.
+        let present = Vec::from_iter(datasets.iter().filter(|name| tree.get(name).is_some()));
+        let datasets =
+            present.iter().map(|name| Wanted::take(name, &mut tree).map(Arc::new)).collect::<io::Result<_>>()?;
         let objects = tree.files().map(|(_, file)| file.content).collect();
-        Ok(Inputs { tree, objects, input, gives_params })
+        Ok(Inputs { tree, datasets, objects, input, gives_params })
     }
 
     /// Fetches the files of a checkpoint, and puts them in the place of the inputs at its paths.
@@ -79,7 +89,13 @@ impl Inputs {
         }
         let objects = Vec::from_iter(tree.files().map(|(_, file)| file.content));
         peer.fetch(&shared.store, *scope, &objects, pin)?;
-        Ok(Arc::new(Inputs { tree, objects, input: self.input.clone(), gives_params: self.gives_params }))
+        Ok(Arc::new(Inputs {
+            tree,
+            datasets: self.datasets.clone(),
+            objects,
+            input: self.input.clone(),
+            gives_params: self.gives_params,
+        }))
     }
 }
 
@@ -127,8 +143,12 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
             Ok((inputs, checkout))
         })?,
         None if supply.order.checkpoint.is_some() => return Err(io::Error::other("its checkpoint cannot get here")),
+        None if !supply.datasets.is_empty() => return Err(io::Error::other("its datasets cannot get here")),
         None => provide_from_older(supply, root, outputs)?,
     };
+    if !supply.datasets.is_empty() {
+        supply.with_peer(|peer| super::datasets::provide(supply, &peer, &inputs.datasets, workspace))?;
+    }
     let dir = checkout.dir();
     if expected.iter().any(|it| !it.is_in_place && checkout.has_input(&it.name)) {
         checkout.settle();
@@ -143,6 +163,7 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
     if let Some((access, setup)) = workspace.setups.as_ref().zip(setup) {
         let (all, common) = for_setup.as_ref().map_or((&inputs, &inputs), |(all, common, _)| (all, common));
         let mut given = setups::given(supply, workspace, &setup, &all.tree, &common.tree)?;
+        super::datasets::give_to_setup(&setup, &inputs.datasets, workspace, &mut given);
         given.outputs = setups::paths_of(outputs);
         given.stdin = inputs.input.as_ref().map(Name::to_path).transpose()?;
         access.given.get_or_init(|| given);
@@ -176,14 +197,20 @@ fn check_out(
         ErrorKind::InvalidData => attempt(),
         ErrorKind::StorageFull => {
             shared.spares.trim(0);
-            attempt()
+            // Datasets give way last, because they take longest to fetch again.
+            match attempt() {
+                Err(error) if error.kind() == ErrorKind::StorageFull => {
+                    shared.datasets.trim(u64::MAX).and_then(|()| attempt())
+                }
+                provided => provided,
+            }
         }
         _ => Err(error),
     })
 }
 
 fn fetch(supply: &Supply, peer: &Peer<'_>, Answer { roots, after, .. }: &Answer, pin: &Pin) -> io::Result<Arc<Inputs>> {
-    let Supply { shared, scope, .. } = supply;
+    let Supply { shared, scope, datasets, .. } = supply;
     if let Some(listing) = &supply.order.listing {
         let mut intake = shared.store.intake(*scope, pin);
         intake.add(listing.len() as u64, &mut listing.as_bytes())?;
@@ -192,11 +219,11 @@ fn fetch(supply: &Supply, peer: &Peer<'_>, Answer { roots, after, .. }: &Answer,
     let tree_of = |root: Object, most| {
         let read = || {
             let tree = peer.fetch_tree(&shared.store, *scope, root, most)?;
-            Ok(Inputs { tree, objects: Vec::new(), input: None, gives_params: false })
+            Ok(Inputs { tree, ..Inputs::default() })
         };
         shared.trees.get(&format!("{scope:?} {root}"), peer.pulse, read)
     };
-    let inputs = shared.trees.get(&format!("{scope:?} {roots:?} {after:?}"), peer.pulse, || {
+    let inputs = shared.trees.get(&format!("{scope:?} {roots:?} {after:?} {datasets:?}"), peer.pulse, || {
         // The first root is usually shared by the jobs of a batch, so it is not read again for each.
         let mut tree = match &roots[..] {
             [] => Tree::default(),
@@ -206,7 +233,11 @@ fn fetch(supply: &Supply, peer: &Peer<'_>, Answer { roots, after, .. }: &Answer,
         for root in roots.iter().skip(1) {
             tree.underlay(&peer.fetch_tree(&shared.store, *scope, *root, MAX_ENTRIES)?);
         }
-        Inputs::new(tree, after.map(|root| tree_of(root, MAX_SELECTED)).transpose()?.as_ref().map(|it| &it.tree))
+        Inputs::new(
+            tree,
+            after.map(|root| tree_of(root, MAX_SELECTED)).transpose()?.as_ref().map(|it| &it.tree),
+            datasets,
+        )
     })?;
     peer.fetch(&shared.store, *scope, &inputs.objects, pin).map(|()| inputs)
 }
@@ -282,7 +313,7 @@ impl Plain<'_> {
         let read = |roots: &[Object], pin: &Pin| {
             let inputs = shared.trees.get(name, pulse, || {
                 let after = roots.get(1).map(|root| store.tree(&[*root], MAX_SELECTED)).transpose()?;
-                Inputs::new(store.tree(&roots[..1], MAX_ENTRIES)?, after.as_ref())
+                Inputs::new(store.tree(&roots[..1], MAX_ENTRIES)?, after.as_ref(), &[])
             })?;
             pin.add(&inputs.objects);
             store.check_presence(&inputs.objects).map(|()| inputs)

@@ -2,6 +2,7 @@
 //! so the files of a job that has ended are durable.
 
 mod checkpoint;
+mod datasets;
 mod inputs;
 mod outputs;
 mod resuming;
@@ -61,6 +62,8 @@ struct Supply {
     pool: Arc<Pool>,
     /// No job gets a file of another master, or of another borrower, by naming its hash.
     scope: Scope,
+    /// The inputs that are datasets.
+    datasets: Vec<Name>,
     /// Is closed when the run is over or not wanted any more.
     stop: Receiver<()>,
     wait: slow::Wait,
@@ -174,6 +177,7 @@ impl Transfers<'_> {
         let supply = Arc::new(Supply {
             shared: Arc::clone(&self.files.shared),
             scope: Scope::of(&spelled("% %", &[&master, &order.scope]).0),
+            datasets: if service.as_str() == "shell" { datasets::named_in(&params) } else { Vec::new() },
             pool: self.files.pool_to(&master),
             tls: self.tls_like(link),
             order,
@@ -239,7 +243,8 @@ impl Transfers<'_> {
         if !services.is_some_and(|services| services.run_in(run, Arc::clone(&entry.workspace))) {
             return self.end_with_files(id, Failure::broken("this worker cannot give files to its services").into());
         }
-        let has_next = entry.supply.order.next && entry.checkout.is_some();
+        // Only its order tells which inputs of the next job are datasets, and must stay out of the store.
+        let has_next = entry.supply.order.next && entry.checkout.is_some() && entry.supply.datasets.is_empty();
         if has_next && entry.supply.order.pass.is_some() && self.files.prefetching < MAX_PREFETCHING {
             let supply = Arc::clone(&entry.supply);
             self.files.prefetching += 1;

@@ -24,7 +24,7 @@ pub(super) fn given(
     all: &Tree,
     common: &Tree,
 ) -> io::Result<Given> {
-    let tree = choose(setup, all, common)?;
+    let tree = choose(setup, all, common, &supply.datasets)?;
     let own = all.files().map(|(name, _)| name).filter(|name| common.get(name).or(tree.get(name)).is_none());
     let paths = paths_of(tree.iter().map(|(name, _)| name));
     let mut given = Given { paths, digest: tree.digest(), own: paths_of(own), ..Given::default() };
@@ -42,7 +42,7 @@ pub(super) fn given(
     Ok(given)
 }
 
-fn choose(setup: &Setup, all: &Tree, common: &Tree) -> io::Result<Tree> {
+fn choose(setup: &Setup, all: &Tree, common: &Tree, datasets: &[Name]) -> io::Result<Tree> {
     let mut tree = Tree::default();
     let mut open = Vec::new();
     if let Some(paths) = &setup.inputs {
@@ -51,6 +51,7 @@ fn choose(setup: &Setup, all: &Tree, common: &Tree) -> io::Result<Tree> {
             let mut ends =
                 iter::successors(Name::parse(path), |end| (end.depth() > 1).then(|| end.within(&end.first())));
             match ends.find(|end| all.get(end).is_some()) {
+                None if datasets.iter().any(|dataset| super::datasets::overlaps(dataset, path)) => {}
                 None if setup.once => {
                     return Err(refused(format!(
                         "--setup-input {path:?} is not among the files of the job; send it with --input"

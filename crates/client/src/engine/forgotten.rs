@@ -1,0 +1,129 @@
+//! Notices the user's files that a command or its values name, and that are neither sent nor a dataset.
+
+use std::collections::HashSet;
+use std::env;
+use std::path::{Path, PathBuf};
+
+use mutirao_files::after::Pattern;
+use mutirao_files::{Name, listing};
+use mutirao_wire::checkpoint::MORE_PATHS;
+use mutirao_wire::datasets::IN_PLACE;
+use mutirao_wire::files::{OUTPUTS_FIELD, is_optional};
+use mutirao_wire::is_shell;
+use serde_json::Value;
+
+use super::Draft;
+use super::naming::words;
+use crate::files::inputs::Inputs;
+
+/// Each worker has its own files in these directories.
+const OF_SYSTEM: &str =
+    "/bin /sbin /lib /lib64 /usr /etc /opt /nix /snap /proc /sys /dev /run /System /Library /private/etc";
+
+/// The most files that are named, and the most words that are remembered.
+const MAX_NAMED: usize = 5;
+const MAX_REMEMBERED: usize = 1024;
+
+/// The search through the jobs of one run.
+#[derive(Default)]
+pub struct Forgotten {
+    /// Paths at which the run saves outputs, beside those that its jobs name.
+    pub outputs: Vec<PathBuf>,
+    /// Words that are no file here. Most are in every job.
+    absent: HashSet<String>,
+    has_found: bool,
+}
+
+impl Forgotten {
+    /// The forgotten files of a job. They are empty once an earlier job has had any. `shared`: the inputs of all jobs.
+    pub(super) fn find(&mut self, draft: &Draft, shared: Option<&Inputs>) -> Vec<String> {
+        let Draft { submit, options, files, .. } = draft;
+        let inputs = Vec::from_iter(files.iter().chain(shared));
+        let has_unknown_inputs =
+            inputs.is_empty() && options.files.as_ref().is_some_and(|set| !is_optional(set.as_str()));
+        if self.has_found || has_unknown_inputs || !is_shell(&submit.service, &submit.method) {
+            return Vec::new();
+        }
+        let params = submit.params.value();
+        let row = options.row.as_ref().map(|row| row.value()).unwrap_or_default();
+        let dir = Path::new(params["dir"].as_str().unwrap_or_default());
+        let words = words(&submit.params);
+        let redirected = words.windows(2).filter(|pair| pair[0] == ">").map(|pair| Path::new(&pair[1]));
+        let written = Vec::from_iter(redirected.chain(self.outputs.iter().map(PathBuf::as_path)));
+        // A name may have spaces if it is an argument of its own, or is in quotes.
+        let quoted = texts(&params["command"]).chain(params["line"].as_str()).flat_map(|text| text.split(['\'', '"']));
+        let values = texts(&row["INPUTS"]).chain(texts(&params["env"]));
+        let mut found: Vec<String> = Vec::new();
+        for word in words.iter().map(String::as_str).chain(quoted).chain(values).map(before_wildcard) {
+            if word.is_empty() || self.absent.contains(word) || found.iter().any(|known| known == word) {
+                continue;
+            }
+            let typed = with_home(word);
+            let path = dir.join(&typed);
+            // A bare word such as `test` is seldom meant as the directory of that name.
+            let may_be_directory =
+                word.contains('/') || !inputs.is_empty() || texts(&row["INPUTS"]).any(|value| value == word);
+            let Some(real) = of_user(&path, may_be_directory) else {
+                if self.absent.len() < MAX_REMEMBERED {
+                    self.absent.insert(word.to_owned());
+                }
+                continue;
+            };
+            let mut in_place =
+                params[IN_PLACE].as_object().into_iter().flatten().map(|(dataset, _)| Path::new(dataset));
+            let is_known = written.iter().any(|output| output.starts_with(&typed))
+                || Name::of_path(&typed).is_some_and(|name| is_made_on_worker(&name, draft, &params))
+                || in_place
+                    .any(|top| path.starts_with(top) || top.canonicalize().is_ok_and(|top| real.starts_with(top)))
+                || inputs.iter().any(|inputs| inputs.covers(&typed));
+            if !is_known && found.len() < MAX_NAMED {
+                found.push(word.to_owned());
+            }
+        }
+        self.has_found = !found.is_empty();
+        found
+    }
+}
+
+/// The texts in a list or an object.
+fn texts(value: &Value) -> impl Iterator<Item = &str> {
+    let members = value.as_object().into_iter().flat_map(|members| members.values());
+    value.as_array().into_iter().flatten().chain(members).filter_map(Value::as_str)
+}
+
+/// The directory of a pattern such as `data/*.csv`. Any other word stays as it is.
+fn before_wildcard(word: &str) -> &str {
+    word.split_once('*').map_or(word, |(start, _)| start.trim_end_matches(|letter| letter != '/'))
+}
+
+fn with_home(word: &str) -> PathBuf {
+    let below = ["~/", "$HOME/"].iter().find_map(|start| word.strip_prefix(start));
+    below.and_then(|below| Some(env::home_dir()?.join(below))).unwrap_or_else(|| word.into())
+}
+
+/// The real path, if the user has data or a script there. Installed programs and places such as `/tmp` or `..` are neither.
+fn of_user(path: &Path, may_be_directory: bool) -> Option<PathBuf> {
+    let found = path.metadata().ok()?;
+    let real = path.canonicalize().ok()?;
+    let here = Path::new(".").canonicalize().ok()?;
+    let is_in_project = here.parent().is_some() && real.starts_with(&here);
+    let is_installed = OF_SYSTEM.split(' ').any(|dir| real.starts_with(dir)) || real.parent()?.ends_with("bin");
+    let is_place = here.starts_with(&real) || real.ends_with("tmp");
+    let has_data = found.is_file() || may_be_directory && !is_place && real.read_dir().ok()?.next().is_some();
+    // `/dev/stdin` may lead to any file.
+    (has_data && !path.starts_with("/dev") && (is_in_project || !is_installed)).then_some(real)
+}
+
+/// Whether the job writes this path, or may get it from its setup or its predecessors. If it does not, the job fails.
+fn is_made_on_worker(name: &Name, Draft { options, .. }: &Draft, params: &Value) -> bool {
+    let outputs = texts(&params[OUTPUTS_FIELD]).filter_map(listing::unescape);
+    let mut written = outputs
+        .chain(options.checkpoint.as_deref().into_iter().chain(texts(&params[MORE_PATHS])).filter_map(Name::parse));
+    let is_taken = |pattern: &String| {
+        Path::new(pattern).starts_with(name.first().to_string())
+            || Pattern::new(pattern).is_ok_and(|pattern| pattern.matches(name))
+    };
+    written.any(|output| output == *name || output.is_below(name) || name.is_below(&output))
+        || options.after.as_ref().is_some_and(|after| after.take.is_empty() || after.take.iter().any(is_taken))
+        || !params["setup"].is_null() && params["dir"].is_null()
+}

@@ -1,0 +1,30 @@
+//! Remembers which workers do not see the datasets that stay in place. A job waits as long as another one may see them.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use mutirao_wire::batch::digest;
+use mutirao_wire::datasets::IN_PLACE;
+use mutirao_wire::time::Time;
+use mutirao_wire::{Json, ServerId};
+
+/// After this time a worker is asked again, because somebody may have mounted the disk.
+const REMEMBERED_FOR: Duration = Duration::from_secs(60);
+const MAX_REMEMBERED: usize = 16_384;
+
+/// The digests of datasets, each with a worker that has not seen them. The oldest come first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Unseen(VecDeque<(u64, ServerId, Time)>);
+
+impl Unseen {
+    /// Notes that a worker does not see the datasets of the job with these parameters. Returns all that do not.
+    pub(super) fn note(&mut self, params: &Json, worker: &ServerId, now: Time) -> Vec<ServerId> {
+        let datasets = digest(params.member(IN_PLACE).iter().map(Json::as_str));
+        self.0.retain(|(other, by, time)| now.since(*time) < REMEMBERED_FOR && (*other, by) != (datasets, worker));
+        if self.0.len() >= MAX_REMEMBERED {
+            self.0.pop_front();
+        }
+        self.0.push_back((datasets, worker.clone(), now));
+        self.0.iter().filter(|(other, ..)| *other == datasets).map(|(_, by, _)| by.clone()).collect()
+    }
+}

@@ -1,0 +1,89 @@
+//! Gets the datasets of a run onto its worker. The service `shell` shows them to the command.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+use std::{fmt, io};
+
+use mutirao_files::datasets::{Dataset, Wanted};
+use mutirao_files::link::Peer;
+use mutirao_files::{Name, Object, listing, refused};
+use mutirao_service::Workspace;
+use mutirao_service::setup::Given;
+use mutirao_sorted::Order;
+use mutirao_wire::setup::Setup;
+use mutirao_wire::{Json, datasets};
+
+use super::Supply;
+
+/// The inputs that the parameters of a command call datasets, without those that are part of another one.
+pub(super) fn named_in(params: &Json) -> Vec<Name> {
+    let member = if datasets::may_be_in(params) { params.member(datasets::SENT) } else { None };
+    let paths: Vec<String> = member.and_then(|paths| serde_json::from_str(paths.as_str()).ok()).unwrap_or_default();
+    let mut names = Vec::from_iter(paths.iter().filter_map(|path| listing::unescape(path)));
+    names.order_by(Name::cmp);
+    names.dedup_by(|name, earlier| name == earlier || name.is_below(earlier));
+    names
+}
+
+/// Fetches what is missing of these datasets, and gives them to the workspace.
+pub(super) fn provide(
+    supply: &Supply,
+    peer: &Peer<'_>,
+    wanted: &[Arc<Wanted>],
+    workspace: &Workspace,
+) -> io::Result<()> {
+    let Supply { shared, scope, order, .. } = supply;
+    if wanted.len() < supply.datasets.len() {
+        return Err(refused("PARAMS names a dataset that is not among the inputs"));
+    }
+    let mut all: Vec<Arc<dyn mutirao_service::Dataset>> = Vec::new();
+    for wanted in wanted {
+        let user = scope.record_name(order.owner.as_deref().unwrap_or_default());
+        let attempt = || shared.datasets.provide(&user, wanted, &shared.store, &|sink| peer.get(sink), peer.pulse);
+        let dataset = match attempt() {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                shared.spares.trim(0);
+                attempt()
+            }
+            provided => provided,
+        };
+        all.push(Arc::new(Fetched(dataset?)));
+    }
+    workspace.datasets.get_or_init(|| all);
+    Ok(())
+}
+
+/// Gives a setup the datasets that all jobs have, or only those that have a part in its named inputs.
+pub(super) fn give_to_setup(setup: &Setup, wanted: &[Arc<Wanted>], workspace: &Workspace, given: &mut Given) {
+    for (wanted, dataset) in wanted.iter().zip(workspace.datasets.get().into_iter().flatten()) {
+        let is_named = |paths: &Vec<String>| paths.iter().any(|path| overlaps(&wanted.name, path));
+        if setup.inputs.as_ref().map_or_else(|| setup.datasets.contains(&listing::escape(&wanted.name)), is_named) {
+            given.digest = Object::of(format!("{}{}", given.digest, wanted.digest).as_bytes()).to_string();
+            given.datasets.push(Arc::clone(dataset));
+        }
+    }
+}
+
+/// Whether a path is a dataset, lies in it, or holds it.
+pub(super) fn overlaps(dataset: &Name, path: &str) -> bool {
+    Name::parse(path).is_some_and(|path| path == *dataset || path.is_below(dataset) || dataset.is_below(&path))
+}
+
+struct Fetched(Arc<Dataset>);
+
+impl fmt::Debug for Fetched {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.wanted.name.fmt(f)
+    }
+}
+
+impl mutirao_service::Dataset for Fetched {
+    fn check(&self) -> io::Result<()> {
+        self.0.check(Instant::now())
+    }
+
+    fn show_in(&self, dir: &Path, work: &mut dyn FnMut()) -> io::Result<()> {
+        self.0.show_in(dir, work)
+    }
+}
