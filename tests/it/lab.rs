@@ -10,13 +10,13 @@ use crate::support::wait::wait_until;
 
 const LOCAL: &str = "--host 127.0.0.1 --port 0 --slots 1 --grace 1";
 
-fn lab(name: &str) -> Account {
+pub(super) fn lab(name: &str) -> Account {
     let account = Account::new();
     account.ok(&format!("node up {LOCAL} --name {name}"));
     account
 }
 
-fn invited(by: &Account, invite: &str, options: &str) -> Account {
+pub(super) fn invited(by: &Account, invite: &str, options: &str) -> Account {
     let account = Account::new();
     account.ok(&format!("{} {options}", by.invite(invite)));
     account

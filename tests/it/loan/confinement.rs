@@ -197,25 +197,25 @@ fn what_confinement_would_spoil_runs_at_home() {
         let gate = format!("until test -e {}; do sleep 0.02; done", desk.path("gate"));
         succeeds(home.node.command("submit --local shell.run").args(["--", "sh", "-c", &gate]));
         home.wait_worker("own", "BUSY");
-        // After a success, the failures on this worker would otherwise count as those of the jobs.
         let submit = |params: Value| {
             let job = home.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params, "BATCH": "b"}));
             job["JOB_ID"].as_str().unwrap().to_owned()
         };
         fs::write(desk.path(".settings"), "").unwrap();
-        let shared =
-            submit(json!({"line": "cat /etc/shadow ../.settings 2>&-; wc -l <data", "dir": desk.path("shared")}));
-        assert_eq!(home.result(&shared)["RESULT"]["STDOUT"], "1\n");
+        let harmless = json!({"line": "cat /etc/shadow ../.settings 2>&-; wc -l <data", "dir": desk.path("shared")});
         let diary = desk.path("private/diary");
         let jobs = [
             (json!({"line": format!("wc -l <{diary}")}), "it ran confined"),
             (json!({"line": format!("cat {diary} | wc -l")}), "was denied"),
             (json!({"line": format!("cat {diary} 2>&- | wc -l")}), "was denied"),
             (json!({"line": format!("if test -e {diary}; then cat {diary}; fi | wc -l")}), "was denied"),
+            (json!({"line": format!("cd /tmp; (test -r ..{diary} && cat {diary}) | wc -l")}), "was denied"),
             (json!({"line": format!("echo {diary}* | grep -v '[*]' | wc -l")}), "was denied"),
             (json!({"line": "ls | grep diary | wc -l", "dir": desk.path("private")}), "is not shared"),
         ];
         let jobs = jobs.map(|(params, why)| {
+            // After a success, a failure on an unconfined worker would count as the job's own.
+            assert_eq!(home.result(&submit(harmless.clone()))["RESULT"]["STDOUT"], "1\n");
             let job = submit(params);
             wait_why(home, &job, why);
             job

@@ -17,7 +17,7 @@ mod mixed;
 mod needs;
 #[cfg(unix)]
 mod own_files;
-#[cfg(unix)]
+#[cfg(target_os = "linux")]
 mod pipeline;
 #[cfg(unix)]
 mod setup;
