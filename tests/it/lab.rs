@@ -129,6 +129,18 @@ fn members_have_their_own_batches_at_all_masters_and_change_others_only_on_purpo
 }
 
 #[test]
+fn members_share_a_key_only_for_the_same_work() {
+    let alpha = lab("alpha");
+    let [ana, bob] = ["--client ana", "--client bob"].map(|role| invited(&alpha, role, ""));
+    let plain = "node submit --wait --key plain -- date +%N";
+    assert_eq!(ana.ok(plain), bob.ok(plain));
+    bob.fails("node submit --wait --key plain -- echo bob", "a job of ana has this key");
+    let with_input = "pwd >own; node submit --wait --key input --input own -- cat own";
+    assert_eq!(ana.ok(with_input), ana.ok(with_input));
+    bob.fails(with_input, "a job of ana has this key");
+}
+
+#[test]
 fn members_who_begin_one_name_at_once_get_separate_batches() {
     let alpha = lab("alpha");
     let people = ["ana", "bob", "eva"].map(|name| (name, invited(&alpha, &format!("--client {name}"), "")));

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use mutirao::TokenRole::{Admin, Client, Worker};
 use serde_json::{Value, json};
 
-use crate::support::NodeProcess;
 use crate::support::keys::{Keys, bearer};
 use crate::support::process::{command, succeeds};
 use crate::support::web::{Wire, request, send, text_of};

@@ -27,6 +27,11 @@ impl<'a> CoreView<'a> {
         self.node().queue.namesakes_of(name)
     }
 
+    /// The other person whose job has the key of this one, unless it is known to be the same work.
+    pub fn rival_for_key(self, job: &mutirao_wire::SubmitWith) -> Option<String> {
+        self.node().queue.rival_for_key(&job.submit, &job.options).map(str::to_owned)
+    }
+
     /// The answer to `JOBS`, as if there were only the jobs of this user.
     pub fn jobs_of(self, user: &str, query: &JobsQuery, now: Time) -> JobsAnswer {
         let node = self.node();

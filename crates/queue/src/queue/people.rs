@@ -1,8 +1,9 @@
 //! Whose each batch is. That follows from its jobs, and from the marks of its clients and of other masters.
 
 use mutirao_sorted::{SortedMap, SortedSet};
-use mutirao_wire::BatchName;
+use mutirao_wire::files::is_optional;
 use mutirao_wire::people::{MAX_PEOPLE, Naming, full_name, short_name};
+use mutirao_wire::{BatchName, JobOptions, Submit};
 
 use super::job::Job;
 use super::state_machine::Queue;
@@ -60,6 +61,20 @@ impl Queue {
         let similar =
             self.batches.all.keys().filter(|other| *other != name && other.as_str().ends_with(short.as_str()));
         similar.filter_map(as_namesake).take(MAX_PEOPLE).collect()
+    }
+
+    /// The other person whose job has the key of this one, unless it is known to be the same work.
+    pub fn rival_for_key(&self, submit: &Submit, options: &JobOptions) -> Option<&str> {
+        let job = self.table.get(*self.keys.get(submit.key.as_deref()?)?)?;
+        let known = job.options()?;
+        // An update asks for a job that it keeps by its key.
+        let is_same_batch = known.batch.is_some() && known.batch == options.batch;
+        // The names of sets do not show whether their files are equal.
+        let has_inputs = |options: &JobOptions| {
+            options.after.is_some() || options.files.as_ref().is_some_and(|set| !is_optional(set.as_str()))
+        };
+        let is_same_work = job.params() == submit.params && !has_inputs(known) && !has_inputs(options);
+        if known.owner == options.owner || is_same_batch || is_same_work { None } else { job.owner() }
     }
 
     /// Whether a name in the `AFTER` of a job means another batch by now, such as a new one of its owner.

@@ -56,7 +56,13 @@ impl People {
         let naming = Naming { person, owners: &|name| self.owners(name, node) };
         let read = |name: &mut BatchName| *name = naming.to_read(name);
         match body {
-            Body::SubmitWith(with) => resolve_job(&naming, &mut with.options)?,
+            Body::SubmitWith(with) => {
+                resolve_job(&naming, &mut with.options)?;
+                if let Some(rival) = node.rival_for_key(with) {
+                    let detail = format!("a job of {rival} has this key, and may be other work; choose another key");
+                    return Err(ErrorAnswer::new("SUBMIT", ErrorCode::WrongState, detail));
+                }
+            }
             Body::Records(query) => query.batch.iter_mut().for_each(read),
             Body::Timeline(query) => query.batch.iter_mut().for_each(read),
             Body::Batches(query) => query.name.iter_mut().chain(&mut query.after).for_each(read),
