@@ -22,7 +22,7 @@ const SHARED: [&str; 3] = ["tool", "sent", "placed"];
 
 const PREPARE: &str = "node submit --batch prepare --update --input prepare.sh -- sh prepare.sh";
 const SWEEP: &str = "node each --batch sweep --update --after prepare --input model.sh --input {} \
-    --setup 'cat tool/* >>built' --setup-input tool --dataset sent --dataset $HOME/placed \
+    --setup 'cat tool/* >>built' --input tool --setup-input tool --dataset sent --dataset $HOME/placed \
     --checkpoint {}.half --output-dir saved 'sh model.sh {}'";
 const REPORT: &str = "node submit --batch report --update --after sweep --input merge.sh";
 
