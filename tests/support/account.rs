@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use super::process::{PROGRAM, Process};
+use super::process::{PROGRAM, Process, heedful};
 use super::wait::{wait_ok, wait_within};
 
 const STAND_INS: [(&str, &str); 3] = [
@@ -53,7 +53,7 @@ impl Account {
 
     /// Its shell with these lines.
     pub(crate) fn shell(&self, lines: &str) -> Command {
-        let mut shell = Command::new("env");
+        let mut shell = heedful("env");
         shell.args(["-i", "USER=owner", &format!("HOME={}", self.home.path().display())]);
         shell.arg(format!("PATH={}:/usr/bin:/bin", self.path("bin").display()));
         let (variable, value) = super::process::IGNORE_LOAD;

@@ -135,7 +135,7 @@ impl Drop for Process {
 
 /// Builds a command whose process receives SIGHUP, SIGINT and SIGQUIT, because tests send them. Under `nohup` or in a
 /// shell's background job the test run ignores some of these signals, and its children would inherit that.
-fn heedful(program: &str) -> Command {
+pub(super) fn heedful(program: &str) -> Command {
     let ignored = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = ignored.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();

@@ -165,9 +165,10 @@ impl Inputs {
         tree.digest()
     }
 
-    /// The path of each file, and a number that changes with the file.
+    /// The path of each file that an update compares, and a number that changes with the file.
     pub(crate) fn fingerprints(&self) -> impl Iterator<Item = (String, u64)> {
-        self.scan.tree.files().map(|(name, file)| {
+        let compared = self.compared();
+        self.scan.tree.files().filter(move |(name, _)| compared.get(name).is_some()).map(|(name, file)| {
             let start = file.content.hash.first_chunk().copied().unwrap_or_default();
             (name.to_string(), u64::from_le_bytes(start) ^ u64::from(file.is_executable()))
         })
