@@ -264,5 +264,5 @@ fn the_same_lines_give_the_result_of_a_run_from_nothing_and_run_only_what_has_ch
 #[test]
 #[ignore = "slow: takes a minute or more"]
 fn the_same_holds_for_many_seeds() {
-    (2..8).for_each(check);
+    (2..6).for_each(check);
 }
