@@ -56,6 +56,10 @@ pub(crate) struct CredentialArgs {
     /// The masters that the command asks.
     #[arg(skip)]
     asked: Vec<Address>,
+
+    /// Whether the command is meant for other programs than masters, which must get nothing but its own requests.
+    #[arg(skip)]
+    asks_others: bool,
 }
 
 impl CredentialArgs {
@@ -76,7 +80,9 @@ impl CredentialArgs {
     /// The options of the chosen command. `None` if it asks no node.
     pub(crate) fn of(command: &Command, matches: &ArgMatches) -> Option<CredentialArgs> {
         if let Some((name, below)) = matches.subcommand() {
-            return CredentialArgs::of(command.find_subcommand(name)?, below);
+            let mut args = CredentialArgs::of(command.find_subcommand(name)?, below)?;
+            args.asks_others |= ["class", "proxy", "send", "load"].contains(&name);
+            return Some(args);
         }
         command.get_arguments().find(|arg| arg.get_help_heading() == Some(HEADING))?;
         let typed = ["token_file", "secret_file"].map(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
@@ -85,6 +91,11 @@ impl CredentialArgs {
             asked: node_args::asked(matches),
             ..CredentialArgs::from_arg_matches(matches).ok()?
         })
+    }
+
+    /// Only what the lab of this machine has stored for a master.
+    pub(crate) fn stored_for(master: Address) -> CredentialArgs {
+        CredentialArgs { asked: vec![master], ..CredentialArgs::default() }
     }
 
     /// Reads the files, for [`current`].
@@ -99,7 +110,8 @@ impl CredentialArgs {
             .format(|out, record| writeln!(out, "warning: {}", record.args()))
             .try_init();
         let mut login = self.login()?;
-        if let Some((authority, token)) = lab::stored::credentials_for(&self.asked) {
+        let tries_unknown = !self.asks_others && login.is_none() && self.tls_ca.is_none();
+        if let Some((authority, token)) = lab::stored::credentials_for(&self.asked, tries_unknown) {
             // The stored token must not go to a server that another authority vouches for.
             let trusted = self.tls_ca.get_or_insert(authority.clone());
             if login.is_none() && fs::read(trusted).ok() == fs::read(authority).ok() {

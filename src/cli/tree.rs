@@ -26,6 +26,8 @@ pub(super) enum Command {
     Invite(lab::invite::InviteArgs),
     /// Join a lab with an invitation
     Join(lab::join::JoinArgs),
+    /// Take this machine out of its lab, and keep its data
+    Leave(lab::leave::LeaveArgs),
     /// Start a master, which accepts jobs and gives them to its workers
     Master(Box<node::options::RunArgs>),
     /// Start a worker, which runs the jobs of a master
@@ -271,6 +273,7 @@ impl Command {
             Command::Down => lab::finish(lab::up::down()),
             Command::Invite(args) => lab::finish(lab::invite::run(&args)),
             Command::Join(args) => lab::finish(lab::join::run(&args)),
+            Command::Leave(args) => lab::finish(lab::leave::run(&args)),
             Command::Master(args) => node::run::run(*args),
             Command::Worker(args) => node::worker::run(*args),
             Command::Demo(args) => args.run(),

@@ -8,7 +8,7 @@ use crate::support::account::Account;
 use crate::support::process::NodeProcess;
 use crate::support::wait::wait_until;
 
-const LOCAL: &str = "--host 127.0.0.1 --port 0 --slots 1 --grace 1";
+pub(super) const LOCAL: &str = "--host 127.0.0.1 --port 0 --slots 1 --grace 1";
 
 pub(super) fn lab(name: &str) -> Account {
     let account = Account::new();

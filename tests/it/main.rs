@@ -24,6 +24,7 @@ mod history;
 mod http;
 mod job;
 mod lab;
+mod lab_members;
 mod library;
 mod loan;
 mod lock;

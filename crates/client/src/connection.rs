@@ -464,7 +464,7 @@ fn text(line: Vec<u8>, address: &Address) -> Result<String, ConnectionError> {
 fn connect(address: &Address, wait: Duration, tells: bool) -> Result<TcpStream, ConnectionError> {
     let deadline = Instant::now() + wait;
     let mut failure = None;
-    for socket in resolve(address, wait)? {
+    for socket in resolve(&mutirao_transport::routes::to(address), wait)? {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             break;

@@ -15,11 +15,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::card::{Addresses, Card};
+use crate::clones::{self, Standing};
 use crate::home::Home;
 use crate::invitation::Offers;
-use crate::proof::Proof;
+use crate::proof::{LabProof, Proof};
 use crate::roster::{Member, Role, Roster, parse_name};
-use crate::{CredentialError, Outcome};
+use crate::{CredentialError, Outcome, renewal};
 
 /// In seconds.
 pub const DAY: u64 = 86_400;
@@ -41,6 +42,19 @@ pub struct Request {
     /// The private key for `previous`.
     #[serde(skip)]
     pub previous_key: Option<String>,
+    /// Asks for a membership beside `previous`, instead of in its place.
+    pub clone: bool,
+    /// The [place](clones::place) of a worker's machine.
+    pub place: Option<String>,
+    /// Ends the membership.
+    pub leaves: bool,
+    /// Shows which lab a neighbour is.
+    pub lab: Option<LabProof>,
+    /// The contents of `ca.pem` and `ca.key`, for `lab`.
+    #[serde(skip)]
+    pub authority_files: Option<(String, String)>,
+    /// Whether the lab that is asked may call this neighbour already.
+    pub called: bool,
     /// Where a master can be reached.
     pub addresses: Vec<String>,
 }
@@ -57,6 +71,8 @@ pub struct Answer {
     pub masters: Addresses,
     /// Credentials, by the names of their files.
     pub files: SortedMap<String, String>,
+    /// Only if the request has a place.
+    pub standing: Option<Standing>,
     /// Only for masters.
     pub roster: Option<Roster>,
 }
@@ -86,13 +102,23 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
         let refusal = "the proof is not for the current certificate of this master; try again";
         return Ok(Err(CredentialError::Refused(refusal.to_owned())));
     };
+    // Whoever revokes a token of a member must not see it come back with the next renewal.
+    for (id, member) in roster.members.iter_mut() {
+        member.revoked |= member.role != Role::Master && revoked.contains(id);
+    }
+    let lab = request.lab.as_ref().and_then(|proof| proof.lab(&certificate));
     if !roster.members.contains_key(&id) {
         let mut offers: Offers = home.load()?;
         let previous = request.previous.as_ref().and_then(|proof| proof.member(&certificate));
-        if let Some(previous) = previous.and_then(|id| roster.members.get_mut(&id)) {
-            previous.revoked |= previous.role != Role::Master;
-        }
-        match redeem(&mut offers, &roster, request, now) {
+        let admitted = if request.clone {
+            clones::admit(&roster, &previous.unwrap_or_default(), &request.name)
+        } else {
+            if let Some(previous) = previous.and_then(|id| roster.members.get_mut(&id)) {
+                previous.revoked |= previous.role != Role::Master;
+            }
+            redeem(&mut offers, &mut roster, request, lab.as_deref(), now)
+        };
+        match admitted {
             Ok(member) => {
                 log::info!("lab: {} has joined as a {}", member.name, member.role.as_str());
                 roster.members.insert(id.clone(), member);
@@ -101,9 +127,19 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
         }
         home.save(&offers)?;
     }
-    // Whoever revokes a token of a member must not see it come back with the next renewal.
-    for (id, member) in roster.members.iter_mut() {
-        member.revoked |= member.role != Role::Master && revoked.contains(id);
+    if let Some(member) = roster.members.get_mut(&id).filter(|member| member.is_unknown_lab()) {
+        member.lab.clone_from(&lab);
+    }
+    // If each of two labs calls the other, their connections displace each other. One of them gives way.
+    if let Some(lab) = &lab
+        && !roster.members[&id].revoked
+        && roster.caller(lab).is_some()
+        && home.load::<Card>()?.fingerprint < *lab
+    {
+        roster.stop_calling(lab);
+    }
+    if request.leaves {
+        renewal::end_membership(home, &mut roster, &id)?;
     }
     let member = roster.members.get_mut(&id).expect("it is known or was just added");
     if member.role == Role::Master && !member.revoked && !request.addresses.is_empty() {
@@ -125,12 +161,19 @@ fn admit(home: &Home, request: &Request, revoked: &[String], now: u64) -> Outcom
         name: member.name,
         masters: roster.masters(),
         files,
+        standing: request.place.as_ref().map(|place| clones::hear(&id, place, now)),
         roster: is_master.then_some(roster),
     }))
 }
 
-/// Uses an invitation once.
-fn redeem(offers: &mut Offers, roster: &Roster, request: &Request, now: u64) -> Result<Member, String> {
+/// Uses an invitation once. `lab`: the fingerprint that a neighbour has proved.
+fn redeem(
+    offers: &mut Offers,
+    roster: &mut Roster,
+    request: &Request,
+    lab: Option<&str>,
+    now: u64,
+) -> Result<Member, String> {
     let refusal = |why: &str| format!("{why}; `node invite` on a master prints a new invitation");
     let offer = match offers.invitations.get_mut(&fingerprint(request.invitation.as_bytes())) {
         None if request.invitation.is_empty() => return Err(refusal("the master does not know this member")),
@@ -143,7 +186,8 @@ fn redeem(offers: &mut Offers, roster: &Roster, request: &Request, now: u64) -> 
     };
     offer.uses -= 1;
     let name = match offer.role {
-        Role::Client | Role::Neighbour => offer.name.clone(),
+        Role::Client => offer.name.clone(),
+        Role::Neighbour => roster.welcome(&offer.name, lab, request.called)?,
         Role::Worker | Role::Master => roster.free_name(&parse_name(&request.name)?),
     };
     Ok(Member { name, role: offer.role, ..Member::default() })

@@ -18,8 +18,9 @@ use mutirao_wire::{Address, quote, sentences};
 use serde::{Deserialize, Serialize};
 
 use crate::admission::{Answer, Request};
+use crate::clones::Standing;
 use crate::home::Stored;
-use crate::proof::{Proof, id_of};
+use crate::proof::{LabProof, Proof, id_of};
 use crate::roster::parse_name;
 use crate::{CredentialError, Outcome};
 
@@ -32,6 +33,9 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// The most addresses of one master, and the most masters. A neighbour could otherwise name any number.
 pub const MAX_ADDRESSES: usize = 6;
 const MAX_MASTERS: usize = 64;
+
+/// The most earlier routes to one master.
+const MAX_SPARE: usize = 16;
 
 const MAX_ANSWER_BYTES: usize = 8 << 20;
 
@@ -48,6 +52,12 @@ pub struct Card {
     pub masters: Addresses,
     /// The address at which each master was last reached from here.
     pub routes: SortedMap<String, String>,
+    /// Earlier routes, the latest first. No master announces a tunnel or a forwarded port.
+    #[serde(default)]
+    pub spare: Addresses,
+    /// What a master has last said about the place of this machine.
+    #[serde(default)]
+    pub standing: Standing,
 }
 
 impl Stored for Card {
@@ -74,8 +84,12 @@ impl Card {
         let is_wanted = |id: &str| wanted.is_none_or(|wanted| wanted == id);
         let mut addresses: Vec<&String> = self.routes.iter().filter(|it| is_wanted(it.0)).map(|it| it.1).collect();
         let known = addresses.len();
-        let told = self.masters.iter().filter(|it| is_wanted(it.0)).flat_map(|it| it.1);
-        addresses.extend(told.filter(|address| self.routes.values().all(|route| route != *address)));
+        let others = self.masters.iter().chain(&self.spare).filter(|(id, _)| is_wanted(id));
+        for address in others.flat_map(|(_, addresses)| addresses) {
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
         // A route that is only slow must not be given up, because nodes have connections on it.
         let (route, answer) = match self.race(&addresses[..known], request, &is_wanted) {
             Err(CredentialError::Unreached(_)) if addresses.len() > known => {
@@ -83,14 +97,44 @@ impl Card {
             }
             result => result,
         }?;
+        self.reached(route, &answer);
+        Ok(answer)
+    }
+
+    /// Like [`Card::ask`], for whichever master is at this address.
+    pub(crate) fn ask_at(&mut self, address: &String, request: &Request) -> Result<Answer, CredentialError> {
+        let (route, answer) = self.race(&[address], request, &|_| true)?;
+        self.reached(route, &answer);
+        Ok(answer)
+    }
+
+    fn reached(&mut self, route: String, answer: &Answer) {
+        self.routes.retain(|_, known| *known != route);
         self.routes.insert(answer.master.clone(), route);
         self.know(answer.masters.clone());
-        Ok(answer)
+        self.standing = answer.standing.unwrap_or(self.standing);
+    }
+
+    /// Remembers an address of the master `id`, to try when its route fails.
+    pub fn keep(&mut self, id: &str, address: &String) {
+        if self.masters.contains_key(id) && self.routes.get(id) != Some(address) {
+            let spare = self.spare.entry(id.to_owned()).or_default();
+            spare.retain(|known| known != address);
+            spare.insert(0, address.clone());
+            spare.truncate(MAX_SPARE);
+        }
+    }
+
+    /// Remembers all routes of the card that this one replaces.
+    pub(crate) fn keep_routes_of(&mut self, earlier: &Card) {
+        let spare = earlier.spare.iter().flat_map(|(id, all)| all.iter().rev().map(move |address| (id, address)));
+        spare.chain(&earlier.routes).for_each(|(id, address)| self.keep(id, address));
     }
 
     /// Replaces the list of masters.
     pub fn know(&mut self, masters: Addresses) {
         self.routes.retain(|id, _| masters.contains_key(id));
+        self.spare.retain(|id, _| masters.contains_key(id));
         self.masters = masters;
     }
 
@@ -147,6 +191,7 @@ fn post(address: &str, card: &Card, mut asked: Request) -> Outcome<Result<Answer
     let certificate = tls.peer_certificates().and_then(<[_]>::first).ok_or("it has shown no certificate")?;
     asked.proof = Proof::new(&card.key, certificate);
     asked.previous = asked.previous_key.as_ref().map(|key| Proof::new(key, certificate));
+    asked.lab = asked.authority_files.as_ref().and_then(|(authority, key)| LabProof::new(authority, key, certificate));
     let body = serde_json::to_string(&asked)?;
     let mut stream = rustls::StreamOwned::new(tls, stream);
     let fields = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());

@@ -6,18 +6,22 @@
 //!   home        the directory in which a machine keeps all this
 //!   roster      who belongs to the lab;  invitation: the text, and the open ones
 //!   admission   answers POST /lab;  card: asks there, with a proof;  renewal: stores what it brings
+//!   routes      new addresses of masters;  clones: machines from one image;  neighbours: one pair for two labs
 //!   keys        the secret and the authority;  certificates: makes the authority and what it signs
 //! ```
 
 pub mod admission;
 pub mod card;
 pub mod certificates;
+pub mod clones;
 pub mod home;
 pub mod invitation;
 pub mod keys;
+pub mod neighbours;
 mod proof;
 pub mod renewal;
 pub mod roster;
+pub mod routes;
 
 /// The error is a sentence for the user. Where a caller has to decide, it gets a [`CredentialError`] instead.
 pub type Outcome<T> = Result<T, Box<dyn std::error::Error>>;

@@ -4,7 +4,10 @@
 
 use data_encoding::HEXLOWER;
 use mutirao_auth::fingerprint;
-use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+use rcgen::SigningKey;
+use ring::signature::{ECDSA_P256_SHA256_ASN1, ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
 /// Both fields are hexadecimal digits.
@@ -40,9 +43,51 @@ impl Proof {
     }
 }
 
+/// How a lab shows a neighbour who it is: the same kind of proof, made with the key of its authority.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct LabProof {
+    /// The certificate of the authority, in PEM.
+    authority: String,
+    #[serde(flatten)]
+    proof: Proof,
+}
+
+/// Precedes what an authority signs here, so that the signature is of no use in a certificate.
+const PURPOSE: &[u8] = b"mutirao neighbour\n";
+
+impl LabProof {
+    /// `None` if `key` is no key in PEM, as on a machine that has no lab yet.
+    pub(crate) fn new(authority: &str, key: &str, certificate: &[u8]) -> Option<LabProof> {
+        let pair = rcgen::KeyPair::from_pem(key).ok()?;
+        let signature = HEXLOWER.encode(&pair.sign(&[PURPOSE, certificate].concat()).ok()?);
+        let proof = Proof { public: HEXLOWER.encode(pair.public_key_raw()), signature };
+        Some(LabProof { authority: authority.to_owned(), proof })
+    }
+
+    /// The fingerprint of the lab, if the proof was made for this certificate.
+    pub(crate) fn lab(&self, certificate: &[u8]) -> Option<String> {
+        let authority = CertificateDer::from_pem_slice(self.authority.as_bytes()).ok()?;
+        let public = HEXLOWER.decode(self.proof.public.as_bytes()).ok()?;
+        let signature = HEXLOWER.decode(self.proof.signature.as_bytes()).ok()?;
+        // Searching is enough: whoever puts another key into these bytes changes their fingerprint.
+        memchr::memmem::find(&authority, &public)?;
+        let signed = [PURPOSE, certificate].concat();
+        UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &public).verify(&signed, &signature).ok()?;
+        Some(fingerprint(&authority))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lab_is_proved_only_with_the_key_of_its_authority() {
+        let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(Vec::<String>::new()).unwrap());
+        let proof = |key: &rcgen::KeyPair| LabProof::new(&own.cert.pem(), &key.serialize_pem(), b"first").unwrap();
+        assert_eq!(proof(&own.signing_key).lab(b"first"), Some(fingerprint(own.cert.der())));
+        assert_eq!([proof(&own.signing_key).lab(b"second"), proof(&other.signing_key).lab(b"first")], [None, None]);
+    }
 
     #[test]
     fn a_proof_counts_only_at_the_master_that_it_was_made_for() {

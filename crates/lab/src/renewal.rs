@@ -7,7 +7,6 @@ use std::fs;
 use std::time::Duration;
 
 use mutirao_auth::{fingerprint, nonce};
-use mutirao_sorted::SortedMap;
 use mutirao_wire::Address;
 use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
@@ -70,28 +69,52 @@ pub fn renew_own(home: &Home, user: &str, addresses: &[Address]) -> Outcome<()> 
     Ok(())
 }
 
-/// Stops renewing the `ended` members, and withdraws the invitations and neighbours with this name. Returns whether the
-/// lab has got a new secret, because a master was among them.
-pub fn revoke(home: &Home, name: &str, ended: &SortedMap<String, Member>) -> Outcome<bool> {
+/// Ends the members and inviters in `ended`, and withdraws the invitations with this name. Returns whether the lab has
+/// got a new secret, because a master was among them.
+pub fn revoke(home: &Home, name: &str, ended: &Roster) -> Outcome<bool> {
     let _editing = home.edit()?;
     let mut offers: Offers = home.load()?;
     offers.invitations.retain(|_, offer| offer.name != name);
     home.save(&offers)?;
     let mut roster: Roster = home.load()?;
-    for (id, member) in roster.members.iter_mut() {
-        member.revoked |= ended.contains_key(id);
+    let generation = roster.generation.0;
+    for id in ended.members.keys() {
+        end_membership(home, &mut roster, id)?;
     }
-    for inviter in roster.inviters.values_mut().filter(|inviter| inviter.name == name) {
-        inviter.version += 1;
-        inviter.card = None;
-    }
-    let knew_secret = ended.values().any(|member| member.role == Role::Master && !member.revoked);
-    if knew_secret {
+    ended.inviters.keys().for_each(|lab| roster.stop_calling(lab));
+    home.save(&roster)?;
+    Ok(roster.generation.0 != generation)
+}
+
+/// Stops renewing a member, and replaces the secret if it knew that. The caller holds [`Home::edit`], and saves the
+/// roster.
+pub(crate) fn end_membership(home: &Home, roster: &mut Roster, id: &str) -> Outcome<()> {
+    let Some(member) = roster.members.get_mut(id).filter(|member| !member.revoked) else { return Ok(()) };
+    member.revoked = true;
+    if member.role == Role::Master {
         replace_secret(home, &format!("{}{}\n", nonce(), nonce()))?;
         roster.generation = (roster.generation.0 + 1, nonce());
     }
-    home.save(&roster)?;
-    Ok(knew_secret)
+    Ok(())
+}
+
+/// Tells the lab of this home that the member leaves. The last master tells the labs that it calls, if they answer.
+pub fn resign(home: &Home, role: Role) -> Outcome<()> {
+    let card = current_card(home, role)?;
+    let mut outcome = Ok(());
+    // One master is enough, and two would each make a new secret.
+    for id in card.masters.keys().filter(|id| **id != card.id()) {
+        outcome = match card.clone().ask(Some(id), &Request { leaves: true, ..Request::default() }) {
+            Err(CredentialError::Revoked) => return Ok(()),
+            Err(error) => Err(error.to_string()),
+            Ok(_) => Err("its master has an earlier release".to_owned()),
+        };
+    }
+    outcome?;
+    for lab in home.load::<Roster>()?.inviters.keys() {
+        let _: Outcome<()> = resign(&home.of_neighbour(lab), Role::Neighbour);
+    }
+    Ok(())
 }
 
 /// Switches to another secret. The caller holds [`Home::edit`].
@@ -125,6 +148,7 @@ pub fn store(home: &Home, role: Role, card: &mut Card, answer: Answer) -> Outcom
         }
         card.know(roster.masters());
     }
+    card.keep_routes_of(&home.load()?);
     home.save(card)
 }
 
@@ -170,6 +194,8 @@ pub fn renew_neighbours(home: &Home) -> Outcome<()> {
     for (fingerprint, inviter) in home.load::<Roster>()?.inviters {
         let theirs = home.of_neighbour(&fingerprint);
         let Some(first) = inviter.card else {
+            // If the neighbour does not hear it, it only goes on listing this lab.
+            let _: Outcome<()> = resign(&theirs, Role::Neighbour);
             let _: std::io::Result<()> = fs::remove_dir_all(&theirs.0);
             continue;
         };
@@ -177,7 +203,7 @@ pub fn renew_neighbours(home: &Home) -> Outcome<()> {
             theirs.create()?;
             theirs.save(&first)?;
         }
-        let renewed = renew(&theirs, Role::Neighbour, &Request::default());
+        let renewed = renew(&theirs, Role::Neighbour, &crate::neighbours::introduction(home)?);
         outcome = outcome.and(renewed.map_err(|error| format!("neighbour {}: {error}", inviter.name)));
     }
     Ok(outcome?)

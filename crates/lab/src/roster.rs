@@ -35,6 +35,12 @@ pub struct Member {
     pub revoked: bool,
     /// Where a master says that it can be reached.
     pub addresses: Vec<String>,
+    /// The fingerprint of a neighbour's authority, once it has proved that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lab: Option<String>,
+    /// The id of the worker whose key this one has shown instead of an invitation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clone_of: Option<String>,
 }
 
 /// A lab that has invited this one.
@@ -70,6 +76,12 @@ pub fn parse_name(text: &str) -> Result<String, &'static str> {
     is_valid.then(|| text.to_owned()).ok_or("expected a name of 1 to 54 letters, digits, `-`, `_` and `.`")
 }
 
+/// A name with a number, which is short enough for [`parse_name`].
+pub(crate) fn numbered(name: &str, number: u32) -> String {
+    let stem: String = name.char_indices().take_while(|(at, _)| *at < 45).map(|(_, letter)| letter).collect();
+    format!("{stem}-{number}")
+}
+
 impl Roster {
     /// The masters that are not revoked.
     pub fn masters(&self) -> Addresses {
@@ -86,9 +98,33 @@ impl Roster {
 
     /// `wanted`, with a number if somebody has that name. Cloned machines often have the same host name.
     pub fn free_name(&self, wanted: &str) -> String {
-        let stem: String = wanted.char_indices().take_while(|(at, _)| *at < 45).map(|(_, letter)| letter).collect();
-        let mut names = [wanted.to_owned()].into_iter().chain((2..).map(|number| format!("{stem}-{number}")));
+        let mut names = [wanted.to_owned()].into_iter().chain((2..).map(|number| numbered(wanted, number)));
         names.find(|name| self.names().all(|(taken, _)| taken != name)).expect("the numbers are unlimited")
+    }
+
+    /// The members and inviters that end when a name is revoked: those with this name, the same labs under other names,
+    /// and all clones, because a stolen disk could otherwise outlast its revocation.
+    pub fn meant_by(&self, name: &str) -> Roster {
+        // A name that was given anew no longer stands for the labs and clones of its former holders.
+        let is_in_use = self.names().any(|(known, _)| known == name);
+        let mut members = self.members.clone();
+        members.retain(|_, member| member.name == name && !(is_in_use && member.revoked));
+        let named =
+            self.inviters.iter().filter(|(_, inviter)| inviter.name == name && (inviter.card.is_some() || !is_in_use));
+        let mut labs: Vec<String> = named.map(|(lab, _)| lab.clone()).collect();
+        labs.extend(members.values().filter_map(|member| self.lab_of(member).cloned()));
+        while let Some((id, clone)) = self.members.iter().find(|(id, member)| {
+            !members.contains_key(*id)
+                && member.clone_of.as_ref().is_some_and(|original| members.contains_key(original))
+        }) {
+            members.insert(id.clone(), clone.clone());
+        }
+        let mut meant = self.clone();
+        meant.inviters.retain(|lab, _| labs.contains(lab));
+        meant.members.retain(|id, member| {
+            member.name == name || members.contains_key(id) || self.lab_of(member).is_some_and(|lab| labs.contains(lab))
+        });
+        meant
     }
 
     /// Adds what the master `sender` knows. Only a master itself changes its addresses.
@@ -98,6 +134,8 @@ impl Roster {
             let is_sender = id == sender;
             let own = self.members.entry(id).or_insert(theirs.clone());
             own.revoked |= theirs.revoked;
+            own.lab = own.lab.take().or(theirs.lab);
+            own.clone_of = own.clone_of.take().or(theirs.clone_of);
             if is_sender {
                 own.addresses = theirs.addresses;
             }

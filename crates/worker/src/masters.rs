@@ -43,13 +43,17 @@ pub(super) struct Masters {
 impl Masters {
     /// Takes the configured masters, at least one. Duplicates are dropped.
     pub(super) fn new(all: &[Address]) -> Masters {
-        let mut configured: Vec<Address> = Vec::new();
-        for address in all {
-            if !configured.contains(address) {
-                configured.push(address.clone());
-            }
+        let mut masters = Masters { configured: Vec::new(), failover: Vec::new(), next: 0, rounds: 0 };
+        all.iter().for_each(|address| masters.add(address));
+        masters
+    }
+
+    /// Adds a configured master, unless it is one already.
+    pub(super) fn add(&mut self, address: &Address) {
+        if !self.configured.contains(address) {
+            self.failover.retain(|known| known != address);
+            self.configured.push(address.clone());
         }
-        Masters { configured, failover: Vec::new(), next: 0, rounds: 0 }
     }
 
     /// Whether there is only one master to try.

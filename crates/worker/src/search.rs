@@ -20,6 +20,13 @@ pub(super) const RARE_ROUNDS: u32 = 30;
 const MAX_LISTED: usize = 20;
 
 impl Worker {
+    /// Adds a master to the configured ones. The current session goes on.
+    pub fn add_master(&mut self, address: &Address) {
+        if let Source::List(masters) = &mut self.source {
+            masters.add(address);
+        }
+    }
+
     /// Names the master that is called when nobody answers a discovery.
     pub fn set_fallback(&mut self, master: Option<Address>) {
         if let Source::Discovery(discovery) = &mut self.source {

@@ -24,6 +24,9 @@ use crate::cli::node_args::RequestArgs;
 use crate::cli::output::command_output::{CommandOutput, Form};
 use crate::cli::output::table::{Columns, grid};
 
+/// A master listens only on IPv4 unless it is told otherwise.
+pub(super) const ONLY_IPV6: &str = "On a network with only IPv6, the master needs `node up --host ::`";
+
 /// Options of `node invite`.
 #[derive(Args, Debug)]
 pub(crate) struct InviteArgs {
@@ -100,7 +103,7 @@ pub(crate) fn run(args: &InviteArgs) -> Outcome<CommandOutput> {
     let mut addresses = machine.addresses();
     let address = addresses.remove(0);
     if address.is_loopback() {
-        eprintln!("warning: the master has only the address {address}, which other machines cannot reach");
+        eprintln!("warning: the master has only the address {address}, which other machines cannot reach. {ONLY_IPV6}");
     }
     let ips = addresses.iter().filter(|it| it.port == address.port).filter_map(|it| Some(it.socket()?.ip())).collect();
     let invitation =
@@ -155,12 +158,14 @@ pub(crate) fn revoke(name: &str, request: &RequestArgs) -> Outcome<CommandOutput
     let mut card = renewal::current_card(&home, Role::Master)?;
     let mut talk = request.to.open();
     let mut report = format!("revoked {name}");
-    let mut ended = home.load::<Roster>()?.members;
-    ended.retain(|_, member| member.name == name);
-    if ended.contains_key(&card.id()) {
-        Err(format!("{name} is this machine; revoke it on another master, or stop it with `node down`"))?;
+    let ended = home.load::<Roster>()?.meant_by(name);
+    for (other, role) in ended.names().filter(|(other, _)| *other != name) {
+        report += &format!(", and its {} {other}", if role == Role::Neighbour { "other name" } else { "clone" });
     }
-    for (id, member) in ended.iter() {
+    if ended.members.contains_key(&card.id()) {
+        Err(format!("{name} is this machine; revoke it on another master, or type `node leave`"))?;
+    }
+    for (id, member) in ended.members.iter() {
         if member.role != Role::Master {
             let revoke = Auth::Revoke { token_id: id.clone(), expires: None };
             question::<AuthAnswer>(&mut talk, Body::Auth(Box::new(revoke)), AGREEMENT)?;

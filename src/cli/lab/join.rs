@@ -11,15 +11,17 @@ use mutirao_auth::{fingerprint, nonce};
 use mutirao_cli_support::ProgramName;
 use mutirao_lab::admission::{Answer, Request};
 use mutirao_lab::card::Card;
+use mutirao_lab::clones::{may_be_shared, note_origin};
 use mutirao_lab::home::Home;
 use mutirao_lab::invitation::Invitation;
-use mutirao_lab::roster::{Inviter, Role, Roster};
-use mutirao_lab::{CredentialError, Outcome, renewal};
+use mutirao_lab::roster::{Inviter, Member, Role, Roster};
+use mutirao_lab::{CredentialError, Outcome, neighbours, renewal};
 use mutirao_wire::Address;
 
+use super::invite::ONLY_IPV6;
 use super::machine::Machine;
 use super::up::{Change, UpArgs};
-use super::usage;
+use super::{clones, usage};
 
 /// Options of `node join`.
 #[derive(Args, Debug)]
@@ -48,6 +50,10 @@ pub(crate) fn run(args: &JoinArgs) -> Outcome<String> {
     let text = text.as_deref().unwrap_or(&args.invitation).split_whitespace().last().unwrap_or_default();
     let invitation: Invitation = text.trim_matches('\'').parse().map_err(|why: String| usage(why))?;
     let mut change = Change::begin()?;
+    if !args.up.master.is_empty() {
+        Err(usage("--master: put the address before the `/` of the invitation"))?;
+    }
+    change.check_clone()?;
     let own: Card = change.home.load()?;
     let news = match invitation.role {
         Role::Neighbour => as_neighbour(&mut change, &args.up, &invitation, &own)?,
@@ -70,18 +76,24 @@ fn redeem(change: &Change, invitation: &Invitation, previous: Option<&Card>) -> 
     let mut card = Card { fingerprint: invitation.fingerprint.clone(), key, ..Card::default() };
     card.masters.insert(String::new(), invitation.addresses());
     let addresses = change.machine.addresses().into_iter().filter(|_| invitation.role == Role::Master);
+    let introduction =
+        if invitation.role == Role::Neighbour { neighbours::introduction(&change.home)? } else { Request::default() };
     let request = Request {
         invitation: invitation.secret.clone(),
         name: change.machine.shown_name(),
         previous_key: previous.map(|card| card.key.clone()).filter(|key| !key.is_empty()),
         addresses: addresses.map(|address| address.to_string()).collect(),
-        ..Request::default()
+        called: change.home.load::<Roster>()?.caller(&invitation.fingerprint).is_some(),
+        ..introduction
     };
     match card.ask(None, &request) {
-        Ok(answer) => Ok((card, answer)),
+        Ok(answer) => {
+            card.keep(&answer.master, &invitation.address.to_string());
+            Ok((card, answer))
+        }
         Err(CredentialError::Unreached(why)) => Err(format!(
             "cannot reach the lab: {why}. Nothing was changed, and the invitation can be tried again. If the master has \
-             another address from here, put that before the `/`"
+             another address from here, put that before the `/`. {ONLY_IPV6}"
         ))?,
         Err(refusal) => Err(format!("{refusal}. Nothing was changed"))?,
     }
@@ -95,7 +107,7 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
     let starts_anew = before.exists() && (!is_same_lab || role < before.role);
     if before.is_up && !is_repeated && (starts_anew || before.role == Role::Master) {
         Err(format!(
-            "this machine is already a {} of {}. To make it a {} instead, type `node down` and join again. To keep \
+            "this machine is already a {} of {}. To make it a {} instead, type `node leave` and join again. To keep \
              both labs and lend to each other, use `node invite --neighbour NAME`. The invitation was not used",
             before.role.as_str(),
             if is_same_lab { "that lab" } else { "another lab" },
@@ -112,7 +124,8 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
         change.avoid_taken_port();
     }
     change.prepare(&args.given)?;
-    let (mut card, answer) = redeem(change, invitation, Some(own).filter(|_| is_same_lab))?;
+    let replaces_own = is_same_lab && !may_be_shared(&change.home);
+    let (mut card, answer) = redeem(change, invitation, replaces_own.then_some(own))?;
     let mut news = format!("Joined the lab {} as the {} {}.\n", answer.lab, role.as_str(), answer.name);
     if starts_anew || !is_same_lab && !own.key.is_empty() {
         news += &set_aside(&change.home)?;
@@ -129,11 +142,19 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
     drop(editing);
     // This finds the routes to the other masters. Without them the machine works with the one that has invited it.
     let _: Result<(), _> = renewal::renew(&change.home, role, &Request::default());
+    if !is_repeated {
+        note_origin(&change.home)?;
+        // Clones of this disk may have the same id, and with an invitation for several even the same key.
+        clones::forget_worker_id(&change.home, &change.machine)?;
+        if role == Role::Worker && !before.is_up {
+            clones::check(&change.home, &mut change.machine)?;
+        }
+    }
     Ok(news)
 }
 
 /// Moves the files of the previous lab out of the way. Returns a sentence that says where they are.
-fn set_aside(home: &Home) -> Outcome<String> {
+pub(super) fn set_aside(home: &Home) -> Outcome<String> {
     let mut places = (1..).map(|number| Home(home.0.with_extension(format!("before-{number}"))));
     let aside = places.find(|place| !place.0.exists()).expect("the numbers are unlimited");
     aside.create()?;
@@ -147,12 +168,12 @@ fn set_aside(home: &Home) -> Outcome<String> {
 
 fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &Card) -> Outcome<String> {
     if own.fingerprint == invitation.fingerprint {
-        Err(
-            "this invitation is for another lab, but this machine belongs to the one that has made it. It was not used",
-        )?;
+        Err("this invitation is for another lab, but this machine belongs to the one that has made it. It was not \
+             used. To become a neighbour instead, type `node leave` and join again")?;
     }
     if change.machine.role != Role::Master {
-        Err("this invitation connects two labs, so type it on a master of yours. It was not used")?;
+        Err("this invitation connects two labs, so type it on a master of yours. It was not used. To lend only \
+             this machine, type `node leave` and join again")?;
     }
     change.avoid_taken_port();
     change.prepare(&args.given)?;
@@ -161,8 +182,15 @@ fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own
     change.found_if_new()?;
     let _editing = change.home.edit()?;
     let mut roster: Roster = change.home.load()?;
-    let version = roster.inviters.remove(&invitation.fingerprint).map_or(0, |earlier| earlier.version + 1);
-    let name = roster.free_name(&answer.lab);
+    let lab = &invitation.fingerprint;
+    let known = roster.called(lab).or(roster.caller(lab)).map(str::to_owned);
+    let is_namesake = |member: &Member| member.is_unknown_lab() && !member.revoked && member.name == answer.lab;
+    if known.is_none() && roster.members.values().any(is_namesake) {
+        Err(neighbours::already(&answer.lab))?;
+    }
+    roster.part_from(lab);
+    let version = roster.inviters.get(lab).map_or(0, |earlier| earlier.version + 1);
+    let name = known.unwrap_or_else(|| roster.free_name(&answer.lab));
     let terms = match cfg!(target_os = "linux") {
         true => "Its commands run here only confined.",
         false => "Its commands run here only with --lend-unconfined, because this system cannot confine them.",

@@ -6,6 +6,7 @@
 //!
 //! ```text
 //!   up, invite, join   the commands;  options: those of masters and workers that they take
+//!   leave              undoes them;  routes: new addresses of masters;  clones: machines from one disk image
 //!   stored             lets all other commands find the lab
 //!   machine            what this machine is, and the command lines of its nodes
 //!   supervisor         keeps the nodes running;  supervised: their side of that;  autostart: after a reboot
@@ -14,10 +15,13 @@
 //! Errors are sentences for the user.
 
 mod autostart;
+mod clones;
 pub(super) mod invite;
 pub(super) mod join;
+pub(super) mod leave;
 mod machine;
 mod options;
+mod routes;
 pub(super) mod stored;
 pub(super) mod supervised;
 mod supervisor;

@@ -8,11 +8,10 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use clap::{Arg, Command};
-use mutirao_lab::admission::Request;
 use mutirao_lab::home::Home;
-use mutirao_lab::renewal::{self, RENEW_EVERY, current_card};
+use mutirao_lab::renewal::current_card;
 use mutirao_lab::roster::Role;
-use mutirao_lab::{Outcome, now};
+use mutirao_lab::{Outcome, routes};
 use mutirao_wire::Address;
 
 use super::machine::Machine;
@@ -48,6 +47,11 @@ pub(crate) fn names_masters() -> bool {
     LAB.get().is_some_and(|lab| lab.to.is_some())
 }
 
+/// Whether this machine belongs to a lab, also while it is down.
+pub(super) fn is_member() -> bool {
+    LAB.get().is_some_and(|lab| lab.machine.exists())
+}
+
 /// Sets the defaults of the command at `path`.
 pub(crate) fn set_defaults(path: &str, command: &mut Command) {
     let Some(Lab { home, machine, to: Some(to) }) = LAB.get() else { return };
@@ -62,14 +66,18 @@ pub(crate) fn set_defaults(path: &str, command: &mut Command) {
 }
 
 /// The files of the authority and of the token, if one of these addresses is that of a master of the lab.
-pub(crate) fn credentials_for(asked: &[Address]) -> Option<(PathBuf, PathBuf)> {
+/// `tries_unknown`: an unknown address is asked for its certificate, and is kept if that is from the lab.
+pub(crate) fn credentials_for(asked: &[Address], tries_unknown: bool) -> Option<(PathBuf, PathBuf)> {
     let lab = LAB.get()?;
     let Lab { home, machine, .. } = lab;
-    asked.iter().find(|address| lab.has(address).unwrap_or(false))?;
-    if machine.role != Role::Master && !home.is_running(SUPERVISOR) && home.age("asked") > RENEW_EVERY * 4 {
+    if !asked.iter().any(|address| lab.has(address).unwrap_or(false)) {
+        if !tries_unknown || lab.to.is_none() {
+            return None;
+        }
+        asked.iter().find(|address| routes::learn(home, machine.role, address).is_ok())?;
+    } else if machine.role != Role::Master && !home.is_running(SUPERVISOR) {
         // If the lab is away or refuses, the command itself reports that.
-        let _: Result<(), _> = renewal::renew_from(home, machine.role, None, &Request::default());
-        let _: Outcome<()> = home.write("asked", &now().to_string());
+        let _: Outcome<()> = routes::refresh(home, machine.role);
     }
     Some((home.path("ca.pem"), home.path("client.token")))
 }

@@ -19,6 +19,7 @@ use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::Address;
 
 use super::machine::Machine;
+use super::routes::Routes;
 use super::supervisor::{self, SUPERVISOR};
 
 /// Has the revision of the node, a space, and the directory of the lab. Jobs do not inherit it.
@@ -36,6 +37,7 @@ pub(crate) struct Supervised {
     owner: Option<String>,
     /// The neighbours that the master calls, with the name of each and the fingerprint of its authority.
     called: SortedMap<Address, (String, String)>,
+    routes: Routes,
 }
 
 /// Whether a node runs with the current options of its machine. A worker must also have found a master.
@@ -54,7 +56,14 @@ impl Supervised {
         let node = if is_worker { Role::Worker } else { Role::Master };
         let claim = home.claim(node.as_str())?;
         Ok(Some((
-            Supervised { home, node, revision: revision.to_owned(), owner: None, called: SortedMap::new() },
+            Supervised {
+                home,
+                node,
+                revision: revision.to_owned(),
+                owner: None,
+                called: SortedMap::new(),
+                routes: Routes::default(),
+            },
             claim,
         )))
     }
@@ -78,7 +87,7 @@ impl Supervised {
                 log::warn!("lab: {fault}; trying again");
             }
             last = fault;
-            if self.has_lost_its_way(controls).unwrap_or(false) {
+            if self.has_lost_its_way().unwrap_or(false) {
                 break;
             }
             thread::sleep(POLL);
@@ -86,9 +95,8 @@ impl Supervised {
         controls.stop();
     }
 
-    /// Whether this is a worker that needs a restart: its master has left the lab, so that nobody would adopt it, or it
-    /// has no master and would then try another address. A new address alone is no reason to interrupt its jobs.
-    fn has_lost_its_way(&mut self, controls: &Controls) -> Outcome<bool> {
+    /// Whether this is a worker that needs a restart: its master has left the lab, so that nobody would adopt it.
+    fn has_lost_its_way(&mut self) -> Outcome<bool> {
         if self.node != Role::Worker {
             return Ok(false);
         }
@@ -97,14 +105,7 @@ impl Supervised {
             let first = env::args_os().find_map(|word| Some(word.to_str()?.strip_prefix("--master=")?.to_owned()));
             self.owner = card.routes.iter().find(|(_, route)| Some(*route) == first.as_ref()).map(|(id, _)| id.clone());
         }
-        if self.owner.as_ref().is_some_and(|id| !card.masters.contains_key(id)) {
-            return Ok(true);
-        }
-        if controls.is_ready() {
-            return Ok(false);
-        }
-        let preferred = self.home.load::<Machine>()?.masters(&self.home)?.into_iter().next();
-        Ok(preferred.is_some_and(|master| env::args_os().all(|word| word != *format!("--master={master}"))))
+        Ok(self.owner.as_ref().is_some_and(|id| !card.masters.contains_key(id)))
     }
 
     fn look(&mut self, controls: &Controls, supervised_at: &mut Instant) -> Outcome<()> {
@@ -119,6 +120,7 @@ impl Supervised {
         if self.home.read(&ready)? != self.revision && controls.is_ready() {
             self.home.write(&ready, &self.revision)?;
         }
+        self.routes.follow(&self.home, self.node, controls)?;
         if self.node == Role::Master { self.call_neighbours(controls) } else { Ok(()) }
     }
 
@@ -129,7 +131,7 @@ impl Supervised {
         let mut wanted = SortedMap::new();
         for (fingerprint, inviter) in roster.inviters.iter().filter(|(_, inviter)| inviter.card.is_some()) {
             let theirs = self.home.of_neighbour(fingerprint);
-            let card: Card = theirs.load()?;
+            let card = self.routes.aliases.as_first_reached(theirs.load()?);
             for address in card.addresses("").iter().filter(|_| theirs.path("token").exists()) {
                 let is_reached = card.routes.values().any(|route| route == address);
                 let is_taken = own.values().flatten().any(|it| it == address) || wanted.contains_key(&address.parse()?);

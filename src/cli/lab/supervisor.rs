@@ -78,6 +78,7 @@ fn report(home: &Home, last: &mut String, outcome: Outcome<()>) {
 /// Runs until `node down` or a signal, and until the nodes have ended.
 pub(super) fn run(home: &Home) -> Outcome<()> {
     let _claim = home.claim(SUPERVISOR)?;
+    super::clones::check(home, &mut home.load()?)?;
     let signals = interrupts(false)?;
     for step in [renew, renewal::renew_neighbours] {
         let home = home.clone();
@@ -123,8 +124,11 @@ fn renew(home: &Home) -> Outcome<()> {
     if machine.role == Role::Master {
         renewal::renew_own(home, &machine.user, &machine.addresses())?;
         request.addresses = machine.addresses().iter().map(ToString::to_string).collect();
+    } else {
+        request.place = Some(mutirao_lab::clones::place(home));
     }
     match renewal::renew(home, machine.role, &request) {
+        Ok(()) => super::clones::separate_if_told(home, &mut home.load()?),
         // Its secret is accepted for a moment longer, so it would join the group again.
         Err(error @ CredentialError::Revoked) if machine.role == Role::Master => {
             log(home, &error.to_string());

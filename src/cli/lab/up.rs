@@ -23,6 +23,7 @@ use super::options::{self, Given};
 use super::supervisor::{self, SUPERVISOR};
 use super::{autostart, supervised, usage};
 use crate::cli::node::run::{Failure, shell_word};
+use crate::cli::node_args::{Named, with_default_port};
 
 /// How long a node may take to start, once the previous one has ended.
 const START_WITHIN: Duration = Duration::from_secs(30);
@@ -42,6 +43,10 @@ pub(crate) struct UpArgs {
     #[arg(long, hide = true)]
     supervise: Option<PathBuf>,
 
+    /// A new address of a master of this lab, or of a neighbour; it must show the right fingerprint
+    #[arg(long, value_name = "HOST:PORT", value_parser = with_default_port)]
+    pub(super) master: Vec<Named>,
+
     #[command(flatten)]
     pub(super) given: Given,
 }
@@ -52,15 +57,19 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
         return supervisor::run(&Home(dir.clone())).map(|()| "stopped".to_owned());
     }
     let mut change = Change::begin()?;
+    super::routes::learn(&change.home, &change.machine, &args.master)?;
+    change.check_clone()?;
     change.prepare(&args.given)?;
     change.found_if_new()?;
     if change.before.exists()
         && let Err(error) = renewal::renew(&change.home, change.machine.role, &Request::default())
     {
         if error == CredentialError::Revoked {
-            return Err(error.into());
+            Err(format!("{error}. After `node leave`, this machine can start a lab of its own"))?;
         }
-        eprintln!("warning: no other machine of the lab answers: {error}");
+        eprintln!(
+            "warning: no other machine of the lab answers: {error}. `node up --master HOST:PORT` takes a new address"
+        );
     }
     change.commit(args, "")
 }
@@ -113,6 +122,14 @@ impl Change {
             machine.master.insert("port".to_owned(), vec![port.to_string()]);
         }
         options::check(machine)
+    }
+
+    /// Makes sure that this machine does not act for another one. A running supervisor sees to that itself.
+    pub(super) fn check_clone(&mut self) -> Outcome<()> {
+        if self.machine.exists() && !self.home.is_running(SUPERVISOR) {
+            super::clones::check(&self.home, &mut self.machine)?;
+        }
+        Ok(())
     }
 
     /// Lets a new master take any port if the usual one is taken.
@@ -177,7 +194,9 @@ impl Change {
             );
         }
         if before.exists() && before.role == Role::Master && before.bind().port() != machine.bind().port() {
-            eprintln!("warning: the port has changed, so machines that know only this master must join again");
+            eprintln!(
+                "warning: the port has changed, so machines that know only this master need `node up --master HOST:PORT`"
+            );
         }
         Ok(format!("{news}{}", self.report(&survives)?))
     }
@@ -260,7 +279,7 @@ pub(crate) fn down() -> Outcome<String> {
     Ok(format!("{name} is down. Its data stays in {}, and `{program} up` starts it again.", change.home.0.display()))
 }
 
-fn stop(home: &Home, machine: Machine) -> Outcome<()> {
+pub(super) fn stop(home: &Home, machine: Machine) -> Outcome<()> {
     home.save(&Machine { is_up: false, ..machine })?;
     autostart::remove(home);
     drop(home.wait_for(SUPERVISOR)?);

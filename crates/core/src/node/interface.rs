@@ -53,6 +53,8 @@ pub enum CoreInput {
     Forbidden(Box<Forbidden>),
     /// A master of another cluster has shown its token on this accepted link. Pass it before its first message.
     Neighbour(LinkId, Box<Grant>),
+    /// A further master that this worker tries when it has none.
+    AddMaster(Box<mutirao_wire::Address>),
     /// From now on this master calls a neighbour at this address with this grant, or with `None` no longer.
     CallNeighbour(Box<(mutirao_wire::Address, Option<Grant>)>),
     /// Something has happened to the process with this number.
@@ -244,6 +246,7 @@ impl Core {
             CoreInput::Neighbour(link, grant) => {
                 self.node.slots.iter_mut().for_each(|it| it.granted(link, (*grant).clone()))
             }
+            CoreInput::AddMaster(address) => self.node.worker.iter_mut().for_each(|worker| worker.add_master(&address)),
             CoreInput::CallNeighbour(change) => {
                 self.node.slots.iter_mut().for_each(|it| it.call_neighbour(&change.0, change.1.as_ref(), now))
             }

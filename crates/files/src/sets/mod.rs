@@ -44,7 +44,7 @@ pub enum Holding {
 /// it knows.
 pub(crate) fn connect(to: &Address, tls: Option<&Certificates>, patience: Duration) -> io::Result<(Stream, Address)> {
     let mut stream = Err(ErrorKind::AddrNotAvailable.into());
-    for socket in to.to_string().to_socket_addrs()? {
+    for socket in mutirao_transport::routes::to(to).to_string().to_socket_addrs()? {
         stream = stream.or_else(|_: io::Error| TcpStream::connect_timeout(&socket, patience));
     }
     let stream = Stream::new(stream?, None);

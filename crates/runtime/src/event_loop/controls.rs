@@ -59,6 +59,11 @@ impl Controls {
         });
     }
 
+    /// Gives a worker a further master to try when it has none. A master ignores this.
+    pub fn add_master(&self, address: Address) {
+        self.0.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::AddMaster(Box::new(address))));
+    }
+
     /// Answers `POST /lab` on a new thread, one request after the other. Fails if the system has no thread.
     pub fn serve_lab(
         &self,

@@ -62,6 +62,8 @@ pub(crate) struct Dialer {
 struct Dial {
     link: LinkId,
     address: Address,
+    /// Where that address is reached now.
+    route: Address,
     within: Duration,
     /// Deadline of the whole attempt.
     deadline: Time,
@@ -90,13 +92,15 @@ impl Dialer {
         context: &mut Context<'_>,
     ) -> Option<Dialled> {
         let deadline = context.now + within;
-        let left = address.socket().into_iter().collect();
-        let mut dial = Dial { link, address, within, deadline, armed: Time::FAR, left, trying: None, failure: None };
+        let route = mutirao_transport::routes::to(&address);
+        let left = route.socket().into_iter().collect();
+        let mut dial =
+            Dial { link, address, route, within, deadline, armed: Time::FAR, left, trying: None, failure: None };
         if !dial.left.is_empty() {
             let key = self.dials.insert(dial);
             return self.try_next(key, context);
         }
-        let name = dial.address.host.to_string();
+        let name = dial.route.host.to_string();
         if !self.looked_up.contains(&name) {
             if let Err(error) = self.resolver.resolve(&name, self.looked_up.len()) {
                 return Some(Dialled::Refused {
@@ -134,7 +138,7 @@ impl Dialer {
         for key in waiting {
             let dial = &mut self.dials[key];
             match found {
-                Ok(addresses) => dial.left.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, dial.address.port))),
+                Ok(addresses) => dial.left.extend(addresses.iter().map(|ip| SocketAddr::new(*ip, dial.route.port))),
                 Err(reason) => dial.failure = Some(reason.clone()),
             }
             results.extend(self.try_next(key, context));
@@ -168,7 +172,7 @@ impl Dialer {
         if let Some((address, _)) = &dial.trying {
             dial.failure = Some(format!("{address} did not answer in time"));
         } else {
-            dial.failure = Some(format!("looking up {} took more than {:?}", dial.address.host, dial.within));
+            dial.failure = Some(format!("looking up {} took more than {:?}", dial.route.host, dial.within));
         }
         self.try_next(key, context)
     }
@@ -214,7 +218,7 @@ impl Dialer {
 impl Dial {
     /// The name that this attempt waits for.
     fn looks_up(&self) -> Option<&Host> {
-        (self.trying.is_none() && self.left.is_empty() && self.failure.is_none()).then_some(&self.address.host)
+        (self.trying.is_none() && self.left.is_empty() && self.failure.is_none()).then_some(&self.route.host)
     }
 }
 

@@ -1,0 +1,99 @@
+//! `node leave`: tells the lab, stops the nodes, and sets their data aside.
+
+use std::env;
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::Args;
+use mutirao_cli_support::{ProgramName, credentials};
+use mutirao_client::question::{AGREEMENT, question};
+use mutirao_lab::admission::Request;
+use mutirao_lab::home::Home;
+use mutirao_lab::roster::{Role, Roster};
+use mutirao_lab::{CredentialError, Outcome, clones, renewal};
+use mutirao_wire::{Body, JobsAnswer, MembersAction, MembersDone};
+
+use super::join::set_aside;
+use super::machine::Machine;
+use super::up::{self, Change};
+use crate::cli::credentials::CredentialArgs;
+
+/// Options of `node leave`.
+#[derive(Args, Debug)]
+pub(crate) struct LeaveArgs {
+    /// Leave although the lab still needs this master
+    #[arg(long)]
+    force: bool,
+}
+
+/// Whether these arguments, which begin with `leave`, are for `node member leave`: they or `NODE_TO` name a master, or
+/// this machine is in no lab.
+pub(crate) fn names_a_group(arguments: &[OsString]) -> bool {
+    match arguments {
+        [_] => env::var_os("NODE_TO").is_some() || !super::stored::is_member(),
+        _ => super::join::names_a_group(arguments) || arguments.iter().any(|word| word.to_string_lossy().contains('=')),
+    }
+}
+
+pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {
+    let mut change = Change::begin()?;
+    let home = &change.home.clone();
+    let role = change.machine.role;
+    if !change.machine.exists() {
+        return Ok("this machine is in no lab".to_owned());
+    }
+    // A clone must not end the membership of its original.
+    let is_member = role != Role::Master || clones::original_master(home)?.is_none();
+    if role != Role::Master {
+        change.check_clone()?;
+    } else if is_member && let Err(error) = retire_master(home, &change.machine, args.force) {
+        if !args.force {
+            Err(format!("{error}. Nothing was changed; --force leaves anyway"))?;
+        }
+        eprintln!("warning: {error}");
+    }
+    let Machine { name, worker, .. } = change.machine.clone();
+    up::stop(home, change.machine.clone())?;
+    let program = ProgramName::typed();
+    if role != Role::Master && clones::may_be_shared(home) {
+        eprintln!(
+            "note: {name} stays a member, because this may be a clone; if not, type `{program} admin revoke {name}` on a master"
+        );
+    } else if is_member && let Err(error) = renewal::resign(home, role) {
+        eprintln!("warning: the lab does not know it yet ({error}); type `{program} admin revoke {name}` on a master");
+    }
+    // With the same seed, an invitation that has uses left would lead to the key that has just ended.
+    ["seed", "token", "client.token"].into_iter().for_each(|file| home.remove(file));
+    let kept = set_aside(home)?;
+    // The owner's terms belong to the machine, whatever its lab.
+    home.save(&Machine { worker, ..Machine::default() })?;
+    Ok(format!("This machine has left its lab. {kept}`{program} up` starts a new lab, and `{program} join` joins one."))
+}
+
+/// Takes a master out of its group, so that the others keep their majority. Fails if the lab still needs it.
+fn retire_master(home: &Home, machine: &Machine, force: bool) -> Outcome<()> {
+    if renewal::renew(home, Role::Master, &Request::default()) == Err(CredentialError::Revoked) {
+        return Ok(());
+    }
+    let roster: Roster = home.load()?;
+    let is_last = roster.masters().len() == 1;
+    if is_last && let Some((name, _)) = roster.names().find(|(_, role)| matches!(role, Role::Worker | Role::Client)) {
+        Err(format!("this is the only master of {name}; `node invite --master` adds another"))?;
+    }
+    if !home.is_running("master") {
+        if !is_last {
+            Err("the other masters count on this one for their majority; type `node up` first")?;
+        }
+        return Ok(());
+    }
+    CredentialArgs::stored_for(machine.local_address()).load()?;
+    let mut talk = credentials::connection(&machine.local_address(), AGREEMENT);
+    let counts = question::<JobsAnswer>(&mut talk, Body::Jobs(Box::default()), Duration::ZERO)?.1.counts;
+    if counts.delayed + counts.queued + counts.running > 0 && !force {
+        Err("this master has unfinished jobs, which `node job ls --local` lists; wait for them or cancel them")?;
+    }
+    if !is_last {
+        question::<MembersDone>(&mut talk, Body::Members(Box::new(MembersAction::Leave)), AGREEMENT)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,67 @@
+//! Takes the new address of a master from the user, and passes new routes and masters on to running nodes.
+
+use mutirao_lab::Outcome;
+use mutirao_lab::home::Home;
+use mutirao_lab::renewal::current_card;
+use mutirao_lab::roster::{Role, Roster};
+use mutirao_lab::routes::{self, Aliases};
+use mutirao_runtime::inside::Controls;
+use mutirao_wire::Address;
+
+use super::machine::Machine;
+use super::usage;
+use crate::cli::node_args::Named;
+
+/// `--master`. Fails unless a master of this machine's lab, or of a neighbour that it calls, answers at each address.
+pub(super) fn learn(home: &Home, machine: &Machine, typed: &[Named]) -> Outcome<()> {
+    for address in typed.iter().flat_map(|named| &named.0) {
+        if !machine.exists() {
+            Err(usage("--master: this machine is in no lab; `node invite` on the master prints the line to join it"))?;
+        }
+        let roster: Roster = home.load()?;
+        let mut neighbours = roster.inviters.keys().filter(|lab| roster.called(lab).is_some());
+        if let Err(error) = routes::learn(home, machine.role, address)
+            && !neighbours.any(|lab| routes::learn(&home.of_neighbour(lab), Role::Neighbour, address).is_ok())
+        {
+            Err(format!("--master: {error}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// What a running node was told about the masters.
+#[derive(Clone, Default)]
+pub(super) struct Routes {
+    pub(super) aliases: Aliases,
+    masters: Vec<Address>,
+}
+
+impl Routes {
+    /// Brings the node up to date with the cards. Its connections and jobs go on.
+    pub(super) fn follow(&mut self, home: &Home, node: Role, controls: &Controls) -> Outcome<()> {
+        let machine: Machine = home.load()?;
+        let mut own = current_card(home, machine.role)?;
+        if machine.role == Role::Master {
+            own.routes.insert(own.id(), machine.local_address().to_string());
+        }
+        let mut cards = vec![own.clone()];
+        if node == Role::Worker {
+            // Masters send a worker to each other by these addresses, which it may not reach.
+            self.aliases.add_announced(&own);
+        } else {
+            // The master would take another address of a neighbour for another neighbour.
+            for lab in home.load::<Roster>()?.inviters.keys() {
+                cards.push(home.of_neighbour(lab).load()?);
+            }
+        }
+        mutirao_transport::routes::set(self.aliases.follow(&cards));
+        for route in self.aliases.as_first_reached(own).routes.values() {
+            let address: Address = route.parse()?;
+            if !self.masters.contains(&address) {
+                controls.add_master(address.clone());
+                self.masters.push(address);
+            }
+        }
+        Ok(())
+    }
+}
