@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::files::{copy_of_live_state, entries};
 use super::ports::free_port;
 use super::process::{NodeProcess, Process, command};
-use super::wait::{DEADLINE, wait_for, wait_until};
+use super::wait::{DEADLINE, GUEST_DEADLINE, wait_for, wait_until, wait_within};
 
 /// A master with a state directory of its own.
 pub(crate) struct Master {
@@ -82,6 +82,14 @@ impl Master {
         let answer = self.ask(&json!({"TASK": "RESULT", "JOB_ID": job, "WAIT_MS": wait}));
         assert_eq!(answer["RESPONSE"], "OK", "{answer}");
         answer
+    }
+
+    /// Waits for the end of a job that runs as a confined guest, or waits for one.
+    pub(crate) fn guest_result(&self, job: &str) -> Value {
+        wait_within(GUEST_DEADLINE, "the end of a guest", || {
+            let answer = self.ask(&json!({"TASK": "RESULT", "JOB_ID": job, "WAIT_MS": 1000}));
+            (answer["STATUS"] != "QUEUED" && answer["STATUS"] != "RUNNING").then_some(answer)
+        })
     }
 
     /// How many jobs have this status.

@@ -5,15 +5,14 @@ use std::fs;
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::support::farm::{Master, worker};
 use crate::support::process::{Process, command, exits, fails, succeeds};
-use crate::support::slots::wait_why;
-use crate::support::wait::wait_within;
+use crate::support::slots::{wait_why, why};
+use crate::support::wait::{GUEST_DEADLINE, wait_within};
 
 const PYTHON: &str = "/usr/bin/python3";
 /// Like the accounts of LDAP, this one is not in `/etc/passwd`.
@@ -69,7 +68,8 @@ impl Desk {
     }
 
     fn submit(&self, to: &Master, options: &str, line: &str) -> Command {
-        let mut submit = command(["submit", "--to", &to.address(), "--wait=120", "shell.run"]);
+        let wait = format!("--wait={}", GUEST_DEADLINE.as_secs());
+        let mut submit = command(["submit", "--to", &to.address(), &wait, "shell.run"]);
         submit.args(options.split_whitespace()).args(["--", "sh", "-c", line]).current_dir(&self.home);
         submit
     }
@@ -161,11 +161,7 @@ fn a_guest_is_stopped_above_each_limit() {
         ] {
             let params = json!({"line": format!("{line}; sleep 1000")});
             let job = desk.borrower.ask(&json!({"TASK": "SUBMIT", "SERVICE": "shell", "PARAMS": params}));
-            // Guests get only the CPU time that other tests leave, so this waits as long as `Desk::submit`.
-            let end = wait_within(Duration::from_secs(120), line, || {
-                let answer = desk.borrower.ask(&json!({"TASK": "RESULT", "JOB_ID": job["JOB_ID"], "WAIT_MS": 1000}));
-                (answer["STATUS"] != "QUEUED" && answer["STATUS"] != "RUNNING").then(|| answer.to_string())
-            });
+            let end = desk.borrower.guest_result(job["JOB_ID"].as_str().unwrap()).to_string();
             assert!(end.contains(why) && end.contains("--guest-limit"), "{line}: {end}");
         }
         assert_eq!(fs::read_dir(desk.path("tmp")).unwrap().count(), 0);
@@ -213,11 +209,15 @@ fn what_confinement_would_spoil_runs_at_home() {
             (json!({"line": format!("echo {diary}* | grep -v '[*]' | wc -l")}), "was denied"),
             (json!({"line": "ls | grep diary | wc -l", "dir": desk.path("private")}), "is not shared"),
         ];
-        let jobs = jobs.map(|(params, why)| {
+        let jobs = jobs.map(|(params, reason)| {
             // After a success, a failure on an unconfined worker would count as the job's own.
-            assert_eq!(home.result(&submit(harmless.clone()))["RESULT"]["STDOUT"], "1\n");
+            assert_eq!(home.guest_result(&submit(harmless.clone()))["RESULT"]["STDOUT"], "1\n");
             let job = submit(params);
-            wait_why(home, &job, why);
+            wait_within(GUEST_DEADLINE, reason, || {
+                let answer = home.ask(&json!({"TASK": "RESULT", "JOB_ID": job}));
+                assert_ne!(answer["STATUS"], "OK", "the guest's result was accepted: {answer}");
+                why(home, &job).contains(reason).then_some(())
+            });
             job
         });
         fs::write(desk.path("gate"), "").unwrap();

@@ -3,9 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use crate::support::farm::{Master, worker};
+use crate::support::farm::{Master, worker_command};
 use crate::support::process::{Process, command, succeeds};
-use crate::support::wait::wait_until;
+use crate::support::wait::{GUEST_DEADLINE, wait_until, wait_within};
 
 #[test]
 #[ignore = "needs Landlock and taskset"]
@@ -30,10 +30,12 @@ fn a_busy_lender_runs_only_jobs_that_have_no_other_place() {
         let line = ["submit", "--to", &home.address(), "--attempts=1", "shell.run", "--", "sha1sum", "/dev/zero"];
         succeeds(&mut command(line)).split_whitespace().next().unwrap().to_owned()
     };
-    let says = |job: &str, text: &str| wait_until(text, || home.node.ok(&format!("why {job}")).contains(text));
+    let says = |job: &str, text: &str| {
+        wait_within(GUEST_DEADLINE, text, || home.node.ok(&format!("why {job}")).contains(text).then_some(()));
+    };
     let job = submit();
     says(&job, "runs on worker");
-    let _own = worker(&home, "own-room", &["--allow-exec", "--slots=1"]);
+    let _own = Process::spawn(&mut worker_command(&home.address(), "own-room", &["--allow-exec", "--slots=1"]));
     says(&job, "runs on worker own-room");
     says(&submit(), "has no free core");
 }

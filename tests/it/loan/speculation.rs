@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::support::farm::{Master, worker, worker_command};
+use crate::support::farm::{Master, worker_command};
 use crate::support::process::{Process, command, succeeds};
 use crate::support::wait::wait_until;
 
@@ -36,6 +36,11 @@ impl Labs {
         Process::spawn(helper.args(options).arg("--secret-file").arg(secret))
     }
 
+    /// It may race a guest at once, and so never be seen idle.
+    fn own_worker(&self) -> Process {
+        Process::spawn(&mut worker_command(&self.home.address(), "own", &ONE_SLOT))
+    }
+
     fn wait_running(&self, count: u64) {
         wait_until("the guests to start", || self.home.count("RUNNING") == count);
     }
@@ -56,7 +61,7 @@ fn a_confined_speculative_attempt_ends_the_batch_with_only_its_own_files_and_lin
         each.args([options, &line, ":::", "1"]).current_dir(&labs.dir);
         let client = std::thread::spawn(move || succeeds(&mut each));
         labs.wait_running(1);
-        let _own = worker(&labs.home, "own", &ONE_SLOT);
+        let _own = labs.own_worker();
         assert_eq!(client.join().unwrap(), "1000001\n");
         assert!(fs::read_to_string(labs.dir.path().join("out")).unwrap().ends_with("\n1000001\n"));
     }
@@ -74,10 +79,10 @@ fn a_speculative_attempt_gives_way_and_a_guest_with_a_network_gets_none() {
     let _isolated = labs.helper("isolated", &[]);
     let raced = home.submit("shell", json!({"line": "test $ATTEMPT = 2000001 || sleep 1000"}));
     labs.wait_running(2);
-    let _own = worker(home, "own", &ONE_SLOT);
+    let _own = labs.own_worker();
     home.wait_worker("own", "BUSY");
-    assert_eq!(home.result(&home.submit("shell", json!({"line": "true"})))["STATUS"], "OK");
-    let end = home.result(&raced);
+    assert_eq!(home.guest_result(&home.submit("shell", json!({"line": "true"})))["STATUS"], "OK");
+    let end = home.guest_result(&raced);
     assert_eq!((&end["STATUS"], &end["ATTEMPT"]), (&json!("OK"), &json!(1)), "{end}");
     assert_eq!(home.count("RUNNING"), 1);
 }

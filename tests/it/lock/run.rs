@@ -323,8 +323,12 @@ fn transfers(count: usize, ttl: &str) {
     let mut candidate = writer(&masters.address(leader), ttl, &journal);
     let (fence, process) = journal.wait_starts(1);
     let term = |masters: &Masters, nth: usize| masters.ask(nth, &json!({"TASK": "ELECT"}))["TERM"].as_u64().unwrap();
-    let before = term(&masters, leader);
-    let mut next = leader;
+    // A slow leader may have been replaced by now, and handing over to its successor would need no election.
+    let (mut next, before) = wait_for("a leader and its term", || {
+        let before = term(&masters, leader);
+        let current = masters.leader()?;
+        (term(&masters, current) == before).then_some((current, before))
+    });
     for _ in 0..count {
         next = (next + 1) % 3;
         let name = format!("m{next}");
