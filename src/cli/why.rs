@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use clap::Args;
 use mutirao_batch::fields::parse_key;
-use mutirao_client::ask::{AskError, Conversation};
+use mutirao_client::ask::{AskError, Conversation, ask};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::Search;
 use mutirao_client::question::{Told, all_pages, question};
+use mutirao_dashboard::LabMember;
 use mutirao_wire::guests::{GuestsAnswer, GuestsQuery, NeighbourView};
 use mutirao_wire::text::printable;
 use mutirao_wire::time::Seconds;
@@ -18,6 +19,7 @@ use mutirao_wire::{
 };
 
 use crate::cli::everywhere::{Scope, gather};
+use crate::cli::lab::attendance;
 use crate::cli::lock::lease;
 use crate::cli::member::group;
 use crate::cli::node_args::ToArgs;
@@ -54,7 +56,8 @@ pub(crate) fn run(args: &WhyArgs) -> u8 {
     };
     let mut node = args.to.open();
     let found = if args.scope.local { about(&mut node, what) } else { about_anywhere(&mut node, what) };
-    match found.map(|found| with_batch_and_app(&mut node, what, found)) {
+    let found = found.map(|found| with_batch_and_app(&mut node, what, found));
+    match found.map(|found| with_lab(&mut node, what, found, args.json)) {
         Ok(found) if found.is_empty() => {
             let text = format!("no job, worker, peer, loan, lock, app, batch or group is called `{}`", printable(what));
             CommandOutput::error(AskError::Refused(
@@ -128,6 +131,32 @@ fn with_batch_and_app(talk: &mut Connection, what: &str, mut found: Vec<Explanat
         Err(_) => {}
     }
     found
+}
+
+/// Adds the member of a lab that has this name. For people, it also names the absent machines if a job waits.
+fn with_lab(talk: &mut Connection, what: &str, mut found: Vec<Explanation>, is_json: bool) -> Vec<Explanation> {
+    let lab = attendance::ask(talk.address(), talk.patience);
+    let is_about_work = !is_json && found.iter().any(|told| matches!(told.kind, "job" | "batch"));
+    let is_missed = |member: &LabMember| member.absent && member.is_machine();
+    let lacks_workers = is_about_work && lab.members.iter().any(is_missed) && has_waiting_jobs(talk);
+    let is_unexplained = found.is_empty();
+    for member in &lab.members {
+        let is_named =
+            what == member.name || what == member.worker_name() || !what.is_empty() && is(what, &member.worker);
+        let version = lab.other_version(member);
+        let has_news = is_unexplained || member.absent || version.is_some();
+        if is_named && has_news || lacks_workers && is_missed(member) {
+            let why = [lab.presence(member)].into_iter().chain(version).collect::<Vec<_>>().join("; ");
+            let line = serde_json::json!(member).to_string();
+            found.push(Explanation { kind: "member", line, why: Some(why), decisions: Vec::new() });
+        }
+    }
+    found
+}
+
+fn has_waiting_jobs(talk: &mut Connection) -> bool {
+    let answer = ask(talk, Body::Stats, Duration::ZERO).map(|answer| answer.message.body);
+    matches!(answer, Ok(Body::StatsAnswer(stats)) if stats.services.iter().any(|service| service.waiting > 0))
 }
 
 /// Tries each kind of object that `what` can name. Nodes know full ids and most names; abbreviations are looked up in

@@ -13,7 +13,7 @@ use mutirao_wire::time::age_text;
 use mutirao_wire::{ElectAnswer, FailingWorker, JobRecord, quote};
 
 use super::survey::Findings;
-use super::{Concern, LOST, Master, State, key_of};
+use super::{Attendance, Concern, LOST, LabMember, Master, State, key_of};
 
 /// Concerns of one kind in a state.
 const MAX_OF_A_KIND: usize = 10;
@@ -37,7 +37,7 @@ enum Kind {
 }
 
 /// Fills in [`State::attention`]. `surveys`: the findings of the masters that answer, by their key.
-pub(super) fn add(state: &mut State, surveys: &[(String, &Findings)]) {
+pub(super) fn add(state: &mut State, surveys: &[(String, &Findings)], lab: &Attendance) {
     let mut found = Vec::new();
     let mut missed_voters = Vec::new();
     for (key, findings) in surveys {
@@ -64,6 +64,7 @@ pub(super) fn add(state: &mut State, surveys: &[(String, &Findings)]) {
         found.extend(own.into_iter().map(|(kind, subject, it)| (kind, subject, Concern { to: to.to_owned(), ..it })));
     }
     found.extend(lost_members(state, &missed_voters));
+    found.extend(gaps_in_lab(lab));
     found.extend(failing_work(state));
     let mut counts = [0; Kind::Queue as usize + 1];
     for (kind, subject, concern) in found {
@@ -186,6 +187,29 @@ fn lost_members(state: &State, missed_voters: &[String]) -> Vec<(Kind, String, C
     };
     let concern = concern(text, remedy, "history --status WORKER_LOST".into(), "#/history".into());
     found.push((Kind::Worker, String::new(), concern));
+    found
+}
+
+/// A viewer can dismiss these, because machines are also switched off on purpose.
+fn gaps_in_lab(lab: &Attendance) -> Vec<(Kind, String, Concern)> {
+    let mut found = Vec::new();
+    let mut add = |subject: &str, what: &str, remedy: &str, describe: &dyn Fn(&LabMember) -> Option<String>| {
+        let machines = lab.members.iter().filter(|member| member.is_machine());
+        let (names, sentences): (Vec<&str>, Vec<String>) =
+            machines.filter_map(|member| Some((member.name.as_str(), describe(member)?))).unzip();
+        let text = match &sentences[..] {
+            [] => return,
+            [only] => format!("In this lab, {only}"),
+            _ => format!("In this lab, {} {what}", listed(&names)),
+        };
+        let occasion = format!("{} on day {}", listed(&names), lab.now / 86_400);
+        let concern = Concern { occasion, ..concern(text, remedy, "doctor".into(), String::new()) };
+        found.push((Kind::Worker, format!(" {subject}"), concern));
+    };
+    add("absent", "are absent", "See what helps", &|member| member.absent.then(|| lab.presence(member)));
+    add("version", "have another version than this master", "Upgrade the older ones, then check", &|member| {
+        lab.other_version(member)
+    });
     found
 }
 

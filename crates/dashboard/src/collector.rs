@@ -9,6 +9,7 @@ use mutirao_sorted::SortedMap;
 use mutirao_wire::favours::{Favours, TotalsQuery};
 use mutirao_wire::{Body, HistoryQuery, LoadAnswer, LoanView, ServerId, StatsAnswer, WorkerView};
 
+use super::Attendance;
 use super::events::Events;
 use super::survey::{Findings, Survey};
 
@@ -52,6 +53,8 @@ struct Source {
 pub struct Collector {
     /// Whether the masters are those of a lab, which understand the full names of batches.
     pub is_lab: bool,
+    /// Who has joined the lab. [`Collector::state`] marks those who are absent.
+    pub attendance: Attendance,
     sources: SortedMap<ServerId, Source>,
     pub(super) events: Events,
     /// The names of workers, for the time in which one is on its way and no master lists it.

@@ -10,7 +10,8 @@ use mutirao_wire::{LoanState, NodeEntry, ServiceStats, Status, WorkerState, quot
 
 use super::collector::{MAX_LISTED, Report};
 use super::{
-    Collector, Favours, Jobs, Master, State, THROUGHPUT_STEP, Totals, Worker, attention, key_of, neighbours, work,
+    Attendance, Collector, Favours, Jobs, Master, State, THROUGHPUT_STEP, Totals, Worker, attention, key_of,
+    neighbours, work,
 };
 
 /// A report that is older is stale. Masters are asked every second.
@@ -77,12 +78,13 @@ impl Collector {
         self.events.name_masters(&state.masters);
         state.events = self.events.by_key();
         self.events.losses.add_to(&mut state, MAX_WORKERS);
-        self.add_findings(&mut state, masters);
+        self.attendance = self.add_findings(&mut state, masters);
         state.totals = Totals::of(&state);
         state
     }
 
-    fn add_findings(&self, state: &mut State, masters: &[Known]) {
+    /// Returns who of the lab is there.
+    fn add_findings(&self, state: &mut State, masters: &[Known]) -> Attendance {
         let findings =
             |Known { entry, .. }: &Known| Some((key_of(&entry.key), self.findings(entry.server_id.as_ref()?)?));
         let mut surveys: Vec<_> = masters.iter().filter_map(findings).collect();
@@ -94,7 +96,10 @@ impl Collector {
             neighbours::add(state, key, answer);
         }
         work::add_jobs(state, self.is_lab, surveys.iter().map(|(_, findings)| *findings));
-        attention::add(state, &surveys);
+        let mut attendance = self.attendance.clone();
+        attendance.compare(state);
+        attention::add(state, &surveys, &attendance);
+        attendance
     }
 
     /// Adds the lent workers that no borrower lists: they are on their way, or with a master that cannot be asked.

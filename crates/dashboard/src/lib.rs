@@ -6,6 +6,7 @@
 //!   State ──> Feed ──> a snapshot, then a patch each second
 //! ```
 
+mod attendance;
 mod attention;
 pub mod class;
 mod collector;
@@ -21,6 +22,7 @@ mod survey;
 mod tests;
 mod work;
 
+pub use attendance::{Attendance, LabMember, LabRole};
 pub use attention::counted;
 pub use collector::Collector;
 pub use compose::Known;

@@ -12,6 +12,9 @@ pub const THROUGHPUT_STEP: u64 = 5;
 /// The status of a worker that its master has lost within the last hour.
 pub const LOST: &str = "LOST";
 
+/// The status of a worker whose machine belongs to the lab, but that no master has.
+pub const ABSENT: &str = "ABSENT";
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct State {
@@ -255,9 +258,11 @@ pub struct Worker {
     pub home: String,
     /// The key of the master that it works for. It is lent if that is not `home`.
     pub at: String,
-    /// Empty if it takes jobs. Else `DRAINING`, `QUARANTINED`, `AWAY`, [`LOST`], or `LENT` if only its owner reports
-    /// it.
+    /// Empty if it takes jobs. Else `DRAINING`, `QUARANTINED`, `AWAY`, [`LOST`], [`ABSENT`], or `LENT` if only its
+    /// owner reports it.
     pub status: String,
+    /// The last contact with its machine, if it is absent.
+    pub seen: Option<u64>,
     pub running: u32,
     /// The instances of apps that it runs.
     pub instances: u32,
@@ -284,7 +289,7 @@ impl Worker {
 
     /// Whether it counts as one of the workers of its farm.
     pub fn is_present(&self) -> bool {
-        !matches!(self.status.as_str(), "AWAY" | LOST)
+        !matches!(self.status.as_str(), "AWAY" | LOST | ABSENT)
     }
 }
 

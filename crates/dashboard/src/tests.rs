@@ -5,7 +5,7 @@ use std::time::Duration;
 use mutirao_wire::{Body, ServerId, decode};
 use serde_json::{Value, json};
 
-use super::{Collector, Known, LOST, State};
+use super::{ABSENT, Attendance, Collector, Known, LOST, LabMember, LabRole, State};
 
 const NOW: u64 = 1_000_000;
 
@@ -271,4 +271,38 @@ fn draining_and_resuming_leave_events() {
     assert_eq!(cluster.news(), ["ana is drained"]);
     cluster.answers["a"]["VALUES"] = json!([]);
     assert_eq!(cluster.news(), ["ana is drained", "ana is no longer drained"]);
+}
+
+#[test]
+fn a_member_of_a_lab_is_absent_if_no_living_master_has_its_worker() {
+    let worker = json!({"WORKER_UUID": "far", "NAME": "renamed", "STATUS": "IDLE", "NATIVE": true, "SLOTS": 1,
+        "RUNNING": 0, "DONE": 0, "FAILED": 0, "SERVICES": [], "LAST_SEEN_MS": 0});
+    let mut cluster = Cluster::of(json!({"b": {"WORKERS": [worker]}}));
+    let member = |name: &str, version: &str, ago: u64| LabMember {
+        name: name.into(),
+        worker: name.into(),
+        version: version.into(),
+        seen: Some(NOW - ago),
+        ..LabMember::default()
+    };
+    let members = vec![
+        member("crashed", "1", 2),
+        member("far", "1", 900),
+        member("off", "1", 900),
+        member("old", "", 2),
+        LabMember { role: LabRole::Client, ..member("ana", "1", 900) },
+        LabMember { has_ended: true, ..member("revoked", "0", 900) },
+    ];
+    cluster.collector.attendance = Attendance { now: 0, version: "1".into(), members };
+    assert_eq!(
+        cluster.concerns(),
+        [
+            "In this lab, crashed and off are absent | doctor",
+            "In this lab, old has version 0.3.0 or older, and this master has 1 | doctor"
+        ]
+    );
+    let State { workers, totals, .. } = cluster.look();
+    assert_eq!((workers["off"].status.as_str(), workers["off"].seen, totals.workers), (ABSENT, Some(NOW - 900), 1));
+    cluster.dead.push("b");
+    assert!(cluster.concerns().contains(&"In this lab, crashed, far and off are absent | doctor".to_owned()));
 }

@@ -23,6 +23,10 @@ pub(super) fn stream(context: &mut Context<'_>) -> Handled {
     on_master(context).map(|()| Action::Wait(Need::Board { streams: true }, Form::Line))
 }
 
+pub(super) fn attendance(_: &mut Context<'_>) -> Handled {
+    Ok(Action::Wait(Need::Attendance, Form::Line))
+}
+
 fn on_master(context: &Context<'_>) -> Result<(), Response> {
     if context.view.node.config().role == Role::Master {
         return Ok(());

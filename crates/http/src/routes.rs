@@ -76,6 +76,7 @@ routes! {
     GET "/cluster/nodes" Read roll_call::nodes, "List the masters and workers of the cluster";
     GET "/cluster/state" Read dashboard::state, "All masters, workers, queues and events, as the dashboard shows them";
     GET "/cluster/stream" Read dashboard::stream, "Follow that state: a snapshot, then patches";
+    GET "/lab" Read dashboard::attendance, "The members of a lab, with their last contact and version";
     GET "/local/services" Read rpc::services, "List the services of this node and its workers";
     GET "/local/services/{service}" Read rpc::service, "Show one of these services";
     POST "/local/call/{service}/{method}" Submit rpc::call_here, "Call a method on this node or its workers";

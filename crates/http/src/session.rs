@@ -63,6 +63,8 @@ pub enum Need {
     Master(Box<Upward>),
     /// Have this body of `POST /lab` answered.
     Lab(Box<serde_json::Value>),
+    /// Respond with the members of the lab.
+    Attendance,
     /// Respond with the metrics.
     Metrics,
     /// Look up the host of this server, and respond with [`Servers::resolved`](super::Servers::resolved).

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::card::{Addresses, Card};
 use crate::clones::{self, Standing};
+use crate::contacts::About;
 use crate::home::Home;
 use crate::invitation::Offers;
 use crate::proof::{LabProof, Proof};
@@ -33,6 +34,7 @@ const TOKEN_TTL: Duration = Duration::from_secs(365 * DAY);
 #[serde(default)]
 pub struct Request {
     pub proof: Proof,
+    pub about: About,
     /// The secret of an invitation.
     pub invitation: String,
     /// The name that a machine would like to have.
@@ -78,12 +80,21 @@ pub struct Answer {
 }
 
 /// Answers a request whose sender nobody has checked. `revoked`: the ids of the tokens that the node refuses.
-pub fn answer(home: &Home, body: &Value, revoked: &[String]) -> Result<Value, (ErrorAnswer, Cause)> {
+/// `note_contact` gets the id of a member that was served.
+pub fn answer(
+    home: &Home,
+    body: &Value,
+    revoked: &[String],
+    note_contact: &dyn Fn(&str, &About),
+) -> Result<Value, (ErrorAnswer, Cause)> {
     let failure = |code, detail: &str| (ErrorAnswer::new("", code, detail), Cause::Other);
     let request = Request::deserialize(body)
         .map_err(|error| failure(ErrorCode::BadField, &format!("the body is invalid: {error}")))?;
     match admit(home, &request, revoked, crate::now()) {
-        Ok(Ok(answer)) => Ok(json!(answer)),
+        Ok(Ok(answer)) => {
+            note_contact(&request.proof.claimed_member(), &request.about);
+            Ok(json!(answer))
+        }
         Ok(Err(refusal @ CredentialError::Revoked)) => Err((unauthorized(refusal.to_string()), Cause::Revoked)),
         Ok(Err(refusal)) => Err((unauthorized(refusal.to_string()), Cause::Other)),
         Err(error) => {
@@ -262,7 +273,7 @@ mod tests {
         assert!(later.expires() > 1300 * DAY && later.id() == first.id());
         assert!(matches!(later, AnyClaims::Neighbour(claims) if claims.confined && claims.name() == "rui"));
         let request = Request { proof: Proof::new("a", b"abc"), ..Request::default() };
-        let (refusal, cause) = answer(&home, &json!(request), &[first.id().to_owned()]).unwrap_err();
+        let (refusal, cause) = answer(&home, &json!(request), &[first.id().to_owned()], &|_, _| ()).unwrap_err();
         assert_eq!([cause, mutirao_wire::sentences::of_admission(None, &refusal.detail)], [Cause::Revoked; 2]);
         assert_eq!(
             join(&home, "a", 2000 * DAY).err().unwrap().to_string(),

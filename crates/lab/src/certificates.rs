@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use mutirao_auth::nonce;
 use mutirao_transport::tls::ANY_MASTER;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::KeyUsagePurpose::{CrlSign, DigitalSignature, KeyCertSign};
@@ -99,6 +100,8 @@ fn authority(key: &KeyPair) -> Outcome<CertificateParams> {
 
 fn params(name: &str, hosts: &[&str], days: u32) -> Outcome<CertificateParams> {
     let mut params = CertificateParams::new(hosts.iter().map(ToString::to_string).collect::<Vec<_>>())?;
+    // By default the number follows from the key, which a renewal keeps. Firefox refuses a number that it has seen.
+    params.serial_number = Some(data_encoding::HEXLOWER.decode(format!("01{}", nonce()).as_bytes())?.into());
     // RFC 5280 allows 64 characters.
     params.distinguished_name.push(DnType::CommonName, format!("{name:.64}"));
     // Valid since yesterday, because the clocks of other machines may be behind.

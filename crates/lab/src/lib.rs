@@ -8,12 +8,14 @@
 //!   admission   answers POST /lab;  card: asks there, with a proof;  renewal: stores what it brings
 //!   routes      new addresses of masters;  clones: machines from one image;  neighbours: one pair for two labs
 //!   keys        the secret and the authority;  certificates: makes the authority and what it signs
+//!   contacts    when each member was last heard, and its version
 //! ```
 
 pub mod admission;
 pub mod card;
 pub mod certificates;
 pub mod clones;
+pub mod contacts;
 pub mod home;
 pub mod invitation;
 pub mod keys;

@@ -34,6 +34,11 @@ impl Proof {
         Proof { public: HEXLOWER.encode(pair.public_key().as_ref()), signature }
     }
 
+    /// The id of the member, for a proof that was checked already.
+    pub(crate) fn claimed_member(&self) -> String {
+        fingerprint(&HEXLOWER.decode(self.public.as_bytes()).unwrap_or_default())
+    }
+
     /// The id of the member, if the proof was made for this certificate.
     pub(crate) fn member(&self, certificate: &[u8]) -> Option<String> {
         let public = HEXLOWER.decode(self.public.as_bytes()).ok()?;

@@ -14,6 +14,8 @@ use rustls::pki_types::pem::PemObject;
 
 use crate::admission::{Answer, DAY, Request, tokens};
 use crate::card::Card;
+use crate::certificates::LOOPBACK;
+use crate::contacts::About;
 use crate::home::Home;
 use crate::invitation::Offers;
 use crate::keys::Keys;
@@ -25,6 +27,12 @@ pub const RENEW_EVERY: Duration = Duration::from_secs(5);
 
 /// How long the previous secret is accepted beside a new one, so that members can switch without losing connections.
 const OVERLAP: Duration = Duration::from_secs(30);
+
+/// How long the certificate of a master is valid. Safari refuses much longer ones.
+const CERTIFICATE_DAYS: u32 = 730;
+
+/// After this many months of 30 days it is replaced. Browsers warn about each new one, so that is late.
+const CERTIFICATE_MONTHS: u64 = 22;
 
 const PREVIOUS_SECRET: &str = "secret.accepted/previous";
 
@@ -55,10 +63,11 @@ pub fn renew_own(home: &Home, user: &str, addresses: &[Address]) -> Outcome<()> 
         home.write(&name, &token)?;
     }
     let hosts: Vec<String> = addresses.iter().map(|address| address.host.to_string()).collect();
-    let title = format!("For {}, month {}\n", hosts.join(" "), now() / (30 * DAY));
-    if !home.read("cert.pem")?.starts_with(&title) {
+    let month = now() / (30 * DAY);
+    if !is_still_good(&home.read("cert.pem")?, &hosts, month) {
+        let title = format!("For {}, month {month}\n", hosts.join(" "));
         let key = KeyPair::from_pem(&home.read("cert.key")?).or_else(|_| KeyPair::generate())?;
-        let certificate = Keys::open(&home.0, Some(&home.0))?.certificate(&key, &hosts, 730)?;
+        let certificate = Keys::open(&home.0, Some(&home.0))?.certificate(&key, &hosts, CERTIFICATE_DAYS)?;
         home.write("cert.key", &key.serialize_pem())?;
         // A joiner knows only the fingerprint of the authority, and finds it in this chain.
         home.write("cert.pem", &[title, certificate, home.read("ca.pem")?].concat())?;
@@ -67,6 +76,15 @@ pub fn renew_own(home: &Home, user: &str, addresses: &[Address]) -> Outcome<()> 
         home.remove(PREVIOUS_SECRET);
     }
     Ok(())
+}
+
+/// Whether a certificate can stay, judged by the title in its first line.
+fn is_still_good(certificate: &str, hosts: &[String], month: u64) -> bool {
+    let title = certificate.lines().next().and_then(|line| line.strip_prefix("For ")?.split_once(", month "));
+    let Some((covered, made)) = title else { return false };
+    let age = made.parse().ok().and_then(|made| month.checked_sub(made));
+    let is_covered = |host: &String| covered.split(' ').chain(LOOPBACK).any(|name| name == host);
+    age.is_some_and(|age| age < CERTIFICATE_MONTHS) && hosts.iter().all(is_covered)
 }
 
 /// Ends the members and inviters in `ended`, and withdraws the invitations with this name. Returns whether the lab has
@@ -155,7 +173,7 @@ pub fn store(home: &Home, role: Role, card: &mut Card, answer: Answer) -> Outcom
 /// Asks one master, or any, and stores its answer.
 pub fn renew_from(home: &Home, role: Role, master: Option<&str>, request: &Request) -> Result<(), CredentialError> {
     let mut card = current_card(home, role).map_err(in_files)?;
-    let answer = card.ask(master, request)?;
+    let answer = card.ask(master, &Request { about: About::of(home), ..request.clone() })?;
     let _editing = home.edit().map_err(in_files)?;
     // The machine may have joined anew in the meantime.
     let stored: Card = home.load().map_err(in_files)?;
@@ -204,7 +222,37 @@ pub fn renew_neighbours(home: &Home) -> Outcome<()> {
             theirs.save(&first)?;
         }
         let renewed = renew(&theirs, Role::Neighbour, &crate::neighbours::introduction(home)?);
+        if renewed.is_ok() && theirs.age("answered") > Duration::from_secs(60) {
+            theirs.write("answered", &now().to_string())?;
+        }
         outcome = outcome.and(renewed.map_err(|error| format!("neighbour {}: {error}", inviter.name)));
     }
     Ok(outcome?)
+}
+
+#[cfg(test)]
+mod certificate_tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_stays_until_it_is_old_or_lacks_an_address() {
+        let stays = |host: &str, month| is_still_good("For pc 10.0.0.1, month 600\n-----", &[host.to_owned()], month);
+        assert!(stays("pc", 600) && stays("10.0.0.1", 621) && stays("127.0.0.1", 601));
+        assert!(!stays("pc", 622) && !stays("pc", 599) && !stays("10.0.0.2", 600));
+    }
+
+    #[test]
+    fn two_certificates_for_one_key_have_different_serial_numbers() {
+        let dir = tempfile::tempdir().unwrap();
+        let keys = Keys::open(dir.path(), None).unwrap();
+        let key = KeyPair::generate().unwrap();
+        let serial = || {
+            let pem = keys.certificate(&key, &["pc".to_owned()], 1).unwrap();
+            let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
+            // It follows two headers and the version, as an INTEGER with its length.
+            assert_eq!(der[13], 2);
+            der[15..][..der[14].into()].to_vec()
+        };
+        assert_ne!(serial(), serial());
+    }
 }

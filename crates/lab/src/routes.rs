@@ -8,6 +8,7 @@ use mutirao_wire::Address;
 
 use crate::admission::Request;
 use crate::card::Card;
+use crate::contacts::About;
 use crate::home::Home;
 use crate::renewal::{self, RENEW_EVERY};
 use crate::roster::Role;
@@ -19,7 +20,7 @@ const KNOCK: Duration = Duration::from_secs(1);
 /// Makes an address the route to the master that answers there. Fails unless that is of the lab of this home.
 pub fn learn(home: &Home, role: Role, address: &Address) -> Outcome<()> {
     let mut card = renewal::current_card(home, role)?;
-    let answer = card.ask_at(&address.to_string(), &Request::default())?;
+    let answer = card.ask_at(&address.to_string(), &Request { about: About::of(home), ..Request::default() })?;
     if answer.master == card.id() {
         return Ok(());
     }

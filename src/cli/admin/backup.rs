@@ -1,4 +1,4 @@
-//! `node admin backup` and `node admin restore`: the state of one master in a file.
+//! `node admin backup` and `node admin restore`: the state of one master in a file, and the credentials of its lab.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Seek};
@@ -8,16 +8,17 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use mutirao_builders::StartError;
 use mutirao_client::files::remote;
-use mutirao_store::backup::{self, Label, Restored};
+use mutirao_store::backup::{self, Contents, LabFiles, Label, Restored};
 use mutirao_store::{Owner, StateDir, default_base};
 use serde_json::json;
 
 use crate::cli::credentials::read_seal_key;
+use crate::cli::lab::backup::OwnMaster;
 use crate::cli::node::option_source::read_file;
 use crate::cli::node::options::RunArgs;
 use crate::cli::node::run::Failure;
 use crate::cli::node_args::RequestArgs;
-use crate::cli::{exit, path};
+use crate::cli::{exit, lab, path};
 
 #[derive(Args, Debug)]
 #[command(
@@ -27,6 +28,10 @@ pub(crate) struct BackupArgs {
     /// The backup, which only you can read. An existing file is replaced when the new one is complete
     #[arg(value_name = "FILE", value_parser = path::parser())]
     file: PathBuf,
+
+    /// Leave out the secret, keys and members of a lab, which a backup has if it is made on the master's machine
+    #[arg(long)]
+    without_credentials: bool,
 
     #[command(flatten)]
     request: RequestArgs,
@@ -45,7 +50,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, env = "NODE_PORT", value_name = "PORT")]
     port: Option<u16>,
 
-    /// The --data-dir with which the master will be started
+    /// The --data-dir with which the master will be started, or that of `node up` for a lab
     #[arg(long, env = "NODE_DATA_DIR", value_name = "DIR", value_parser = path::parser())]
     data_dir: Option<PathBuf>,
 
@@ -67,10 +72,25 @@ pub(crate) fn backup(args: &BackupArgs) -> u8 {
                     "warning: this master keeps its jobs in memory (--durability memory), so the backup lacks them"
                 );
             }
-            let sealed = if label.sealed { "; it is sealed, and useless without the --seal-key-file" } else { "" };
+            let sealed = match label.sealed {
+                true if label.has_credentials => "; its jobs are sealed, and need the --seal-key-file",
+                true => "; it is sealed, and useless without the --seal-key-file",
+                false => "",
+            };
             let master = args.request.to.to.to_string();
-            let text = format!("saved the master at {master} to {name} ({bytes} bytes){sealed}");
-            let fields = json!({"ADDRESS": master, "FILE": name.to_string(), "BYTES": bytes, "SEALED": label.sealed});
+            let lab = match label {
+                Label { has_credentials: true, .. } => {
+                    "\nKeep this file secret, and on another machine. It has the lab's credentials in clear text: \
+                     whoever reads it can run any command on the lab's machines."
+                }
+                Label { is_of_lab: true, .. } => {
+                    "\nIt has no credentials, so it cannot bring the lab back on a new machine. For that, \
+                     type `node admin backup FILE` on the master's own machine."
+                }
+                _ => "",
+            };
+            let text = format!("saved the master at {master} to {name} ({bytes} bytes){sealed}{lab}");
+            let fields = json!({"ADDRESS": master, "FILE": name.to_string(), "BYTES": bytes, "SEALED": label.sealed, "SECRET": label.has_credentials});
             args.request.form().either(text, &fields).print()
         }
         Err(error) => exit::error(exit::FAILURE, format!("no backup was made, and {name} is unchanged: {error}")),
@@ -84,10 +104,22 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
     }
     let folder = args.file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut part = tempfile::Builder::new().prefix(".mutirao-backup-").tempfile_in(folder)?;
-    let bytes = remote(&args.request.to.only_first().open(), "/backup".to_owned()).stream("the backup", &mut part)?;
+    remote(&args.request.to.only_first().open(), "/backup".to_owned()).stream("the backup", &mut part)?;
     part.rewind()?;
     let incomplete = |error| io::Error::other(format!("what the master sent is no backup: {error}; try again"));
-    let label = backup::verify(BufReader::new(&part)).map_err(incomplete)?;
+    let contents = Contents::read(BufReader::new(&part)).map_err(incomplete)?;
+    let own = OwnMaster::find().filter(|own| contents.is_of(&own.dir));
+    let mut label = contents.label;
+    if own.is_some() || lab::stored::credentials_for(std::slice::from_ref(&args.request.to.to), false).is_some() {
+        let files = match own {
+            Some(own) if !args.without_credentials => {
+                own.files().map_err(|error| io::Error::other(error.to_string()))?
+            }
+            _ => LabFiles::new(),
+        };
+        label = backup::add_lab(&mut part, label, &files)?;
+    }
+    let bytes = part.as_file().metadata()?.len();
     part.as_file().sync_all()?;
     part.persist(&args.file)?;
     mutirao_os::sync_dir(folder)?;
@@ -97,39 +129,90 @@ fn download(args: &BackupArgs) -> io::Result<(Label, u64)> {
 pub(crate) fn restore(args: &RestoreArgs) -> u8 {
     match put_in_place(args) {
         Ok(report) => {
-            print!("{report}");
+            println!("{report}");
             exit::OK
         }
         Err(failure) => exit::error(failure.exit_code(), failure),
     }
 }
 
-/// Restores the backup where the master will look for its state. Returns the report for the user.
+fn refusal(text: String) -> Failure {
+    Failure::Place { text, code: exit::FAILURE }
+}
+
+impl RestoreArgs {
+    fn failed(&self, error: io::Error) -> Failure {
+        refusal(format!("cannot restore {}: {error}. Nothing was deleted", self.file.display()))
+    }
+
+    fn open(&self) -> io::Result<BufReader<File>> {
+        File::open(&self.file).map(BufReader::new)
+    }
+}
+
+/// Restores the backup where the master will look for its state. Returns what the user should know or do next.
 fn put_in_place(args: &RestoreArgs) -> Result<String, Failure> {
-    let failed = |error: io::Error| {
-        let text = format!("cannot restore {}: {error}. Nothing was deleted", args.file.display());
-        Failure::Place { text, code: exit::FAILURE }
-    };
-    let open = || File::open(&args.file).map(BufReader::new).map_err(failed);
-    let label = backup::label(open()?).map_err(failed)?;
+    let contents = args.open().and_then(Contents::read).map_err(|error| args.failed(error))?;
+    let label = &contents.label;
     let config: Option<RunArgs> = args.config.as_deref().map(read_file).transpose().map_err(Failure::Options)?;
     let config = config.unwrap_or_default();
-    let key = args.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(Failure::Options)?;
     let port = args.port.or(config.port).unwrap_or(label.address.port());
-    let base = args.data_dir.clone().or(config.data_dir).map_or_else(default_base, Ok).map_err(StartError::State)?;
-    let owner = Owner::Master(SocketAddr::new(label.address.ip(), port));
-    let dir = StateDir::find_for_restore(&base, owner).map_err(|error| match error {
+    let owner = |port| Owner::Master(SocketAddr::new(label.address.ip(), port));
+    let own = OwnMaster::find();
+    let data_dir = args.data_dir.clone().or(config.data_dir);
+    let other_dir = data_dir.as_deref().filter(|dir| !own.as_ref().is_some_and(|own| own.is_at(dir)));
+    let is_beside_lab = args.config.is_some() || other_dir.is_some() && own.as_ref().is_some_and(OwnMaster::is_up);
+    if label.has_credentials && !is_beside_lab {
+        let state = |base: &Path, port| restore_state(args, base, owner(port)).map_err(Box::from);
+        let outcome = lab::backup::restore(&contents, args.port, other_dir, state);
+        return outcome.map_err(|error| {
+            error.downcast::<Failure>().map_or_else(|other| refusal(other.to_string()), |known| *known)
+        });
+    }
+    let base = data_dir.clone().map_or_else(default_base, Ok).map_err(StartError::State)?;
+    if other_dir.is_none() && args.config.is_none() {
+        match own {
+            Some(own) if data_dir.is_some() || contents.is_of(&own.dir) || label.is_of_lab && !own.has_state => {
+                restore_state(args, &own.dir, owner(port))?;
+                return Ok("`node up` starts the lab".to_owned());
+            }
+            Some(own) if !contents.is_of_one_in(&base) => {
+                return Err(refusal(format!(
+                    "the backup may not be of this machine's lab. To replace the jobs of the lab, add --data-dir {}. For a \
+                 master that you start by hand, add --data-dir {}. Nothing was changed",
+                    own.dir.display(),
+                    base.display()
+                )));
+            }
+            None if label.is_of_lab => return Err(refusal(
+                "this backup lacks the credentials of its lab; use one that was made on the master's own machine. To \
+                 get only its jobs into a new lab, type `node up` and `node down`, and restore it again. Nothing was \
+                 changed"
+                    .to_owned(),
+            )),
+            _ => {}
+        }
+    }
+    restore_state(args, &base, owner(port))?;
+    let key = if label.sealed { " and its --seal-key-file" } else { "" };
+    Ok(format!("start the master as before, with --port {port}{key}; `node up` does not use this directory"))
+}
+
+/// Puts the state of the master below `base`, and says so.
+fn restore_state(args: &RestoreArgs, base: &Path, owner: Owner<'_>) -> Result<(), Failure> {
+    let key = args.seal_key_file.as_deref().map(read_seal_key).transpose().map_err(Failure::Options)?;
+    let dir = StateDir::find_for_restore(base, owner).map_err(|error| match error {
         mutirao_store::StateError::InUse { dir, .. } => {
             let text = format!("a master is running on {}; stop it first. Nothing was changed", dir.display());
             Failure::Place { text, code: exit::STATE_IN_USE }
         }
         error => StartError::State(error).into(),
     })?;
-    let Restored { label, replaced } = backup::restore(&dir, open()?, key.as_ref()).map_err(failed)?;
-    let mut report = format!("restored the master of {} to {}\n", label.address, dir.path().display());
+    let restored = args.open().and_then(|file| backup::restore(&dir, file, key.as_ref()));
+    let Restored { label, replaced } = restored.map_err(|error| args.failed(error))?;
+    println!("restored the master of {} to {}", label.address, dir.path().display());
     if let Some(replaced) = replaced {
-        report += &format!("the state that was there is now in {}; delete it when you are done\n", replaced.display());
+        println!("the state that was there is now in {}; delete it when you are done", replaced.display());
     }
-    let key = if label.sealed { " and its --seal-key-file" } else { "" };
-    Ok(report + &format!("start the master as before, with --port {port}{key}\n"))
+    Ok(())
 }

@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use mutirao_client::ask::AskError;
+use mutirao_dashboard::Attendance;
 use mutirao_process::confine::{ALLOW_NAMESPACES, missing_namespaces};
 use mutirao_wire::doctor::{DiskAnswer, DoctorAnswer, FULL_BELOW, LOW_BELOW, MAX_DATAGRAM_BYTES, UdpState};
 use mutirao_wire::expiry::{Lifetime, Urgency};
@@ -71,6 +72,30 @@ pub(super) fn neighbour(view: &NeighbourView) -> impl Iterator<Item = Finding> +
     let rights = format!("commands of neighbour {} can read and change all that the workers' users can", view.name);
     let link = if view.is_connected { ok(state) } else { warning(state, reconnect) };
     [link].into_iter().chain(view.is_unconfined.then(|| warning(rights, confine)))
+}
+
+/// The absent members of a lab and those with another version, each with the name of its check. Machines are also
+/// switched off on purpose, so their absence is a problem only if it concerns most of them.
+pub(super) fn lab(lab: &Attendance) -> Vec<(&'static str, Finding)> {
+    let mut found = Vec::new();
+    let machines = || lab.members.iter().filter(|member| member.is_machine());
+    let all = machines().count();
+    let present = machines().filter(|member| !member.absent).count();
+    let summary = format!("{present} of {all} machines of the lab are present");
+    if present * 2 < all {
+        found.push(("members", problem(summary, "check their power and network, and that they can reach this port")));
+    } else if all > 0 {
+        found.push(("members", ok(summary)));
+    }
+    let start = "switch it on and type `node up` there; if it is gone for good, `node admin revoke NAME`";
+    let upgrade = "upgrade the older one, and type `node up` there";
+    for member in &lab.members {
+        if member.absent {
+            found.push(("members", warning(lab.presence(member), start)));
+        }
+        found.extend(lab.other_version(member).map(|detail| ("version", warning(detail, upgrade))));
+    }
+    found
 }
 
 pub(super) fn unfinished() -> Finding {

@@ -28,6 +28,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use crate::cli::exit;
+use crate::cli::lab::attendance;
 use crate::cli::node_args::NodeArgs;
 use crate::cli::output::command_output::CommandOutput;
 
@@ -242,6 +243,12 @@ impl Doctor {
             let node = node.clone();
             self.spawn(move |doctor| doctor.check_peer(&peer, &node));
         }
+        let named = at.clone();
+        self.spawn(move |doctor| {
+            for (check, finding) in findings::lab(&attendance::ask(&named, doctor.wait * 2)) {
+                doctor.report(&named, check, finding);
+            }
+        });
         self.check_disk(at);
         self.check_network(&node, has_remote_peers);
     }

@@ -10,11 +10,14 @@
 //!   stored             lets all other commands find the lab
 //!   machine            what this machine is, and the command lines of its nodes
 //!   supervisor         keeps the nodes running;  supervised: their side of that;  autostart: after a reboot
+//!   attendance         who is absent;  backup: what a backup and a restore do for a lab
 //! ```
 //!
 //! Errors are sentences for the user.
 
+pub(super) mod attendance;
 mod autostart;
+pub(super) mod backup;
 mod clones;
 pub(super) mod invite;
 pub(super) mod join;

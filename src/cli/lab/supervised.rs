@@ -72,7 +72,9 @@ impl Supervised {
     pub(crate) fn start(self, controls: Controls) -> io::Result<()> {
         if self.node == Role::Master {
             let home = self.home.clone();
-            controls.serve_lab(move |request| admission::answer(&home, &request.body, &request.revoked))?;
+            let note_contact = super::attendance::serve(home.clone(), &controls)?;
+            controls
+                .serve_lab(move |request| admission::answer(&home, &request.body, &request.revoked, &note_contact))?;
         }
         thread::Builder::new().name("lab".into()).spawn(move || self.follow(&controls)).map(drop)
     }
@@ -118,6 +120,9 @@ impl Supervised {
         }
         let ready = format!("{}.ready", self.node.as_str());
         if self.home.read(&ready)? != self.revision && controls.is_ready() {
+            if self.node == Role::Worker {
+                super::attendance::introduce_worker(&self.home, controls)?;
+            }
             self.home.write(&ready, &self.revision)?;
         }
         self.routes.follow(&self.home, self.node, controls)?;

@@ -34,7 +34,7 @@ const KEPT_VARIABLES: [&str; 6] = ["PATH", "LANG", "LD_LIBRARY_PATH", "CUDA_VISI
 const WAITING: &str = "waiting for running jobs; those that take longer than --grace are stopped and queued again";
 
 /// Options of `node up`.
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 pub(crate) struct UpArgs {
     /// Stay until Ctrl-C or SIGTERM, as a container or a batch system expects
     #[arg(long)]

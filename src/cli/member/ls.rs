@@ -7,6 +7,7 @@ use comfy_table::Color;
 use mutirao_client::ask::AskError;
 use mutirao_client::connection::Connection;
 use mutirao_client::question::{all_pages, elect, farm, question};
+use mutirao_dashboard::{ABSENT, Attendance, LabRole};
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_wire::guests::{AT_HOST, NOT_LENT, NeighbourView};
 use mutirao_wire::sentences::shown;
@@ -22,6 +23,7 @@ use serde_json::json;
 
 use super::masters;
 use crate::cli::everywhere::{Gathered, Part, Scope};
+use crate::cli::lab::attendance;
 use crate::cli::member::{group, workers};
 use crate::cli::node_args::{NodeArgs, ToArgs};
 use crate::cli::output::command_output::{CommandOutput, Form, unwritten};
@@ -88,6 +90,9 @@ struct Member {
     services: Vec<String>,
     has: String,
     tag: Option<String>,
+    /// Only in a lab.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<String>,
     /// Why it gets no jobs, or who uses its slots.
     reason: String,
 }
@@ -111,6 +116,9 @@ fn list(to: &ToArgs, scope: Scope, service: Option<&ServiceName>, form: Form) ->
     let parts = all.noted();
     let group = parts[0].answer.group.as_ref();
     let mut members = merged(&parts, service);
+    if service.is_none() {
+        add_lab(&mut members, &attendance::ask(&parts[0].address, to.patience.0));
+    }
     // Version 0.1 has no shared values, and the token of a user does not show them.
     let _: Result<(), AskError> = add_tags(&mut to.open(), &mut members);
     let has_lost_majority = group.is_some_and(|group| group.group_id.is_some() && !group.quorum);
@@ -127,7 +135,11 @@ fn follow(to: &ToArgs, scope: Scope, service: Option<&ServiceName>) -> u8 {
     };
     let look = || {
         let Gathered { found, .. } = scope.gather(to, |talk| view(talk, service))?;
-        Ok(merged(&found, service).into_iter().map(line).collect::<SortedMap<_, _>>())
+        let mut members = merged(&found, service);
+        if service.is_none() {
+            add_lab(&mut members, &attendance::ask(&found[0].address, to.patience.0));
+        }
+        Ok(members.into_iter().map(line).collect::<SortedMap<_, _>>())
     };
     match look() {
         Ok(_) => unwritten(&masters::watch(WATCH_INTERVAL, look), exit::OK),
@@ -143,6 +155,36 @@ fn view(talk: &mut Connection, service: Option<&ServiceName>) -> Result<View, As
         group: elect(talk).ok().map(|(_, group)| group),
         neighbours: if service.is_none() { loan::guests::neighbours(talk) } else { Vec::new() },
     })
+}
+
+/// Adds the absent members of a lab, and the versions and last contacts of the others.
+fn add_lab(rows: &mut Vec<Member>, lab: &Attendance) {
+    for member in &lab.members {
+        let is_own = |row: &Member| match row.role {
+            "worker" => member.has_worker(&row.server_id, &row.name),
+            "neighbour" => member.is_neighbour(&row.name),
+            _ => member.role == LabRole::Master && row.name == member.name,
+        };
+        let role = if member.is_machine() { "worker" } else { "neighbour" };
+        if member.absent && !rows.iter().any(|row| row.role == role && is_own(row)) {
+            let name = member.worker_name();
+            rows.push(Member { name, server_id: member.worker.clone(), role, status: ABSENT, ..Member::default() });
+        }
+        for row in rows.iter_mut().filter(|row| is_own(row)) {
+            let mut reasons = vec![std::mem::take(&mut row.reason)];
+            if member.absent && row.last_seen_ms.is_none() {
+                row.last_seen_ms = lab.age(member).map(|age| age.as_millis() as u64);
+                // A narrow table has no room for the last contact.
+                reasons.push(lab.presence(member));
+            }
+            if row.role == "worker" {
+                row.version = member.shown_version().map(str::to_owned);
+                reasons.extend(lab.other_version(member));
+            }
+            reasons.retain(|reason| !reason.is_empty());
+            row.reason = reasons.join("; ");
+        }
+    }
 }
 
 fn add_tags(talk: &mut Connection, members: &mut [Member]) -> Result<(), AskError> {
@@ -321,7 +363,7 @@ const MEMBERS: Columns = Columns {
 fn colour(status: &str) -> Color {
     match status {
         "ALIVE" | "IDLE" | "BUSY" => table::WELL,
-        "TIMEOUT" | "QUARANTINED" => table::BROKEN,
+        "TIMEOUT" | "QUARANTINED" | ABSENT => table::BROKEN,
         "LEFT" => table::OVER,
         _ => table::UNUSUAL,
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mutirao_dashboard::{Concern, Jobs, LOST, Master, State, THROUGHPUT_STEP, Worker, counted};
+use mutirao_dashboard::{ABSENT, Concern, Jobs, LOST, Master, State, THROUGHPUT_STEP, Worker, counted};
 use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::time::age_text;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -195,6 +195,7 @@ impl Source {
             neighbours,
             not_lent,
             host,
+            seen: _,
             tag: _,
         } = worker;
         let helps = worker.is_lent();
@@ -202,10 +203,10 @@ impl Source {
         let is_busy = *running > 0 || *instances > 0;
         let (status, colour) = match status.as_str() {
             "" => (if is_busy { "busy" } else { "idle" }, if helps { Color::Cyan } else { Color::Reset }),
-            LOST => (LOST, Color::Red),
+            gone @ (LOST | ABSENT) => (gone, Color::Red),
             other => (other, Color::Yellow),
         };
-        let load = if status == LOST { "-".to_owned() } else { format!("{running}/{slots}") };
+        let load = if matches!(status, LOST | ABSENT) { "-".to_owned() } else { format!("{running}/{slots}") };
         let mut text = format!("{load:>12} {:21} {was}{status}", "");
         text.extend((*instances > 0).then(|| format!(", {}", counted(u64::from(*instances), "instance"))));
         text.extend((at != home).then(|| format!(", lent to {}", self.name(at))));

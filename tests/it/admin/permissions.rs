@@ -95,7 +95,7 @@ const ROUTES: &[(&str, &str, &str)] = &[
     ("GET", "/ /ping /load /redirect /nodes /cluster/status /cluster/nodes /local/services /local/services/a", "aclo"),
     ("GET", "/debug/registry /metrics /values/k /jobs?at=other", "aclo"),
     ("GET", "/jobs /jobs/1 /events /values /watch /files/s /results/1 /openapi.json /docs /assets/icon.svg", "aclou"),
-    ("GET", "/cluster/state /cluster/stream", "aclo"),
+    ("GET", "/cluster/state /cluster/stream /lab", "aclo"),
     ("POST", "/jobs /rpc/system/echo /local/call/system/echo", "aclou"),
     ("POST", "/rpc/shell/run /local/call/%73hell/run /jobs?service=shell /auth/revoke", "a"),
     ("POST", "/lab", "aclwnofu"),

@@ -13,7 +13,7 @@ const SHORT_NAME = 6;
 const MAX_COUNTED = 100;
 const SYMBOLS = { ALIVE: '●', TIMEOUT: '✕', LEFT: '■' };
 // Workers with these statuses are shown, but not counted.
-const ABSENT = { AWAY: 'muted', LOST: 'failed' };
+const ABSENT = { AWAY: 'muted', LOST: 'failed', ABSENT: 'failed' };
 const memories = new Map();
 
 export function drawFarms() {
@@ -46,7 +46,7 @@ function farm(master) {
   [memory.own, memory.guests] = [seat(memory.own, own), seat(memory.guests, guests)];
   const large = Math.max(own.length, guests.length) > NAMED_IN_FARM;
   const open = memory.open ?? !(large || cluster.workers.length > NAMED_IN_CLUSTER);
-  const width = workers => workers.some(worker => worker?.name.length > SHORT_NAME) && 'long';
+  const width = workers => workers.some(worker => worker?.name.length > SHORT_NAME || worker?.seen !== undefined) && 'long';
   const group = workers => h('div', { class: open ? ['workers', width(workers)] : 'dots', 'aria-hidden': !open && 'true' },
     workers.map(worker => (worker ? place(worker, master, open) : h('span'))));
   const toggle = () => { memory.open = !open; drawFarms(); };
@@ -140,11 +140,12 @@ function place(worker, master, named) {
   const guest = worker.home !== master;
   const off = !master.alive || (worker.status && worker.status !== 'LENT');
   const shape = gap ? 'gap' : off ? 'off' : (worker.running > 0 || worker.instances > 0) && 'busy';
-  const attributes = { key: worker.key, class: [worker.home.colour, shape, guest && 'guest', worker.status === 'LOST' && 'gone'], [gap ? 'data-gap' : 'data-worker']: worker.key };
+  const attributes = { key: worker.key, class: [worker.home.colour, shape, guest && 'guest', ['LOST', 'ABSENT'].includes(worker.status) && 'gone'], [gap ? 'data-gap' : 'data-worker']: worker.key };
   if (!named) return h('i.dot', { ...attributes, title: worker.name });
   return h('button.worker', { ...attributes, ...selects(worker), 'data-name': worker.name },
     h('b', {}, worker.name),
     h('span', {}, gap ? `→ ${worker.at.name}` : activity(worker)),
+    worker.seen !== undefined && h('span', {}, `seen ${duration(cluster.now - worker.seen)} ago`),
     worker.borrowers.length > 0 && h('span', {}, `helps ${partners([worker], 'borrowers')}`),
     worker.neighbours.length > 0 && h('span', {}, `helps ${worker.neighbours.join(' and ')}`),
     worker.tag && h('span.member-tag', {}, h('bdi', {}, worker.tag)),
@@ -153,7 +154,7 @@ function place(worker, master, named) {
 }
 
 export function activity({ at, status, running, instances, slots }) {
-  if (!at.alive && status !== 'LOST') return 'unknown';
+  if (!at.alive && status !== 'LOST' && status !== 'ABSENT') return 'unknown';
   if (status) return status.toLowerCase() + (running ? `, ${count(running, 'job')}` : '');
   if (!running && instances) return count(instances, 'instance');
   if (!running && !slots) return 'present';

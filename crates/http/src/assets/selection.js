@@ -39,7 +39,7 @@ export function drawSelection() {
     h('div', {},
       h('p', {}, h('b.name', { class: (node.home ?? node).colour }, node.name), ' ', facts.filter(Boolean).join(' · ')),
       h('p.muted', { role: 'status' }, explanation.text ?? master.reason)),
-    master.takesActions && actions,
+    master.takesActions && node.status !== 'ABSENT' && actions,
     button('Events', () => $('events').focus()),
     button('Close', () => select()));
 }
@@ -50,7 +50,7 @@ async function explain(node, master) {
   if (explanation.situation === situation) return;
   const mine = { situation, isDrained: explanation.isDrained };
   explanation = mine;
-  if (!master.takesActions) return;
+  if (!master.takesActions || node.status === 'ABSENT') return;
   const question = ask({ TASK: 'WHY', [node.at ? 'WORKER_UUID' : 'PEER']: node.id }, node.status === 'LENT' ? node.home : master);
   mine.text = await question.then(answer => `At ${clock(cluster.now)}: ${answer.WHY}`, error => error.message);
   if (!node.at) mine.isDrained = await ask({ TASK: 'KEYS', PREFIX: `mutirao.drain:${node.id}` }).then(holdsDrainOf(node), () => false);

@@ -75,7 +75,7 @@ async function fetchRound(signal) {
     if (track.until === Infinity) track.until = began;
   }
   for (const { key, name, slots, home, status, host } of cluster.workers) {
-    if (status === 'LOST') continue;
+    if (status === 'LOST' || status === 'ABSENT') continue;
     const track = bars.track(key, name);
     // A worker that is draining or on its way to another master tells no slots.
     Object.assign(track, { name: host ? `${host} ${name}` : name, home: home.identity, until: Infinity, slots: slots || track.slots });

@@ -57,6 +57,8 @@ pub(crate) struct Dashboard {
     patch: String,
     to_skip: usize,
     viewers: SortedMap<LinkId, Viewer>,
+    /// The requests of `GET /lab` that wait for the next publication.
+    attendance_requests: Vec<LinkId>,
     last_viewed: Time,
     poll_at: Time,
     publish_at: Option<Time>,
@@ -84,6 +86,15 @@ impl Publisher<'_> {
             self.http().respond(link, Response::event_stream());
         }
         self.update_viewer(slot);
+    }
+
+    /// Takes a request of `GET /lab`. The masters are asked at once, so that a command sees what the last one has done.
+    pub(crate) fn take_attendance(&mut self, link: LinkId) {
+        let dashboard = self.dashboard.get_or_insert_default();
+        dashboard.attendance_requests.push(link);
+        dashboard.last_viewed = self.scheduler.now;
+        dashboard.poll_at = self.scheduler.now;
+        dashboard.to_skip = 0;
     }
 
     /// Sends what a connection lacks, if it is a viewer.
@@ -182,6 +193,7 @@ impl Publisher<'_> {
             return;
         }
         dashboard.collector.is_lab = self.access.people.is_lab;
+        dashboard.collector.attendance = self.web.attendance.clone();
         let mut state = dashboard.collector.state(&masters, self.access.authority.is_protected(), wall_clock());
         state.proxies = self.web.api.followers.list(&self.web.api.servers, self.core.view(), self.scheduler.now);
         dashboard.patch = dashboard.feed.advance(&state);
@@ -191,6 +203,12 @@ impl Publisher<'_> {
         dashboard.version += 1;
         let slots: Vec<usize> =
             dashboard.viewers.keys().filter_map(|link| self.sockets.connections.find(*link)).collect();
+        if !dashboard.attendance_requests.is_empty() {
+            let attendance = serde_json::json!(dashboard.collector.attendance);
+            for link in std::mem::take(&mut dashboard.attendance_requests) {
+                self.http().respond(link, Response::json(&attendance));
+            }
+        }
         for slot in slots {
             self.http().enqueue(slot, crate::web::Queue::Bulk);
         }

@@ -17,6 +17,7 @@
 //! Only these pass inputs to the core, because its outputs may need any part. Other handlers return their inputs, or
 //! defer them. Such a handler is a method of its part, or of one of the `subjects` if it needs several parts.
 
+mod attendance;
 mod busy_poll;
 pub(crate) mod clock;
 pub(crate) mod controls;

@@ -56,6 +56,7 @@ impl Reactor {
                 }
                 Some(Need::Transfer(transfer)) => return self.hand_over(slot, link, transfer, input),
                 Some(Need::Lab(body)) => self.pass_to_lab(link, *body),
+                Some(Need::Attendance) => self.ask_for_attendance(link),
                 Some(Need::Metrics) => {
                     let text = self.render_metrics();
                     self.http().respond(link, Response::new(Metrics::CONTENT_TYPE, text.into_bytes()));

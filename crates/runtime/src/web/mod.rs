@@ -54,6 +54,9 @@ pub(crate) struct Web {
     slice_ends: Time,
     polls: polls::Polls,
     pub(crate) lab: crate::event_loop::controls::LabRequests,
+    /// Who has joined the lab, and where requests of `GET /lab` go to have that read anew.
+    pub(crate) attendance: mutirao_dashboard::Attendance,
+    pub(crate) attendance_requests: Option<crossbeam_channel::Sender<LinkId>>,
 }
 
 impl Web {

@@ -3,12 +3,14 @@
 //! ```text
 //!   mutirao-backup.json     first: the [`Label`]
 //!   jobs/, group/, ...      the state, without the lock, the mark and unfinished uploads
-//!   checksum                last: the CRC-32 of the names and contents before it, in hex
+//!   checksum                the CRC-32 of the names and contents before it, in hex
+//!   lab/, checksum          only if the label says that it has credentials
 //! ```
 //!
-//! [`Snapshot`] writes a backup while the master runs, [`verify`] reads one through, and [`restore`] puts one in place.
+//! [`Snapshot`] writes a backup while the master runs, [`Contents`] reads one through, and [`restore`] puts one in place.
 //! A file that is no complete backup gives an error of the kind `InvalidData`.
 
+mod lab;
 mod restore;
 mod snapshot;
 #[cfg(test)]
@@ -19,6 +21,7 @@ use std::net::SocketAddr;
 use std::path::{Component, Path};
 
 use crc32fast::Hasher;
+pub use lab::{Contents, LabFiles, add_lab};
 pub use restore::{Restored, restore};
 pub(super) use restore::{check_complete, keep_revocations};
 use serde::{Deserialize, Serialize};
@@ -46,16 +49,12 @@ pub struct Label {
     pub sealed: bool,
     /// Whether the master kept its jobs on disk. If not, the backup lacks them.
     pub has_jobs: bool,
-}
-
-/// Reads a whole backup and checks it.
-pub fn verify(from: impl Read) -> io::Result<Label> {
-    read(from, &mut |_, _| Ok(()))
-}
-
-/// Reads only the label of a backup.
-pub fn label(from: impl Read) -> io::Result<Label> {
-    read_label(&mut tar::Archive::new(from).entries()?)
+    /// Whether the master is known to belong to a lab.
+    #[serde(default)]
+    pub is_of_lab: bool,
+    /// Whether the files of that lab follow the state.
+    #[serde(default)]
+    pub has_credentials: bool,
 }
 
 fn read_label(entries: &mut tar::Entries<'_, impl Read>) -> io::Result<Label> {
@@ -69,21 +68,28 @@ fn read_label(entries: &mut tar::Entries<'_, impl Read>) -> io::Result<Label> {
     serde_json::from_value(note).map_err(|error| invalid(&format!("its label is damaged: {error}")))
 }
 
-/// Passes each file of the state to `each`. They count only if the result is `Ok`, because the checksum comes last.
+/// Passes each file to `each`. They count only if the result is `Ok`, because the checksum comes last.
 fn read(from: impl Read, each: &mut dyn FnMut(&Path, &mut dyn Read) -> io::Result<()>) -> io::Result<Label> {
     let mut archive = tar::Archive::new(from);
     let mut entries = archive.entries()?;
     let label = read_label(&mut entries)?;
     let mut sum = Hasher::new();
+    let mut is_in_lab = false;
     for entry in entries {
         let entry = entry.map_err(|error| invalid(&format!("it is damaged or cut short: {error}")))?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         if name == CHECKSUM {
             let stated = io::read_to_string(entry.take(MAX_NOTE_BYTES)).unwrap_or_default();
-            let is_right = stated == checksum(sum);
-            return if is_right { Ok(label) } else { Err(invalid("it is damaged: its checksum is wrong")) };
+            if stated != checksum(std::mem::take(&mut sum)) {
+                return Err(invalid("it is damaged: its checksum is wrong"));
+            }
+            if is_in_lab || !label.has_credentials {
+                return Ok(label);
+            }
+            is_in_lab = true;
+            continue;
         }
-        if !is_state(Path::new(&name)) {
+        if !is_allowed(Path::new(&name), is_in_lab) {
             return Err(invalid(&format!("it holds `{}`, which is no part of a state", name.escape_debug())));
         }
         sum.update(name.as_bytes());
@@ -94,10 +100,11 @@ fn read(from: impl Read, each: &mut dyn FnMut(&Path, &mut dyn Read) -> io::Resul
     Err(invalid("it is cut short: its checksum is missing"))
 }
 
-/// Whether a backup may hold a file of this name. No such name leads out of the state directory.
-fn is_state(path: &Path) -> bool {
+/// Whether a backup may hold a file of this name. No such name leads out of its directory.
+fn is_allowed(path: &Path, is_in_lab: bool) -> bool {
     let mut parts = SMALL_FILES.into_iter().chain(DIRECTORIES).chain([IDENTITY]);
-    path.components().all(|part| matches!(part, Component::Normal(_))) && parts.any(|part| path.starts_with(part))
+    let is_known = if is_in_lab { path.starts_with(lab::LAB) } else { parts.any(|part| path.starts_with(part)) };
+    is_known && path.components().all(|part| matches!(part, Component::Normal(_)))
 }
 
 fn checksum(sum: Hasher) -> String {

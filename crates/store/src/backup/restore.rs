@@ -57,6 +57,9 @@ pub fn restore(dir: &StateDir, backup: impl Read, key: Option<&SealKey>) -> io::
 
 fn unpack(backup: impl Read, to: &Path, key: Option<&SealKey>) -> io::Result<Label> {
     let label = read(backup, &mut |name, content| {
+        if name.starts_with(super::lab::LAB) {
+            return Ok(());
+        }
         let path = to.join(name);
         let folder = path.parent().unwrap_or(to);
         create_dir(folder)?;

@@ -48,7 +48,15 @@ impl Snapshot {
         let mut logs = cut::<Jobs>(dir, HEADER_BYTES)?;
         logs.extend(cut::<Group>(dir, 0)?);
         logs.extend(cut::<Values>(dir, 0)?);
-        let label = Label { format: FORMAT, address, made: now.as_secs(), sealed: dir.seal.is_on(), has_jobs };
+        let label = Label {
+            format: FORMAT,
+            address,
+            made: now.as_secs(),
+            sealed: dir.seal.is_on(),
+            has_jobs,
+            is_of_lab: false,
+            has_credentials: false,
+        };
         Ok(Snapshot { dir: dir.clone(), label, logs, cached: HashSet::new() })
     }
 
@@ -59,7 +67,7 @@ impl Snapshot {
 
     /// Writes the backup. After an error it lacks its checksum.
     pub fn write(self, to: &mut dyn Write) -> io::Result<()> {
-        let mut packer = Packer { tar: tar::Builder::new(to), sum: Hasher::new(), made: self.label.made };
+        let mut packer = Packer::new(to, self.label.made);
         packer.note(LABEL, &(serde_json::to_string(&self.label)? + "\n"))?;
         for (name, file, bytes) in self.logs {
             packer.file(&name, file, bytes)?;
@@ -79,9 +87,7 @@ impl Snapshot {
             let bytes = file.metadata()?.len();
             packer.file(&name, file, bytes)?;
         }
-        let sum = checksum(packer.sum.clone());
-        packer.note(CHECKSUM, &sum)?;
-        packer.tar.into_inner()?.flush()
+        packer.finish()
     }
 }
 
@@ -138,13 +144,23 @@ fn complete_bytes<F: Format>(file: &mut File, first: usize) -> io::Result<Option
     Ok((!is_damaged).then_some(end as u64))
 }
 
-struct Packer<'a> {
+pub(super) struct Packer<'a> {
     tar: tar::Builder<&'a mut dyn Write>,
     sum: Hasher,
     made: u64,
 }
 
 impl Packer<'_> {
+    pub(super) fn new(to: &mut dyn Write, made: u64) -> Packer<'_> {
+        Packer { tar: tar::Builder::new(to), sum: Hasher::new(), made }
+    }
+
+    /// Adds the checksum, and ends the file.
+    pub(super) fn finish(mut self) -> io::Result<()> {
+        self.note(CHECKSUM, &checksum(self.sum.clone()))?;
+        self.tar.into_inner()?.flush()
+    }
+
     fn header(&self, bytes: u64) -> tar::Header {
         let mut header = tar::Header::new_gnu();
         header.set_size(bytes);
@@ -153,11 +169,11 @@ impl Packer<'_> {
         header
     }
 
-    fn note(&mut self, name: &str, text: &str) -> io::Result<()> {
+    pub(super) fn note(&mut self, name: &str, text: &str) -> io::Result<()> {
         self.tar.append_data(&mut self.header(text.len() as u64), name, text.as_bytes())
     }
 
-    fn file(&mut self, name: &str, file: File, bytes: u64) -> io::Result<()> {
+    pub(super) fn file(&mut self, name: &str, file: impl Read, bytes: u64) -> io::Result<()> {
         let mut header = self.header(bytes);
         self.sum.update(name.as_bytes());
         // A log may give back preallocated space meanwhile, and the size is already announced.

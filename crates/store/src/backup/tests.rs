@@ -105,7 +105,7 @@ fn a_sealed_backup_shows_nothing_and_a_restore_keeps_later_revocations_and_the_r
     let mut master = Master::start(base.path(), Some(&key("k")));
     master.store_job();
     let backup = save(&master.dir.dir()).unwrap();
-    assert!(verify(&backup[..]).unwrap().sealed);
+    assert!(Contents::read(&backup[..]).unwrap().label.sealed);
     for secret in ["private-1", master.id.as_str()] {
         assert!(memchr::memmem::find(&backup, secret.as_bytes()).is_none(), "{secret}");
     }
@@ -146,6 +146,8 @@ fn a_backup_that_is_cut_or_changed_is_refused_and_the_state_stays() {
 
 #[test]
 fn only_names_inside_the_state_are_unpacked() {
+    let is_state = |path: &Path| is_allowed(path, false);
+    assert!(!is_allowed(Path::new("lab/../secret"), true));
     assert!(is_state(Path::new("files/set/in.a.file")) && is_state(Path::new("identity.json")));
     for name in ["../jobs/a", "/jobs/a", "jobs/../../a", "lock", "jobs2/a", ""] {
         assert!(!is_state(Path::new(name)), "{name}");
@@ -180,4 +182,21 @@ fn no_master_starts_on_an_interrupted_restore_until_it_is_repeated() {
     assert!(error.to_string().contains("run `node admin restore` again"), "{error}");
     restore(&lock(base.path()), &backup[..], None).unwrap();
     assert_eq!(Master::start(base.path(), None).found.jobs.len(), 1);
+}
+
+#[test]
+fn the_files_of_a_lab_are_checked_like_the_state() {
+    let base = tempfile::tempdir().unwrap();
+    let master = Master::start(base.path(), None);
+    let plain = save(&master.dir.dir()).unwrap();
+    let files = LabFiles::from_iter([("neighbours/f/token".to_owned(), "private".to_owned())]);
+    let mut backup = io::Cursor::new(plain.clone());
+    add_lab(&mut backup, Contents::read(&plain[..]).unwrap().label, &files).unwrap();
+    let mut bytes = backup.into_inner();
+    let contents = Contents::read(&bytes[..]).unwrap();
+    assert!(contents.lab == files && contents.is_of(master.dir.path()));
+    assert!(Contents::read(&bytes[..plain.len() - 1024]).is_err(), "it is cut behind the state");
+    let token = bytes.windows(7).rposition(|text| text == b"private").unwrap();
+    bytes[token] ^= 1;
+    assert!(Contents::read(&bytes[..]).is_err());
 }

@@ -1,0 +1,182 @@
+//! What `node admin backup` and `node admin restore` do for a lab.
+//!
+//! Credentials are read from the disk of this machine, so no token can fetch them. A restore deletes nothing, and can be
+//! repeated after an error.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+
+use mutirao_lab::Outcome;
+use mutirao_lab::admission::Request;
+use mutirao_lab::card::Card;
+use mutirao_lab::home::{Home, Stored};
+use mutirao_lab::renewal::current_card;
+use mutirao_lab::roster::{Role, Roster};
+use mutirao_store::backup::{Contents, LabFiles};
+
+use super::join::set_aside;
+use super::machine::Machine;
+use super::supervisor::SUPERVISOR;
+use super::up::{self, UpArgs};
+use crate::cli::exit;
+use crate::cli::node::run::Failure;
+
+/// A backup has these files of a home, and its JSON files. Others are of use only while processes run, or are the
+/// owner's, such as a seal key.
+const SAVED: [&str; 9] =
+    ["secret", "seed", "ca.pem", "ca.key", "cert.pem", "cert.key", "token", "client.token", "answered"];
+
+/// These would be wrong on another machine, so a backup lacks them.
+const OF_THIS_MACHINE: [&str; 2] = ["about.json", "host.json"];
+
+/// The master of a lab on this machine.
+pub(crate) struct OwnMaster {
+    home: Home,
+    /// Where it has its state, or would create it.
+    pub(crate) dir: PathBuf,
+    pub(crate) has_state: bool,
+}
+
+impl OwnMaster {
+    /// `None` if this machine is no master of a lab, or its files cannot be read.
+    pub(crate) fn find() -> Option<OwnMaster> {
+        let home = Home::find().ok()?;
+        let machine: Machine = home.load().ok()?;
+        (machine.exists() && machine.role == Role::Master).then(|| OwnMaster::of(home, &machine))
+    }
+
+    fn of(home: Home, machine: &Machine) -> OwnMaster {
+        let state = machine.state(&home, Role::Master);
+        let has_state = state.is_some();
+        OwnMaster { dir: state.unwrap_or_else(|| machine.data_dir(&home, Role::Master)), has_state, home }
+    }
+
+    pub(crate) fn is_up(&self) -> bool {
+        is_up(&self.home)
+    }
+
+    /// Whether `--data-dir` with this path leads to its state.
+    pub(crate) fn is_at(&self, path: &Path) -> bool {
+        let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        real(&self.dir).ancestors().take(1 + usize::from(self.has_state)).any(|dir| dir == real(path))
+    }
+
+    /// Its credentials, members and options, and what it has from neighbours.
+    pub(crate) fn files(&self) -> Outcome<LabFiles> {
+        let _editing = self.home.edit()?;
+        let roster: Roster = self.home.load()?;
+        let mut folders = vec![String::new()];
+        folders.extend(roster.inviters.keys().map(|fingerprint| format!("neighbours/{fingerprint}/")));
+        let mut files = LabFiles::new();
+        for folder in folders.iter().filter(|folder| self.home.path(folder).exists()) {
+            for entry in fs::read_dir(self.home.path(folder))? {
+                let name = entry?.file_name().to_string_lossy().into_owned();
+                if name.ends_with(".json") && !OF_THIS_MACHINE.contains(&name.as_str())
+                    || SAVED.contains(&name.as_str())
+                {
+                    let path = format!("{folder}{name}");
+                    files.insert(path.clone(), self.home.read(&path)?);
+                }
+            }
+        }
+        for needed in ["secret", "ca.pem", "ca.key", Card::FILE, Roster::FILE] {
+            files.get(needed).ok_or_else(|| format!("{} is missing", self.home.path(needed).display()))?;
+        }
+        if roster.masters().len() > 1 {
+            eprintln!("note: each master keeps its own jobs, so make a backup on the other masters too");
+        }
+        Ok(files)
+    }
+}
+
+fn is_up(home: &Home) -> bool {
+    [SUPERVISOR, "master", "worker"].iter().any(|name| home.is_running(name))
+}
+
+/// Makes this machine the master that a backup with credentials was made on, and starts it unless it was that master
+/// already. `port` and `data_dir` replace its options. `restore_state` puts the jobs in place, given the directory and
+/// the port. Prints each step, and returns the rest of the report.
+pub(crate) fn restore(
+    backup: &Contents,
+    port: Option<u16>,
+    data_dir: Option<&Path>,
+    restore_state: impl FnOnce(&Path, u16) -> Outcome<()>,
+) -> Outcome<String> {
+    let home = Home::find()?;
+    home.create()?;
+    let turn = home.wait_for("command")?;
+    if is_up(&home) {
+        let text = "this machine is up; type `node down` first. Nothing was changed".to_owned();
+        Err(Failure::Place { text, code: exit::STATE_IN_USE })?;
+    }
+    let scratch = tempfile::tempdir_in(&home.0)?;
+    let saved = Home(scratch.path().to_owned());
+    write_missing(&saved, &backup.lab)?;
+    let mut card = current_card(&saved, Role::Master)?;
+    let is_same_master = home.load::<Card>().is_ok_and(|own| own.key == card.key);
+    let present = home.load::<Machine>().ok().filter(|machine| is_same_master && machine.exists());
+    let is_new = present.is_none();
+    let mut machine = present.map_or_else(|| saved.load(), Ok)?;
+    drop(scratch);
+    if card.ask(Some(&card.id()), &Request::default()).is_ok() {
+        Err(format!(
+            "{} still runs on another machine; type `node down` there first. Nothing was changed",
+            machine.name
+        ))?;
+    }
+    adapt(&mut machine, port, data_dir)?;
+    if !is_same_master && home.path(Card::FILE).exists() {
+        print!("{}", set_aside(&home)?);
+    }
+    restore_state(&OwnMaster::of(home.clone(), &machine).dir, machine.bind().port())?;
+    write_missing(&home, &backup.lab)?;
+    // `up` keeps the stored variables only for a machine that counts as up.
+    machine.is_up = is_new;
+    home.save(&machine)?;
+    drop(turn);
+    if !is_new {
+        return Ok("The lab keeps its present members and options. `node up` starts it.".to_owned());
+    }
+    let report = up::up(&UpArgs::default())
+        .map_err(|error| format!("the lab is restored, but is not up: {error}. Correct that, and type `node up`"))?;
+    let known = card.masters.get(&card.id()).map(|addresses| addresses.join(", ")).unwrap_or_default();
+    Ok(format!(
+        "{report}\n\nMembers return by themselves if this machine has one of the former addresses: {known}.\n\
+         Otherwise, type this on each of them: node up --master {}\n\
+         Whoever was revoked after the backup must be revoked again. `node member ls` shows who is absent.",
+        machine.addresses()[0]
+    ))
+}
+
+/// Fits the options of the saved machine to this one.
+fn adapt(machine: &mut Machine, port: Option<u16>, data_dir: Option<&Path>) -> Outcome<()> {
+    if let Some(port) = port {
+        machine.master.insert("port".to_owned(), vec![port.to_string()]);
+    }
+    if let Some(dir) = data_dir {
+        machine.own.insert("data-dir".to_owned(), vec![std::path::absolute(dir)?.display().to_string()]);
+    }
+    let host = machine.bind().ip();
+    if TcpListener::bind((host, 0)).is_err() {
+        eprintln!("note: this machine does not have the address {host}; `node up --host ADDRESS` sets another one");
+    }
+    Ok(())
+}
+
+/// Writes the files that a home lacks or that are damaged. Those that it has are newer, and know of later revocations.
+fn write_missing(home: &Home, files: &LabFiles) -> Outcome<()> {
+    for (name, text) in files.iter() {
+        let present = home.read(name).unwrap_or_default();
+        let is_damaged = name.ends_with(".json") && serde_json::from_str::<serde_json::Value>(&present).is_err();
+        if present.is_empty() || is_damaged {
+            let path = home.path(name);
+            if path.exists() {
+                fs::rename(&path, home.path(&format!("{name}.damaged")))?;
+            }
+            mutirao_os::create_dir(path.parent().unwrap_or(&home.0))?;
+            home.write(name, text)?;
+        }
+    }
+    Ok(())
+}
