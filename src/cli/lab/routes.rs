@@ -1,6 +1,7 @@
 //! Takes the new address of a master from the user, and passes new routes and masters on to running nodes.
 
 use mutirao_lab::Outcome;
+use mutirao_lab::card::Card;
 use mutirao_lab::home::Home;
 use mutirao_lab::renewal::current_card;
 use mutirao_lab::roster::{Role, Roster};
@@ -34,9 +35,20 @@ pub(super) fn learn(home: &Home, machine: &Machine, typed: &[Named]) -> Outcome<
 pub(super) struct Routes {
     pub(super) aliases: Aliases,
     masters: Vec<Address>,
+    /// The route to the master whose jobs a worker ran when it was last connected.
+    busy_for: Option<String>,
 }
 
 impl Routes {
+    /// Whether a worker runs jobs for one of the masters on this card.
+    pub(super) fn is_busy_for(&mut self, card: &Card, controls: &Controls) -> bool {
+        if let Some((master, jobs)) = controls.serving() {
+            self.busy_for = (jobs > 0).then(|| mutirao_transport::routes::to(&master).to_string());
+        }
+        let mut known = card.routes.values().chain(card.spare.values().flatten());
+        known.any(|route| Some(route) == self.busy_for.as_ref())
+    }
+
     /// Brings the node up to date with the cards. Its connections and jobs go on.
     pub(super) fn follow(&mut self, home: &Home, node: Role, controls: &Controls) -> Outcome<()> {
         let machine: Machine = home.load()?;

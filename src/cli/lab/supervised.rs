@@ -89,7 +89,7 @@ impl Supervised {
                 log::warn!("lab: {fault}; trying again");
             }
             last = fault;
-            if self.has_lost_its_way().unwrap_or(false) {
+            if self.has_lost_its_way(controls).unwrap_or(false) {
                 break;
             }
             thread::sleep(POLL);
@@ -98,7 +98,8 @@ impl Supervised {
     }
 
     /// Whether this is a worker that needs a restart: its master has left the lab, so that nobody would adopt it.
-    fn has_lost_its_way(&mut self) -> Outcome<bool> {
+    /// It first finishes the jobs of another master.
+    fn has_lost_its_way(&mut self, controls: &Controls) -> Outcome<bool> {
         if self.node != Role::Worker {
             return Ok(false);
         }
@@ -107,7 +108,8 @@ impl Supervised {
             let first = env::args_os().find_map(|word| Some(word.to_str()?.strip_prefix("--master=")?.to_owned()));
             self.owner = card.routes.iter().find(|(_, route)| Some(*route) == first.as_ref()).map(|(id, _)| id.clone());
         }
-        Ok(self.owner.as_ref().is_some_and(|id| !card.masters.contains_key(id)))
+        Ok(!self.routes.is_busy_for(&card, controls)
+            && self.owner.as_ref().is_some_and(|id| !card.masters.contains_key(id)))
     }
 
     fn look(&mut self, controls: &Controls, supervised_at: &mut Instant) -> Outcome<()> {

@@ -501,6 +501,11 @@ impl<'a> CoreView<'a> {
         self.node().worker.as_ref()?.allotment(run)
     }
 
+    /// How many jobs this worker runs.
+    pub fn running_jobs(self) -> Option<u64> {
+        self.node().worker.as_ref().map(|worker| worker.running())
+    }
+
     /// Why this worker is not with its owner. `None` if it is, or if it has no owner yet.
     pub fn away_from_home(self) -> Option<String> {
         self.node().worker.as_ref()?.away_from_home()

@@ -59,6 +59,11 @@ impl Controls {
         });
     }
 
+    /// The master that a worker is connected to, and how many jobs it runs. Waits for the next turn.
+    pub fn serving(&self) -> Option<(Address, u64)> {
+        self.0.look(|node, _| node.native_master_link().and(node.master_address().zip(node.running_jobs())))?
+    }
+
     /// Gives a worker a further master to try when it has none. A master ignores this.
     pub fn add_master(&self, address: Address) {
         self.0.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::AddMaster(Box::new(address))));
