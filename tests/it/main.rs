@@ -25,6 +25,7 @@ mod http;
 mod job;
 mod lab;
 mod lab_members;
+mod lab_people;
 mod lab_recovery;
 mod library;
 mod loan;

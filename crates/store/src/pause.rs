@@ -35,6 +35,9 @@ pub struct Answer {
     pub has_guests: bool,
     /// Why it is not lent now.
     pub not_lent: Option<String>,
+    /// Whether the jobs of other people count as guests too.
+    #[serde(default)]
+    pub is_desktop: bool,
 }
 
 /// The directory. It exists only after the first order. All errors are those of the file system.

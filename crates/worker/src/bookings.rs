@@ -34,6 +34,10 @@ pub(super) struct Bookings {
     pub(super) announced: Option<Box<JobNeeds>>,
     /// The runs of attempts, except those without needs that simply run.
     runs: SortedMap<RunId, Booking>,
+    /// Whose each run is, where the master has said so. One that was stopped stays until it has ended.
+    pub(super) people: SortedMap<RunId, String>,
+    /// The runs with the lowest priority, each with what it has got if it has no needs.
+    pub(super) yielding: SortedMap<RunId, Arc<Allotment>>,
     /// The instances with needs, by their fencing numbers, each with what it has got unless it waits.
     instances: SortedMap<u64, (Needs, Option<Arc<Allotment>>)>,
 }
@@ -135,7 +139,8 @@ impl Bookings {
         let id = *self.runs.iter().find(|(_, booking)| fits(booking))?.0;
         let Some(Booking::Waiting(needs, run)) = self.runs.remove(&id) else { return None };
         if needs.is_large() {
-            self.runs.insert(id, Booking::Started(Arc::new(self.allot(needs))));
+            let allotment = Allotment { yields: self.yielding.contains_key(&id), ..self.allot(needs) };
+            self.runs.insert(id, Booking::Started(Arc::new(allotment)));
         }
         Some(run)
     }
@@ -149,12 +154,16 @@ impl Bookings {
             let taken: Vec<u32> = others.flat_map(|(_, units)| units).copied().collect();
             (name.clone(), (0..).filter(|unit| !taken.contains(unit)).take(count as usize).collect())
         });
-        Allotment { units: units.collect(), needs }
+        Allotment { units: units.collect(), needs, yields: false }
     }
 
-    /// What a run has got, if it has needs.
+    /// What a run has got, if it has needs or yields.
     pub(super) fn allotment(&self, run: RunId) -> Option<&Arc<Allotment>> {
-        if let Booking::Started(allotment) = self.runs.get(&run)? { Some(allotment) } else { None }
+        if let Some(Booking::Started(allotment)) = self.runs.get(&run) {
+            Some(allotment)
+        } else {
+            self.yielding.get(&run)
+        }
     }
 
     /// The run of an attempt is told to stop.
@@ -175,6 +184,8 @@ impl Bookings {
     #[inline]
     pub(super) fn end(&mut self, run: RunId) {
         self.runs.remove(&run);
+        self.people.remove(&run);
+        self.yielding.remove(&run);
     }
 }
 

@@ -293,16 +293,15 @@ impl Jobs {
         self.runs.remove(&run);
         self.bookings.stop(run);
         if !self.bookings.is_stopping(run) {
+            self.bookings.end(run);
             self.guests.remove(&run);
         }
         Some(run)
     }
 
-    /// Notes that an attempt is a guest, if it runs.
-    pub(super) fn note_guest(&mut self, attempt: &Attempt, guest: Guest) {
-        if let Some(Held::Running(run)) = self.held.get(attempt) {
-            self.guests.insert(*run, guest);
-        }
+    /// The run of an attempt, if it runs.
+    pub(super) fn run_of(&self, attempt: &Attempt) -> Option<RunId> {
+        if let Held::Running(run) = self.held.get(attempt)? { Some(*run) } else { None }
     }
 
     /// Ends a running attempt with a refusal, which is kept like any result. The caller stops the run.
@@ -540,8 +539,12 @@ mod tests {
         let mut jobs = jobs(4);
         jobs.bookings.stock.get_or_insert_default().named.add("gpu=2").unwrap();
         let take = |jobs: &mut Jobs, job| {
-            let needs =
-                mutirao_wire::needs::JobNeeds { attempt: attempt(job, 1), is_guest: false, needs: named("gpu") };
+            let needs = mutirao_wire::needs::JobNeeds {
+                attempt: attempt(job, 1),
+                is_guest: false,
+                user: None,
+                needs: named("gpu"),
+            };
             jobs.bookings.announced = Some(Box::new(needs));
             jobs.take(order(attempt(job, 1), false), LINK, None)
         };

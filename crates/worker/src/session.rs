@@ -135,7 +135,7 @@ impl Worker {
                 self.heard(now);
                 self.order(link, Arc::unwrap_or_clone(order));
             }
-            Body::JobNeeds(needs) => self.jobs.bookings.announced = Some(needs),
+            Body::JobNeeds(needs) => self.announced(needs),
             Body::JobStop(stop) => {
                 self.heard(now);
                 if native && let Some(run) = self.jobs.stop(&stop.attempt, link) {
@@ -306,13 +306,16 @@ impl Worker {
             tie.said.get_or_insert(now);
         }
         let room = self.jobs.bookings.for_jobs(self.jobs.slots);
-        let slots = if self.takes_nothing() { 0 } else { room.slots() };
+        let mut slots = if self.takes_nothing() { 0 } else { room.slots() };
         if let Some((services, mut stock)) = services.as_mut().zip(room.stock().clone()) {
             let is_native = self.is_native_owner() || self.native_link().is_some();
             let is_too_long = !is_native && stock.as_offer().name.as_str().len() > FIRST_STOCK_BYTES;
             if let Some(tie) = self.tie().filter(|_| is_too_long) {
                 tie.abridged = true;
                 stock.named = Default::default();
+            }
+            if stock.owners.is_some() && stock.not_lent.is_some() {
+                stock.owner_slots = Some(std::mem::take(&mut slots));
             }
             services.push(stock.as_offer());
         }
@@ -459,14 +462,16 @@ impl Worker {
             return self.out.log(LogLevel::Warn, text);
         }
         let guest = self.as_guest(&order);
+        let person = self.person_of(&order);
+        let is_covered = self.covers(guest.is_some(), person.as_deref());
         let closed = match (self.draining, &self.assignment.moving) {
             (Some(_), _) => Some((Cause::HandedBack, DRAINING)),
             (None, Some(_)) => Some((Cause::HandedBack, MOVING)),
-            (None, None) => (guest.is_some() && self.withheld.is_some()).then_some((Cause::NoGuests, NO_GUESTS)),
+            (None, None) => (is_covered && self.withheld.is_some()).then_some((Cause::NoGuests, NO_GUESTS)),
         };
         let taken = self.jobs.take(order, link, closed);
-        if let Some(guest) = guest {
-            self.jobs.note_guest(&Attempt { job_id: job_id.clone(), attempt }, guest);
+        if guest.is_some() || person.is_some() {
+            self.note_origin(&Attempt { job_id: job_id.clone(), attempt }, guest, person);
         }
         match taken {
             Taken::Start(run) => self.out.notice(Notice::Start(run)),

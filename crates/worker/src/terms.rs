@@ -2,13 +2,17 @@
 //!
 //! A *guest* is a job that its master has marked as one, or any job while the worker is lent whole. A worker that is
 //! withheld refuses guests, tells its master why, and leaves a borrower.
+//!
+//! On a *desktop* the terms cover the jobs of everybody but its owners instead, and these jobs get the lowest priority.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_state_machine::refusals::{MOVING, NO_GUESTS};
 use mutirao_state_machine::{LogLevel, Output, RunId, StateMachine};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::files::FileOrder;
+use mutirao_wire::needs::{Allotment, JobNeeds};
 use mutirao_wire::slots::GUEST;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder};
@@ -39,7 +43,10 @@ pub(super) enum Guest {
 impl Worker {
     /// Stops lending, or with `None` lends again. It needs a stock, in which the master is told.
     pub fn withhold(&mut self, withheld: Option<Withheld>, now: Time) {
-        let Some(stock) = self.jobs.bookings.stock.as_mut().filter(|_| self.withheld != withheld) else { return };
+        if self.withheld == withheld {
+            return self.evict();
+        }
+        let Some(stock) = &mut self.jobs.bookings.stock else { return };
         stock.not_lent = withheld.as_ref().map(|it| it.reason.clone());
         let text = stock.not_lent.as_ref().map_or("may be lent".to_owned(), |why| format!("is not lent: {why}"));
         self.out.log(LogLevel::Info, format!("this worker {text}"));
@@ -51,9 +58,7 @@ impl Worker {
         // The master must learn this before any slot is free, or it would send the next guest.
         self.leave_borrower(now);
         self.refresh(now);
-        if self.withheld.as_ref().is_some_and(|it| it.evicts) {
-            self.evict();
-        }
+        self.evict();
         self.tick(now);
     }
 
@@ -69,11 +74,71 @@ impl Worker {
         }
     }
 
+    /// Makes this the desktop of these people, or with `None` an ordinary worker. Running jobs keep their priority.
+    /// Call [`Worker::withhold`] next, so that old hours stop no job for the new owners.
+    pub fn set_owners(&mut self, owners: Option<Vec<String>>, now: Time) {
+        let Some(stock) = self.jobs.bookings.stock.as_mut().filter(|stock| stock.owners != owners) else { return };
+        stock.owners = owners;
+        if let Some(tie) = self.tie() {
+            tie.abridged = true;
+        }
+        self.refresh(now);
+    }
+
+    fn is_desktop(&self) -> bool {
+        self.jobs.bookings.stock.as_ref().is_some_and(|stock| stock.owners.is_some())
+    }
+
+    /// Whether the terms cover a job. One that began before this became a desktop is spared until its person is known.
+    pub(super) fn covers(&self, is_guest: bool, person: Option<&str>) -> bool {
+        match self.jobs.bookings.stock.as_ref().zip(person) {
+            Some((stock, person)) if self.is_desktop() && !self.is_at_borrower() => stock.covers(person),
+            _ => is_guest,
+        }
+    }
+
+    /// The runs that the terms cover. One may appear twice.
+    fn covered(&self) -> impl Iterator<Item = RunId> {
+        let people = &self.jobs.bookings.people;
+        let known = self.jobs.guests.keys().chain(people.keys()).copied();
+        known.filter(|run| self.covers(self.jobs.guests.contains_key(run), people.get(run).map(String::as_str)))
+    }
+
+    /// Takes what the master says about the next order, or about a job that runs.
+    pub(super) fn announced(&mut self, needs: Box<JobNeeds>) {
+        if let Some((run, person)) = self.jobs.run_of(&needs.attempt).zip(needs.user.as_ref()) {
+            self.jobs.bookings.people.insert(run, person.clone());
+            self.evict();
+        }
+        self.jobs.bookings.announced = Some(needs);
+    }
+
+    /// Whose an order is that has just arrived. On a desktop, one without a name is not an owner's.
+    pub(super) fn person_of(&self, order: &JobOrder) -> Option<String> {
+        let announced = self.jobs.bookings.announced.as_ref().filter(|needs| needs.attempt == order.attempt);
+        announced.and_then(|needs| needs.user.clone()).or((self.is_desktop() && !order.call).then(String::new))
+    }
+
+    /// Notes where an attempt comes from, if it runs.
+    pub(super) fn note_origin(&mut self, attempt: &Attempt, guest: Option<Guest>, person: Option<String>) {
+        let Some(run) = self.jobs.run_of(attempt) else { return };
+        if self.is_desktop() && self.covers(guest.is_some(), person.as_deref()) {
+            let allotment = Allotment { yields: true, ..Allotment::default() };
+            self.jobs.bookings.yielding.entry(run).or_insert(Arc::new(allotment));
+        }
+        self.jobs.guests.extend(guest.map(|guest| (run, guest)));
+        self.jobs.bookings.people.extend(person.map(|person| (run, person)));
+    }
+
+    /// Hands back the jobs that the terms do not let finish.
     fn evict(&mut self) {
+        if !self.withheld.as_ref().is_some_and(|withheld| withheld.evicts) {
+            return;
+        }
         // Borrowers of all releases know the words for a move.
         let (cause, why) =
             if self.is_at_borrower() { (Cause::HandedBack, MOVING) } else { (Cause::NoGuests, NO_GUESTS) };
-        for run in Vec::from_iter(self.jobs.guests.keys().copied()) {
+        for run in Vec::from_iter(self.covered()) {
             let Some(status) = self.jobs.hand_back(run, cause, why) else { continue };
             self.out.output(Output::StopRun { run });
             if let Some(link) = self.native_link() {
@@ -112,7 +177,7 @@ impl Worker {
 
     /// Whether anything runs for others, or has not ended yet after it was stopped.
     pub fn has_guests(&self) -> bool {
-        !self.jobs.guests.is_empty() || self.is_at_borrower()
+        self.covered().next().is_some() || self.is_at_borrower()
     }
 
     /// The running guests of which the master wants to know what they use, each with whether it is confined.

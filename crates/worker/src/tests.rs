@@ -12,6 +12,7 @@ use mutirao_wire::*;
 use super::*;
 
 mod assignment;
+mod desktop;
 mod links;
 mod outages;
 mod strangers;

@@ -94,6 +94,10 @@ pub(crate) struct RevokeArgs {
     #[arg(long, value_name = "ID", conflicts_with = "file")]
     id: Option<String>,
 
+    /// With NAME: let that member's unfinished jobs go on, instead of cancelling them
+    #[arg(long, conflicts_with = "id")]
+    keep_jobs: bool,
+
     #[command(flatten)]
     request: RequestArgs,
 }
@@ -113,7 +117,7 @@ pub(crate) fn run_revoke(args: RevokeArgs) -> u8 {
     // A directory may happen to have the name of a member.
     let name = args.file.as_deref().filter(|file| !file.is_file() || read_any_token("FILE", file).is_err());
     if let Some(name) = name.and_then(Path::to_str).filter(|name| lab::invite::knows(name)) {
-        return lab::finish(lab::invite::revoke(name, &args.request));
+        return lab::finish(lab::invite::revoke(name, args.keep_jobs, &args.request));
     }
     revoke(args).unwrap_or_else(|error| exit::error(exit::USAGE, error))
 }
@@ -149,7 +153,7 @@ fn issue(args: TokenArgs) -> Outcome {
     Ok(CommandOutput { err, ..CommandOutput::line(token.expose(), exit::OK) }.print())
 }
 
-fn revoke(RevokeArgs { file, id, request }: RevokeArgs) -> Outcome {
+fn revoke(RevokeArgs { file, id, request, .. }: RevokeArgs) -> Outcome {
     let claims = match file {
         Some(path) if path == Path::new("-") => {
             let text = io::read_to_string(Decoder::new(io::stdin()).take(MAX_LINE_BYTES as u64))?;

@@ -97,8 +97,8 @@ pub(crate) const RETRIED: &str = "queued again";
 
 /// How many jobs were changed, and why others may not be.
 pub(crate) struct Changed {
-    count: u64,
-    faults: Vec<String>,
+    pub(crate) count: u64,
+    pub(crate) faults: Vec<String>,
 }
 
 impl Changed {

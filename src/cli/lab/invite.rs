@@ -12,7 +12,7 @@ use mutirao_lab::home::Home;
 use mutirao_lab::invitation::{Invitation, Offer, Offers};
 use mutirao_lab::roster::{Role, Roster, parse_name};
 use mutirao_lab::{Outcome, now, renewal};
-use mutirao_sorted::Order;
+use mutirao_sorted::{Order, SortedSet};
 use mutirao_wire::{Auth, AuthAnswer, Body, Iso8601, MembersAction, MembersDone, ServerId};
 use serde_json::json;
 
@@ -153,8 +153,8 @@ fn make_leave(card: &mut Card, id: &str, request: &RequestArgs) -> Outcome<()> {
 }
 
 /// Ends everything that has this name. After an error it can be repeated.
-pub(crate) fn revoke(name: &str, request: &RequestArgs) -> Outcome<CommandOutput> {
-    let (home, _) = at_master()?;
+pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Outcome<CommandOutput> {
+    let (home, machine) = at_master()?;
     let mut card = renewal::current_card(&home, Role::Master)?;
     let mut talk = request.to.open();
     let mut report = format!("revoked {name}");
@@ -184,5 +184,11 @@ pub(crate) fn revoke(name: &str, request: &RequestArgs) -> Outcome<CommandOutput
         report += ". It knew the secret, so the lab switches to a new one within a minute. Tokens from `node admin \
                    token` must be made again";
     }
-    Ok(request.form().either(report, &json!({"REVOKED": name})))
+    let mut output = request.form().either(report, &json!({"REVOKED": name}));
+    let people = ended.members.values().filter(|member| matches!(member.role, Role::Client | Role::Worker));
+    for name in SortedSet::from_iter(people.map(|member| member.name.as_str())) {
+        // Jobs under the name of this account may well be its own.
+        output = super::revoked_jobs::settle(name, keeps_jobs || name == machine.person(), &request.to, output);
+    }
+    Ok(output)
 }

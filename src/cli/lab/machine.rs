@@ -8,7 +8,7 @@ use mutirao_lab::Outcome;
 use mutirao_lab::card::MAX_ADDRESSES;
 use mutirao_lab::home::{Home, Stored};
 use mutirao_lab::renewal::current_card;
-use mutirao_lab::roster::Role;
+use mutirao_lab::roster::{Role, parse_name};
 use mutirao_sorted::{Order, SortedMap};
 use mutirao_transport::tls::server_name;
 use mutirao_wire::{Address, Host};
@@ -128,11 +128,24 @@ impl Machine {
         Ok(own.into_iter().chain(current_card(home, self.role)?.addresses(&self.inviter)).collect())
     }
 
+    /// Who owns the jobs that are submitted here.
+    pub(super) fn person(&self) -> &str {
+        if self.role == Role::Master && parse_name(&self.user).is_ok() { &self.user } else { &self.name }
+    }
+
+    /// Whether its terms cover the jobs of the other people in the lab.
+    pub(super) fn is_desktop(&self) -> bool {
+        value(&self.worker, "desktop").unwrap_or(self.worker.contains_key("owner"))
+    }
+
     /// The options that were given for a node, over the defaults of a lab.
     pub(super) fn chosen(&self, node: Role) -> Vec<String> {
         let is_master = node == Role::Master;
         let name = if node == self.role { self.shown_name() } else { format!("{}-worker", self.shown_name()) };
         let mut all = if is_master { self.master.clone() } else { self.worker.clone() };
+        if !is_master && self.is_desktop() {
+            all.entry("owner".to_owned()).or_default().push(self.person().to_owned());
+        }
         let defaults: &[_] = if is_master { &MASTER_DEFAULTS } else { &[("allow-exec", "true")] };
         for (option, default) in defaults.iter().chain(&[("name", name.as_str()), ("output", "none")]) {
             all.entry((*option).to_owned()).or_insert(vec![(*default).to_owned()]);

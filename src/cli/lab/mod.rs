@@ -24,6 +24,7 @@ pub(super) mod join;
 pub(super) mod leave;
 mod machine;
 mod options;
+mod revoked_jobs;
 mod routes;
 pub(super) mod stored;
 pub(super) mod supervised;

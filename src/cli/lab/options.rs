@@ -19,7 +19,7 @@ const WITHHELD: &str = "secret-file token-file tls-ca tls-cert tls-key tls-clien
     ephemeral insecure allow-exec-from-anybody";
 
 /// The help shows only these.
-const EVERYDAY: &str = "port advertise slots has lend-hours lend-when share confine guest-network";
+const EVERYDAY: &str = "port advertise slots has lend-hours lend-when desktop owner share confine guest-network";
 
 /// Of the options that both nodes have, these go only to the master if there is one, and the next only to the worker.
 const FOR_MASTER: &str = "port host discovery allow-open http-host http-origin";

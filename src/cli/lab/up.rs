@@ -187,10 +187,12 @@ impl Change {
                 ))?;
             }
         }
-        if machine.role == Role::Worker && ["lend-hours", "lend-when"].iter().any(|it| machine.worker.contains_key(*it))
+        if machine.role == Role::Worker
+            && !machine.is_desktop()
+            && ["lend-hours", "lend-when"].iter().any(|it| machine.worker.contains_key(*it))
         {
             eprintln!(
-                "note: the terms of lending do not limit the jobs of its own master; for that, join as a neighbour"
+                "note: the terms of lending do not limit the jobs of its own master; with --desktop, they cover everybody's but yours"
             );
         }
         if before.exists() && before.role == Role::Master && before.bind().port() != machine.bind().port() {

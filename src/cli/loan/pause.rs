@@ -91,10 +91,11 @@ fn tell(until: Option<u64>, reason: String, is_pause: bool) -> u8 {
 }
 
 fn report(answers: &[Answer], silent: &[(u32, bool)], pause: Option<&String>) -> CommandOutput {
-    let line = |Answer { name, has_guests, not_lent, .. }: &Answer| match (not_lent, pause) {
+    let line = |Answer { name, has_guests, not_lent, is_desktop, .. }: &Answer| match (not_lent, pause) {
         (None, _) => format!("{name} may be lent again"),
         (Some(why), None) => format!("{name} is still not lent: {why}"),
         (Some(_), Some(_)) if *has_guests => format!("{name} takes no new guests, but some are still stopping"),
+        (Some(_), Some(_)) if *is_desktop => format!("{name} is free of other people's jobs; its owner's go on"),
         (Some(_), Some(_)) => format!("{name} is free of guests; the jobs of its own master go on"),
     };
     let mut lines: Vec<String> = answers.iter().map(|answer| one_line(&line(answer))).collect();

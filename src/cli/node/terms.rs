@@ -1,8 +1,9 @@
-//! The values of `--lend-hours` and `--lend-when`.
+//! The values of `--lend-hours`, `--lend-when` and `--owner`.
 
 use std::str::FromStr;
 
 use clap::ValueEnum;
+use mutirao_cli_support::options::{OptionError, check};
 use mutirao_runtime::terms::Terms;
 use mutirao_store::pause::PauseDir;
 use serde::Deserialize;
@@ -47,8 +48,18 @@ pub(super) enum When {
     Idle,
 }
 
+/// The people whose desktop this is, if it is one.
+pub(super) fn owners(desktop: Option<bool>, names: Option<Vec<String>>) -> Result<Option<Vec<String>>, OptionError> {
+    let names = Vec::from_iter(names.iter().flatten().flat_map(|list| list.split(',')).map(str::to_owned));
+    // They must fit into the worker's heartbeat.
+    check(names.len() <= 16 && names.iter().all(|name| (1..=64).contains(&name.len())), || {
+        "--owner: expected at most 16 names of 1 to 64 bytes".to_owned()
+    })?;
+    Ok(desktop.unwrap_or(!names.is_empty()).then_some(names))
+}
+
 /// The terms of a worker with these options.
-pub(super) fn terms(hours: Option<Hours>, when: Option<When>) -> Terms {
+pub(super) fn terms(hours: Option<Hours>, when: Option<When>, owners: Option<Vec<String>>) -> Terms {
     let minute_of_day = || {
         let now = jiff::ZonedDateTime::now();
         now.hour() as u16 * 60 + now.minute() as u16
@@ -57,6 +68,7 @@ pub(super) fn terms(hours: Option<Hours>, when: Option<When>) -> Terms {
         hours: hours.map(|Hours(from, to)| (from, to)),
         minute_of_day,
         only_idle: when == Some(When::Idle),
+        owners,
         pauses: mutirao_os::state_directory().ok().map(|base| PauseDir::under(&base)),
     }
 }

@@ -18,7 +18,7 @@ use super::option_source::read_file;
 use super::options::{LogLevel, Options, Output, RunArgs, complete, peers};
 use super::run::{self, Failure};
 use super::shared_options::SharedArgs;
-use super::terms::{Hours, When, terms};
+use super::terms::{Hours, When, owners, terms};
 use crate::cli::node_args::DEFAULT_NODE;
 use crate::cli::path;
 
@@ -79,6 +79,17 @@ pub(crate) struct WorkerArgs {
     /// When jobs of other masters may start [default: always]
     #[arg(long, value_name = "WHEN", ignore_case = true, help_heading = "Work")]
     lend_when: Option<When>,
+
+    /// Apply --lend-hours, --lend-when and `node loan pause` to the jobs of everybody but this machine's owner, and run
+    /// their commands at the lowest priority [default: true with --owner]
+    #[arg(long, value_name = "BOOL", help_heading = "Work")]
+    desktop: Option<bool>,
+
+    /// Whose desktop this is, as `node job ls` names the person; can be repeated. In a lab, the jobs that are submitted
+    /// on this machine are always its owner's
+    #[arg(long, value_name = "NAME", help_heading = "Work")]
+    #[serde(deserialize_with = "super::shared_options::one_or_more")]
+    owner: Option<Vec<String>>,
 
     /// Confine all commands of jobs and calls, and not only those of confined neighbours
     #[arg(long, value_name = "BOOL", help_heading = "Confinement")]
@@ -204,7 +215,7 @@ impl WorkerArgs {
             confine, share, guest_network, guest_limit, lend_unconfined,
             master, slots, has, services, allow_exec, allow_exec_from_anybody, grace, name, port, host, insecure,
             discovery, interval, timeout, data_dir, fresh, ephemeral, log_level, output, config, token_file, work,
-            max_cache_bytes, max_stop_within, lend_hours, lend_when
+            max_cache_bytes, max_stop_within, lend_hours, lend_when, desktop, owner
         }
     }
 
@@ -265,7 +276,7 @@ impl WorkerArgs {
             ..RunArgs::default()
         };
         let mut options = Options::resolve(args, Some(worker))?;
-        options.setup.protocols.terms = Some(terms(self.lend_hours, self.lend_when));
+        options.setup.protocols.terms = Some(terms(self.lend_hours, self.lend_when, owners(self.desktop, self.owner)?));
         options.setup.protocols.fallback = DEFAULT_NODE.parse().ok().filter(|_| is_unguided);
         options.setup.protocols.max_stop_within = self.max_stop_within.map(|span| span.0);
         options.setup.config.commands_for_anybody = exec_from_anybody;
@@ -368,7 +379,7 @@ mod tests {
             assert_eq!(option.get_env().unwrap().to_str().unwrap(), format!("NODE_{name}"));
             count += 1;
         }
-        assert_eq!(count, 50);
+        assert_eq!(count, 52);
     }
 
     #[test]

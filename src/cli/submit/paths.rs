@@ -1,4 +1,4 @@
-//! Suggests `--input` when the error output of a command names a missing file that the user has.
+//! Suggests `--input` or `--output` when the error output of a command shows that it cannot reach the user's files.
 
 use std::path::Path;
 
@@ -11,11 +11,20 @@ use mutirao_wire::{Json, Stream};
 /// The C library reports a missing file with this text, and Python, R and the shells pass it on.
 const NO_SUCH_FILE: &str = "No such file or directory";
 
-/// Suggests `--input` if a failed command has missed a file that exists in the current directory.
+const DENIED: &str = "Permission denied";
+
+const OTHER_ACCOUNT: &str = "note: jobs run in the account of their worker, which may have no access to your files; \
+    `--input PATH` sends a file along, and `--output PATH` brings one back";
+
+/// Suggests `--input` if a failed command has missed a file that exists in the current directory, and explains a
+/// refusal.
 pub(crate) fn unsent_note(result: Option<&Json>, reason: Option<&str>) -> Option<String> {
     let (errors, _) = result.and_then(|result| command_result::stream(result, Stream::Err)).unwrap_or_default();
     let complaints = format!("{}\n{}", String::from_utf8_lossy(&errors), reason.unwrap_or_default());
-    let file = quoted(printable(&missed_file(&complaints, Path::is_file)?).as_bytes());
+    let Some(file) = missed_file(&complaints, Path::is_file) else {
+        return complaints.contains(DENIED).then(|| OTHER_ACCOUNT.to_owned());
+    };
+    let file = quoted(printable(&file).as_bytes());
     Some(format!("note: {file} is here, but a job has not found it; `--input {file}` sends it along"))
 }
 

@@ -9,7 +9,7 @@ use mutirao_farm::farm::{Demand, Ended, WorkerKey};
 use mutirao_loans::slots::{Lane, Rule};
 use mutirao_loans::whole::FOREIGN_SERVICE;
 use mutirao_queue::queue;
-use mutirao_queue::queue::{Finish, Pair, Queue, Wait};
+use mutirao_queue::queue::{Finish, Pair, Queue, Turn, Wait};
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::{Gate, Loss, Reach};
 use mutirao_state_machine::links::Reply;
@@ -42,6 +42,7 @@ pub(super) fn demand_of(queue: &Queue, pair: Pair) -> Demand<'_> {
         needs: queue.needs_of(pair),
         is_local: queue.group_of(pair).1,
         filter: queue.filter_of(pair),
+        person: Some(queue.owner_of(pair)),
     }
 }
 
@@ -69,7 +70,7 @@ impl Jobs<'_> {
             let (number, worker) = match again {
                 Some(found) => found,
                 None => {
-                    let Some((number, worker)) = self.choose() else {
+                    let Some(turn @ Turn { job: number, worker, .. }) = self.choose() else {
                         if !self.give_way(now) {
                             let Some((number, worker)) = self.take_over(now) else { break };
                             self.start_on(number, worker, now);
@@ -77,6 +78,12 @@ impl Jobs<'_> {
                         row = None;
                         continue;
                     };
+                    if self.cede(number, worker, now) {
+                        continue;
+                    }
+                    if self.queue.is_shared() {
+                        self.queue.count_turn(&turn);
+                    }
                     // Only for jobs that take one slot each does the number of free slots say how many fit.
                     let is_simple =
                         !self.queue.is_shared() && !self.farm.has_holds() && self.queue.large_heads().is_empty();
@@ -124,8 +131,8 @@ impl Jobs<'_> {
         let (pair, ..) = self.queue.pair_of(number)?;
         self.queue.placed(pair, id, || self.farm.is_borrowed(id) == Some(true));
         let needs = self.queue.needs_of(pair);
-        if !gate.is_open() || needs.is_large() {
-            self.farm.assign_later(worker, &order, needs, gate, now);
+        if !gate.is_open() || needs.is_large() || self.farm.is_desktop(worker) {
+            self.farm.assign_for(self.queue.owner_of(pair), worker, &order, needs, gate, now);
         } else if let Some(link) = self.farm.assign(worker, &order, now) {
             self.comm.send(link, Message::plain(Body::Job(order)));
         }
@@ -140,31 +147,27 @@ impl Jobs<'_> {
 
     /// The job that starts next, and its worker. Large jobs that have their turn before it, but fit nowhere, get a hold
     /// first. So do all large jobs if nothing can start, because free slots would be lent otherwise.
-    fn choose(&mut self) -> Option<(JobNumber, WorkerKey)> {
+    fn choose(&mut self) -> Option<Turn<WorkerKey>> {
         self.farm.settle_loose();
         self.review_holds();
         let queue = &*self.queue;
         let mut large = if self.farm.kinds_with_room() > 0 { queue.large_heads() } else { Vec::new() };
-        let next = loop {
+        loop {
             let next = match queue.is_shared() {
-                true => queue.next_in_turn(&self.ready().collect::<Vec<_>>()),
-                false => self.next_assignment(),
+                true => queue.next_in_turn(self.ready()),
+                false => self.next_assignment().map(Turn::from),
             };
             let has_its_turn =
-                |it: &mut JobNumber| next.is_none_or(|(next, _)| *it != next && queue.precedes(*it, next));
+                |it: &mut JobNumber| next.is_none_or(|next| *it != next.job && queue.precedes(*it, next.job));
             let mut has_new_holds = false;
             for number in large.extract_if(.., has_its_turn) {
                 let blocked = demand_of_job(queue, number).filter(|_| self.assignment(number).is_none());
                 has_new_holds |= blocked.is_some_and(|demand| self.farm.hold(number, &demand));
             }
             if !has_new_holds {
-                break next?;
+                return next;
             }
-        };
-        if self.queue.is_shared() {
-            self.queue.count_turn(next.0);
         }
-        Some(next)
     }
 
     /// The most urgent job for which a worker has room, and that worker. Searches either the services with waiting jobs
@@ -254,7 +257,8 @@ impl Waits<'_> {
     pub(super) fn why_queued(&self, number: JobNumber) -> Option<(Facts, String)> {
         let ahead = self.queue.ahead_of(number)?;
         let (_, service, method) = self.queue.pair_of(number)?;
-        let special = self.why_kept_away(number).or_else(|| self.why_no_room(number));
+        let special =
+            self.why_closed(number).or_else(|| self.why_kept_away(number)).or_else(|| self.why_no_room(number));
         let (cause, mut reason) = special.unwrap_or_else(|| self.why_waits(service, method, ahead));
         let mut facts = Facts::from(cause);
         if self.may_borrow(cause, service) {
@@ -281,6 +285,22 @@ impl Waits<'_> {
             _ => return cause == Cause::FailsHere,
         };
         has_lender || !offering(self.registry, service).is_empty()
+    }
+
+    /// Why a job waits, if the terms of desktops keep it away.
+    fn why_closed(&self, number: JobNumber) -> Option<(Cause, String)> {
+        let demand = demand_of_job(self.queue, number)?;
+        let mut closed = self.farm.closed_to(&demand);
+        let (name, why) = closed.next()?;
+        let mut terms = format!("{name} takes only its owner's jobs now ({why})");
+        if let more @ 1.. = closed.count() {
+            terms += &format!(", like {more} more");
+        }
+        Some(if self.farm.could_take(None, &demand) {
+            (Cause::Busy, format!("waits: the workers on which it may run are busy, and {terms}"))
+        } else {
+            (Cause::Other, format!("waits: the desktop {terms}"))
+        })
     }
 
     /// Why a job waits, if that is because of its needs or those of another job.

@@ -65,6 +65,8 @@ pub enum CoreInput {
     Fails(mutirao_state_machine::RunId, Cause),
     /// The terms of this machine forbid lending this worker, or with `None` allow it again.
     Withhold(Option<mutirao_worker::Withheld>),
+    /// The terms cover the jobs of everybody but these people, or with `None` only those of other masters.
+    Owners(Option<Vec<String>>),
     /// The owner's programs leave this many cores to confined guests, or with `None` all.
     FreeCores(Option<u32>),
     /// A service asks for a call. Exactly one answer follows, on [`super::SERVICES_LINK`].
@@ -258,6 +260,7 @@ impl Core {
             }
             CoreInput::Fails(run, cause) => self.node.worker.iter_mut().for_each(|worker| worker.fails(run, cause)),
             CoreInput::Withhold(withheld) => self.node.tell_worker(now, |worker, now| worker.withhold(withheld, now)),
+            CoreInput::Owners(owners) => self.node.tell_worker(now, |worker, now| worker.set_owners(owners, now)),
             CoreInput::FreeCores(cores) => self.node.tell_worker(now, |worker, now| worker.set_free_cores(cores, now)),
             CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),

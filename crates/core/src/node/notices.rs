@@ -91,6 +91,13 @@ impl Node {
                     self.farm.book(worker, &attempt, self.queue.needs_of(pair));
                 }
             }
+            Notice::Unnamed { worker, attempt } => {
+                if let Some((pair, ..)) =
+                    self.queue.number(&attempt.job_id).and_then(|number| self.queue.pair_of(number))
+                {
+                    self.farm.name_person(worker, &attempt, self.queue.owner_of(pair));
+                }
+            }
             Notice::Ordered { attempt } => self.queue.ordered(&attempt, now),
             Notice::Welcomed { worker, process } => self.worker_returned(&worker, process, now),
             // A foreign worker cannot say whether it was restarted, so nothing counts against its job.

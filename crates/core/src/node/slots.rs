@@ -3,7 +3,7 @@
 //! After the node has given its jobs to its own workers, [`Jobs::share_slots`] gives those that are left to borrowed
 //! slots, and offers the slots that are left to others.
 
-use mutirao_farm::farm::{Demand, Farm};
+use mutirao_farm::farm::{Demand, Farm, WorkerKey};
 use mutirao_loans::slots::{Acquaintance, Candidate, Lane, Notice, Offer, Slots, Waiting};
 use mutirao_queue::queue::{Pair, Queue};
 use mutirao_state_machine::attempts::{Filter, Loss};
@@ -68,7 +68,15 @@ fn add_takeovers(waiting: &mut Vec<Waiting>, queue: &mut Queue, slots: &Slots, n
         let (takers, except): (Vec<_>, Vec<_>) =
             slots.offered_workers().cloned().partition(|worker| queue.may_take_over(number, worker, true, now));
         if !takers.is_empty() {
-            waiting.push(Waiting { lane, count: 1, since: Time::ZERO, is_slow: true, has_home: true, except });
+            waiting.push(Waiting {
+                lane,
+                count: 1,
+                since: Time::ZERO,
+                is_slow: true,
+                has_home: true,
+                except,
+                person: None,
+            });
         }
     }
 }
@@ -81,14 +89,31 @@ fn job_for(queue: &mut Queue, slots: &Slots, offer: &Offer) -> Option<(JobNumber
         let fitting = heads.filter(|(.., number)| fits(queue, slots, offer, *number));
         ready.extend(fitting.map(|(_, urgency, number)| (urgency, (number, ()))));
     }
-    let (number, ()) = match queue.is_shared() {
-        true => queue.fairest(&ready)?,
-        false => ready.iter().min_by_key(|(urgency, _)| *urgency)?.1,
+    let number = match queue.is_shared() {
+        true => queue.next_in_turn(ready.into_iter()).inspect(|turn| queue.count_turn(turn))?.job,
+        false => ready.iter().min_by_key(|(urgency, _)| *urgency)?.1.0,
     };
     Some((number, lane_of_job(queue, number)?))
 }
 
 impl Jobs<'_> {
+    /// Gives the room that a job is about to get to a person with fewer slots at another master, if there is one.
+    #[inline]
+    pub(super) fn cede(&mut self, number: JobNumber, worker: WorkerKey, now: Time) -> bool {
+        let Some(slots) = self.slots.as_deref_mut().filter(|slots| slots.has_rivals()) else { return false };
+        let next = self.queue.pair_of(number).and_then(|(pair, ..)| self.queue.standing_in(pair));
+        let Some((next, spare)) = next.zip(self.farm.spare(worker)) else { return false };
+        let healthy = if slots.policy().keep > 0 { self.farm.healthy() } else { 0 };
+        let is_retiring = self.maintenance.is_stopping() || self.drains.has_master(&self.own.identity.server_id);
+        if is_retiring || !slots.cede(&spare, &next, healthy, now) {
+            return false;
+        }
+        let worker = spare.worker.clone();
+        let (jobs, needs) = slots.reserved_on(&worker);
+        self.farm.reserve_slots(&worker, jobs, needs, now);
+        true
+    }
+
     /// Uses the slots that others offer, and stops a guest if a job of this master has waited too long for it.
     #[inline]
     pub(super) fn share_slots(&mut self, now: Time) {
@@ -126,7 +151,7 @@ impl Jobs<'_> {
                 };
                 let except = self.queue.filter_of(pair).map(avoided).unwrap_or_default();
                 let has_home = self.farm.could_take(None, &demand_of(self.queue, pair));
-                Waiting { lane, count, since, is_slow, has_home, except }
+                Waiting { lane, count, since, is_slow, has_home, except, person: self.queue.standing_in(pair) }
             });
             let mut waiting = waiting.collect();
             add_takeovers(&mut waiting, self.queue, slots, now);
@@ -148,9 +173,9 @@ impl Jobs<'_> {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         match notice {
             Notice::Reserve { worker, jobs, needs } => self.farm.reserve_slots(&worker, jobs, needs, now),
-            Notice::Start { worker, order, needs, is_alone } => {
+            Notice::Start { worker, order, needs, is_alone, person } => {
                 let attempt = order.attempt.clone();
-                if !self.farm.start_guest(&worker, order, &needs, is_alone, now) {
+                if !self.farm.start_guest(&worker, order, &needs, is_alone, person, now) {
                     slots.guest_lost(&worker, attempt, "the slot is not free any more", Loss::TakenAway, now);
                 }
             }
@@ -237,7 +262,14 @@ impl Sharing<'_> {
             worker.is_none_or(|worker| self.farm.not_lent(worker).is_none())
                 && self.farm.could_take(
                     worker,
-                    &Demand { service: &method.service, method: &method.method, needs, is_local: true, filter: None },
+                    &Demand {
+                        service: &method.service,
+                        method: &method.method,
+                        needs,
+                        is_local: true,
+                        filter: None,
+                        person: None,
+                    },
                 )
         });
         let has_room = |method: &Method| self.farm.pick(&method.service, &method.method).is_some();

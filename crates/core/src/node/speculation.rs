@@ -42,7 +42,14 @@ impl Jobs<'_> {
             if self.queue.is_worth_racing(number, worker, slots.map(u64::from).sum(), now)
                 && let Some(order) = self.queue.speculate(number, worker, now)
             {
-                self.farm.assign_later(key, &Arc::new(order), self.queue.needs_of(pair), Gate::default(), now);
+                self.farm.assign_for(
+                    self.queue.owner_of(pair),
+                    key,
+                    &Arc::new(order),
+                    self.queue.needs_of(pair),
+                    Gate::default(),
+                    now,
+                );
             }
         }
     }

@@ -45,6 +45,7 @@ pub struct Startup {
     stock: Option<Stock>,
     fallback: Option<Address>,
     tag: Option<String>,
+    is_lab: bool,
     group: Option<(AgreementConfig, StoredGroup, [u8; 32], u64)>,
     snapshot_every: Option<u64>,
     loans: Option<(LoanConfig, u32, u64)>,
@@ -79,6 +80,7 @@ impl Startup {
             stock: None,
             fallback: None,
             tag: None,
+            is_lab: false,
             group: None,
             snapshot_every: None,
             loans: None,
@@ -147,6 +149,11 @@ impl Startup {
     /// Makes a master publish this tag. An empty one removes that of an earlier start.
     pub fn tag(&mut self, tag: Option<String>) {
         self.tag = tag;
+    }
+
+    /// Says whether the node belongs to a lab, whose people share the workers.
+    pub fn lab(&mut self, is_lab: bool) {
+        self.is_lab = is_lab;
     }
 
     /// Names the master that a worker calls when nobody answers its discovery.
@@ -260,6 +267,10 @@ impl Startup {
         }
         if let Some(stored) = self.values.filter(|_| is_master) {
             node.start_values(stored, wall, now);
+        }
+        if self.is_lab {
+            node.queue.share_among_people();
+            node.slots.iter_mut().for_each(|slots| slots.share_among_people());
         }
         if let Some(tag) = self.tag {
             let own = node.own.identity.server_id.clone();

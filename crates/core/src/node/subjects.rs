@@ -164,7 +164,7 @@ subjects! {
         }
         /// Queues, assigns and lists jobs, and passes their output and results to the clients that wait.
         Jobs as jobs {
-            reads: own, load, registry, copies, worker, values;
+            reads: own, load, registry, copies, worker, values, drains, maintenance;
             changes: comm, waiters, queue, farm, loans, slots, history, assignments, readers, files;
             uses: waits;
         }

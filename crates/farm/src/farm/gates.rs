@@ -15,13 +15,28 @@ impl Farm {
     /// A foreign worker gets it at once,
     /// because it runs one job at a time and never sees the number of the attempt.
     pub fn assign_later(&mut self, key: WorkerKey, order: &Arc<JobOrder>, needs: &Needs, gate: Gate, now: Time) {
+        self.assign_for("", key, order, needs, gate, now);
+    }
+
+    /// The same for a job of this person, who is named to a desktop.
+    pub fn assign_for(
+        &mut self,
+        person: &str,
+        key: WorkerKey,
+        order: &Arc<JobOrder>,
+        needs: &Needs,
+        gate: Gate,
+        now: Time,
+    ) {
         let attempt = &order.attempt;
         if self.assign(key, order, now).is_none() {
             return self.out.notice(Notice::Ordered { attempt: attempt.clone() });
         }
         self.book(key, attempt, needs);
         let Some(worker) = self.workers.get_mut(&key) else { return };
+        let person = worker.is_desktop().then(|| person.into());
         if let Some(running) = worker.running.get_mut(attempt) {
+            running.person = person;
             running.gate = Some(gate);
         }
         if let Some(native) = worker.native_mut().filter(|_| gate.is_alone) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mutirao_loans::slots::Spare;
 use mutirao_state_machine::attempts::Gate;
+use mutirao_state_machine::room::Room;
 use mutirao_wire::slots::FEATURES;
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, JobOrder, MAX_SERVICES, Needs, ServerId, ServiceName};
@@ -43,6 +44,17 @@ impl Worker {
         self.stock().is_some_and(|stock| stock.terms) && self.running.get(attempt).is_some_and(|it| it.is_guest)
     }
 
+    fn as_spare<'a>(&'a self, room: Room<'a>) -> Option<Spare<'a>> {
+        (self.owner.is_none() && self.lends_slots() && self.not_lent().is_none()).then(|| Spare {
+            worker: &self.id,
+            name: &self.name,
+            room,
+            whole: self.whole(),
+            services: &self.services,
+            cores: self.spare_cores(),
+        })
+    }
+
     fn lends_slots(&self) -> bool {
         let (service, method) = mark();
         self.native().is_some() && self.services.iter().any(|it| it.name == service && it.methods.contains(&method))
@@ -54,17 +66,12 @@ impl Farm {
     pub fn spares(&self) -> Vec<Spare<'_>> {
         let (service, method) = mark();
         let workers = self.index.idle(&service, &method).filter_map(|key| self.workers.get(&key));
-        let own =
-            workers.filter(|worker| worker.owner.is_none() && worker.lends_slots() && worker.not_lent().is_none());
-        own.map(|it| Spare {
-            worker: &it.id,
-            name: &it.name,
-            room: self.spare_room(it),
-            whole: it.whole(),
-            services: &it.services,
-            cores: it.spare_cores(),
-        })
-        .collect()
+        workers.filter_map(|worker| worker.as_spare(self.spare_room(worker))).collect()
+    }
+
+    /// What is free on a worker, including what is kept for large jobs, if it can be lent.
+    pub fn spare(&self, key: super::WorkerKey) -> Option<Spare<'_>> {
+        self.workers.get(&key).and_then(|worker| worker.as_spare(worker.room()))
     }
 
     /// Whether the slots of this worker can be lent. Any other worker can only be lent whole.
@@ -138,6 +145,7 @@ impl Farm {
         order: JobOrder,
         needs: &Needs,
         is_alone: bool,
+        person: Option<String>,
         now: Time,
     ) -> bool {
         let can_take = |it: &&Worker| {
@@ -151,6 +159,7 @@ impl Farm {
         self.assign_later(key, &order, needs, Gate { is_unstored: true, is_alone }, now);
         if let Some(running) = self.workers.get_mut(&key).and_then(|worker| worker.running.get_mut(&order.attempt)) {
             running.is_guest = true;
+            running.person = person.map(Into::into);
         }
         self.stored(worker, &order.attempt, now);
         self.settle(key);

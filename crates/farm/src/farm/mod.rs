@@ -17,6 +17,7 @@
 //!
 //! Each reply that the farm takes comes back in exactly one [`Effect::Answer`] or [`Effect::Unanswered`].
 
+mod desktops;
 mod drain;
 mod enrolled;
 mod foreign;
@@ -128,6 +129,8 @@ pub enum Notice {
     },
     /// An order whose wait the queue could not foresee has gone to its worker, so its time limit begins.
     Ordered { attempt: Attempt },
+    /// A desktop runs this attempt, and may not know whose it is. The node calls [`Farm::name_person`].
+    Unnamed { worker: WorkerKey, attempt: Attempt },
     /// A native worker has resumed on a new link. It was welcomed, and all its attempts are claimed.
     Welcomed { worker: ServerId, process: Process },
     /// A native worker reports an attempt that the farm did not give to it, or has taken back. The node calls

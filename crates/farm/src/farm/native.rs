@@ -48,6 +48,7 @@ impl Farm {
             *why = quote(why, 80);
         }
         let NativeWorker { name, slots, services, jobs, epoch, loan_id } = said;
+        let slots = stock.as_mut().and_then(|stock| stock.owner_slots.take()).unwrap_or(slots);
         let mut known = self.key_of(&id);
         if let Some(key) = known.filter(|key| self.workers.get(key).is_some_and(|worker| worker.foreign().is_some())) {
             self.remove(key, None, "it came back as a native worker");
@@ -106,6 +107,7 @@ impl Farm {
         if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref()) {
             self.changed |= std::mem::replace(&mut old.not_lent, new.not_lent.clone()) != new.not_lent;
             self.changed |= std::mem::replace(&mut old.free_cores, new.free_cores) != new.free_cores;
+            self.changed |= std::mem::replace(&mut old.owners, new.owners.clone()) != new.owners;
         }
         // A long list of names follows the first ALIVE. The orders that fitted without it still do.
         if let Some((old, new)) = native.stock.as_mut().zip(stock.as_ref())
@@ -158,7 +160,8 @@ impl Farm {
             return;
         }
         if kept {
-            let running = || Running { order: None, begun: self.now, unwanted: false, gate: None, is_guest: false };
+            let running =
+                || Running { order: None, begun: self.now, unwanted: false, gate: None, is_guest: false, person: None };
             claimant.running.get_or_insert_with(attempt.clone(), running);
         } else {
             welcome.drop.push(attempt.clone());
@@ -215,6 +218,7 @@ impl Farm {
         if let (Some(link), Some(order)) = (link, ordered) {
             self.send_order(link, order);
         }
+        self.ask_for_people(key);
         for order in again {
             if let Some(link) = link {
                 self.send_job(key, link, order);

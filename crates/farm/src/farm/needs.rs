@@ -11,7 +11,7 @@ use mutirao_state_machine::attempts::{Filter, Loss};
 use mutirao_state_machine::room::Room;
 use mutirao_state_machine::{JobNumber, LinkId};
 use mutirao_wire::cause::Cause;
-use mutirao_wire::needs::{JobNeeds, Stock};
+use mutirao_wire::needs::Stock;
 use mutirao_wire::setup::{PYTHONS_FOUND, describes_python, needs_python};
 use mutirao_wire::{Attempt, Body, JobOrder, Message, Needs, ServerId, ServiceName};
 
@@ -35,6 +35,8 @@ pub struct Demand<'a> {
     pub is_local: bool,
     /// Keeps the jobs from workers on which they fail.
     pub filter: Option<Filter<'a>>,
+    /// Whose jobs they are. With `None`, the terms of desktops are ignored.
+    pub person: Option<&'a str>,
 }
 
 /// The room that is kept for a job.
@@ -92,12 +94,12 @@ impl Worker {
         room
     }
 
-    fn needs_of(&self, attempt: &Attempt) -> Needs {
+    pub(super) fn needs_of(&self, attempt: &Attempt) -> Needs {
         self.booked().find(|(it, _)| it == attempt).map(|(_, needs)| needs.clone()).unwrap_or_default()
     }
 
     /// Whether it would start such a job if it ran nothing else.
-    fn could_take(&self, demand: &Demand<'_>) -> bool {
+    pub(super) fn could_take(&self, demand: &Demand<'_>) -> bool {
         self.link.is_some() && self.is_admitted(demand) && self.suits(demand)
     }
 
@@ -108,6 +110,7 @@ impl Worker {
 
     fn suits(&self, demand: &Demand<'_>) -> bool {
         self.takes_jobs()
+            && !self.is_closed_to(demand)
             && self.whole().fits(demand.needs)
             && self.services.iter().any(|offer| offer.name == *demand.service && offer.has(demand.method))
     }
@@ -124,11 +127,18 @@ impl Farm {
         overtakes: impl Fn(JobNumber) -> bool,
     ) -> Option<WorkerKey> {
         let best = self.pick(demand.service, demand.method)?;
-        if demand.needs.is_plain() && !demand.is_local && demand.filter.is_none() && self.holds.is_empty() {
+        if demand.needs.is_plain()
+            && !demand.is_local
+            && demand.filter.is_none()
+            && self.holds.is_empty()
+            && !self.is_desktop(best)
+        {
             return Some(best);
         }
         let fits = |key: &WorkerKey| {
-            let Some(worker) = self.workers.get(key) else { return false };
+            let Some(worker) = self.workers.get(key).filter(|worker| !worker.is_closed_to(demand)) else {
+                return false;
+            };
             let mut room = worker.room();
             let earlier = self.holds.iter().take_while(|hold| hold.job != job);
             earlier.filter(|hold| hold.worker == *key && !overtakes(hold.job)).for_each(|hold| room.hold(&hold.needs));
@@ -162,11 +172,8 @@ impl Farm {
 
     /// Sends an order to a native worker, and before it what the job takes.
     pub(super) fn send_job(&mut self, key: WorkerKey, link: LinkId, order: Arc<JobOrder>) {
-        let needs = self.workers.get(&key).map(|worker| worker.needs_of(&order.attempt));
-        let is_guest = self.workers.get(&key).is_some_and(|worker| worker.wants_mark(&order.attempt));
-        if let Some(needs) = needs.filter(|needs| is_guest || needs.is_large()) {
-            let needs = JobNeeds { attempt: order.attempt.clone(), is_guest, needs };
-            self.out.send(link, Message::plain(Body::JobNeeds(Box::new(needs))));
+        if let Some(message) = self.workers.get(&key).and_then(|worker| worker.announcement(&order.attempt)) {
+            self.out.send(link, message);
         }
         self.out.send(link, Message::plain(Body::Job(order)));
     }

@@ -296,8 +296,14 @@ impl Farm {
         };
         let had = picked.running.len();
         if picked.has_room(now) {
-            let running =
-                || Running { order: Some(order.clone()), begun: now, unwanted: false, gate: None, is_guest: false };
+            let running = || Running {
+                order: Some(order.clone()),
+                begun: now,
+                unwanted: false,
+                gate: None,
+                is_guest: false,
+                person: None,
+            };
             picked.running.get_or_insert_with(order.attempt.clone(), running);
         }
         if picked.running.len() == had {

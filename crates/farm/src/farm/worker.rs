@@ -73,6 +73,8 @@ pub(super) struct Running {
     pub(super) gate: Option<Gate>,
     /// It is an attempt of another master.
     pub(super) is_guest: bool,
+    /// Whose job it is, if its worker is to be told.
+    pub(super) person: Option<Box<str>>,
 }
 
 /// The kind of worker, with the data for that kind.

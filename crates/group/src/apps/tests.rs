@@ -133,7 +133,7 @@ impl Lab {
             keeper.answered(&message.id.unwrap(), orders, *now);
         }
         for (fence, needs) in keeper.needs().iter() {
-            keeper.allotted(*fence, Allotment { needs: needs.clone(), units: Vec::new() }.into());
+            keeper.allotted(*fence, Allotment { needs: needs.clone(), ..Allotment::default() }.into());
         }
         while let Some((process, order)) = keeper.processes.pop_front() {
             match order {

@@ -89,6 +89,8 @@ pub struct Waiting {
     pub has_home: bool,
     /// Those of [`Slots::offered_workers`] that must not get them.
     pub except: Vec<ServerId>,
+    /// Whose they are. `None` outside a lab.
+    pub person: Option<mutirao_wire::slots::Standing>,
 }
 
 /// What [`Slots`] tells the rest of the node.
@@ -98,7 +100,7 @@ pub enum Notice {
     /// Replaces the last such notice.
     Reserve { worker: ServerId, jobs: u32, needs: Vec<Needs> },
     /// Give a guest to an own worker. If that is impossible, call [`Slots::guest_lost`].
-    Start { worker: ServerId, order: JobOrder, needs: Needs, is_alone: bool },
+    Start { worker: ServerId, order: JobOrder, needs: Needs, is_alone: bool, person: Option<String> },
     /// Stop a guest. Its slot is free at once.
     Stop { worker: ServerId, attempt: Attempt, reason: String },
     /// Tell an own worker how much output of a guest was received.

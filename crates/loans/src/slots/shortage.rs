@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_wire::ServerId;
+use mutirao_wire::slots::{Standing, Want};
 use mutirao_wire::time::Time;
 
 use super::{Lane, Waiting};
@@ -37,6 +38,7 @@ struct Watched {
     is_slow: bool,
     has_home: bool,
     except: Vec<ServerId>,
+    person: Option<Standing>,
     /// It stays short until it is empty.
     is_short: bool,
 }
@@ -82,7 +84,7 @@ impl Shortage {
     /// Takes all lanes with waiting jobs.
     pub(super) fn look(&mut self, all: Vec<Waiting>, grace: Duration, now: Time) {
         let mut before = std::mem::take(&mut self.lanes);
-        for Waiting { lane, count, since, is_slow, has_home, except } in all {
+        for Waiting { lane, count, since, is_slow, has_home, except, person } in all {
             let new = Watched {
                 first_seen: now,
                 since: now,
@@ -91,6 +93,7 @@ impl Shortage {
                 is_slow,
                 has_home,
                 except: Vec::new(),
+                person: None,
                 is_short: false,
             };
             let mut watched = before.remove(&lane).unwrap_or(new);
@@ -99,6 +102,7 @@ impl Shortage {
             watched.is_slow = is_slow;
             watched.has_home = has_home;
             watched.except = except;
+            watched.person = person;
             watched.peak = watched.peak.max(count);
             watched.is_short |= watched.short_at() <= now || now < self.warm_until;
             self.lanes.insert(lane, watched);
@@ -113,6 +117,13 @@ impl Shortage {
     /// The workers that must not get the jobs of a lane.
     pub(super) fn except(&self, lane: &Lane) -> &[ServerId] {
         self.lanes.get(lane).map_or(&[], |it| &it.except)
+    }
+
+    /// The person who is next among those whose jobs a want stands for, and who can use all workers that it allows.
+    pub(super) fn neediest(&self, want: &Want) -> Option<&Standing> {
+        let lanes = self.short().filter(|(lane, _)| lane.method == want.method && lane.needs == want.needs);
+        let people = lanes.filter_map(|(lane, _)| Some((self.except(lane).len(), self.lanes[lane].person.as_ref()?)));
+        people.min_by_key(|(excepted, person)| (*excepted, person.load())).map(|(_, person)| person)
     }
 
     pub(super) fn has_home(&self, lane: &Lane) -> bool {

@@ -145,13 +145,17 @@ impl Guard {
         let extensions = self.link.descriptors.pop_if(|_| has_lease).map(File::from);
         let streams = <[OwnedFd; 3]>::try_from(std::mem::take(&mut self.link.descriptors));
         let [input, output, errors] = streams.map_err(|_| io::Error::from(Errno::MFILE))?;
-        let rules = start.rules;
+        let mut rules = start.rules;
         if rules.lease.is_some_and(|lease| now() >= lease.term_at) {
             return Err(io::Error::other("the lease was about to expire"));
         }
         let is_process = self.children.is_some();
         if let Some(limit) = start.open_files.filter(|_| is_process) {
             children::set_descriptor_limit(limit);
+        }
+        rules.yields &= is_process;
+        if rules.yields {
+            lower_priority();
         }
         let mut command = command_of(&start, is_process);
         command.stdin(input).stdout(output).stderr(errors);
@@ -237,6 +241,16 @@ impl Guard {
     }
 }
 
+/// Gives this guard and its later children the lowest priority, as far as the system allows. Linux may share the CPU
+/// among sessions first, and lets only ten of them change each second, so this is repeated.
+fn lower_priority() {
+    const SESSION: &str = "/proc/self/autogroup";
+    let _ = rustix::process::setpriority_process(None, 19);
+    if std::fs::read_to_string(SESSION).is_ok_and(|weight| !weight.ends_with(" 19\n")) {
+        let _: io::Result<()> = std::fs::write(SESSION, "19");
+    }
+}
+
 fn command_of(start: &Start, is_process: bool) -> Command {
     // What runs under a lease must end even if both its owner and its guard are killed.
     let tied = if is_process && start.rules.lease.is_some() { myself(TIED) } else { None };
@@ -278,6 +292,9 @@ impl Kept {
     fn measure_if_due(&mut self, now: Time) {
         let Some(meter) = self.meter.as_mut().filter(|meter| now >= meter.next_look) else { return };
         meter.look(&self.members);
+        if self.rules.yields {
+            lower_priority();
+        }
         if let Some(confined) = self.confined.as_mut().filter(|_| self.breach.is_none()) {
             self.breach = confined.breach(&self.members.ids());
         }

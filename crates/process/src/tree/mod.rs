@@ -109,6 +109,9 @@ pub struct Rules {
     pub is_measured: bool,
     /// A measured tree is killed when its processes have more memory than this together, in bytes. Needs Linux.
     pub memory: Option<u64>,
+    /// Whether the tree gets the lowest priority. On Unix it needs a guard process, and must be measured.
+    #[serde(default)]
+    pub yields: bool,
 }
 
 impl Rules {
@@ -123,6 +126,7 @@ impl Rules {
             address_space: None,
             is_measured: false,
             memory: None,
+            yields: false,
         }
     }
 }

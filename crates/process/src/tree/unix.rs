@@ -40,8 +40,8 @@ thread_local! {
 /// Which trees a guard keeps. It cannot get back the variables, the priority and the network that it gives up for them.
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
-    Free,
-    Confined { is_guest: bool, has_network: bool },
+    Free { yields: bool },
+    Confined { is_guest: bool, has_network: bool, yields: bool },
 }
 
 /// A guard, as its owner sees it. Dropping it kills it.
@@ -52,7 +52,7 @@ struct Guard {
 }
 
 impl Guard {
-    fn start(is_detached: bool, cell: Option<&Cell>) -> io::Result<Guard> {
+    fn start(rules: Rules, cell: Option<&Cell>) -> io::Result<Guard> {
         let (ours, theirs) = children::open_privately(UnixStream::pair)?;
         let link = Link::new(ours);
         let Some(mut command) = myself(word_for(cell)) else {
@@ -65,10 +65,10 @@ impl Guard {
         command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
         // In its own group, the guard gets neither Ctrl-C nor a KILL that is meant for the group of its owner. If it
         // gets none here, it begins a whole session. That is avoided where no terminal is to be left, because Linux may
-        // share the CPU among sessions without regard to `nice`.
+        // share the CPU among sessions without regard to `nice`. A guard that yields lowers its whole session.
         if let Some(cell) = cell {
             cell.clear_variables(&mut command);
-        } else if !is_detached || File::open("/dev/tty").is_err() {
+        } else if !rules.yields && (!rules.is_detached || File::open("/dev/tty").is_err()) {
             command.process_group(0);
         }
         let started = children::start_guard(&mut command);
@@ -127,8 +127,12 @@ impl Tree {
         streams: Streams,
         rules: Rules,
     ) -> io::Result<(Tree, Ending)> {
-        let kind =
-            cell.map_or(Kind::Free, |cell| Kind::Confined { is_guest: cell.is_guest, has_network: cell.has_network });
+        let yields = rules.yields;
+        let kind = cell.map_or(Kind::Free { yields }, |cell| Kind::Confined {
+            is_guest: cell.is_guest,
+            has_network: cell.has_network,
+            yields,
+        });
         let start = Start::of(command, rules, cell.cloned())?;
         let mark = start.mark.clone();
         let order = Order::Start(Box::new(start));
@@ -147,8 +151,7 @@ impl Tree {
         let spare = SPARES.with_borrow_mut(|spares| Some(spares.extract_if(.., |spare| spare.0 == kind).last()?.1));
         let guard = match spare.filter(|spare| rules.is_detached && spare.link.send(&order, &sent).is_ok()) {
             Some(spare) => spare,
-            None => Guard::start(rules.is_detached, cell)
-                .and_then(|guard| guard.link.send(&order, &sent).map(|()| guard))?,
+            None => Guard::start(rules, cell).and_then(|guard| guard.link.send(&order, &sent).map(|()| guard))?,
         };
         let id = guard.process.as_ref().map(|process| process.id().cast_signed());
         let is_nested = cell.is_some_and(|cell| cell.has_namespaces);

@@ -27,6 +27,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(20);
 const CHECK_LEASE: Duration = Duration::from_millis(100);
 
 const CREATE_SUSPENDED: u32 = 0x4;
+const IDLE_PRIORITY_CLASS: u32 = 0x40;
 /// A process with this flag does not get the Ctrl-C that is meant for its owner.
 const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
 
@@ -93,7 +94,10 @@ impl Tree {
         let job = Job::create_with_limit_info(ExtendedLimitInfo::new().limit_kill_on_job_close());
         let job = job.map_err(io::Error::other)?;
         // The process runs only when it is in the job, so that none of its children is outside.
-        first.creation_flags(CREATE_SUSPENDED | if rules.group.is_none() { CREATE_NEW_PROCESS_GROUP } else { 0 });
+        let priority = if rules.yields { IDLE_PRIORITY_CLASS } else { 0 };
+        first.creation_flags(
+            CREATE_SUSPENDED | priority | if rules.group.is_none() { CREATE_NEW_PROCESS_GROUP } else { 0 },
+        );
         let mut child = first.stdin(input).stdout(output).stderr(errors).spawn()?;
         if let Err(error) = job.assign_process(child.as_raw_handle() as isize) {
             child.kill()?;

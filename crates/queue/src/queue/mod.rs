@@ -62,6 +62,7 @@ mod table;
 mod takeovers;
 #[cfg(test)]
 mod tests;
+mod turns;
 mod versions;
 mod views;
 mod writes;
@@ -77,6 +78,7 @@ pub use past::Wait;
 pub use places::Site;
 pub use setbacks::Others;
 pub use state_machine::Queue;
+pub use turns::Turn;
 
 /// The result of a submission that was not refused at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -208,6 +208,12 @@ impl Names {
         self.entry(pair).kind.queue.as_ref()
     }
 
+    /// Who has submitted the jobs of a pair that is in use.
+    #[inline]
+    pub(super) fn owner(&self, pair: Pair) -> Option<&str> {
+        self.entry(pair).kind.owner.as_deref()
+    }
+
     /// Whether the jobs of a pair that is in use must stay on own workers.
     pub(super) fn is_local(&self, pair: Pair) -> bool {
         self.entry(pair).kind.is_local || pair.reach() == Reach::Home

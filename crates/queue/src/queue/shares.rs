@@ -1,8 +1,6 @@
-//! Fair shares: decides which queue gets the next free slot. Priorities count within a queue.
+//! The weights and limits of queues. A queue at its limit gets no slot, and `turns` chooses among the others.
 //!
-//! A queue at its limit gets none. Of the others, those that run less than their weighted part of the jobs go first, so
-//! long jobs cannot crowd out short ones. Among equals, stride scheduling hands out the starts in proportion to the
-//! weights. A queue is named by an `Option`, in which `None` is the default queue.
+//! A queue is named by an `Option`, in which `None` is the default queue.
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
@@ -12,20 +10,14 @@ use mutirao_wire::{
     literal,
 };
 
-use super::lanes::key;
 use super::state_machine::Queue;
 use super::subtotals::{counts_by, is_asked};
-
-/// What one start adds to the pass of a queue of weight 1.
-const STRIDE: u64 = 720_720;
+use super::turns::Turns;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Shares {
     set: SortedMap<Option<SetName>, Share>,
-    /// The virtual time at which each queue has its next turn.
-    passes: SortedMap<Option<ServiceName>, u64>,
-    /// The latest pass that had its turn. A queue that was idle continues from here, so it saves up no turns.
-    floor: u64,
+    pub(super) turns: Turns,
 }
 
 fn named(name: &ServiceName) -> Option<&ServiceName> {
@@ -38,11 +30,11 @@ impl Queue {
         self.shares.set = shares.map(|(name, share)| (named(&name).cloned(), share)).collect();
     }
 
-    fn share(&self, queue: Option<&QueueName>) -> Share {
+    pub(super) fn share(&self, queue: Option<&QueueName>) -> Share {
         self.shares.set.get(&queue.cloned()).copied().unwrap_or_default()
     }
 
-    fn count_in(&self, queue: Option<&QueueName>, status: JobStatus) -> u64 {
+    pub(super) fn count_in(&self, queue: Option<&QueueName>, status: JobStatus) -> u64 {
         match queue {
             Some(name) => self.table.subtotals.queues.get(name).map_or(0, |row| row.jobs[status as usize]),
             None => self.table.tally(status).jobs - self.table.subtotals.named[status as usize],
@@ -65,83 +57,32 @@ impl Queue {
         full.map(|queue| self.count_in(queue, JobStatus::Queued)).sum()
     }
 
-    /// Whether the next job must be chosen by [`Queue::fairest`].
+    /// Whether jobs wait in a named queue, or the default one has a share.
     #[inline]
-    pub fn is_shared(&self) -> bool {
+    pub(super) fn has_queues(&self) -> bool {
         self.table.subtotals.named[JobStatus::Queued as usize] > 0 || self.shares.set.contains_key(&None)
-    }
-
-    /// Like [`Queue::next_in_turn`], and counts the turn.
-    pub fn fairest<U: Ord + Copy, W: Copy>(&mut self, ready: &[(U, (JobNumber, W))]) -> Option<(JobNumber, W)> {
-        let next = self.next_in_turn(ready)?;
-        self.count_turn(next.0);
-        Some(next)
-    }
-
-    fn pass(&self, queue: Option<&QueueName>) -> u64 {
-        self.shares.passes.get(&queue.cloned()).copied().unwrap_or(self.shares.floor)
-    }
-
-    /// Whether a waiting job is more urgent than another one of the same queue.
-    pub fn overtakes(&self, one: JobNumber, other: JobNumber) -> bool {
-        let urgency = |number| self.table.get(number).map(|job| (key(job.priority.into(), job.since), number));
-        self.queue_of(one) == self.queue_of(other) && urgency(one) < urgency(other)
-    }
-
-    /// Whether a waiting job has its turn before another one, by urgency or by the shares of their queues.
-    pub fn precedes(&self, one: JobNumber, other: JobNumber) -> bool {
-        let queues = [one, other].map(|number| self.queue_of(number));
-        if queues[0] == queues[1] { self.overtakes(one, other) } else { self.pass(queues[0]) <= self.pass(queues[1]) }
-    }
-
-    /// Chooses among jobs that could start now, each with its urgency and its worker.
-    pub fn next_in_turn<U: Ord + Copy, W: Copy>(&self, ready: &[(U, (JobNumber, W))]) -> Option<(JobNumber, W)> {
-        let ready = ready.iter().map(|job| (self.queue_of(job.1.0), job));
-        let ready: Vec<_> = ready.filter(|(queue, _)| !self.is_at_limit(*queue)).collect();
-        let weight = |queue| u64::from(self.share(queue).weight.max(1));
-        let running = |queue| self.count_in(queue, JobStatus::Running);
-        let queues: SortedSet<_> = ready.iter().map(|(queue, _)| *queue).collect();
-        let (weights, slots) = queues.iter().fold((0, 1), |sums, it| (sums.0 + weight(*it), sums.1 + running(*it)));
-        let has_its_part = |queue| running(queue) * weights >= slots * weight(queue);
-        let first =
-            ready.iter().min_by_key(|(queue, (urgency, _))| (has_its_part(*queue), self.pass(*queue), *urgency));
-        first.map(|(_, (_, chosen))| *chosen)
-    }
-
-    /// Counts the start of a job against its queue, once for each slot that the job takes.
-    pub fn count_turn(&mut self, number: JobNumber) {
-        let slots = self.options_of(number).map_or(1, |options| options.needs.slots());
-        let queue = self.queue_of(number);
-        let floor = self.shares.floor.max(self.pass(queue));
-        let next = floor + STRIDE * u64::from(slots) / u64::from(self.share(queue).weight.max(1));
-        let queue = queue.cloned();
-        self.shares.floor = floor;
-        if self.shares.passes.insert(queue, next).is_none()
-            && self.shares.passes.len() > 2 * self.table.subtotals.queues.len()
-        {
-            self.shares
-                .passes
-                .retain(|queue, _| queue.as_ref().is_none_or(|it| self.table.subtotals.queues.contains_key(it)));
-        }
     }
 
     fn queue_of(&self, number: JobNumber) -> Option<&ServiceName> {
         self.options_of(number)?.named_queue()
     }
 
-    /// Completes the reason why a job waits with what its queue has to do with that.
-    pub fn explain_share(&self, number: JobNumber, facts: Facts, reason: String) -> (Facts, String) {
+    /// Completes the reason why a job waits with what its person and its queue have to do with that.
+    pub fn explain_share(&self, number: JobNumber, facts: Facts, mut reason: String) -> (Facts, String) {
         let queue = self.queue_of(number);
         let name = queue.map_or(DEFAULT_QUEUE, ServiceName::as_str);
         let Share { weight, limit } = self.share(queue);
         let own = self.count_in(queue, JobStatus::Running);
         let all = self.running();
+        if facts.cause() == Cause::Busy {
+            reason.extend(self.explain_person(number));
+        }
         match limit {
             Some(limit) if own >= limit => {
                 let cause = if limit == 0 { Cause::Other } else { Cause::Busy };
                 (cause.into(), format!("waits: its queue `{name}` is at its limit of {limit} running jobs"))
             }
-            _ if self.is_shared() => {
+            _ if self.has_queues() => {
                 (facts, format!("{reason}; its queue `{name}` has weight {weight} and {own} of the {all} running jobs"))
             }
             _ => (facts, reason),

@@ -16,6 +16,7 @@ use super::lanes::MAX_LANES;
 use super::moment::Moment;
 use super::state_machine::Queue;
 use super::table::{STATUSES, column};
+use super::turns::Holdings;
 use super::versions::Versions;
 
 /// The jobs of one batch, queue or owner.
@@ -63,6 +64,8 @@ pub(super) struct Subtotals {
     pub(super) named: [u64; STATUSES],
     /// The same jobs by their shown status.
     pub(super) named_shown: [u64; STATUSES],
+    /// `None` outside a lab.
+    pub(super) holdings: Option<Holdings>,
 }
 
 impl Subtotals {
@@ -73,6 +76,11 @@ impl Subtotals {
     /// Adds a job (`step` 1) or subtracts it (-1).
     #[inline]
     pub(super) fn count(&mut self, job: &Job, step: i64) {
+        if let Some(holdings) = &mut self.holdings
+            && job.status() == Some(JobStatus::Running)
+        {
+            holdings.count(job, step);
+        }
         let Some(options) = job.options() else { return };
         let add = |sum: &mut u64, amount: u32| *sum = sum.saturating_add_signed(step * i64::from(amount));
         let shown = column(job.shown());

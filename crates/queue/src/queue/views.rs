@@ -23,7 +23,7 @@ impl Queue {
     /// How many jobs of the same service and queue will start before this one. `None`: it is not waiting for a worker.
     pub fn ahead_of(&self, number: JobNumber) -> Option<usize> {
         let job = self.table.get(number).filter(|job| matches!(job.state, State::Queued))?;
-        let same_queue = |pair| self.names.queue(pair) == self.names.queue(job.pair);
+        let same_queue = |pair| self.parties(pair) == self.parties(job.pair);
         Some(self.lanes.ahead_of(self.names.service(job.pair), same_queue, job.priority, job.since, number))
     }
 

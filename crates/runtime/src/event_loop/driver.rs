@@ -56,10 +56,12 @@ pub(super) fn startup(
         }
         stock.checkpoints = true;
         stock.terms = protocols.terms.is_some();
+        stock.owners = protocols.terms.as_ref().and_then(|terms| terms.owners.clone());
         stock.tag = protocols.tag.take().filter(|tag| !tag.is_empty());
         startup.stock(stock);
         startup.fallback(protocols.fallback.take());
     }
+    startup.lab(protocols.is_lab);
     startup.tag(protocols.tag.take());
     Ok(startup)
 }

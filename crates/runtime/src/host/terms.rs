@@ -42,6 +42,8 @@ pub struct Terms {
     pub minute_of_day: fn() -> u16,
     /// Whether guests start only while other programs are calm and the machine is not on battery.
     pub only_idle: bool,
+    /// The people whose desktop this is. The terms then cover the jobs of everybody else.
+    pub owners: Option<Vec<String>>,
     /// Where the owner orders a pause. `None` if this user has no directory for state.
     pub pauses: Option<PauseDir>,
 }
@@ -123,6 +125,8 @@ impl Terms {
         let mut sight = Sight::default();
         let mut others = OtherPrograms::default();
         let mut verdict = self.look(&mut sight, &mut others);
+        let owners = self.owners.clone();
+        post.run_on_loop(|reactor| reactor.pass_core_input(CoreInput::Owners(owners)));
         apply(post, verdict.clone());
         let (alive, ended) = bounded::<()>(0);
         let has_guests = Arc::new(AtomicBool::new(false));
@@ -140,8 +144,14 @@ impl Terms {
                 let Some(has_guests) = guests.measure(before != verdict) else { return };
                 let Some((dir, pause)) = self.pauses.as_ref().zip(sight.pause.as_ref()) else { continue };
                 let not_lent = verdict.as_ref().map(|it| it.reason.clone());
-                let answer =
-                    Answer { id: pause.id, process: std::process::id(), name: name.clone(), has_guests, not_lent };
+                let answer = Answer {
+                    id: pause.id,
+                    process: std::process::id(),
+                    name: name.clone(),
+                    has_guests,
+                    not_lent,
+                    is_desktop: self.owners.is_some(),
+                };
                 // After a failure it tries again, and the owner is told that this worker is silent.
                 if answered.as_ref() != Some(&answer) && dir.answer(&answer).is_ok() {
                     answered = Some(answer);
@@ -205,7 +215,7 @@ impl Guests {
 mod tests {
     use super::*;
 
-    const ALWAYS: Terms = Terms { hours: None, minute_of_day: || 0, only_idle: false, pauses: None };
+    const ALWAYS: Terms = Terms { hours: None, minute_of_day: || 0, only_idle: false, owners: None, pauses: None };
 
     #[test]
     fn hours_include_their_start_and_may_cross_midnight() {

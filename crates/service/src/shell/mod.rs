@@ -357,6 +357,8 @@ fn rules_for(cell: Option<&Cell>, context: &Context) -> Rules {
         grace_without_owner: Duration::ZERO,
         is_measured: true,
         is_detached: true,
+        // The cell of a neighbour's command has a priority of its own.
+        yields: context.0.allotment.as_ref().is_some_and(|got| got.yields) && !cell.is_some_and(|cell| cell.is_guest),
         memory: cell.map(|cell| cell.memory).or(context.memory_limit()),
         ..Rules::with_grace(context.0.workspace.as_ref().map_or(STOP_GRACE, |it| it.grace))
     }

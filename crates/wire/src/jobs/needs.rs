@@ -117,6 +117,10 @@ declare! {
         pub terms: bool = "TERMS" as Sparse,
         /// `NOT_LENT`: why it takes no guests now.
         pub not_lent: Option<String> = "NOT_LENT",
+        /// `OWNERS`: it is a desktop, whose terms cover the jobs of everybody but these people.
+        pub owners: Option<Vec<String>> = "OWNERS",
+        /// `OWNER_SLOTS`: the slots of a desktop that is not lent. Its `SLOTS` is then 0, for older masters.
+        pub owner_slots: Option<u32> = "OWNER_SLOTS" as Within<0, { MAX_SLOTS as u64 }>,
         /// `FREE_CORES`: how many cores the owner's programs leave to confined guests. Left out if they leave all.
         pub free_cores: Option<u32> = "FREE_CORES",
         /// `CHECKPOINTS`: it obeys `CHECKPOINT` and `STOP_WITHIN_MS`.
@@ -132,6 +136,8 @@ declare! {
         pub attempt: Attempt = "" as Flat,
         /// `GUEST`: it is a job of another master.
         pub is_guest: bool = "GUEST" as Sparse,
+        /// `USER`: whose job it is. This may also follow the `JOB`.
+        pub user: Option<String> = "USER",
         /// What it takes.
         pub needs: Needs = "SLOTS" | "MEMORY" | "NEEDS" as Spread,
     }
@@ -342,6 +348,11 @@ codec! {
 }
 
 impl Stock {
+    /// Whether this is a desktop whose terms cover the jobs of this person.
+    pub fn covers(&self, person: &str) -> bool {
+        self.owners.as_ref().is_some_and(|owners| owners.iter().all(|owner| owner != person))
+    }
+
     /// What a worker puts last among the services of its [`NativeWorker`], to send this as `HAS`.
     pub fn as_offer(&self) -> ServiceOffer {
         let mut json = Vec::new();
@@ -372,12 +383,14 @@ impl NativeWorker {
 }
 
 /// What a run has got of its worker.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Allotment {
     /// What its job needs.
     pub needs: Needs,
     /// Which ones it has got of each counted name, numbered from 0.
     pub units: Vec<(ServiceName, Vec<u32>)>,
+    /// Whether its command runs at the lowest priority.
+    pub yields: bool,
 }
 
 #[cfg(test)]

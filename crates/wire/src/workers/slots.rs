@@ -177,7 +177,7 @@ declare! {
             is_alone: bool = "ALONE" as Sparse,
             /// `NEEDS` for which the slot was offered.
             needs: Needs = "NEEDS" as Nested,
-            /// `USER` who has submitted the job. Only a neighbour is told.
+            /// `USER` who has submitted the job. Only a neighbour, or a master of the same lab, is told.
             user: Option<String> = "USER",
             /// The fields of `JOB`.
             order: JobOrder = "" as Flat,
@@ -262,6 +262,21 @@ declare! {
         pub has_home: bool = "HAS_HOME" as Sparse,
         /// `NEEDS` of each job. `COUNT` then counts jobs.
         pub needs: Needs = "NEEDS" as Nested,
+        /// `PERSON` with the fewest slots among those whose jobs these are. Only a master of the same lab is told.
+        pub person: Option<Standing> = "PERSON",
+        /// `RUNNING`: with `PERSON`, how many jobs the borrower had at this lender when it counted.
+        pub running: u32 = "RUNNING" as Sparse,
+    }
+
+    /// How much of a lab a person has whose jobs wait.
+    #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+    pub struct Standing {
+        /// `USER`.
+        pub user: String = "USER",
+        /// `SLOTS` that the person's running jobs take.
+        pub slots: u32 = "SLOTS",
+        /// `WEIGHT` of the queue in which the jobs wait: 1 to 100.
+        pub weight: u32 = "WEIGHT",
     }
 
     /// Why a lender gives no slots for some jobs.
@@ -353,5 +368,12 @@ declare! {
         pub is_isolated: bool = "ISOLATED" as Sparse,
         /// `RESULT`, with OK and NOK.
         pub result: Option<Json> = "RESULT" as Opaque,
+    }
+}
+
+impl Standing {
+    /// The slots in relation to the weight. The person with the lowest load is next.
+    pub fn load(&self) -> u64 {
+        (u64::from(self.slots) << 16) / u64::from(self.weight.max(1))
     }
 }

@@ -1,5 +1,7 @@
 //! Which jobs with needs start, and when. Each job is known by its `KEY`, which is also its `PARAMS`.
 
+mod people;
+
 use mutirao_state_machine::{Config, Identity, Input, LinkId, Output, QueueConfig};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Attempt, Body, Durability, JobRef, ServerId, decode};

@@ -371,7 +371,8 @@ impl Slots {
         }
         let link = self.borrowing.link_of(&id).expect("offers end with their link");
         let attempt = order.attempt.clone();
-        let user = user.filter(|_| self.borrowing.lenders[&id].partner.grant.is_some()).map(str::to_owned);
+        let partner = &self.borrowing.lenders[&id].partner;
+        let user = if partner.grant.is_some() || self.is_of_own_lab(partner) { user.map(str::to_owned) } else { None };
         let unsent = Some(Box::new((link, order, user, gate)));
         self.begin(attempt.clone(), Borrowed { lender: id, worker, lane, is_fetching: false, unsent }, &name, now);
         if !gate.is_unstored {

@@ -188,6 +188,8 @@ impl Slots {
                 except: except.clone(),
                 has_home,
                 needs: lane.needs.clone(),
+                person: None,
+                running: 0,
             };
             let want = by_method.entry((&lane.method, &lane.needs)).or_insert(new);
             want.count += count;
@@ -205,6 +207,13 @@ impl Slots {
             want.needs.is_plain() || with_needs <= MAX_WITH_NEEDS
         });
         wants.truncate(MAX_WANTS);
+        // With more wants, the names might not fit into the line.
+        if self.is_of_own_lab(partner) && wants.len() <= MAX_WANTS / 4 {
+            for want in &mut wants {
+                want.person = self.shortage.neediest(want).cloned();
+                want.running = self.borrowing.lenders[&partner.id].running as u32;
+            }
+        }
         wants
     }
 
@@ -261,6 +270,7 @@ impl Slots {
             told.method == want.method
                 && told.needs == want.needs
                 && told.has_home == want.has_home
+                && (&told.person, told.running) == (&want.person, want.running)
                 && want.count <= told.count.saturating_mul(2)
                 && excepts_no_more
         };

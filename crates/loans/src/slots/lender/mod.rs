@@ -5,6 +5,7 @@
 
 mod endings;
 mod offers;
+mod people;
 mod restart;
 mod shown;
 
@@ -136,6 +137,7 @@ pub(super) struct Lending {
     /// When the next cool-down ends.
     warms_at: Option<Time>,
     turns: u64,
+    is_lab: bool,
     /// When the awaited guests are given up.
     awaited_until: Option<Time>,
 }
@@ -257,8 +259,10 @@ impl Slots {
                 if borrower.results.len() > 2 * MAX_UNCONFIRMED {
                     return false;
                 }
+                // A neighbour's names mean other people.
+                let person = if borrower.partner.grant.is_none() { user.clone() } else { None };
                 let named = user.map(|user| ((order.attempt.clone(), worker.clone()), user));
-                self.start(id, worker, order, needs, is_alone, now);
+                self.start(id, worker, (order, person), needs, is_alone, now);
                 if let Some((key, user)) = named {
                     self.name_user(id, &key, &user);
                 }
@@ -288,7 +292,15 @@ impl Slots {
     }
 
     /// Starts a guest on a slot that is offered to its borrower, or hands it back.
-    fn start(&mut self, id: &ServerId, worker: ServerId, mut order: JobOrder, needs: Needs, is_alone: bool, now: Time) {
+    fn start(
+        &mut self,
+        id: &ServerId,
+        worker: ServerId,
+        (mut order, person): (JobOrder, Option<String>),
+        needs: Needs,
+        is_alone: bool,
+        now: Time,
+    ) {
         let borrower = self.lending.borrowers.get_mut(id).expect("it has just spoken");
         let has_room = FileOrder::change(&mut order, |files| {
             files.master = Some(borrower.partner.address.to_string());
@@ -329,7 +341,7 @@ impl Slots {
         };
         self.add_guest(key, guest, name, now);
         self.unreserve(id, &worker, 1, &needs);
-        self.links.out.notice(Notice::Start { worker, order, needs, is_alone });
+        self.links.out.notice(Notice::Start { worker, order, needs, is_alone, person });
     }
 
     fn add_guest(&mut self, key: GuestKey, guest: Guest, worker_name: String, now: Time) {
@@ -440,7 +452,7 @@ impl Slots {
         now: Time,
     ) -> Option<(ServerId, Lane)> {
         let in_the_way = self.shortage.overdue(self.policy.grace, now).find_map(|(lane, waited)| {
-            let guests = self.lending.guests.iter().filter(|((attempt, worker), _)| blocks(worker, attempt, lane));
+            let guests = self.recallable().filter(|((attempt, worker), _)| blocks(worker, attempt, lane));
             guests.max_by_key(|(_, guest)| guest.begun).map(|(key, _)| (key.clone(), lane.clone(), waited))
         });
         let (key, lane, waited) = in_the_way?;

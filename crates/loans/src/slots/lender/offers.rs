@@ -88,7 +88,7 @@ impl Borrower {
     }
 
     /// What it wants with these needs that a worker may run.
-    fn wants_of<'a>(
+    pub(super) fn wants_of<'a>(
         &'a self,
         spare: &'a Spare<'a>,
         needs: &'a Needs,
@@ -105,12 +105,16 @@ impl Borrower {
         )
     }
 
+    pub(super) fn can_take(&self) -> bool {
+        !self.wants.is_empty() && !self.is_silent && self.results.len() < MAX_UNCONFIRMED
+    }
+
     fn slots(&self) -> u32 {
         self.offered + self.running + self.further_slots
     }
 
     /// Whether more of its jobs with these needs could run on a worker than it has offers for.
-    fn wants_more(&self, spare: &Spare<'_>, needs: &Needs, own: &Hello) -> bool {
+    pub(super) fn wants_more(&self, spare: &Spare<'_>, needs: &Needs, own: &Hello) -> bool {
         let wanted = self.wants_of(spare, needs, own).fold(0, |sum, want| want.count.saturating_add(sum));
         let offered = || self.shares.values().map(|share| u64::from(share.offers(needs))).sum::<u64>();
         wanted > 0 && spare.whole.fits(needs) && (u64::from(self.offered) < wanted || offered() < wanted)
@@ -122,7 +126,7 @@ impl Borrower {
     }
 
     /// Sends the results that wait, and these offers. An offer goes with the result of its slot if it can.
-    fn flush(&mut self, link: LinkId, mut offers: Vec<Offered>, links: &mut Links, now: Time) {
+    pub(super) fn flush(&mut self, link: LinkId, mut offers: Vec<Offered>, links: &mut Links, now: Time) {
         for (ended, _) in self.results.iter().skip(self.sent) {
             let mut ended = ended.clone();
             let fits = |it: &&mut Offered| {
@@ -203,9 +207,9 @@ impl Slots {
         self.lending.borrowers.values().flat_map(|borrower| &borrower.partner.grant).any(|grant| grant.confined)
     }
 
-    /// How many guests run on workers that `fits`.
+    /// How many guests that can be recalled run on workers that `fits`.
     pub fn guests_on(&self, fits: &dyn Fn(&ServerId) -> bool) -> usize {
-        self.lending.guests.keys().filter(|(_, worker)| fits(worker)).count()
+        self.recallable().filter(|((_, worker), _)| fits(worker)).count()
     }
 
     /// Whether slots of an own worker are lent or offered.
@@ -252,9 +256,7 @@ impl Slots {
         for (id, borrower) in self.lending.borrowers.iter().filter(|(_, it)| it.link.is_some()) {
             let is_whole = self.policy.rule == Rule::Threshold && borrower.partner.grant.is_none();
             let refusal = self.refusal(borrower, healthy, is_member, now);
-            let can_take =
-                !borrower.wants.is_empty() && !borrower.is_silent && borrower.results.len() < MAX_UNCONFIRMED;
-            if refusal.is_none() && can_take {
+            if refusal.is_none() && borrower.can_take() {
                 eligible.push(id.clone());
             }
             let refusals = refusal.map_or_else(|| self.forbidden(borrower), |refusal| vec![refusal]);
@@ -370,7 +372,7 @@ impl Slots {
     }
 
     /// Adds room for one job to the offers of a borrower.
-    fn offer(&mut self, spare: &Spare<'_>, id: &ServerId, needs: Needs, its: &mut Vec<Offered>, now: Time) {
+    pub(super) fn offer(&mut self, spare: &Spare<'_>, id: &ServerId, needs: Needs, its: &mut Vec<Offered>, now: Time) {
         self.lending.turns += 1;
         self.lending.holds.retain(|hold| !hold.is_for(id, &needs));
         *self.lending.reserved.entry(spare.worker.clone()).or_default() += 1;
@@ -409,14 +411,19 @@ impl Slots {
 
     /// Tells the node what is offered of a worker now.
     fn tell_reserved(&mut self, worker: &ServerId) {
-        let jobs = self.lending.reserved.get(worker).copied().unwrap_or(0);
-        let shares = self.lending.borrowers.values().filter_map(|borrower| borrower.shares.get(worker));
-        let needs = shares.flat_map(|share| &share.offered_for).cloned().collect();
+        let (jobs, needs) = self.reserved_on(worker);
         self.links.out.notice(Notice::Reserve { worker: worker.clone(), jobs, needs });
     }
 
+    /// For how many jobs a worker is offered, and the needs of those that have any.
+    pub fn reserved_on(&self, worker: &ServerId) -> (u32, Vec<Needs>) {
+        let jobs = self.lending.reserved.get(worker).copied().unwrap_or(0);
+        let shares = self.lending.borrowers.values().filter_map(|borrower| borrower.shares.get(worker));
+        (jobs, shares.flat_map(|share| &share.offered_for).cloned().collect())
+    }
+
     /// Whether lending slots of this worker would leave fewer workers without guests than `keep`.
-    fn is_kept(&self, worker: &ServerId, healthy: usize) -> bool {
+    pub(super) fn is_kept(&self, worker: &ServerId, healthy: usize) -> bool {
         if self.policy.keep == 0 {
             return false;
         }
@@ -449,10 +456,7 @@ impl Slots {
             });
             usable.min_by_key(|(_, dealt)| **dealt).map(|(needs, _)| needs.clone())
         };
-        let is_within_cap = |(_, borrower): &(&ServerId, &Borrower)| {
-            let workers = borrower.shares.len() + usize::from(!borrower.shares.contains_key(spare.worker));
-            self.policy.cap.is_none_or(|cap| workers <= cap as usize)
-        };
+        let is_within_cap = |(_, borrower): &(&ServerId, &Borrower)| self.is_within_cap(borrower, spare.worker);
         let rank = |(id, borrower, _): &(&ServerId, &Borrower, Needs)| {
             let favours = self.book.account.borrowed_from(id, now);
             (borrower.slots(), Reverse(favours), !borrower.keeps(spare.worker), borrower.served)
@@ -460,6 +464,11 @@ impl Slots {
         let borrowers = eligible.iter().map(|id| (id, &self.lending.borrowers[id]));
         let able = borrowers.filter(is_within_cap).filter_map(|(id, it)| Some((id, it, next_needs(id, it)?)));
         able.min_by_key(rank).map(|(id, _, needs)| (id, needs))
+    }
+
+    pub(super) fn is_within_cap(&self, borrower: &Borrower, worker: &ServerId) -> bool {
+        let workers = borrower.shares.len() + usize::from(!borrower.shares.contains_key(worker));
+        self.policy.cap.is_none_or(|cap| workers <= cap as usize)
     }
 
     /// Whether the grant of a neighbour allows this many more slots.

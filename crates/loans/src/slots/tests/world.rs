@@ -439,6 +439,7 @@ impl Master {
                     let avoided = self.avoided.iter().filter(|(lane, _)| *lane == job.lane);
                     let except = avoided.map(|(_, worker)| worker.clone()).collect();
                     all.push(Waiting {
+                        person: None,
                         lane: job.lane.clone(),
                         count: 1,
                         since: job.since,

@@ -1,0 +1,51 @@
+//! How the people of a lab share its machines, with real processes.
+#![cfg(target_os = "linux")]
+
+use crate::lab::{invited, lab};
+use crate::support::account::Account;
+
+fn wait_for_jobs(asker: &Account, person: &str, status: &str, count: usize) {
+    asker.until(&format!("test $(node job ls --owner {person} --status {status} | grep -c sleep) = {count}"));
+}
+
+#[test]
+fn the_terms_of_a_desktop_cover_everybody_but_its_owner() {
+    let alpha = lab("alpha");
+    let bob = invited(&alpha, "--client bob", "");
+    let desk = invited(&alpha, "", "--name desk --has desk --slots 3 --grace 1 --desktop");
+    let nice = "node submit --wait --needs desk -- nice";
+    assert_eq!([bob.ok(nice), desk.ok(nice)], ["19".to_owned(), desk.ok("nice")]);
+
+    let long =
+        "node submit --needs desk --attempts 1 -- sh -c 'echo $ATTEMPT >>~/$JOB_ID; sleep 999' | cut -d ' ' -f 1";
+    let [other, own] = [&bob, &desk].map(|person| person.ok(long));
+    desk.until(&format!("test -s ~/{other} -a -s ~/{own}"));
+    desk.until("node loan pause | grep 'free of other people'");
+    bob.until(&format!("node why {other} | grep 'desk takes only.*paused'"));
+    desk.ok(nice);
+    desk.ok("node loan resume");
+    desk.until(&format!("test $(wc -l <~/{other}) = 2"));
+    assert_eq!(desk.ok(&format!("cat ~/{own}")), "1");
+}
+
+#[test]
+fn people_at_two_masters_share_the_workers_of_one_until_they_are_revoked() {
+    let alpha = Account::new();
+    alpha.ok("node up --host 127.0.0.1 --port 0 --slots 4 --grace 1 --name alpha --has big");
+    let beta = invited(&alpha, "--master", "--host 127.0.0.1 --port 0 --slots 1 --grace 1 --name beta");
+    let ana = invited(&alpha, "--client ana", "");
+    let bob = invited(&beta, "--client bob", "");
+    ana.ok("seq 400 | node each --detach --needs big 'sleep 2 # {}'");
+    ana.until("node job ls --status RUNNING | grep sleep");
+    bob.ok("seq 4 | node each --detach --needs big 'sleep 999 # {}'");
+    wait_for_jobs(&alpha, "bob", "RUNNING", 2);
+
+    assert!(beta.ok("node admin revoke bob --keep-jobs 2>&1").contains("jobs of bob go on (4)"));
+    assert!(beta.ok("node admin revoke bob 2>&1").contains("jobs of bob are cancelled (4)"));
+    wait_for_jobs(&alpha, "bob", "CANCELLED", 4);
+}
+
+#[test]
+fn a_denied_job_is_explained_by_the_account_of_its_worker() {
+    lab("alpha").fails("node each 'echo {}: Permission denied >&2; false' ::: out", "account of their worker");
+}
