@@ -44,5 +44,6 @@ mod support;
 mod tool;
 #[cfg(target_os = "linux")]
 mod top;
+mod upkeep;
 mod value;
 mod why;

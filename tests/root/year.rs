@@ -2,6 +2,8 @@
 //!
 //! Each event happens while jobs run and wait. Afterwards every job that was ever accepted must deliver its file, and
 //! no two starts of a job may have had the same attempt number.
+//!
+//! In a lab, a long job goes through such events without starting again.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,6 +13,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::support::account::Account;
 use crate::support::netns::{Machine, Switch, machines};
 use crate::support::process::Process;
 use crate::support::site::Site;
@@ -225,4 +228,48 @@ fn a_cluster_loses_no_job_and_repeats_no_attempt_number_through_a_year_of_events
     }
 
     cluster.live_through("next-year", |_| {});
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_job_in_a_lab_starts_once_through_an_outage_a_reboot_of_its_master_new_options_and_an_upgrade() {
+    let (_switch, machines) = machines(2);
+    let accounts = [Account::ordinary("head", 61011), Account::ordinary("desk", 61012)];
+    let [head, desk] = &accounts;
+    let on_head = |lines: &str| machines[0].within(|| head.ok(lines));
+    let on_desk = |lines: &str| machines[1].within(|| desk.ok(lines));
+    // This job needs the second slot of the same worker.
+    let wait_for_contact = || machines[0].within(|| head.until("node submit --wait --needs desk -- true"));
+    on_head("touch crontab; node up");
+    on_desk(&format!("{} --has desk --slots 2", machines[0].within(|| head.invite(""))));
+    let script = "echo $ATTEMPT >> ~/starts; until [ -e ~/end ]; do sleep 0.2; done; echo finished";
+    let job = on_head(&format!("node submit --needs desk -- sh -c '{script}' | cut -d ' ' -f 1"));
+    desk.until("test -s starts");
+
+    machines[1].set_link(false);
+    sleep(Duration::from_secs(20));
+    machines[1].set_link(true);
+    wait_for_contact();
+
+    let names = ["up", "worker", "master"];
+    on_head(&format!("kill -9 {}", names.map(|name| head.process(name).unwrap()).join(" ")));
+    sleep(Duration::from_secs(10));
+    on_head(r#"env -i sh -c "$(sed s/@reboot// crontab)" &"#);
+    wait_for_contact();
+
+    on_head("node up --keep-for 7d");
+    assert!(!on_desk("node up --slots 3 --lend-hours 19-07").contains(&job));
+    wait_for_contact();
+
+    let worker = desk.process("worker");
+    let upgrade = "cp bin/mutirao new; mv new bin/mutirao; node up";
+    on_head(upgrade);
+    assert!(on_desk(upgrade).contains(&format!("the new program waits for the job {job}")));
+    wait_for_contact();
+
+    on_desk("touch end");
+    assert!(on_head(&format!("node job show --wait {job}")).contains("finished"));
+    wait_within(PATIENCE, "the new worker", || desk.process("worker").filter(|new| Some(new) != worker.as_ref()));
+    wait_for_contact();
+    assert_eq!(on_desk("cat starts"), "1");
 }

@@ -13,7 +13,7 @@ use super::process::{PROGRAM, Process, heedful};
 use super::wait::{wait_ok, wait_within};
 
 const STAND_INS: [(&str, &str); 3] = [
-    ("systemctl", "exit 1"),
+    ("systemctl", r#"[ "$*" = "is-enabled cron" ] && echo enabled"#),
     ("loginctl", "exit 1"),
     ("crontab", r#"if [ "$1" = -l ]; then cat ~/crontab; else cat > ~/crontab; fi"#),
 ];

@@ -280,18 +280,11 @@ impl Setup {
         // Without commands, a service called `shell` is a program of this node, written for its own master.
         config.commands_for_anybody |= !services.allow_exec;
         if let Some(worker) = &config.worker {
-            services.threads = services.threads.max(worker.slots as usize + CALL_THREADS).min(4096);
+            // In a lab, a running worker can get more slots. Threads start only when they are needed.
+            let slots = if protocols.is_lab { mutirao_wire::MAX_SLOTS } else { worker.slots };
+            services.threads = services.threads.max(slots as usize + CALL_THREADS).min(4096);
             if services.allow_exec {
-                let newer = [mutirao_wire::setup::NEED_ONCE, mutirao_wire::checkpoint::NEED_PATHS].map(str::to_owned);
-                for name in [mutirao_wire::setup::NEED.to_owned()]
-                    .into_iter()
-                    .chain(mutirao_service::pythons::names())
-                    .chain(newer)
-                {
-                    // This fails if the owner has given the name already, or too many others.
-                    let _: Result<(), String> = protocols.stock.named.add(&name);
-                }
-                let _: Result<(), String> = protocols.stock.named.add(mutirao_wire::datasets::NEED);
+                add_abilities(&mut protocols.stock);
             }
         }
         if dir.is_none() {
@@ -339,6 +332,17 @@ impl Setup {
         };
         Ok(Launch::new(listener, settings).security(security).storage(storage).protocols(protocols))
     }
+}
+
+/// Adds what every worker has that runs commands, such as its Pythons.
+pub fn add_abilities(stock: &mut mutirao_wire::needs::Stock) {
+    let newer = [mutirao_wire::setup::NEED_ONCE, mutirao_wire::checkpoint::NEED_PATHS].map(str::to_owned);
+    for name in [mutirao_wire::setup::NEED.to_owned()].into_iter().chain(mutirao_service::pythons::names()).chain(newer)
+    {
+        // This fails if the owner has given the name already, or too many others.
+        let _: Result<(), String> = stock.named.add(&name);
+    }
+    let _: Result<(), String> = stock.named.add(mutirao_wire::datasets::NEED);
 }
 
 /// The settings for storage that programs give in [`Security`].

@@ -37,8 +37,7 @@ impl Home {
     pub fn find() -> Outcome<Home> {
         let base = mutirao_store::default_base()?;
         // Many labs share home directories between machines. Elsewhere the directory must outlast a new host name.
-        let name = if mutirao_os::is_on_network(&base) { format!("lab-{}", host_name()) } else { "lab".to_owned() };
-        Ok(Home(base.join(name)))
+        Ok(if mutirao_os::is_on_network(&base) { crate::hosts::find(&base) } else { Home(base.join("lab")) })
     }
 
     /// Where a master keeps what it has from the lab with this fingerprint.

@@ -17,6 +17,7 @@ pub mod certificates;
 pub mod clones;
 pub mod contacts;
 pub mod home;
+pub mod hosts;
 pub mod invitation;
 pub mod keys;
 pub mod neighbours;

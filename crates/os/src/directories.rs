@@ -43,6 +43,30 @@ pub fn is_on_network(_path: &Path) -> bool {
     false
 }
 
+/// Makes or finds a directory on a disk of this machine that only this user can enter, and in which programs can run.
+#[cfg(target_os = "linux")]
+pub fn local_directory() -> Option<PathBuf> {
+    use std::os::unix::fs::MetadataExt;
+
+    use rustix::fs::{StatVfsMountFlags, statvfs};
+
+    let user = rustix::process::geteuid().as_raw();
+    let runs_programs = |base: &Path| statvfs(base).is_ok_and(|disk| !disk.f_flag.contains(StatVfsMountFlags::NOEXEC));
+    // Anybody could have made something of this name.
+    let is_private = |found: fs::Metadata| found.is_dir() && found.uid() == user && found.mode() & 0o077 == 0;
+    let bases = ["/var/tmp", "/scratch", "/tmp"].map(Path::new).into_iter();
+    let mut dirs = bases
+        .filter(|base| runs_programs(base) && !is_on_network(base))
+        .map(|base| base.join(format!("mutirao-of-{user}")));
+    dirs.find(|dir| create_scratch_dir(dir).is_ok() && fs::symlink_metadata(dir).is_ok_and(is_private))
+}
+
+/// Only Linux tells which disks are local.
+#[cfg(not(target_os = "linux"))]
+pub fn local_directory() -> Option<PathBuf> {
+    None
+}
+
 /// Makes renames in `dir` durable.
 #[cfg(unix)]
 pub fn sync_dir(dir: &Path) -> io::Result<()> {

@@ -10,7 +10,7 @@ mod signals;
 mod versions;
 
 pub use clocks::{now, wall_clock};
-pub use directories::{create_dir, create_scratch_dir, is_on_network, state_directory, sync_dir};
+pub use directories::{create_dir, create_scratch_dir, is_on_network, local_directory, state_directory, sync_dir};
 pub use removal::remove_all;
 #[cfg(unix)]
 pub use signals::is_ignored;
@@ -21,4 +21,20 @@ pub fn leave_terminal() {
     // This fails for the leader of a group, such as a service of systemd, which has no terminal.
     #[cfg(unix)]
     let _ = rustix::process::setsid();
+}
+
+/// The permissions that new files of this process do not get. 0 on Windows.
+pub fn umask() -> u16 {
+    // It can be read only by setting it.
+    let mask = set_umask(0o077);
+    set_umask(mask);
+    mask
+}
+
+/// Sets these permissions, also for later children, and returns the previous ones. Does nothing on Windows.
+pub fn set_umask(_mask: u16) -> u16 {
+    #[cfg(unix)]
+    return rustix::process::umask(rustix::fs::Mode::from_raw_mode(_mask as _)).as_raw_mode() as _;
+    #[cfg(not(unix))]
+    0
 }

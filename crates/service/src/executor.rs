@@ -79,6 +79,17 @@ impl Executor {
         Ok(executor)
     }
 
+    /// Replaces the Rust service of the same name, which it returns. Runs that have begun keep the former one.
+    pub(super) fn replace(&mut self, service: Box<dyn Service>) -> ServiceName {
+        let offer = service.offer();
+        self.services.insert(offer.name.clone(), RustService { offer: offer.clone(), service: Arc::from(service) });
+        match &self.programs {
+            Some(programs) => programs.replace_own(&offer),
+            None => self.runs.report.offers(self.services.values().map(|own| own.offer.clone()).collect()),
+        }
+        offer.name
+    }
+
     /// Starts a run and returns immediately. The outcome is sent to the [`Report`]; for a cheap method or a result in
     /// memory this happens before the function returns. The time limit includes waiting for a thread or a program.
     pub fn run(&self, run: Run) {

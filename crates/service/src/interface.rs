@@ -7,7 +7,7 @@ use std::time::Duration;
 use mutirao_state_machine::{Outcome, Run, RunId};
 use mutirao_wire::needs::Allotment;
 
-use super::{CacheCounts, Executor, ExecutorConfig, Redis, Report, Workspace};
+use super::{CacheCounts, Executor, ExecutorConfig, Redis, Report, Service, Workspace};
 
 /// A service executor that is not started yet. The event loop starts it with the node.
 pub trait ServicesAtRest: Send {
@@ -44,6 +44,12 @@ pub trait Services: Send {
     /// Notes what a run has got of its worker, before that run begins. Never blocks.
     #[doc(hidden)]
     fn allot(&self, _run: RunId, _allotment: &Arc<Allotment>) {}
+
+    /// Lets another `shell` run the commands that begin from now on. Returns the runs of `shell.run` that have begun.
+    #[doc(hidden)]
+    fn replace_shell(&mut self, _shell: Box<dyn Service>) -> Vec<RunId> {
+        Vec::new()
+    }
 
     /// Stops a run: asks it to end, and kills it after two seconds. Its end is reported as usual. Never blocks.
     fn stop(&self, run: RunId);
@@ -105,6 +111,11 @@ impl Services for Executor {
 
     fn allot(&self, run: RunId, allotment: &Arc<Allotment>) {
         self.runs.allot(run, allotment);
+    }
+
+    fn replace_shell(&mut self, shell: Box<dyn Service>) -> Vec<RunId> {
+        let name = self.replace(shell);
+        self.runs.matching(|run| run.service == name && run.method == mutirao_wire::ServiceName::run())
     }
 
     fn stop(&self, run: RunId) {

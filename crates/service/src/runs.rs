@@ -66,6 +66,11 @@ impl Runs {
         self.state.lock().expect("no holder of this lock panics")
     }
 
+    /// The runs that have begun and meet a condition.
+    pub(super) fn matching(&self, fits: impl Fn(&mutirao_state_machine::Run) -> bool) -> Vec<RunId> {
+        self.state().runs.iter().filter(|(_, entry)| fits(&entry.running.run)).map(|(id, _)| *id).collect()
+    }
+
     /// Notes what a run has got, which may begin later or never.
     pub(super) fn allot(&self, run: RunId, allotment: &Arc<Allotment>) {
         let mut allotments = self.allotments.lock().expect("no holder of this lock panics");

@@ -85,6 +85,11 @@ impl Bookings {
         None
     }
 
+    /// The runs that wait for room.
+    pub(super) fn waiting(&self) -> Vec<RunId> {
+        self.runs.iter().filter(|(_, booking)| matches!(booking, Booking::Waiting(..))).map(|(run, _)| *run).collect()
+    }
+
     fn allotments(&self) -> impl Iterator<Item = &Allotment> {
         let of_runs = self.runs.values().filter_map(|booking| match booking {
             Booking::Started(allotment) | Booking::Stopped(Some(allotment)) => Some(&**allotment),

@@ -112,6 +112,8 @@ struct Call {
 pub(super) struct Jobs {
     me: ServerId,
     pub(super) slots: u32,
+    /// The most slots that it has ever had. Jobs go on when their slots are taken away.
+    pub(super) most_slots: u32,
     held: SortedMap<Attempt, Held>,
     /// The running attempts by run.
     runs: SortedMap<RunId, Attempt>,
@@ -138,6 +140,7 @@ impl Jobs {
         Jobs {
             me,
             slots,
+            most_slots: slots,
             held: SortedMap::new(),
             runs: SortedMap::new(),
             guests: SortedMap::new(),
@@ -410,7 +413,7 @@ impl Jobs {
 
     /// Panics if the tables contradict each other.
     pub(super) fn check_invariants(&self) {
-        assert!(self.runs.len() <= self.slots as usize, "more attempts are running than there are slots");
+        assert!(self.runs.len() <= self.most_slots as usize, "more attempts are running than there are slots");
         assert!(self.calls.len() <= MAX_CALLS);
         let running = self.held.values().filter(|held| matches!(held, Held::Running(_))).count();
         assert_eq!(running, self.runs.len());

@@ -19,6 +19,7 @@
 use mutirao_state_machine::{LinkId, Run};
 use mutirao_wire::Address;
 
+mod adjustment;
 mod assignment;
 mod bookings;
 mod course;
@@ -39,6 +40,7 @@ mod tests;
 mod tie;
 mod usage;
 
+pub use adjustment::Adjustment;
 pub use assignment::AssignmentView;
 pub use phases::Worker;
 pub use terms::Withheld;

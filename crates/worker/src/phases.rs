@@ -81,7 +81,9 @@ pub(super) enum Place {
 pub struct Worker {
     pub(super) me: ServerId,
     pub(super) name: String,
-    grace: Duration,
+    pub(super) grace: Duration,
+    /// Whether it takes no new jobs, because it waits for a restart.
+    pub(super) is_closed: bool,
     pub(super) interval: Duration,
     pub(super) timeout: Duration,
     /// After this silence the native master considers the worker lost, as it has said.
@@ -135,6 +137,7 @@ impl Worker {
             me: server_id,
             name,
             grace: config.grace,
+            is_closed: false,
             interval,
             timeout,
             patience: timeout,

@@ -465,6 +465,7 @@ impl Worker {
         let person = self.person_of(&order);
         let is_covered = self.covers(guest.is_some(), person.as_deref());
         let closed = match (self.draining, &self.assignment.moving) {
+            _ if self.is_closed => Some((Cause::HandedBack, DRAINING)),
             (Some(_), _) => Some((Cause::HandedBack, DRAINING)),
             (None, Some(_)) => Some((Cause::HandedBack, MOVING)),
             (None, None) => (is_covered && self.withheld.is_some()).then_some((Cause::NoGuests, NO_GUESTS)),

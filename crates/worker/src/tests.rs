@@ -11,6 +11,7 @@ use mutirao_wire::*;
 
 use super::*;
 
+mod adjustment;
 mod assignment;
 mod desktop;
 mod links;

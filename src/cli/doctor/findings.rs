@@ -29,7 +29,7 @@ pub(super) enum Level {
 /// The result of one check. `node` and `check` are set when it is reported.
 #[derive(Serialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub(super) struct Finding {
+pub(crate) struct Finding {
     pub(super) node: String,
     pub(super) check: &'static str,
     pub(super) level: Level,
@@ -42,7 +42,7 @@ pub(super) fn ok(detail: impl Display) -> Finding {
     Finding { node: String::new(), check: "", level: Level::Ok, detail: detail.to_string(), solution: None }
 }
 
-fn warning(detail: impl Display, solution: &'static str) -> Finding {
+pub(crate) fn warning(detail: impl Display, solution: &'static str) -> Finding {
     Finding { level: Level::Warning, solution: Some(solution), ..ok(detail) }
 }
 
@@ -51,7 +51,7 @@ pub(super) fn namespaces() -> Option<Finding> {
     missing_namespaces().map(|missing| warning(missing, ALLOW_NAMESPACES))
 }
 
-fn problem(detail: impl Display, solution: &'static str) -> Finding {
+pub(crate) fn problem(detail: impl Display, solution: &'static str) -> Finding {
     Finding { level: Level::Problem, ..warning(detail, solution) }
 }
 

@@ -3,7 +3,7 @@
 //! The checks run concurrently and share one deadline. Only the named node gets the user's token, because a wrong
 //! address may belong to anybody. This module asks, and `findings` judges the answers.
 
-mod findings;
+pub(super) mod findings;
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -93,6 +93,8 @@ pub(crate) fn run(args: &DoctorArgs) -> u8 {
         all.push(Finding { node: named.clone(), check: "time", ..findings::unfinished() });
     }
     all.extend(findings::namespaces().map(|finding| Finding { node: named.clone(), check: "guests", ..finding }));
+    let of_machine = crate::cli::lab::health::findings().into_iter();
+    all.extend(of_machine.map(|finding| Finding { node: named.clone(), check: "machine", ..finding }));
     all.order_by_key(|it| (it.node != named, it.node.clone(), it.check));
     // Several masters may know of the same credential.
     let mut expiring = HashSet::new();

@@ -45,20 +45,36 @@ fn unit_path(home: &Home) -> Option<PathBuf> {
     Some(chosen.or(Some(env::home_dir()?.join(".config")))?.join("systemd/user").join(unit_name(home)))
 }
 
+/// Runs a supervisor as soon as its program and its directory are there. They may be mounted after cron has started.
+const WHEN_MOUNTED: &str = r#"until [ -x "$0" ] && [ -d "${2#*=}" ]; do sleep 5; done; exec "$0" "$@""#;
+
 /// Starts a supervisor unless one runs. Returns a sentence that says what it survives.
 pub(super) fn start(home: &Home, machine: &Machine) -> Outcome<String> {
     let name = unit_name(home);
-    if !machine.wants_autostart() {
+    let words = ["/bin/sh", "-c", WHEN_MOUNTED].map(str::to_owned).into_iter().chain(supervisor::words(home, machine));
+    let command = Vec::from_iter(words.map(|word| shell_word(&word))).join(" ").replace('%', r"\%");
+    let install_cron = || set_crontab(home, Some(&command)) && cron_starts();
+    let start_unit = || systemctl(&["start", &name]) && supervisor::wait_until_running(home, true);
+    if machine.wants_autostart() && install_unit(home, machine).is_some() {
+        if home.is_running(SUPERVISOR) || start_unit() {
+            let mut condition = "";
+            // systemd looks for units only once.
+            if !unit_path(home).is_some_and(|path| mutirao_os::is_on_network(&path)) {
+                set_crontab(home, None);
+            } else if !install_cron() {
+                condition = " if your home directory is mounted in time";
+            }
+            return Ok(format!("It survives crashes, logout and reboots{condition} (systemd's user unit {name})."));
+        }
+        systemctl(&["stop", &name]);
         remove(home);
-    } else if install_unit(home, machine).is_some() && (home.is_running(SUPERVISOR) || systemctl(&["start", &name])) {
-        set_crontab(home, None);
-        return Ok(format!("It survives crashes, logout and reboots (systemd's user unit {name})."));
+    } else if !machine.wants_autostart() {
+        remove(home);
     }
     if !home.is_running(SUPERVISOR) {
         supervisor::detach(home, machine)?;
     }
-    let command = supervisor::words(home, machine).map(|word| shell_word(&word)).join(" ").replace('%', r"\%");
-    let has_cron = machine.wants_autostart() && set_crontab(home, Some(&command));
+    let has_cron = machine.wants_autostart() && install_cron();
     let ends_at_logout = cfg!(windows) || loginctl_says_yes(&["show-session", "--property=KillUserProcesses"]);
     Ok(match (has_cron, ends_at_logout) {
         (true, false) => "It survives crashes, logout and reboots (a line in your crontab).",
@@ -69,12 +85,30 @@ pub(super) fn start(home: &Home, machine: &Machine) -> Outcome<String> {
     .to_owned())
 }
 
-fn install_unit(home: &Home, machine: &Machine) -> Option<()> {
+/// Whether the system starts cron. `crontab` takes a table even if it does not.
+fn cron_starts() -> bool {
+    const NAMES: [&str; 4] = ["cron", "crond", "cronie", "fcron"];
+    let state = |name| Command::new("systemctl").args(["is-enabled", name]).output().map(|output| output.stdout);
+    let states = NAMES.map(|name| state(name).unwrap_or_default());
+    let any_is = |word: &str| states.iter().any(|state| state.trim_ascii() == word.as_bytes());
+    let is_cron = |process: &sysinfo::Process| NAMES.iter().any(|name| process.name() == *name);
+    let runs = || supervisor::processes().processes().values().any(is_cron);
+    // macOS starts it whenever there is a table.
+    cfg!(target_os = "macos") || any_is("enabled") || !any_is("disabled") && !any_is("masked") && runs()
+}
+
+/// A command line as systemd reads it, which expands variables in the arguments but not in the program.
+fn unit_command([program, arguments @ ..]: [String; 3]) -> String {
+    let escaped = |word: String| word.replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%");
+    let words = [program].into_iter().chain(arguments.map(|word| word.replace('$', "$$")));
+    Vec::from_iter(words.map(|word| format!("\"{}\"", escaped(word)))).join(" ")
+}
+
+pub(super) fn install_unit(home: &Home, machine: &Machine) -> Option<()> {
     let lingers = || loginctl_says_yes(&["show-user", &machine.user, "--property=Linger"]);
     let may_linger = || system(&["loginctl", "--no-ask-password", "enable-linger"], b"").is_ok();
     (systemctl(&["show-environment"]) && (lingers() || may_linger())).then_some(())?;
-    let quoted = |word: String| word.replace('\\', r"\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$");
-    let command = supervisor::words(home, machine).map(|word| format!("\"{}\"", quoted(word))).join(" ");
+    let command = unit_command(supervisor::words(home, machine));
     // With a shared home directory, every machine sees this unit.
     let host = sysinfo::System::host_name().filter(|_| mutirao_os::is_on_network(&home.0)).unwrap_or_default();
     let unit = format!(
@@ -113,4 +147,14 @@ pub(super) fn remove(home: &Home) {
         let _: std::io::Result<()> = fs::remove_file(path);
     }
     set_crontab(home, None);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dollar_is_doubled_only_in_the_arguments_of_a_unit() {
+        assert_eq!(unit_command(["/a$b/5%", "up", "/c$d"].map(str::to_owned)), r#""/a$b/5%%" "up" "/c$$d""#);
+    }
 }

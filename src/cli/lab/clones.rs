@@ -48,6 +48,8 @@ pub(super) fn separate_if_told(home: &Home, machine: &mut Machine) -> Outcome<()
     eprintln!("note: this machine is a clone of {}, so it is now the worker {name}", machine.shown_name());
     machine.own.remove("name");
     machine.name = name;
+    // A running worker has the id of the original, so its restart cannot wait.
+    super::waiting::hurry(home)?;
     home.save(machine)
 }
 

@@ -45,6 +45,13 @@ pub(super) struct Machine {
     pub(super) build: String,
     /// Variables of the terminal that the nodes would lack after a reboot.
     pub(super) environment: SortedMap<String, String>,
+    /// Those among them that `--env` has named, and how often that has changed them.
+    #[serde(default)]
+    pub(super) named_variables: Vec<String>,
+    #[serde(default)]
+    pub(super) variable_edits: u64,
+    /// That of the terminal. `None` if release 0.3.0 has written the file.
+    pub(super) umask: Option<u16>,
 }
 
 impl Stored for Machine {
@@ -71,6 +78,14 @@ impl Machine {
 
     pub(super) fn wants_autostart(&self) -> bool {
         value(&self.own, "autostart").unwrap_or(true)
+    }
+
+    pub(super) fn confines(&self) -> bool {
+        value(&self.worker, "confine").unwrap_or(false)
+    }
+
+    pub(super) fn has_program_of(&self, other: &Machine) -> bool {
+        self.program == other.program && self.build == other.build
     }
 
     /// The name that its owner has chosen, or else that in the roster.
@@ -153,11 +168,15 @@ impl Machine {
         all.iter().flat_map(|(option, values)| values.iter().map(move |value| format!("--{option}={value}"))).collect()
     }
 
-    /// Names all that a node must be restarted for.
+    /// Names all that a node must follow. Without `--env`, a supervisor of release 0.3.0 computes the same.
     pub(super) fn revision(&self, home: &Home, node: Role) -> Outcome<String> {
         let own_master = (self.role == Role::Master).then(|| self.bind());
         let parts = (own_master, &self.program, &self.build, self.chosen(node), self.data_dir(home, node));
-        Ok(mutirao_auth::fingerprint(serde_json::to_string(&parts)?.as_bytes()))
+        let mut text = serde_json::to_string(&parts)?;
+        if node == Role::Worker && self.variable_edits > 0 {
+            text += &self.variable_edits.to_string();
+        }
+        Ok(mutirao_auth::fingerprint(text.as_bytes()))
     }
 
     /// All arguments of a node, beginning with its command.
@@ -169,7 +188,8 @@ impl Machine {
             Role::Master => options.extend(masters.skip(1).map(|peer| ("peer", peer))),
             _ => options.extend(masters.map(|master| ("master", master))),
         }
-        let state = self.state(home, node).unwrap_or_else(|| self.data_dir(home, node));
+        let local = if node == Role::Worker { super::local_disk::place(home, self) } else { None };
+        let state = local.or_else(|| self.state(home, node)).unwrap_or_else(|| self.data_dir(home, node));
         options.push(("data-dir", state.display().to_string()));
         let options = options.into_iter().map(|(option, value)| format!("--{option}={value}"));
         Ok([node.as_str().to_owned()].into_iter().chain(self.chosen(node)).chain(options).collect())

@@ -11,6 +11,8 @@
 //!   machine            what this machine is, and the command lines of its nodes
 //!   supervisor         keeps the nodes running;  supervised: their side of that;  autostart: after a reboot
 //!   attendance         who is absent;  backup: what a backup and a restore do for a lab
+//!   reload             new options for a busy worker;  waiting: for which jobs;  health: what `doctor` finds here
+//!   variables          those of jobs;  local_disk: their place if the home directory is on the network
 //! ```
 //!
 //! Errors are sentences for the user.
@@ -19,17 +21,22 @@ pub(super) mod attendance;
 mod autostart;
 pub(super) mod backup;
 mod clones;
+pub(super) mod health;
 pub(super) mod invite;
 pub(super) mod join;
 pub(super) mod leave;
+mod local_disk;
 mod machine;
 mod options;
+mod reload;
 mod revoked_jobs;
 mod routes;
 pub(super) mod stored;
 pub(super) mod supervised;
 mod supervisor;
 pub(super) mod up;
+mod variables;
+mod waiting;
 
 use mutirao_lab::Outcome;
 

@@ -10,7 +10,7 @@ use mutirao_lab::roster::{Role, parse_name};
 
 use super::machine::{Machine, Values};
 use super::usage;
-use crate::cli::node::options::{RunArgs, complete};
+use crate::cli::node::options::{Options, RunArgs, complete};
 use crate::cli::node::worker::WorkerArgs;
 use crate::cli::node::{run, worker};
 
@@ -25,7 +25,7 @@ const EVERYDAY: &str = "port advertise slots has lend-hours lend-when desktop ow
 const FOR_MASTER: &str = "port host discovery allow-open http-host http-origin";
 const FOR_WORKER: &str = "allow-exec services";
 
-fn lists(list: &str, name: &str) -> bool {
+pub(super) fn lists(list: &str, name: &str) -> bool {
     list.split(' ').any(|word| word == name)
 }
 
@@ -46,7 +46,8 @@ fn own() -> [Arg; 3] {
     let autostart = Arg::new("autostart").long("autostart").value_name("BOOL");
     [
         name.help("Name of this machine [default: its host name]"),
-        data_dir.help("Directory for jobs and their files [default: that of the credentials]"),
+        data_dir
+            .help("Directory for jobs and their files [default: that of the credentials; for a worker, a local disk]"),
         autostart.help("Start again after a reboot, by systemd or cron [default: true]"),
     ]
     .map(complete)
@@ -106,7 +107,9 @@ impl Given {
     /// Changes these options of a machine. Fails if it runs no node that has one of them.
     pub(super) fn apply(&self, machine: &mut Machine) -> Outcome<()> {
         for name in self.0.get("unset").into_iter().flatten() {
-            if !has(&add_options(Command::new("up")), name) {
+            if name == "env" {
+                super::variables::forget_named(machine);
+            } else if !has(&add_options(Command::new("up")), name) {
                 Err(usage(format!("--unset {name}: expected the name of an option, such as lend-hours")))?;
             }
             for values in [&mut machine.master, &mut machine.worker, &mut machine.own] {
@@ -143,14 +146,18 @@ pub(super) fn check(machine: &Machine) -> Outcome<()> {
         let mut words = vec![node.as_str().to_owned(), format!("--secret-file={}", secret.display())];
         words.extend(machine.chosen(*node));
         words.extend((*node == Role::Worker).then(|| format!("--master={}", crate::cli::node_args::DEFAULT_NODE)));
-        let matches = definitions(*node).mut_args(|arg| arg.env(None::<&str>)).try_get_matches_from(words)?;
-        let options = match node {
-            Role::Master => run::options(RunArgs::from_arg_matches(&matches)?)?,
-            _ => worker::options(WorkerArgs::from_arg_matches(&matches)?)?,
-        };
-        run::check_services(&options.setup)?;
+        run::check_services(&resolve(*node, words)?.setup)?;
     }
     Ok(())
+}
+
+/// Reads the command line of a node, without regard to variables.
+pub(super) fn resolve(node: Role, words: Vec<String>) -> Outcome<Options> {
+    let matches = definitions(node).mut_args(|arg| arg.env(None::<&str>)).try_get_matches_from(words)?;
+    Ok(match node {
+        Role::Master => run::options(RunArgs::from_arg_matches(&matches)?)?,
+        _ => worker::options(WorkerArgs::from_arg_matches(&matches)?)?,
+    })
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 
 use clap::{Arg, Command};
+use mutirao_lab::card::Card;
 use mutirao_lab::home::Home;
 use mutirao_lab::renewal::current_card;
 use mutirao_lab::roster::Role;
@@ -37,9 +38,29 @@ pub(crate) fn load() {
         LAB.get_or_init(|| Lab { home, machine, to });
         Ok(())
     };
-    if let Some(Err(error)) = Home::find().ok().filter(|home| home.path("machine.json").exists()).map(read) {
+    let Ok(home) = Home::find() else { return };
+    let outcome = if home.path("machine.json").exists() { read(home) } else { borrow(&home) };
+    if let Err(error) = outcome {
         eprintln!("warning: ignoring the lab of this machine: {error}");
     }
+}
+
+/// Lets a machine without a lab, such as a login node, use that of the machines with the same home directory.
+fn borrow(own: &Home) -> Outcome<()> {
+    let read = |home: Home| Some((home.load::<Machine>().ok()?, home.load::<Card>().ok()?.fingerprint, home));
+    let others =
+        Vec::from_iter(own.of_other_hosts().into_iter().filter_map(read).filter(|(machine, ..)| machine.is_up));
+    if others.iter().any(|(_, lab, _)| *lab != others[0].1) {
+        let hosts = Vec::from_iter(others.iter().filter_map(|(.., home)| home.host())).join(", ");
+        Err(format!("the machines {hosts} share this home directory but not one lab; join one as a client"))?;
+    }
+    let best = others.into_iter().max_by_key(|(machine, _, home)| (machine.role, home.0.clone()));
+    let Some((machine, _, home)) = best else { return Ok(()) };
+    let card = current_card(&home, machine.role)?;
+    let masters = card.masters.get(&card.id()).into_iter().flatten().cloned().chain(card.addresses(&machine.inviter));
+    let to = Some(Vec::from_iter(masters).join(",")).filter(|to| !to.is_empty());
+    LAB.get_or_init(|| Lab { home, machine, to });
+    Ok(())
 }
 
 /// Whether the lab is the default of `--to`.

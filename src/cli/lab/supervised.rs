@@ -19,8 +19,10 @@ use mutirao_transport::{Certificates, TokenFile};
 use mutirao_wire::Address;
 
 use super::machine::Machine;
+use super::reload::{Progress, Reloader};
 use super::routes::Routes;
 use super::supervisor::{self, SUPERVISOR};
+use super::waiting::{self, HURRY, PATIENT};
 
 /// Has the revision of the node, a space, and the directory of the lab. Jobs do not inherit it.
 pub(super) const VARIABLE: &str = "MUTIRAO_SUPERVISED";
@@ -28,7 +30,6 @@ pub(super) const VARIABLE: &str = "MUTIRAO_SUPERVISED";
 /// How long there may be no supervisor. Whoever kills all processes at once is done by then.
 const UNSUPERVISED: Duration = Duration::from_secs(2);
 
-#[derive(Clone)]
 pub(crate) struct Supervised {
     home: Home,
     node: Role,
@@ -47,14 +48,15 @@ pub(super) fn is_ready(home: &Home, machine: &Machine, node: Role) -> Outcome<bo
 }
 
 impl Supervised {
-    /// `None` if no supervisor has started this process. Keep the file until the node has ended. Fails if such a node
+    /// `None` if no supervisor has started this process. Keep the files until the node has ended. Fails if such a node
     /// is running already.
-    pub(crate) fn claim(is_worker: bool) -> Outcome<Option<(Supervised, File)>> {
+    pub(crate) fn claim(is_worker: bool) -> Outcome<Option<(Supervised, Vec<File>)>> {
         let variable = env::var(VARIABLE).unwrap_or_default();
         let Some((revision, dir)) = variable.split_once(' ') else { return Ok(None) };
         let home = Home(dir.into());
         let node = if is_worker { Role::Worker } else { Role::Master };
-        let claim = home.claim(node.as_str())?;
+        let mut claim = Vec::from_iter(is_worker.then(|| home.claim(PATIENT)).transpose()?);
+        claim.insert(0, home.claim(node.as_str())?);
         Ok(Some((
             Supervised {
                 home,
@@ -82,9 +84,16 @@ impl Supervised {
     fn follow(mut self, controls: &Controls) {
         let mut supervised_at = Instant::now();
         let mut last = None;
-        let wanted = format!("{}.wanted", self.node.as_str());
-        while !self.home.read(&wanted).is_ok_and(|wanted| wanted != self.revision) {
-            let fault = self.look(controls, &mut supervised_at).err().map(|error| error.to_string());
+        // If the options have changed since the start of this process, it does not know its own, and simply restarts.
+        let is_own =
+            |machine: &Machine| machine.revision(&self.home, Role::Worker).is_ok_and(|own| own == self.revision);
+        let mut reloader = self.home.load().ok().filter(is_own).map(Reloader::new);
+        while !controls.is_stopping() {
+            let stays = self.follow_revision(reloader.as_mut(), controls);
+            if matches!(stays, Ok(false)) {
+                break;
+            }
+            let fault = stays.and(self.look(controls, &mut supervised_at)).err().map(|error| error.to_string());
             if let Some(fault) = fault.as_ref().filter(|_| fault != last) {
                 log::warn!("lab: {fault}; trying again");
             }
@@ -95,6 +104,40 @@ impl Supervised {
             thread::sleep(POLL);
         }
         controls.stop();
+        while !self.home.path(HURRY).exists() {
+            thread::sleep(POLL);
+        }
+        controls.hurry();
+    }
+
+    /// Returns whether the node goes on. Only a worker has a `reloader`.
+    fn follow_revision(&mut self, reloader: Option<&mut Reloader>, controls: &Controls) -> Outcome<bool> {
+        let wanted = self.home.read(&format!("{}.wanted", self.node.as_str()))?;
+        if wanted == self.revision && !reloader.as_ref().is_some_and(|reloader| reloader.is_waiting()) {
+            return Ok(true);
+        }
+        if wanted.is_empty() {
+            return Ok(false);
+        }
+        let Some(reloader) = reloader else {
+            // The jobs of a master go on while it restarts.
+            controls.hurry();
+            return Ok(false);
+        };
+        Ok(match reloader.follow(&self.home, &wanted, controls)? {
+            Progress::Applied => {
+                waiting::forget(&self.home, self.node);
+                let ready = format!("{}.ready", self.node.as_str());
+                // `up` must learn this also while the master is away.
+                if self.home.path(&ready).exists() {
+                    self.home.write(&ready, &wanted)?;
+                }
+                self.revision = wanted;
+                true
+            }
+            Progress::Waits => !self.home.path(HURRY).exists(),
+            Progress::MayRestart => false,
+        })
     }
 
     /// Whether this is a worker that needs a restart: its master has left the lab, so that nobody would adopt it.

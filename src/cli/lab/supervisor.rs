@@ -1,10 +1,11 @@
 //! The process that keeps the nodes of a machine running, renews their credentials, and bounds their log.
 //!
 //! It writes the wanted [revision](Machine::revision) of each node to `NODE.wanted`, and starts a node whenever none
-//! holds `NODE.lock`. A node stops by itself when its revision is no longer wanted. So no process ids are stored, and a
+//! holds `NODE.lock`. A node [follows](super::reload) a new revision, or stops by itself. So no process ids are stored, and a
 //! new supervisor takes over running nodes without disturbing their jobs. A failed start leaves `NODE.failed`.
 
 use std::fs::{self, File};
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, thread};
@@ -12,14 +13,16 @@ use std::{env, thread};
 use mutirao_cli_support::interrupts::interrupts;
 use mutirao_lab::admission::Request;
 use mutirao_lab::home::{Home, POLL, append};
+use mutirao_lab::hosts::Host;
 use mutirao_lab::renewal::{self, RENEW_EVERY};
 use mutirao_lab::roster::Role;
 use mutirao_lab::{CredentialError, Outcome};
 use mutirao_wire::Iso8601;
 use mutirao_wire::time::Backoff;
+use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
 
 use super::machine::Machine;
-use super::{options, supervised};
+use super::{local_disk, options, supervised, variables, waiting};
 
 pub(super) const SUPERVISOR: &str = "supervisor";
 
@@ -36,7 +39,7 @@ pub(super) fn words(home: &Home, machine: &Machine) -> [String; 3] {
 
 /// Starts a supervisor that does not depend on this process or its terminal.
 pub(super) fn detach(home: &Home, machine: &Machine) -> Outcome<()> {
-    let mut command = program(home, machine)?;
+    let mut command = program(home, machine, true)?;
     // CREATE_NEW_PROCESS_GROUP and CREATE_NO_WINDOW.
     #[cfg(windows)]
     std::os::windows::process::CommandExt::creation_flags(&mut command, 0x0800_0200);
@@ -45,16 +48,74 @@ pub(super) fn detach(home: &Home, machine: &Machine) -> Outcome<()> {
     Ok(())
 }
 
+/// The processes of this machine, with their command lines.
+pub(super) fn processes() -> System {
+    let mut system = System::new();
+    let wanted = ProcessRefreshKind::nothing().without_tasks().with_cmd(UpdateKind::Always);
+    system.refresh_processes_specifics(ProcessesToUpdate::All, true, wanted);
+    system
+}
+
+/// Ends a supervisor in the background, so that one of another program can take over. It is killed, because any
+/// request to stop would stop its nodes too.
+pub(super) fn dismiss(home: &Home, machine: &Machine) {
+    let [_, arguments @ ..] = words(home, machine).map(std::ffi::OsString::from);
+    for (id, process) in processes().processes() {
+        if process.cmd().ends_with(&arguments) && shares_directory(home, id.as_u32()) && process.kill() {
+            wait_until_running(home, false);
+        }
+    }
+}
+
+/// Whether a process sees the same directory under this path. One in a container may not.
+#[cfg(target_os = "linux")]
+fn shares_directory(home: &Home, process: u32) -> bool {
+    use std::os::unix::fs::MetadataExt;
+
+    let seen_by = |process: &str| {
+        fs::metadata(format!("/proc/{process}/root{}", home.0.display())).map(|dir| (dir.dev(), dir.ino())).ok()
+    };
+    seen_by(&process.to_string()) == seen_by("self")
+}
+
+#[cfg(not(target_os = "linux"))]
+fn shares_directory(_home: &Home, _process: u32) -> bool {
+    true
+}
+
+/// Waits up to ten seconds until a supervisor runs, or until none does. Returns whether that has happened.
+pub(super) fn wait_until_running(home: &Home, runs: bool) -> bool {
+    let end = Instant::now() + Duration::from_secs(10);
+    while home.is_running(SUPERVISOR) != runs && Instant::now() < end {
+        thread::sleep(POLL / 4);
+    }
+    home.is_running(SUPERVISOR) == runs
+}
+
+/// The file to start. Linux can start the program of this process even after it was deleted.
+fn executable(home: &Home, machine: &Machine) -> PathBuf {
+    let running = Path::new("/proc/self/exe");
+    if machine.program.exists() || !running.exists() {
+        return machine.program.clone();
+    }
+    // A process is named after the link, and `node loan pause` finds workers by their name.
+    let link = home.path("mutirao");
+    #[cfg(unix)]
+    let _: std::io::Result<()> = std::os::unix::fs::symlink(running, &link);
+    if link.exists() { link } else { running.to_owned() }
+}
+
 /// This program, writing to the log. It gets no option from a variable, so it is the same after a reboot.
-fn program(home: &Home, machine: &Machine) -> Outcome<Command> {
-    let mut command = Command::new(&machine.program);
+fn program(home: &Home, machine: &Machine, inherits_variables: bool) -> Outcome<Command> {
+    let mut command = Command::new(executable(home, machine));
+    variables::give(&mut command, machine, inherits_variables);
     for arg in [Role::Master, Role::Worker].map(options::definitions).iter().flat_map(clap::Command::get_arguments) {
         if let Some(variable) = arg.get_env() {
             command.env_remove(variable);
         }
     }
     let log = append(&home.path("log"))?;
-    command.env_remove(supervised::VARIABLE).envs(machine.environment.iter());
+    command.env_remove(supervised::VARIABLE);
     command.current_dir(env::home_dir().filter(|dir| dir.is_dir()).unwrap_or_else(env::temp_dir));
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     Ok(command)
@@ -76,8 +137,20 @@ fn report(home: &Home, last: &mut String, outcome: Outcome<()>) {
 }
 
 /// Runs until `node down` or a signal, and until the nodes have ended.
-pub(super) fn run(home: &Home) -> Outcome<()> {
-    let _claim = home.claim(SUPERVISOR)?;
+pub(super) fn run(home: &Home, is_in_foreground: bool) -> Outcome<()> {
+    let _claim = match home.claim(SUPERVISOR) {
+        // After a failure, systemd would try again for ever.
+        Err(_) if !is_in_foreground && home.is_running(SUPERVISOR) => return Ok(()),
+        claim => claim?,
+    };
+    // A shutdown sends SIGHUP after SIGTERM. If that killed this process, a node would start the lab again.
+    #[cfg(unix)]
+    if !mutirao_os::is_ignored(signal_hook::consts::SIGHUP) {
+        signal_hook::flag::register(
+            signal_hook::consts::SIGHUP,
+            std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false)),
+        )?;
+    }
     super::clones::check(home, &mut home.load()?)?;
     let signals = interrupts(false)?;
     for step in [renew, renewal::renew_neighbours] {
@@ -90,12 +163,19 @@ pub(super) fn run(home: &Home) -> Outcome<()> {
             }
         });
     }
-    let mut nodes = [Role::Master, Role::Worker].map(Node::new);
+    let mut nodes = [Role::Master, Role::Worker].map(|role| Node::new(role, is_in_foreground));
     let mut last = String::new();
-    while signals.try_recv().is_err() {
+    loop {
+        if signals.try_recv().is_ok() {
+            // In the background, this is how a shutdown begins.
+            if !is_in_foreground {
+                report(home, &mut last, waiting::hurry(home).map_err(Into::into));
+            }
+            break;
+        }
         let tended = match home.load::<Machine>() {
             Ok(machine) if !machine.is_up => break,
-            machine => machine.and_then(|machine| nodes.iter_mut().try_for_each(|node| node.tend(home, &machine))),
+            machine => machine.and_then(|machine| tend(home, &machine, &mut nodes)),
         };
         report(home, &mut last, tended.and(bound_log(home)));
         thread::sleep(POLL);
@@ -105,6 +185,24 @@ pub(super) fn run(home: &Home) -> Outcome<()> {
         child.wait()?;
     }
     Ok(())
+}
+
+fn tend(home: &Home, machine: &Machine, nodes: &mut [Node]) -> Outcome<()> {
+    if let Some(mask) = machine.umask {
+        mutirao_os::set_umask(mask);
+    }
+    let waits = waiting::for_older_worker(home, machine);
+    for node in nodes {
+        match &waits {
+            Some(text) if home.is_running(node.role.as_str()) => {
+                waiting::tell(home, node.role, &machine.revision(home, node.role)?, text)?;
+                // Each look costs the master a connection.
+                thread::sleep(POLL * 2);
+            }
+            _ => node.tend(home, machine)?,
+        }
+    }
+    if home.host().is_some() { home.save(&Host::here()) } else { Ok(()) }
 }
 
 /// Stops the nodes and waits for them. The master is last, so that it gets the last results.
@@ -158,11 +256,21 @@ struct Node {
     started: Instant,
     /// How often it has ended soon after its start.
     failures: u32,
+    is_in_foreground: bool,
+    _local_disk: Option<File>,
 }
 
 impl Node {
-    fn new(role: Role) -> Node {
-        Node { role, child: None, revision: String::new(), started: Instant::now(), failures: 0 }
+    fn new(role: Role, is_in_foreground: bool) -> Node {
+        Node {
+            role,
+            child: None,
+            revision: String::new(),
+            started: Instant::now(),
+            failures: 0,
+            is_in_foreground,
+            _local_disk: None,
+        }
     }
 
     fn tend(&mut self, home: &Home, machine: &Machine) -> Outcome<()> {
@@ -179,13 +287,22 @@ impl Node {
             }
         }
         let revision = machine.revision(home, self.role)?;
-        home.write(&format!("{name}.wanted"), &revision)?;
         let is_due = revision != self.revision || self.started.elapsed() >= AGAIN.pause(self.failures);
-        // A worker that started before its own master would go to another one.
+        // A worker that started before its own master would go to another one. Options that the master
+        // fails with are taken back, so they must not reach the worker either.
         let lacks_master = self.role != machine.role && !supervised::is_ready(home, machine, Role::Master)?;
-        if self.child.is_none() && is_due && !lacks_master && !home.is_running(name) {
+        if lacks_master {
+            return Ok(());
+        }
+        home.write(&format!("{name}.wanted"), &revision)?;
+        if self.child.is_none() && is_due && !home.is_running(name) {
+            if self.role == Role::Worker {
+                home.remove(waiting::HURRY);
+                self._local_disk = local_disk::prepare(home, machine)?;
+            }
+            waiting::forget(home, self.role);
             home.remove(&format!("{name}.ready"));
-            let mut command = program(home, machine)?;
+            let mut command = program(home, machine, self.role == Role::Master || self.is_in_foreground)?;
             command.args(machine.arguments(home, self.role)?);
             command.env(supervised::VARIABLE, format!("{revision} {}", home.0.display()));
             // Ctrl-C in a terminal must reach only the supervisor, which stops the nodes in their order.

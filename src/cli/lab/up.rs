@@ -1,18 +1,21 @@
 //! `node up` and `node down`.
 //!
-//! `up` returns when the nodes run with the new options. If one fails to start with them, the previous ones are put
-//! back.
+//! `up` returns when the nodes run with the new options, or have said for which jobs these wait. If a node fails to
+//! start with them, the previous ones are put back.
 
+use std::io::Write;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use clap::Args;
+use mutirao_batch::fields::parse_env;
 use mutirao_builders::setup::listen;
 use mutirao_cli_support::ProgramName;
 use mutirao_lab::admission::Request;
-use mutirao_lab::home::{Home, POLL, host_name};
+use mutirao_lab::home::{Home, POLL, Stored, host_name};
+use mutirao_lab::hosts::CHOICE;
 use mutirao_lab::roster::Role;
 use mutirao_lab::{CredentialError, Outcome, renewal};
 use mutirao_process::confine::{ALLOW_NAMESPACES, missing_namespaces};
@@ -21,15 +24,15 @@ use mutirao_wire::spelling::spelled;
 use super::machine::Machine;
 use super::options::{self, Given};
 use super::supervisor::{self, SUPERVISOR};
-use super::{autostart, supervised, usage};
+use super::{autostart, local_disk, supervised, usage, variables, waiting};
 use crate::cli::node::run::{Failure, shell_word};
 use crate::cli::node_args::{Named, with_default_port};
 
 /// How long a node may take to start, once the previous one has ended.
 const START_WITHIN: Duration = Duration::from_secs(30);
 
-/// Variables that jobs need, and that systemd and cron do not set as a terminal does.
-const KEPT_VARIABLES: [&str; 6] = ["PATH", "LANG", "LD_LIBRARY_PATH", "CUDA_VISIBLE_DEVICES", "TZ", "XDG_STATE_HOME"];
+/// How long `up` stays for jobs that keep a node from its restart.
+const SHORT_JOBS: Duration = Duration::from_secs(2);
 
 const WAITING: &str = "waiting for running jobs; those that take longer than --grace are stopped and queued again";
 
@@ -39,6 +42,14 @@ pub(crate) struct UpArgs {
     /// Stay until Ctrl-C or SIGTERM, as a container or a batch system expects
     #[arg(long)]
     foreground: bool,
+
+    /// Do not let a restart wait for running jobs: stop them, and queue them again
+    #[arg(long)]
+    now: bool,
+
+    /// Store a further variable for jobs; without a value, that of this terminal. Can be repeated
+    #[arg(long, value_name = "NAME[=VALUE]", value_parser = parse_env)]
+    env: Vec<(String, String)>,
 
     #[arg(long, hide = true)]
     supervise: Option<PathBuf>,
@@ -54,11 +65,12 @@ pub(crate) struct UpArgs {
 pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
     if let Some(dir) = &args.supervise {
         mutirao_os::leave_terminal();
-        return supervisor::run(&Home(dir.clone())).map(|()| "stopped".to_owned());
+        return supervisor::run(&Home(dir.clone()), false).map(|()| "stopped".to_owned());
     }
     let mut change = Change::begin()?;
     super::routes::learn(&change.home, &change.machine, &args.master)?;
     change.check_clone()?;
+    change.mind_other_hosts()?;
     change.prepare(&args.given)?;
     change.found_if_new()?;
     if change.before.exists()
@@ -108,8 +120,7 @@ impl Change {
         let modified = file.modified()?.duration_since(std::time::UNIX_EPOCH).ok();
         machine.build = spelled("% %", &[&file.len(), &modified]).0;
         if !home.is_running(SUPERVISOR) {
-            let kept = KEPT_VARIABLES.iter().filter_map(|name| Some(((*name).to_owned(), env::var(name).ok()?)));
-            machine.environment = kept.collect();
+            variables::take_place(machine);
             machine.user = ["USER", "LOGNAME", "USERNAME"].iter().find_map(|it| env::var(it).ok()).unwrap_or_default();
         }
         if before.state(home, Role::Master).is_some() && machine.state(home, Role::Master).is_none() {
@@ -132,6 +143,40 @@ impl Change {
         Ok(())
     }
 
+    /// Keeps a machine that may only have been renamed from founding a second lab.
+    fn mind_other_hosts(&self) -> Outcome<()> {
+        let has_left_a_lab = self.home.0.with_extension("before-1").exists();
+        if self.before.exists() || has_left_a_lab || env::var_os(CHOICE).is_some() {
+            return Ok(());
+        }
+        if let Some(hint) = hint_at_earlier_name(&self.home, "up") {
+            let own = host_name();
+            Err(usage(format!(
+                "{hint}. To add this machine to that lab, use `node invite` there. For a separate lab, type `{CHOICE}={own} node up`"
+            )))?;
+        }
+        if let Some(host) = self.home.of_other_hosts().iter().find_map(Home::host) {
+            eprintln!("note: this starts a new lab, separate from that of {host}, which has the same home directory");
+        }
+        Ok(())
+    }
+
+    /// Refuses to take the master away from where busy workers will deliver their results.
+    fn mind_busy_workers(&self) -> Outcome<()> {
+        let [old, new] = [self.before.bind(), self.machine.bind()];
+        let stays = old == new || old.port() == new.port() && new.ip().is_unspecified();
+        // The worker of this machine learns the new address by itself.
+        let own = waiting::worker_id(&self.home, &self.before).unwrap_or_default();
+        if !stays
+            && self.home.is_running("master")
+            && let Ok(Some(jobs)) =
+                waiting::running_jobs(&self.home, &self.before.local_address().to_string(), &|id| id != own)
+        {
+            Err(usage(format!("a new --host or --port would cut off {jobs}; wait until nothing runs, or add --now")))?;
+        }
+        Ok(())
+    }
+
     /// Lets a new master take any port if the usual one is taken.
     pub(super) fn avoid_taken_port(&mut self) {
         if !self.machine.master.contains_key("port") && TcpListener::bind(self.machine.bind()).is_err() {
@@ -147,7 +192,11 @@ impl Change {
     }
 
     /// Stores the change, and waits for the nodes. Returns the report, which begins with `news`.
-    pub(super) fn commit(self, args: &UpArgs, news: &str) -> Outcome<String> {
+    pub(super) fn commit(mut self, args: &UpArgs, news: &str) -> Outcome<String> {
+        if !args.now {
+            self.mind_busy_workers()?;
+        }
+        variables::take(&mut self.machine, &args.env, self.before.is_up && !args.foreground);
         let Change { home, before, machine, .. } = &self;
         if args.foreground && home.is_running(SUPERVISOR) {
             Err(usage("--foreground: this machine is up already; type `node down` first"))?;
@@ -161,7 +210,19 @@ impl Change {
         }
         let logged = fs::metadata(home.path("log")).map_or(0, |file| file.len() as usize);
         machine.nodes().iter().for_each(|node| home.remove(&format!("{}.failed", node.as_str())));
+        machine.nodes().iter().for_each(|node| waiting::forget(home, *node));
+        if home.is_running(SUPERVISOR) && !machine.has_program_of(before) {
+            if machine.wants_autostart() {
+                // Otherwise systemd would start the previous program again.
+                autostart::install_unit(home, machine);
+            }
+            supervisor::dismiss(home, machine);
+        }
+        home.remove(waiting::HURRY);
         home.save(machine)?;
+        if args.now || machine.confines() && !before.confines() && waiting::has_older_worker(home) {
+            waiting::hurry(home)?;
+        }
         if machine.nodes().is_empty() {
             return Ok(format!(
                 "{news}Commands on this machine go to the lab at {}.",
@@ -169,11 +230,11 @@ impl Change {
             ));
         }
         if args.foreground {
-            println!("{news}{}", self.report("It runs until Ctrl-C.")?);
+            println!("{news}{}", self.report("It runs until Ctrl-C.", true)?);
             self.turn.unlock()?;
-            return supervisor::run(home).map(|()| "stopped".to_owned());
+            return supervisor::run(home, true).map(|()| "stopped".to_owned());
         }
-        let survives = autostart::start(home, machine)?;
+        let mut survives = autostart::start(home, machine)?;
         for node in machine.nodes() {
             if !self.wait_for(*node)? {
                 let log = fs::read(home.path("log"))?;
@@ -200,33 +261,41 @@ impl Change {
                 "warning: the port has changed, so machines that know only this master need `node up --master HOST:PORT`"
             );
         }
-        Ok(format!("{news}{}", self.report(&survives)?))
+        home.remove(waiting::HURRY);
+        if let Some(waits) = waiting::told(home, machine, Role::Worker) {
+            survives += &format!(
+                "\n{waits}\n`{} up --now` stops the jobs instead, and queues them again.",
+                ProgramName::typed()
+            );
+        }
+        Ok(format!("{news}{}", self.report(&survives, cfg!(windows))?))
     }
 
     /// Goes back to the previous options, or else stops. Returns a sentence that says which.
     fn undo(&self) -> Outcome<&'static str> {
-        let Machine { master, worker, own, .. } = self.before.clone();
-        let previous = Machine { master, worker, own, ..self.machine.clone() };
+        let Machine { master, worker, own, environment, named_variables, umask, .. } = self.before.clone();
+        let previous = Machine { master, worker, own, environment, named_variables, umask, ..self.machine.clone() };
         if self.before.is_up && self.before.role == previous.role {
             return self.home.save(&previous).map(|()| "The previous options are in use");
         }
         stop(&self.home, previous).map(|()| "Nothing is running")
     }
 
-    /// Returns whether the node has started. Fails if that is still open after [`START_WITHIN`].
+    /// Returns whether the node has started, or waits for jobs. Fails if that is still open after [`START_WITHIN`].
     fn wait_for(&self, node: Role) -> Outcome<bool> {
         let Change { home, machine, .. } = self;
         let name = node.as_str();
         let began = Instant::now();
         let mut since = began;
-        let mut notice = Some(WAITING);
         while !supervised::is_ready(home, machine, node)? {
             if home.read(&format!("{name}.failed"))? == machine.revision(home, node)? {
                 return Ok(false);
             }
+            if began.elapsed() > SHORT_JOBS && waiting::told(home, machine, node).is_some() {
+                break;
+            }
             if home.is_running(name) && home.path(&format!("{name}.ready")).exists() {
                 since = Instant::now();
-                notice.take_if(|_| began.elapsed() > POLL * 15).inspect(|text| eprintln!("{text}"));
             } else if since.elapsed() > START_WITHIN {
                 let what = if node == Role::Worker { "has reached no master" } else { "is not ready" };
                 Err(format!("the {name} {what} yet, and goes on trying; see {}", home.path("log").display()))?;
@@ -236,10 +305,16 @@ impl Change {
         Ok(true)
     }
 
-    fn report(&self, survives: &str) -> Outcome<String> {
+    fn report(&self, survives: &str, inherits_variables: bool) -> Outcome<String> {
         let Change { home, machine, .. } = self;
         if let Some(missing) = missing_namespaces() {
             eprintln!("note: {missing}. To change that, {ALLOW_NAMESPACES}");
+        }
+        let differing = variables::differing(machine).join(", ");
+        if !differing.is_empty() {
+            eprintln!(
+                "note: jobs keep their variables, although this terminal has another {differing}; --env NAME takes its value"
+            );
         }
         let program = ProgramName::typed();
         let word = |name: &str| shell_word(&home.path(name).to_string_lossy());
@@ -255,6 +330,17 @@ impl Change {
         let given =
             given.iter().flat_map(|(name, all)| all.iter().map(move |it| format!(" --{name}={}", shell_word(it))));
         text.extend(Some(given.collect::<String>()).filter(|it| !it.is_empty()).map(|it| format!("options   {it}\n")));
+        let names = Vec::from_iter(machine.environment.keys().cloned()).join(" ");
+        if inherits_variables {
+            text += "variables  jobs get all of this terminal\n";
+        } else {
+            text += &format!("variables  jobs get only {names}; --env NAME adds one\n");
+        }
+        if let Some(dir) = local_disk::place(home, machine) {
+            text += &format!("caches     {} (the home directory is on the network; see --data-dir)\n", dir.display());
+        } else if local_disk::is_needed(home, machine) {
+            eprintln!("warning: no local disk was found, so caches and jobs are on the network; --data-dir moves them");
+        }
         text += &format!("dashboard  https://{master}/ (the browser will not know the lab's certificate)\n");
         text += &format!("password   cat {}\n", word("client.token"));
         text += &format!("log        {}\n", word("log"));
@@ -266,8 +352,23 @@ impl Change {
     }
 }
 
+/// Says how to type a `command` for the directory of another host, if this machine may have had that name.
+fn hint_at_earlier_name(home: &Home, command: &str) -> Option<String> {
+    let others = home.of_other_hosts();
+    let hosts = Vec::from_iter(others.iter().filter(|other| other.may_be_own()).filter_map(Home::host));
+    let name = if hosts.len() > 1 { "NAME" } else { hosts.first()? };
+    let hosts = hosts.join(", ");
+    Some(format!(
+        "this home directory has the lab of {hosts}. If this machine was called {name}, type `{CHOICE}={name} node {command}`"
+    ))
+}
+
 pub(crate) fn down() -> Outcome<String> {
-    if !Home::find()?.load::<Machine>()?.exists() {
+    let home = Home::find()?;
+    if !home.load::<Machine>()?.exists() {
+        if let Some(hint) = hint_at_earlier_name(&home, "down") {
+            return Ok(format!("nothing was stopped: {hint}"));
+        }
         return Ok("nothing is running that `node up` or `node join` has started".to_owned());
     }
     let change = Change::begin()?;
@@ -282,7 +383,12 @@ pub(crate) fn down() -> Outcome<String> {
 }
 
 pub(super) fn stop(home: &Home, machine: Machine) -> Outcome<()> {
-    home.save(&Machine { is_up: false, ..machine })?;
+    if let Err(error) = home.save(&Machine { is_up: false, ..machine }) {
+        // A full disk has no room for a new file, but the old one can take a text of the same length.
+        let text = home.read(Machine::FILE)?.replace(r#""is_up": true"#, r#""is_up":false"#);
+        let file = fs::File::options().write(true).open(home.path(Machine::FILE));
+        file.and_then(|mut file| file.write_all(text.as_bytes()).and(file.sync_all())).map_err(|_| error)?;
+    }
     autostart::remove(home);
     drop(home.wait_for(SUPERVISOR)?);
     supervisor::stop_nodes(home);

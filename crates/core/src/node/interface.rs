@@ -69,6 +69,10 @@ pub enum CoreInput {
     Owners(Option<Vec<String>>),
     /// The owner's programs leave this many cores to confined guests, or with `None` all.
     FreeCores(Option<u32>),
+    /// The owner of this machine changes its worker.
+    Adjust(Box<mutirao_worker::Adjustment>),
+    /// When this node stops, now or later, it does not wait for jobs.
+    Hurry,
     /// A service asks for a call. Exactly one answer follows, on [`super::SERVICES_LINK`].
     ServiceCall(Box<super::ServiceCall>),
     /// The files of [`CoreOutput::PushFiles`] are durable on the other master, or the push has failed for this reason.
@@ -262,6 +266,11 @@ impl Core {
             CoreInput::Withhold(withheld) => self.node.tell_worker(now, |worker, now| worker.withhold(withheld, now)),
             CoreInput::Owners(owners) => self.node.tell_worker(now, |worker, now| worker.set_owners(owners, now)),
             CoreInput::FreeCores(cores) => self.node.tell_worker(now, |worker, now| worker.set_free_cores(cores, now)),
+            CoreInput::Adjust(change) => self.node.tell_worker(now, |worker, now| worker.adjust(*change, now)),
+            CoreInput::Hurry => {
+                self.node.maintenance.hurry(now);
+                self.node.tell_worker(now, |worker, now| worker.hurry(now));
+            }
             CoreInput::ServiceCall(call) => self.node.service_calls(*call, now),
             CoreInput::Process(process, news) => self.node.process_news(process, news, now),
             CoreInput::Files(attempt, news) => self.node.file_news(&attempt, news, now),

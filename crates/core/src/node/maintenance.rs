@@ -53,6 +53,12 @@ impl Maintenance {
         self.stops_by.is_some()
     }
 
+    /// Gives up the grace period, also if that has begun.
+    pub(super) fn hurry(&mut self, now: Time) {
+        self.grace = Duration::ZERO;
+        self.stops_by = self.stops_by.map(|end| end.min(now + LEAD_WITHIN));
+    }
+
     /// This master is told to stop. Returns whether that is the first time.
     pub(super) fn begin_to_stop(&mut self, now: Time) -> bool {
         self.stops_by.replace(now + self.grace.max(LEAD_WITHIN)).is_none()

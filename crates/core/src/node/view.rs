@@ -473,6 +473,11 @@ impl<'a> CoreView<'a> {
         self.node().keeper.as_deref()
     }
 
+    /// The attempts that a restart of this worker would lose.
+    pub fn held_attempts(self) -> Vec<mutirao_wire::Attempt> {
+        self.node().worker.as_ref().map(|worker| worker.held_attempts()).unwrap_or_default()
+    }
+
     /// The master of this worker.
     pub fn master_address(self) -> Option<Address> {
         self.node().worker.as_ref()?.state().master

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -87,7 +88,8 @@ struct Kept {
 pub struct Datasets {
     dir: PathBuf,
     scratch: PathBuf,
-    max_bytes: u64,
+    /// The limit of the cache. A new one counts from the next trimming.
+    pub max_bytes: AtomicU64,
     slots: usize,
     /// By their names. They are read from the disk while this is empty.
     files: Mutex<BTreeMap<String, Kept>>,
@@ -104,7 +106,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Datasets {
     /// Keeps files of `max_bytes` in `dir`, and views in `scratch`. Both must be on the disk on which jobs run.
     pub fn new(dir: PathBuf, scratch: PathBuf, max_bytes: u64, slots: usize) -> Datasets {
-        Datasets { dir, scratch, max_bytes, slots, ..Datasets::default() }
+        Datasets { dir, scratch, max_bytes: max_bytes.into(), slots, ..Datasets::default() }
     }
 
     /// Fetches what this user lacks of a dataset. Fails with `StorageFull` if even the cache of `store` cannot make room.
@@ -272,7 +274,7 @@ impl Datasets {
 
         let mut files = self.files();
         let bytes = files.values().map(|kept| kept.bytes).fold(0, u64::saturating_add);
-        let mut excess = wanted.max(bytes.saturating_sub(self.max_bytes));
+        let mut excess = wanted.max(bytes.saturating_sub(self.max_bytes.load(Ordering::Relaxed)));
         let now = SystemTime::now();
         let mut unused = Vec::new();
         for (name, kept) in files.iter_mut() {

@@ -24,6 +24,7 @@ mod trim;
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -125,7 +126,8 @@ pub struct Store {
     disk: Box<dyn Disk>,
     needs: Needs,
     /// The limit of the cache in bytes.
-    max_cache_bytes: u64,
+    /// The limit of the cache. A new one counts from the next trimming.
+    pub max_cache_bytes: AtomicU64,
     /// `None` until it is read from the disk.
     index: Mutex<Option<Index>>,
     /// Signals the end of a [`Claim`].
@@ -157,7 +159,7 @@ impl Store {
         Store {
             disk,
             needs,
-            max_cache_bytes,
+            max_cache_bytes: max_cache_bytes.into(),
             index: Mutex::default(),
             released: Condvar::new(),
             trimming: Mutex::new(()),

@@ -7,6 +7,7 @@
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -40,7 +41,7 @@ impl Store {
 
     /// What the files of the store leave of the limit of the cache. `None` if they have more.
     pub fn left_of_limit(&self) -> io::Result<Option<u64>> {
-        Ok(self.max_cache_bytes.checked_sub(self.index()?.bytes))
+        Ok(self.max_cache_bytes.load(Ordering::Relaxed).checked_sub(self.index()?.bytes))
     }
 
     /// Fails with `StorageFull` unless the disk can take this many bytes. The cache gives way if necessary.
@@ -63,7 +64,9 @@ impl Store {
         self.expire_checkpoints()?;
         let room = self.disk.room();
         let is_within = |bytes: u64, entries: usize, room: u64| {
-            bytes <= self.max_cache_bytes.min(room) && entries <= MAX_CACHED_ENTRIES && room >= wanted
+            bytes <= self.max_cache_bytes.load(Ordering::Relaxed).min(room)
+                && entries <= MAX_CACHED_ENTRIES
+                && room >= wanted
         };
         let totals =
             |files: &[Unneeded]| (files.iter().map(|it| it.bytes).sum(), files.iter().map(|it| it.entries).sum());

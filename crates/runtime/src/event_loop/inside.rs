@@ -13,6 +13,7 @@ use mutirao_wire::{Event, EventKind, Message};
 pub use super::controls::{Controls, LabRequest};
 use super::mailbox::{Note, Post};
 use super::reactor::Reactor;
+pub use super::reload::Reload;
 use crate::{Launch, RunError, Stop, Watcher};
 
 pub(crate) const INSIDE_LINK: LinkId = LinkOwner::Thread.link(0);

@@ -31,6 +31,7 @@ mod observers;
 mod poller;
 pub(crate) mod reactor;
 mod reading;
+mod reload;
 mod requests;
 pub(crate) mod scheduler;
 mod shutdown;

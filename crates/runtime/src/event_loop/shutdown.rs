@@ -44,6 +44,11 @@ impl Shutdown {
         }
     }
 
+    /// Follows a new grace period of a worker.
+    pub(super) fn set_grace(&mut self, grace: Duration) {
+        self.within = grace + STOP_AFTER_GRACE;
+    }
+
     /// Whether anybody has asked to stop.
     pub(super) fn has_begun(&self) -> bool {
         self.stage != Stage::Running

@@ -257,6 +257,15 @@ impl Files {
         }
     }
 
+    /// Changes the limits of a worker. `None` stands for the default.
+    pub(super) fn set_limits(&mut self, max_cache_bytes: Option<u64>, max_stop_within: Option<Duration>) {
+        for limit in [&self.shared.store.max_cache_bytes, &self.shared.datasets.max_bytes, &self.setups.max_bytes] {
+            limit.store(max_cache_bytes.unwrap_or(DEFAULT_CACHE_BYTES), std::sync::atomic::Ordering::Relaxed);
+        }
+        self.trim_at = Time::ZERO;
+        self.max_stop_within = max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN);
+    }
+
     fn pool_to(&mut self, master: &Address) -> Arc<Pool> {
         Arc::clone(self.pools.entry(master.clone()).or_default())
     }

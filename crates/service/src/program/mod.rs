@@ -58,7 +58,7 @@ pub(super) struct Programs {
 struct Shared {
     programs: Mutex<Table>,
     /// The Rust services, and whether a program may replace each.
-    own: Vec<(ServiceOffer, bool)>,
+    own: Mutex<Vec<(ServiceOffer, bool)>>,
     /// The services that were last reported as available.
     told: Mutex<Option<Vec<ServiceOffer>>>,
     runs: Arc<Runs>,
@@ -118,7 +118,7 @@ impl Programs {
         own: Vec<(ServiceOffer, bool)>,
         runs: Arc<Runs>,
     ) -> io::Result<Programs> {
-        let shelf = Arc::new(Shared { programs: Mutex::default(), own, told: Mutex::default(), runs });
+        let shelf = Arc::new(Shared { programs: Mutex::default(), own: Mutex::new(own), told: Mutex::default(), runs });
         let mut directory = Directory::new(path.clone());
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         shelf.apply(directory.look().map_err(named)?);
@@ -132,6 +132,14 @@ impl Programs {
             }
         })?;
         Ok(Programs { shelf, looking: Some((alive, thread)) })
+    }
+
+    /// Changes what one of the Rust services offers.
+    pub(super) fn replace_own(&self, new: &ServiceOffer) {
+        if let Some((offer, _)) = self.shelf.own().iter_mut().find(|(offer, _)| offer.name == new.name) {
+            offer.clone_from(new);
+        }
+        self.shelf.tell();
     }
 
     /// Finds a program by name.
@@ -179,9 +187,9 @@ impl Shared {
         let mut wanted = SortedSet::new();
         for (manifest, is_new) in changes.manifests {
             let name = manifest.offer.name.clone();
-            let problem = if self.own.iter().any(|(offer, is_fallback)| offer.name == name && !is_fallback) {
+            let problem = if self.own().iter().any(|(offer, is_fallback)| offer.name == name && !is_fallback) {
                 Some("is the name of a built-in service")
-            } else if wanted.len() + self.own.len() >= MAX_SERVICES {
+            } else if wanted.len() + self.own().len() >= MAX_SERVICES {
                 Some("exceeds the number of services that a node may have")
             } else {
                 None
@@ -241,6 +249,10 @@ impl Shared {
         Ok(Started { program, is_up, thread: thread.spawn(move || runner.run(&told))? })
     }
 
+    fn own(&self) -> MutexGuard<'_, Vec<(ServiceOffer, bool)>> {
+        self.own.lock().expect("no holder of this lock panics")
+    }
+
     /// Reports the available services in order, if they have changed.
     fn tell(&self) {
         // Collect them under this lock, so that the last report is always the newest.
@@ -248,7 +260,8 @@ impl Shared {
         let offered = |one: &Started| one.is_up.load(Ordering::SeqCst).then(|| one.program.offer.clone());
         let mut offers: Vec<ServiceOffer> = {
             let active = &self.programs().active;
-            let own = self.own.iter().map(|(offer, _)| offer.clone()).filter(|it| !active.contains_key(&it.name));
+            let own =
+                self.own().clone().into_iter().map(|(offer, _)| offer).filter(|it| !active.contains_key(&it.name));
             own.chain(active.values().filter_map(offered)).collect()
         };
         offers.order();

@@ -19,6 +19,7 @@ mod products;
 
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -55,7 +56,8 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Debug)]
 pub struct Setups {
     place: PathBuf,
-    max_bytes: u64,
+    /// The limit of the cache. A new one counts from the next trimming.
+    pub max_bytes: AtomicU64,
     table: Mutex<Table>,
     changed: Condvar,
 }
@@ -150,7 +152,7 @@ pub struct Lease {
 impl Setups {
     /// The directories in `place`, which is created when needed. Those that no job uses have `max_bytes` at most.
     pub fn new(place: PathBuf, max_bytes: u64) -> Setups {
-        Setups { place, max_bytes, table: Mutex::default(), changed: Condvar::new() }
+        Setups { place, max_bytes: max_bytes.into(), table: Mutex::default(), changed: Condvar::new() }
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -167,7 +169,7 @@ impl Setups {
         let mut all_bytes: u64 = 0;
         for (nth, ((age, bytes), entry)) in kept.into_iter().enumerate() {
             all_bytes = all_bytes.saturating_add(bytes);
-            if age <= KEPT_FOR && nth < MAX_KEPT && all_bytes <= self.max_bytes {
+            if age <= KEPT_FOR && nth < MAX_KEPT && all_bytes <= self.max_bytes.load(Ordering::Relaxed) {
                 continue;
             }
             let mut table = self.table();

@@ -1,0 +1,31 @@
+//! What `node doctor` finds in the files of this machine's lab, without asking a node.
+
+use mutirao_lab::home::Home;
+use mutirao_lab::roster::Role;
+
+use super::machine::Machine;
+use super::waiting;
+use crate::cli::doctor::findings::{Finding, problem, warning};
+
+/// Nothing, unless this machine should be running nodes.
+pub(crate) fn findings() -> Vec<Finding> {
+    let Ok(home) = Home::find() else { return Vec::new() };
+    let machine: Machine = home.load().unwrap_or_default();
+    let mut found = Vec::new();
+    if !machine.is_up || machine.nodes().is_empty() {
+        return found;
+    }
+    if !machine.program.exists() {
+        let detail =
+            format!("the program {} is gone, so this machine stays down after a reboot", machine.program.display());
+        found.push(problem(detail, "type `node up` with a program that stays installed; running jobs go on"));
+    }
+    for node in machine.nodes().iter().filter(|node| !home.is_running(node.as_str())) {
+        let detail =
+            format!("the {} of this machine is not running; see {}", node.as_str(), home.path("log").display());
+        found.push(warning(detail, "`node up` starts it, or says why that fails"));
+    }
+    let waits = waiting::told(&home, &machine, Role::Worker);
+    found.extend(waits.map(|text| warning(text, "wait, or stop these jobs with `node up --now`")));
+    found
+}
