@@ -27,6 +27,8 @@
 //! Only `gossip` runs that one machine without a node, to measure large clusters. `scale` measures lending with whole
 //! nodes, and `help` compares a batch among broken helpers with the same batch alone.
 //!
+//! `outages` checks what a lab promises to long jobs.
+//!
 //! The same seed gives the same run: [`Report::trace`] is a hash of everything that every node did.
 
 mod actor;
@@ -53,6 +55,8 @@ mod membership;
 mod needs;
 mod network;
 mod oracle;
+#[cfg(test)]
+mod outages;
 mod plan;
 mod planted;
 mod plot;

@@ -8,6 +8,7 @@ use mutirao_group::apps::Session;
 use mutirao_loans::course::Book;
 use mutirao_loans::whole::LoanConfig;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::{Config, Identity, Input, Lineage, QueueConfig, WorkerConfig};
 use mutirao_wire::course::SUM_RANGE;
 use mutirao_wire::slots::{FEATURES, GUEST, ISOLATED};
@@ -219,6 +220,11 @@ impl Machine {
         startup.jobs(self.disk.stored_jobs(*now));
         startup.lineage(Lineage { highest: self.disk.highest_job(), ..self.lineage });
         startup.values(if plan.forgets_values { Vec::new() } else { self.disk.stored_values() });
+        startup.lab(plan.patience == Patience::Growing);
+        if is_master && plan.patience == Patience::Growing {
+            startup.favours(Vec::new());
+            self.guests.get_or_insert_default();
+        }
         if plan.has_gossip {
             startup.gossip(seed.rotate_left(8), plan.has_udp);
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap};
+use mutirao_state_machine::patience::Patience;
 
 use super::agreement::{self, AgreementPlan};
 use super::dice::Dice;
@@ -96,6 +97,8 @@ pub struct Plan {
     /// Longest time in which a healthy disk stores a batch.
     pub(super) sync: Duration,
     pub(super) jobs: JobPlan,
+    /// Whether the nodes wait as those of a lab do.
+    pub(super) patience: Patience,
     /// How masters agree. `None` if they form no groups.
     pub(super) agreement: Option<AgreementPlan>,
     /// How masters lend workers to each other. `None` if they do not.
@@ -154,6 +157,7 @@ impl Plan {
             anew: false,
             sync: dice.duration(ms(0), ms(50)),
             jobs: JobPlan::default(),
+            patience: Patience::Strict,
             agreement: None,
             loans: None,
             slots: SlotPlan::default(),

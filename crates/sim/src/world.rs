@@ -242,6 +242,10 @@ impl World {
                 context.at(done, Step::BookStored { host, life: machine.life });
                 Ok(())
             }
+            CoreOutput::StoreFavours(_) => {
+                machine.guests = machine.node().map(|node| node.kept_guests());
+                Ok(())
+            }
             CoreOutput::CaughtUp => {
                 machine.lineage.is_catching_up = false;
                 Ok(())

@@ -12,6 +12,7 @@ pub mod histogram;
 pub mod links;
 pub mod masters;
 pub mod pages;
+pub mod patience;
 mod record;
 pub mod refusals;
 pub mod requests;

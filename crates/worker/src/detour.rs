@@ -38,6 +38,10 @@ impl Worker {
     pub fn master_misses(&mut self, others: &[Address], is_urgent: bool, now: Time) {
         let Some(own) = self.tied().map(|tie| tie.address.clone()) else { return };
         self.watch_only(others.iter().filter(|other| **other != own));
+        // Instances can start again elsewhere, but the work of jobs would be lost.
+        if self.jobs.are_worth_waiting(now, now) {
+            return;
+        }
         let is_proven = |since: &Option<Time>| since.is_some_and(|at| at + PROOF.pause(self.detour.moves) <= now);
         let proven: Vec<_> = self.detour.others.iter().filter(|(_, since)| is_proven(since) && is_urgent).collect();
         // One of them may be cut off too, so the worker does not always choose the same.

@@ -15,11 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::refusals::{NO_ROOM, SLOTS_BUSY, UNACKNOWLEDGED};
 use mutirao_state_machine::unread::Unread;
 use mutirao_state_machine::{LinkId, Outcome, Run, RunId};
 use mutirao_wire::cause::Cause;
 use mutirao_wire::needs::Allotment;
+use mutirao_wire::time::Time;
 use mutirao_wire::{
     Attempt, Body, GIVEN_UP, JobOrder, Json, MAX_ID_BYTES, MAX_JSON_BYTES, OutputTaken, ServerId, ServiceName,
     StatusAck, Watch, WorkerStatus, abridge,
@@ -130,6 +132,9 @@ pub(super) struct Jobs {
     retired: VecDeque<Attempt>,
     /// The results among them, by master, newest first. They are delivered when the worker is back there.
     shelved: VecDeque<(ServerId, Vec<Report>)>,
+    pub(super) patience: Patience,
+    /// In a lab: when each held attempt was taken.
+    begun: SortedMap<Attempt, Time>,
     /// The size of `held` in an ALIVE, in bytes.
     listed: usize,
     pub(super) next_run: u64,
@@ -151,6 +156,8 @@ impl Jobs {
             unread: Unread::default(),
             retired: VecDeque::new(),
             shelved: VecDeque::new(),
+            patience: Patience::Strict,
+            begun: SortedMap::new(),
             listed: 0,
             next_run: 0,
         }
@@ -407,6 +414,24 @@ impl Jobs {
         self.held.is_empty() && self.calls.is_empty() && self.task.is_none()
     }
 
+    /// Notes when an attempt was taken, unless it was refused.
+    pub(super) fn note_start(&mut self, attempt: Attempt, now: Time) {
+        if self.held.contains_key(&attempt) {
+            self.begun.entry(attempt).or_insert(now);
+        }
+    }
+
+    /// Whether any attempt should still wait for a master that was lost at `lost_at`.
+    pub(super) fn are_worth_waiting(&self, lost_at: Time, now: Time) -> bool {
+        self.begun.iter().any(|(attempt, begun)| {
+            let wait = match self.held.get(attempt) {
+                Some(Held::Running(_)) => self.patience.before_stopping(lost_at.since(*begun)),
+                _ => self.patience.before_repeating(lost_at.since(*begun)),
+            };
+            now < lost_at + wait
+        })
+    }
+
     pub(super) fn holds_attempts(&self) -> bool {
         !self.held.is_empty()
     }
@@ -434,6 +459,7 @@ impl Jobs {
     fn forget(&mut self, attempt: &Attempt) -> Option<Held> {
         let held = self.held.remove(attempt)?;
         self.unread.forget(attempt);
+        self.begun.remove(attempt);
         self.listed -= attempt.job_id.as_str().len() + LISTED;
         Some(held)
     }

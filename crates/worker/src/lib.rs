@@ -26,6 +26,7 @@ mod course;
 mod detour;
 mod discovery;
 mod jobs;
+mod loyalty;
 mod masters;
 #[cfg(test)]
 mod model;

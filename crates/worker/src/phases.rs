@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mutirao_state_machine::links::LinkOwner;
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::refusals::DRAINING;
 use mutirao_state_machine::rng::Rng;
 use mutirao_state_machine::worker_timing::{AGAIN, DIAL, lost_after};
@@ -107,6 +108,8 @@ pub struct Worker {
     pub overtime: Duration,
     /// The native master that it has lost, and when to call it again at the latest.
     pub(super) awaited: Option<(Address, Time)>,
+    /// When it gave that master up.
+    pub(super) lost_at: Time,
     pub(super) detour: Detour,
     /// How long it took to open the last link.
     pub(super) dial_took: Duration,
@@ -153,6 +156,7 @@ impl Worker {
             lingers: false,
             overtime: Duration::ZERO,
             awaited: None,
+            lost_at: Time::ZERO,
             detour: Detour::default(),
             dial_took: Duration::ZERO,
             reason: "it has just started".to_owned(),
@@ -556,6 +560,9 @@ impl Worker {
         self.log_search(LogLevel::Warn, format!("FALLBACK: master {} {why}", tie.address));
         self.reason = format!("master {} {why}", tie.address);
         let is_lost_now = tie.joined && self.native_owner().is_some() && !self.assignment.is_lent_to(&tie.address);
+        if is_lost_now && self.jobs.patience == Patience::Growing {
+            self.lost_at = now;
+        }
         if is_lost_now || self.awaited.as_ref().is_some_and(|(address, _)| *address == tie.address) {
             self.awaited = Some((tie.address.clone(), now + DIAL / 2));
         }

@@ -19,6 +19,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::refusals::{DRAINING, MOVING, NO_GUESTS};
 use mutirao_state_machine::worker_timing::refresh_within;
 use mutirao_state_machine::{LinkId, LogLevel, Output, StateMachine};
@@ -60,6 +61,8 @@ const FIRST_STOCK_BYTES: usize = 128;
 pub(super) enum Stage {
     /// Nothing was sent yet. This state never lasts.
     Fresh,
+    /// Waits for the answer to HELLO, which says whether this is the master of the held jobs.
+    Identifying { until: Time },
     /// Waits for the master to accept its election.
     Electing { until: Time },
     /// Waits for an answer to the registration of a borrowed worker or to the notice of its return, if there is one.
@@ -94,6 +97,7 @@ impl Stage {
             Stage::Version1(beat) => beat.deadline(),
             Stage::Native { refresh, asked } => asked.unwrap_or(Time::FAR).min(*refresh),
             Stage::Electing { until }
+            | Stage::Identifying { until }
             | Stage::Registering { until }
             | Stage::Asked { until }
             | Stage::Requested { until, .. }
@@ -125,6 +129,11 @@ impl Worker {
         if let Some((_, Stage::Course { .. })) = self.session() {
             return false;
         }
+        if let (Some((_, Stage::Identifying { .. })), Body::HelloAnswer(answer)) = (self.session(), &body) {
+            self.identified(link, Some(&answer.presence.server_id), now);
+            self.tick(now);
+            return true;
+        }
         let native = self.native_link().is_some();
         match body {
             Body::WorkerWelcome(welcome) => {
@@ -133,7 +142,7 @@ impl Worker {
             }
             Body::Job(order) => {
                 self.heard(now);
-                self.order(link, Arc::unwrap_or_clone(order));
+                self.order(link, Arc::unwrap_or_clone(order), now);
             }
             Body::JobNeeds(needs) => self.announced(needs),
             Body::JobStop(stop) => {
@@ -205,7 +214,7 @@ impl Worker {
 
     /// The link is open: reports the election, or starts to ask for work.
     pub(super) fn open_session(&mut self, link: LinkId, now: Time) {
-        if self.open_course(now) {
+        if self.ask_who_is_there(link, now) || self.open_course(now) {
             return;
         }
         let election =
@@ -347,6 +356,7 @@ impl Worker {
             Stage::Course { .. } => self.course_tick(now),
             Stage::Version1(beat) => self.version1_tick(link, beat, now),
             Stage::Electing { .. } => self.begin_cycle(link, now),
+            Stage::Identifying { .. } => self.identified(link, None, now),
             Stage::Registering { .. } => self.registered(link, now),
             Stage::Asked { .. } if self.is_native_owner() => self.suspect(now),
             Stage::Asked { .. } => self.alive_unanswered(link, now),
@@ -382,6 +392,7 @@ impl Worker {
             }
             Stage::Fresh
             | Stage::Electing { .. }
+            | Stage::Identifying { .. }
             | Stage::Registering { .. }
             | Stage::Asked { .. }
             | Stage::Native { .. }
@@ -455,7 +466,7 @@ impl Worker {
         }
     }
 
-    fn order(&mut self, link: LinkId, order: JobOrder) {
+    fn order(&mut self, link: LinkId, order: JobOrder, now: Time) {
         let Attempt { job_id, attempt } = order.attempt.clone();
         if self.native_link().is_none() {
             let text = format!("{job_id}, attempt {attempt}, came before the welcome and is ignored");
@@ -473,6 +484,9 @@ impl Worker {
         let taken = self.jobs.take(order, link, closed);
         if guest.is_some() || person.is_some() {
             self.note_origin(&Attempt { job_id: job_id.clone(), attempt }, guest, person);
+        }
+        if self.jobs.patience == Patience::Growing {
+            self.jobs.note_start(Attempt { job_id: job_id.clone(), attempt }, now);
         }
         match taken {
             Taken::Start(run) => self.out.notice(Notice::Start(run)),
@@ -563,6 +577,7 @@ impl Worker {
         let code = quote(error.code.as_str(), 40);
         let detail = quote(&error.detail, MAX_QUOTE);
         match self.session() {
+            Some((_, Stage::Identifying { .. })) => self.identified(link, None, now),
             Some((_, Stage::Asked { .. })) => {
                 let joined = self.tie().is_some_and(|tie| tie.joined);
                 if joined && error.retry {

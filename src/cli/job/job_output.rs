@@ -94,6 +94,9 @@ pub(crate) struct OutputWriter {
     untold: u64,
     /// The last earlier attempt with output, and the size of that output.
     earlier: Option<(u32, u64)>,
+    /// The attempts that others have followed, each with its `next` and the position in its streams. In a lab, one of
+    /// them may come back.
+    interrupted: Vec<(u32, u64, [u64; 2])>,
     /// Whether the output of an earlier attempt stands before that of the current one.
     is_mixed: bool,
     /// Whether bytes that are not UTF-8 were replaced.
@@ -211,6 +214,13 @@ impl OutputWriter {
         }
         self.held.clear();
         let before = self.next.max(self.unplaced);
+        if self.next > 0 && !self.has_skipped {
+            self.interrupted.push((
+                self.attempt,
+                self.next,
+                self.lanes.each_ref().map(|lane| lane.taken + lane.passed),
+            ));
+        }
         if before > 0 && !self.retries {
             self.earlier = Some((self.attempt, before));
         }
@@ -226,6 +236,19 @@ impl OutputWriter {
         self.unplaced = 0;
         self.has_skipped = false;
         self.is_streamed = false;
+        let Some((_, next, positions)) = self.interrupted.extract_if(.., |(number, ..)| *number == attempt).last()
+        else {
+            return;
+        };
+        self.next = next;
+        for (lane, position) in self.lanes.iter_mut().zip(positions) {
+            if self.is_mixed || position > lane.length {
+                lane.begin_anew();
+                lane.passed = position;
+            } else {
+                lane.taken = position;
+            }
+        }
     }
 
     /// Takes the new part of a piece, and counts what is missing before it.
@@ -330,6 +353,12 @@ mod tests {
     /// printed `total` bytes.
     fn shown(printed: OutputWriter, pieces: &[JobOutput], attempt: u32, total: u64) -> (String, String) {
         ended(printed, pieces, attempt, &format!(r#"{{"EXIT":0,"STDOUT":"","STDOUT_LEFT_OUT":{total}}}"#))
+    }
+
+    #[test]
+    fn an_attempt_that_comes_back_continues_its_output() {
+        let pieces = [piece(1, 0, "abc"), piece(2, 0, "a"), piece(1, 3, "de")];
+        assert_eq!(shown(OutputWriter::default(), &pieces, 1, 5), ("abcde".to_owned(), String::new()));
     }
 
     fn ended(mut printed: OutputWriter, pieces: &[JobOutput], attempt: u32, result: &str) -> (String, String) {

@@ -36,6 +36,8 @@ pub(crate) struct Supervised {
     revision: String,
     /// The id in the lab of the master that the worker was started for, if that is on another machine.
     owner: Option<String>,
+    /// The names of all neighbours at the last look.
+    neighbours: Vec<String>,
     /// The neighbours that the master calls, with the name of each and the fingerprint of its authority.
     called: SortedMap<Address, (String, String)>,
     routes: Routes,
@@ -63,6 +65,7 @@ impl Supervised {
                 node,
                 revision: revision.to_owned(),
                 owner: None,
+                neighbours: Vec::new(),
                 called: SortedMap::new(),
                 routes: Routes::default(),
             },
@@ -176,6 +179,12 @@ impl Supervised {
 
     fn call_neighbours(&mut self, controls: &Controls) -> Outcome<()> {
         let roster: Roster = self.home.load()?;
+        let neighbours = roster.names().filter(|(_, role)| *role == Role::Neighbour).map(|(name, _)| name.to_owned());
+        for name in std::mem::replace(&mut self.neighbours, neighbours.collect()) {
+            if !self.neighbours.contains(&name) {
+                controls.revoke_neighbour(name);
+            }
+        }
         // Both labs may use the same private addresses. Those of the own masters must keep their meaning.
         let own = roster.masters();
         let mut wanted = SortedMap::new();

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::support::farm::{Master, worker};
@@ -62,6 +62,42 @@ fn a_worker_that_stops_and_the_next_attempt_both_wait_for_a_slow_checkpoint() {
         found_after_stop("", &format!("trap 'sleep 4; echo new > state; exit' TERM; echo old > state; {STAY}")),
         "new\n"
     );
+}
+
+#[test]
+fn sigterm_to_all_processes_keeps_what_a_handler_below_a_shell_writes() {
+    let site = Site::new();
+    let mut master = Master::start(&[]);
+    let mut first = worker(&master, "first", &["--allow-exec", "--grace", "600"]);
+    // A second SIGTERM would end this handler.
+    let handler = "trap - TERM; sleep 1; echo last > state; exit";
+    let program = format!("trap '{handler}' TERM; echo $1 $PPID $$ > $SITE/ids; echo first > state; {STAY}");
+    fs::write(site.path("program"), program).unwrap();
+    let line = format!("{RESUME}; sh $SITE/program $PPID; true");
+    let job = submit(&site, &master, "--checkpoint state --stop-within 30", &line);
+    wait_for("a checkpoint", || fetched(&site, &master, &job));
+    first.signal(Signal::TERM);
+    master.wait_worker("first", "DRAINING");
+    master.node.process.signal(Signal::TERM);
+    for id in fs::read_to_string(site.path("ids")).unwrap().split_whitespace() {
+        kill_process(Pid::from_raw(id.parse().unwrap()).unwrap(), Signal::TERM).unwrap();
+    }
+    assert!(master.node.process.wait().0.success());
+    master.crash();
+    first.wait();
+    let _second = worker(&master, "second", &EXEC);
+    assert_eq!(printed(&master, &job), "last\n");
+}
+
+#[test]
+fn sigterm_from_outside_in_the_middle_of_a_write_leaves_the_version_before() {
+    let site = Site::new();
+    let master = Master::start(&[]);
+    let _worker = worker(&master, "w", &EXEC);
+    let copied = "until test -e ../checkpoint/state; do sleep 0.1; done";
+    let line = format!("{RESUME}; echo whole > state; {copied}; exec > state; echo half; kill $$");
+    let job = submit(&site, &master, "--checkpoint state --retry-on-exit", &line);
+    assert_eq!(printed(&master, &job), "whole\n");
 }
 
 #[test]

@@ -103,6 +103,18 @@ impl Node {
         self.settle(now);
     }
 
+    /// The worker or neighbour on this link will not come back, so no job waits for it.
+    pub(super) fn revoked(&mut self, link: mutirao_state_machine::LinkId, now: Time) {
+        let now = self.begin_input(now);
+        if let Some(slots) = &mut self.slots {
+            slots.revoke_link(link, now);
+        }
+        if let Some(worker) = self.farm.worker_on(link).cloned() {
+            self.farm.left(&worker, now);
+        }
+        self.settle(now);
+    }
+
     /// What to store next. Report the result to [`Node::values_stored`].
     pub(super) fn poll_values_batch(&mut self) -> Option<Batch> {
         self.values.as_mut()?.poll_batch()

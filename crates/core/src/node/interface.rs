@@ -57,6 +57,10 @@ pub enum CoreInput {
     AddMaster(Box<mutirao_wire::Address>),
     /// From now on this master calls a neighbour at this address with this grant, or with `None` no longer.
     CallNeighbour(Box<(mutirao_wire::Address, Option<Grant>)>),
+    /// The token on this link is revoked. Pass it before the link is closed.
+    Revoked(LinkId),
+    /// The neighbour with this name is revoked.
+    NeighbourRevoked(String),
     /// Something has happened to the process with this number.
     Process(u64, ProcessNews),
     /// The command of a job has printed this so far.
@@ -255,6 +259,10 @@ impl Core {
             CoreInput::AddMaster(address) => self.node.worker.iter_mut().for_each(|worker| worker.add_master(&address)),
             CoreInput::CallNeighbour(change) => {
                 self.node.slots.iter_mut().for_each(|it| it.call_neighbour(&change.0, change.1.as_ref(), now))
+            }
+            CoreInput::Revoked(link) => self.node.revoked(link, now),
+            CoreInput::NeighbourRevoked(name) => {
+                self.node.slots.iter_mut().for_each(|slots| slots.revoke_neighbour(&name, now))
             }
             CoreInput::Progress(progress) => {
                 if let Some(worker) = &mut self.node.worker {

@@ -217,19 +217,23 @@ impl Node {
     ) -> Result<Node, ConfigError> {
         config.check()?;
         let mut node = Node::assemble(&config, &identity, boot, seed, now);
-        node.queue.hold_for(lost_after(config.timeout));
-        for job in jobs {
-            node.queue.restore(job, now);
-        }
-        if node.queue.has_changed() {
-            node.copier().look_for_backups(now);
-        }
-        node.jobs().restore_done();
-        if node.queue.pending() + node.queue.held() > 0 {
-            node.maintenance.workers_back_by = now + lost_after(config.timeout);
-        }
-        node.historian().record_jobs();
+        node.restore_jobs(jobs, now);
         Ok(node)
+    }
+
+    fn restore_jobs(&mut self, jobs: Vec<StoredJob>, now: Time) {
+        self.queue.hold_for(lost_after(self.own.config.timeout));
+        for job in jobs {
+            self.queue.restore(job, now);
+        }
+        if self.queue.has_changed() {
+            self.copier().look_for_backups(now);
+        }
+        self.jobs().restore_done();
+        if self.queue.pending() + self.queue.held() > 0 {
+            self.maintenance.workers_back_by = now + lost_after(self.own.config.timeout);
+        }
+        self.historian().record_jobs();
     }
 
     /// Processes one input. Never blocks, and never panics on external input. A `now` before the last one counts as the

@@ -7,13 +7,13 @@ use mutirao_loans::whole::{Counts, Party, Unagreed};
 use mutirao_loans::{course, whole as loans};
 use mutirao_peers::{gossip, registry, values};
 use mutirao_queue::copies;
-use mutirao_state_machine::attempts::Process;
+use mutirao_state_machine::attempts::{Loss, Process};
 use mutirao_state_machine::links::LinkOwner;
 use mutirao_state_machine::requests::Outcome;
-use mutirao_state_machine::{LogLevel, Output};
+use mutirao_state_machine::{LogLevel, Output, lost_after};
 use mutirao_wire::cause::Extra;
 use mutirao_wire::time::Time;
-use mutirao_wire::{Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, Message, ServerId, WorkerMove};
+use mutirao_wire::{Attempt, Body, ErrorAnswer, ErrorCode, EventKind, LoanAction, Message, ServerId, WorkerMove};
 
 use super::Node;
 use super::comm::FollowUp;
@@ -71,17 +71,20 @@ impl Node {
             Notice::Call { worker, address, order } => self.lending().call_worker(worker, address, *order, now),
             Notice::HangUp { worker } => self.lending().hang_up_on(worker, now),
             Notice::Lost { attempt, worker, reason, loss } => {
+                self.assignments.may_assign = true;
+                if self.wait_if_silent(&attempt, &worker, loss, now) {
+                    return;
+                }
                 self.queue.speculation_ended(&attempt, &worker, false, now);
                 match self.slots.as_deref_mut().filter(|slots| slots.is_guest(&worker, &attempt)) {
                     Some(slots) => slots.guest_lost(&worker, attempt, &reason, loss, now),
                     None => self.queue.lost(&attempt, loss, &reason, now),
                 }
-                self.assignments.may_assign = true;
             }
             Notice::Claim { worker, attempt } => {
                 let id = self.farm.id_of(worker).cloned();
                 let guest = self.slots.as_deref_mut().zip(id.as_ref());
-                if let Some(needs) = guest.and_then(|(slots, id)| slots.claim_guest(id, &attempt)) {
+                if let Some(needs) = guest.and_then(|(slots, id)| slots.claim_guest(id, &attempt, now)) {
                     return self.farm.keep_guest(worker, &attempt, &needs);
                 }
                 let kept = id.is_some_and(|id| self.queue.claim(&attempt, &id, now));
@@ -120,6 +123,16 @@ impl Node {
             }
             Notice::Gone { worker } => self.arrivals().worker_gone(&worker, now),
         }
+    }
+
+    /// Returns whether an attempt that the farm has lost is waited for. A worker that is still there is not silent.
+    fn wait_if_silent(&mut self, attempt: &Attempt, worker: &ServerId, loss: Loss, now: Time) -> bool {
+        if !matches!(loss, Loss::Shared | Loss::Alone) || self.farm.is_borrowed(worker).is_some() {
+            return false;
+        }
+        let silence = lost_after(self.own.config.timeout);
+        self.slots.as_mut().is_some_and(|slots| slots.await_guest(worker, attempt, loss, silence, now))
+            || self.queue.wait_for(attempt, worker, silence, now)
     }
 
     fn worker_returned(&mut self, worker: &ServerId, process: Process, now: Time) {

@@ -191,11 +191,13 @@ impl Jobs<'_> {
                 let may_go_on =
                     |lane: &Lane| slots.may_go_to(&lender, lane) && self.farm.is_borrowed(&worker).is_none();
                 let lane = lane.filter(may_go_on).filter(|_| self.queue.claim(&attempt, &worker, now));
-                slots.claimed(&lender, (worker, &name), attempt, lane, now);
+                let kept = lane.map(|lane| (lane, self.queue.age_of(&attempt, now)));
+                slots.claimed(&lender, (worker, &name), attempt, kept, now);
             }
             Notice::Finished { worker, attempt, outcome, cause, neighbour } => {
                 self.finish(&attempt, (&worker, neighbour.as_deref()), outcome, cause, now);
             }
+            Notice::Abandoned { worker, attempt } => self.queue.stop_waiting(&attempt, &worker, now),
             Notice::Unfit { worker, attempt, cause, detail } => self.unfit(&attempt, &worker, cause, &detail, now),
             Notice::Changed { kind, worker, loan, detail } => {
                 return self.comm.event_about(Extra::Loan(loan), kind, Some(worker), detail);

@@ -13,6 +13,7 @@ use mutirao_peers::gossip::Gossip;
 use mutirao_peers::values::Values;
 use mutirao_queue::history::History;
 use mutirao_state_machine::masters::Occupant;
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{Config, ConfigError, Identity, Lineage, LoadConfig, StoredGroup, StoredJob};
 use mutirao_wire::batch::{Gaps, OpenMark, marked_batch};
@@ -151,7 +152,7 @@ impl Startup {
         self.tag = tag;
     }
 
-    /// Says whether the node belongs to a lab, whose people share the workers.
+    /// Says whether the node belongs to a lab, whose people share the workers, and whose jobs outlast silence.
     pub fn lab(&mut self, is_lab: bool) {
         self.is_lab = is_lab;
     }
@@ -206,10 +207,12 @@ impl Startup {
 
     /// Each part may use those that have started before it.
     pub(super) fn into_node(self, wall: Duration, now: Time) -> Result<Node, String> {
+        let patience = if self.is_lab { Patience::Growing } else { Patience::Strict };
         let is_master = self.config.role == Role::Master;
-        let mut node = Node::restored(self.config, self.identity, self.boot, self.jobs, self.seed, now)
-            .map_err(|error| error.to_string())?;
+        let mut node = Node::assemble(&self.config, &self.identity, self.boot, self.seed, now);
         node.queue.set_lineage(self.lineage);
+        node.queue.set_patience(patience);
+        node.restore_jobs(self.jobs, now);
         node.registry.restore_occupants(self.occupants);
         // Held jobs are examined before the shared values have started, which then say which of these marks still
         // count.
@@ -226,6 +229,7 @@ impl Startup {
         }
         if let Some(worker) = &mut node.worker {
             worker.set_fallback(self.fallback);
+            worker.set_patience(patience);
         }
         if let Some(history) = self.history {
             node.history = history;
@@ -249,7 +253,7 @@ impl Startup {
             node.lend(settings, boot, seed, now)?;
         }
         if let Some(settings) = self.slots.filter(|_| node.loans.is_some()) {
-            node.start_slots(settings, now);
+            node.start_slots(settings, patience, now);
         }
         if let (Some(slots), Some(stored)) = (&mut node.slots, self.favours) {
             *slots.account_mut() = Account::restored(stored);
@@ -327,7 +331,7 @@ impl Node {
     }
 
     /// Makes this master lend and borrow slots. Call it once, after [`Node::lend`].
-    fn start_slots(&mut self, mut settings: SlotConfig, now: Time) {
+    fn start_slots(&mut self, mut settings: SlotConfig, patience: Patience, now: Time) {
         let config = &self.own.config;
         let default = LoadConfig::default();
         let thresholds = |load: &LoadConfig| (load.capacity, load.release, load.hold);
@@ -348,8 +352,10 @@ impl Node {
         self.settings.slot_options = settings;
         let policy = self.settings.slot_policy(&self.settings.loan_options);
         let mut slots = Slots::new(own, policy, &self.settings.slot_options.neighbours);
+        slots.set_patience(patience);
         if self.queue.held() > 0 {
             slots.search(now + lost_after(config.timeout), now);
+            slots.look_out(now);
         }
         self.slots = Some(Box::new(slots));
     }

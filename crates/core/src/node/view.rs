@@ -360,6 +360,13 @@ impl<'a> CoreView<'a> {
         running.is_some_and(|(nth, _)| nth == attempt.attempt) || queue.speculative(attempt).is_some()
     }
 
+    /// The number of the attempt that a job runs, and whether its worker has said that it takes no more jobs.
+    pub fn running_attempt(self, job: &JobId) -> Option<(u32, bool)> {
+        let Node { queue, farm, .. } = self.node();
+        let (attempt, worker) = queue.running_at(queue.number(job)?)?;
+        Some((attempt, farm.link_of(worker).is_some() && farm.slots_of(worker).is_none()))
+    }
+
     /// The worker of an attempt, if that is speculative and still wanted.
     pub fn speculating_worker(self, attempt: &mutirao_wire::Attempt) -> Option<&'a ServerId> {
         self.node().queue.speculative(attempt).map(|(_, worker)| worker)

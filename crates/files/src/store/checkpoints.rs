@@ -37,6 +37,18 @@ impl Index {
 }
 
 impl Store {
+    /// Renames a new checkpoint that a stored one would outrank. Its attempt has then come back after a later one began.
+    pub fn rank_first(&self, new: &mut Folder) -> io::Result<()> {
+        let Some((series, own)) = rank_of(&new.folder) else { return Ok(()) };
+        let stored = self.index()?.series(&new.set, series);
+        if let Some((_, (attempt, number))) = stored.first().and_then(|newest| rank_of(&newest.folder))
+            && (attempt, number) > own
+        {
+            new.folder = format!("{series}{attempt}-{}", number.saturating_add(1));
+        }
+        Ok(())
+    }
+
     /// The checkpoints of a series of which nothing is missing, the newest first. An inherited one is the oldest.
     pub fn checkpoints(&self, set: &str, series: &str) -> io::Result<Vec<Folder>> {
         let mut folders = self.index()?.series(set, series);

@@ -26,6 +26,7 @@
 //! - **Nobody polls.** A lender remembers what is wanted until the borrower changes it.
 //! - **A cut link loses nothing.** Guests go on and results are kept. On the next link the lender lists what it has,
 //!   and the borrower queues the rest again. Without a link for the timeout, both give up. Such attempts do not count.
+//!   In a lab, both wait longer for older attempts.
 //! - **An orderly restart is like a cut link.** A lender stores its guests when it stops.
 //!
 //! # What the node must do
@@ -111,6 +112,8 @@ pub enum Notice {
     Finished { worker: ServerId, attempt: Attempt, outcome: Outcome, cause: Cause, neighbour: Option<String> },
     /// A borrowed worker lacks what an attempt needs.
     Unfit { worker: ServerId, attempt: Attempt, cause: Cause, detail: String },
+    /// A lender has given up an attempt that this master does not know, perhaps because of a restart.
+    Abandoned { worker: ServerId, attempt: Attempt },
     /// A loan has begun or ended. The node publishes the event.
     Changed { kind: EventKind, worker: ServerId, loan: LoanId, detail: String },
     /// An attempt on a borrowed slot has no result.

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::{LinkId, LogLevel, Outbox, StateMachine};
 use mutirao_wire::slots::{Hello, Side, SlotMessage};
 use mutirao_wire::time::{Time, age_text};
@@ -24,6 +25,7 @@ const RESTS_FOR: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Slots {
     pub(super) policy: Policy,
+    pub(super) patience: Patience,
     pub(super) links: Links,
     pub(super) shortage: Shortage,
     pub(super) borrowing: Borrowing,
@@ -44,6 +46,7 @@ impl Slots {
         }
         Slots {
             policy,
+            patience: Patience::Strict,
             due: links.deadline(),
             links,
             shortage: Shortage::default(),
@@ -60,6 +63,24 @@ impl Slots {
         self.shortage.is_urgent = true;
         self.lending.may_lend = true;
         self.is_unsettled = true;
+    }
+
+    /// Sets how long attempts outlast silence. Call it before anything else.
+    pub fn set_patience(&mut self, patience: Patience) {
+        self.patience = patience;
+    }
+
+    /// The neighbour with this name is revoked, so nothing waits for it any longer.
+    pub fn revoke_neighbour(&mut self, name: &str, now: Time) {
+        let prefix = format!("{name}/");
+        self.lose_patience(&|partner| partner.as_str().starts_with(&prefix), now);
+    }
+
+    /// The same for the partner on this link, if there is one.
+    pub fn revoke_link(&mut self, link: LinkId, now: Time) {
+        if let Some((_, revoked)) = self.links.heard(link, now) {
+            self.lose_patience(&|partner| *partner == revoked, now);
+        }
     }
 
     pub fn policy(&self) -> &Policy {
@@ -105,6 +126,7 @@ impl Slots {
     pub fn refused(&mut self, link: LinkId, reason: String, now: Time) {
         self.is_unsettled = true;
         self.note_caller(link, Some(&reason));
+        self.revoke_link(link, now);
         let ended = self.links.refused(link, reason, now);
         self.unlink(link, ended, now);
     }

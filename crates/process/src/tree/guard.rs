@@ -327,6 +327,10 @@ impl Kept {
         let is_cut_short = self.rules.is_measured && take_term();
         self.status = if is_cut_short { Some(Signal::TERM.as_raw()) } else { status };
         self.first_ends = None;
+        if is_cut_short {
+            // The other processes have got it too, and may be saving a checkpoint.
+            self.passed_term_at = Some(now());
+        }
         if let Some(first) = self.members.first.take() {
             children::forget(first.as_raw_nonzero().get().unsigned_abs());
         }

@@ -13,7 +13,7 @@ use mutirao_wire::{
 };
 
 use super::partner::{Flight, Partner, Push, Stage};
-use super::{Copies, Notice};
+use super::{Copies, Elsewhere, Notice};
 use crate::queue::{Merged, Queue};
 
 /// The pause after a failed request while jobs wait for the partner.
@@ -342,6 +342,15 @@ impl Copies {
             copy.revision = queue.revision(number);
         }
         job.is_newer |= copy.revision.is_some();
+        if copy.status == JobStatus::Running {
+            job.elsewhere.get_or_insert_with(|| Elsewhere {
+                master: from.clone(),
+                age: Duration::ZERO,
+                noted: self.now,
+            });
+        } else {
+            job.elsewhere.take_if(|attempt| attempt.master == *from);
+        }
         let is_primary = job.primary.as_ref() == Some(from);
         if !copy.from_backup && !is_primary && !job.also_from.contains(from) {
             job.also_from.push(from.clone());

@@ -6,6 +6,7 @@
 //!
 //! - While its primary lives, a copy is parked. When the primary has been silent for the timeout, the job runs here.
 //!   When the primary is back, the job is parked again; an attempt that has begun here goes on.
+//! - In a lab, a job that runs at a silent master stays parked for longer, the older its attempt is.
 //! - A job that may run here has one usable backup. A former backup keeps its copy until the new one has stored it.
 //! - A state is reported only when the other master has it too. If no other master can be used, it is reported all the
 //!   same, but no job is accepted.
@@ -71,6 +72,16 @@ struct Holders {
     awaits_report: bool,
     /// A master that shares it has been out of touch with this one.
     is_contested: bool,
+    /// The attempt that another master has last said it runs.
+    elsewhere: Option<Elsewhere>,
+}
+
+/// An attempt at another master, which had run for `age` at the time `noted`.
+#[derive(Debug)]
+struct Elsewhere {
+    master: ServerId,
+    age: Duration,
+    noted: Time,
 }
 
 /// See the documentation of the module.
@@ -93,6 +104,8 @@ pub struct Copies {
     /// When to look for a backup again, while a job has none.
     lacking: Option<Time>,
     majority: majority::Majority,
+    /// The jobs that wait for an attempt at a silent master, and until when.
+    awaited: SortedMap<JobNumber, Time>,
     unreviewed: SortedSet<JobNumber>,
     /// The time of the last step or tick.
     now: Time,
@@ -114,6 +127,7 @@ impl Copies {
             candidates: Vec::new(),
             starting: None,
             lacking: None,
+            awaited: SortedMap::new(),
             majority: majority::Majority::default(),
             unreviewed: SortedSet::new(),
             now,
@@ -241,6 +255,7 @@ impl Copies {
         }
         let id = queue.id(number);
         let primary = original.map(|original| original.master.clone());
+        let begun = primary.clone().zip(queue.age_if_begun(number, self.now));
         self.jobs.insert(
             number,
             Holders {
@@ -252,6 +267,7 @@ impl Copies {
                 is_unclaimed: is_restored,
                 awaits_report: false,
                 is_contested: false,
+                elsewhere: begun.map(|(master, age)| Elsewhere { master, age, noted: self.now }),
             },
         );
     }
@@ -360,6 +376,16 @@ impl Copies {
         }
         queue.set_uncopied(number, waits || !is_synced.unwrap_or(!is_new), self.now);
         let runs = |id: &&ServerId| !self.partners[*id].is_lost && self.partners[*id].jobs[&number].runs;
+        self.awaited.remove(&number);
+        if let Some(Elsewhere { master, age, noted }) = &job.elsewhere
+            && let Some(silent) = self.partners.get(master).filter(|partner| partner.is_lost)
+        {
+            let until = silent.heard + queue.patience.before_repeating(*age + silent.heard.since(*noted));
+            if self.now < until {
+                self.awaited.insert(number, until);
+                return queue.park(number, Some(master));
+            }
+        }
         match primary.as_ref().or(job.backups.iter().find(runs)) {
             None if !waits && !is_held => queue.unpark(number, self.now),
             responsible => queue.park(number, responsible),
@@ -376,7 +402,9 @@ impl StateMachine for Copies {
             [lost, partner.refusal.as_ref().map(|(_, until)| *until), partner.next_request(self.interval)]
         });
         let reviews = (!self.unreviewed.is_empty()).then_some(Time::ZERO);
-        let first = partners.chain([self.starting, self.majority.rejoining, self.lacking, reviews]).flatten().min()?;
+        let awaited = self.awaited.values().min().copied();
+        let first =
+            partners.chain([self.starting, self.majority.rejoining, self.lacking, reviews, awaited]).flatten().min()?;
         Some(first.max(self.now + Duration::from_millis(1)))
     }
 
@@ -391,6 +419,8 @@ impl StateMachine for Copies {
         if self.majority.rejoining.take_if(|until| *until <= now).is_some() {
             self.unreviewed.extend(self.jobs.keys());
         }
+        self.unreviewed.extend(self.awaited.iter().filter(|(_, until)| **until <= now).map(|(number, _)| *number));
+        self.awaited.retain(|_, until| now < *until);
         for (id, partner) in &mut self.partners {
             let is_lost = !partner.is_lost && partner.heard + self.timeout <= now;
             partner.is_lost |= is_lost;

@@ -37,6 +37,11 @@ impl Queue {
     pub fn checkpoint_saved(&mut self, job: &JobId) {
         if let Some(number) = self.number(job) {
             self.note_change(number);
+            self.table.change(number, |job| {
+                if job.setbacks().is_some() {
+                    job.setbacks_mut().absences.excused = 0;
+                }
+            });
         }
     }
 

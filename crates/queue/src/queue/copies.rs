@@ -102,11 +102,12 @@ impl Job {
         }
     }
 
-    /// Its status, and how many attempts are over.
-    fn progress(&self) -> (JobStatus, u32) {
+    /// Its status, and how many attempts are over. `is_awaited`: the last one may still run on a silent worker.
+    fn progress(&self, is_awaited: bool) -> (JobStatus, u32) {
         match &self.state {
             State::Ended(end) => (end.status, self.attempt),
             State::Running(_) => (JobStatus::Running, self.attempt.saturating_sub(1)),
+            _ if is_awaited => (JobStatus::Running, self.attempt.saturating_sub(1)),
             _ => (JobStatus::Queued, self.attempt),
         }
     }
@@ -139,6 +140,12 @@ impl Queue {
 
     pub(crate) fn has_copies(&self, number: JobNumber) -> bool {
         self.table.get(number).is_some_and(Job::has_copies)
+    }
+
+    /// The age of a restored copy whose last attempt may still run. That attempt is at most as old.
+    pub(crate) fn age_if_begun(&self, number: JobNumber, now: Time) -> Option<Duration> {
+        let job = self.table.get(number)?;
+        (job.doubtful && job.is_copy()).then(|| Moment::at(now).since(job.accepted))
     }
 
     /// Whether the disk refuses to write.
@@ -208,6 +215,9 @@ impl Queue {
 
     /// Keeps a waiting job from workers. An attempt that runs goes on.
     pub(crate) fn park(&mut self, number: JobNumber, responsible: Option<&ServerId>) {
+        if self.awaited_worker(number).is_some() {
+            return;
+        }
         if let Some((_, master)) = self.copied.parked.get_mut(&number) {
             *master = responsible.cloned();
         } else if self.table.get(number).is_some_and(|job| matches!(job.state, State::Queued | State::Delayed)) {
@@ -277,8 +287,9 @@ impl Queue {
             StoredState::Ended(end) => (end.worker.map(String::from), end.result, end.reason.map(String::from)),
             _ => (None, None, None),
         };
-        let (status, attempt) = job.progress();
-        let spared = job.spared.into();
+        let is_awaited = self.awaited_worker(number).is_some();
+        let (status, attempt) = job.progress(is_awaited);
+        let spared = job.spared.saturating_sub(is_awaited.into()).into();
         Some(literal!(JobCopy {
             job_id: self.id(number),
             from_backup: false,
@@ -331,7 +342,7 @@ impl Queue {
             self.move_job(number, place, now);
         }
         let Some(job) = self.table.get(number).filter(|job| job.state != State::Accepting) else { return Merged::Same };
-        let (status, attempt) = job.progress();
+        let (status, attempt) = job.progress(self.awaited_worker(number).is_some());
         let own = (job.revision(), rank(status, attempt));
         let other = (copy.revision.clone(), rank(copy.status, copy.attempt));
         let is_revised = other.0 > own.0;

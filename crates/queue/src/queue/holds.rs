@@ -1,4 +1,5 @@
-//! Holds back jobs that may still be running on a worker after a restart of their master.
+//! Holds back jobs that may still be running on a worker after a restart of their master, or in a lab while
+//! that worker is silent (see `absences`).
 //!
 //! The disk says which attempts may have begun (see `starts`). One that has run for [`NOTE_AFTER`] is written again,
 //! together with its worker. After a restart, such a job is held back, because a worker probably still runs it:
@@ -16,6 +17,7 @@ use std::time::Duration;
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::JobNumber;
 use mutirao_state_machine::attempts::Process;
+use mutirao_state_machine::patience::Patience;
 use mutirao_wire::time::{Seconds, Time};
 use mutirao_wire::{JobStatus, JobView, ServerId};
 
@@ -64,6 +66,8 @@ impl Holds {
         if let Some(worker) = &hold.worker {
             if self.by_worker.contains_key(worker) {
                 self.crowded.insert(worker.clone());
+            } else {
+                self.crowded.remove(worker);
             }
             self.by_worker.entry(worker.clone()).or_default().insert(number);
         }
@@ -104,8 +108,10 @@ impl Queue {
         self.holds.time = time;
     }
 
-    /// Holds back a restored job whose attempt may have begun. `worker` is empty if it is not known.
-    pub(super) fn hold(&mut self, number: JobNumber, job: &mut Job, attempt: u32, worker: &str, now: Moment) {
+    /// Holds back a restored job whose last attempt may have begun, at least for `wait`. `worker` is empty if it is
+    /// not known.
+    pub(super) fn hold(&mut self, number: JobNumber, job: &mut Job, worker: &str, wait: Duration, now: Moment) {
+        let attempt = job.attempt;
         job.spare(attempt);
         job.doubtful = true;
         // An attempt of the other master is stored without a worker. So is the first one, which no copy ever begins.
@@ -115,9 +121,28 @@ impl Queue {
             let worker = ServerId::new(worker);
             let time = if worker.is_some() { self.holds.time } else { self.holds.time.min(BACK_WITHIN) };
             self.holds.insert(number, Hold { worker, since: job.since });
-            job.since = now.after(time);
+            job.since = now.after(time.max(wait));
         }
         job.state = if job.since > now { State::Delayed } else { State::Queued };
+    }
+
+    /// Holds back a running job. The disk goes on saying that its attempt has begun.
+    pub(super) fn hold_running(&mut self, number: JobNumber, worker: &ServerId, until: Moment) {
+        self.withdraw(number);
+        self.table.change(number, |job| {
+            self.holds.insert(number, Hold { worker: Some(worker.clone()), since: job.since });
+            job.spare(job.attempt);
+            job.doubtful = true;
+            job.resumable = true;
+            job.since = until;
+            job.state = State::Delayed;
+        });
+        self.admit(number);
+    }
+
+    /// In a lab: the worker for which a job is held back. For the master with its copy, such a job still runs.
+    pub(super) fn awaited_worker(&self, number: JobNumber) -> Option<&ServerId> {
+        if self.patience == Patience::Strict { None } else { self.holds.jobs.get(&number)?.worker.as_ref() }
     }
 
     /// Reports that a worker is back and has claimed its running attempts. Other jobs that were held for it are
@@ -138,7 +163,13 @@ impl Queue {
     /// Releases a job, so that any worker can get it. `process`: what its worker has said, if it is back.
     pub(super) fn release(&mut self, number: JobNumber, process: Option<Process>, now: Time) {
         let Some(Hold { worker, since }) = self.holds.jobs.get(&number).cloned() else { return };
+        if self.awaited_worker(number).is_some() {
+            self.note_change(number);
+        }
+        let is_lab = self.patience == Patience::Growing;
         let why = match (&worker, process) {
+            (Some(worker), Some(Process::New)) if is_lab => format!("worker {worker} was restarted"),
+            (Some(worker), None) if is_lab => format!("worker {worker} has not come back in time"),
             (Some(worker), Some(Process::New)) => format!("worker {worker} and this master were both restarted"),
             (Some(worker), Some(_)) => format!("worker {worker} is back without it"),
             (Some(worker), None) => format!("worker {worker} has not come back in time after a restart of this master"),
@@ -174,8 +205,9 @@ impl Queue {
             Some(worker) => format!("worker {worker}, which has"),
             None => "a worker that has".to_owned(),
         };
+        let when = if self.patience == Patience::Growing { "yet" } else { "since the restart" };
         view.reason = Some(format!(
-            "waits: its attempt {} may still run on {place} not come back since the restart; held for at most {rest} s more",
+            "waits: its attempt {} may still run on {place} not come back {when}; held for at most {rest} s more",
             job.attempt,
         ));
     }
@@ -199,6 +231,10 @@ impl Queue {
         for number in due {
             self.table.change_writes(number, |job| job.noted = true);
             self.send_unawaited(number, Kind::Note, now);
+            if self.patience == Patience::Growing {
+                // The master with its copy must know how old the attempt is.
+                self.note_change(number);
+            }
         }
     }
 

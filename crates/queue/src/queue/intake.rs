@@ -64,7 +64,9 @@ impl Queue {
             }
             StoredState::Begun { attempt, spared, worker } => {
                 job.spared = spared;
-                self.hold(number, &mut job, attempt, &worker, now);
+                job.attempt = attempt;
+                let wait = self.restore_absent(number, &mut job, &worker, now.before(state_age), now);
+                self.hold(number, &mut job, &worker, wait, now);
             }
             StoredState::Ended(end) => {
                 // The disk does not say whether the end has reached the master with the other copy.

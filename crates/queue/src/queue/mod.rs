@@ -22,6 +22,7 @@
 //! Clients see a job by its *shown* status, which may lag behind its state. It is shown as RUNNING only once its order
 //! may go to its worker, and as ended only once that end is stored. Until then it keeps the status that it had.
 
+mod absences;
 mod after;
 mod batches;
 mod checkpoints;

@@ -43,6 +43,7 @@ pub(super) struct Setbacks {
     doubts: u32,
     vanished: u8,
     recalls: u8,
+    pub(super) absences: super::absences::Absences,
     /// The attempt that was allowed to start after its files had arrived.
     pub(super) started: u32,
     pub(super) was_taken_over: bool,
@@ -267,14 +268,18 @@ impl Queue {
 
     /// Like [`Queue::lost`] for an attempt on a borrowed slot. A job that is lost there again and again stays at home.
     pub fn lost_away(&mut self, attempt: &Attempt, loss: Loss, reason: &str, others: &Others, now: Time) {
-        if self.replace_attempt(attempt, now) {
+        let Some(number) = self.number(&attempt.job_id) else { return };
+        if self.running_at(number).is_none_or(|(nth, _)| nth != attempt.attempt) {
             return;
         }
-        let Some(number) = self.number(&attempt.job_id) else { return };
-        let Some(job) = self.table.get(number).filter(|job| job.running().is_some_and(|it| it.0 == attempt.attempt))
-        else {
+        if matches!(loss, Loss::Vanished | Loss::Shared | Loss::Alone) {
+            self.note_absent(number, now);
+        }
+        if self.replace_guest(number, now) {
             return;
-        };
+        }
+        let has_vanished = loss == Loss::Vanished && !self.excuse_loss(number);
+        let Some(job) = self.table.get(number) else { return };
         let has_home = self.has_home(job.pair, others);
         // Such an attempt has done nothing yet, so it has lost no work and harmed no machine.
         let has_begun = !self.is_fetching(number);
@@ -287,7 +292,7 @@ impl Queue {
             });
             counted.unwrap_or(0)
         };
-        let vanished = if loss == Loss::Vanished && has_begun { count(|it| &mut it.vanished) } else { 0 };
+        let vanished = if has_vanished && has_begun { count(|it| &mut it.vanished) } else { 0 };
         let recalls = if loss == Loss::Recalled && loses_work { count(|it| &mut it.recalls) } else { 0 };
         if vanished >= MAX_VANISHED && !has_home {
             self.note_span(number, AttemptState::Lost, now);
@@ -309,7 +314,8 @@ impl Queue {
                 job.why = Some(clipped(format!("it was recalled {recalls} times, and has no --checkpoint: {reason}")));
             });
             self.admit(number);
-        } else if matches!(loss, Loss::Shared | Loss::Alone) {
+        } else if matches!(loss, Loss::Shared | Loss::Alone) && self.table.get(number).is_some_and(|job| job.losses > 0)
+        {
             self.keep_last_attempt_at_home(number, others);
         }
     }

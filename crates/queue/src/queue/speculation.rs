@@ -190,6 +190,14 @@ impl Queue {
         true
     }
 
+    /// Notes that the attempt that a job has just resumed is a promoted one, which its worker knows by this number.
+    pub(super) fn resume_promoted(&mut self, number: JobNumber, attempt: u32, worker: &ServerId, begun: Moment) {
+        self.speculation.guests.insert(number, attempt);
+        self.speculation
+            .running
+            .insert(number, Speculative { attempt, worker: worker.clone(), begun, is_promoted: true });
+    }
+
     /// Whether a job has a speculative attempt.
     pub(super) fn is_raced(&self, number: JobNumber) -> bool {
         self.speculation.running.contains_key(&number)

@@ -111,6 +111,7 @@ impl Queue {
             if job.attempt < unused {
                 job.begin_round_after(unused);
             }
+            job.skip_replacements();
             job.skip_foreign_numbers();
             let mut due = job.run(job.attempt.saturating_add(1), worker, Moment::at(now));
             job.order = match (is_durable && !job.is_start_stored(), job.runs_alone()) {

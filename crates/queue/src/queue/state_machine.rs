@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mutirao_state_machine::attempts::{Loss, Reach};
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::ring_set::{RingSet, earlier};
 use mutirao_state_machine::{JobNumber, LogLevel, Outbox, Outcome, QueueConfig, StateMachine};
 use mutirao_wire::cause::Cause;
@@ -33,7 +34,7 @@ pub(super) const TICK_BATCH: usize = 1000;
 
 /// After this many attempts that did not count, one that is handed back does. Otherwise a job that tells its own worker
 /// to stop would run for ever.
-const MAX_HANDED_BACK: u8 = 100;
+pub(super) const MAX_HANDED_BACK: u8 = 100;
 
 /// How an attempt failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +67,7 @@ pub struct Queue {
     pub(super) retention: Retention,
     pub(super) disk: Disk,
     pub(super) holds: Holds,
+    pub(crate) patience: Patience,
     pub(super) after: super::after::Gates,
     pub(super) batches: super::batches::Batches,
     pub(super) starts: Starts,
@@ -99,6 +101,7 @@ impl Queue {
             retention: Retention::default(),
             disk: Disk::default(),
             holds: Holds::default(),
+            patience: Patience::Strict,
             after: Default::default(),
             batches: Default::default(),
             starts: Starts::default(),
@@ -316,6 +319,9 @@ impl Queue {
     /// attempt may continue.
     pub fn claim(&mut self, attempt: &Attempt, worker: &ServerId, now: Time) -> bool {
         let Some(number) = self.number(&attempt.job_id) else { return false };
+        if self.reinstate(number, attempt.attempt, worker, now) {
+            return true;
+        }
         let Some(job) = self.table.get(number) else { return false };
         match &job.state {
             State::Running(run) => run.worker == *worker && job.attempt == attempt.attempt,
@@ -550,13 +556,14 @@ impl Queue {
             Failure::TakenAway => AttemptState::Recalled,
         };
         self.note_span(number, state, now);
+        let is_excused = matches!(failure, Failure::Lost { .. }) && self.excuse_loss(number);
         self.end_speculation(number);
         let Some(job) = self.table.get(number) else { return };
         let taken = matches!(failure, Failure::TakenAway | Failure::OfPlace);
         let is_repetition = job.pair.reach() == Reach::Undecided;
         let limit = job.limit();
         // Only an attempt that has run alone shows that the job is to blame.
-        let is_spared = taken || nth >= limit && failure == Failure::Lost { is_shared: true };
+        let is_spared = taken || is_excused || nth >= limit && failure == Failure::Lost { is_shared: true };
         let last = nth >= limit && !is_spared;
         let worker: Option<ServerId> = match (&job.state, failure) {
             (State::Running(run), _) => Some(run.worker.clone()),
@@ -601,7 +608,7 @@ impl Queue {
                 job.spare(nth);
             }
             job.losses = match failure {
-                Failure::Lost { .. } => job.losses.saturating_add(1),
+                Failure::Lost { .. } => job.losses.saturating_add(u8::from(!is_excused)),
                 Failure::Reported(_) | Failure::OfPlace => 0,
                 Failure::Overdue | Failure::TakenAway => job.losses,
             };

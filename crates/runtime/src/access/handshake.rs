@@ -131,7 +131,7 @@ impl Gate<'_> {
                     self.writer().hang_up_later(slot, "its secret was replaced")
                 }
                 [Some(proved), _] if link.is_outbound() && proved != keys[0].fingerprint => self.challenge(slot, None),
-                _ => self.expel_if_invalid(link),
+                _ => _ = self.expel_if_invalid(link),
             }
         }
         self.access.keys = keys;

@@ -349,15 +349,16 @@ impl Gate<'_> {
     }
 
     /// Ends a line connection whose token has expired or was revoked, so that it gets no more events or jobs.
-    fn expel_if_invalid(&mut self, link: LinkId) {
-        let Some(slot) = self.sockets.connections.find(link) else { return };
+    /// Returns whether it does.
+    fn expel_if_invalid(&mut self, link: LinkId) -> bool {
+        let Some(slot) = self.sockets.connections.find(link) else { return false };
         let Some(access) = self.sockets.connections.get(slot).and_then(|connection| connection.access.as_ref()) else {
-            return;
+            return false;
         };
-        if let Err(error) = self.access.authority.recheck(&access.rights, wall_clock().as_secs()) {
-            self.writer().send(link, &Message::plain(Body::Error(Box::new(error))));
-            self.writer().hang_up_later(slot, "its token is no longer valid");
-        }
+        let Err(error) = self.access.authority.recheck(&access.rights, wall_clock().as_secs()) else { return false };
+        self.writer().send(link, &Message::plain(Body::Error(Box::new(error))));
+        self.writer().hang_up_later(slot, "its token is no longer valid");
+        true
     }
 }
 

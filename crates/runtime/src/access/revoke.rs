@@ -80,7 +80,11 @@ impl Gate<'_> {
         let others = others.filter_map(|(_, it)| Some((it.link, it.access.as_ref()?)));
         let others = others.map(|(link, access)| (link, access.rights == Rights::All && access.withheld.is_none()));
         for (link, is_node) in others.collect::<Vec<_>>() {
-            if is_node { self.writer().send(link, &revoked(id, expires)) } else { self.expel_if_invalid(link) }
+            if is_node {
+                self.writer().send(link, &revoked(id, expires));
+            } else if self.expel_if_invalid(link) && self.access.people.is_lab {
+                self.core.tell(mutirao_core::CoreInput::Revoked(link), self.scheduler.now);
+            }
         }
         self.save_revocations(None);
         Ok(())

@@ -14,6 +14,7 @@ use mutirao_core::{CoreInput, CoreView, Startup};
 use mutirao_loans::course::{self, Book};
 use mutirao_state_machine::{GroupWrite, Input, JobWrite, LogTicket, StoredState, Ticket};
 use mutirao_store::favours::FavoursStore;
+use mutirao_store::guests::GuestWriter;
 use mutirao_store::peers::PeersStore;
 use mutirao_store::{Dir, Writer};
 use mutirao_wire::favours::Favours;
@@ -51,6 +52,7 @@ pub(crate) struct Disk {
     history: Option<HistorySaver>,
     pub(crate) values: ValueSaver,
     favours: Option<FavoursStore>,
+    guests: GuestWriter,
     pub(crate) peers: Option<PeersStore>,
     /// Stores the dialects of peers, and keeps the state directory locked.
     writer: Option<Writer>,
@@ -88,6 +90,7 @@ impl Disk {
             history,
             values,
             favours,
+            guests: GuestWriter::default(),
             peers,
             writer: None,
         })
@@ -199,6 +202,12 @@ impl Disk {
         }
     }
 
+    pub(crate) fn store_guests(&mut self, node: CoreView<'_>) {
+        if let Some(dir) = &self.dir {
+            self.guests.save(dir, node.kept_guests());
+        }
+    }
+
     pub(crate) fn store_dialects(&self, dialects: &DialectMemory) {
         if let Some(writer) = &self.writer {
             writer.save_dialects(dialects);
@@ -210,6 +219,8 @@ impl Disk {
         if let Some(saver) = &mut self.history {
             saver.save(node.history());
         }
+        // A write in the background must not replace the last one.
+        self.guests = GuestWriter::default();
         if let Some(Err(error)) = self.dir.as_ref().map(|dir| mutirao_store::guests::save(dir, &node.kept_guests())) {
             log::warn!(target: crate::LOG, "the jobs of other masters that run here will start again: {error}");
         }

@@ -69,6 +69,11 @@ impl Controls {
         self.0.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::AddMaster(Box::new(address))));
     }
 
+    /// Stops waiting for a neighbour that is revoked. Its jobs here end, and those that it ran start again.
+    pub fn revoke_neighbour(&self, name: String) {
+        self.0.run_on_loop(move |reactor| reactor.pass_core_input(CoreInput::NeighbourRevoked(name)));
+    }
+
     /// Answers `POST /lab` on a new thread, one request after the other. Fails if the system has no thread.
     pub fn serve_lab(
         &self,

@@ -158,7 +158,13 @@ impl Reactor {
                     }
                 }
                 CoreOutput::StoreBook(book) => self.disk.store_book(book, &self.scheduler),
-                CoreOutput::StoreFavours(totals) => self.disk.store_favours(totals),
+                CoreOutput::StoreFavours(totals) => {
+                    self.disk.store_favours(totals);
+                    // The account changes for as long as guests run, so a crash finds them stored too.
+                    if self.access.people.is_lab {
+                        self.disk.store_guests(self.core.view());
+                    }
+                }
                 CoreOutput::CaughtUp => self.disk.note_caught_up(),
                 CoreOutput::StoreOccupants(occupants) => {
                     if let Some(store) = &mut self.disk.peers {

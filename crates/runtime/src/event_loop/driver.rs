@@ -88,4 +88,10 @@ impl CoreDriver {
     pub(crate) fn defer(&mut self, input: Input) {
         self.deferred.push(input);
     }
+
+    /// Passes an input at once. Its outputs wait until the loop takes them.
+    pub(crate) fn tell(&mut self, input: mutirao_core::CoreInput, now: Time) {
+        self.node.handle(input, now);
+        self.deadline = None;
+    }
 }

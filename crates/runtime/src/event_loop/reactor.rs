@@ -6,6 +6,7 @@ use std::time::Duration;
 use mio::Events;
 use mutirao_core::CoreInput;
 use mutirao_os::wall_clock;
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::{Command, Input};
 use mutirao_wire::time::Time;
 
@@ -64,7 +65,10 @@ impl Reactor {
         let logins = take(&mut protocols.neighbour_logins);
         let mut access = AccessControl::new(security.clone(), logins, storage.dir.clone(), settings.config.role)?;
         access.people.is_lab = protocols.is_lab;
-        let files = Files::new(&storage, &settings.config, protocols.max_stop_within, &scheduler.post);
+        let mut files = Files::new(&storage, &settings.config, protocols.max_stop_within, &scheduler.post);
+        if protocols.is_lab {
+            files.patience = Patience::Growing;
+        }
 
         let mut startup = driver::startup(&mut settings, &storage, &mut protocols, launcher.is_some())?;
         startup.protected(access.authority.is_protected());
@@ -154,6 +158,7 @@ impl Reactor {
                 self.pass_input(Input::Tick);
             }
         }
+        self.stop_after_checkpoints();
         self.deliver_answers();
         self.serve_dashboard();
         if self.sockets.held_until().is_some_and(|until| until <= self.scheduler.now) {
@@ -244,7 +249,7 @@ impl Reactor {
                 Source::Waker => {}
                 Source::Signals => {
                     if let Some(may_force) = self.poller.take_signals() {
-                        self.stop(may_force);
+                        self.stop_on_signal(may_force);
                     }
                 }
             }
@@ -306,6 +311,26 @@ impl Reactor {
             }
         }
         self.end_burst();
+    }
+
+    /// A signal may have gone to all processes, as at the time limit of a batch system. So a master first takes the
+    /// checkpoints that its jobs save because of it.
+    fn stop_on_signal(&mut self, may_force: bool) {
+        if self.shutdown.has_begun() || self.shutdown.signalled_at.replace(self.scheduler.now).is_some() {
+            self.stop(may_force);
+        }
+        self.stop_after_checkpoints();
+    }
+
+    fn stop_after_checkpoints(&mut self) {
+        let Some(signalled_at) = self.shutdown.signalled_at else { return };
+        if self.shutdown.has_begun() {
+            return;
+        }
+        match self.transfers().awaits_last_checkpoints(signalled_at) {
+            Some(until) => self.scheduler.timers.arm(until, TimerOwner::Stop),
+            None => self.stop(false),
+        }
     }
 
     /// Handles a request to stop. The first one is graceful. A second one ends the loop at once if `may_force`.

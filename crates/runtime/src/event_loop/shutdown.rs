@@ -13,6 +13,8 @@ use crate::{Settings, Stop};
 
 pub(crate) struct Shutdown {
     stage: Stage,
+    /// When a signal asked to stop. A master may wait for checkpoints before it begins.
+    pub(super) signalled_at: Option<Time>,
     /// The longest time from the first request to stop until the loop ends.
     within: Duration,
     /// Whether to serve peers and clients after the first request to stop, until the node has stopped. A worker does,
@@ -39,6 +41,7 @@ impl Shutdown {
         let grace = settings.config.worker.as_ref().map(|worker| worker.grace).or(of_master);
         Shutdown {
             stage: Stage::Running,
+            signalled_at: None,
             within: grace.map_or(STOP_DEADLINE, |grace| grace + STOP_AFTER_GRACE),
             serves_to_the_end: grace.is_some(),
         }

@@ -58,8 +58,7 @@ impl Transfers<'_> {
     /// thread.
     pub(crate) fn tell_core(&mut self, input: CoreInput) {
         self.scheduler.worked = true;
-        self.core.node.handle(input, self.scheduler.now);
-        self.core.deadline = None;
+        self.core.tell(input, self.scheduler.now);
     }
 
     /// Runs `step` on a thread, and `then` with its result in a later turn. If no thread can be started, that is the

@@ -26,6 +26,10 @@ const SILENCE: Duration = Duration::from_secs(10);
 /// How long one that keeps speaking is waited for, beyond the time that its command has after SIGTERM.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 
+/// How long a signal to all processes takes to show at the master, and how long that then waits for checkpoints.
+const SIGNAL_SPREADS: Duration = Duration::from_millis(500);
+const MAX_STOP_DELAY: Duration = Duration::from_secs(30);
+
 /// The latest attempt of a job whose command has begun.
 #[derive(Default)]
 struct Saver {
@@ -117,6 +121,14 @@ impl Transfers<'_> {
         if self.status_with_checkpoint(job).is_none() {
             return Err(io::Error::new(ErrorKind::PermissionDenied, "the job of this pass needs no checkpoint"));
         }
+        let running = self.core.view().running_attempt(job).map(|(running, _)| running);
+        if running.is_some_and(|running| running < attempt.attempt) {
+            return Err(io::Error::new(ErrorKind::PermissionDenied, "an older attempt of the job goes on"));
+        }
+        let is_newest = running == Some(attempt.attempt);
+        if is_newest && self.files.savers.0.get(job).is_some_and(|saver| saver.attempt > attempt.attempt) {
+            self.files.savers.0.remove(job);
+        }
         let scope = Scope::of(&spelled("workers %", &[&lender]).0);
         self.files.savers.says(&attempt, lender, request.saving == Some(false), self.scheduler.now);
         self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Delivers));
@@ -131,7 +143,22 @@ impl Transfers<'_> {
             }
             _ => return Err(refused("expected CHECKPOINT with one of FOLDERS and one of ROOTS, or neither")),
         };
-        Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt) }))
+        Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt), is_newest }))
+    }
+
+    /// Until when a master that has got a signal to stop should wait for the last checkpoints of ending attempts.
+    pub(crate) fn awaits_last_checkpoints(&self, signalled_at: Time) -> Option<Time> {
+        let savers = self.files.savers.0.iter().filter(|(_, saver)| saver.attempt > 0);
+        let ends = savers.map(|(job, saver)| match self.core.view().running_attempt(job) {
+            Some((attempt, is_ending)) if attempt == saver.attempt => {
+                signalled_at + if is_ending { MAX_STOP_DELAY } else { SIGNAL_SPREADS }
+            }
+            // Its worker does not end before the end of the attempt is acknowledged.
+            _ if saver.is_done => saver.heard + SIGNAL_SPREADS,
+            _ => saver.heard.max(signalled_at) + SILENCE / 4,
+        });
+        let until = ends.max()?.min(signalled_at + MAX_STOP_DELAY);
+        (self.scheduler.now < until).then_some(until)
     }
 
     /// Forgets the jobs that will not run again.

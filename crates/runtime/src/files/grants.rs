@@ -46,6 +46,8 @@ pub(super) struct Writing {
     pub(super) hold: Option<String>,
     /// The attempt whose outputs they are.
     pub(super) attempt: Option<Attempt>,
+    /// Whether they are a checkpoint of the running attempt, which outranks all that are stored.
+    pub(super) is_newest: bool,
 }
 
 fn forbidden(detail: &str) -> io::Error {
@@ -156,6 +158,7 @@ impl Transfers<'_> {
             folders,
             hold,
             attempt: None,
+            is_newest: false,
         })
     }
 
@@ -187,7 +190,7 @@ impl Transfers<'_> {
             let [Folder { roots, .. }] = &request.folders[..] else { return Err(refused("expected one of FOLDERS")) };
             let folders = vec![Folder { set: set.to_string(), folder, roots: roots.iter().take(1).copied().collect() }];
             let scope = Scope::of(&spelled("workers %", &[&lender]).0);
-            return Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt) }));
+            return Ok(Grant::Write(Writing { scope, folders, hold: None, attempt: Some(attempt), is_newest: false }));
         }
         if request.action == Action::Start {
             self.tell_core(CoreInput::Files(Box::new(attempt.clone()), FileNews::Starts));

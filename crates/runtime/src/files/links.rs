@@ -52,8 +52,8 @@ pub(super) fn serve(shared: &Shared, mut link: Link, rights: &Rights) -> io::Res
                 let answer = with_beats(&mut link, |pulse| amending.carry_out(shared, pulse));
                 link.answer(answer)?;
             }
-            Ok((Grant::Write(writing), request)) => {
-                let answer = upload.receive(shared, &writing, &mut link);
+            Ok((Grant::Write(mut writing), request)) => {
+                let answer = upload.receive(shared, &mut writing, &mut link);
                 has_next_round = answer.as_ref().is_ok_and(|answer| !answer.missing.is_empty());
                 upload.pin.take_if(|_| !has_next_round);
                 if request.checkpoint.is_some() && answer.is_ok() && !has_next_round {
@@ -100,7 +100,10 @@ impl Shared {
 }
 
 impl Upload {
-    fn receive(&mut self, shared: &Shared, writing: &Writing, link: &mut Link) -> io::Result<Answer> {
+    fn receive(&mut self, shared: &Shared, writing: &mut Writing, link: &mut Link) -> io::Result<Answer> {
+        if writing.is_newest {
+            writing.folders.iter_mut().try_for_each(|folder| shared.store.rank_first(folder))?;
+        }
         if let Some(set) = writing.hold.as_ref().filter(|set| self.held.as_ref() != Some(set)) {
             shared.sets.hold(set, true)?;
             self.held = Some(set.clone());

@@ -54,6 +54,7 @@ use mutirao_files::{Object, Recent};
 use mutirao_os::wall_clock;
 use mutirao_service::setup::Setups;
 use mutirao_sorted::SortedMap;
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::{Config, LinkId, RunId};
 use mutirao_store::files::{DATASETS, FILES, FileStore, SETUPS, WORK};
 use mutirao_store::{Dir, Seal};
@@ -166,6 +167,8 @@ pub(super) struct Files {
     setups: Arc<Setups>,
     prefetching: usize,
     savers: checkpoints::Savers,
+    /// How long transfers wait for a silent master.
+    pub(super) patience: Patience,
     /// On a worker: how many runs may still save a checkpoint.
     saving: usize,
     max_stop_within: Duration,
@@ -250,6 +253,7 @@ impl Files {
             runs: SortedMap::new(),
             prefetching: 0,
             savers: checkpoints::Savers::default(),
+            patience: Patience::Strict,
             saving: 0,
             max_stop_within: max_stop_within.unwrap_or(DEFAULT_MAX_STOP_WITHIN),
             look_at: Time::FAR,

@@ -7,6 +7,7 @@
 //! Open files can be detected only on Linux and Windows. All functions block.
 
 mod losses;
+mod recent;
 
 use std::collections::HashMap;
 use std::fs::{self, File, FileType};
@@ -20,7 +21,7 @@ use mutirao_sorted::Order;
 use mutirao_wire::checkpoint::Unkept;
 
 pub use self::losses::Trust;
-use super::shell::signal_of;
+use super::shell::{is_terminated, signal_of};
 
 /// How long nothing must have changed. A program closes one file of a checkpoint before it opens the next.
 const QUIET: Duration = Duration::from_secs(1);
@@ -129,6 +130,9 @@ struct State {
     whole: Version,
     open: Version,
     has_reserve: bool,
+    /// The last version that was copied while the command ran, and whether that copy is in the place of the reserve.
+    recent: Version,
+    has_recent: bool,
     /// Whether the programs of the command had handlers for SIGTERM at the last look.
     handles_term: bool,
     end: Option<End>,
@@ -166,6 +170,7 @@ impl Checkpoint {
     /// Notes what the command will find, which need not be saved.
     pub(super) fn begin(&self) {
         let first = self.version().unwrap_or_default();
+        self.state().recent = first.clone();
         self.state().first = first;
     }
 
@@ -209,6 +214,7 @@ impl Checkpoint {
         }
         let version = self.look(&tree, QUIET.saturating_sub(overdue / 30).max(STEP))?;
         let is_new = version != self.state().first;
+        let is_saved = !overdue.is_zero();
         let nothing = Version::default();
         let taken = take(if is_new { &version } else { &nothing });
         self.version().ok().filter(|now| *now == version)?;
@@ -218,6 +224,8 @@ impl Checkpoint {
         if state.is_stopping || state.end.is_some() || tree.has_ended() {
             return None;
         }
+        // An older copy must not replace this version at the master.
+        state.has_recent &= !is_saved || version == state.recent;
         state.whole = version;
         Some(taken)
     }
@@ -267,8 +275,10 @@ impl Checkpoint {
     }
 
     fn keep_reserve(&self, version: Version) {
-        let is_small = version.0.iter().map(|entry| entry.bytes.max(64 << 10)).sum::<u64>() <= MAX_RESERVE_BYTES;
+        let is_small = version.cost() <= MAX_RESERVE_BYTES;
         let mut state = self.state();
+        state.has_recent = false;
+        self.discard_reserve();
         state.has_reserve =
             is_small && !version.is_empty() && version != state.first && version.copy(&self.reserve, false).is_ok();
         state.whole = version;
@@ -286,6 +296,9 @@ impl Checkpoint {
             _ if version == state.first && !state.has_reserve => Ok(Version::default()),
             Some(end) if is_whole(end) => Ok(version),
             _ if state.has_reserve => version_in(&self.reserve, &self.paths),
+            Some(end) if state.has_recent && end.status.is_some_and(is_terminated) => {
+                version_in(&self.reserve, &self.paths)
+            }
             _ => Err(io::Error::other("the command may have been writing it when it ended")),
         }
     }
@@ -365,7 +378,8 @@ fn handles_term(process: i32) -> Option<bool> {
     let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     let has_handler = u64::from_str_radix(field("SigCgt:")?, 16).ok()? & (1 << (TERM - 1)) != 0;
-    (has_handler || !matches!(field("Name:")?, "sh" | "dash" | "bash" | "sleep")).then_some(has_handler)
+    (has_handler || !matches!(field("Name:")?, "sh" | "dash" | "bash" | "sleep" | "tee" | "time"))
+        .then_some(has_handler)
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -341,6 +341,8 @@ declare! {
         pub is_command: bool = "COMMAND" as Sparse,
         /// `TIMEOUT_MS`: what is left of its time.
         pub timeout: Duration = "TIMEOUT_MS",
+        /// `AGE_MS`: how long it has run.
+        pub age: Option<Duration> = "AGE_MS",
         /// `SHOWN`: what the owner sees of it, if it is a job of a neighbour.
         pub shown: Option<crate::guests::GuestView> = "SHOWN",
         /// `ENDED`: its end, if the borrower has not confirmed that.

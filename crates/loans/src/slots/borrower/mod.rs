@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{SortedMap, SortedSet};
 use mutirao_state_machine::attempts::{Gate, Loss};
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, MAX_WORKERS, Outcome};
 use mutirao_wire::cause::Cause;
@@ -60,6 +61,9 @@ struct Borrowed {
     is_fetching: bool,
     /// Its RUN, while that waits until the number of the attempt is stored, and the link on which the slot was offered.
     unsent: Option<Box<Unsent>>,
+    /// When it was sent or claimed, and how long it had run before.
+    begun: Time,
+    earlier: Duration,
 }
 
 /// A master from which this one borrows.
@@ -69,6 +73,9 @@ struct Lender {
     session: Option<Session>,
     /// When its attempts are given up. `Some` from the end of a link until the first OFFER of the next.
     give_up_at: Option<Time>,
+    /// When that link ended, unless its attempts get only the plain timeout.
+    silent_since: Option<Time>,
+    patience: Patience,
     /// How many attempts it has.
     running: usize,
 }
@@ -121,6 +128,25 @@ impl Borrowing {
         self.lenders.values_mut().flat_map(|lender| &mut lender.give_up_at).for_each(|due| *due = *due + lost);
     }
 
+    /// Gives these lenders no more time than `until`.
+    pub(super) fn lose_patience(&mut self, is_meant: &dyn Fn(&ServerId) -> bool, until: Time) {
+        for lender in self.lenders.values_mut().filter(|lender| is_meant(&lender.partner.id)) {
+            lender.patience = Patience::Strict;
+            lender.give_up_at = lender.give_up_at.min(Some(until));
+        }
+    }
+
+    /// The attempts at a silent lender that are still worth waiting for, each with the end of that wait.
+    fn awaited_at(&self, id: &ServerId, now: Time) -> SortedMap<Attempt, Time> {
+        let Some(Lender { silent_since: Some(since), patience, .. }) = self.lenders.get(id) else {
+            return SortedMap::new();
+        };
+        let end =
+            |borrowed: &Borrowed| *since + patience.before_repeating(borrowed.earlier + since.since(borrowed.begun));
+        let attempts = self.running.iter().filter(|(_, borrowed)| borrowed.lender == *id && now < end(borrowed));
+        attempts.map(|(attempt, borrowed)| (attempt.clone(), end(borrowed))).collect()
+    }
+
     /// `booked`: the number of slots according to the book.
     pub(super) fn check_invariants(&self, booked: usize) {
         assert_eq!(self.running.values().map(|it| it.lane.needs.slots() as usize).sum::<usize>(), booked);
@@ -154,6 +180,8 @@ impl Slots {
             partner,
             session: Some(session),
             give_up_at: before.as_ref().and_then(|it| it.give_up_at),
+            silent_since: before.as_ref().and_then(|before| before.silent_since),
+            patience: self.patience,
             running: before.map_or(0, |it| it.running),
         };
         self.borrowing.lenders.insert(id, lender);
@@ -167,6 +195,9 @@ impl Slots {
         self.borrowing.offers.retain(|offer| offer.lender != *id);
         let lender = self.borrowing.lenders.get_mut(id).expect("it has a link");
         lender.session = None;
+        if lender.patience == Patience::Growing {
+            lender.silent_since.get_or_insert(now);
+        }
         lender.give_up_at.get_or_insert(now + lost_after(self.links.own.timeout));
         if lender.running == 0 {
             self.borrowing.lenders.remove(id);
@@ -223,16 +254,16 @@ impl Slots {
         true
     }
 
-    /// Answers a [`Notice::Claim`]. `lane`: that of the job, if the attempt may continue.
+    /// Answers a [`Notice::Claim`]. `kept`: the lane of the job and the age of the attempt, if it may continue.
     pub fn claimed(
         &mut self,
         id: &ServerId,
         worker: (ServerId, &str),
         attempt: Attempt,
-        lane: Option<Lane>,
+        kept: Option<(Lane, Duration)>,
         now: Time,
     ) {
-        let Some(lane) = lane else {
+        let Some((lane, earlier)) = kept else {
             return self.say_stop(id, worker.0, attempt, "nobody waits for it any more".to_owned(), now);
         };
         if let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.as_mut()) {
@@ -240,7 +271,15 @@ impl Slots {
         }
         self.begin(
             attempt,
-            Borrowed { lender: id.clone(), worker: worker.0, lane, is_fetching: false, unsent: None },
+            Borrowed {
+                lender: id.clone(),
+                worker: worker.0,
+                lane,
+                is_fetching: false,
+                unsent: None,
+                begun: now,
+                earlier,
+            },
             worker.1,
             now,
         );
@@ -259,6 +298,7 @@ impl Slots {
     fn finish_listing(&mut self, id: &ServerId, now: Time) {
         let Some(listed) = self.borrowing.session(id).and_then(|session| session.listed.take()) else { return };
         self.give_up(id, &listed, "does not have it any more", now);
+        self.borrowing.lenders.entry(id.clone()).and_modify(|lender| lender.silent_since = None);
         self.borrowing.asking.may_tell = true;
     }
 
@@ -314,9 +354,15 @@ impl Slots {
             );
         }
         if self.borrowing.running.get(&attempt).is_none_or(|it| it.lender != *id || it.worker != worker) {
+            if self.patience == Patience::Growing {
+                self.links.out.notice(Notice::Abandoned { worker, attempt });
+            }
             return;
         }
         self.end(&attempt, ending == Ending::Ok, now);
+        if ending == Ending::Lost {
+            self.look_out(now);
+        }
         let detail = detail.unwrap_or_default();
         let detail_quoted = || abridge(&detail, 2 * MAX_QUOTE);
         let notice = match ending {
@@ -374,7 +420,9 @@ impl Slots {
         let partner = &self.borrowing.lenders[&id].partner;
         let user = if partner.grant.is_some() || self.is_of_own_lab(partner) { user.map(str::to_owned) } else { None };
         let unsent = Some(Box::new((link, order, user, gate)));
-        self.begin(attempt.clone(), Borrowed { lender: id, worker, lane, is_fetching: false, unsent }, &name, now);
+        let earlier = Duration::ZERO;
+        let borrowed = Borrowed { lender: id, worker, lane, is_fetching: false, unsent, begun: now, earlier };
+        self.begin(attempt.clone(), borrowed, &name, now);
         if !gate.is_unstored {
             self.stored(&attempt, now);
         }
@@ -474,10 +522,15 @@ impl Slots {
     pub(super) fn tick_borrowing(&mut self, now: Time) {
         let lost = self.borrowing.lenders.iter().filter(|(_, it)| it.give_up_at.is_some_and(|due| due <= now));
         for id in lost.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            self.give_up(&id, &SortedSet::new(), "cannot be reached", now);
+            let awaited = self.borrowing.awaited_at(&id, now);
+            self.give_up(&id, &awaited.keys().cloned().collect(), "cannot be reached", now);
+            self.look_out(now);
+            let next = awaited.values().min().copied();
+            self.borrowing.lenders.entry(id.clone()).and_modify(|lender| lender.give_up_at = next);
             match self.borrowing.link_of(&id) {
                 // It has listed attempts that are given up now. On a new link it is told to stop them.
                 Some(link) => self.hang_up(link, "it has not listed its attempts in time", now),
+                None if next.is_some() => {}
                 None => _ = self.borrowing.lenders.remove(&id),
             }
         }

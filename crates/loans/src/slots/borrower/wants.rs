@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use mutirao_sorted::{Order, SortedMap, SortedSet};
 use mutirao_state_machine::LinkId;
+use mutirao_state_machine::patience::{LONGEST, Patience};
 use mutirao_wire::slots::{MAX_EXCEPTED, MAX_UNUSED, MAX_WANTS, MAX_WITH_NEEDS, Method, Side, SlotMessage, Want};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Address, Attempt, Needs, ServerId};
@@ -73,6 +74,14 @@ impl Slots {
     pub fn search(&mut self, until: Time, now: Time) {
         self.borrowing.asking.searches_until = until;
         self.borrowing.asking.due = Some(now);
+    }
+
+    /// In a lab, stays in touch with all masters for a while, because one may bring a lost attempt back.
+    pub fn look_out(&mut self, now: Time) {
+        if self.patience == Patience::Growing {
+            self.borrowing.asking.searches_until = now + LONGEST;
+            self.borrowing.asking.due.get_or_insert(now + ASK_AGAIN);
+        }
     }
 
     /// The node has assigned jobs, or tried to. `has_jobs`: some still wait.

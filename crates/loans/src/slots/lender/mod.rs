@@ -8,12 +8,14 @@ mod offers;
 mod people;
 mod restart;
 mod shown;
+mod silence;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use mutirao_sorted::SortedMap;
 use mutirao_state_machine::attempts::Loss;
+use mutirao_state_machine::patience::Patience;
 use mutirao_state_machine::worker_timing::lost_after;
 use mutirao_state_machine::{LinkId, Outcome};
 use mutirao_wire::cause::Cause;
@@ -48,8 +50,12 @@ struct Guest {
     needs: Needs,
     /// The job waits for its files. That time does not count as a favour.
     is_fetching: bool,
-    /// The job began before this master restarted, and its worker has not reconnected yet.
-    is_awaited: bool,
+    /// How long it had run before `begun`, when this master restarted.
+    earlier: Duration,
+    /// When it is given up, while its worker is silent or has not reconnected after that restart.
+    awaited_until: Option<Time>,
+    /// What that would mean, if its worker has fallen silent.
+    loss: Option<Loss>,
     /// What the owner sees, if it is a job of a neighbour. Its duration is that before `begun`.
     shown: Option<Box<GuestView>>,
 }
@@ -79,6 +85,7 @@ struct Borrower {
     link: Option<LinkId>,
     /// When its guests are stopped. `Some` while it has no link.
     give_up_at: Option<Time>,
+    patience: Patience,
     wants: Vec<Want>,
     shares: SortedMap<ServerId, Share>,
     /// The sums over `shares`.
@@ -138,7 +145,8 @@ pub(super) struct Lending {
     warms_at: Option<Time>,
     turns: u64,
     is_lab: bool,
-    /// When the awaited guests are given up.
+    departed: SortedMap<GuestKey, silence::Departed>,
+    /// When the next awaited guest is given up.
     awaited_until: Option<Time>,
 }
 
@@ -196,9 +204,13 @@ impl Slots {
         borrower.partner = partner;
         borrower.link = Some(link);
         borrower.give_up_at = None;
+        borrower.patience = self.patience;
         let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == id);
         let running = guests.map(|((attempt, worker), _)| (attempt, worker, &borrower.shares[worker].worker_name));
-        let ended = borrower.results.iter().map(|(ended, name)| (&ended.attempt, &ended.worker, name));
+        // In a lab, a listed attempt takes the place of its replacement, so it must have something to show.
+        let is_listed = |ending| self.patience == Patience::Strict || matches!(ending, Ending::Ok | Ending::Nok);
+        let ended = borrower.results.iter().filter(|(ended, _)| is_listed(ended.ending));
+        let ended = ended.map(|(ended, name)| (&ended.attempt, &ended.worker, name));
         for (attempt, worker, name) in running.chain(ended) {
             let hold = SlotMessage::Hold { worker: worker.clone(), name: name.clone(), attempt: attempt.clone() };
             self.links.send(link, hold, now);
@@ -230,6 +242,7 @@ impl Slots {
         if has_nothing && borrower.cools_until <= now {
             self.lending.borrowers.remove(id);
         }
+        self.wait_for_borrower(id, now);
     }
 
     /// Handles a message of a borrower. Returns false if no borrower may send it.
@@ -336,7 +349,9 @@ impl Slots {
             timeout: order.timeout,
             needs: needs.clone(),
             is_fetching: false,
-            is_awaited: false,
+            earlier: Duration::ZERO,
+            awaited_until: None,
+            loss: None,
             shown: shown::begun(&borrower.partner, (&worker, &name), &order, &method, needs.slots()),
         };
         self.add_guest(key, guest, name, now);
@@ -526,11 +541,7 @@ impl Slots {
         }
         let gone = self.lending.borrowers.iter().filter(|(_, it)| is_due(it.give_up_at));
         for id in gone.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            let guests = self.lending.guests.iter().filter(|(_, guest)| guest.borrower == id);
-            for key in guests.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-                self.stop(key, "the master of the job cannot be reached".to_owned(), now);
-            }
-            self.lending.borrowers.remove(&id);
+            self.give_up_borrower(&id, now);
         }
         let released = self.lending.released.iter().filter(|(_, until)| **until <= now);
         for worker in released.map(|(worker, _)| worker.clone()).collect::<Vec<_>>() {
@@ -557,6 +568,7 @@ impl Borrower {
             partner,
             link: None,
             give_up_at: None,
+            patience: Patience::Strict,
             wants: Vec::new(),
             shares: SortedMap::new(),
             offered: 0,

@@ -41,7 +41,10 @@ impl Slots {
     /// The guests that are stopped for a job of this master.
     pub(super) fn recallable(&self) -> impl Iterator<Item = (&GuestKey, &Guest)> {
         let guests = self.lending.guests.iter();
-        guests.filter(|(_, guest)| !self.is_of_own_lab(&self.lending.borrowers[&guest.borrower].partner))
+        // After a restart, a neighbour has no grant until it is back. Only its jobs are shown.
+        guests.filter(|(_, guest)| {
+            guest.shown.is_some() || !self.is_of_own_lab(&self.lending.borrowers[&guest.borrower].partner)
+        })
     }
 
     /// Whether people wait at other masters of this lab.

@@ -1,6 +1,7 @@
-//! Lets guests go on through an orderly restart of their lender. For their borrowers it looks like a cut link.
+//! Lets guests go on through a restart of their lender. For their borrowers it looks like a cut link.
 //!
-//! The lender stores who its guests are when it stops. After its start, each is *awaited* until its worker claims it.
+//! The lender stores who its guests are when it stops, and in a lab also every few seconds. After its start, each is
+//! *awaited* until its worker claims it.
 
 use std::time::Duration;
 
@@ -27,6 +28,7 @@ impl Slots {
             needs: Needs::default(),
             is_command: false,
             timeout: Duration::ZERO,
+            age: None,
             shown: None,
             ended: None,
         };
@@ -36,6 +38,7 @@ impl Slots {
             all.push(KeptGuest {
                 needs: guest.needs.clone(),
                 is_command: guest.is_command,
+                age: Some(guest.age(now)),
                 shown: guest.view(now),
                 timeout: guest.timeout.saturating_sub(now.since(guest.begun)),
                 ..kept(borrower, attempt, worker, &borrower.shares[worker].worker_name)
@@ -71,7 +74,9 @@ impl Slots {
                 grant: None,
             };
             let borrower = self.lending.borrowers.entry(kept.borrower.clone()).or_insert(Borrower::new(partner, now));
-            borrower.give_up_at = Some(until);
+            let age = kept.age.unwrap_or_default();
+            borrower.patience = self.patience;
+            borrower.give_up_at = borrower.give_up_at.max(Some(until.max(now + self.patience.before_stopping(age))));
             let key = (kept.attempt, kept.worker);
             if let Some(ended) = kept.ended {
                 borrower.results.push_back((ended, kept.name));
@@ -83,7 +88,9 @@ impl Slots {
                     timeout: kept.timeout,
                     needs: kept.needs,
                     is_fetching: false,
-                    is_awaited: true,
+                    earlier: age,
+                    awaited_until: Some(until.max(now + self.patience.before_repeating(age))),
+                    loss: None,
                     shown: kept.shown.map(Box::new),
                 };
                 self.add_guest(key, guest, kept.name, now);
@@ -93,21 +100,25 @@ impl Slots {
     }
 
     /// An own worker says that it has this attempt. Returns its needs if it is an awaited guest.
-    pub fn claim_guest(&mut self, worker: &ServerId, attempt: &Attempt) -> Option<Needs> {
-        let guest = self.lending.guests.get_mut(&(attempt.clone(), worker.clone()))?;
-        std::mem::take(&mut guest.is_awaited).then(|| guest.needs.clone())
+    pub fn claim_guest(&mut self, worker: &ServerId, attempt: &Attempt, now: Time) -> Option<Needs> {
+        let key = (attempt.clone(), worker.clone());
+        self.readmit(&key, now);
+        let guest = self.lending.guests.get_mut(&key)?;
+        guest.awaited_until.take().map(|_| guest.needs.clone())
     }
 
-    /// Hands back the awaited guests of a worker that has claimed all that it has, or else those of all workers.
+    /// Gives up the awaited guests of a worker that has claimed all that it has, or else those whose time is over.
     pub fn stop_awaiting(&mut self, worker: Option<&ServerId>, now: Time) {
-        let awaited = self.lending.guests.iter().filter(|(_, guest)| guest.is_awaited).map(|(key, _)| key);
-        for key in Vec::from_iter(awaited.filter(|(_, it)| worker.is_none_or(|worker| worker == it)).cloned()) {
-            self.hand_back(
-                key,
-                Cause::HandedBack,
-                "its worker has not come back with it after a restart of the owner".to_owned(),
-                now,
-            );
+        let over = self.lending.guests.iter().filter(|((_, runner), guest)| {
+            guest.awaited_until.is_some_and(|until| worker.map_or(until <= now, |worker| worker == runner))
+        });
+        for (key, loss) in Vec::from_iter(over.map(|(key, guest)| (key.clone(), guest.loss))) {
+            let reason = "its worker has not come back with it after a restart of the owner";
+            match loss {
+                Some(loss) => self.depart(key, loss, now),
+                None => self.hand_back(key, Cause::HandedBack, reason.to_owned(), now),
+            }
         }
+        self.lending.awaited_until = self.lending.guests.values().filter_map(|guest| guest.awaited_until).min();
     }
 }

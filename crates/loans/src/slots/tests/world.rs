@@ -469,7 +469,7 @@ impl Master {
                     job.state = State::Running(worker.clone());
                     job.lane.clone()
                 });
-                self.slots.claimed(&lender, (worker, &name), attempt, lane, now);
+                self.slots.claimed(&lender, (worker, &name), attempt, lane.map(|lane| (lane, Duration::ZERO)), now);
             }
             Notice::Changed { .. } => {}
             Notice::Finished { worker, attempt, outcome, .. } => self.end(&attempt, worker, &outcome),
@@ -479,7 +479,7 @@ impl Master {
                 self.queue_again(&attempt, detail, false);
             }
             Notice::Lost { attempt, reason, loss } => self.queue_again(&attempt, reason, loss == Loss::Alone),
-            Notice::GuestEnded(_) | Notice::Caller { .. } => {}
+            Notice::GuestEnded(_) | Notice::Abandoned { .. } | Notice::Caller { .. } => {}
             Notice::Taken { .. } | Notice::Printed(..) | Notice::Progress(_) | Notice::Named { .. } => {}
         }
         true

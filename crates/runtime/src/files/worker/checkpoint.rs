@@ -138,6 +138,7 @@ impl Saver {
         let _speaking = self.speak()?;
         let unsent = self.save_now_and_then();
         let last = self.last_snapshot();
+        self.checkpoint.discard_reserve();
         drop(copying);
         let (snapshot, found) = match last {
             Ok(snapshot) => (snapshot, Ok(())),
@@ -176,7 +177,11 @@ impl Saver {
         let ended = self.ended.clone();
         let mut due = begun + FIRST_PAUSE;
         let mut unsent = None;
+        let mut copy_at = begun;
         while ended.recv_timeout(BEAT) == Err(RecvTimeoutError::Timeout) {
+            if copy_at <= Instant::now() {
+                copy_at = self.checkpoint.keep_recent(copy_at.elapsed()).unwrap_or(copy_at);
+            }
             let is_due = due <= Instant::now();
             // It also looks when nothing is due, to know a whole checkpoint if the command is killed.
             let take = |version: &Version| if is_due { self.snapshot(version, None, false) } else { Ok(None) };

@@ -11,7 +11,7 @@ mod slow;
 
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
 pub(super) use inputs::{Inputs, provide_plain};
@@ -22,9 +22,10 @@ use mutirao_files::sets::Remote;
 use mutirao_files::store::Scope;
 use mutirao_files::unread::Watch;
 use mutirao_files::worker::Checkout;
-use mutirao_files::{Name, STALLED, is_passing, stopped};
+use mutirao_files::{AWAY, Name, STALLED, is_passing, stopped};
 use mutirao_service::setup::{Access, Lease};
 use mutirao_service::{Failure, Workspace};
+use mutirao_state_machine::patience::{LONGEST, Patience};
 use mutirao_state_machine::refusals::DISK_IS_FULL;
 use mutirao_state_machine::{Input, Outcome, Run, RunId};
 use mutirao_transport::Certificates;
@@ -67,6 +68,8 @@ struct Supply {
     /// Is closed when the run is over or not wanted any more.
     stop: Receiver<()>,
     wait: slow::Wait,
+    patience: Patience,
+    begun: Instant,
     /// Where the cause of a failure is reported, and for which run.
     report: (crate::event_loop::mailbox::Post, RunId),
 }
@@ -85,7 +88,12 @@ impl Supply {
         let pass = self.order.pass.as_deref().unwrap_or_default();
         let dial = |_| Link::open(&self.master, self.tls.as_ref(), STALLED, &format!("File-Pass: {pass}\r\n"));
         let about = Request { pass: self.order.pass.clone(), ..Request::default() };
-        work(Peer::new(&self.pool, Some(&dial), about, &|| self.go_on()))
+        let patience = match self.patience {
+            Patience::Growing if !self.is_guest() => LONGEST,
+            // A young guest had better go back to its master, which does not count.
+            patience => patience.before_repeating(self.begun.elapsed()).max(AWAY),
+        };
+        work(Peer { patience, ..Peer::new(&self.pool, Some(&dial), about, &|| self.go_on()) })
     }
 
     /// The plain files of the set, at a master of an earlier release or behind a lender of one.
@@ -186,6 +194,8 @@ impl Transfers<'_> {
             master,
             stop,
             wait: slow::Wait::default(),
+            patience: self.files.patience,
+            begun: Instant::now(),
             report: (self.scheduler.post.clone(), id),
         });
         let expected =
