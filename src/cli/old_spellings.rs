@@ -149,11 +149,7 @@ impl Spelling {
         let goes_on = |(noun, next): (&Command, &OsString)| {
             noun.find_subcommand(next).is_some() || next == "-h" || next == "--help"
         };
-        let is_new = match self.old {
-            "join" => !super::lab::join::names_a_group(arguments),
-            "leave" => !super::lab::leave::names_a_group(arguments),
-            old => old == self.new,
-        };
+        let is_new = self.old == self.new || self.old == "join" && !super::lab::join::names_a_group(arguments);
         begins && !is_new && !noun.zip(arguments.get(count)).is_some_and(goes_on)
     }
 }

@@ -21,13 +21,11 @@ pub(super) enum Command {
     /// Start a protected master and a worker in the background, or change their options
     Up(lab::up::UpArgs),
     /// Stop what `up` or `join` has started, and keep its data
-    Down,
+    Down(lab::leave::LeaveArgs),
     /// Print the line with which a machine, a person or another lab joins this lab
     Invite(lab::invite::InviteArgs),
     /// Join a lab with an invitation
     Join(lab::join::JoinArgs),
-    /// Take this machine out of its lab, and keep its data
-    Leave(lab::leave::LeaveArgs),
     /// Start a master, which accepts jobs and gives them to its workers
     Master(Box<node::options::RunArgs>),
     /// Start a worker, which runs the jobs of a master
@@ -270,10 +268,10 @@ impl Command {
     pub(super) fn run(self, called: ProgramName) -> u8 {
         match self {
             Command::Up(args) => lab::finish(lab::up::up(&args)),
-            Command::Down => lab::finish(lab::up::down()),
+            Command::Down(args) if args.leave => lab::finish(lab::leave::run(&args)),
+            Command::Down(_) => lab::finish(lab::up::down()),
             Command::Invite(args) => lab::finish(lab::invite::run(&args)),
             Command::Join(args) => lab::finish(lab::join::run(&args)),
-            Command::Leave(args) => lab::finish(lab::leave::run(&args)),
             Command::Master(args) => node::run::run(*args),
             Command::Worker(args) => node::worker::run(*args),
             Command::Demo(args) => args.run(),

@@ -24,10 +24,10 @@ fn a_worker_leaves_with_its_data_and_returns_as_a_neighbour() {
     let desk = invited(&alpha, "", "--name desk");
     let line = format!("{} {LOCAL}", alpha.invite("--neighbour rui"));
     desk.fails(&line, "leave`");
-    alpha.fails("node leave", "the only master of desk");
-    desk.ok(&format!("node leave; test -d .local/state/mutirao/lab.before-1/worker; {line}"));
+    alpha.fails("node down --leave", "the only master of desk");
+    desk.ok(&format!("node down --leave; test -d .local/state/mutirao/lab.before-1/worker; {line}"));
     assert_eq!(alpha.ok(JOINED), "alpha master rui neighbour");
-    desk.fails("node submit --delay 1h -- true; node leave", "unfinished jobs");
+    desk.fails("node submit --delay 1h -- true; node down --leave", "unfinished jobs");
 }
 
 #[test]

@@ -19,7 +19,7 @@ pub(super) fn check(home: &Home, machine: &mut Machine) -> Outcome<()> {
         && let Some(address) = clones::original_master(home)?
     {
         Err(format!(
-            "this machine is a clone of the master {}, which is running at {address}. Type `node leave` here, and then \
+            "this machine is a clone of the master {}, which is running at {address}. Type `node down --leave` here, and then \
              join with an invitation or start another lab",
             machine.name
         ))?;

@@ -163,7 +163,7 @@ pub(crate) fn revoke(name: &str, keeps_jobs: bool, request: &RequestArgs) -> Out
         report += &format!(", and its {} {other}", if role == Role::Neighbour { "other name" } else { "clone" });
     }
     if ended.members.contains_key(&card.id()) {
-        Err(format!("{name} is this machine; revoke it on another master, or type `node leave`"))?;
+        Err(format!("{name} is this machine; revoke it on another master, or type `node down --leave`"))?;
     }
     for (id, member) in ended.members.iter() {
         if member.role != Role::Master {

@@ -107,7 +107,7 @@ fn as_member(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &
     let starts_anew = before.exists() && (!is_same_lab || role < before.role);
     if before.is_up && !is_repeated && (starts_anew || before.role == Role::Master) {
         Err(format!(
-            "this machine is already a {} of {}. To make it a {} instead, type `node leave` and join again. To keep \
+            "this machine is already a {} of {}. To make it a {} instead, type `node down --leave` and join again. To keep \
              both labs and lend to each other, use `node invite --neighbour NAME`. The invitation was not used",
             before.role.as_str(),
             if is_same_lab { "that lab" } else { "another lab" },
@@ -169,11 +169,11 @@ pub(super) fn set_aside(home: &Home) -> Outcome<String> {
 fn as_neighbour(change: &mut Change, args: &UpArgs, invitation: &Invitation, own: &Card) -> Outcome<String> {
     if own.fingerprint == invitation.fingerprint {
         Err("this invitation is for another lab, but this machine belongs to the one that has made it. It was not \
-             used. To become a neighbour instead, type `node leave` and join again")?;
+             used. To become a neighbour instead, type `node down --leave` and join again")?;
     }
     if change.machine.role != Role::Master {
         Err("this invitation connects two labs, so type it on a master of yours. It was not used. To lend only \
-             this machine, type `node leave` and join again")?;
+             this machine, type `node down --leave` and join again")?;
     }
     change.avoid_taken_port();
     change.prepare(&args.given)?;

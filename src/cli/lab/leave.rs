@@ -1,7 +1,5 @@
-//! `node leave`: tells the lab, stops the nodes, and sets their data aside.
+//! `node down --leave`: tells the lab, stops the nodes, and sets their data aside.
 
-use std::env;
-use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
@@ -18,21 +16,16 @@ use super::machine::Machine;
 use super::up::{self, Change};
 use crate::cli::credentials::CredentialArgs;
 
-/// Options of `node leave`.
+/// Options of `node down`.
 #[derive(Args, Debug)]
 pub(crate) struct LeaveArgs {
-    /// Leave although the lab still needs this master
+    /// Also take this machine out of its lab, so that it can start or join any other
     #[arg(long)]
-    force: bool,
-}
+    pub(crate) leave: bool,
 
-/// Whether these arguments, which begin with `leave`, are for `node member leave`: they or `NODE_TO` name a master, or
-/// this machine is in no lab.
-pub(crate) fn names_a_group(arguments: &[OsString]) -> bool {
-    match arguments {
-        [_] => env::var_os("NODE_TO").is_some() || !super::stored::is_member(),
-        _ => super::join::names_a_group(arguments) || arguments.iter().any(|word| word.to_string_lossy().contains('=')),
-    }
+    /// Leave although the lab still needs this master
+    #[arg(long, requires = "leave")]
+    force: bool,
 }
 
 pub(crate) fn run(args: &LeaveArgs) -> Outcome<String> {

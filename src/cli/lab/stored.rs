@@ -68,11 +68,6 @@ pub(crate) fn names_masters() -> bool {
     LAB.get().is_some_and(|lab| lab.to.is_some())
 }
 
-/// Whether this machine belongs to a lab, also while it is down.
-pub(super) fn is_member() -> bool {
-    LAB.get().is_some_and(|lab| lab.machine.exists())
-}
-
 /// Sets the defaults of the command at `path`.
 pub(crate) fn set_defaults(path: &str, command: &mut Command) {
     let Some(Lab { home, machine, to: Some(to) }) = LAB.get() else { return };

@@ -77,7 +77,7 @@ pub(crate) fn up(args: &UpArgs) -> Outcome<String> {
         && let Err(error) = renewal::renew(&change.home, change.machine.role, &Request::default())
     {
         if error == CredentialError::Revoked {
-            Err(format!("{error}. After `node leave`, this machine can start a lab of its own"))?;
+            Err(format!("{error}. After `node down --leave`, this machine can start a lab of its own"))?;
         }
         eprintln!(
             "warning: no other machine of the lab answers: {error}. `node up --master HOST:PORT` takes a new address"
@@ -111,6 +111,7 @@ impl Change {
             // This is stored and no default, so that a master from an earlier release keeps its limit.
             machine.master.entry("max-file-bytes".to_owned()).or_insert(vec!["1T".to_owned()]);
         }
+        machine.withholds_variables |= !before.exists();
         if !machine.exists() {
             machine.name = machine.own.remove("name").and_then(|mut names| names.pop()).unwrap_or_else(host_name);
         }
@@ -333,6 +334,9 @@ impl Change {
         let names = Vec::from_iter(machine.environment.keys().cloned()).join(" ");
         if inherits_variables {
             text += "variables  jobs get all of this terminal\n";
+        } else if !machine.withholds_variables {
+            text += &format!("variables  jobs get {names}; --env NAME adds one\n");
+            text += "           without systemd, also this terminal's others until a reboot; --unset env ends that\n";
         } else {
             text += &format!("variables  jobs get only {names}; --env NAME adds one\n");
         }

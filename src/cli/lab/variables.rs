@@ -1,7 +1,7 @@
 //! The variables of jobs, which are the same whether a terminal, systemd or cron has started the lab.
 //!
 //! Only the listed variables and those that the owner names are stored, because others may hold keys. A worker in the
-//! background gets no others. `docs/labs.md` repeats the list.
+//! background gets no others, unless release 0.3.0 has set it up. `docs/labs.md` repeats the list.
 
 use std::env;
 use std::path::Path;
@@ -53,6 +53,7 @@ pub(super) fn take(machine: &mut Machine, named: &[(String, String)], keeps: boo
 
 /// Forgets the variables that the owner has named. The listed ones among them get the values of the terminal.
 pub(super) fn forget_named(machine: &mut Machine) {
+    machine.withholds_variables = true;
     let named = std::mem::take(&mut machine.named_variables);
     machine.environment.retain(|name, _| !named.contains(name));
     machine.environment.extend(of_terminal().filter(|(name, _)| named.contains(name)));
@@ -68,7 +69,7 @@ pub(super) fn differing(machine: &Machine) -> Vec<String> {
 /// Gives a command the stored variables. Unless it `inherits`, it gets only the settings of this program beside them.
 pub(super) fn give(command: &mut Command, machine: &Machine, inherits: bool) {
     // Programs for Windows need many variables of the system.
-    if !inherits && cfg!(unix) {
+    if !inherits && machine.withholds_variables && cfg!(unix) {
         let passes = |name: &str| lists(OF_ACCOUNT, name) || name.starts_with("MUTIRAO_");
         command.env_clear().envs(env::vars_os().filter(|(name, _)| name.to_str().is_some_and(passes)));
     }
@@ -82,6 +83,21 @@ pub(super) fn give(command: &mut Command, machine: &Machine, inherits: bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(unix)]
+    fn a_machine_of_an_earlier_release_passes_on_other_variables_until_the_owner_ends_that() {
+        let count = |machine: &Machine| {
+            let mut command = Command::new("/usr/bin/env");
+            give(&mut command, machine, false);
+            let printed = String::from_utf8_lossy(&command.output().unwrap().stdout).into_owned();
+            printed.lines().filter(|line| line.starts_with("PATH=")).count()
+        };
+        let mut machine: Machine = serde_json::from_str("{}").unwrap();
+        assert_eq!(count(&machine), 1);
+        forget_named(&mut machine);
+        assert_eq!(count(&machine), 0);
+    }
 
     #[test]
     fn the_manual_lists_every_stored_variable() {
