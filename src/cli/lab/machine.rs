@@ -51,6 +51,7 @@ pub(super) struct Machine {
     #[serde(default)]
     pub(super) variable_edits: u64,
     /// Whether jobs get only the stored variables. On a machine that release 0.3.0 has set up, they may need others.
+    #[serde(default)]
     pub(super) withholds_variables: bool,
     /// That of the terminal. `None` if release 0.3.0 has written the file.
     pub(super) umask: Option<u16>,

@@ -93,7 +93,7 @@ mod tests {
             let printed = String::from_utf8_lossy(&command.output().unwrap().stdout).into_owned();
             printed.lines().filter(|line| line.starts_with("PATH=")).count()
         };
-        let mut machine: Machine = serde_json::from_str("{}").unwrap();
+        let mut machine = Machine::default();
         assert_eq!(count(&machine), 1);
         forget_named(&mut machine);
         assert_eq!(count(&machine), 0);
