@@ -62,6 +62,17 @@ fn members_take_a_typed_address_of_their_own_lab_and_keep_the_earlier_one() {
 }
 
 #[test]
+fn a_master_tells_clients_the_new_address_of_another_one() {
+    let alpha = lab("alpha");
+    alpha.ok("node up --host 127.0.66.3");
+    let beta = invited(&alpha, "--master", "--host 127.0.66.4 --port 0 --slots 1 --name beta");
+    alpha.until("node member ls | grep 'beta.*ALIVE'");
+    alpha.ok("node up --host 127.0.66.5");
+    beta.ok(&format!("node up --master {}", address_of(&alpha)));
+    beta.until("node member ls | grep 'alpha.*127.0.66.5.*ALIVE'");
+}
+
+#[test]
 fn a_worker_fails_over_to_a_master_that_has_joined_after_it() {
     let alpha = lab("alpha");
     let worker = invited(&alpha, "", "--has far");

@@ -1,8 +1,11 @@
 //! How the people of a lab share its machines, with real processes.
 #![cfg(target_os = "linux")]
 
+use std::fs;
+
 use crate::lab::{invited, lab};
 use crate::support::account::Account;
+use crate::support::wait::{GUEST_DEADLINE, wait_within};
 
 fn wait_for_jobs(asker: &Account, person: &str, status: &str, count: usize) {
     asker.until(&format!("test $(node job ls --owner {person} --status {status} | grep -c sleep) = {count}"));
@@ -19,12 +22,17 @@ fn the_terms_of_a_desktop_cover_everybody_but_its_owner() {
     let long =
         "node submit --needs desk --attempts 1 -- sh -c 'echo $ATTEMPT >>~/$JOB_ID; sleep 999' | cut -d ' ' -f 1";
     let [other, own] = [&bob, &desk].map(|person| person.ok(long));
-    desk.until(&format!("test -s ~/{other} -a -s ~/{own}"));
+    let wait_for_start = |job: &str, nth: usize| {
+        let starts = || fs::read_to_string(desk.path(job)).unwrap_or_default().lines().count();
+        wait_within(GUEST_DEADLINE, "the start of a job", || (starts() == nth).then_some(()));
+    };
+    wait_for_start(&other, 1);
+    wait_for_start(&own, 1);
     desk.until("node loan pause | grep 'free of other people'");
     bob.until(&format!("node why {other} | grep 'desk takes only.*paused'"));
     desk.ok(nice);
     desk.ok("node loan resume");
-    desk.until(&format!("test $(wc -l <~/{other}) = 2"));
+    wait_for_start(&other, 2);
     assert_eq!(desk.ok(&format!("cat ~/{own}")), "1");
 }
 

@@ -1,5 +1,7 @@
 //! Takes the new address of a master from the user, and passes new routes and masters on to running nodes.
 
+use std::env;
+
 use mutirao_lab::Outcome;
 use mutirao_lab::card::Card;
 use mutirao_lab::home::Home;
@@ -28,6 +30,18 @@ pub(super) fn learn(home: &Home, machine: &Machine, typed: &[Named]) -> Outcome<
         }
     }
     Ok(())
+}
+
+/// Whether this master was started with the address of another one that has given it up. It reaches that master on the
+/// new route, but would go on sending clients to the old address.
+pub(super) fn has_moved_peer(home: &Home) -> bool {
+    let is_given_up = |peer: &Address| {
+        current_card(home, Role::Master)
+            .is_ok_and(|card| !card.masters.values().flatten().any(|announced| *announced == peer.to_string()))
+    };
+    env::args_os()
+        .filter_map(|word| word.to_str()?.strip_prefix("--peer=")?.parse().ok())
+        .any(|peer: Address| mutirao_transport::routes::to(&peer) != peer && is_given_up(&peer))
 }
 
 /// What a running node was told about the masters.

@@ -20,7 +20,7 @@ use mutirao_wire::Address;
 
 use super::machine::Machine;
 use super::reload::{Progress, Reloader};
-use super::routes::Routes;
+use super::routes::{self, Routes};
 use super::supervisor::{self, SUPERVISOR};
 use super::waiting::{self, HURRY, PATIENT};
 
@@ -102,6 +102,11 @@ impl Supervised {
             }
             last = fault;
             if self.has_lost_its_way(controls).unwrap_or(false) {
+                break;
+            }
+            if self.node == Role::Master && routes::has_moved_peer(&self.home) {
+                log::info!("lab: another master has a new address, so this one restarts; its jobs go on");
+                controls.hurry();
                 break;
             }
             thread::sleep(POLL);
