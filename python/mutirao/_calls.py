@@ -17,14 +17,14 @@ import shutil
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Hashable
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 from . import _packages, _results
 from ._bridge import Bridge, Fields
-from ._errors import NoWorkerError
+from ._errors import NoWorkerError, UntrustedResultError
 from ._program import note
 
 # The most calls that wait at the master. The others wait here.
@@ -49,6 +49,9 @@ class Call(Future[Any]):
         super().__init__()
         self.key = key
         self.is_sent = False
+        self.kind: Hashable = None
+        # Its request, while it is open and sent.
+        self.job: Fields = {}
         # What its worker reads on this machine. That is deleted when no open call needs it.
         self.files: Collection[object] = ()
         self.output = _results.Output()
@@ -86,6 +89,8 @@ class Calls:
         self.wheels: list[Path] = []
         self._batch = batch
         self._trusted = trusted
+        # The kinds of calls whose results could not be taken from a neighbour.
+        self._kept_home: set[Hashable] = set()
         self._lock = self.bridge.lock
         # Whoever takes a call out of here ends its future.
         self._open: dict[str, Call] = {}
@@ -143,8 +148,35 @@ class Calls:
                 call, job = self._unsent.popitem(last=False)
                 call.is_sent = True
                 self._sent += 1
-                job["ID"] = job["KEY"] = call.key
-                self.bridge.send(job, functools.partial(self._hear, call))
+                self._send(call, {**job, "LOCAL": True} if call.kind in self._kept_home else job)
+
+    def _send(self, call: Call, job: Fields) -> None:
+        job["ID"] = job["KEY"] = call.key
+        call.job = job
+        self.bridge.send(job, functools.partial(self._hear, call))
+
+    def _repeat_at_home(self, call: Call, refusal: UntrustedResultError) -> bool:
+        """Sends a call again, for the master's own workers. Returns false if it must not run again."""
+
+        def check(job: Fields) -> None:
+            if "ERROR" in job or job["STATUS"] == "QUEUED" and job.get("CAUSE") not in _IN_LINE:
+                self.bridge.withdraw(call.key)
+                return self.fail(call, refusal)
+            is_first = not self._kept_home
+            self._kept_home.add(call.kind)
+            if is_first:
+                note(f"some calls run again on your own workers, and further ones stay there, because {refusal}")
+
+        with self._lock:
+            if call.key not in self._open or call.job.get("LOCAL") or call.job.get("ATTEMPTS") == 1:
+                return False
+            key = secrets.token_hex(16)
+            self._open[key] = call
+            del self._open[call.key]
+            call.key = key
+            self._send(call, {**call.job, "LOCAL": True})
+            self.bridge.send({"TASK": "RESULT", "KEY": key}, check)
+        return True
 
     def _take(self, call: Call) -> bool:
         """Returns whether the call was still open. If so, the caller must end its future and then call `_go_on`."""
@@ -154,6 +186,7 @@ class Calls:
             self._unsent.pop(call, None)
             self._sent -= call.is_sent
             call.files = ()
+            call.job = {}
             return True
 
     def _go_on(self) -> None:
@@ -170,6 +203,9 @@ class Calls:
             value, error = outcome()
         except BaseException as unreadable:
             value, error = None, unreadable
+        # An exception that the function itself has raised has its traceback as the cause.
+        if isinstance(error, UntrustedResultError) and not error.__cause__ and self._repeat_at_home(call, error):
+            return
         if self._take(call):
             self._ended += 1
             self._send_due()

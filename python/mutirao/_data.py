@@ -105,7 +105,11 @@ def _reduce_numpy(value: Any) -> tuple[Any, ...] | None:
         or value.dtype.kind not in "biufcmMSUV"
     ):
         return None
-    description = importlib.import_module("numpy.lib.format").dtype_to_descr(value.dtype)
+    try:
+        description = importlib.import_module("numpy.lib.format").dtype_to_descr(value.dtype)
+    except ValueError:
+        # Its fields overlap or are out of order, as in `table[["y", "x"]]`.
+        return None
     if _dtype(description) != value.dtype:
         return None
     if is_scalar:

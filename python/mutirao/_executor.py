@@ -34,10 +34,10 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from pathlib import Path
-from types import TracebackType
+from types import FunctionType, TracebackType
 from typing import Any, TypeVar
 
 from . import _packages, _results, _unpack
@@ -141,7 +141,7 @@ class Executor(concurrent.futures.Executor):
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
             self._wheels_digest = _unpack.digest_of(wheels)
             self._kit = Kit(wheels)
-            self._arguments = Arguments(self._kit, self._calls.directory)
+            self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local)
             if initializer is not None:
                 self._kit.initializer = self._arguments.whole((initializer, tuple(initargs)))
         except BaseException:
@@ -180,6 +180,7 @@ class Executor(concurrent.futures.Executor):
         call = self._calls.begin()
         try:
             with self._lock:
+                self._kit.follow_reloads()
                 pickled, files = self._arguments.call((fn, args, kwargs), parts)
                 place = None
                 if files and self._calls.is_local:
@@ -190,6 +191,7 @@ class Executor(concurrent.futures.Executor):
                 uploaded = self._upload(files)
                 setup = self._setup
             request = base64.b64encode(pickle.dumps((_directory(), place, pickled), 5)).decode()
+            call.kind = _kind_of(next(iter(parts), fn))
             params = {
                 "command": [sys.executable, "lib/run.py", _title(fn, parts)],
                 "python": _packages.VERSION,
@@ -329,6 +331,13 @@ def _title(fn: object, parts: Iterable[object]) -> str:
     """What lists of jobs show of a call."""
     first = next(iter(parts), fn)
     return str(getattr(first, "__qualname__", type(first).__name__))[:100]
+
+
+def _kind_of(function: object) -> Hashable:
+    """What calls of the same function have in common. Their results are probably of the same types."""
+    if isinstance(function, functools.partial):
+        return _kind_of(function.func)
+    return function.__code__ if isinstance(function, FunctionType) else _title(function, ())
 
 
 def _directory() -> str:

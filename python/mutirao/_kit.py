@@ -47,6 +47,8 @@ class Kit:
         # For each module at the top, its files by their paths in the kit. It has none if workers have their own.
         self._modules: dict[str, dict[str, bytes]] = {}
         self._places: dict[str, list[Path]] = {}
+        # The `__spec__` that each of the caller's own modules had when its file was read. A reload replaces that.
+        self._specs: dict[str, object] = {}
         self._add("mutirao")
         self._add("cloudpickle")
 
@@ -62,6 +64,13 @@ class Kit:
         for name in [str(module), *(_imported(mark) if isinstance(mark, CodeType) else ())]:
             self._add(name.partition(".")[0])
 
+    def follow_reloads(self) -> None:
+        """Call it for each call, which may reach a reloaded module through others that are unchanged."""
+        reloaded = {name: _spec_of(name) for name, spec in self._specs.items() if _spec_of(name) is not spec}
+        self._specs.update(reloaded)
+        for top in {name.partition(".")[0] for name in reloaded}:
+            self._add(top)
+
     def _add(self, name: str) -> None:
         if name in self._modules and (name in _LIBRARIES or not self._modules[name]):
             return
@@ -75,6 +84,8 @@ class Kit:
         self.has_changed |= bool(files)
         for path, content in files.items():
             if top == "modules" and path.endswith(".py"):
+                module = ".".join(Path(path).with_suffix("").parts[1:]).removesuffix(".__init__")
+                self._specs[module] = _spec_of(module)
                 for imported in _imported_by_source(content):
                     self._add(imported.partition(".")[0])
 
@@ -100,6 +111,10 @@ class Kit:
                 shutil.copy2(wheel, target)
         self.has_changed = False
         return sorted(directory.iterdir()), digest.hexdigest()[:32]
+
+
+def _spec_of(module: str) -> object:
+    return getattr(sys.modules.get(module), "__spec__", None)
 
 
 def _imported(code: CodeType) -> Iterator[str]:

@@ -100,8 +100,8 @@ def outcome_of(job: Fields, pickled: bytes, trusted: Collection[str]) -> tuple[A
         )
     if job["STATUS"] == "OK":
         return value, None
-    name, text, trace, exception = value
-    error: BaseException = remote_error(str(name), str(text))
+    name, text, trace, exception, *bases = value
+    error: BaseException = remote_error(str(name), str(text), *map(str, bases))
     if is_trusted and exception is not None:
         # Many exceptions cannot be built again from their `args`.
         with contextlib.suppress(Exception):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import faulthandler
+import functools
 import io
 import json
 import mmap
@@ -23,6 +24,7 @@ from collections.abc import Callable
 from typing import IO, Any
 
 from . import _data
+from ._errors import name_of
 
 # The most bytes of output in one frame.
 _PIECE = 8192
@@ -145,26 +147,21 @@ def _frame(kind: bytes, data: bytes) -> bytes:
 class _Loader(pickle.Unpickler):
     """Loads what `_arguments` has pickled."""
 
-    def __init__(self, pickled: tuple[bytes | str, list[str]], files: str) -> None:
-        body, buffers = pickled
+    def __init__(self, bodies: list[bytes | str], buffers: list[str], files: str) -> None:
         self._files = files
-        self._parts: dict[str, Any] = {}
-        if isinstance(body, str):
-            with open(os.path.join(files, body), "rb") as file:
-                body = file.read()
-        super().__init__(io.BytesIO(body), buffers=[self._map(name) for name in buffers])
+        super().__init__(io.BytesIO(b"".join(map(self._read, bodies))), buffers=[self._map(name) for name in buffers])
+
+    def _read(self, body: bytes | str) -> bytes:
+        if isinstance(body, bytes):
+            return body
+        with open(os.path.join(self._files, body), "rb") as file:
+            return file.read()
 
     def _map(self, name: str) -> Any:
         """The call may change its copy, and pays only for the pages that it touches."""
         with open(os.path.join(self._files, name), "rb") as file:
             # Windows would not let the worker move a file that is still mapped.
             return bytearray(file.read()) if os.name == "nt" else mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
-
-    def persistent_load(self, part: tuple[str, tuple[bytes | str, list[str]]]) -> Any:
-        name, pickled = part
-        if name not in self._parts:
-            self._parts[name] = _Loader(pickled, self._files).load()
-        return self._parts[name]
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
@@ -190,6 +187,8 @@ def _initialize(path: str) -> None:
     with open(path, "rb") as file:
         initializer, arguments = pickle.load(file)
     initializer(*arguments)
+    while isinstance(initializer, functools.partial):
+        initializer = initializer.func
     names = getattr(initializer, "__globals__", {})
     if names is not getattr(sys.modules.get(names.get("__name__", "")), "__dict__", None):
         _initial_globals.update(names)
@@ -198,9 +197,7 @@ def _initialize(path: str) -> None:
 def _describe(error: BaseException) -> tuple[bytes, bytes]:
     """The frame that says that the call has failed, and its answer."""
     kind = type(error)
-    name = (
-        kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
-    )
+    name, *bases = map(name_of, kind.__mro__)
     try:
         text = str(error)
     except Exception:
@@ -217,7 +214,7 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
         pickled = None
     summary = f"{name}: {text}"[:1000].encode(errors="replace")
     return _frame(b"F" if isinstance(error, _OF_THE_MACHINE) else b"R", summary), _data.dump(
-        (name, text, trace, pickled)
+        (name, text, trace, pickled, *bases)
     )
 
 
@@ -278,9 +275,13 @@ def main() -> None:
         del reply
 
 
-def _call(pickled: tuple[bytes | str, list[str]], files: str | None) -> bytes:
-    if files or _initial_globals or isinstance(pickled[0], str):
-        function, args, kwargs = _Loader(pickled, files or "").load()
+def _call(pickled: tuple[list[bytes | str], list[str]], files: str | None) -> bytes:
+    bodies, buffers = pickled
+    if files or _initial_globals or isinstance(bodies[0], str):
+        loader = _Loader(bodies, buffers, files or "")
+        function, args, kwargs = [loader.load() for _ in bodies][-1]
+        # It holds the bytes of all pickles.
+        del loader
     else:
-        function, args, kwargs = pickle.loads(pickled[0])
+        function, args, kwargs = pickle.loads(bodies[0])
     return _data.dump(function(*args, **kwargs))

@@ -7,10 +7,13 @@ import decimal
 import fractions
 import os
 import pickle
+import subprocess
+import traceback
+import urllib.error
 
 import numpy as np
 import pytest
-from mutirao import RemoteError, UntrustedResultError, _data, _results
+from mutirao import RemoteError, UntrustedResultError, _data, _results, _runner
 
 PLAIN = [
     [None, True, 1 << 80, 0.5, 1j, "ç", b"\0", bytearray(b"a"), (1,), {2}, frozenset([3]), {"a": range(1, 9, 2)}],
@@ -97,6 +100,30 @@ def test_the_pickled_exception_of_a_neighbour_is_not_loaded(tmp_path):
         _, error = outcome((name, "text", "trace", trap), rui, status="NOK")
         assert isinstance(error, kind) and isinstance(error, RemoteError) and str(error) == f"{name}: text"
     assert not (tmp_path / "made").exists()
+
+
+def test_the_exception_of_a_neighbour_is_caught_by_its_class_whose_constructor_does_not_run():
+    made = []
+
+    class Diverged(ArithmeticError):
+        def __new__(cls, step):
+            made.append(step)
+            return super().__new__(cls)
+
+    rui = {"KEY": "key-1", "NEIGHBOUR": "rui"}
+    refused = urllib.error.HTTPError("url", 404, "gone", {}, None)
+    failed = subprocess.CalledProcessError(1, "make")
+    for raised in (Diverged(7), np.linalg.LinAlgError("a"), MemoryError("a"), failed, refused):
+        _, error = outcome(_data.load(_runner._describe(raised)[1]), rui, status="NOK")
+        assert isinstance(error, type(raised)) and isinstance(pickle.loads(pickle.dumps(error)), type(raised))
+        assert error.text == str(raised) and error.text in traceback.format_exception(error)[-1]
+    assert made == [7]
+    assert isinstance(outcome(("unknown.Error", "", "", None, "KeyError"), rui, status="NOK")[1], KeyError)
+
+
+def test_fields_of_an_array_can_be_returned_in_another_order():
+    table = np.array([(1, 2.5)], [("x", "i4"), ("y", "f8")])
+    assert _data.load(_data.dump(table[["y", "x"]])).tolist() == [(2.5, 1)]
 
 
 def test_output_is_shown_once_also_after_a_lost_connection(capsys):

@@ -257,17 +257,34 @@ def test_modules_beside_the_script_travel_as_they_are_now_and_others_stay(cluste
         assert printed_by(tmp_path, text) == (f"{answer} None\n", "")
 
 
+def test_calls_follow_the_reload_of_a_module_that_they_reach_through_another(cluster, tmp_path):
+    (tmp_path / "outer.py").write_text("import inner\ndef answer(): return inner.ANSWER")
+    (tmp_path / "inner.py").write_text("ANSWER = 1")
+    text = """
+        import importlib, pathlib, mutirao, outer
+        with mutirao.Executor() as pool:
+            print(pool.submit(outer.answer).result())
+            pathlib.Path("inner.py").write_text("ANSWER = 22")
+            print(pool.submit(outer.answer).result())
+            importlib.reload(outer.inner)
+            print(pool.submit(outer.answer).result())
+    """
+    assert printed_by(tmp_path, text)[0].split() == ["1", "1", "22"]
+
+
 def test_calls_see_the_globals_that_the_initializer_of_a_script_has_set(cluster, tmp_path):
     text = """
-        import mutirao
+        import functools, mutirao
         model = None
         def load(name):
             global model
             model = name
         with mutirao.Executor(initializer=load, initargs=["big"]) as pool:
             print(*pool.map(lambda n: f"{model}{n}", range(2)))
+        with mutirao.Executor(initializer=functools.partial(load, "small")) as pool:
+            print(pool.submit(lambda: model).result())
     """
-    assert printed_by(tmp_path, text)[0] == "big0 big1\n"
+    assert printed_by(tmp_path, text)[0] == "big0 big1\nsmall\n"
 
 
 def wheel_in(directory, answer):

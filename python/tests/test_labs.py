@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 import traceback
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import joblib
 import mutirao
 import numpy as np
 import pytest
-from nodes import PATIENCE
+from nodes import PATIENCE, until
 from sklearn.datasets import load_digits
 from sklearn.model_selection import GridSearchCV, cross_val_score
 from sklearn.svm import SVC
@@ -55,6 +56,32 @@ def test_a_function_at_a_neighbour_is_confined_and_returns_only_data_unless_it_i
     with mutirao.Executor(trust=["rui"]) as pool:
         assert pool.submit(Path, "a").result() == Path("a")
         assert type(pool.submit(lambda: {}["k"]).exception()) is KeyError
+
+
+def test_a_call_whose_result_may_not_be_loaded_runs_again_at_home_and_its_kind_stays_there(labs, monkeypatch):
+    def place(padding):
+        return Path(os.environ["SETUP_DIR"]), padding
+
+    def hints():
+        return [text for text in notes if "trust=['rui']" in text]
+
+    notes = []
+    monkeypatch.setattr("mutirao._calls.note", notes.append)
+    labs.add_worker()
+    with mutirao.Executor(local=True) as other, mutirao.Executor() as pool, mutirao.Executor(attempts=1) as once:
+        in_the_way = other.submit(time.sleep, 3600)
+        try:
+            until("the own slot is taken", in_the_way.running)
+            assert isinstance(once.submit(place, b"").exception(), mutirao.UntrustedResultError)
+            assert pool.submit(abs, -1).result() == 1
+            calls = [pool.submit(place, bytes(1 << 20))]
+            until("the program is told", hints)
+            calls.append(pool.submit(place, b""))
+            assert "guest-room" in pool.submit(os.getenv, "SETUP_DIR").result()
+        finally:
+            in_the_way.cancel()
+        assert all("own-room" in str(call.result()[0]) for call in calls)
+    assert len(mutirao.Client().rows(pool.batch)) == 5 and len(hints()) == 1
 
 
 def test_a_call_that_hides_a_denial_has_no_result_but_one_that_does_without_a_setting_has(labs, tmp_path):

@@ -1,0 +1,39 @@
+"""Pickles the arrays whose writes belong into a file: a writable `numpy.memmap`, and views of one.
+
+The workers of a private cluster open the same file. Others get a read-only copy, so that no write is lost unnoticed.
+"""
+
+from __future__ import annotations
+
+import importlib
+import mmap
+import os
+import sys
+from typing import Any
+
+
+def reduce(array: Any, shares_disk: bool) -> tuple[Any, ...] | None:
+    """How a worker makes this value. `None` unless it is such an array."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or type(array).__module__ != "numpy" or type(array) not in (numpy.ndarray, numpy.memmap):
+        return None
+    whole = array
+    while whole is not None and not isinstance(base := getattr(whole, "base", None), mmap.mmap):
+        whole = base
+    if not isinstance(whole, numpy.memmap) or whole.mode not in ("r+", "w+") or not array.size:
+        return None
+    if not (shares_disk and array.flags.writeable and whole.filename and os.path.isfile(whole.filename)):
+        return _read_only, (type(array), numpy.array(array))
+    start = array.ctypes.data - whole.ctypes.data
+    layout = {"shape": array.shape, "dtype": array.dtype, "offset": start, "strides": array.strides}
+    return _reopen, (type(array), whole.filename, whole.offset, whole.nbytes, layout)
+
+
+def _read_only(kind: type, array: Any) -> Any:
+    array.flags.writeable = False
+    return array.view(kind)
+
+
+def _reopen(kind: type, path: str, offset: int, length: int, layout: dict[str, Any]) -> Any:
+    numpy = importlib.import_module("numpy")
+    return numpy.ndarray(buffer=numpy.memmap(path, "u1", "r+", offset, length), **layout).view(kind)
