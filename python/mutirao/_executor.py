@@ -140,6 +140,7 @@ class Executor(concurrent.futures.Executor):
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
             self._wheels_digest = _unpack.digest_of(wheels)
+            self._pass_on_surroundings()
             self._kit = Kit(wheels)
             self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local)
             if initializer is not None:
@@ -147,6 +148,15 @@ class Executor(concurrent.futures.Executor):
         except BaseException:
             self.shutdown()
             raise
+
+    def _pass_on_surroundings(self) -> None:
+        """In a private cluster, calls get the arguments and the present variables of this program."""
+        if cluster := self._calls.bridge.local:
+            changed = cluster.changed_variables()
+            variables = {name: value for name, value in changed.items() if name not in self._variables}
+            path = self._calls.directory / "surroundings"
+            path.write_bytes(pickle.dumps((sys.argv, variables)))
+            self._variables["MUTIRAO_SURROUNDINGS"] = str(path)
 
     def _choose_wheels(self, packages: list[str], requirements: Path | None) -> list[Path]:
         """Returns those that have to travel, and notes what they need of a worker."""

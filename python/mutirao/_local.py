@@ -87,6 +87,11 @@ class Cluster:
             raise
         note(f"no cluster is configured or running, so this program has started its own, with {self.slots} slots")
 
+    def changed_variables(self) -> dict[str, str | None]:
+        """What this program has changed since the workers inherited its variables. `None` stands for a deleted one."""
+        names = (name for name in {*self.variables, *os.environ} if not name.startswith("NODE_"))
+        return {name: os.environ.get(name) for name in names if os.environ.get(name) != self.variables.get(name)}
+
     def provide(self, slots: int) -> None:
         """Adds a worker unless there are so many slots."""
         with _lock:

@@ -218,6 +218,17 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
     )
 
 
+def _adopt(surroundings: str) -> None:
+    """Takes the caller's arguments and variables from this file, before a module can read them."""
+    with open(surroundings, "rb") as file:
+        sys.argv[:], variables = pickle.load(file)
+    for name, value in variables.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+
+
 def _prepare(setup: str) -> None:
     # The caller's modules may change between two runs, within the precision of the times in compiled files.
     sys.dont_write_bytecode = True
@@ -246,6 +257,8 @@ def main() -> None:
     channel = _Channel()
     channel.watch()
     setup = os.environ["SETUP_DIR"]
+    if surroundings := os.environ.pop("MUTIRAO_SURROUNDINGS", None):
+        _adopt(surroundings)
     _prepare(setup)
     initializer = os.path.join(setup, "initializer")
     is_initialized = not os.path.exists(initializer)

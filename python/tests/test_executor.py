@@ -367,6 +367,21 @@ def test_without_a_cluster_it_starts_one_that_ends_with_the_program(tmp_path):
         until("its files are deleted", lambda: not list(temporary.glob("mutirao-local-*" if how else "*")))  # noqa: B023
 
 
+def test_in_a_private_cluster_calls_have_the_arguments_and_variables_of_the_program(tmp_path):
+    if "NODE_TO" in os.environ:
+        pytest.skip("somebody else has a master on the default port")
+    text = """
+        import mutirao, os, sys
+        os.environ.update(A="old", B="old")
+        mutirao.Executor().shutdown()
+        os.environ.update(A="new", C="new")
+        del os.environ["B"]
+        with mutirao.Executor(env={"C": "given"}) as pool:
+            print(*pool.submit(lambda: [*sys.argv, *map(os.getenv, "ABC")]).result())
+    """
+    assert printed_by(tmp_path, text)[0] == "main.py new None given\n"
+
+
 def test_a_master_that_is_named_and_absent_is_an_error():
     with pytest.raises(mutirao.ClusterError, match="nobody listens"):
         mutirao.Executor(to=f"127.0.0.1:{free_port()}")
