@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 /// How long a condition may take to come true before a test fails. Generous: tests share two cores.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
 
-/// The same for what a confined guest does. It gets only the CPU that others leave: beside six busy sessions, a command
+/// How long a test waits for a guest. It gets only the CPU that others leave: beside six busy sessions, a command
 /// of 30 ms takes 10 s.
 pub(crate) const GUEST_DEADLINE: Duration = Duration::from_secs(300);
 

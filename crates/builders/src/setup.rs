@@ -339,7 +339,7 @@ pub fn add_abilities(stock: &mut mutirao_wire::needs::Stock) {
     let newer = [mutirao_wire::setup::NEED_ONCE, mutirao_wire::checkpoint::NEED_PATHS].map(str::to_owned);
     for name in [mutirao_wire::setup::NEED.to_owned()].into_iter().chain(mutirao_service::pythons::names()).chain(newer)
     {
-        // This fails if the owner has given the name already, or too many others.
+        // The name is skipped if `--has` already lists it, or if that list is full.
         let _: Result<(), String> = stock.named.add(&name);
     }
     let _: Result<(), String> = stock.named.add(mutirao_wire::datasets::NEED);

@@ -258,8 +258,8 @@ pub struct Worker {
     pub home: String,
     /// The key of the master that it works for. It is lent if that is not `home`.
     pub at: String,
-    /// Empty if it takes jobs. Else `DRAINING`, `QUARANTINED`, `AWAY`, [`LOST`], [`ABSENT`], or `LENT` if only its
-    /// owner reports it.
+    /// Why the worker takes no jobs: `DRAINING`, `QUARANTINED`, `AWAY`, [`LOST`] or [`ABSENT`]. It is `LENT` if only
+    /// the owner reports the worker, and empty while the worker takes jobs.
     pub status: String,
     /// The last contact with its machine, if it is absent.
     pub seen: Option<u64>,

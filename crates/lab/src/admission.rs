@@ -73,7 +73,7 @@ pub struct Answer {
     pub masters: Addresses,
     /// Credentials, by the names of their files.
     pub files: SortedMap<String, String>,
-    /// Only if the request has a place.
+    /// Whether the asking machine is a clone. `None` if its request names no place.
     pub standing: Option<Standing>,
     /// Only for masters.
     pub roster: Option<Roster>,

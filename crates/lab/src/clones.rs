@@ -1,7 +1,7 @@
 //! Notices machines that use the same membership, because their disks come from one image.
 //!
-//! A worker's machine names its [`place`] in each request. A new place alone may be a reboot or a moved disk. It is a
-//! clone only if the earlier place asks again afterwards.
+//! A worker's machine names its [`place`] in each request. A reboot or a moved disk also changes the place, so a
+//! machine counts as a clone only if requests keep coming from the earlier place too.
 
 use std::fs;
 use std::sync::{LazyLock, Mutex, PoisonError};
@@ -34,7 +34,7 @@ pub enum Standing {
     Clone,
 }
 
-/// The same for all processes that use this home until the machine reboots, and different on each clone.
+/// An id of this running machine. All processes that use this home share it until a reboot; each clone has another.
 pub fn place(home: &Home) -> String {
     // A supervisor must not look like two machines when the host name or the clock changes.
     static MACHINE: LazyLock<String> = LazyLock::new(|| {

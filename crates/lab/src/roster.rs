@@ -105,7 +105,7 @@ impl Roster {
     /// The members and inviters that end when a name is revoked: those with this name, the same labs under other names,
     /// and all clones, because a stolen disk could otherwise outlast its revocation.
     pub fn meant_by(&self, name: &str) -> Roster {
-        // A name that was given anew no longer stands for the labs and clones of its former holders.
+        // If a new member has reused the name, the labs and clones of its earlier holders are not meant.
         let is_in_use = self.names().any(|(known, _)| known == name);
         let mut members = self.members.clone();
         members.retain(|_, member| member.name == name && !(is_in_use && member.revoked));

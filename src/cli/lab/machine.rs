@@ -45,7 +45,7 @@ pub(super) struct Machine {
     pub(super) build: String,
     /// Variables of the terminal that the nodes would lack after a reboot.
     pub(super) environment: SortedMap<String, String>,
-    /// Those among them that `--env` has named, and how often that has changed them.
+    /// The variables that the owner has named with `--env`, and how often the owner has changed them.
     #[serde(default)]
     pub(super) named_variables: Vec<String>,
     #[serde(default)]
@@ -53,7 +53,7 @@ pub(super) struct Machine {
     /// Whether jobs get only the stored variables. On a machine that release 0.3.0 has set up, they may need others.
     #[serde(default)]
     pub(super) withholds_variables: bool,
-    /// That of the terminal. `None` if release 0.3.0 has written the file.
+    /// The umask of jobs, taken from the terminal of `up`. `None` in a file from release 0.3.0.
     pub(super) umask: Option<u16>,
 }
 

@@ -31,7 +31,7 @@ use crate::cli::node_args::{Named, with_default_port};
 /// How long a node may take to start, once the previous one has ended.
 const START_WITHIN: Duration = Duration::from_secs(30);
 
-/// How long `up` stays for jobs that keep a node from its restart.
+/// How long `up` waits for running jobs to end, before it reports that a restart is postponed.
 const SHORT_JOBS: Duration = Duration::from_secs(2);
 
 const WAITING: &str = "waiting for running jobs; those that take longer than --grace are stopped and queued again";

@@ -36,7 +36,7 @@ pub(super) fn take(machine: &mut Machine, named: &[(String, String)], keeps: boo
     if !keeps {
         machine.environment.retain(|name, _| machine.named_variables.contains(name));
     }
-    // Release 0.3.0 has stored no umask, and fewer variables.
+    // A file without a umask is from release 0.3.0, so it also lacks some of the listed variables.
     if !keeps || machine.umask.is_none() {
         machine.umask = Some(mutirao_os::umask());
         for (name, value) in of_terminal() {

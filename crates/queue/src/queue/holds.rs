@@ -232,7 +232,7 @@ impl Queue {
             self.table.change_writes(number, |job| job.noted = true);
             self.send_unawaited(number, Kind::Note, now);
             if self.patience == Patience::Growing {
-                // The master with its copy must know how old the attempt is.
+                // The master that keeps the job's copy needs the attempt's age to know how long to wait.
                 self.note_change(number);
             }
         }
