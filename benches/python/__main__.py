@@ -4,7 +4,7 @@
 finds none. Each system has two worker processes and default options. They take turns in each round, and only one of
 them runs at a time. Start-up is not counted, except in the rows for packages. The figures are medians, and the results
 of calls are checked.
-It needs the packages mutirao, numpy and dask[distributed], and pip must be able to fetch scikit-learn.
+It needs the packages mutirao, numpy, pandas and dask[distributed], and pip must be able to fetch scikit-learn.
 
 Exit code: 0; 1 if a target is missed; 2 if something could not be measured.
 """
@@ -36,6 +36,7 @@ sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../sup
 import distributed
 import mutirao
 import numpy
+import pandas
 from labs import LONGEST, Lab
 
 WORKERS = 2
@@ -64,11 +65,12 @@ class Sizes:
     round_trips: int = 200
     sharing_calls: int = 200
     megabytes: int = 100
+    strings: int = 200_000
     package: str = "scikit-learn"
     module: str = "sklearn"
 
 
-SMOKE = Sizes(calls=50, round_trips=5, sharing_calls=4, megabytes=2, package="threadpoolctl", module="threadpoolctl")
+SMOKE = Sizes(calls=50, round_trips=5, sharing_calls=4, megabytes=2, strings=5000, package="threadpoolctl", module="threadpoolctl")
 
 
 @dataclass(frozen=True)
@@ -76,14 +78,14 @@ class Pool:
     submit: Callable[..., Any]
     # Waits for a list of futures, and returns their results.
     gather: Callable[[list[Any]], list[Any]] = lambda futures: [future.result() for future in futures]
-    # Turns an array into the argument that the calls share. Without it, that row is not measured.
+    # Turns a value into the argument that the calls share. Without it, those rows are not measured.
     share: Callable[[Any], Any] | None = None
 
 
 @contextlib.contextmanager
 def ours() -> Iterator[Pool]:
     with mutirao.Executor() as pool:
-        yield Pool(pool.submit, share=lambda array: array)
+        yield Pool(pool.submit, share=pool.share)
 
 
 @contextlib.contextmanager
@@ -92,7 +94,7 @@ def own() -> Iterator[Pool]:
     with mock.patch.dict(os.environ):
         del os.environ["NODE_TO"]
         with mutirao.Executor(None if os.cpu_count() == WORKERS else WORKERS) as pool:
-            yield Pool(pool.submit, share=lambda array: array)
+            yield Pool(pool.submit, share=pool.share)
 
 
 @contextlib.contextmanager
@@ -121,9 +123,26 @@ def increment(number: int) -> int:
     return number + 1
 
 
-def pick(array: Any, index: int) -> float:
-    time.sleep(0.05)
-    return float(array[index])
+def pick(table: Any, index: int, seconds: float = 0.05) -> Any:
+    time.sleep(seconds)
+    return table.iat[index, -1] if isinstance(table, pandas.DataFrame) else table[index]
+
+
+def numbers(sizes: Sizes) -> Any:
+    """They are new each time, so that no cache has them."""
+    return numpy.random.default_rng().random(sizes.megabytes * 1_000_000 // 8)
+
+
+def columns(sizes: Sizes) -> Any:
+    """As after `read_csv`, each column is an array of its own."""
+    return pandas.DataFrame(dict(enumerate(map(numpy.copy, numpy.split(numbers(sizes), 40)))), copy=False)
+
+
+def strings(sizes: Sizes) -> Any:
+    return pandas.DataFrame({"name": [os.urandom(8).hex() for _ in range(sizes.strings)]})
+
+
+TABLES = {"{0.megabytes} MB": numbers, "{0.megabytes} MB in 40 columns": columns, "{0.strings:,} strings": strings}
 
 
 def expect(results: list[Any], expected: list[Any]) -> None:
@@ -150,14 +169,12 @@ def round_trip(pool: Pool, calls: int) -> float:
     return 1000 * median(times)
 
 
-def sharing(pool: Pool, share: Callable[[Any], Any], calls: int, megabytes: int) -> float:
-    # New numbers each time, so that no cache has them.
-    array = numpy.random.default_rng().random(megabytes * 1_000_000 // 8)
+def sharing(pool: Pool, share: Callable[[Any], Any], calls: int, table: Any) -> float:
     began = time.perf_counter()
-    shared = share(array)
+    shared = share(table)
     results = pool.gather([pool.submit(pick, shared, index) for index in range(calls)])
     seconds = time.perf_counter() - began
-    expect(results, list(array[:calls]))
+    expect(results, [pick(table, index, 0) for index in range(calls)])
     return seconds
 
 
@@ -179,12 +196,17 @@ def measure(sizes: Sizes, rounds: int) -> dict[tuple[str, str], float]:
     for _ in range(rounds):
         for name, system in systems.items():
             with system() as pool:
-                # Both processes start, and import numpy.
+                # Both processes start, and import numpy and pandas.
                 pool.gather([pool.submit(pick, numpy.zeros(1), 0) for _ in range(4 * WORKERS)])
                 values["rate", name].append(rate(pool, sizes.calls))
                 values["trip", name].append(round_trip(pool, sizes.round_trips))
-                if pool.share:
-                    values["share", name].append(sharing(pool, pool.share, sizes.sharing_calls, sizes.megabytes))
+                for title, make in TABLES.items():
+                    if pool.share:
+                        values[title, name].append(sharing(pool, pool.share, sizes.sharing_calls, make(sizes)))
+                    # The others would send it with every call.
+                    if system in (ours, own):
+                        seconds = sharing(pool, lambda table: table, sizes.sharing_calls, make(sizes))
+                        values[f"plain {title}", name].append(seconds)
     values["first", "mutirao"] = [time_of(RUN_WITH_PACKAGES, sizes.package, "sys")]
     for _ in range(rounds):
         values["second", "mutirao"].append(time_of(RUN_WITH_PACKAGES, sizes.package, "sys"))
@@ -215,8 +237,10 @@ def report(figures: dict[tuple[str, str], float], sizes: Sizes, has_targets: boo
     target("at least 0.33 times that of ProcessPoolExecutor", ratio("rate", "processes"), least=1 / 3)
     row("trip", "round trip of one call, ms", 2)
     target("at most 0.25 times that of Dask", ratio("trip", "Dask"), most=0.25)
-    row("share", f"{sizes.sharing_calls} calls of 50 ms that share {sizes.megabytes} MB, s", 2)
-    target("at most 1 times the time of Dask with scatter", ratio("share", "Dask"), most=1)
+    for title in TABLES:
+        row(title, f"{sizes.sharing_calls} calls of 50 ms that share {title.format(sizes)}, s", 2)
+        target("at most 1 times the time of Dask with scatter", ratio(title, "Dask"), most=1)
+        row(f"plain {title}", "  the same as a plain argument, without share, s", 2)
     row("first", f"first run with {sizes.package}, until the first result, s", 2)
     row("second", "second run with the same packages, s", 2)
     target("at most 2 s", figures["second", "mutirao"], most=2)

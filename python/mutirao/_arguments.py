@@ -2,26 +2,29 @@
 
 A call is a series of pickles: its large parts, and then the call itself. One pickler writes them all, so a later one
 refers to the objects in earlier ones. `_runner` gets each as its bytes or the name of their file, and the names of the
-files with the large buffers.
+files with the large buffers. Columns and the files of shared values count as buffers, so no pickle has a file's name.
 """
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import io
 import itertools
 import marshal
 import pickle
+import secrets
 import weakref
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from types import CodeType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Union
 
 import cloudpickle
 
-from . import _memmaps
+from . import _columns, _memmaps, _strided
 from ._kit import Kit
+from ._shared import File, Shared
 
 Pickled = tuple[list[Union[bytes, str]], list[str]]
 
@@ -30,6 +33,9 @@ _MAX_INLINE = 32 << 10
 
 # The most buffers of a call that get files of their own. Each keeps a file open on the worker.
 _MAX_BUFFERS = 128
+
+# So many objects at the beginning of a large argument are searched for a column.
+_MAX_SEARCHED = 500
 
 # How many large parts are remembered by their beginnings.
 _MAX_RANKS = 100_000
@@ -45,15 +51,6 @@ _HELPERS = {id(it) for it in (marshal.loads, *vars(cloudpickle.cloudpickle).valu
 sources: set[str] = set()
 
 
-class File:
-    """It is deleted when nothing refers to it."""
-
-    def __init__(self, path: Path, content: bytes) -> None:
-        self.path = path
-        path.write_bytes(content)
-        weakref.finalize(self, path.unlink, missing_ok=True)
-
-
 class _TooLong(Exception):
     """Its argument is a hash of how the pickle begins."""
 
@@ -67,9 +64,34 @@ class _Short(io.BytesIO):
         return super().write(data)
 
 
+class _Buffers(list[Any]):
+    def __init__(self) -> None:
+        self._meant: dict[pickle.PickleBuffer, object] = {}
+
+    def stand_in_for(self, content: object) -> pickle.PickleBuffer:
+        buffer = pickle.PickleBuffer(bytearray())
+        self._meant[buffer] = content
+        return buffer
+
+    def is_inline(self, buffer: pickle.PickleBuffer) -> bool:
+        if buffer not in self._meant and not self.takes(buffer.raw()):
+            return True
+        self.append(self._meant.get(buffer, buffer.raw()))
+        return False
+
+    def takes(self, content: Any) -> bool:
+        return content.nbytes >= _MAX_INLINE and len(self) < _MAX_BUFFERS
+
+
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     kit: Kit
     shares_disk: bool
+    # The contents that get files, as `memoryview`, array or `File`. It is `None` for an ordinary pickle.
+    buffers: _Buffers | None
+    # Returns the file of a value if that is a column.
+    column: Callable[[Any], File | None]
+    # For a shared value, this collects what `kit` was told, by `id`.
+    code: dict[int, object] | None = None
 
     def reducer_override(self, value: object) -> Any:
         if isinstance(value, CodeType):
@@ -79,7 +101,61 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if id(value) in _HELPERS:
             return NotImplemented
         self.kit.notice(value)
-        return _memmaps.reduce(value, self.shares_disk) or super().reducer_override(value)
+        if self.code is not None:
+            subject = value if isinstance(value, (FunctionType, type, ModuleType)) else type(value)
+            self.code[id(subject)] = subject
+        if type(value) is Shared:
+            return self._reduce_shared(value)
+        if type(value).__module__ == "numpy":
+            reduced = _memmaps.reduce(value, self.shares_disk, self._reduce_array) or self._reduce_array(value)
+            if reduced:
+                return reduced
+        return super().reducer_override(value)
+
+    def _reduce_shared(self, shared: Shared) -> tuple[Any, ...]:
+        for subject in shared._code:
+            self.kit.notice(subject)
+            if self.code is not None:
+                self.code[id(subject)] = subject
+        load, parts = shared.__reduce__()
+        if self.buffers is None:
+            return load, parts
+        return load, tuple(self.buffers.stand_in_for(part) if isinstance(part, File) else part for part in parts)
+
+    def _reduce_array(self, value: Any) -> tuple[Any, ...] | None:
+        if self.buffers is None:
+            return None
+        if _columns.is_long_array(value) and (file := self.column(value)):
+            return _columns.copy_of, (self.buffers.stand_in_for(file),)
+        if _strided.is_array(value) and self.buffers.takes(value) and _strided.is_copied_by_numpy(value):
+            return _strided.rebuild, (self.buffers.stand_in_for(value), *_strided.layout_of(value))
+        return None
+
+
+class _ColumnPickler(_Pickler):
+    """Also finds the columns of built-in types. It is slower, because it has to see every object."""
+
+    buffers: _Buffers
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._copies: dict[int, _columns.Copy] = {}
+
+    def persistent_id(self, value: Any) -> object:
+        fewest = _columns.FEWEST.get(id(type(value)))
+        if fewest and len(value) >= fewest and (file := self.column(value)):
+            return self._copies.setdefault(id(value), _columns.Copy(self.buffers.stand_in_for(file)))
+        return None
+
+
+class _Search(_ColumnPickler):
+    _seen = 0
+
+    def persistent_id(self, value: Any) -> object:
+        self._seen += 1
+        if self._seen > _MAX_SEARCHED:
+            raise _TooLong(0)
+        return super().persistent_id(value)
 
 
 class Arguments:
@@ -95,23 +171,42 @@ class Arguments:
         self._most_files = 0
         # The order in which large parts were first seen, by the hashes of their beginnings.
         self._ranks: dict[int, int] = {}
+        self._columns = _columns.Files(lambda pickled: self._file_with(memoryview(pickled), _columns.SUFFIX))
+        # Copies of the files that other executors have shared.
+        self._adopted: weakref.WeakKeyDictionary[File, File] = weakref.WeakKeyDictionary()
 
     def whole(self, value: object) -> bytes:
         """An ordinary pickle."""
         file = io.BytesIO()
-        self._pickler(file, None).dump(value)
+        self._pickler(_Pickler, file, None).dump(value)
         return file.getvalue()
+
+    def share(self, value: object) -> Shared:
+        """Only the handle refers to the new files."""
+        out = io.BytesIO()
+        buffers = _Buffers()
+        pickler = self._pickler(_ColumnPickler, out, buffers)
+        pickler.column = _columns.Files(lambda pickled: self._new_file([pickled], _columns.SUFFIX), value).of
+        pickler.code = {}
+        pickler.dump(value)
+        body = out.getvalue()
+        files = [part if isinstance(part, File) else self._new_file(_strided.pieces_of(part)) for part in buffers]
+        # It leaves room in the line for the rest of a call.
+        is_short = len(body) <= _MAX_INLINE // 8
+        return Shared(body if is_short else self._new_file([body]), files, list(pickler.code.values()))
 
     def call(self, call: object, parts: Iterable[object]) -> tuple[Pickled, list[File]]:
         """Pickles a call, and lists its files. `parts` are objects in it that other calls may have too."""
         try:
             bodies, buffers = self._pickle([call], _Short())
         except _TooLong:
-            bodies, buffers = self._pickle([*self._large_among(parts), call], io.BytesIO())
+            bodies, buffers = self._pickle_large(call, list(parts))
+        finally:
+            self._columns.end_call()
         files: dict[File, None] = {}
 
-        def name_of(content: memoryview) -> str:
-            file = self._file_with(content)
+        def name_of(content: Any) -> str:
+            file = self._own(content) if isinstance(content, File) else self._file_with(content)
             files[file] = None
             return file.path.name
 
@@ -123,36 +218,42 @@ class Arguments:
             self._forget_old(len(files))
         return (pickles, names), list(files)
 
-    def _large_among(self, parts: Iterable[object]) -> list[object]:
+    def _pickle_large(self, call: object, parts: list[object]) -> tuple[list[bytes], list[Any]]:
+        large = self._large_among(parts, _Pickler)
+        self._columns.loose = {id(part) for part in parts if type(part) is str}
+        for part in large:
+            with contextlib.suppress(_TooLong):
+                self._pickle([part], _Short(), _Search)
+        if not self._columns.has_built_in():
+            return self._pickle([*large, call], io.BytesIO())
+        return self._pickle([*self._large_among(large, _ColumnPickler), call], io.BytesIO(), _ColumnPickler)
+
+    def _large_among(self, parts: Iterable[object], kind: type[_Pickler]) -> list[object]:
         """Those that earlier calls had come first, because the bytes of a pickle depend on the pickles before it."""
         if len(self._ranks) > _MAX_RANKS:
             self._ranks.clear()
         large: list[tuple[int, object]] = []
         for part in {id(part): part for part in parts}.values():
             try:
-                self._pickle([part], _Short())
+                self._pickle([part], _Short(), kind)
             except _TooLong as beginning:
                 large.append((self._ranks.setdefault(beginning.args[0], len(self._ranks)), part))
         return [part for _, part in sorted(large, key=lambda ranked: ranked[0])]
 
-    def _pickler(self, out: io.BytesIO, is_inline: Callable[[pickle.PickleBuffer], bool] | None) -> _Pickler:
-        pickler = _Pickler(out, protocol=5, buffer_callback=is_inline)
+    def _pickler(self, kind: type[_Pickler], out: io.BytesIO, buffers: _Buffers | None) -> _Pickler:
+        pickler = kind(out, protocol=5, buffer_callback=None if buffers is None else buffers.is_inline)
         pickler.kit = self._kit
         pickler.shares_disk = self._shares_disk
+        pickler.buffers = buffers
+        pickler.column = self._columns.of
         return pickler
 
-    def _pickle(self, values: list[object], out: io.BytesIO) -> tuple[list[bytes], list[memoryview]]:
+    def _pickle(
+        self, values: list[object], out: io.BytesIO, kind: type[_Pickler] = _Pickler
+    ) -> tuple[list[bytes], list[Any]]:
         bodies: list[bytes] = []
-        buffers: list[memoryview] = []
-
-        def is_inline(buffer: pickle.PickleBuffer) -> bool:
-            view = buffer.raw()
-            if view.nbytes < _MAX_INLINE or len(buffers) == _MAX_BUFFERS:
-                return True
-            buffers.append(view)
-            return False
-
-        pickler = self._pickler(out, is_inline)
+        buffers = _Buffers()
+        pickler = self._pickler(kind, out, buffers)
         for value in values:
             pickler.dump(value)
             bodies.append(out.getvalue())
@@ -165,13 +266,25 @@ class Arguments:
         while sum(len(known) for known, _ in self._known[:-in_use]) > _MAX_KNOWN_BYTES:
             del self._known[0]
 
-    def _file_with(self, content: memoryview) -> File:
+    def _file_with(self, content: Any, suffix: str = "") -> File:
         """Compares the bytes each time, because the caller may have changed an array since the last call."""
         for at in reversed(range(len(self._known))):
-            # Unlike `==` with a view, this runs at the speed of memory.
-            if len(self._known[at][0]) == len(content) and self._known[at][0].startswith(content):
+            known, file = self._known[at]
+            if len(known) == content.nbytes and _strided.begins(known, content) and file.path.suffix == suffix:
                 self._known.append(self._known.pop(at))
-                return self._known[-1][1]
-        copy = bytes(content)
-        self._known.append((copy, File(self._directory / f"argument-{next(self._names)}", copy)))
+                return file
+        copy = b"".join(_strided.pieces_of(content))
+        self._known.append((copy, self._new_file([copy], suffix)))
         return self._known[-1][1]
+
+    def _new_file(self, pieces: Iterable[bytes | memoryview], suffix: str = "") -> File:
+        # A worker's process knows a column by its name, and may also have served an earlier run of this program.
+        name = secrets.token_hex(8) if suffix else next(self._names)
+        return File(self._directory / f"argument-{name}{suffix}", pieces)
+
+    def _own(self, file: File) -> File:
+        if file.path.parent == self._directory:
+            return file
+        if file not in self._adopted:
+            self._adopted[file] = self._new_file([file.read()], file.path.suffix)
+        return self._adopted[file]

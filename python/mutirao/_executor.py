@@ -41,10 +41,11 @@ from types import FunctionType, TracebackType
 from typing import Any, TypeVar
 
 from . import _packages, _results, _unpack
-from ._arguments import Arguments, File
+from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
 from ._kit import Kit
+from ._shared import File, Shared
 
 _T = TypeVar("_T")
 
@@ -181,6 +182,19 @@ class Executor(concurrent.futures.Executor):
         Cancelling the future also stops a call that runs.
         """
         return self._submit(fn, args, kwargs, (fn, *args, *kwargs.values()))
+
+    def share(self, value: object) -> Shared:
+        """Pickles a value that many calls read, as it is now. Returns a handle, which works until `shutdown`.
+
+        A call finds its own copy of the value wherever its function or its arguments have the handle.
+
+        Raises:
+            RuntimeError: The executor was shut down.
+        """
+        with self._lock:
+            if self._calls._is_closed:
+                raise RuntimeError("cannot share a value after shutdown")
+            return self._arguments.share(value)
 
     def _submit(self, fn: object, args: tuple[Any, ...], kwargs: dict[str, Any], parts: Iterable[object]) -> Call:
         """`parts`: the objects that other calls may have too, and that then travel only once.

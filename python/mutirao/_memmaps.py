@@ -9,11 +9,12 @@ import importlib
 import mmap
 import os
 import sys
+from collections.abc import Callable
 from typing import Any
 
 
-def reduce(array: Any, shares_disk: bool) -> tuple[Any, ...] | None:
-    """How a worker makes this value. `None` unless it is such an array."""
+def reduce(array: Any, shares_disk: bool, as_file: Callable[[Any], tuple[Any, ...] | None]) -> tuple[Any, ...] | None:
+    """How a worker makes this value. `None` unless it is such an array. `as_file` says the same of a large copy."""
     numpy = sys.modules.get("numpy")
     if numpy is None or type(array).__module__ != "numpy" or type(array) not in (numpy.ndarray, numpy.memmap):
         return None
@@ -23,15 +24,16 @@ def reduce(array: Any, shares_disk: bool) -> tuple[Any, ...] | None:
     if not isinstance(whole, numpy.memmap) or whole.mode not in ("r+", "w+") or not array.size:
         return None
     if not (shares_disk and array.flags.writeable and whole.filename and os.path.isfile(whole.filename)):
-        return _read_only, (type(array), numpy.array(array))
+        return _read_only, as_file(array) or (numpy.ndarray.view, (numpy.array(array), type(array)))
     start = array.ctypes.data - whole.ctypes.data
     layout = {"shape": array.shape, "dtype": array.dtype, "offset": start, "strides": array.strides}
     return _reopen, (type(array), whole.filename, whole.offset, whole.nbytes, layout)
 
 
-def _read_only(kind: type, array: Any) -> Any:
+def _read_only(make: Callable[..., Any], parts: tuple[Any, ...]) -> Any:
+    array = make(*parts)
     array.flags.writeable = False
-    return array.view(kind)
+    return array
 
 
 def _reopen(kind: type, path: str, offset: int, length: int, layout: dict[str, Any]) -> Any:

@@ -23,7 +23,7 @@ import traceback
 from collections.abc import Callable
 from typing import IO, Any
 
-from . import _data
+from . import _columns, _data
 from ._errors import name_of
 
 # The most bytes of output in one frame.
@@ -31,6 +31,9 @@ _PIECE = 8192
 
 # The time between two looks at what libraries and child processes have printed, in seconds.
 _LOOK_EVERY = 0.1
+
+# The most files of a call that are mapped. Each keeps a descriptor open.
+_MAX_MAPPED = 128
 
 # These may be the fault of the machine, so the master may try another one.
 _OF_THE_MACHINE = (ImportError, MemoryError, OSError)
@@ -144,24 +147,33 @@ def _frame(kind: bytes, data: bytes) -> bytes:
     return _head(kind, data) + data
 
 
+_loaded_columns: _columns.Recent[object] = _columns.Recent()
+
+
+def _read(directory: str, body: bytes | str) -> bytes:
+    if isinstance(body, bytes):
+        return body
+    with open(os.path.join(directory, body), "rb") as file:
+        return file.read()
+
+
+def _buffer(directory: str, name: str, may_map: bool) -> Any:
+    with open(os.path.join(directory, name), "rb", buffering=0) as file:
+        if name.endswith(_columns.SUFFIX):
+            column = _loaded_columns.kept[name] if name in _loaded_columns.kept else pickle.loads(file.read())
+            return _loaded_columns.use(name, column, os.fstat(file.fileno()).st_size)
+        # Windows would not let the worker move a file that is still mapped.
+        if os.name == "nt" or not may_map:
+            return bytearray(file.read())
+        # The call may change its copy, and pays only for the pages that it touches.
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+
+
 class _Loader(pickle.Unpickler):
     """Loads what `_arguments` has pickled."""
 
-    def __init__(self, bodies: list[bytes | str], buffers: list[str], files: str) -> None:
-        self._files = files
-        super().__init__(io.BytesIO(b"".join(map(self._read, bodies))), buffers=[self._map(name) for name in buffers])
-
-    def _read(self, body: bytes | str) -> bytes:
-        if isinstance(body, bytes):
-            return body
-        with open(os.path.join(self._files, body), "rb") as file:
-            return file.read()
-
-    def _map(self, name: str) -> Any:
-        """The call may change its copy, and pays only for the pages that it touches."""
-        with open(os.path.join(self._files, name), "rb") as file:
-            # Windows would not let the worker move a file that is still mapped.
-            return bytearray(file.read()) if os.name == "nt" else mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+    def persistent_load(self, column: Any) -> Any:
+        return column
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
@@ -291,7 +303,10 @@ def main() -> None:
 def _call(pickled: tuple[list[bytes | str], list[str]], files: str | None) -> bytes:
     bodies, buffers = pickled
     if files or _initial_globals or isinstance(bodies[0], str):
-        loader = _Loader(bodies, buffers, files or "")
+        directory = files or ""
+        contents = [_buffer(directory, name, nth < _MAX_MAPPED) for nth, name in enumerate(buffers)]
+        _loaded_columns.end_call()
+        loader = _Loader(io.BytesIO(b"".join(_read(directory, body) for body in bodies)), buffers=contents)
         function, args, kwargs = [loader.load() for _ in bodies][-1]
         # It holds the bytes of all pickles.
         del loader
