@@ -13,9 +13,7 @@ import contextlib
 import functools
 import os
 import secrets
-import shutil
 import sys
-import tempfile
 import threading
 from collections.abc import Callable, Collection, Hashable
 from concurrent.futures import Future
@@ -26,6 +24,7 @@ from . import _packages, _results
 from ._bridge import Bridge, Fields
 from ._errors import NoWorkerError, UntrustedResultError
 from ._program import note
+from ._scratch import Scratch
 
 # The most calls that wait at the master. The others wait here.
 _MAX_SENT = 20_000
@@ -82,7 +81,8 @@ class Calls:
     def __init__(self, to: str | None, batch: str, trusted: Collection[str]) -> None:
         self.bridge = Bridge(to, batch)
         self.is_local = self.bridge.local is not None
-        self.directory = Path(tempfile.mkdtemp(prefix="mutirao-calls-"))
+        self._scratch = Scratch("mutirao-calls-")
+        self.directory = self._scratch.path
         # What a worker must have to run this Python at all.
         self.python_needs: list[str] = []
         # Results may need the packages in these wheels. The list stays empty if they are for another platform.
@@ -302,7 +302,7 @@ class Calls:
             self._clean_up()
 
     def _clean_up(self) -> None:
-        shutil.rmtree(self.directory, ignore_errors=True)
+        self._scratch.delete()
         _unfinished.discard(self)
 
     def _watch(self) -> None:

@@ -26,6 +26,7 @@ import concurrent.futures
 import functools
 import itertools
 import math
+import operator
 import os
 import pickle
 import re
@@ -38,14 +39,18 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from pathlib import Path
 from types import FunctionType, TracebackType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from . import _packages, _results, _unpack
+from . import _dask, _packages, _results, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
 from ._kit import Kit
+from ._program import note
 from ._shared import File, Shared
+
+if TYPE_CHECKING:
+    from ._nested import Children
 
 _T = TypeVar("_T")
 
@@ -53,6 +58,9 @@ _DAY_MS = 24 * 3600 * 1000
 
 # The process of a call enforces its time limit. That of its job is longer by this much, for files and packages.
 _SETUP_MS = 3600 * 1000
+
+# How long an initialized process on another machine waits for a call, in seconds. It cannot see its executor end.
+_INITIALIZED_IDLE = 600
 
 _NAME = re.compile(r"[\w-]{1,64}", re.ASCII)
 
@@ -69,6 +77,9 @@ class Executor(concurrent.futures.Executor):
     Args:
         max_workers: The most calls that run at a time. By default, as many as the workers take.
         initializer: Is called with `initargs` in each process, before its first call.
+        max_tasks_per_child: After so many calls a process is replaced.
+        idle_worker_timeout: After so many seconds without a call a process ends.
+        mp_context: Has no effect, because the workers start the processes. Nor has `context`, which is loky's name.
         packages: What the functions need, as pip takes it, such as `"numpy"` or `"./mylib"`.
         requirements: A file that lists more of that.
         trust: The neighbours whose results may hold any object, and so may run code in this program.
@@ -93,6 +104,10 @@ class Executor(concurrent.futures.Executor):
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[Any] = (),
         *,
+        max_tasks_per_child: int | None = None,
+        idle_worker_timeout: float | None = None,
+        mp_context: object = None,
+        context: object = None,
         packages: Iterable[str] = (),
         requirements: str | os.PathLike[str] | None = None,
         trust: Iterable[str] = (),
@@ -108,6 +123,10 @@ class Executor(concurrent.futures.Executor):
     ) -> None:
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
+        if max_tasks_per_child is not None and operator.index(max_tasks_per_child) <= 0:
+            raise ValueError("max_tasks_per_child must be >= 1")
+        if idle_worker_timeout is not None and not idle_worker_timeout >= 0:
+            raise ValueError(f"idle_worker_timeout is {idle_worker_timeout}; expected 0 or more seconds")
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         if timeout is not None and not 0 < timeout <= 365 * _DAY_MS / 1000:
@@ -130,14 +149,27 @@ class Executor(concurrent.futures.Executor):
         self._variables = dict(env or {})
         if timeout is not None:
             self._variables["MUTIRAO_TIME_LIMIT"] = str(timeout)
-        self._process_key = secrets.token_hex(8)
+        if max_tasks_per_child is not None:
+            self._variables["MUTIRAO_MAX_CALLS"] = f"{max_tasks_per_child:d}"
         self._lock = threading.RLock()
+        self._limit = max_workers
+        packages = listed(packages)
+        needs = listed(needs)
+        first_call = None if initializer is None else (initializer, initargs := tuple(initargs))
+        self._children = self._nest(needs, packages, requirements, first_call)
+        if self._children:
+            self._calls = cast(Calls, self._children)
+            self._calls.set_limit(max_workers)
+            weakref.finalize(self, self._calls.close)
+            return
+        self._process_key = secrets.token_hex(8)
         self._sets: dict[tuple[str, ...], Future[Fields]] = {}
         self._kits = itertools.count(1)
         self._calls = Calls(to, self.batch, listed(trust))
         weakref.finalize(self, self._calls.close).atexit = False
         try:
             self._calls.set_limit(max_workers)
+            self._lifetime = self._choose_lifetime(idle_worker_timeout, initializer is not None)
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
             self._wheels_digest = _unpack.digest_of(wheels)
@@ -158,6 +190,42 @@ class Executor(concurrent.futures.Executor):
             path = self._calls.directory / "surroundings"
             path.write_bytes(pickle.dumps((sys.argv, variables)))
             self._variables["MUTIRAO_SURROUNDINGS"] = str(path)
+
+    def _nest(
+        self, needs: list[str], packages: list[str], requirements: str | os.PathLike[str] | None, initializer: object
+    ) -> Children | None:
+        """Inside a call, returns what runs the calls in place of the cluster."""
+        software = {*packages, *([] if requirements is None else [os.fspath(requirements)])}
+        outer = os.environ.get("MUTIRAO_CALL_HAS")
+        present = set((outer or "").splitlines())
+        is_nested = outer is not None and present.issuperset(needs)
+        if provided := {*needs, *software, *(present if is_nested else ())}:
+            self._variables["MUTIRAO_CALL_HAS"] = "\n".join(sorted(provided))
+        if not is_nested:
+            if outer is not None:
+                note("an executor inside a call has needs that this call lacks, so its calls wait for further slots")
+            return None
+        from ._nested import Children
+
+        paths = []
+        if not present.issuperset(software):
+            wheels = _packages.wheels_for(packages, Path(requirements) if requirements else None, _packages.PLATFORM)
+            paths.append(str(_packages.installed_here(wheels)))
+        return Children(self._variables, paths, initializer)
+
+    def _choose_lifetime(self, idle: float | None, has_initializer: bool) -> Fields:
+        """The members of `resident` that say how long a process stays. A new one would repeat the initializer."""
+        lifetime: Fields = {} if self._job.get("ATTEMPTS") == 1 else {"may_repeat": True}
+        if idle is not None:
+            lifetime["idle_ms"] = round(min(idle * 1000, 365 * _DAY_MS))
+        elif has_initializer:
+            lifetime.update(idle_ms=_INITIALIZED_IDLE * 1000, while_exists=str(self._calls.directory))
+        return lifetime
+
+    @property
+    def _max_workers(self) -> int:
+        """Dask submits so many chunks at a time."""
+        return self._limit or max(self._calls.own_slots(), 1) + (0 if self._calls.is_local else _dask.FOR_NEIGHBOURS)
 
     def _choose_wheels(self, packages: list[str], requirements: Path | None) -> list[Path]:
         """Returns those that have to travel, and notes what they need of a worker."""
@@ -181,6 +249,8 @@ class Executor(concurrent.futures.Executor):
 
         Cancelling the future also stops a call that runs.
         """
+        if _dask.runs_chunk(fn):
+            return _dask.submit(self, *args)
         return self._submit(fn, args, kwargs, (fn, *args, *kwargs.values()))
 
     def share(self, value: object) -> Shared:
@@ -194,13 +264,15 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             if self._calls._is_closed:
                 raise RuntimeError("cannot share a value after shutdown")
-            return self._arguments.share(value)
+            return (self._children or self._arguments).share(value)
 
     def _submit(self, fn: object, args: tuple[Any, ...], kwargs: dict[str, Any], parts: Iterable[object]) -> Call:
         """`parts`: the objects that other calls may have too, and that then travel only once.
 
         It never waits for the bridge. The caller may hold a lock that a callback on the bridge's thread needs.
         """
+        if self._children:
+            return cast(Call, self._children.submit((fn, args, kwargs)))
         call = self._calls.begin()
         try:
             with self._lock:
@@ -221,7 +293,7 @@ class Executor(concurrent.futures.Executor):
                 "python": _packages.VERSION,
                 "env": self._variables,
                 "setup": setup,
-                "resident": {"key": self._process_key, "request": request, "has_inputs": bool(files)},
+                "resident": {"key": self._process_key, "request": request, "has_inputs": bool(files), **self._lifetime},
             }
             uploaded.add_done_callback(functools.partial(_send, self._calls, [(call, {**self._job, "PARAMS": params})]))
         except Exception as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -20,10 +21,13 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """Keeps one executor for all its `Parallel` calls, so that the processes on the workers stay warm."""
 
     supports_retrieve_callback = True
+    supports_inner_max_num_threads = True
     default_n_jobs = -1
 
-    def __init__(self, nesting_level: int | None = None, **options: Any) -> None:
-        super().__init__(nesting_level=nesting_level)
+    def __init__(
+        self, nesting_level: int | None = None, inner_max_num_threads: int | None = None, **options: Any
+    ) -> None:
+        super().__init__(nesting_level=nesting_level, inner_max_num_threads=inner_max_num_threads)
         self._options = options
         self._executor: Executor | None = None
         self._all_jobs: int | None = None
@@ -35,8 +39,17 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
         with self._lock:
             if self._executor is None:
-                self._executor = Executor(**self._options)
+                self._executor = Executor(**self._executor_options())
             return self._executor
+
+    def _executor_options(self) -> dict[str, Any]:
+        options = dict(self._options)
+        # This is its name for the backend "multiprocessing".
+        options.setdefault("max_tasks_per_child", options.pop("maxtasksperchild", None))
+        if self.inner_max_num_threads is not None:
+            threads = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(self.inner_max_num_threads))
+            options["env"] = {**threads, **(options.get("env") or {})}
+        return options
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
@@ -50,7 +63,11 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return max(self._all_jobs + 1 + n_jobs, 1)
 
     def configure(self, n_jobs: int | None = 1, parallel: Any = None, **options: Any) -> int:
-        given: dict[str, Any] = {name: options[name] for name in ("initializer", "initargs") if name in options}
+        from ._executor import Executor
+
+        known = {*inspect.signature(Executor).parameters, "maxtasksperchild"} - {"context"}
+        # The others, such as `max_nbytes`, do not apply: large arrays are always mapped from files.
+        given = {name: value for name, value in options.items() if name in known}
         if any(self._options.get(name) is not value for name, value in given.items()):
             self._options = {**self._options, **given}
             self._executor = None

@@ -25,6 +25,7 @@ from typing import IO, Any
 
 from . import _columns, _data
 from ._errors import name_of
+from ._lifetime import Lifetime
 
 # The most bytes of output in one frame.
 _PIECE = 8192
@@ -197,7 +198,10 @@ def _with_initial_globals(restore: Callable[[Any, Any], None]) -> Callable[[Any,
 
 def _initialize(path: str) -> None:
     with open(path, "rb") as file:
-        initializer, arguments = pickle.load(file)
+        _run_initializer(*pickle.load(file))
+
+
+def _run_initializer(initializer: Callable[..., object], arguments: tuple[Any, ...]) -> None:
     initializer(*arguments)
     while isinstance(initializer, functools.partial):
         initializer = initializer.func
@@ -276,6 +280,9 @@ def main() -> None:
     is_initialized = not os.path.exists(initializer)
     time_limit = float(os.environ.pop("MUTIRAO_TIME_LIMIT", 0))
     directory = None
+    lifetime = Lifetime()
+    # Executors see from this that they are inside a call.
+    os.environ.setdefault("MUTIRAO_CALL_HAS", "")
     for line in channel.requests:
         request = json.loads(line)
         os.environ.update(JOB_ID=request["JOB_ID"], ATTEMPT=str(request["ATTEMPT"]))
@@ -286,6 +293,7 @@ def main() -> None:
             wanted, files, pickled = pickle.loads(base64.b64decode(request["REQUEST"]))
             if wanted != directory:
                 _enter(directory := wanted)
+            lifetime.begin_call()
             if not is_initialized:
                 _initialize(initializer)
                 is_initialized = True
@@ -296,6 +304,8 @@ def main() -> None:
             os._exit(0)
         if time_limit:
             faulthandler.cancel_dump_traceback_later()
+        if lifetime.is_over(reply[1]):
+            channel.send(_frame(b"L", b""))
         channel.answer(*reply)
         del reply
 

@@ -27,7 +27,6 @@ suite = importlib.import_module("test.test_concurrent_futures" if IS_DEBIANS els
 pytestmark = pytest.mark.usefixtures("cluster", "portable_proxies")
 
 PRIVATE = "it reads private attributes of ProcessPoolExecutor: its child processes, queues or threads"
-MAX_TASKS = "there is no max_tasks_per_child: the processes belong to the workers"
 CANNOT_APPLY = {
     "test_processes_terminate": PRIVATE,
     "test_context_manager_shutdown": PRIVATE,
@@ -38,9 +37,8 @@ CANNOT_APPLY = {
     "test_idle_process_reuse_one": PRIVATE,
     "test_idle_process_reuse_multiple": PRIVATE,
     "test_killed_child": "it expects that one dead process breaks the whole pool",
-    "test_max_tasks_per_child": MAX_TASKS,
-    "test_max_tasks_per_child_defaults_to_spawn_context": MAX_TASKS,
-    "test_max_tasks_early_shutdown": MAX_TASKS,
+    "test_max_tasks_per_child": PRIVATE,
+    "test_max_tasks_per_child_defaults_to_spawn_context": PRIVATE,
     "test_max_workers_too_large": "it is about a limit of ProcessPoolExecutor on Windows",
 }
 
