@@ -13,7 +13,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from . import _joblib_hook
+from . import _joblib_hook, _sources
 from ._errors import ClusterError, JobError, NoWorkerError, RemoteError, SetupError, UntrustedResultError
 from ._service import Error, Request, call, method, request, serve
 
@@ -38,6 +38,7 @@ __all__ = [
     "serve",
 ]
 
+_sources.install()
 _joblib_hook.install()
 
 

@@ -20,7 +20,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from . import _packages, _results
+from . import _packages, _results, _versions
 from ._bridge import Bridge, Fields
 from ._errors import NoWorkerError, UntrustedResultError
 from ._program import note
@@ -98,6 +98,8 @@ class Calls:
         self._sent = 0
         self._limit = _MAX_SENT
         self._ended = 0
+        # How many notes wait for the name of a worker.
+        self._unnamed = 0
         self._is_closed = False
         self._is_over = threading.Event()
         self._process = os.getpid()
@@ -191,7 +193,7 @@ class Calls:
 
     def _go_on(self) -> None:
         self._send_due()
-        if self._is_closed and not self._open:
+        if self._is_closed and not self._open and not self._unnamed:
             self.bridge.end()
             self._is_over.set()
 
@@ -242,6 +244,8 @@ class Calls:
 
     def _outcome(self, job: Fields, pickled: bytes) -> tuple[Any, BaseException | None]:
         """Loads a result. If it needs a package that this program lacks, it tries again with the workers' wheels."""
+        if differences := _versions.differences(job, pickled):
+            self._name_worker(job, differences)
         try:
             return _results.outcome_of(job, pickled, self._trusted)
         except ModuleNotFoundError as missing:
@@ -252,6 +256,15 @@ class Calls:
                 )
                 return None, ModuleNotFoundError(text, name=missing.name)
         return self._outcome(job, pickled)
+
+    def _name_worker(self, job: Fields, differences: str) -> None:
+        def tell(records: Fields) -> None:
+            note(_versions.warning(job, records, differences))
+            self._unnamed -= 1
+            self._go_on()
+
+        self._unnamed += 1
+        self.bridge.send({"TASK": "RECORDS", "BATCH": self._batch, "WORKER": job.get("WORKER_UUID")}, tell)
 
     def open_calls(self) -> list[Call]:
         with self._lock:

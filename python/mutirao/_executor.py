@@ -48,6 +48,7 @@ from ._calls import Call, Calls
 from ._kit import Kit
 from ._program import note
 from ._shared import File, Shared
+from ._surroundings import Private
 
 if TYPE_CHECKING:
     from ._nested import Children
@@ -173,7 +174,8 @@ class Executor(concurrent.futures.Executor):
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
             self._wheels_digest = _unpack.digest_of(wheels)
-            self._pass_on_surroundings()
+            self._private = Private(self._calls.directory, self._calls.bridge.local, set(self._variables))
+            self._variables.update(self._private.variables_for_start())
             self._kit = Kit(wheels)
             self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local)
             if initializer is not None:
@@ -181,15 +183,6 @@ class Executor(concurrent.futures.Executor):
         except BaseException:
             self.shutdown()
             raise
-
-    def _pass_on_surroundings(self) -> None:
-        """In a private cluster, calls get the arguments and the present variables of this program."""
-        if cluster := self._calls.bridge.local:
-            changed = cluster.changed_variables()
-            variables = {name: value for name, value in changed.items() if name not in self._variables}
-            path = self._calls.directory / "surroundings"
-            path.write_bytes(pickle.dumps((sys.argv, variables)))
-            self._variables["MUTIRAO_SURROUNDINGS"] = str(path)
 
     def _nest(
         self, needs: list[str], packages: list[str], requirements: str | os.PathLike[str] | None, initializer: object
@@ -286,7 +279,9 @@ class Executor(concurrent.futures.Executor):
                     files = []
                 uploaded = self._upload(files)
                 setup = self._setup
-            request = base64.b64encode(pickle.dumps((_directory(), place, pickled), 5)).decode()
+                private = self._private.present()
+            # A confined worker finds the directory only at the start of a tuple with at most three members.
+            request = base64.b64encode(pickle.dumps((_directory(), place, (pickled, private)), 5)).decode()
             call.kind = _kind_of(next(iter(parts), fn))
             params = {
                 "command": [sys.executable, "lib/run.py", _title(fn, parts)],

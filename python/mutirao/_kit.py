@@ -4,6 +4,7 @@
 lib/        run.py and prepare.py, with mutirao, cloudpickle, and joblib if the calls use it
 modules/    the modules that the calls use, unless they are installed or part of Python
 wheels/     the packages
+caller      its arguments and paths, and where each module comes from; `_imports` reads it
 initializer
 ```
 """
@@ -14,21 +15,21 @@ import dis
 import functools
 import hashlib
 import importlib.util
+import json
+import marshal
 import os
 import shutil
 import sys
-import sysconfig
-import warnings
 import weakref
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
-# Pickles refer to the insides of these, so workers get the caller's version wherever it is installed.
-_LIBRARIES = ("mutirao", "cloudpickle", "joblib")
+from . import _disks, _edits, _sources, _surroundings
+from ._sources import LIBRARIES
 
 _STARTERS = {"run.py": "_runner", "prepare.py": "_unpack"}
-_STANDARD = Path(sysconfig.get_path("stdlib")).resolve()
 
 # Other files than code travel with their package up to this size, in bytes.
 _MAX_DATA = 1 << 20
@@ -47,8 +48,12 @@ class Kit:
         # For each module at the top, its files by their paths in the kit. It has none if workers have their own.
         self._modules: dict[str, dict[str, bytes]] = {}
         self._places: dict[str, list[Path]] = {}
-        # The `__spec__` that each of the caller's own modules had when its file was read. A reload replaces that.
-        self._specs: dict[str, object] = {}
+        # For each own module: its path in the kit, its real one, and the directory of its top.
+        self._origins: dict[str, tuple[str, str, str]] = {}
+        self._loaded: dict[str, _edits.Module] = {}
+        self._moment: object = None
+        self._settings: object = None
+        self.follow_reloads()
         self._add("mutirao")
         self._add("cloudpickle")
 
@@ -60,34 +65,73 @@ class Kit:
             return
         self._seen[id(mark)] = weakref.ref(mark, functools.partial(self._seen.pop, id(mark)))
         module = subject.__name__ if isinstance(subject, ModuleType) else getattr(subject, "__module__", None)
-        # A function or class that is new may come from a module that was edited and reloaded.
         for name in [str(module), *(_imported(mark) if isinstance(mark, CodeType) else ())]:
             self._add(name.partition(".")[0])
 
     def follow_reloads(self) -> None:
         """Call it for each call, which may reach a reloaded module through others that are unchanged."""
-        reloaded = {name: _spec_of(name) for name, spec in self._specs.items() if _spec_of(name) is not spec}
-        self._specs.update(reloaded)
-        for top in {name.partition(".")[0] for name in reloaded}:
-            self._add(top)
+        if self._moment == (_sources.loads, _cell(), sys.argv, sys.path):
+            return
+        before = self._loaded
+        self._loaded = _edits.own_modules()
+        self._moment = (_sources.loads, _cell(), sys.argv[:], sys.path[:])
+        # A reload also concerns a module that does not travel, because a call may have imported it by a computed name.
+        own_path = {entry for entry in _surroundings.search_path() if not _sources.is_installed(entry)}
+        settings = (_sources.replacements, sys.argv[:], own_path)
+        self.has_changed |= settings != self._settings
+        self._settings = settings
+        tops = {name.partition(".")[0] for name, module in self._loaded.items() if before.get(name) is not module}
+        for top in tops & self._modules.keys():
+            self._read(top)
 
     def _add(self, name: str) -> None:
-        if name in self._modules and (name in _LIBRARIES or not self._modules[name]):
-            return
-        if name not in self._places:
-            self._places[name] = _places_of(name)
-        top = "lib" if name in _LIBRARIES else "modules"
-        files = {f"{top}/{path}": content for place in self._places[name] for path, content in _files_at(place)}
+        if name not in self._modules:
+            self._read(name)
+
+    def _read(self, name: str) -> None:
+        self._places[name] = _places_of(name)
+        top = "lib" if name in LIBRARIES else "modules"
+        files: dict[str, bytes] = {}
+        self._origins = {module: origin for module, origin in self._origins.items() if module.partition(".")[0] != name}
+        # Of the directories that make up a package, the first one takes precedence.
+        for place in reversed(self._places[name]):
+            contents = dict(_files_at(place))
+            for module, loaded in self._loaded.items():
+                if module.partition(".")[0] == name and Path(loaded.path).is_relative_to(place):
+                    contents[Path(loaded.path)] = loaded.text
+            for real, content in contents.items():
+                single = f"{name}.py" if place.suffix == ".py" else place.name
+                inside = Path(single) if real == place else name / real.relative_to(place)
+                path = f"{top}/{inside.as_posix()}"
+                files[path] = content
+                if top == "modules" and _is_imported_from(real, contents):
+                    module = ".".join(inside.with_suffix("").parts).removesuffix(".__init__")
+                    self._origins[module] = (path, str(real), str(place.parent))
+                    if module in self._loaded and self._loaded[module].code:
+                        files[f"{path}.code"] = self._loaded[module].code
         if files == self._modules.get(name):
             return
         self._modules[name] = files
         self.has_changed |= bool(files)
         for path, content in files.items():
-            if top == "modules" and path.endswith(".py"):
-                module = ".".join(Path(path).with_suffix("").parts[1:]).removesuffix(".__init__")
-                self._specs[module] = _spec_of(module)
-                for imported in _imported_by_source(content):
+            if top == "modules":
+                for imported in _imported_by_file(path, content):
                     self._add(imported.partition(".")[0])
+
+    def _caller(self) -> bytes:
+        path = _surroundings.search_path()
+        places = {str(place): name for name, own in self._places.items() if name not in LIBRARIES for place in own}
+        about = {
+            "machine": _disks.machine(),
+            "prefix": sys.prefix,
+            "argv": list(map(str, sys.argv)),
+            "path": path,
+            "places": places,
+            "modules": self._origins,
+            "marks": _surroundings.marks_of(["", sys.prefix, *path, *map(os.path.dirname, places)]),
+            "reloads": _sources.replacements,
+        }
+        return json.dumps(about, sort_keys=True).encode()
 
     def write(self, directory: Path) -> tuple[list[Path], str]:
         """Fills a new directory. Returns its entries, and a text that is the same for equal kits."""
@@ -95,6 +139,9 @@ class Kit:
         for name, module in _STARTERS.items():
             start = f"if __name__ == '__main__':\n    from mutirao.{module} import main\n\n    main()\n"
             files[f"lib/{name}"] = start.encode()
+        files["caller"] = self._caller()
+        for name in self._origins:
+            _edits.note_old_imports(name)
         if self.initializer is not None:
             files["initializer"] = self.initializer
         digest = hashlib.sha256()
@@ -113,8 +160,17 @@ class Kit:
         return sorted(directory.iterdir()), digest.hexdigest()[:32]
 
 
-def _spec_of(module: str) -> object:
-    return getattr(sys.modules.get(module), "__spec__", None)
+def _cell() -> object:
+    """The number of the notebook's cell, before which `%autoreload` may have patched modules."""
+    if "IPython.extensions.autoreload" not in sys.modules:
+        return None
+    return getattr(sys.modules["IPython"].get_ipython(), "execution_count", None)
+
+
+def _is_imported_from(path: Path, files: Collection[Path]) -> bool:
+    """Whether it is the source of a module. Python prefers a package or a compiled module of the same name."""
+    rivals = (path.parent / f"{path.stem}{end}" for end in ("/__init__.py", *EXTENSION_SUFFIXES))
+    return path.suffix == ".py" and not any(rival in files for rival in rivals)
 
 
 def _imported(code: CodeType) -> Iterator[str]:
@@ -123,18 +179,20 @@ def _imported(code: CodeType) -> Iterator[str]:
     for level, step in zip(steps, steps[2:]):
         if step.opname == "IMPORT_NAME" and level.argval == 0:
             yield step.argval
+    loads = [step for step in steps if step.opname.startswith("LOAD_")]
+    for function, name in zip(loads, loads[1:]):
+        if function.argval in ("import_module", "__import__") and name.opname == "LOAD_CONST":
+            yield str(name.argval)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _imported(constant)
 
 
-def _imported_by_source(source: bytes) -> list[str]:
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            return list(_imported(compile(source, "module", "exec", dont_inherit=True)))
-    except (SyntaxError, ValueError):
-        return []
+def _imported_by_file(path: str, content: bytes) -> list[str]:
+    if path.endswith(".py.code"):
+        return list(_imported(marshal.loads(content)))
+    code = path.endswith(".py") and _edits.compiled(content, path)
+    return list(_imported(code)) if code else []
 
 
 def _places_of(name: str) -> list[Path]:
@@ -145,23 +203,28 @@ def _places_of(name: str) -> list[Path]:
         return []
     if spec is None:
         return []
-    places = [Path(place) for place in spec.submodule_search_locations or [spec.origin or ""]]
-    return [place for place in places if place.is_absolute() and (name in _LIBRARIES or not _is_installed(place))]
+    found = spec.submodule_search_locations or ([str(spec.origin)] if spec.has_location else [])
+    places = map(os.path.abspath, found)
+    return [Path(place) for place in places if name in LIBRARIES or not _sources.is_installed(place)]
 
 
-def _is_installed(place: Path) -> bool:
-    is_standard = _STANDARD in place.resolve().parents or Path(sys.base_prefix, "DLLs") in place.parents
-    return is_standard or "site-packages" in place.parts or "dist-packages" in place.parts
-
-
-def _files_at(place: Path) -> Iterator[tuple[str, bytes]]:
+def _files_at(place: Path) -> Iterator[tuple[Path, bytes]]:
     if place.is_file():
-        yield place.name, place.read_bytes()
+        yield place, place.read_bytes()
     # A directory without this file may be anything, and only its code is of interest.
     has_data = (place / "__init__.py").exists()
-    for directory, below, names in os.walk(place, followlinks=False):
-        is_library = place.name in _LIBRARIES
-        below[:] = [it for it in below if it[0] != "." and it != "__pycache__" and not (is_library and it == "test")]
+    skipped = ("__pycache__", "test") if place.name in LIBRARIES else ("__pycache__",)
+    for directory, below, names in os.walk(place, followlinks=True):
+        below[:] = [
+            name for name in below if name[0] != "." and name not in skipped and _belongs(Path(directory, name))
+        ]
         for path in (Path(directory, name) for name in names if name[0] != "."):
             if path.is_file() and (path.suffix in _CODE or has_data and path.stat().st_size <= _MAX_DATA):
-                yield path.relative_to(place.parent).as_posix(), path.read_bytes()
+                yield path, path.read_bytes()
+
+
+def _belongs(directory: Path) -> bool:
+    """A link is followed if it leads to code, and not in a circle. Others may lead to any amount of data."""
+    if not directory.is_symlink():
+        return True
+    return any(directory.glob("*.py")) and not any(map(directory.samefile, directory.parents))

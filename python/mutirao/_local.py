@@ -89,8 +89,11 @@ class Cluster:
 
     def changed_variables(self) -> dict[str, str | None]:
         """What this program has changed since the workers inherited its variables. `None` stands for a deleted one."""
-        names = (name for name in {*self.variables, *os.environ} if not name.startswith("NODE_"))
-        return {name: os.environ.get(name) for name in names if os.environ.get(name) != self.variables.get(name)}
+        # These lead an executor inside a call to this cluster.
+        names = {*self.variables, *os.environ} - {"NODE_TO", "NODE_SECRET_FILE", "NODE_TOKEN"}
+        # The workers have a longer `PATH`, to find this Python.
+        changed = {"PATH", *(name for name in names if os.environ.get(name) != self.variables.get(name))}
+        return {name: os.environ.get(name) for name in changed}
 
     def provide(self, slots: int) -> None:
         """Adds a worker unless there are so many slots."""

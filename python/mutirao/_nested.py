@@ -20,7 +20,7 @@ from typing import Any
 
 import cloudpickle
 
-from . import _memmaps, _results, _runner
+from . import _imports, _memmaps, _results, _runner
 from ._errors import JobError
 from ._lifetime import Lifetime
 from ._shared import Shared
@@ -48,7 +48,8 @@ class Children:
         """`paths` have further packages. `initializer` is a function with its arguments, or `None`."""
         self._variables = {**os.environ, "RESIDENT_FRAMES": "L", **variables}
         self._command = [sys.executable, "-c", _START, json.dumps([[*paths, *sys.path], sys.argv], default=str)]
-        self._greeting = (bytes(multiprocessing.current_process().authkey), initializer and _dump(initializer))
+        finders = [finder for finder in sys.meta_path if isinstance(finder, _imports.Caller)]
+        self._greeting = (bytes(multiprocessing.current_process().authkey), finders, initializer and _dump(initializer))
         self._idle: list[subprocess.Popen[bytes]] = []
         self._open: dict[Future[Any], None] = {}
         self._is_closed = False
@@ -149,7 +150,8 @@ def serve() -> None:
     channel.watch()
     lifetime = Lifetime()
     time_limit = float(os.environ.pop("MUTIRAO_TIME_LIMIT", 0))
-    multiprocessing.current_process().authkey, initializer = pickle.load(channel.requests)
+    multiprocessing.current_process().authkey, finders, initializer = pickle.load(channel.requests)
+    sys.meta_path[:0] = finders
     while channel.requests.peek(1) and (call := pickle.load(channel.requests)):
         if time_limit:
             faulthandler.dump_traceback_later(time_limit, exit=True, file=channel.last_words)

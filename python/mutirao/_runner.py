@@ -14,7 +14,6 @@ import json
 import mmap
 import os
 import pickle
-import site
 import sys
 import tempfile
 import threading
@@ -23,7 +22,7 @@ import traceback
 from collections.abc import Callable
 from typing import IO, Any
 
-from . import _columns, _data
+from . import _columns, _data, _imports, _versions
 from ._errors import name_of
 from ._lifetime import Lifetime
 
@@ -234,31 +233,6 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
     )
 
 
-def _adopt(surroundings: str) -> None:
-    """Takes the caller's arguments and variables from this file, before a module can read them."""
-    with open(surroundings, "rb") as file:
-        sys.argv[:], variables = pickle.load(file)
-    for name, value in variables.items():
-        if value is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = value
-
-
-def _prepare(setup: str) -> None:
-    # The caller's modules may change between two runs, within the precision of the times in compiled files.
-    sys.dont_write_bytecode = True
-    own = sys.path[:]
-    sys.path[:] = [os.path.join(setup, "modules"), own[0]]
-    standard = [path for path in own[1:] if not path.endswith("-packages")]
-    sys.path.extend(standard)
-    site.addsitedir(os.environ.pop("MUTIRAO_SITE", "") or os.path.join(setup, "site"))
-    sent = [path for path in sys.path if path not in standard]
-    sys.path.extend(path for path in own if path not in sys.path)
-    # Child processes, such as those of a nested joblib, need the same modules.
-    os.environ["PYTHONPATH"] = os.pathsep.join([*sent, *filter(None, [os.environ.get("PYTHONPATH")])])
-
-
 def _enter(directory: str) -> None:
     """Calls run in the caller's directory if this machine has it, and otherwise in an empty one."""
     try:
@@ -273,9 +247,8 @@ def main() -> None:
     channel = _Channel()
     channel.watch()
     setup = os.environ["SETUP_DIR"]
-    if surroundings := os.environ.pop("MUTIRAO_SURROUNDINGS", None):
-        _adopt(surroundings)
-    _prepare(setup)
+    caller = _imports.Caller(setup)
+    used = _versions.Used()
     initializer = os.path.join(setup, "initializer")
     is_initialized = not os.path.exists(initializer)
     time_limit = float(os.environ.pop("MUTIRAO_TIME_LIMIT", 0))
@@ -290,9 +263,10 @@ def main() -> None:
             # This also ends a call that holds the interpreter's lock, and shows where it was.
             faulthandler.dump_traceback_later(time_limit, exit=True, file=channel.last_words)
         try:
-            wanted, files, pickled = pickle.loads(base64.b64decode(request["REQUEST"]))
+            wanted, files, (pickled, private) = pickle.loads(base64.b64decode(request["REQUEST"]))
             if wanted != directory:
                 _enter(directory := wanted)
+            caller.follow(private)
             lifetime.begin_call()
             if not is_initialized:
                 _initialize(initializer)
@@ -306,6 +280,8 @@ def main() -> None:
             faulthandler.cancel_dump_traceback_later()
         if lifetime.is_over(reply[1]):
             channel.send(_frame(b"L", b""))
+        if report := used.report(caller.provided, has_failed=bool(reply[0])):
+            reply = reply[0], reply[1] + report
         channel.answer(*reply)
         del reply
 

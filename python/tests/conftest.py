@@ -1,7 +1,6 @@
 import os
 import signal
 import socket
-from multiprocessing.managers import BaseProxy
 from pathlib import Path
 
 import pytest
@@ -61,18 +60,6 @@ def time_limit():
     yield
     signal.setitimer(signal.ITIMER_REAL, 0)
     signal.signal(signal.SIGALRM, before)
-
-
-@pytest.fixture
-def portable_proxies(monkeypatch):
-    """Lets calls use a `multiprocessing.Manager` of the test, whose key otherwise only child processes inherit."""
-    reduce = BaseProxy.__reduce__
-
-    def reduce_with_key(proxy):
-        rebuild, (*arguments, options) = reduce(proxy)
-        return rebuild, (*arguments, {**options, "authkey": bytes(proxy._authkey)})
-
-    monkeypatch.setattr(BaseProxy, "__reduce__", reduce_with_key)
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ IS_DEBIANS = os.path.dirname(os.__file__) == os.path.dirname(DIRECTORY)
 sys.path.append(DIRECTORY)
 suite = importlib.import_module("test.test_concurrent_futures" if IS_DEBIANS else "test_concurrent_futures")
 
-pytestmark = pytest.mark.usefixtures("cluster", "portable_proxies")
+pytestmark = pytest.mark.usefixtures("cluster")
 
 PRIVATE = "it reads private attributes of ProcessPoolExecutor: its child processes, queues or threads"
 CANNOT_APPLY = {

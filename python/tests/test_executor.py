@@ -248,13 +248,14 @@ def test_modules_beside_the_script_travel_as_they_are_now_and_others_stay(cluste
     (tmp_path / "tools/__init__.py").write_text("def answer():\n    import late\n    return late.ANSWER\n")
     (tmp_path / "passwords.py").write_text("")
     text = """
-        import importlib.util, mutirao, passwords, tools
+        import mutirao, os, passwords, tools
+        sent = lambda: sorted(os.listdir(os.environ["SETUP_DIR"] + "/modules"))
         with mutirao.Executor() as pool:
-            print(pool.submit(tools.answer).result(), pool.submit(importlib.util.find_spec, "passwords").result())
+            print(pool.submit(tools.answer).result(), *pool.submit(sent).result())
     """
     for answer in (1, 2):
         (tmp_path / "late.py").write_text(f"ANSWER = {answer}\n")
-        assert printed_by(tmp_path, text) == (f"{answer} None\n", "")
+        assert printed_by(tmp_path, text) == (f"{answer} late.py tools\n", "")
 
 
 def test_calls_follow_the_reload_of_a_module_that_they_reach_through_another(cluster, tmp_path):

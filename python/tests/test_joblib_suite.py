@@ -13,7 +13,7 @@ from joblib.testing import check_subprocess_call
 from nodes import PATIENCE, Nodes
 
 pytestmark = [
-    pytest.mark.usefixtures("cluster", "portable_proxies"),
+    pytest.mark.usefixtures("cluster"),
     pytest.mark.filterwarnings("ignore:.*adjusting the input task iterator"),
 ]
 

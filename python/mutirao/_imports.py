@@ -1,0 +1,154 @@
+"""Gives the process on a worker the caller's modules, arguments, paths and variables, from `_surroundings`.
+
+A module always runs the code that the caller has. Its `__file__` is the real one if this process shares that directory
+with the caller, and otherwise the copy in the kit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import json
+import marshal
+import os
+import site
+import sys
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType
+from typing import Any
+
+from . import _disks, _sources
+
+
+class _Loader(SourceFileLoader):
+    def __init__(self, name: str, path: str, text: bytes, code: bytes) -> None:
+        super().__init__(name, path)
+        self._text = text
+        self._code = code
+
+    def get_code(self, fullname: str) -> CodeType:
+        code: CodeType = marshal.loads(self._code) if self._code else self.source_to_code(self._text, self.path)
+        # An executor inside a call passes the same code on.
+        with contextlib.suppress(OSError):
+            source = _sources.Source(self.path, code)
+            source.text = self._text
+            _sources.remember(self.name, self.path, source)
+        return code
+
+
+class Caller:
+    """It is also the finder of the caller's modules."""
+
+    def __init__(self, setup: str) -> None:
+        self._setup = setup
+        self._copies = os.path.join(setup, "modules")
+        self._library = os.path.abspath(sys.path[0])
+        self._about = json.loads(_read(os.path.join(setup, "caller")))
+        self._is_confined = os.environ.get("HOME") == os.environ["RESIDENT_DIR"]
+        self._is_here = not self._is_confined and self._about["machine"] == _disks.machine()
+        self._private: str | None = None
+        self._unsent: dict[str, tuple[str, bytes, bytes]] = {}
+        self._inherited: dict[str, str | None] = {}
+        # The caller's directories that this process has too.
+        self.shared: set[str] = set()
+        # The directories whose modules come from the caller.
+        self.provided: set[str] = set()
+
+    def follow(self, private: str) -> None:
+        """Call it before each call, in the call's directory, with what `Private.present` has returned."""
+        if private == self._private:
+            return
+        if self._is_here:
+            self._adopt(private)
+        if self._private is None:
+            self._find_shared()
+            self._set_paths()
+            sys.argv[:] = self._about["argv"]
+            sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+        self._private = private
+
+    def _adopt(self, private: str) -> None:
+        try:
+            # Once the caller has ended, another user could make a directory of that name.
+            if os.name == "posix" and os.lstat(os.path.dirname(private)).st_uid != os.getuid():
+                return
+            variables, key, path = marshal.loads(_read(private))
+            modules, marks = marshal.loads(_read(path))
+        except OSError:
+            return
+        shared = _shared_among(marks)
+        self._unsent = {name: module for name, module in modules.items() if os.path.dirname(module[0]) in shared}
+        if key:
+            importlib.import_module("multiprocessing").current_process().authkey = key
+        for name, value in {**self._inherited, **variables}.items():
+            self._inherited.setdefault(name, os.environ.get(name))
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+
+    def _find_shared(self) -> None:
+        marks = self._about["marks"]
+        if self._is_confined:
+            # A look at a directory that it is denied would send the call home, so it looks only below the current one.
+            directory, mark = marks.get("", ("", ()))
+            if not _disks.are_same(tuple(mark), _disks.mark_of(".")):
+                return
+            inside = os.path.join(directory, "")
+            marks = {name: entry for name, entry in marks.items() if (entry[0] + os.sep).startswith(inside)}
+        self.shared = _shared_among(marks)
+
+    def _set_paths(self) -> None:
+        # The caller's modules may change between two runs, within the precision of the times in compiled files.
+        sys.dont_write_bytecode = True
+        workers = sys.path[1:]
+        is_same_python = sys.prefix == self._about["prefix"]
+        callers = [
+            entry
+            for entry in self._about["path"]
+            if (entry in self.shared and (is_same_python or not _sources.is_installed(entry)))
+            or (is_same_python and (entry in workers or (self._is_here and not os.path.isdir(entry or "."))))
+        ]
+        needs_copies = any(os.path.dirname(place) not in self.shared for place in self._about["places"])
+        first = [self._copies] if needs_copies else []
+        if not is_same_python or sys.prefix not in self.shared:
+            first.append(self._library)
+        entries = [*first, *callers, *(entry for entry in workers if entry not in callers)]
+        # The packages that were sent come before the installed ones.
+        installed = next((at for at, entry in enumerate(entries) if entry.endswith("-packages")), len(entries))
+        sys.path[:] = entries[:installed]
+        packages = os.environ.pop("MUTIRAO_SITE", "") or os.path.join(self._setup, "site")
+        if any(name[0] != "." for name in os.listdir(packages)):
+            site.addsitedir(packages)
+        sys.path.extend(entries[installed:])
+        self.provided = {*self.shared, self._copies, packages}
+        # Child processes, such as those of a nested joblib, need the same modules.
+        added = [entry for entry in sys.path if entry not in workers]
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*added, os.environ.get("PYTHONPATH")]))
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name in _sources.LIBRARIES:
+            return PathFinder.find_spec(name, [self._library])
+        if name in self._about["modules"]:
+            inside, real, root = self._about["modules"][name]
+            copy = os.path.join(self._setup, *inside.split("/"))
+            code = _read(f"{copy}.code") if os.path.exists(f"{copy}.code") else b""
+            loader = _Loader(name, real if root in self.shared else copy, _read(copy), code)
+        elif name in self._unsent:
+            loader = _Loader(name, *self._unsent[name])
+        elif name in self._about["places"].values():
+            # A compiled module, or a directory without `__init__.py`, which need not be on the caller's path any more.
+            return PathFinder.find_spec(name) or PathFinder.find_spec(name, [self._copies])
+        else:
+            return None
+        return importlib.util.spec_from_file_location(name, loader.path, loader=loader)
+
+
+def _shared_among(marks: dict[str, Any]) -> set[str]:
+    paths = {name: name if os.path.isabs(name) else real for name, (real, _) in marks.items()}
+    return {name for name, (_, mark) in marks.items() if _disks.are_same(tuple(mark), _disks.mark_of(paths[name]))}
+
+
+def _read(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return file.read()

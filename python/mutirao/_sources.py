@@ -1,0 +1,100 @@
+"""Remembers the program's own modules as it has loaded them, because their files may be edited afterwards.
+
+From `install` on, each import is seen as it happens. For an earlier one, `_edits` finds out what was loaded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from importlib.machinery import SourceFileLoader
+from types import CodeType, ModuleType
+from typing import Any
+
+# Pickles refer to the insides of these, so workers get the caller's version wherever it is installed.
+LIBRARIES = ("mutirao", "cloudpickle", "joblib")
+
+_STANDARD = tuple(os.path.join(place, "") for place in (os.path.dirname(os.__file__), f"{sys.base_prefix}{os.sep}DLLs"))
+
+
+class Source:
+    """The file of a module, as it was when this object was made. Raises `OSError`."""
+
+    def __init__(self, path: str, code: CodeType | None = None) -> None:
+        with open(path, "rb") as file:
+            self.text = file.read()
+            self.status = os.fstat(file.fileno())
+        # What the module has run, if that is known. It need not be what `text` says.
+        self.code = code
+        # The `__spec__` of a module whose import was not seen. A reload replaces that.
+        self.spec: object = None
+
+
+# By the name of the module and its `__file__`.
+_known: dict[tuple[str, str], Source] = {}
+
+# How often an own module was loaded, and how often that has replaced other code.
+loads = 0
+replacements = 0
+
+
+def install() -> None:
+    get_code = SourceFileLoader.get_code
+
+    def get_and_remember(loader: SourceFileLoader, fullname: str) -> CodeType | None:
+        code = get_code(loader, fullname)
+        if _is_own(fullname, loader.path):
+            with contextlib.suppress(OSError):
+                # A subclass may have rewritten the code, for a tool that the workers lack.
+                remember(fullname, loader.path, Source(loader.path, code if type(loader) is SourceFileLoader else None))
+        return code
+
+    SourceFileLoader.get_code = get_and_remember  # type: ignore[method-assign, assignment]
+    loaded()
+
+
+def remember(name: str, path: str, source: Source) -> None:
+    global loads, replacements
+    before = _known.get((name, path), source)
+    _known[name, path] = source
+    loads += 1
+    replacements += (before.text, before.code) != (source.text, source.code)
+
+
+def loaded() -> dict[str, tuple[str, Source | None]]:
+    """The own modules in `sys.modules`, each with its `__file__`. The source is `None` if that file was never seen."""
+    found = {}
+    for name in list(sys.modules):
+        names = globals_of(name)
+        path = names.get("__file__")
+        spec = names.get("__spec__")
+        if not _is_own(name, path) or getattr(spec, "name", None) != name:
+            continue
+        source = _known.get((name, str(path)))
+        is_watched = isinstance(names.get("__loader__"), SourceFileLoader)
+        if source is None or (not is_watched and source.spec is not spec):
+            with contextlib.suppress(OSError):
+                source = Source(str(path))
+                source.spec = spec
+                remember(name, str(path), source)
+        found[name] = str(path), source
+    return found
+
+
+def globals_of(name: str) -> dict[str, Any]:
+    """Those of a module, or nothing. Unlike `vars`, this does not make a lazy module load."""
+    module = sys.modules.get(name)
+    return object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+
+
+def is_installed(path: str) -> bool:
+    """Whether it belongs to Python or to an installed package."""
+    return (path + os.sep).startswith(_STANDARD) or not {"site-packages", "dist-packages"}.isdisjoint(
+        path.split(os.sep)
+    )
+
+
+def _is_own(name: object, path: object) -> bool:
+    is_source = isinstance(path, str) and path.endswith(".py") and not is_installed(path)
+    return is_source and str(name).partition(".")[0] not in ("__main__", *LIBRARIES)
