@@ -5,6 +5,7 @@ That is so if the module was imported before this package, or if IPython has pat
 
 from __future__ import annotations
 
+import ast
 import collections
 import contextlib
 import dis
@@ -48,6 +49,8 @@ def own_modules() -> dict[str, Module]:
 
 @functools.cache
 def _as_loaded(name: str, path: str, source: Source) -> Module:
+    if source.status.st_ctime < _start_of_program():
+        return Module(os.path.abspath(path), source.text, b"")
     written = compiled(source.text, path)
     if source.code is None:
         is_plain = type(_sources.globals_of(name).get("__loader__")) is SourceFileLoader
@@ -77,9 +80,6 @@ def _after_patches(name: str, path: str, source: Source) -> Source:
 
 def _recover(name: str, path: str, source: Source, written: CodeType | None) -> CodeType | None:
     """The code of a module whose file was first read some time after its import."""
-    start = _start_of_program()
-    if source.status.st_ctime < start:
-        return written
     names = _sources.globals_of(name)
     cached, is_current = _cached(path, source)
     # An import leaves its code in the cache, if it may. Another program may have replaced that since.
@@ -88,7 +88,7 @@ def _recover(name: str, path: str, source: Source, written: CodeType | None) -> 
         if code is None or not _has_functions(names, code, name):
             continue
         # The program may have assigned other values itself, so constants count only if there is reason for doubt.
-        if start == -math.inf or (has_cache and code is cached and not is_current):
+        if _start_of_program() == -math.inf or (has_cache and code is cached and not is_current):
             return code
         if _has_constants(names, code):
             if not has_cache and code is written:
@@ -111,6 +111,7 @@ def _cached(path: str, source: Source) -> tuple[CodeType | None, bool]:
     return None, False
 
 
+@functools.cache
 def _start_of_program() -> float:
     """In seconds since 1970, rounded up to a tick. It is minus infinity where the system does not tell."""
     if sys.platform == "linux":
@@ -164,13 +165,22 @@ def _has_constants(names: Mapping[str, Any], body: CodeType) -> bool:
     return True
 
 
-def note_old_imports(name: str) -> None:
-    """After a reload, `from helpers import score` has left the old function in other modules, but only here."""
-    for value in list(_sources.globals_of(name).values()):
-        if type(value) is FunctionType and (home := value.__module__) != name:
-            old = _code_of(value, home)
-            new = _code_of(_sources.globals_of(home).get(value.__qualname__), home)
-            if old and new and _meaning(old) != _meaning(new):
-                note_once(
-                    f"{name} still has {home}.{old.co_name} from before a reload, unlike the calls; reload {name} too"
-                )
+def note_old_imports(name: str, text: bytes) -> None:
+    """After a reload, `from helpers import score` has left the old value in other modules, but only in the caller."""
+    names = _sources.globals_of(name)
+    with contextlib.suppress(SyntaxError, ValueError, ImportError):
+        for statement in (node for node in ast.parse(text).body if isinstance(node, ast.ImportFrom)):
+            home = importlib.util.resolve_name("." * statement.level + (statement.module or ""), names["__package__"])
+            present = _sources.globals_of(home) if home in _sources.replaced else {}
+            aliases = {alias.name: alias.asname or alias.name for alias in statement.names}
+            if "*" in aliases:
+                aliases = {key: key for key in present if not key.startswith("_")}
+            for key in aliases.keys() & present.keys():
+                if _is_outdated(names.get(aliases[key], present[key]), present[key], home):
+                    note_once(f"{name} still has {home}.{key} from before a reload, unlike the calls; reload {name}")
+
+
+def _is_outdated(old: object, new: object, home: str) -> bool:
+    if (before := _code_of(old, home)) and (after := _code_of(new, home)):
+        return _meaning(before) != _meaning(after)
+    return old is not new and not (type(old) is type(new) in (int, float, str) and old == new)

@@ -49,6 +49,7 @@ class Caller:
         self._private: str | None = None
         self._unsent: dict[str, tuple[str, bytes, bytes]] = {}
         self._inherited: dict[str, str | None] = {}
+        self._adopted: dict[str, str | None] = {}
         # The caller's directories that this process has too.
         self.shared: set[str] = set()
         # The directories whose modules come from the caller.
@@ -80,7 +81,10 @@ class Caller:
         self._unsent = {name: module for name, module in modules.items() if os.path.dirname(module[0]) in shared}
         if key:
             importlib.import_module("multiprocessing").current_process().authkey = key
-        for name, value in {**self._inherited, **variables}.items():
+        before = self._adopted
+        self._adopted = {**self._inherited, **variables}
+        # What an initializer has set stays, until the caller changes that variable.
+        for name, value in self._adopted.items() - before.items():
             self._inherited.setdefault(name, os.environ.get(name))
             if value is None:
                 os.environ.pop(name, None)

@@ -51,6 +51,8 @@ class Kit:
         # For each own module: its path in the kit, its real one, and the directory of its top.
         self._origins: dict[str, tuple[str, str, str]] = {}
         self._loaded: dict[str, _edits.Module] = {}
+        # The `__spec__` of the modules whose reloads show only in that.
+        self._specs: dict[str, object] = {}
         self._moment: object = None
         self._settings: object = None
         self.follow_reloads()
@@ -70,14 +72,16 @@ class Kit:
 
     def follow_reloads(self) -> None:
         """Call it for each call, which may reach a reloaded module through others that are unchanged."""
-        if self._moment == (_sources.loads, _cell(), sys.argv, sys.path):
+        reloaded = {name: _spec_of(name) for name, spec in self._specs.items() if _spec_of(name) is not spec}
+        if not reloaded and self._moment == (_sources.loads, _cell(), sys.argv, sys.path):
             return
+        self._specs.update(reloaded)
         before = self._loaded
         self._loaded = _edits.own_modules()
         self._moment = (_sources.loads, _cell(), sys.argv[:], sys.path[:])
         # A reload also concerns a module that does not travel, because a call may have imported it by a computed name.
         own_path = {entry for entry in _surroundings.search_path() if not _sources.is_installed(entry)}
-        settings = (_sources.replacements, sys.argv[:], own_path)
+        settings = (len(_sources.replaced), sys.argv[:], own_path)
         self.has_changed |= settings != self._settings
         self._settings = settings
         tops = {name.partition(".")[0] for name, module in self._loaded.items() if before.get(name) is not module}
@@ -129,7 +133,7 @@ class Kit:
             "places": places,
             "modules": self._origins,
             "marks": _surroundings.marks_of(["", sys.prefix, *path, *map(os.path.dirname, places)]),
-            "reloads": _sources.replacements,
+            "reloads": len(_sources.replaced),
         }
         return json.dumps(about, sort_keys=True).encode()
 
@@ -140,8 +144,11 @@ class Kit:
             start = f"if __name__ == '__main__':\n    from mutirao.{module} import main\n\n    main()\n"
             files[f"lib/{name}"] = start.encode()
         files["caller"] = self._caller()
-        for name in self._origins:
-            _edits.note_old_imports(name)
+        for name in self._origins.keys() & self._loaded.keys():
+            if not _sources.is_watched(name):
+                self._specs[name] = _spec_of(name)
+            if _sources.replaced:
+                _edits.note_old_imports(name, self._loaded[name].text)
         if self.initializer is not None:
             files["initializer"] = self.initializer
         digest = hashlib.sha256()
@@ -158,6 +165,10 @@ class Kit:
                 shutil.copy2(wheel, target)
         self.has_changed = False
         return sorted(directory.iterdir()), digest.hexdigest()[:32]
+
+
+def _spec_of(module: str) -> object:
+    return _sources.globals_of(module).get("__spec__")
 
 
 def _cell() -> object:

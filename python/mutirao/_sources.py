@@ -34,9 +34,9 @@ class Source:
 # By the name of the module and its `__file__`.
 _known: dict[tuple[str, str], Source] = {}
 
-# How often an own module was loaded, and how often that has replaced other code.
+# How often an own module was loaded, and the module of each load that has replaced other code.
 loads = 0
-replacements = 0
+replaced: list[str] = []
 
 
 def install() -> None:
@@ -55,11 +55,12 @@ def install() -> None:
 
 
 def remember(name: str, path: str, source: Source) -> None:
-    global loads, replacements
+    global loads
     before = _known.get((name, path), source)
     _known[name, path] = source
     loads += 1
-    replacements += (before.text, before.code) != (source.text, source.code)
+    if before.text != source.text or before.code not in (None, source.code):
+        replaced.append(name)
 
 
 def loaded() -> dict[str, tuple[str, Source | None]]:
@@ -72,14 +73,18 @@ def loaded() -> dict[str, tuple[str, Source | None]]:
         if not _is_own(name, path) or getattr(spec, "name", None) != name:
             continue
         source = _known.get((name, str(path)))
-        is_watched = isinstance(names.get("__loader__"), SourceFileLoader)
-        if source is None or (not is_watched and source.spec is not spec):
+        if source is None or (not is_watched(name) and source.spec is not spec):
             with contextlib.suppress(OSError):
                 source = Source(str(path))
                 source.spec = spec
                 remember(name, str(path), source)
         found[name] = str(path), source
     return found
+
+
+def is_watched(name: str) -> bool:
+    """Whether `loads` counts the reloads of this module. Tools such as pytest bring loaders of their own."""
+    return isinstance(globals_of(name).get("__loader__"), SourceFileLoader)
 
 
 def globals_of(name: str) -> dict[str, Any]:

@@ -125,6 +125,19 @@ def test_a_private_cluster_follows_variables_between_calls(tmp_path: Path) -> No
     assert run(tmp_path, {}, text)[0] == ["a", "b", "None"]
 
 
+def test_what_a_reload_leaves_old_in_another_module_is_named(tmp_path: Path) -> None:
+    text = """
+        import mutirao._kit, inner, outer
+        Path("inner.py").write_text("RATE = 22\\ndef same(): pass")
+        importlib.reload(inner)
+        kit = mutirao._kit.Kit([])
+        kit.notice(outer)
+        kit.write(Path("kit"))
+    """
+    notes = run(tmp_path, {"inner.py": "RATE = 1\ndef same(): pass", "outer.py": "from inner import *"}, text)[1]
+    assert notes == "mutirao: outer still has inner.RATE from before a reload, unlike the calls; reload outer\n"
+
+
 def test_equal_inodes_on_two_machines_count_only_on_a_disk_of_the_network() -> None:
     assert _disks.are_same(("server", 1, 7, False), ("client", 2, 7, True))
     assert not _disks.are_same(("server", 1, 7, False), ("client", 2, 8, True))
