@@ -44,6 +44,7 @@ class Caller:
         self._copies = os.path.join(setup, "modules")
         self._library = os.path.abspath(sys.path[0])
         self._about = json.loads(_read(os.path.join(setup, "caller")))
+        sys.argv[:] = self._about["argv"]
         self._is_confined = os.environ.get("HOME") == os.environ["RESIDENT_DIR"]
         self._is_here = not self._is_confined and self._about["machine"] == _disks.machine()
         self._private: str | None = None
@@ -64,7 +65,6 @@ class Caller:
         if self._private is None:
             self._find_shared()
             self._set_paths()
-            sys.argv[:] = self._about["argv"]
             sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
         self._private = private
 
@@ -73,7 +73,7 @@ class Caller:
             # Once the caller has ended, another user could make a directory of that name.
             if os.name == "posix" and os.lstat(os.path.dirname(private)).st_uid != os.getuid():
                 return
-            variables, key, path = marshal.loads(_read(private))
+            variables, sys.argv[:], key, path = marshal.loads(_read(private))
             modules, marks = marshal.loads(_read(path))
         except OSError:
             return

@@ -35,6 +35,9 @@ _STARTERS = {"run.py": "_runner", "prepare.py": "_unpack"}
 _MAX_DATA = 1 << 20
 _CODE = (".py", ".so", ".pyd")
 
+# Code that has none of these names does not read the program's arguments itself.
+READERS_OF_ARGUMENTS = {"argv", "parse_args", "parse_known_args", "from_cli", "docopt", "FLAGS"}
+
 
 class Kit:
     """Follows what is pickled, and collects the modules that it needs."""
@@ -55,6 +58,8 @@ class Kit:
         self._specs: dict[str, object] = {}
         self._moment: object = None
         self._settings: object = None
+        # The arguments may hold a password, so they leave this machine only for code that reads them.
+        self._sends_arguments = False
         self.follow_reloads()
         self._add("mutirao")
         self._add("cloudpickle")
@@ -67,7 +72,15 @@ class Kit:
             return
         self._seen[id(mark)] = weakref.ref(mark, functools.partial(self._seen.pop, id(mark)))
         module = subject.__name__ if isinstance(subject, ModuleType) else getattr(subject, "__module__", None)
-        for name in [str(module), *(_imported(mark) if isinstance(mark, CodeType) else ())]:
+        self._add(str(module).partition(".")[0])
+        if isinstance(mark, CodeType):
+            self._follow(mark)
+
+    def _follow(self, code: CodeType) -> None:
+        """Adds what this code needs."""
+        if not self._sends_arguments and _reads_arguments(code):
+            self._sends_arguments = self.has_changed = True
+        for name in _imported(code):
             self._add(name.partition(".")[0])
 
     def follow_reloads(self) -> None:
@@ -118,9 +131,8 @@ class Kit:
         self._modules[name] = files
         self.has_changed |= bool(files)
         for path, content in files.items():
-            if top == "modules":
-                for imported in _imported_by_file(path, content):
-                    self._add(imported.partition(".")[0])
+            if top == "modules" and (code := _code_in(path, content)):
+                self._follow(code)
 
     def _caller(self) -> bytes:
         path = _surroundings.search_path()
@@ -128,7 +140,7 @@ class Kit:
         about = {
             "machine": _disks.machine(),
             "prefix": sys.prefix,
-            "argv": list(map(str, sys.argv)),
+            "argv": list(map(str, sys.argv if self._sends_arguments else sys.argv[:1])),
             "path": path,
             "places": places,
             "modules": self._origins,
@@ -199,11 +211,16 @@ def _imported(code: CodeType) -> Iterator[str]:
             yield from _imported(constant)
 
 
-def _imported_by_file(path: str, content: bytes) -> list[str]:
+def _reads_arguments(code: CodeType) -> bool:
+    inner = (constant for constant in code.co_consts if isinstance(constant, CodeType))
+    return not READERS_OF_ARGUMENTS.isdisjoint(code.co_names) or any(map(_reads_arguments, inner))
+
+
+def _code_in(path: str, content: bytes) -> CodeType | None:
     if path.endswith(".py.code"):
-        return list(_imported(marshal.loads(content)))
-    code = path.endswith(".py") and _edits.compiled(content, path)
-    return list(_imported(code)) if code else []
+        code: CodeType = marshal.loads(content)
+        return code
+    return _edits.compiled(content, path) if path.endswith(".py") else None
 
 
 def _places_of(name: str) -> list[Path]:

@@ -1,6 +1,6 @@
 """Describes the caller for `_imports`, in two parts.
 
-Every worker gets its arguments and paths, in the kit. Its variables, the key of its `multiprocessing` and the modules
+Every worker gets its paths, in the kit. Its variables, its arguments, the key of its `multiprocessing` and the modules
 that do not travel stay on this machine, in files that only its user can read.
 """
 
@@ -59,15 +59,15 @@ class Private:
         key = None
         if "multiprocessing.managers" in sys.modules:
             key = sys.modules["multiprocessing"].current_process().authkey
-        if self._state != (variables, key, _sources.loads):
+        if self._state != (variables, key, _sources.loads, sys.argv):
             if self._loads != _sources.loads:
                 modules = {name: tuple(module) for name, module in _edits.own_modules().items()}
                 self._loads = _sources.loads
                 self._modules = self._write(
                     (modules, marks_of({os.path.dirname(str(path)) for path, *_ in modules.values()}))
                 )
-            self._state = (dict(variables), key, self._loads)
-            self._path = self._write((self._variables(), bytes(key or b""), self._modules))
+            self._state = (dict(variables), key, self._loads, sys.argv[:])
+            self._path = self._write((self._variables(), list(map(str, sys.argv)), bytes(key or b""), self._modules))
         return self._path
 
     def _variables(self) -> dict[str, str | None]:

@@ -110,6 +110,19 @@ def test_another_machine_gets_linked_subpackages_but_neither_variables_nor_the_k
     assert run(tmp_path, files, text, ELSEWHERE)[0] == ["True", "None", "main.py", "False"]
 
 
+@pytest.mark.usefixtures("cluster")
+def test_another_machine_gets_the_arguments_only_for_code_that_reads_them(tmp_path: Path) -> None:
+    text = """
+        sys.argv.append("--password=secret")
+        import options
+        with mutirao.Executor() as pool:
+            print(pool.submit(lambda: "secret" in Path(os.environ["SETUP_DIR"], "caller").read_text()).result())
+            print(pool.submit(lambda: options.LAST).result())
+    """
+    files = {"options.py": "import sys; LAST = sys.argv[-1]"}
+    assert run(tmp_path, files, text, ELSEWHERE)[0] == ["False", "--password=secret"]
+
+
 def test_a_private_cluster_follows_variables_between_calls(tmp_path: Path) -> None:
     if "NODE_TO" in os.environ:
         pytest.skip("somebody else has a master on the default port")
