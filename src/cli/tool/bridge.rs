@@ -2,7 +2,7 @@
 //!
 //! The program writes requests of the protocol, each with an `ID`, and gets one answer for each. The bridge adds what
 //! every client needs: credentials, TLS, files, repetition and failover. `docs/protocol/setup.md` has the
-//! lines. When standard input ends, the jobs that are still awaited are cancelled.
+//! lines. When standard input ends, the jobs that are still awaited are cancelled, except with `--keep-jobs`.
 
 use std::error::Error;
 use std::io::{self, BufRead, Write};
@@ -31,6 +31,10 @@ pub(crate) struct BridgeArgs {
     /// Mark this batch as still getting jobs, until standard input ends
     #[arg(long, value_name = "NAME", value_parser = parse_batch)]
     batch: Option<BatchName>,
+
+    /// When standard input ends, let unfinished jobs go on instead of cancelling them
+    #[arg(long)]
+    keep_jobs: bool,
 
     #[command(flatten)]
     request: RequestArgs,
@@ -62,6 +66,9 @@ pub(crate) fn run(args: &BridgeArgs) -> Result<u8, Box<dyn Error>> {
         if !input.buffer().contains(&b'\n') {
             relay.flush();
         }
+    }
+    if args.keep_jobs {
+        relay.keep_jobs();
     }
     Ok(if relay.end()? { exit::OK } else { exit::FAILURE })
 }

@@ -93,6 +93,11 @@ impl Relay {
         locked(&self.shared.lanes).send();
     }
 
+    /// Lets the jobs that are awaited now go on after [`Relay::end`]. Their requests get no answer.
+    pub fn keep_jobs(&self) {
+        locked(&self.shared.lanes).all.iter_mut().for_each(|lane| lane.requests.stop_awaiting());
+    }
+
     /// Cancels the jobs that are still awaited, and closes the batch. Returns whether the masters have confirmed both.
     pub fn end(self) -> Result<bool, Error> {
         locked(&self.shared.lanes).all.iter_mut().for_each(|lane| lane.requests.cancel_awaited());

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use mutirao_wire::{ErrorCode, JobId, JobRef, MAX_LINE_BYTES, RequestId};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use crate::connection::WATCH_EVERY;
 use crate::engine::submitter::is_passing;
@@ -164,6 +164,19 @@ impl Requests {
         }
     }
 
+    /// Submits each awaited job again without waiting for its end. The answer then says that the master has it.
+    pub(super) fn stop_awaiting(&mut self) {
+        let awaited = Vec::from_iter(self.in_order().into_iter().filter(|id| self.open[id].head.awaits_job()));
+        for key in awaited {
+            let Some((head, line)) = self.take(&key) else { continue };
+            let Ok(mut fields) = serde_json::from_slice::<Map<String, Value>>(&line) else { continue };
+            let id = crate::engine::new_key();
+            fields.retain(|name, _| !matches!(name.as_str(), "WAIT_MS" | "OUTPUT" | "BASE64"));
+            fields.insert("ID".to_owned(), json!(id));
+            self.add(Head { id, wait_ms: None, ..head }, format!("{}\n", Value::Object(fields)).into_bytes());
+        }
+    }
+
     fn in_order(&self) -> Vec<String> {
         let mut all = Vec::from_iter(self.open.iter().map(|(id, request)| (request.number, id)));
         all.sort_unstable();
@@ -243,8 +256,6 @@ impl Requests {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
 
     fn add(requests: &mut Requests, request: &Value) {
