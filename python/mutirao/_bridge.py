@@ -14,6 +14,7 @@ from typing import Any
 
 from . import _local
 from ._errors import ClusterError
+from ._lasting import LastingCluster
 from ._program import APART, note, program
 
 Fields = dict[str, Any]
@@ -31,12 +32,14 @@ _encode = json.JSONEncoder(separators=(",", ":")).encode
 class Bridge:
     """Callbacks run on the thread that reads. Each request gets exactly one final answer, unless it is withdrawn."""
 
-    def __init__(self, to: str | None, batch: str | None = None) -> None:
+    def __init__(self, to: str | None, batch: str | None = None, keeps_jobs: bool = False) -> None:
         """Starts a cluster on this machine if none is named, configured or running. Raises `ClusterError`."""
         self.local: _local.Cluster | None = None
         # How often another master has taken over the new calls.
         self.moves = 0
         self._options = [f"--batch={batch}"] if batch else []
+        if keeps_jobs:
+            self._options.append("--keep-jobs")
         self._numbers = itertools.count()
         self._open: dict[str, Callable[[Fields], None]] = {}
         # The garbage collector may cancel calls on a thread that holds it. With two locks, that could deadlock.
@@ -46,7 +49,7 @@ class Bridge:
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115
         first = self._start([f"--to={to}"] if to else [], None)
         if first.get("EVENT") == "NO_CLUSTER":
-            self.local = _local.cluster()
+            self.local = LastingCluster(batch) if batch and keeps_jobs else _local.cluster()
             first = self._start([], self.local.variables)
         if first.get("EVENT") != "READY":
             raise ClusterError(f"{first.get('DETAIL') or self._last_words()}; nothing was submitted")
@@ -107,9 +110,13 @@ class Bridge:
         self.send(request, answer.set_result)
         return answer
 
+    def forget(self, key: str) -> None:
+        """The SUBMIT of this job gets no answer."""
+        self._open.pop(key, None)
+
     def withdraw(self, key: str) -> None:
         """Cancels a job. Its SUBMIT gets no answer."""
-        self._open.pop(key, None)
+        self.forget(key)
         self.send({"TASK": "CANCEL", "KEY": key})
 
     def may_wait(self) -> bool:
@@ -147,7 +154,7 @@ class Bridge:
                 self._open.popitem()[1]({"ERROR": "BROKEN", "DETAIL": self._failure})
 
     def end(self) -> None:
-        """Cancels the jobs that are still awaited. It does not wait."""
+        """Cancels the jobs that are still awaited, unless it keeps jobs. It does not wait."""
         # A forked child may have the pipe open too, so an empty line says that nothing follows.
         with self.lock, contextlib.suppress(OSError, ValueError), self._requests:
             self._requests.write(b"\n")

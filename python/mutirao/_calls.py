@@ -22,7 +22,7 @@ from typing import Any
 
 from . import _packages, _results, _versions
 from ._bridge import Bridge, Fields
-from ._errors import NoWorkerError, UntrustedResultError
+from ._errors import ClusterError, JobError, NoWorkerError, SetupError, UntrustedResultError
 from ._program import note
 from ._scratch import Scratch
 
@@ -47,6 +47,7 @@ class Call(Future[Any]):
     def __init__(self, calls: Calls, key: str) -> None:
         super().__init__()
         self.key = key
+        self.identity = ""
         self.is_sent = False
         self.kind: Hashable = None
         # Its request, while it is open and sent.
@@ -78,11 +79,17 @@ class Call(Future[Any]):
 
 
 class Calls:
+    outlive_program = False
+
     def __init__(self, to: str | None, batch: str, trusted: Collection[str]) -> None:
-        self.bridge = Bridge(to, batch)
+        self.bridge = Bridge(to, batch, self.outlive_program)
         self.is_local = self.bridge.local is not None
         self._scratch = Scratch("mutirao-calls-")
         self.directory = self._scratch.path
+        # In a private cluster, this one stays until the last call has ended.
+        self.lasting_directory = self.directory
+        # Whether large arguments and results pass through `directory`.
+        self.shares_directory = self.is_local and not self.outlive_program
         # What a worker must have to run this Python at all.
         self.python_needs: list[str] = []
         # Results may need the packages in these wheels. The list stays empty if they are for another platform.
@@ -172,13 +179,16 @@ class Calls:
         with self._lock:
             if call.key not in self._open or call.job.get("LOCAL") or call.job.get("ATTEMPTS") == 1:
                 return False
-            key = secrets.token_hex(16)
-            self._open[key] = call
-            del self._open[call.key]
-            call.key = key
+            self._change_key(call)
             self._send(call, {**call.job, "LOCAL": True})
-            self.bridge.send({"TASK": "RESULT", "KEY": key}, check)
+            self.bridge.send({"TASK": "RESULT", "KEY": call.key}, check)
         return True
+
+    def _change_key(self, call: Call, key: str | None = None) -> None:
+        key = key or secrets.token_hex(16)
+        self._open[key] = call
+        del self._open[call.key]
+        call.key = key
 
     def _take(self, call: Call) -> bool:
         """Returns whether the call was still open. If so, the caller must end its future and then call `_go_on`."""
@@ -208,6 +218,8 @@ class Calls:
         # An exception that the function itself has raised has its traceback as the cause.
         if isinstance(error, UntrustedResultError) and not error.__cause__ and self._repeat_at_home(call, error):
             return
+        if isinstance(error, (ClusterError, JobError, SetupError)) and not error.__cause__ and self._replace(call):
+            return
         if self._take(call):
             self._ended += 1
             self._send_due()
@@ -215,6 +227,10 @@ class Calls:
                 call.set_result(value) if error is None else call.set_exception(error)
             finally:
                 self._go_on()
+
+    def _replace(self, call: Call) -> bool:
+        """Returns whether a call whose job has brought no result gets another one."""
+        return False
 
     def _hear(self, call: Call, job: Fields) -> None:
         # A neighbour can write anything into these, and that must not end the thread that reads.
@@ -227,7 +243,10 @@ class Calls:
             self.cancel([call])
         elif not _results.has_answer(job):
             self._end(call, lambda: (None, _results.failure_of(job)))
-        elif (answer := job["RESULT"]["ANSWER"]) is not None:
+        elif (answer := job["RESULT"]["ANSWER"]) == "" and self.shares_directory:
+            # See `_answers`.
+            self._end(call, lambda: self._load(job, {}, self.directory / job["JOB_ID"]))
+        elif answer is not None:
             self._end(call, lambda: self._outcome(job, base64.b64decode(answer)))
         else:
             path = self.directory / call.key
@@ -281,6 +300,14 @@ class Calls:
             call.set_cancelled()
         self._go_on()
 
+    def give_up(self, calls: list[Call]) -> None:
+        """For calls whose results the program will not take, as after Ctrl-C or an exception."""
+        self.cancel(calls)
+
+    def prepare_exit(self) -> None:
+        if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
+            self.give_up(self.open_calls())
+
     def cancel_waiting(self) -> None:
         """Cancels the calls that have not started."""
         self.cancel([call for call in self.open_calls() if not call.is_sent and call in self._unsent])
@@ -310,7 +337,7 @@ class Calls:
         try:
             self._is_over.wait()
         finally:
-            self.cancel(self.open_calls())
+            self.give_up(self.open_calls())
             self.bridge.join()
             self._clean_up()
 
@@ -323,6 +350,7 @@ class Calls:
         ended = 0
         previous = told = None
         while not self._is_over.wait(_ASK_LATER if self._ended else _ASK_FIRST):
+            self._look_around()
             oldest = self.open_calls()[:1] if ended == self._ended else []
             ended = self._ended
             job = self.bridge.ask({"TASK": "RESULT", "KEY": oldest[0].key}).result() if oldest else {}
@@ -338,6 +366,9 @@ class Calls:
             previous = reason
         self.bridge.join()
         self._clean_up()
+
+    def _look_around(self) -> None:
+        """Is called every few seconds, and may wait for the master."""
 
     def _fail_all(self, reason: str) -> None:
         wanted = " on ".join(self.python_needs)
@@ -360,10 +391,8 @@ def _finish_all() -> None:
     """As with other executors, the program ends after its calls, unless Ctrl-C has ended it."""
     _is_exiting.set()
     own = [calls for calls in list(_unfinished) if calls._process == os.getpid()]
-    is_interrupted = isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)
     for calls in own:
-        if is_interrupted:
-            calls.cancel(calls.open_calls())
+        calls.prepare_exit()
         calls.close()
     for calls in own:
         calls.join()

@@ -45,8 +45,10 @@ from . import _dask, _packages, _results, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
+from ._identity import Digest, Identities
 from ._kit import Kit
 from ._program import note
+from ._resume import ResumedCalls
 from ._shared import File, Shared
 from ._surroundings import Private
 
@@ -86,6 +88,7 @@ class Executor(concurrent.futures.Executor):
         trust: The neighbours whose results may hold any object, and so may run code in this program.
         to: The master, as `HOST:PORT`.
         batch: The name of the batch. By default it is made of the name of the script.
+        update: Whether calls outlive this program, and unchanged ones take over those of earlier runs of `batch`.
         slots: How many slots of one worker each call takes, and so how many threads its libraries start.
         memory: What each call may use, in bytes or as in `"2G"`.
         needs: What its worker must have, such as `"gpu=1"`.
@@ -114,6 +117,7 @@ class Executor(concurrent.futures.Executor):
         trust: Iterable[str] = (),
         to: str | None = None,
         batch: str | None = None,
+        update: bool = False,
         slots: int | None = None,
         memory: int | str | None = None,
         needs: Iterable[str] = (),
@@ -134,6 +138,9 @@ class Executor(concurrent.futures.Executor):
             raise ValueError(f"timeout is {timeout}; expected a number of seconds above 0, up to 365 days")
         if batch is not None and not _NAME.fullmatch(batch):
             raise ValueError(f"batch is {batch!r}; expected 1 to 64 letters, digits, _ and -")
+        if update and batch is None:
+            raise ValueError("update=True needs batch=, by which the next run finds the calls")
+        self._identities: Identities | None = None
         self.batch = batch or new_batch()
         self._job: Fields = {
             "TASK": "SUBMIT",
@@ -166,7 +173,7 @@ class Executor(concurrent.futures.Executor):
         self._process_key = secrets.token_hex(8)
         self._sets: dict[tuple[str, ...], Future[Fields]] = {}
         self._kits = itertools.count(1)
-        self._calls = Calls(to, self.batch, listed(trust))
+        self._calls = (ResumedCalls if update else Calls)(to, self.batch, listed(trust))
         weakref.finalize(self, self._calls.close).atexit = False
         try:
             self._calls.set_limit(max_workers)
@@ -174,12 +181,18 @@ class Executor(concurrent.futures.Executor):
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
             self._wheels_digest = _unpack.digest_of(wheels)
-            self._private = Private(self._calls.directory, self._calls.bridge.local, set(self._variables))
+            self._private = Private(self._calls.lasting_directory, self._calls.bridge.local, set(self._variables))
             self._variables.update(self._private.variables_for_start())
             self._kit = Kit(wheels)
             self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local)
             if initializer is not None:
                 self._kit.initializer = self._arguments.whole((initializer, tuple(initargs)))
+            if self._calls.shares_directory:
+                self._variables["MUTIRAO_ANSWERS"] = str(self._calls.directory)
+            if update:
+                software = _unpack.digest_of(wheels or self._calls.wheels)
+                settings = (first_call, sorted((env or {}).items()), software)
+                self._identities = Identities(self._kit, settings, self._calls.is_local)
         except BaseException:
             self.shutdown()
             raise
@@ -212,7 +225,7 @@ class Executor(concurrent.futures.Executor):
         if idle is not None:
             lifetime["idle_ms"] = round(min(idle * 1000, 365 * _DAY_MS))
         elif has_initializer:
-            lifetime.update(idle_ms=_INITIALIZED_IDLE * 1000, while_exists=str(self._calls.directory))
+            lifetime.update(idle_ms=_INITIALIZED_IDLE * 1000, while_exists=str(self._calls.lasting_directory))
         return lifetime
 
     @property
@@ -257,7 +270,10 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             if self._calls._is_closed:
                 raise RuntimeError("cannot share a value after shutdown")
-            return (self._children or self._arguments).share(value)
+            handle = (self._children or self._arguments).share(value)
+            if self._identities:
+                handle._identity = Digest(value)
+            return handle
 
     def _submit(self, fn: object, args: tuple[Any, ...], kwargs: dict[str, Any], parts: Iterable[object]) -> Call:
         """`parts`: the objects that other calls may have too, and that then travel only once.
@@ -271,8 +287,10 @@ class Executor(concurrent.futures.Executor):
             with self._lock:
                 self._kit.follow_reloads()
                 pickled, files = self._arguments.call((fn, args, kwargs), parts)
+                if self._identities and isinstance(self._calls, ResumedCalls):
+                    self._calls.claim(call, self._identities.of((fn, args, kwargs, _directory())), self._job)
                 place = None
-                if files and self._calls.is_local:
+                if files and self._calls.shares_directory:
                     # The workers of this program read its files where they are.
                     place = str(self._calls.directory)
                     call.files = files
@@ -294,7 +312,7 @@ class Executor(concurrent.futures.Executor):
         except Exception as error:
             self._calls.fail(call, error)
         except BaseException:
-            call.cancel()
+            self._calls.give_up([call])
             raise
         return call
 
@@ -366,7 +384,7 @@ class Executor(concurrent.futures.Executor):
         try:
             calls.update(enumerate(itertools.islice(unsent, buffersize)))
         except BaseException:
-            self._calls.cancel(list(calls.values()))
+            self._calls.give_up(list(calls.values()))
             raise
         results = _in_order(self._calls, calls, unsent if buffersize else iter(()), until)
         return results if chunksize == 1 else (value for chunk in results for value in chunk)
@@ -383,7 +401,7 @@ class Executor(concurrent.futures.Executor):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if isinstance(error, KeyboardInterrupt):
-            self._calls.cancel(self._calls.open_calls())
+            self._calls.give_up(self._calls.open_calls())
         self.shutdown()
 
 
@@ -411,7 +429,7 @@ def _in_order(owner: Calls, calls: dict[int, Call], unsent: Iterator[Call], unti
             calls.update(enumerate(itertools.islice(unsent, 1), place + len(calls)))
             yield calls.pop(place).result()
     finally:
-        owner.cancel(list(calls.values()))
+        owner.give_up(list(calls.values()))
 
 
 def _call_each(fn: Callable[..., _T], chunk: list[tuple[Any, ...]]) -> list[_T]:

@@ -76,7 +76,15 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         self._pool()._calls.set_limit(self._options.get("max_workers") or (count if n_jobs == count else None))
         self.parallel = parallel
+        is_default = str(getattr(parallel, "pre_dispatch", "")).replace(" ", "") == "2*n_jobs"
+        if self._options.get("update") and is_default and not parallel.return_generator:
+            # Only calls that were submitted can outlive the program, or claim those of an earlier run.
+            parallel.pre_dispatch = "all"
         return count
+
+    def compute_batch_size(self) -> int:
+        """Batches that depend on the speed of the calls would not be found again."""
+        return 1 if self._options.get("update") else int(super().compute_batch_size())
 
     def submit(self, func: Any, callback: Callable[[Future[Any]], None] | None = None) -> Future[Any]:
         parts = [part for call, args, kwargs in getattr(func, "items", ()) for part in (call, *args, *kwargs.values())]
@@ -95,7 +103,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
         if self._executor is not None:
-            self._executor._calls.cancel(list(self._open))
+            self._executor._calls.give_up(list(self._open))
 
     def terminate(self) -> None:
         self.reset_batch_stats()

@@ -56,22 +56,22 @@ def _end() -> None:
         own.end()
 
 
+def own_processors() -> int:
+    return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+
+
 class Cluster:
     def __init__(self) -> None:
         self.slots = 0
         self._directory = Path(tempfile.mkdtemp(prefix="mutirao-local-"))
-        # The environment of the commands that use this cluster.
-        self.variables = {name: value for name, value in os.environ.items() if not name.startswith("NODE_")}
-        self.variables["NODE_SECRET_FILE"] = str(self._directory / "secret")
-        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", "")])
-        subprocess.run([program(), "admin", "secret", str(self._directory / "secret")], capture_output=True, check=True)
+        variables = self._prepare()
         self._keeper = subprocess.Popen(
             [sys.executable, "-I", "-S", "-c", _KEEPER, program(), str(self._directory)],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             cwd=self._directory,
-            env={**self.variables, "PATH": path},
+            env=variables,
             **APART,
         )
         try:
@@ -81,11 +81,22 @@ class Cluster:
             self._address = self.variables["NODE_TO"] = f"127.0.0.1:{port}"
             options = f"--port={port} --discovery=false --durability=memory --max-file-bytes=1T --job-timeout=none"
             self._start("master", f"master {options}", "Listening on")
-            self.provide(len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1)
+            self.provide(own_processors())
         except BaseException:
             self.end()
             raise
         note(f"no cluster is configured or running, so this program has started its own, with {self.slots} slots")
+
+    def _prepare(self) -> dict[str, str]:
+        """Makes the secret, and returns the variables of the nodes."""
+        secret = self._directory / "secret"
+        # The environment of the commands that use this cluster.
+        self.variables = {name: value for name, value in os.environ.items() if not name.startswith("NODE_")}
+        self.variables["NODE_SECRET_FILE"] = str(secret)
+        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", "")])
+        if not secret.exists():
+            subprocess.run([program(), "admin", "secret", str(secret)], capture_output=True, check=True)
+        return {**self.variables, "PATH": path}
 
     def changed_variables(self) -> dict[str, str | None]:
         """What this program has changed since the workers inherited its variables. `None` stands for a deleted one."""
@@ -104,16 +115,24 @@ class Cluster:
                 self.slots += missing
 
     def _start(self, name: str, words: str, ready: str) -> None:
+        self._tell_keeper(f"{name} {words} --name={name} --data-dir=state\n")
+        self._wait_for(name, ready)
+
+    def _tell_keeper(self, line: str) -> None:
         assert self._keeper.stdin
+        self._keeper.stdin.write(line.encode())
+        self._keeper.stdin.flush()
+
+    def _wait_for(self, name: str, ready: str) -> str:
+        """Returns the log of a node once it has this text."""
         log = self._directory / f"{name}.log"
         log.touch()
-        self._keeper.stdin.write(f"{name} {words} --name={name} --data-dir=state\n".encode())
-        self._keeper.stdin.flush()
         until = time.monotonic() + _STARTS_WITHIN
         while ready not in (text := log.read_text(errors="replace")):
             if "error:" in text or time.monotonic() > until:
                 raise ClusterError(f"no cluster is configured or running, and none could be started here: {text}")
             time.sleep(0.005)
+        return text
 
     def end(self) -> None:
         with contextlib.suppress(OSError, ValueError):

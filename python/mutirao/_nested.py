@@ -112,6 +112,8 @@ class Children:
         for call in reversed(calls):
             call.cancel()
 
+    give_up = cancel
+
     def cancel_waiting(self) -> None:
         self.cancel(self.open_calls())
 

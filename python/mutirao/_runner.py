@@ -22,7 +22,7 @@ import traceback
 from collections.abc import Callable
 from typing import IO, Any
 
-from . import _columns, _data, _imports, _versions
+from . import _answers, _columns, _data, _imports, _versions
 from ._errors import name_of
 from ._lifetime import Lifetime
 
@@ -252,6 +252,7 @@ def main() -> None:
     initializer = os.path.join(setup, "initializer")
     is_initialized = not os.path.exists(initializer)
     time_limit = float(os.environ.pop("MUTIRAO_TIME_LIMIT", 0))
+    answers = os.environ.pop("MUTIRAO_ANSWERS", "")
     directory = None
     lifetime = Lifetime()
     # Executors see from this that they are inside a call.
@@ -282,7 +283,7 @@ def main() -> None:
             channel.send(_frame(b"L", b""))
         if report := used.report(caller.provided, has_failed=bool(reply[0])):
             reply = reply[0], reply[1] + report
-        channel.answer(*reply)
+        channel.answer(reply[0], _answers.hand_over(reply[1], answers, request["JOB_ID"]))
         del reply
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import functools
-import hashlib
 import io
 import pickle
 import weakref
@@ -30,10 +28,6 @@ class File:
         except FileNotFoundError:
             raise RuntimeError("the executor of this shared value was shut down; share the value again") from None
 
-    @functools.cached_property
-    def digest(self) -> bytes:
-        return hashlib.sha256(self.read()).digest()
-
     def __reduce__(self) -> tuple[Any, ...]:
         """An ordinary pickle, such as that of `initargs`, has the content itself."""
         return pickle.loads if self.path.suffix == _columns.SUFFIX else bytearray, (self.read(),)
@@ -46,12 +40,8 @@ class Shared:
         self._parts = (body, *buffers)
         # The functions, classes and modules in the value. Their files must reach the workers too.
         self._code = code
-
-    @property
-    def digest(self) -> str:
-        """A hash of the pickled value."""
-        hashes = (part.digest if isinstance(part, File) else hashlib.sha256(part).digest() for part in self._parts)
-        return hashlib.sha256(b"".join(hashes)).hexdigest()
+        # With `update=True`, the `Digest` of the value.
+        self._identity: Any = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _load, self._parts

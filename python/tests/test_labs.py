@@ -84,6 +84,20 @@ def test_a_call_whose_result_may_not_be_loaded_runs_again_at_home_and_its_kind_s
     assert len(mutirao.Client().rows(pool.batch)) == 5 and len(hints()) == 1
 
 
+def test_a_stored_result_must_pass_the_present_trust_and_its_repetition_at_home_is_kept(labs):
+    def run(**options):
+        with mutirao.Executor(batch="fit", update=True, **options) as pool:
+            return pool.submit(lambda: Path(os.environ["SETUP_DIR"], os.environ["JOB_ID"])).result()
+
+    trusted = run(trust=["rui"])
+    with pytest.raises(mutirao.UntrustedResultError):
+        run()
+    assert run(trust=["rui"]) == trusted
+    labs.add_worker()
+    at_home = run()
+    assert "own-room" in str(at_home) and run() == at_home
+
+
 def test_a_call_that_hides_a_denial_has_no_result_but_one_that_does_without_a_setting_has(labs, tmp_path):
     def size(path, otherwise=lambda: 0):
         try:

@@ -76,10 +76,9 @@ def test_an_array_of_any_layout_is_stored_once_for_each_of_its_states(tmp_path, 
     assert call.stored() == 2 * array.nbytes
 
 
-def test_the_digest_follows_the_content_and_the_files_go_with_the_handle(tmp_path):
+def test_the_files_go_with_the_handle(tmp_path):
     share = Caller(tmp_path).arguments.share
     handles = [share([WORDS, np.full(10_000, number)]) for number in (1, 1, 2)]
-    assert handles[0].digest == handles[1].digest != handles[2].digest
     assert list(tmp_path.iterdir())
     handles.clear()
     assert not list(tmp_path.iterdir())
