@@ -119,7 +119,7 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(value, TypeVar):
             return "type variable", value.__name__
         if type(value) is _CACHED and value.__module__ == "__main__":
-            return "cached", value.__wrapped__
+            return "cached", vars(value)["__wrapped__"]
         return _describe_for_library(value)
 
 

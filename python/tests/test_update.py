@@ -81,7 +81,7 @@ class Point(abc.ABC, typing.Generic[typing.TypeVar("T")]):
 RATE = 14
 def make(factor):
     return lambda word: (word in {"a", "b", "c"}, RATE, factor, helper, Colour, os.getenv("SEED"))
-os.environ["SEED"] = "15"
+os.environ.update(SEED="15", PYTHONHASHSEED="")
 identities = Identities(Kit([]), None, True)
 print(identities.of((make(16), {Point(name) for name in "abcdef"})))
 print(identities.of(lambda name: importlib.import_module(name)))
@@ -91,7 +91,8 @@ print(identities.of(lambda name: importlib.import_module(name)))
 def test_an_identity_changes_with_all_that_a_call_reaches_and_with_nothing_else(options):
     def identities(script=STUDY, seed="1"):
         Path("the-script.py").write_text(script)
-        return subprocess.check_output([sys.executable, "-B", "the-script.py"], env={**os.environ, "PYTHONHASHSEED": seed}).split()
+        variables = {**os.environ, "PYTHONHASHSEED": seed}
+        return subprocess.check_output([sys.executable, "-B", "the-script.py"], env=variables).split()
 
     Path("helper.py").write_text("def run(): import deep")
     Path("deep.py").touch()
