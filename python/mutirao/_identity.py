@@ -33,9 +33,8 @@ _CALLING_FLAGS = 0x3AC
 # These members of functions and classes depend on their place, or on what the program has done before.
 _BY_CHANCE = {"_cloudpickle_submodules", "__firstlineno__", "__slotnames__", "__static_attributes__"}
 
-# Code with one of these names may use any module, or the program's arguments.
+# Code with one of these names may use any module.
 _LOADERS = {"import_module", "__import__", "spec_from_file_location", "run_path", "run_module"}
-_READERS_OF_ARGUMENTS = {"argv", "parse_args", "parse_known_args"}
 
 
 def digest_of(value: object) -> str:
@@ -198,7 +197,7 @@ class Identities:
                 waiting.append(self._module(name))
                 reached[name] = waiting[-1].text
         variables = {name: os.environ[name] for name in sorted(words.intersection(os.environ)) if self._has_variables}
-        arguments = sys.argv[1:] if words & _READERS_OF_ARGUMENTS else None
+        arguments = sys.argv[1:] if words & _kit.READERS_OF_ARGUMENTS else None
         return digest_of(repr((own.text, self._settings.text, sorted(reached.items()), variables, arguments)))
 
     def _module(self, name: str) -> Digest:

@@ -68,10 +68,10 @@ def _states_of_open_jobs(program: str) -> set[str]:
     """If the master does not answer, the jobs are taken to wait."""
     try:
         variables = json.loads(Path("variables").read_text())
-        lines = subprocess.check_output([program, "batch", "ls", "--json"], env=variables).splitlines()
+        answer = json.loads(subprocess.check_output([program, "batch", "ls", "--json"], env=variables))
     except (OSError, ValueError, subprocess.CalledProcessError):
         return {"QUEUED"}
-    return {state for line in lines for state in ("RUNNING", "QUEUED", "DELAYED") if json.loads(line).get(state)}
+    return {state for batch in answer["BATCHES"] for state in ("RUNNING", "QUEUED", "DELAYED") if batch[state]}
 
 
 def _keep(program: str, nodes: list[subprocess.Popen[bytes]]) -> IO[bytes] | None:
