@@ -31,8 +31,14 @@ use crate::{Context, Failure};
 /// A longer answer becomes the file `output`. In Base64 this leaves room for the ends of both streams.
 const MAX_INLINE: u64 = 18 << 10;
 
-/// A process without a job is ended after this time.
+/// A process without a job is ended after this time, unless its first job names another.
 const IDLE_FOR: Duration = Duration::from_secs(60);
+
+/// A confined process must not hold the memory of its host for longer than this without a job.
+const MAX_CONFINED_IDLE: Duration = Duration::from_secs(600);
+
+/// The letters of all frames.
+const FRAMES: &str = "AOERFL";
 
 /// How often idle processes are looked at. A guest that was idle for this long is suspended.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -62,6 +68,7 @@ struct Process {
     has_allotment: bool,
     is_suspended: bool,
     idle_since: Instant,
+    patience: Patience,
     requests: Option<PipeWriter>,
     frames: BufReader<PipeReader>,
     /// What it has written to its real standard error, such as the reason for a crash.
@@ -74,6 +81,39 @@ struct Process {
     scratch: TempDir,
 }
 
+/// How long a process waits for another job.
+enum Patience {
+    For(Duration),
+    WhileExists(PathBuf),
+}
+
+impl Patience {
+    fn of(resident: &Resident, is_confined: bool) -> Patience {
+        let time = resident.idle_ms.map_or(IDLE_FOR, Duration::from_millis);
+        match &resident.while_exists {
+            _ if is_confined => Patience::For(time.min(MAX_CONFINED_IDLE)),
+            Some(path) if Path::new(path).exists() => Patience::WhileExists(path.into()),
+            _ => Patience::For(time),
+        }
+    }
+
+    fn left_after(&self, idle: Duration) -> Duration {
+        match self {
+            Patience::For(time) => time.saturating_sub(idle),
+            Patience::WhileExists(path) if path.exists() => Duration::MAX,
+            Patience::WhileExists(_) => Duration::ZERO,
+        }
+    }
+}
+
+/// What has become of a process during a job.
+#[allow(clippy::large_enum_variant, reason = "it is only returned, and nearly always `Ready`")]
+enum Fate {
+    Ready(Process),
+    OutOfMemory,
+    Ended,
+}
+
 /// How a process has ended its job.
 struct Reply {
     /// `None` if it is in the file `output`.
@@ -81,10 +121,25 @@ struct Reply {
     failure: Option<(Cause, String)>,
     /// Whether the answer tells of a refusal.
     has_refusal: bool,
+    /// Whether the process wants no further job.
+    is_last: bool,
 }
 
 fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
     value.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Pool {
+    /// Adds an idle process. If there are too many, it returns the other one that would have ended first.
+    fn keep(&mut self, process: Process) -> Option<Process> {
+        let others = self.idle.len();
+        self.idle.push(process);
+        if others < 2 * self.most_busy + 2 {
+            return None;
+        }
+        let first = (0..others).min_by_key(|&at| self.idle[at].time_left())?;
+        Some(self.idle.remove(first))
+    }
 }
 
 impl Residents {
@@ -104,14 +159,22 @@ impl Residents {
         pool.busy += 1;
         pool.most_busy = pool.most_busy.max(pool.busy);
         drop(pool);
-        let process = idle.map_or_else(|| Process::start(key, start()?, lease, context), Ok);
-        let served = process.map(|process| process.serve(resident, context));
-        let (outcome, survivor) = served.unwrap_or_else(|failure| (Err(failure), None));
+        let serve_afresh = || match start().and_then(|start| Process::start(key, start, lease, context)) {
+            Ok(mut process) => {
+                process.patience = Patience::of(resident, process.start.stay.is_some());
+                process.serve(resident, context)
+            }
+            Err(failure) => (Err(failure), Fate::Ended),
+        };
+        let (outcome, fate) = match idle.map(|process| process.serve(resident, context)) {
+            // Earlier jobs may have leaked that memory.
+            Some((_, Fate::OutOfMemory)) if resident.may_repeat && !context.is_stopped() => serve_afresh(),
+            Some(served) => served,
+            None => serve_afresh(),
+        };
         let mut pool = locked(&self.0);
         pool.busy -= 1;
-        pool.idle.extend(survivor);
-        let excess = pool.idle.len().saturating_sub(2 * pool.most_busy + 2);
-        let _oldest = Vec::from_iter(pool.idle.drain(..excess));
+        let _displaced = if let Fate::Ready(process) = fate { pool.keep(process) } else { None };
         if !pool.is_watched {
             let watched = Arc::downgrade(&self.0);
             pool.is_watched = thread::Builder::new().name("residents".into()).spawn(move || watch(&watched)).is_ok();
@@ -147,7 +210,7 @@ fn watch(pool: &Weak<Mutex<Pool>>) {
     loop {
         thread::sleep(LOOK_EVERY);
         let Some(residents) = pool.upgrade().map(Residents) else { return };
-        residents.end_where(|process| process.idle_since.elapsed() >= IDLE_FOR || process.tree.has_ended());
+        residents.end_where(|process| process.time_left().is_zero() || process.tree.has_ended());
         let mut pool = locked(&residents.0);
         for process in pool.idle.iter_mut().filter(|it| !it.is_suspended && it.idle_since.elapsed() >= LOOK_EVERY) {
             // Its threads must not go on computing where the owner sees no job.
@@ -164,6 +227,11 @@ fn watch(pool: &Weak<Mutex<Pool>>) {
 }
 
 impl Process {
+    /// How much longer it waits for a job.
+    fn time_left(&self) -> Duration {
+        self.patience.left_after(self.idle_since.elapsed())
+    }
+
     fn start(key: String, start: Start, lease: &Lease, context: &Context) -> Result<Process, Failure> {
         let program = start.command.get_program().to_string_lossy().into_owned();
         let is_confined = start.stay.is_some();
@@ -177,6 +245,7 @@ impl Process {
         start.stay.iter_mut().for_each(|stay| stay.cell.let_read(scratch.path()));
         let work_dir = start.cell().map_or(scratch.path(), |cell| &cell.home).to_owned();
         start.command.env("RESIDENT_DIR", work_dir).env_remove("JOB_ID").env_remove("ATTEMPT");
+        start.command.env("RESIDENT_FRAMES", FRAMES);
         let (their_requests, requests) = tree::pipe()?;
         let (frames, their_frames) = tree::pipe()?;
         let (mut error_pipe, their_errors) = tree::pipe()?;
@@ -202,6 +271,7 @@ impl Process {
             has_allotment: has_allotment(context),
             is_suspended: false,
             idle_since: Instant::now(),
+            patience: Patience::For(IDLE_FOR),
             requests: Some(requests),
             frames: BufReader::with_capacity(64 << 10, frames),
             errors,
@@ -213,7 +283,7 @@ impl Process {
     }
 
     /// Returns the outcome of a job, and the process if it can serve another one.
-    fn serve(mut self, resident: &Resident, context: &Context) -> (Result<Value, Failure>, Option<Process>) {
+    fn serve(mut self, resident: &Resident, context: &Context) -> (Result<Value, Failure>, Fate) {
         if std::mem::take(&mut self.is_suspended) {
             self.tree.suspend(false);
         }
@@ -243,11 +313,12 @@ impl Process {
                 let denied = self.start.cell().and_then(|cell| cell.denied_path());
                 match denial::explain(denied.as_deref(), outputs.refusals.has_found || reply.has_refusal) {
                     // What the process has loaded without that file would spoil its next jobs too.
-                    Some(why) => (self.reject(reply, why, outputs), None),
-                    None => (conclude(reply, outputs), (!was_stopped).then_some(self)),
+                    Some(why) => (self.reject(reply, why, outputs), Fate::Ended),
+                    None if was_stopped || reply.is_last => (conclude(reply, outputs), Fate::Ended),
+                    None => (conclude(reply, outputs), Fate::Ready(self)),
                 }
             }
-            Err(error) => (Err(self.explain(&error, outputs)), None),
+            Err(error) => self.explain(&error, outputs),
         }
     }
 
@@ -290,6 +361,7 @@ impl Process {
         });
         self.requests.as_mut().ok_or(ErrorKind::BrokenPipe)?.write_all(format!("{request}\n").as_bytes())?;
         let mut failure = None;
+        let mut is_last = false;
         let mut search = Search::in_answer(self.start.cell());
         loop {
             let mut head = [0; 9];
@@ -298,9 +370,9 @@ impl Process {
             let length = u64::from_le_bytes(length);
             if kind == b'A' && length > MAX_INLINE {
                 self.save_answer(length, &mut search, context)?;
-                return Ok(Reply { answer: None, failure, has_refusal: search.has_found });
+                return Ok(Reply { answer: None, failure, has_refusal: search.has_found, is_last });
             }
-            if length > MAX_INLINE || !b"AOERF".contains(&kind) {
+            if length > MAX_INLINE || !FRAMES.as_bytes().contains(&kind) {
                 return Err(io::Error::new(ErrorKind::InvalidData, "it has written something that is no frame"));
             }
             let mut bytes = vec![0; length as usize];
@@ -309,11 +381,12 @@ impl Process {
             match kind {
                 b'O' => _ = outputs.take(Some((Stream::Out, &bytes))),
                 b'E' => _ = outputs.take(Some((Stream::Err, &bytes))),
+                b'L' => is_last = true,
                 b'R' => failure = Some((Cause::Raised, format!("{RAISED}{}", text()))),
                 b'F' => failure = Some((Cause::Other, format!("failed with {}", text()))),
                 _ => {
                     search.push(&bytes);
-                    return Ok(Reply { answer: Some(bytes), failure, has_refusal: search.has_found });
+                    return Ok(Reply { answer: Some(bytes), failure, has_refusal: search.has_found, is_last });
                 }
             }
         }
@@ -335,7 +408,7 @@ impl Process {
     }
 
     /// Ends a process that has not answered, and returns the failure of its job.
-    fn explain(mut self, error: &io::Error, mut outputs: Outputs<'_>) -> Failure {
+    fn explain(mut self, error: &io::Error, mut outputs: Outputs<'_>) -> (Result<Value, Failure>, Fate) {
         let context = outputs.context;
         let has_ended = matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe);
         self.tree.wait(if has_ended { ENDS_WITHIN } else { Duration::ZERO });
@@ -345,7 +418,7 @@ impl Process {
             Ok(end) => end,
             Err(error) => {
                 let program = self.start.command.get_program().to_string_lossy();
-                return cannot_start(&program, &error, self.start.stay.is_some());
+                return (Err(cannot_start(&program, &error, self.start.stay.is_some())), Fate::Ended);
             }
         };
         outputs.push(Stream::Err, &locked(&self.errors).end(KEPT).0);
@@ -361,7 +434,7 @@ impl Process {
             (None, None, None) => Failure::refused("the process has ended without an answer"),
         };
 
-        failure.with(result)
+        (Err(failure.with(result)), if end.excess.is_some() { Fate::OutOfMemory } else { Fate::Ended })
     }
 }
 
@@ -383,4 +456,23 @@ fn conclude(Reply { answer, failure, .. }: Reply, mut outputs: Outputs<'_>) -> R
     let Some((cause, detail)) = failure else { return Ok(result) };
     outputs.context.0.fails(cause);
     Err(Failure::refused(detail).with(result))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unconfined_process_waits_for_as_long_as_its_job_asks() {
+        let hour = Duration::from_secs(3600);
+        let dir = TempDir::new().unwrap();
+        let while_exists = Some(dir.path().display().to_string());
+        let resident = Resident { idle_ms: Some(3_600_000), while_exists, ..Resident::default() };
+        assert!(Patience::of(&resident, true).left_after(MAX_CONFINED_IDLE).is_zero());
+        let patience = Patience::of(&resident, false);
+        assert!(!patience.left_after(2 * hour).is_zero());
+        drop(dir);
+        assert!(patience.left_after(Duration::ZERO).is_zero());
+        assert_eq!(Patience::of(&resident, false).left_after(Duration::ZERO), hour);
+    }
 }

@@ -74,6 +74,13 @@ pub struct Resident {
     /// Whether the job has inputs beside those of its setup.
     #[serde(default)]
     pub has_inputs: bool,
+    /// How long the process then waits for another job, in milliseconds, if not for the usual time.
+    pub idle_ms: Option<u64>,
+    /// If the worker has this path, an unconfined process waits until that is gone instead.
+    pub while_exists: Option<String>,
+    /// Whether the job starts again in a new process if a used one is killed for its memory.
+    #[serde(default)]
+    pub may_repeat: bool,
 }
 
 /// The members of `PARAMS` that this module is about.
