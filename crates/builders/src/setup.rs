@@ -343,6 +343,7 @@ pub fn add_abilities(stock: &mut mutirao_wire::needs::Stock) {
         let _: Result<(), String> = stock.named.add(&name);
     }
     let _: Result<(), String> = stock.named.add(mutirao_wire::datasets::NEED);
+    let _: Result<(), String> = stock.named.add(mutirao_wire::setup::NEED_OUTPUTS);
 }
 
 /// The settings for storage that programs give in [`Security`].

@@ -2,10 +2,10 @@
 //! and the job has only its version.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use mutirao_files::local::at;
-use mutirao_files::{listing, refused};
+use mutirao_files::{Name, listing, refused};
 use mutirao_os::version_of;
 use mutirao_wire::datasets::{IN_PLACE, NEED, SENT, may_be_in};
 use mutirao_wire::{JobOptions, Json, MAX_JSON_BYTES, Submit, is_shell};
@@ -31,23 +31,29 @@ impl Datasets {
     }
 
     /// These and the datasets at some more paths. The error names a path that is missing or cannot be one.
-    pub fn with(mut self, paths: &[PathBuf]) -> io::Result<Datasets> {
-        for path in paths {
+    pub fn with(self, paths: &[PathBuf]) -> io::Result<Datasets> {
+        self.with_those_in(Path::new(""), &Name::default(), paths)
+    }
+
+    /// Like [`Datasets::with`], for paths that begin at `base` here, and at `top` in the directory of a job.
+    pub(crate) fn with_those_in(mut self, base: &Path, top: &Name, paths: &[PathBuf]) -> io::Result<Datasets> {
+        for typed in paths {
+            let path = &base.join(typed);
             let wrong = |expected: &str| at(path)(refused(format!("expected {expected}")));
             if is_dash(path) || !path.metadata().map(|found| found.is_file() || found.is_dir()).map_err(at(path))? {
                 return Err(wrong("a file or a directory"));
             }
-            if path.is_absolute() {
+            if typed.is_absolute() {
                 let plain = PathBuf::from_iter(path.components());
                 let text = plain.to_str().ok_or_else(|| wrong("a path in UTF-8"))?;
                 self.in_place.insert(text.to_owned(), version_of(path, &|_| true).map_err(at(path))?.into());
                 continue;
             }
-            let name = name_of(path, path, Naming::AsTyped)?;
+            let name = name_of(typed, path, Naming::AsTyped)?;
             if name.is_empty() {
                 return Err(wrong("something inside the current directory, because jobs write in theirs"));
             }
-            self.sent.push(listing::escape(&name));
+            self.sent.push(listing::escape(&top.join(&name)));
         }
         Ok(self)
     }
@@ -56,6 +62,16 @@ impl Datasets {
     pub fn spelled(&self) -> String {
         let in_place = self.in_place.iter().map(|(path, version)| format!(" {path}={version}"));
         self.sent.iter().map(|name| format!(" {name}")).chain(in_place).collect()
+    }
+
+    /// Adds their members to the parameters of a command.
+    pub(crate) fn name_in(&self, params: &mut Value) {
+        if !self.sent.is_empty() {
+            params[SENT] = self.sent.clone().into();
+        }
+        if !self.in_place.is_empty() {
+            params[IN_PLACE] = self.in_place.clone().into();
+        }
     }
 
     /// Gives them to a job. Fails if that is no command, or has no room for them.
@@ -67,12 +83,7 @@ impl Datasets {
         if !is_shell(&submit.service, &submit.method) || !params.is_object() {
             return Err("--dataset is only for the commands of shell.run; other jobs take --input".to_owned());
         }
-        if !self.sent.is_empty() {
-            params[SENT] = self.sent.clone().into();
-        }
-        if !self.in_place.is_empty() {
-            params[IN_PLACE] = self.in_place.clone().into();
-        }
+        self.name_in(&mut params);
         if params["setup"].is_object() {
             params["setup"]["datasets"] = self.shared.clone().into();
         }

@@ -58,7 +58,7 @@ impl Inputs {
     }
 
     /// Like [`Inputs::with_datasets`], for paths that are relative to `base`.
-    pub(super) fn find_in(
+    pub(crate) fn find_in(
         base: &Path,
         paths: &[PathBuf],
         datasets: &[PathBuf],
@@ -100,6 +100,14 @@ impl Inputs {
         }
         let option = if datasets.is_empty() { "--input" } else { "--input or --dataset" };
         Inputs::with_datasets(paths, datasets, naming, exclusions).map_err(|error| format!("{option} {error}"))
+    }
+
+    /// The same files for an upload, inside this directory.
+    pub(crate) fn moved_into(mut self, dir: &Name) -> io::Result<Inputs> {
+        let former = std::mem::take(&mut self.scan.tree);
+        self.scan.tree.insert(dir.clone(), Node::Directory)?;
+        former.iter().try_for_each(|(name, node)| self.scan.tree.insert(dir.join(name), node.clone()))?;
+        Ok(Inputs { scan: self.scan, ..Inputs::default() })
     }
 
     /// Adds the file of `--params-file`. A text in UTF-16 or with a byte order mark is decoded.

@@ -40,6 +40,7 @@ struct State {
     current: HashSet<PathBuf>,
     /// Nothing at or below these is a leftover.
     spared: HashSet<PathBuf>,
+    set_aside: Vec<String>,
 }
 
 impl Default for Saved {
@@ -209,7 +210,8 @@ impl Saved {
                 None => self.is_update || Stamp::of(&found).modified > self.began.min(written.unwrap_or(i64::MAX)),
             };
             if is_edited && found.len() > 0 {
-                set_aside(path)?;
+                let aside = self.set_aside(path, "edited")?;
+                note(&format!("an output replaces {path:?}; your version is set aside as {aside:?}"));
             }
             if entry.is_some_and(|entry| entry.source == Source::Input) {
                 source = Source::Input;
@@ -217,6 +219,22 @@ impl Saved {
         }
         self.record(path, Some(content), source, Vec::new());
         Ok(())
+    }
+
+    /// Returns the new path of a file. Its name is hidden, so that `cat out/*` does not read both versions.
+    pub(crate) fn set_aside(&self, path: &Path, label: &str) -> io::Result<PathBuf> {
+        // A name has at most 255 bytes, and a character up to 4.
+        let name = String::from_iter(path.file_name().unwrap_or_default().to_string_lossy().chars().take(58));
+        let mut names = (1..u32::MAX).map(|number| path.with_file_name(format!(".{name}.{label}-{number}")));
+        let aside = names.find(|aside| aside.symlink_metadata().is_err()).ok_or(io::ErrorKind::AlreadyExists)?;
+        fs::rename(path, &aside)?;
+        self.state().set_aside.push(aside.display().to_string());
+        Ok(aside)
+    }
+
+    /// The new paths of the files that were set aside since the last call.
+    pub(crate) fn take_set_aside(&self) -> Vec<String> {
+        std::mem::take(&mut self.state().set_aside)
     }
 
     /// Keeps what is at or below this path, although this command does not save it.
@@ -269,7 +287,7 @@ impl Saved {
 
     /// Returns the number of removed files and links.
     fn remove(&self, top: &Path, is_meant: &dyn Fn(&Entry) -> bool) -> io::Result<usize> {
-        let State { journal, inputs, current, spared } = &mut *self.state();
+        let State { journal, inputs, current, spared, .. } = &mut *self.state();
         let mut count = 0;
         for (path, mut entry) in at_or_below(&journal.known().entries, top).into_iter().rev() {
             let is_used = current.contains(&path) || inputs.contains_key(&path);
@@ -326,15 +344,4 @@ fn content_of(path: &Path) -> io::Result<Option<Object>> {
         found if found.is_symlink() => Some(Object::of(fs::read_link(path)?.as_os_str().as_encoded_bytes())),
         _ => None,
     })
-}
-
-/// The new name is hidden, so that `cat out/*` does not read both versions.
-fn set_aside(path: &Path) -> io::Result<()> {
-    // A name has at most 255 bytes, and a character up to 4.
-    let name = String::from_iter(path.file_name().unwrap_or_default().to_string_lossy().chars().take(58));
-    let mut names = (1..u32::MAX).map(|number| path.with_file_name(format!(".{name}.edited-{number}")));
-    let aside = names.find(|aside| aside.symlink_metadata().is_err()).ok_or(io::ErrorKind::AlreadyExists)?;
-    fs::rename(path, &aside)?;
-    note(&format!("an output replaces {path:?}; your version is set aside as {aside:?}"));
-    Ok(())
 }

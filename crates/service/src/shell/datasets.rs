@@ -14,8 +14,16 @@ use crate::files::Dataset;
 use crate::{Context, Failure};
 
 /// The datasets that were sent with a job.
-pub(super) fn sent(context: &Context) -> &[Arc<dyn Dataset>] {
+fn sent(context: &Context) -> &[Arc<dyn Dataset>] {
     context.0.workspace.as_ref().and_then(|workspace| workspace.datasets.get()).map_or(&[], Vec::as_slice)
+}
+
+/// Does some work while the directory of a job has its datasets.
+pub(super) fn shown_to(context: &Context, work: &mut dyn FnMut() -> Result<Value, Failure>) -> Result<Value, Failure> {
+    match context.files() {
+        Some(files) => shown_in(&files.dir, sent(context), work),
+        None => work(),
+    }
 }
 
 /// Does some work while these datasets are in `dir`.
@@ -59,8 +67,11 @@ impl Shell {
         work: impl FnOnce() -> Result<Value, Failure>,
     ) -> Result<Value, Failure> {
         let names_some = params[SENT].as_array().is_some_and(|names| !names.is_empty());
-        if names_some && (sent(context).is_empty() || !params["resident"].is_null()) {
-            return Err(Failure::refused("a command with `datasets` must be a job with FILES, and not resident"));
+        let has_directory = params["resident"].is_null() || params["resident"]["has_outputs"] == true;
+        if names_some && (sent(context).is_empty() || !has_directory) {
+            return Err(Failure::refused(
+                "a command with `datasets` must be a job with FILES, and not resident without `has_outputs`",
+            ));
         }
         if let Some((path, why)) = self.differing_dataset(method, params) {
             context.0.fails(Cause::NoDataset);

@@ -274,11 +274,7 @@ fn kind(value: &Value) -> &'static str {
 
 /// Runs the command of a job, while its directory has the datasets.
 fn run(command: &Command, input: Option<&str>, cell: Option<&Cell>, context: &Context) -> Result<Value, Failure> {
-    let mut work = || run_and_judge(command, input, cell, context);
-    match context.files() {
-        Some(files) => datasets::shown_in(&files.dir, datasets::sent(context), &mut work),
-        None => work(),
-    }
+    datasets::shown_to(context, &mut || run_and_judge(command, input, cell, context))
 }
 
 fn run_and_judge(

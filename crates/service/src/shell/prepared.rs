@@ -44,8 +44,9 @@ impl Shell {
         let lease = context.0.in_time_of_setup(prepare).inspect_err(blame_setup)?;
         let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
         if let Some(resident) = resident {
-            let start = || self.start_resident(command, python, method, params, &lease, context);
-            return self.residents.serve(resident, params, &lease, context, start);
+            let start = || self.start_resident(read_for(params, context)?.0, python, method, params, &lease, context);
+            let mut work = || self.residents.serve(resident, params, &lease, context, start);
+            return super::datasets::shown_to(context, &mut work);
         }
         let dir = crate::real_dir(&lease.dir()).map_err(unusable).inspect_err(blame_setup)?;
         let mut command = self.with_python(command, python, method).inspect_err(blame_setup)?;
@@ -170,7 +171,7 @@ impl Shell {
         Err(failed(why).with(result))
     }
 
-    /// A resident command starts in the directory of its setup, and has no part in the files of the first job.
+    /// A resident command starts in the directory of its setup, and needs `has_outputs` to write in that of a job.
     fn start_resident(
         &self,
         command: Command,
@@ -187,7 +188,9 @@ impl Shell {
         start.command.env(SETUP_DIR, &dir).env_remove("FILES").env_remove("INPUT").env_remove("OUTPUT");
         start.move_to(&dir);
         if let Some(stay) = &mut start.stay {
-            stay.cell.write_only_at_home();
+            if params["resident"]["has_outputs"] != true {
+                stay.cell.write_only_at_home();
+            }
             stay.cell.let_read(&dir);
         }
         Ok(start)

@@ -38,7 +38,7 @@ const IDLE_FOR: Duration = Duration::from_secs(60);
 const MAX_CONFINED_IDLE: Duration = Duration::from_secs(600);
 
 /// The letters of all frames.
-const FRAMES: &str = "AOERFL";
+const FRAMES: &str = "AOERFLN";
 
 /// How often idle processes are looked at. A guest that was idle for this long is suspended.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -152,7 +152,8 @@ impl Residents {
         context: &Context,
         start: impl FnOnce() -> Result<Start, Failure>,
     ) -> Result<Value, Failure> {
-        let key = format!("{:?}", (lease.number, &resident.key, &params["env"], &context.0.allotment));
+        let key =
+            format!("{:?}", (lease.number, &resident.key, resident.has_outputs, &params["env"], &context.0.allotment));
         let mut pool = locked(&self.0);
         let found = pool.idle.iter().rposition(|it| it.key == key && !it.tree.has_ended());
         let idle = found.map(|at| pool.idle.remove(at));
@@ -305,7 +306,10 @@ impl Process {
         }
         outputs.refusals = Search::in_errors(self.start.cell());
         let inputs = context.files().filter(|_| resident.has_inputs).map(|files| &*files.dir);
-        let reply = self.showing(inputs, |process, inputs| process.exchange(resident, inputs, &mut outputs));
+        let is_confined = self.start.stay.is_some();
+        // Windows cannot move a directory with an open file.
+        let is_moved = if resident.has_outputs { !is_confined && cfg!(unix) } else { is_confined };
+        let reply = self.showing(inputs, is_moved, |process, inputs| process.exchange(resident, inputs, &mut outputs));
         let was_stopped = locked(&serving).take().is_none();
         match reply {
             Ok(reply) => {
@@ -313,7 +317,8 @@ impl Process {
                 let denied = self.start.cell().and_then(|cell| cell.denied_path());
                 match denial::explain(denied.as_deref(), outputs.refusals.has_found || reply.has_refusal) {
                     // What the process has loaded without that file would spoil its next jobs too.
-                    Some(why) => (self.reject(reply, why, outputs), Fate::Ended),
+                    Some(why) => (self.reject(reply, why, denied, outputs), Fate::Ended),
+                    None if is_confined && resident.has_outputs => (self.dismiss(reply, outputs), Fate::Ended),
                     None if was_stopped || reply.is_last => (conclude(reply, outputs), Fate::Ended),
                     None => (conclude(reply, outputs), Fate::Ready(self)),
                 }
@@ -322,12 +327,41 @@ impl Process {
         }
     }
 
+    /// Ends a confined process after its only job. It must not be able to change the outputs while the worker reads them.
+    fn dismiss(mut self, reply: Reply, outputs: Outputs<'_>) -> Result<Value, Failure> {
+        self.requests = None;
+        self.tree.wait(ENDS_WITHIN);
+        let end = self.stop().map_err(|error| Failure::broken(format!("cannot end the process: {error}")))?;
+        match limit_passed(&end, self.start.cell(), outputs.context) {
+            Some(why) => Err(Failure::refused(why)),
+            None => conclude(reply, outputs),
+        }
+    }
+
+    /// Kills the process, and waits for its end.
+    fn stop(&mut self) -> io::Result<End> {
+        self.tree.stop(Duration::ZERO);
+        let end = self.threads.take().and_then(|(waiting, collecting)| collecting.join().and(waiting.join()).ok());
+        end.unwrap_or_else(|| Ok(End::default()))
+    }
+
     /// The outcome of a job that was denied something. An exception stays, but that of a guest is not final.
-    fn reject(&self, mut reply: Reply, why: String, mut outputs: Outputs<'_>) -> Result<Value, Failure> {
+    fn reject(
+        mut self,
+        mut reply: Reply,
+        why: String,
+        denied: Option<String>,
+        mut outputs: Outputs<'_>,
+    ) -> Result<Value, Failure> {
+        // The job fails however the process ends.
+        let _: io::Result<End> = self.stop();
         let Some((cause, _)) = &mut reply.failure else {
             outputs.finish(&[]);
-            let result = outputs.result(None, &End::default());
+            let denied = Value::from(denied.map(|path| abridge(&path, 200)));
+            outputs.reserved = denied.to_string().len();
+            let mut result = outputs.result(None, &End::default());
             outputs.keep_what_is_left_out(&result);
+            result["DENIED"] = denied;
             return Err(Failure::refused(why).with(result));
         };
         if self.start.cell().is_some_and(|cell| cell.is_guest) {
@@ -337,13 +371,15 @@ impl Process {
     }
 
     /// Lets the process read the `inputs` of its job during `work`. The rights of a confined process cannot grow, so
-    /// the directory is moved to where it can read already. That leaves the files as they are.
+    /// the directory is moved to where it can read already. That leaves the files as they are. A process that
+    /// works in that directory may remember its path, which then holds for the next job too.
     fn showing<T>(
         &mut self,
         inputs: Option<&Path>,
+        is_moved: bool,
         work: impl FnOnce(&mut Process, Option<&Path>) -> io::Result<T>,
     ) -> io::Result<T> {
-        let Some(inputs) = inputs.filter(|_| self.start.stay.is_some()) else { return work(self, inputs) };
+        let (Some(inputs), true) = (inputs, is_moved) else { return work(self, inputs) };
         let shown = self.scratch.path().join("files");
         fs::rename(inputs, &shown)?;
         let outcome = work(self, Some(&shown));
@@ -383,6 +419,7 @@ impl Process {
                 b'E' => _ = outputs.take(Some((Stream::Err, &bytes))),
                 b'L' => is_last = true,
                 b'R' => failure = Some((Cause::Raised, format!("{RAISED}{}", text()))),
+                b'N' => failure = Some((Cause::NoDataset, format!("the worker does not see {}", text()))),
                 b'F' => failure = Some((Cause::Other, format!("failed with {}", text()))),
                 _ => {
                     search.push(&bytes);
@@ -412,9 +449,7 @@ impl Process {
         let context = outputs.context;
         let has_ended = matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe);
         self.tree.wait(if has_ended { ENDS_WITHIN } else { Duration::ZERO });
-        self.tree.stop(Duration::ZERO);
-        let end = self.threads.take().and_then(|(waiting, collecting)| collecting.join().and(waiting.join()).ok());
-        let end = match end.unwrap_or_else(|| Ok(End::default())) {
+        let end = match self.stop() {
             Ok(end) => end,
             Err(error) => {
                 let program = self.start.command.get_program().to_string_lossy();

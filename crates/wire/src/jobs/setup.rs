@@ -13,6 +13,9 @@ pub const NEED: &str = "mutirao-setup";
 /// The same for a setup with [`Setup::once`].
 pub const NEED_ONCE: &str = "mutirao-setup-once";
 
+/// The same for a resident command with [`Resident::has_outputs`].
+pub const NEED_OUTPUTS: &str = "mutirao-resident-outputs";
+
 /// How much time a job may spend on its setup before its own time limit, `of_job`, begins to run.
 pub fn time_limit(of_job: Duration) -> Duration {
     of_job.max(Duration::from_secs(3600))
@@ -74,6 +77,9 @@ pub struct Resident {
     /// Whether the job has inputs beside those of its setup.
     #[serde(default)]
     pub has_inputs: bool,
+    /// Whether the process may write among these inputs, and finds the datasets there.
+    #[serde(default)]
+    pub has_outputs: bool,
     /// How long the process then waits for another job, in milliseconds, if not for the usual time.
     pub idle_ms: Option<u64>,
     /// If the worker has this path, an unconfined process waits until that is gone instead.

@@ -1,21 +1,23 @@
-//! Serves the requests `UPLOAD` and `DOWNLOAD` of a program. Each gets one answer, with `ERROR` if it has failed.
+//! Serves the requests `UPLOAD`, `DOWNLOAD` and `COLLECT`. Each gets one answer, with `ERROR` if it has failed.
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::{mem, thread};
 
 use crossbeam_channel::Receiver;
-use mutirao_wire::{JobId, JobOptions};
+use mutirao_wire::{JobId, JobOptions, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::lanes::Lane;
+use super::project::{Collector, Project};
 use super::{PAUSE, Shared, locked};
 use crate::connection::Connection;
 use crate::engine::saving::Links;
 use crate::files::inputs::{Exclusions, Inputs, Naming};
+use crate::files::outputs::JobOutputs;
 use crate::files::upload::{Hold, Sharing};
 
 /// How often a transfer is begun. Between two attempts a master must be back.
@@ -31,6 +33,12 @@ enum Request {
         name: String,
         path: PathBuf,
     },
+    /// Saves what a job has written among the files of a [`Project`]. Tiny files are in its `result`.
+    Collect {
+        job_id: String,
+        result: Value,
+        path: PathBuf,
+    },
 }
 
 /// Makes a set of these files and directories. With `with`, that set also has the files of this earlier one.
@@ -39,6 +47,8 @@ enum Request {
 struct Upload {
     paths: Vec<PathBuf>,
     with: Option<String>,
+    /// It takes the place of `paths`.
+    project: Option<Project>,
     /// Keeps the set apart from others with the same files, which may end their holds earlier.
     #[serde(skip, default = "mutirao_auth::nonce")]
     run: String,
@@ -57,11 +67,19 @@ impl Uploads {
         // Ending a hold waits for its master, which is away.
         let former = mem::take(&mut self.held);
         let _: io::Result<_> = thread::Builder::new().spawn(move || drop(former));
-        mem::take(&mut self.done).iter().filter_map(|upload| self.send(upload, master).ok()).collect()
+        mem::take(&mut self.done)
+            .iter()
+            .filter_map(|upload| self.send(upload, master).ok())
+            .map(|(set, _)| set)
+            .collect()
     }
 
-    fn send(&mut self, upload: &Upload, master: &mut Connection) -> io::Result<String> {
-        let inputs = Inputs::find(&upload.paths, Naming::LastPart, &Exclusions::default())?;
+    /// Returns the set, and the other members of the answer.
+    fn send(&mut self, upload: &Upload, master: &mut Connection) -> io::Result<(String, Value)> {
+        let (inputs, answer) = match &upload.project {
+            Some(project) => project.find()?,
+            None => (Inputs::find(&upload.paths, Naming::LastPart, &Exclusions::default())?, json!({})),
+        };
         let mut options = JobOptions::default();
         let name = |options: &JobOptions| options.files.as_ref().map(ToString::to_string).unwrap_or_default();
         match upload.with.as_ref().map(|set| self.held.get_mut(set)) {
@@ -73,29 +91,36 @@ impl Uploads {
             }
         }
         self.done.push(upload.clone());
-        Ok(name(&options))
+        Ok((name(&options), answer))
     }
 }
 
 /// Serves one request after the other, until they end.
 pub(super) fn serve(shared: &Shared, requests: &Receiver<Vec<u8>>) {
     let mut links = Links::default();
+    let mut collector = Collector::default();
     for line in requests {
         let fields: Value = serde_json::from_slice(&line).unwrap_or_default();
         let request = Request::deserialize(&fields).map_err(io::Error::other);
-        let outcome = request.and_then(|request| persist(shared, &request, &mut links));
+        let outcome = request.and_then(|request| persist(shared, &request, &mut links, &mut collector));
         let mut answer = outcome.unwrap_or_else(|error| json!({"ERROR": "FAILED", "DETAIL": error.to_string()}));
         answer["ID"] = fields["ID"].clone();
         shared.say(&answer);
     }
 }
 
-fn persist(shared: &Shared, request: &Request, links: &mut Links) -> io::Result<Value> {
+fn persist(shared: &Shared, request: &Request, links: &mut Links, collector: &mut Collector) -> io::Result<Value> {
     let mut attempt = 1;
     loop {
         let outcome = match request {
             Request::Upload(request) => upload(shared, request),
-            Request::Download { job_id, name, path } => download(shared, job_id, name, path, links),
+            Request::Download { job_id, name, path } => download(shared, job_id, None, links, &mut |outputs| {
+                let missing = || io::Error::new(ErrorKind::NotFound, format!("job {job_id} has no output `{name}`"));
+                outputs.copy(&outputs.ours(name)?.ok_or_else(missing)?, &mut File::create(path)?).map(|()| json!({}))
+            }),
+            Request::Collect { job_id, result, path } => {
+                download(shared, job_id, Some(&Json::of(result)), links, &mut |outputs| collector.save(outputs, path))
+            }
         };
         match outcome {
             Ok(Some(answer)) => return Ok(answer),
@@ -113,24 +138,29 @@ fn upload(shared: &Shared, request: &Upload) -> io::Result<Option<Value>> {
     let mut uploads = locked(&shared.uploads);
     let home = locked(&shared.lanes).home;
     let Some(mut master) = locked(&shared.lanes).all[home].connected_master() else { return Ok(None) };
-    let set = match uploads.send(request, &mut master) {
+    let (set, mut answer) = match uploads.send(request, &mut master) {
         Err(_) if master.connect().is_err_and(|error| error.is_unreachable()) => return Ok(None),
         sent => sent?,
     };
     locked(&shared.lanes).sets.insert(set.clone(), home);
-    Ok(Some(json!({"SET": set})))
+    answer["SET"] = set.into();
+    Ok(Some(answer))
 }
 
 /// Tries each master that is there. `None` while all are away.
-fn download(shared: &Shared, job: &str, name: &str, path: &Path, links: &mut Links) -> io::Result<Option<Value>> {
+fn download(
+    shared: &Shared,
+    job: &str,
+    result: Option<&Json>,
+    links: &mut Links,
+    save: &mut dyn FnMut(&JobOutputs) -> io::Result<Value>,
+) -> io::Result<Option<Value>> {
     let job = JobId::new(job).ok_or_else(|| io::Error::other("`JOB_ID` is no id of a job"))?;
-    let missing = || io::Error::new(ErrorKind::NotFound, format!("job {job} has no output `{name}`"));
     let masters = Vec::from_iter(locked(&shared.lanes).all.iter().filter_map(Lane::connected_master));
     let mut failure = None;
     for master in masters.iter().rev() {
-        let outputs = links.outputs_of(master, &job, None);
-        match outputs.ours(name).and_then(|file| outputs.copy(&file.ok_or_else(missing)?, &mut File::create(path)?)) {
-            Ok(()) => return Ok(Some(json!({}))),
+        match save(&links.outputs_of(master, &job, result)) {
+            Ok(answer) => return Ok(Some(answer)),
             Err(error) => failure = Some(error),
         }
     }

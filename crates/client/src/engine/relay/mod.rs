@@ -8,6 +8,7 @@
 
 mod files;
 mod lanes;
+mod project;
 mod requests;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -83,7 +84,7 @@ impl Relay {
         match Head::of_request(&line) {
             Err(error) => self.shared.tell("FAILED", error),
             Ok(head) if head.task == "UPLOAD" => _ = self.transfers[0].0.send(line),
-            Ok(head) if head.task == "DOWNLOAD" => _ = self.transfers[1].0.send(line),
+            Ok(head) if head.task == "DOWNLOAD" || head.task == "COLLECT" => _ = self.transfers[1].0.send(line),
             Ok(head) => locked(&self.shared.lanes).add(head, line),
         }
     }

@@ -1,0 +1,75 @@
+//! The files of a program's user. In a job they are in the directory `work`, apart from those of the program itself.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use mutirao_files::{Name, Node, Object};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::files::datasets::Datasets;
+use crate::files::inputs::{Exclusions, Inputs, Naming};
+use crate::files::outputs::JobOutputs;
+use crate::files::saved::Saved;
+
+fn work() -> Name {
+    Name::default().child("work".as_ref())
+}
+
+/// The options of `node each` with these names, as they would be typed in the directory `base`.
+#[derive(Clone, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub(super) struct Project {
+    base: PathBuf,
+    input: Vec<PathBuf>,
+    dataset: Vec<PathBuf>,
+    output_dir: Option<PathBuf>,
+}
+
+impl Project {
+    /// Returns the inputs, and an object with their `DIGEST` and the `PARAMS` that name the datasets.
+    pub(super) fn find(&self) -> io::Result<(Inputs, Value)> {
+        let datasets = Datasets::default().with_those_in(&self.base, &work(), &self.dataset)?;
+        let exclusions = Exclusions::new(&[], self.output_dir.as_deref())?;
+        let inputs = Inputs::find_in(&self.base, &self.input, &self.dataset, Naming::AsTyped, &exclusions)?;
+        let mut about = json!({"DIGEST": inputs.digest() + &datasets.spelled(), "PARAMS": {}});
+        datasets.name_in(&mut about["PARAMS"]);
+        Ok((inputs.moved_into(&work())?, about))
+    }
+}
+
+/// Saves the files of many jobs in the same directories.
+#[derive(Default)]
+pub(super) struct Collector {
+    saved: Saved,
+    written: HashMap<PathBuf, Object>,
+}
+
+impl Collector {
+    /// Returns the names that an earlier job has written too, as `REPEATED`, and what was `SET_ASIDE`.
+    pub(super) fn save(&mut self, outputs: &JobOutputs, dir: &Path) -> io::Result<Value> {
+        let tree = match outputs.tree() {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(json!({})),
+            tree => tree?.without_links()?,
+        };
+        let work = work();
+        let mut repeated = Vec::new();
+        let mut files = Vec::new();
+        for (name, node) in tree.below(&work) {
+            let name = name.within(&work);
+            let (Node::File(file), Ok(relative)) = (node, name.to_path()) else { continue };
+            let path = dir.join(relative);
+            if let Some(earlier) = self.written.get(&path) {
+                repeated.push(name.to_string());
+                if *earlier != file.content && path.is_file() {
+                    self.saved.set_aside(&path, "earlier")?;
+                }
+            }
+            files.push((path, file.content));
+        }
+        outputs.save_below(&work, dir, &self.saved)?;
+        self.written.extend(files);
+        Ok(json!({"REPEATED": repeated, "SET_ASIDE": self.saved.take_set_aside()}))
+    }
+}
