@@ -20,9 +20,10 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from . import _packages, _results, _versions
+from . import _files, _home, _packages, _results, _versions
 from ._bridge import Bridge, Fields
 from ._errors import ClusterError, JobError, NoWorkerError, SetupError, UntrustedResultError
+from ._place import END, Look
 from ._program import note
 from ._scratch import Scratch
 
@@ -55,6 +56,9 @@ class Call(Future[Any]):
         # What its worker reads on this machine. That is deleted when no open call needs it.
         self.files: Collection[object] = ()
         self.output = _results.Output()
+        # Once it was sent home for a file: what happens if it cannot run there.
+        self.without_home: Callable[[], None] | None = None
+        self.has_own_process = False
         self._calls = calls
 
     def cancel(self) -> bool:
@@ -94,6 +98,8 @@ class Calls:
         self.python_needs: list[str] = []
         # Results may need the packages in these wheels. The list stays empty if they are for another platform.
         self.wheels: list[Path] = []
+        self.home = _home.Home()
+        self.files: _files.Files | None = None
         self._batch = batch
         self._trusted = trusted
         # The kinds of calls whose results could not be taken from a neighbour.
@@ -157,6 +163,8 @@ class Calls:
                 call, job = self._unsent.popitem(last=False)
                 call.is_sent = True
                 self._sent += 1
+                if call.kind in self.home.kinds:
+                    job = _home.bound_for_home(job, "")
                 self._send(call, {**job, "LOCAL": True} if call.kind in self._kept_home else job)
 
     def _send(self, call: Call, job: Fields) -> None:
@@ -168,7 +176,7 @@ class Calls:
         """Sends a call again, for the master's own workers. Returns false if it must not run again."""
 
         def check(job: Fields) -> None:
-            if "ERROR" in job or job["STATUS"] == "QUEUED" and job.get("CAUSE") not in _IN_LINE:
+            if _has_no_worker(job):
                 self.bridge.withdraw(call.key)
                 return self.fail(call, refusal)
             is_first = not self._kept_home
@@ -190,6 +198,40 @@ class Calls:
         del self._open[call.key]
         call.key = key
 
+    def _repeat(self, call: Call, job: Fields) -> None:
+        with self._lock:
+            if call.key in self._open:
+                self._change_key(call)
+                self._send(call, job)
+
+    def _go_home(self, call: Call, lacks: Look, is_inherited: bool, error: BaseException | None) -> None:
+        """Repeats a call that has missed a file, or whose process had missed it before. Fails it if that is no use."""
+        job = call.job
+        may_repeat = job.get("ATTEMPTS") != 1
+
+        def without_home() -> None:
+            call.without_home = None
+            if is_inherited and may_repeat and not call.has_own_process:
+                call.has_own_process = True
+                self._repeat(call, _home.with_resident(job, key=secrets.token_hex(8), idle_ms=0))
+            else:
+                self._finish(call, None, _home.refusal(lacks, error, may_repeat))
+
+        def check(state: Fields) -> None:
+            if call.key == key and _has_no_worker(state) and state.get("CAUSE") != "FAILS_HERE":
+                self.bridge.withdraw(key)
+                without_home()
+
+        if not job:
+            return
+        self.home.retire_process_of(job)
+        if call.without_home or lacks.is_input or not may_repeat:
+            return without_home()
+        call.without_home = without_home
+        self._repeat(call, _home.bound_for_home(job, lacks.path))
+        key = call.key
+        self.bridge.send({"TASK": "RESULT", "KEY": key}, check)
+
     def _take(self, call: Call) -> bool:
         """Returns whether the call was still open. If so, the caller must end its future and then call `_go_on`."""
         with self._lock:
@@ -199,27 +241,54 @@ class Calls:
             self._sent -= call.is_sent
             call.files = ()
             call.job = {}
+            call.without_home = None
             return True
 
     def _go_on(self) -> None:
         self._send_due()
+        if not self._open:
+            self.home.tell_of_left(self._is_closed)
         if self._is_closed and not self._open and not self._unnamed:
             self.bridge.end()
             self._is_over.set()
 
     def fail(self, call: Call, error: BaseException) -> None:
-        self._end(call, lambda: (None, error))
+        self._end(call, {}, lambda: (None, error))
 
-    def _end(self, call: Call, outcome: Callable[[], tuple[Any, BaseException | None]]) -> None:
+    def _end(self, call: Call, job: Fields, outcome: Callable[[], tuple[Any, BaseException | None]]) -> None:
         try:
             value, error = outcome()
         except BaseException as unreadable:
             value, error = None, unreadable
+        report = job.get("report") or _home.report_of_denial(job)
+        if "lacks" in report:
+            return self._go_home(call, report["lacks"], "is_inherited" in report, error)
+        if report.get("is_away"):
+            self.home.kinds.discard(call.kind)
+            if call.without_home:
+                return call.without_home()
+            if (request := call.job).get("LOCAL"):
+                return self._repeat(call, _home.bound_for_home(request, None))
+        elif call.without_home and job.get("STATUS") == "OK":
+            self.home.kinds.add(call.kind)
         # An exception that the function itself has raised has its traceback as the cause.
         if isinstance(error, UntrustedResultError) and not error.__cause__ and self._repeat_at_home(call, error):
             return
         if isinstance(error, (ClusterError, JobError, SetupError)) and not error.__cause__ and self._replace(call):
             return
+        if report:
+            self.home.add_left(report.get("left", ()))
+        if self.files and self.files.output_dir and "STATUS" in job and call.key in self._open:
+            return self.files.save(job, report.get("appended", ()), functools.partial(self._saved, call, value, error))
+        if self.files:
+            self.home.add_left(_files.written_by(job))
+        self._finish(call, value, error)
+
+    def _saved(self, call: Call, value: Any, error: BaseException | None, problem: JobError | None) -> None:
+        if problem is None or not self._replace(call):
+            self._finish(call, value, problem if error is None else error)
+
+    def _finish(self, call: Call, value: Any, error: BaseException | None) -> None:
         if self._take(call):
             self._ended += 1
             self._send_due()
@@ -242,16 +311,16 @@ class Calls:
         if job.get("STATUS") == "CANCELLED":
             self.cancel([call])
         elif not _results.has_answer(job):
-            self._end(call, lambda: (None, _results.failure_of(job)))
+            self._end(call, job, lambda: (None, _results.failure_of(job)))
         elif (answer := job["RESULT"]["ANSWER"]) == "" and self.shares_directory:
             # See `_answers`.
-            self._end(call, lambda: self._load(job, {}, self.directory / job["JOB_ID"]))
+            self._end(call, job, lambda: self._load(job, {}, self.directory / job["JOB_ID"]))
         elif answer is not None:
-            self._end(call, lambda: self._outcome(job, base64.b64decode(answer)))
+            self._end(call, job, lambda: self._outcome(job, base64.b64decode(answer)))
         else:
             path = self.directory / call.key
             request = {"TASK": "DOWNLOAD", "JOB_ID": job["JOB_ID"], "NAME": "output", "PATH": str(path)}
-            self.bridge.send(request, lambda saved: self._end(call, lambda: self._load(job, saved, path)))
+            self.bridge.send(request, lambda saved: self._end(call, job, lambda: self._load(job, saved, path)))
 
     def _load(self, job: Fields, saved: Fields, path: Path) -> tuple[Any, BaseException | None]:
         try:
@@ -263,6 +332,9 @@ class Calls:
 
     def _outcome(self, job: Fields, pickled: bytes) -> tuple[Any, BaseException | None]:
         """Loads a result. If it needs a package that this program lacks, it tries again with the workers' wheels."""
+        if pickled.endswith(END):
+            pickled, report = _home.split(pickled)
+            job["report"] = self.home.read(report)
         if differences := _versions.differences(job, pickled):
             self._name_worker(job, differences)
         try:
@@ -379,6 +451,10 @@ class Calls:
                 self.bridge.withdraw(call.key)
             call.set_exception(NoWorkerError(f"this program needs workers with {wanted}, but {reason}"))
         self._go_on()
+
+
+def _has_no_worker(job: Fields) -> bool:
+    return "ERROR" in job or job["STATUS"] == "QUEUED" and job.get("CAUSE") not in _IN_LINE
 
 
 def _has_started(job: Fields) -> bool:

@@ -39,12 +39,13 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from pathlib import Path
 from types import FunctionType, TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
 
-from . import _dask, _packages, _results, _unpack
+from . import _dask, _disks, _packages, _results, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
+from ._files import Files
 from ._identity import Digest, Identities
 from ._kit import Kit
 from ._program import note
@@ -54,6 +55,8 @@ from ._surroundings import Private
 
 if TYPE_CHECKING:
     from ._nested import Children
+
+    Paths = Union[str, os.PathLike[str], Iterable[Union[str, os.PathLike[str]]]]
 
 _T = TypeVar("_T")
 
@@ -85,6 +88,9 @@ class Executor(concurrent.futures.Executor):
         mp_context: Has no effect, because the workers start the processes. Nor has `context`, which is loky's name.
         packages: What the functions need, as pip takes it, such as `"numpy"` or `"./mylib"`.
         requirements: A file that lists more of that.
+        input: Files and directories of which each call finds a copy, in a directory of its own.
+        dataset: Those that calls only read. A relative path travels once to each worker; an absolute one stays.
+        output_dir: Gets the files that a call writes in its directory, before its future is done.
         trust: The neighbours whose results may hold any object, and so may run code in this program.
         to: The master, as `HOST:PORT`.
         batch: The name of the batch. By default it is made of the name of the script.
@@ -114,6 +120,9 @@ class Executor(concurrent.futures.Executor):
         context: object = None,
         packages: Iterable[str] = (),
         requirements: str | os.PathLike[str] | None = None,
+        input: Paths = (),
+        dataset: Paths = (),
+        output_dir: str | os.PathLike[str] | None = None,
         trust: Iterable[str] = (),
         to: str | None = None,
         batch: str | None = None,
@@ -164,13 +173,19 @@ class Executor(concurrent.futures.Executor):
         packages = listed(packages)
         needs = listed(needs)
         first_call = None if initializer is None else (initializer, initargs := tuple(initargs))
+        paths = listed(input), listed(dataset), None if output_dir is None else os.path.realpath(output_dir)
         self._children = self._nest(needs, packages, requirements, first_call)
         if self._children:
+            if any(paths):
+                raise ValueError(
+                    "an executor inside a call takes no input=, dataset= or output_dir=; it has that call's files"
+                )
             self._calls = cast(Calls, self._children)
             self._calls.set_limit(max_workers)
             weakref.finalize(self, self._calls.close)
             return
-        self._process_key = secrets.token_hex(8)
+        self._mark_of = functools.cache(_disks.mark_of)
+        self._has_directory = False
         self._sets: dict[tuple[str, ...], Future[Fields]] = {}
         self._kits = itertools.count(1)
         self._calls = (ResumedCalls if update else Calls)(to, self.batch, listed(trust))
@@ -180,6 +195,8 @@ class Executor(concurrent.futures.Executor):
             self._lifetime = self._choose_lifetime(idle_worker_timeout, initializer is not None)
             wheels = self._choose_wheels(listed(packages), None if requirements is None else Path(requirements))
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
+            if any(paths):
+                self._use(Files(self._calls.bridge, *paths))
             self._wheels_digest = _unpack.digest_of(wheels)
             self._private = Private(self._calls.lasting_directory, self._calls.bridge.local, set(self._variables))
             self._variables.update(self._private.variables_for_start())
@@ -196,6 +213,14 @@ class Executor(concurrent.futures.Executor):
         except BaseException:
             self.shutdown()
             raise
+
+    def _use(self, files: Files) -> None:
+        files.check(self._calls.workers())
+        self._calls.files = files
+        self._has_directory = files.has_directory
+        self._job["NEEDS"].append(files.need)
+        if files.has_inputs:
+            self._variables["MUTIRAO_HAS_INPUTS"] = "1"
 
     def _nest(
         self, needs: list[str], packages: list[str], requirements: str | os.PathLike[str] | None, initializer: object
@@ -278,7 +303,7 @@ class Executor(concurrent.futures.Executor):
     def _submit(self, fn: object, args: tuple[Any, ...], kwargs: dict[str, Any], parts: Iterable[object]) -> Call:
         """`parts`: the objects that other calls may have too, and that then travel only once.
 
-        It never waits for the bridge. The caller may hold a lock that a callback on the bridge's thread needs.
+        It waits for the bridge only with a time limit, because the caller may hold a lock that a callback needs.
         """
         if self._children:
             return cast(Call, self._children.submit((fn, args, kwargs)))
@@ -286,9 +311,16 @@ class Executor(concurrent.futures.Executor):
         try:
             with self._lock:
                 self._kit.follow_reloads()
+                project = self._calls.files
+                if project and project.refresh(is_first=len(self._calls._open) == 1):
+                    self._sets = {(): project.uploaded}
                 pickled, files = self._arguments.call((fn, args, kwargs), parts)
                 if self._identities and isinstance(self._calls, ResumedCalls):
-                    self._calls.claim(call, self._identities.of((fn, args, kwargs, _directory())), self._job)
+                    self._calls.claim(
+                        call,
+                        self._identities.of((fn, args, kwargs, _directory(), project and project.digest())),
+                        self._job,
+                    )
                 place = None
                 if files and self._calls.shares_directory:
                     # The workers of this program read its files where they are.
@@ -299,15 +331,24 @@ class Executor(concurrent.futures.Executor):
                 setup = self._setup
                 private = self._private.present()
             # A confined worker finds the directory only at the start of a tuple with at most three members.
-            request = base64.b64encode(pickle.dumps((_directory(), place, (pickled, private)), 5)).decode()
+            directory = _directory()
+            terms = None if self._calls.is_local else self._mark_of(directory), self._has_directory, None
+            request = base64.b64encode(pickle.dumps((directory, place, (pickled, private, terms)), 5)).decode()
             call.kind = _kind_of(next(iter(parts), fn))
-            params = {
+            params: Fields = {
                 "command": [sys.executable, "lib/run.py", _title(fn, parts)],
                 "python": _packages.VERSION,
                 "env": self._variables,
                 "setup": setup,
-                "resident": {"key": self._process_key, "request": request, "has_inputs": bool(files), **self._lifetime},
+                "resident": {
+                    "key": self._calls.home.process_key,
+                    "request": request,
+                    "has_inputs": bool(files),
+                    **self._lifetime,
+                },
             }
+            if self._has_directory:
+                params["resident"].update(has_inputs=True, has_outputs=True)
             uploaded.add_done_callback(functools.partial(_send, self._calls, [(call, {**self._job, "PARAMS": params})]))
         except Exception as error:
             self._calls.fail(call, error)
@@ -317,18 +358,21 @@ class Executor(concurrent.futures.Executor):
         return call
 
     def _upload(self, files: list[File]) -> Future[Fields]:
-        """The answer names a set with the kit and these files."""
+        """The answer names a set with the kit, the user's inputs and these files."""
+        project = self._calls.files
         bridge = self._calls.bridge
         if self._kit.has_changed or _has_failed(self._sets[()]):
             paths, digest = self._kit.write(self._calls.directory / f"kit-{next(self._kits)}")
-            self._sets = {(): bridge.ask({"TASK": "UPLOAD", "PATHS": list(map(str, paths))})}
+            self._kit_paths = list(map(str, paths))
+            # The other sets add to this one. The user's inputs must not be read again for a new kit.
+            self._sets = {(): project.uploaded if project else bridge.ask({"TASK": "UPLOAD", "PATHS": self._kit_paths})}
             self._setup = {
                 "command": [sys.executable, "lib/prepare.py"],
                 "name": self._wheels_digest,
                 "run": digest,
                 "inputs": [path.name for path in paths],
             }
-        if not files:
+        if not files and not project:
             return self._sets[()]
         # A master that has taken over may lack the earlier sets.
         names = (str(bridge.moves), *sorted(file.path.name for file in files))
@@ -342,13 +386,14 @@ class Executor(concurrent.futures.Executor):
                 waiting.clear()
                 uploaded.set_result(answer)
 
-            def add_to(kit: Future[Fields]) -> None:
-                if _has_failed(kit):
-                    return finish(kit.result())
-                paths = [str(file.path) for file in waiting]
-                bridge.send({"TASK": "UPLOAD", "PATHS": paths, "WITH": kit.result()["SET"]}, finish)
+            def add_to(base: Future[Fields]) -> None:
+                if _has_failed(base):
+                    return finish(base.result())
+                request = {"TASK": "UPLOAD", "PATHS": added, "WITH": base.result()["SET"]}
+                bridge.send(request, lambda answer: finish({**base.result(), **answer}))
 
             waiting = list(files)
+            added = [str(file.path) for file in files] + (self._kit_paths if project else [])
             self._sets[()].add_done_callback(add_to)
         return self._sets[names]
 
@@ -413,6 +458,7 @@ def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fie
         calls.fail(call, _results.failure_of(answer))
     else:
         job["FILES"] = answer["SET"]
+        job["PARAMS"].update(answer.get("PARAMS", ()))
         calls.submit(call, job)
 
 
@@ -456,9 +502,9 @@ def _directory() -> str:
         return ""
 
 
-def listed(values: Iterable[str]) -> list[str]:
+def listed(values: Paths) -> list[str]:
     """One string alone is not taken for a list of letters."""
-    return [values] if isinstance(values, str) else [os.fspath(value) for value in values]
+    return [os.fspath(values)] if isinstance(values, (str, os.PathLike)) else [os.fspath(value) for value in values]
 
 
 def new_batch() -> str:

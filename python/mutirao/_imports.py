@@ -45,6 +45,8 @@ class Caller:
         self._library = os.path.abspath(sys.path[0])
         self._about = json.loads(_read(os.path.join(setup, "caller")))
         sys.argv[:] = self._about["argv"]
+        # Where the caller has the modules that have travelled.
+        self.places: list[str] = list(self._about["places"])
         self._is_confined = os.environ.get("HOME") == os.environ["RESIDENT_DIR"]
         self._is_here = not self._is_confined and self._about["machine"] == _disks.machine()
         self._private: str | None = None

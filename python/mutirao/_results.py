@@ -64,7 +64,9 @@ class Output:
 
 def has_answer(job: Fields) -> bool:
     """Whether the function has returned or raised."""
-    return job.get("STATUS") in ("OK", "NOK") and isinstance(job.get("RESULT"), dict) and "ANSWER" in job["RESULT"]
+    result = job.get("RESULT")
+    # A worker removes `EXIT` if the job fails afterwards, because of its outputs or its datasets.
+    return job.get("STATUS") in ("OK", "NOK") and isinstance(result, dict) and "ANSWER" in result and "EXIT" in result
 
 
 def failure_of(job: Fields) -> Exception:

@@ -25,6 +25,7 @@ from typing import IO, Any
 from . import _answers, _columns, _data, _imports, _versions
 from ._errors import name_of
 from ._lifetime import Lifetime
+from ._place import NotAtHome, Place
 
 # The most bytes of output in one frame.
 _PIECE = 8192
@@ -228,19 +229,10 @@ def _describe(error: BaseException) -> tuple[bytes, bytes]:
     except Exception:
         pickled = None
     summary = f"{name}: {text}"[:1000].encode(errors="replace")
-    return _frame(b"F" if isinstance(error, _OF_THE_MACHINE) else b"R", summary), _data.dump(
-        (name, text, trace, pickled, *bases)
-    )
-
-
-def _enter(directory: str) -> None:
-    """Calls run in the caller's directory if this machine has it, and otherwise in an empty one."""
-    try:
-        os.scandir(directory).close()
-        os.chdir(directory)
-    except OSError:
-        os.chdir(os.environ["RESIDENT_DIR"])
-    os.environ["PWD"] = os.getcwd()
+    frame = _frame(b"F" if isinstance(error, _OF_THE_MACHINE) else b"R", summary)
+    if isinstance(error, NotAtHome) and "N" in os.environ.get("RESIDENT_FRAMES", ""):
+        frame = _frame(b"N", text[:1000].encode(errors="replace"))
+    return frame, _data.dump((name, text, trace, pickled, *bases))
 
 
 def main() -> None:
@@ -253,7 +245,7 @@ def main() -> None:
     is_initialized = not os.path.exists(initializer)
     time_limit = float(os.environ.pop("MUTIRAO_TIME_LIMIT", 0))
     answers = os.environ.pop("MUTIRAO_ANSWERS", "")
-    directory = None
+    place = Place(setup, caller.places)
     lifetime = Lifetime()
     # Executors see from this that they are inside a call.
     os.environ.setdefault("MUTIRAO_CALL_HAS", "")
@@ -264,16 +256,16 @@ def main() -> None:
             # This also ends a call that holds the interpreter's lock, and shows where it was.
             faulthandler.dump_traceback_later(time_limit, exit=True, file=channel.last_words)
         try:
-            wanted, files, (pickled, private) = pickle.loads(base64.b64decode(request["REQUEST"]))
-            if wanted != directory:
-                _enter(directory := wanted)
+            wanted, files, (pickled, private, terms) = pickle.loads(base64.b64decode(request["REQUEST"]))
+            place.enter(wanted, terms, request["FILES"])
             caller.follow(private)
             lifetime.begin_call()
             if not is_initialized:
                 _initialize(initializer)
                 is_initialized = True
-            reply = b"", _call(pickled, request["FILES"] or files)
+            reply = b"", _call(pickled, files or request["FILES"])
         except BaseException as error:
+            place.notice(error)
             reply = _describe(error)
         if not channel.is_owner():
             os._exit(0)
@@ -282,6 +274,8 @@ def main() -> None:
         if lifetime.is_over(reply[1]):
             channel.send(_frame(b"L", b""))
         if report := used.report(caller.provided, has_failed=bool(reply[0])):
+            reply = reply[0], reply[1] + report
+        if report := place.leave():
             reply = reply[0], reply[1] + report
         channel.answer(reply[0], _answers.hand_over(reply[1], answers, request["JOB_ID"]))
         del reply

@@ -1,0 +1,119 @@
+"""`input=`, `dataset=` and `output_dir=` of one executor. The bridge sends and saves the files, as `node each` does."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import os
+import secrets
+import stat
+import time
+from collections.abc import Callable, Collection
+
+from ._bridge import Bridge, Fields
+from ._errors import ClusterError, JobError, NoWorkerError
+from ._home import some_of
+from ._program import note
+
+# Up to so many files are looked at for each call. More are looked at for a tenth of the time while calls are open.
+_FEW = 200
+
+# How long a call waits for changed files to be sent, in seconds. A callback may keep the answer from being read.
+_WAIT = 5
+
+
+class Files:
+    def __init__(self, bridge: Bridge, inputs: list[str], datasets: list[str], output_dir: str | None) -> None:
+        """Sends the files. Raises `OSError` if one is missing, and `ClusterError` if they cannot be sent."""
+        self.has_inputs = bool(inputs) or not all(map(os.path.isabs, datasets))
+        # Whether each call has a directory of its own.
+        self.has_directory = self.has_inputs or output_dir is not None
+        self.need = "mutirao-resident-outputs" if self.has_directory else "mutirao-datasets"
+        self.output_dir = output_dir
+        self._bridge = bridge
+        self._paths = [os.path.abspath(path) for path in (*inputs, *datasets)]
+        self._project = {"BASE": os.getcwd(), "INPUT": inputs, "DATASET": datasets, "OUTPUT_DIR": self.output_dir}
+        self._due = 0.0
+        self._has_told = False
+        for path in (*inputs, *datasets):
+            os.stat(path)
+        if self.output_dir:
+            os.makedirs(self.output_dir, exist_ok=True)
+        self._send(self._look())
+        if "DIGEST" not in (answer := self.uploaded.result()):
+            raise ClusterError(f"the files cannot be sent: {answer.get('DETAIL', 'the program mutirao is too old')}")
+
+    def check(self, workers: list[Fields]) -> None:
+        """Raises `NoWorkerError` if all of them that run calls are too old."""
+        names = {name for worker in workers for name in worker.get("HAS", {}).get("NAMED", [])}
+        if "mutirao-setup" in names and self.need not in names:
+            raise NoWorkerError("the workers are too old for input=, dataset= and output_dir=; upgrade them")
+
+    def _send(self, stamps: dict[str, object]) -> None:
+        self._stamps = stamps
+        # Its answer names the set, and has the `PARAMS` for the datasets.
+        self.uploaded = self._bridge.ask({"TASK": "UPLOAD", "PATHS": [], "PROJECT": self._project})
+
+    def _look(self) -> dict[str, object]:
+        begun = time.monotonic()
+        stamps: dict[str, object] = {}
+        listed = set()
+        paths = list(self._paths)
+        for path in paths:
+            with contextlib.suppress(OSError):
+                status = os.stat(path)
+                is_directory = stat.S_ISDIR(status.st_mode)
+                stamps[path] = is_directory or (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+                if is_directory and (real := os.path.realpath(path)) not in listed:
+                    listed.add(real)
+                    below = (os.path.join(real, name) for name in os.listdir(real) if name != "__pycache__")
+                    paths.extend(entry for entry in below if entry != self.output_dir)
+        self._due = begun + 10 * (time.monotonic() - begun)
+        return stamps
+
+    def refresh(self, is_first: bool) -> bool:
+        """Sends the files again if they have changed, and returns whether it has. `is_first`: no other call is open."""
+        if not is_first and len(self._stamps) > _FEW and time.monotonic() < self._due:
+            return False
+        stamps = self._look()
+        if stamps == self._stamps and not (self.uploaded.done() and "ERROR" in self.uploaded.result()):
+            return False
+        self._send(stamps)
+        concurrent.futures.wait([self.uploaded], _WAIT if self._bridge.may_wait() else 0)
+        return True
+
+    def digest(self) -> str:
+        """Stands for the contents of the inputs and datasets. It equals no other while they are on their way."""
+        answer = self.uploaded.result() if self.uploaded.done() else {}
+        return f"{self.has_directory} {answer.get('DIGEST') or secrets.token_hex(16)}"
+
+    def save(self, job: Fields, appended: Collection[str], then: Callable[[JobError | None], None]) -> None:
+        """Saves what a job has written. `appended`: the names of the files that it has only added to."""
+
+        def finish(answer: Fields) -> None:
+            aside = answer.get("SET_ASIDE")
+            if aside and not self._has_told:
+                self._has_told = True
+                note(f"calls replace files that you or other calls have written; all are kept, like {some_of(aside)}")
+            problem = answer.get("DETAIL")
+            if common := set(appended).intersection(answer.get("REPEATED", ())):
+                problem = f"several calls append to {some_of(common)}, and each has its own copy; use different names"
+            then(JobError(f"the files of job {job['JOB_ID']} are incomplete: {problem}") if problem else None)
+
+        attached = _attached(job)
+        if attached.get("COUNT") == 0 and not attached.get("PATHS"):
+            return then(None)
+        request = {"TASK": "COLLECT", "JOB_ID": job["JOB_ID"], "RESULT": {"mutirao.files": attached}}
+        self._bridge.send({**request, "PATH": self.output_dir}, finish)
+
+
+def written_by(job: Fields) -> list[str]:
+    """The files that a call has written in its own directory, as far as its result names them."""
+    paths = _attached(job).get("PATHS")
+    return [path.removeprefix("work/") for path in paths if path.startswith("work/")] if isinstance(paths, dict) else []
+
+
+def _attached(job: Fields) -> Fields:
+    result = job.get("RESULT")
+    attached = result.get("mutirao.files") if isinstance(result, dict) else None
+    return attached if isinstance(attached, dict) else {}

@@ -1,0 +1,163 @@
+"""Judges what `_place` reports. A call that has missed something of this program runs again at *home*, which is on an
+own worker that shares the program's directory.
+
+A report may come from a neighbour, so its paths are only tested, and its modules are never imported.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import functools
+import json
+import os
+import pickle
+import secrets
+import sys
+from collections.abc import Collection, Hashable, Iterable
+from importlib.machinery import all_suffixes
+
+from . import _disks, _sources
+from ._bridge import Fields
+from ._errors import JobError, RemoteError, name_of, remote_error
+from ._place import END, Look, count_entries, is_within
+from ._program import note
+
+
+def split(answer: bytes) -> tuple[bytes, bytes]:
+    """The answer itself, and its report. It must end with `END`."""
+    end = len(answer) - len(END) - 4
+    start = end - int.from_bytes(answer[end : end + 4], "little")
+    return answer[:start], answer[start:end]
+
+
+class Home:
+    """What the calls of one executor have missed and left."""
+
+    def __init__(self) -> None:
+        # Another key gives the calls new processes.
+        self.process_key = secrets.token_hex(8)
+        # The kinds of calls that have found at home what they had missed.
+        self.kinds: set[Hashable] = set()
+        self._harmless: set[str] = set()
+        self._last_harmless = b""
+        self._left: dict[str, None] = {}
+        self._has_told = False
+
+    def read(self, report: bytes) -> Fields:
+        """Returns `lacks`, a `Look` that would have succeeded here, with `is_inherited` if an earlier call made it.
+
+        Otherwise it returns `is_away` if the worker has refused the call, or the files `left` and `appended`.
+        """
+        if report == self._last_harmless:
+            return {}
+        fields: Fields = json.loads(report)
+        if "is_away" in fields:
+            return {"is_away": True}
+        known: Fields = {name: list(map(str, fields.get(name, ()))) for name in ("left", "appended")}
+        if fields.get("is_substitute"):
+            _tell_of_substitute()
+        for look in fields.get("looks", ()):
+            if found := find(Look(*look)):
+                return {"lacks": found}
+            if len(self._harmless) < 100_000:
+                self._harmless.add(look[0])
+        for look in fields["earlier"]:
+            if look[0] not in self._harmless and (found := find(Look(*look))):
+                return {"lacks": found, "is_inherited": True}
+        if "looks" not in fields:
+            self._last_harmless = report
+        return known
+
+    def retire_process_of(self, job: Fields) -> None:
+        """Keeps new calls from it, because it may have cached what it has made without a file."""
+        if job["PARAMS"]["resident"]["key"] == self.process_key:
+            self.process_key = secrets.token_hex(8)
+
+    def add_left(self, paths: Iterable[str]) -> None:
+        self._left.update(dict.fromkeys(paths))
+
+    def tell_of_left(self, is_last: bool) -> None:
+        """Call it when no call is open. It names the files the first time, and any further ones at the end."""
+        if self._left and (is_last or not self._has_told):
+            left, self._left = self._left, {}
+            self._has_told = True
+            note(f"calls have left {some_of(left)} on their workers; output_dir= brings back what they write")
+
+
+@functools.cache
+def _tell_of_substitute() -> None:
+    note("some calls run in a substitute directory, because their worker lacks yours; see input= and output_dir=")
+
+
+def some_of(paths: Collection[str]) -> str:
+    """For a message."""
+    names = [os.path.normpath(path) for path in sorted(paths)[:20]]
+    with contextlib.suppress(OSError):
+        names = [name.removeprefix(os.getcwd() + os.sep) for name in names]
+    return ", ".join(map(repr, names)) + (f" and {len(paths) - 20} more" if len(paths) > 20 else "")
+
+
+def report_of_denial(job: Fields) -> Fields:
+    """A confined worker drops the answer of a call that was denied a file, and names that file."""
+    result = job.get("RESULT")
+    path = result.get("DENIED") if isinstance(result, dict) else None
+    found = find(Look(path)) if isinstance(path, str) else None
+    return {"lacks": found} if found else {}
+
+
+def find(look: Look) -> Look | None:
+    """The look with its path on this machine, if it would have found more here."""
+    paths = _paths_of_module(look.path) if look.is_module else [os.path.normpath(os.path.expanduser(look.path))]
+    with contextlib.suppress(OSError, ValueError):
+        for path in paths:
+            # Windows would log in at any server that a path names.
+            if path.startswith("\\") and os.path.splitdrive(path)[0] != os.path.splitdrive(os.getcwd())[0]:
+                continue
+            if not os.path.exists(path) or _sources.is_installed(path):
+                continue
+            # On a shared disk, the file was made after the look.
+            above, mark = look.above or ("", ())
+            if is_within(path, above) and _disks.are_same(tuple(mark), _disks.mark_of(above)):
+                continue
+            if look.entries is None or count_entries(path) > look.entries:
+                return look._replace(path=path)
+    return None
+
+
+def _paths_of_module(name: str) -> list[str]:
+    parts = name.split(".")
+    if not all(part.replace("-", "_").isidentifier() for part in parts):
+        return []
+    stems = [os.path.abspath(os.path.join(entry, *parts)) for entry in sys.path if isinstance(entry, str)]
+    loaded = _sources.globals_of(name).get("__file__")
+    return [loaded] if loaded else [stem + end for stem in stems for end in (*all_suffixes(), os.sep)]
+
+
+def bound_for_home(job: Fields, need: str | None) -> Fields:
+    """The same job, which only a worker with the caller's directory and this path will run. `None`: any own one."""
+    request = base64.b64decode(job["PARAMS"]["resident"]["request"])
+    directory, files, (*others, (_, is_own, _)) = pickle.loads(request)
+    request = pickle.dumps((directory, files, (*others, (_disks.mark_of(directory), is_own, need))), 5)
+    return {**with_resident(job, request=base64.b64encode(request).decode()), "LOCAL": True}
+
+
+def with_resident(job: Fields, **members: object) -> Fields:
+    return {**job, "PARAMS": {**job["PARAMS"], "resident": {**job["PARAMS"]["resident"], **members}}}
+
+
+def refusal(lacks: Look, error: BaseException | None, may_repeat: bool) -> BaseException:
+    """The exception of a call that cannot go home. `except` still catches an `OSError` or `ImportError` of its own."""
+    why = "no worker that shares your directory can run it" if may_repeat else "attempts=1 forbids a second run"
+    if lacks.is_input:
+        why = "with input=, dataset= or output_dir= it runs in a directory that has only its inputs"
+    text = f"the call has missed {lacks.path!r}, and {why}. Send that with input=, and use a relative path"
+    if lacks.is_module:
+        text += "; a module travels if your function has an import statement for it"
+    if isinstance(error, (OSError, ImportError)):
+        name = error.name if isinstance(error, RemoteError) else name_of(type(error))
+        refused: BaseException = remote_error(str(name), text)
+    else:
+        refused = JobError(f"{error}: {text}" if isinstance(error, JobError) else text)
+    refused.__cause__ = error.__cause__ if error else None
+    return refused

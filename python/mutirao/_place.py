@@ -1,0 +1,224 @@
+"""The directory in which a call runs on its worker, and the report on what the call has missed or left there.
+
+A worker does not know which files the caller has, so `_home` judges the report. That follows the answer as JSON, with
+its length in 4 bytes and `END`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import re
+import sys
+from collections.abc import Collection
+from typing import Any, NamedTuple, Optional
+
+from . import _disks, _sources, _spies
+
+END = b"looks"
+
+# The mark of the caller's directory (`None` in a private cluster), whether the call has a directory of its own, and
+# the path for which it must run at home. That is empty if it only needs the directory.
+Terms = tuple[Optional[_disks.Mark], bool, Optional[str]]
+
+# Modules and caches are filled early in a process. So many of its first looks count for all its later calls.
+_MAX_REMEMBERED = 100
+
+_OF_THE_SYSTEM = re.compile(r"/(etc|proc|sys|dev(?!/shm/)|run(?!/media/)|usr|lib\w*|s?bin|System|Library)(/|$)|/tmp$")
+
+
+class Look(NamedTuple):
+    # The path as the caller would have it, or the name of a module.
+    path: str
+    is_module: bool = False
+    # Whether only `input=` can provide it.
+    is_input: bool = False
+    # For a directory that was listed: how many of the caller's entries it may have had.
+    entries: int | None = None
+    # The nearest directory that the worker has, with its mark.
+    above: tuple[str, _disks.Mark] | None = None
+
+
+class NotAtHome(OSError):
+    """The call needs another worker."""
+
+
+def is_within(path: str, directory: str) -> bool:
+    return (path + os.sep).startswith(os.path.join(directory, ""))
+
+
+def count_entries(directory: str) -> int:
+    return sum(name[0] != "." and not name.endswith(("__pycache__", ".py.code")) for name in os.listdir(directory))
+
+
+class Place:
+    def __init__(self, setup: str, modules: Collection[str]) -> None:
+        """`modules`: where the caller has those that have travelled."""
+        self._setup = setup
+        self._modules = modules
+        self._is_confined = os.environ.get("HOME") == os.environ["RESIDENT_DIR"]
+        # With the level between them, `..` is not the home of a confined process.
+        self._substitute = os.path.join(os.path.realpath(os.environ["RESIDENT_DIR"]), "calls", "work")
+        self._has_inputs = bool(os.environ.pop("MUTIRAO_HAS_INPUTS", ""))
+        if self._has_inputs:
+            # Modules may be among the inputs.
+            sys.path.append("")
+        self._wanted: object = None
+        self._callers = self._root = ""
+        self._is_home = self._is_away = self._is_own = self._is_watching = self._has_spies = False
+        self._seen: dict[tuple[_spies.Action, str, bool], bool] = {}
+        self._left: set[str] = set()
+        self._remembered: dict[Look, None] = {}
+        self._usual_report: bytes | None = None
+
+    def enter(self, directory: str, terms: Terms, files: str) -> None:
+        """Call it before each call, with the caller's directory. Raises `NotAtHome`."""
+        mark, self._is_own, need = terms
+        if (directory, mark) != self._wanted:
+            self._wanted = directory, mark
+            self._choose(directory, mark)
+        is_outside = need and not is_within(need, directory)
+        self._is_away = need is not None and (not self._is_home or bool(is_outside) and not os.path.lexists(need))
+        if self._is_away:
+            raise NotAtHome(need or directory)
+        if self._is_own:
+            self._move_to(os.path.join(files, "work"))
+        if self._is_watching and not self._has_spies:
+            self._has_spies = True
+            _spies.install(self._observe)
+
+    def _choose(self, directory: str, mark: _disks.Mark | None) -> None:
+        own = _disks.mark_of(directory)
+        self._callers = directory
+        self._usual_report = None
+        self._is_home = _disks.are_same(own, own if mark is None else mark)
+        is_same_machine = self._is_home and (mark is None or own[0] == mark[0])
+        self._is_watching = self._is_own or self._is_confined or not is_same_machine
+        if own:
+            self._move_to(directory)
+        else:
+            os.makedirs(self._substitute, exist_ok=True)
+            self._move_to(self._substitute)
+
+    def _move_to(self, directory: str) -> None:
+        os.chdir(directory)
+        self._root = os.environ["PWD"] = os.getcwd()
+
+    def _observe(self, action: _spies.Action, path: str, has_worked: bool) -> None:
+        if self._is_watching and "__pycache__" not in path:
+            whole = path if action == "import" else os.path.abspath(path)
+            is_relative = not os.path.isabs(path) and is_within(os.getcwd(), self._root)
+            self._seen[action, whole, has_worked] = is_relative
+            if action == "append" and has_worked and not os.path.getsize(path):
+                # The caller's file may have content.
+                self._seen["read", whole, False] = is_relative
+
+    def notice(self, error: BaseException) -> None:
+        """Compiled libraries open files unseen, but name them in their errors."""
+        with contextlib.suppress(Exception):
+            if isinstance(error, ModuleNotFoundError) and error.name:
+                self._observe("import", error.name, False)
+            elif isinstance(error, OSError) and self._is_watching and not self._is_away:
+                named = [error.filename, error.filename2] if error.filename else re.findall(r"'([^']+)'", str(error))
+                for path in map(os.fsdecode, filter(None, named)):
+                    if not os.path.lexists(path):
+                        self._observe("read", path, False)
+                    if error.errno == errno.EROFS or not os.path.isdir(os.path.dirname(path) or "."):
+                        self._observe("write", path, False)
+
+    def leave(self) -> bytes:
+        """Call it after each call. Returns what follows its answer."""
+        if self._is_away:
+            return _encode({"is_away": True})
+        if not self._is_watching:
+            return b""
+        if self._is_own:
+            # Windows would not let the worker remove the directory.
+            os.chdir(self._setup)
+        elif self._root == self._substitute:
+            with contextlib.suppress(OSError):
+                self._find_new_files()
+        if not self._seen and self._usual_report is not None:
+            return self._usual_report
+        seen, self._seen = self._seen, {}
+        report: dict[str, Any] = {"is_substitute": not self._is_home and not self._is_own}
+        report.update(looks=[], left=[], appended=[], earlier=list(self._remembered))
+        for (action, path, has_worked), is_relative in list(seen.items()):
+            with contextlib.suppress(OSError, ValueError):
+                self._add(report, action, path, has_worked, is_relative)
+        self._remembered.update(dict.fromkeys(report["looks"][: _MAX_REMEMBERED - len(self._remembered)]))
+        self._usual_report = _encode({"earlier": list(self._remembered)}) if self._remembered else b""
+        return _encode(report)
+
+    def _find_new_files(self) -> None:
+        """What compiled code has made, such as an empty database, may stand in for something of the caller."""
+        if os.stat(self._root).st_mtime_ns:
+            # Any further change shows, however coarse the clock is.
+            os.utime(self._root, (0, 0))
+            for name in set(os.listdir(self._root)) - self._left:
+                self._left.add(name)
+                path = os.path.join(self._root, name)
+                if ("write", path, True) not in self._seen or os.path.isdir(path):
+                    self._seen["write", path, True] = self._seen["test", path, False] = True
+
+    def _add(
+        self, report: dict[str, Any], action: _spies.Action, path: str, has_worked: bool, is_relative: bool
+    ) -> None:
+        is_inside = is_within(path, self._root)
+        if action == "import":
+            report["looks"].append(Look(path, is_module=True))
+            return
+        if is_inside and self._is_home and not self._is_own:
+            return
+        if action in ("write", "append") and not has_worked:
+            path = os.path.dirname(path)
+        looks = self._looks_at(path, is_relative)
+        if has_worked and action in ("write", "append"):
+            if self._is_own and is_inside:
+                if action == "append":
+                    report["appended"].append(os.path.relpath(path, self._root).replace(os.sep, "/"))
+            elif looks and (is_inside or looks[0].path != path) and os.path.lexists(path):
+                report["left"].append(looks[0].path)
+            return
+        is_chosen = self._is_own and is_inside and (path != self._root or self._has_inputs)
+        if is_chosen and action in ("test", "list") and os.path.lexists(path):
+            # The call has made it, or lists the inputs that the caller has chosen.
+            return
+        if action == "list" and has_worked:
+            is_unrelated = is_within(path, os.path.dirname(self._root)) and self._root != self._callers
+            looks = [look._replace(entries=0 if is_unrelated else count_entries(path)) for look in looks]
+        report["looks"] += looks
+
+    def _looks_at(self, path: str, is_relative: bool) -> list[Look]:
+        """What the call may have meant by a path of this machine."""
+        is_elsewhere = self._is_own or self._root == self._substitute
+        if is_elsewhere and (is_relative or is_within(path, os.path.dirname(self._root))):
+            return [Look(_moved(path, self._root, self._callers), is_input=self._is_own)]
+        if any(is_within(path, os.path.join(self._setup, name)) for name in ("lib", "site")):
+            return []
+        if is_within(path, os.path.dirname(os.path.dirname(self._setup))):
+            copies = os.path.join(self._setup, "modules")
+            places = {place: os.path.join(copies, re.split(r"[/\\]", place)[-1]) for place in self._modules}
+            meant = [place for place in places if is_within(path, places[place])] or places
+            return list({Look(_moved(path, places[place], place)) for place in meant})
+        home = os.path.expanduser("~")
+        is_setting = path.startswith(os.path.join(home, ".")) or _OF_THE_SYSTEM.match(path)
+        if _sources.is_installed(path) or is_setting and not is_within(path, self._callers):
+            return []
+        above = path
+        while not self._is_confined and not os.path.isdir(above) and above != os.path.dirname(above):
+            above = os.path.dirname(above)
+        # A confined process would be blamed for a look at that directory.
+        look = Look(path, above=None if self._is_confined else (above, _disks.mark_of(above)))
+        return [look, look._replace(path=_moved(path, home, "~"))] if is_within(path, home) else [look]
+
+
+def _moved(path: str, here: str, there: str) -> str:
+    return f"{there}/{os.path.relpath(path, here).replace(os.sep, '/')}"
+
+
+def _encode(report: dict[str, Any]) -> bytes:
+    text = json.dumps(report).encode()
+    return text + len(text).to_bytes(4, "little") + END

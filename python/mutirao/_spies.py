@@ -1,0 +1,119 @@
+"""Tells an observer what the calls of this process ask of the disk, and which modules they do not find.
+
+Audit hooks would miss `stat`, would not tell the outcome, and would slow down every `id()`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+from collections.abc import Callable
+from types import BuiltinFunctionType, FrameType, ModuleType
+from typing import Any, Literal
+
+from . import _sources
+
+Action = Literal["test", "read", "list", "write", "append", "import"]
+
+# It gets the action, the path or the name of the module, and whether that has worked.
+Observer = Callable[[Action, str, bool], None]
+
+_ACTIONS: dict[Any, Action] = {
+    **dict.fromkeys([os.stat, os.lstat, os.access], "test"),
+    # These are built in on Windows.
+    **dict.fromkeys([os.path.exists, os.path.lexists, os.path.isfile, os.path.isdir], "test"),
+    **dict.fromkeys([open, os.open, os.chdir, os.readlink, os.remove, os.unlink, os.rename, os.replace], "read"),
+    **dict.fromkeys([os.listdir, os.scandir], "list"),
+    os.mkdir: "write",
+}
+
+# These modules act for whoever has called them.
+_HELPERS = {"os", "genericpath", "posixpath", "ntpath", "pathlib", "tokenize", "shutil", "importlib", "pkgutil"}
+_HELPERS |= {"zipfile", "zipp"}
+
+# These modules and functions search for sources, programs or links, and do well without.
+_SEARCHERS = {"linecache", "inspect", "zipimport", "site", "tempfile", "joblib.func_inspect"}
+_SEARCHERS |= {"importlib.metadata", "importlib_metadata", "pkg_resources"}
+_SEARCHES = {"realpath", "resolve", "which", "_path_stat", "_fill_cache"}
+
+
+def install(observer: Observer) -> None:
+    """Replaces the functions wherever a loaded module has them. Call it once."""
+    spies = {id(real): _Spy(real, observer) for real in _ACTIONS if isinstance(real, BuiltinFunctionType)}
+    holders: list[Any] = [module for module in sys.modules.values() if type(module) is ModuleType]
+    for module, name in (("pathlib", "_NormalAccessor"), ("glob", "_StringGlobber")):
+        holders.append(getattr(sys.modules.get(module), name, object))
+    for holder in holders:
+        for name, value in list(vars(holder).items()):
+            if spy := spies.get(id(value.__func__ if type(value) is staticmethod else value)):
+                setattr(holder, name, spy)
+    for able in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks, os.supports_effective_ids):
+        able.update([spies[id(real)] for real in able if id(real) in spies])
+    sys.meta_path.append(_LastFinder(observer))
+
+
+class _Spy:
+    """Like a built-in function, it does not become a method in a class."""
+
+    def __init__(self, real: BuiltinFunctionType, observer: Observer) -> None:
+        functools.update_wrapper(self, real)
+        self._real = real
+        self._observer = observer
+
+    def __reduce__(self) -> str:
+        return self._real.__name__
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            value = self._real(*args, **kwargs)
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
+            self._tell(args, kwargs, has_worked=False)
+            raise
+        self._tell(args, kwargs, has_worked=value is not False)
+        return value
+
+    def _tell(self, args: tuple[Any, ...], kwargs: dict[str, Any], has_worked: bool) -> None:
+        action = _ACTIONS[self._real]
+        if self._real.__name__ == "open":
+            action = _action_of(args[1] if len(args) > 1 else kwargs.get("flags", kwargs.get("mode", "r")))
+        if has_worked and action in ("test", "read") or kwargs.get("dir_fd") is not None:
+            return
+        # The path may be a descriptor, and the current directory may be gone.
+        with contextlib.suppress(TypeError, ValueError, OSError):
+            path = args[0] if args else kwargs.get("file", kwargs.get("path"))
+            if path != "" and _asker(sys._getframe(2)):
+                self._observer(action, os.fsdecode("." if path is None else path), has_worked)
+
+
+def _action_of(mode: str | int) -> Action:
+    if isinstance(mode, int):
+        return "append" if mode & os.O_APPEND else "write" if mode & os.O_CREAT else "read"
+    return "append" if "a" in mode else "write" if "w" in mode or "x" in mode else "read"
+
+
+def _asker(frame: FrameType | None) -> FrameType | None:
+    """The code that wants to know. `None` if the answer has no bearing on the result."""
+    while frame:
+        module = str(frame.f_globals.get("__name__"))
+        top = module.partition(".")[0]
+        runs_calls = module == "mutirao._executor" or frame.f_code.co_name == "_call"
+        if module in _SEARCHERS or top == "mutirao" and not runs_calls:
+            break
+        if top not in _HELPERS:
+            return frame
+        frame = None if frame.f_code.co_name in _SEARCHES else frame.f_back
+    return None
+
+
+class _LastFinder:
+    def __init__(self, observer: Observer) -> None:
+        self._observer = observer
+        self._sent = os.path.join(os.environ["SETUP_DIR"], "site")
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        # Libraries try many optional modules.
+        asker = _asker(sys._getframe(1))
+        if asker and not _sources.is_installed(file := asker.f_code.co_filename) and not file.startswith(self._sent):
+            self._observer("import", name, False)

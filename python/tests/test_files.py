@@ -1,0 +1,146 @@
+"""The files of calls, and calls on workers that lack the caller's directory."""
+
+import os
+import time
+from pathlib import Path
+
+import joblib
+import mutirao
+import pytest
+import test_labs
+from nodes import until
+from test_executor import printed_by
+
+labs = test_labs.labs
+in_labs = test_labs.pytestmark
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("data/a.csv", "genomes/b", "unsent.txt"):
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text(name)
+
+
+@pytest.fixture
+def confined(nodes, monkeypatch):
+    """A master whose only worker cannot read the project."""
+    master = nodes.master("master")
+    nodes.worker(master, "confined", "--slots=1", "--confine")
+    monkeypatch.setenv("NODE_TO", master.address)
+    return master
+
+
+def check_files():
+    def work(name, size):
+        listed = sorted(os.listdir())
+        Path(name).write_text(Path("data/a.csv").read_text() * size)
+        os.remove("data/a.csv")
+        os.symlink("../../..", "up")
+        return listed, Path("genomes/b").read_text() * size, 1 / size
+
+    with mutirao.Executor(input="data/a.csv", dataset=Path("genomes"), output_dir="out") as pool:
+        for name, size in (("data/small", 1), ("output", 5000)):
+            assert pool.submit(work, name, size).result() == (["data", "genomes"], "genomes/b" * size, 1 / size)
+            assert Path("out", name).read_text() == "data/a.csv" * size
+        assert isinstance(pool.submit(work, "failed", 0).exception(), ZeroDivisionError)
+        Path("data/a.csv").write_text("new")
+        assert pool.submit(lambda _: Path("data/a.csv").read_text(), bytes(1 << 20)).result() == "new"
+        with pytest.raises(mutirao.JobError, match="unsent.txt.*input="):
+            pool.submit(os.path.exists, "unsent.txt").result()
+    assert sorted(os.listdir("out")) == ["data", "failed", "output"]
+
+
+def test_each_call_gets_its_own_inputs_and_its_files_come_back(cluster):
+    check_files()
+    with joblib.parallel_config(backend="mutirao", output_dir="out"):
+        joblib.Parallel(2)(joblib.delayed(Path(name).write_text)(name) for name in "ab")
+    assert Path("out/b").read_text() == "b"
+    with pytest.raises(FileNotFoundError, match="absent"):
+        mutirao.Executor(input=["absent"])
+
+
+@in_labs
+def test_a_neighbour_gets_and_returns_the_same_files(labs):
+    check_files()
+
+
+def test_calls_that_write_one_name_lose_nothing(cluster):
+    def add():
+        with open("log", "a") as log:
+            log.write("done")
+
+    with mutirao.Executor(output_dir="out") as pool:
+        list(pool.map(Path("same").write_text, "abc"))
+        assert sorted(path.read_text() for path in Path("out").iterdir()) == list("abc")
+        pool.submit(add).result()
+        assert "several calls append to 'log'" in str(pool.submit(add).exception())
+
+
+def test_a_call_that_changes_a_dataset_fails(cluster, tmp_path):
+    with mutirao.Executor(dataset=[tmp_path / "genomes"]) as pool, pytest.raises(mutirao.JobError, match="changed"):
+        pool.submit(Path("genomes/b").write_text, "other").result()
+
+
+LOOKS = """
+    import glob, importlib, os, pathlib, sqlite3, mutirao, beside
+    def quietly(look):
+        try:
+            return bool(look())
+        except Exception:
+            return False
+    absolute = os.path.abspath("unsent.txt")
+    looks = [
+        lambda: glob.glob("*.txt"),
+        lambda: list(pathlib.Path("data").iterdir()),
+        lambda: open("unsent.txt").read(),
+        lambda: sqlite3.connect("unsent.txt") and os.path.getsize("unsent.txt"),
+        lambda: os.stat(absolute),
+        lambda: importlib.import_module("".join(["plug", "in"])),
+    ]
+    with mutirao.Executor() as pool:
+        for look in looks:
+            print(pool.submit(quietly, look).exception())
+        # Only the first of these imports the module.
+        for call in [pool.submit(lambda: beside.HAS_DATA) for _ in range(2)]:
+            print(call.exception())
+        print(pool.submit(lambda: os.path.exists("absent") or pathlib.Path("left.bin").write_text("a")).result())
+"""
+
+
+@in_labs
+def test_a_call_that_misses_a_file_of_the_caller_has_no_result_without_a_home(confined, tmp_path):
+    Path("plugin.py").touch()
+    Path("beside.py").write_text("import pathlib\nHAS_DATA = pathlib.Path(__file__).with_name('data').exists()")
+    out, notes = printed_by(tmp_path, LOOKS)
+    *errors, last = out.splitlines()
+    assert len(errors) == 8 and all(str(tmp_path) in error and "input=" in error for error in errors), out
+    assert last == "1" and notes.count("substitute directory") == notes.count("left 'left.bin'") == 1
+
+
+@in_labs
+def test_home_is_the_own_worker_that_has_the_directory(confined, nodes):
+    nodes.worker(confined, "desk", "--slots=1", "--has=desk")
+    with mutirao.Executor(needs="desk") as other, mutirao.Executor() as pool:
+        in_the_way = other.submit(time.sleep, 3600)
+        try:
+            until("the slot at home is taken", in_the_way.running)
+            call = pool.submit(os.path.exists, "data")
+            until("the other worker has refused the call", lambda: "does not see" in confined.log())
+        finally:
+            in_the_way.cancel()
+        assert call.result() is True
+
+
+def test_a_kept_result_brings_its_files_until_an_input_changes(cluster):
+    def run():
+        with mutirao.Executor(batch="with-files", update=True, input=".", dataset="genomes", output_dir="out") as pool:
+            job = pool.submit(lambda: Path("made").write_text("a" * 5000) and os.environ["JOB_ID"]).result()
+        Path("out/made").unlink()
+        return job
+
+    first = run()
+    assert run() == first
+    Path("genomes/b").write_text("other")
+    assert run() != first
