@@ -4,6 +4,7 @@ pub(crate) mod after;
 pub mod batch;
 pub mod checkpoint;
 pub(crate) mod copies;
+pub mod conda;
 pub mod datasets;
 pub mod files;
 pub(crate) mod history;
