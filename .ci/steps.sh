@@ -159,6 +159,7 @@ documentation() {
 ignored_tests() {
     local left_out=("${with_other_programs[@]}" a_release_writes_its_fixture)
     if [ "$(id -u)" != 0 ]; then left_out+=(becomes_another_user); fi
+    has micromamba || left_out+=(conda::)
     needs_small_programs
     build_programs
     cargo test --test it -- --ignored "${left_out[@]/#/--skip=}"

@@ -12,6 +12,7 @@ mod class;
 mod cli;
 #[cfg(unix)]
 mod compatibility;
+mod conda;
 #[cfg(target_os = "linux")]
 mod demo;
 pub(crate) mod doctor;

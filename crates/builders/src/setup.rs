@@ -344,6 +344,9 @@ pub fn add_abilities(stock: &mut mutirao_wire::needs::Stock) {
     }
     let _: Result<(), String> = stock.named.add(mutirao_wire::datasets::NEED);
     let _: Result<(), String> = stock.named.add(mutirao_wire::setup::NEED_OUTPUTS);
+    if cfg!(unix) {
+        let _: Result<(), String> = stock.named.add(mutirao_wire::conda::NEED);
+    }
 }
 
 /// The settings for storage that programs give in [`Security`].

@@ -103,6 +103,12 @@ impl Workspace {
         self.root.join("files")
     }
 
+    /// The conda environment of the command, if it has one.
+    #[doc(hidden)]
+    pub fn environment(&self) -> Option<&super::setup::Environment> {
+        self.setups.as_ref()?.environment.as_ref()
+    }
+
     /// Notes that the inputs have arrived. `input`: the name of [`JobFiles::input`].
     #[doc(hidden)]
     pub fn set_inputs(&self, input: Option<&Path>) {

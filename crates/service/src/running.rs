@@ -89,9 +89,7 @@ pub(super) struct Running {
     pub(super) allotment: Option<Arc<mutirao_wire::needs::Allotment>>,
     /// Time at which the run must stop, unless it has a setup.
     deadline: Instant,
-    /// When it has begun to run or await its setup, and how long that has taken.
-    setup_begun: OnceLock<Instant>,
-    setup_took: OnceLock<Duration>,
+    setup_time: Mutex<SetupTime>,
     /// The time limit of its service, if that ends before its own.
     service_limit: Option<Duration>,
     pub(super) counts: Arc<Counts>,
@@ -106,6 +104,13 @@ pub(super) struct Running {
     report: Arc<dyn Report>,
     state: Mutex<State>,
     changed: Condvar,
+}
+
+/// How long a run has worked on its setups, or waited for them.
+#[derive(Default)]
+struct SetupTime {
+    of_ended: Duration,
+    current_since: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -155,8 +160,7 @@ impl Running {
             run,
             workspace,
             deadline,
-            setup_begun: OnceLock::new(),
-            setup_took: OnceLock::new(),
+            setup_time: Mutex::default(),
             service_limit,
             counts,
             is_inner: false,
@@ -171,17 +175,22 @@ impl Running {
 
     /// Time at which the run must stop. It moves on during a setup.
     pub(super) fn deadline(&self) -> Instant {
-        let Some(begun) = self.setup_begun.get() else { return self.deadline };
-        let took = self.setup_took.get().copied().unwrap_or_else(|| begun.elapsed());
+        let time = self.setup_time();
+        let took = time.of_ended + time.current_since.map_or(Duration::ZERO, |begun| begun.elapsed());
         self.deadline + took.min(mutirao_wire::setup::time_limit(self.run.timeout))
     }
 
-    /// Does `work` in the time that a setup has. Call it at most once.
+    /// Does `work` in the time that the setups of a run have together.
     pub(super) fn in_time_of_setup<T>(&self, work: impl FnOnce() -> T) -> T {
-        let begun = self.setup_begun.get_or_init(Instant::now);
+        let begun = *self.setup_time().current_since.insert(Instant::now());
         let result = work();
-        self.setup_took.get_or_init(|| begun.elapsed());
+        let mut time = self.setup_time();
+        *time = SetupTime { of_ended: time.of_ended + begun.elapsed(), current_since: None };
         result
+    }
+
+    fn setup_time(&self) -> MutexGuard<'_, SetupTime> {
+        self.setup_time.lock().expect("no holder of this lock panics")
     }
 
     pub(super) fn files(&self) -> Option<&JobFiles> {

@@ -1,5 +1,7 @@
 //! What one confined command may use. Its owner sends this to the guard, which enforces it.
 
+use std::env;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -68,16 +70,20 @@ impl Cell {
     /// Takes the owner's variables from a new guard, whose commands inherit the rest.
     #[cfg(unix)]
     pub(crate) fn clear_variables(&self, guard: &mut std::process::Command) {
-        use std::env;
         let harmless = ["LANG", "LC_ALL", "TZ", "LD_LIBRARY_PATH", "MUTIRAO_LANDLOCK_ABI"];
         let kept = harmless.into_iter().chain(crate::THREAD_VARIABLES);
         guard.env_clear().envs(kept.filter_map(|name| Some((name, env::var_os(name)?))));
         guard.envs(["USER", "LOGNAME"].map(|name| (name, &*USER)));
+        guard.envs(self.search_path().map(|path| ("PATH", path)));
+    }
+
+    /// The `PATH` of a command that sets none: those directories of the owner's that it can read.
+    pub fn search_path(&self) -> Option<OsString> {
         let open = || super::PROGRAMS.iter().map(Path::new).chain(self.shared.iter().map(AsRef::as_ref));
         let is_open = |dir: &PathBuf| dir.canonicalize().is_ok_and(|dir| open().any(|open| dir.starts_with(open)));
         let path = env::var_os("PATH").unwrap_or_default();
         let dirs = env::split_paths(&path).filter(is_open).chain(["/usr/bin".into(), "/bin".into()]);
-        guard.envs(env::join_paths(dirs).map(|path| ("PATH", path)));
+        env::join_paths(dirs).ok()
     }
 }
 

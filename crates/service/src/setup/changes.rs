@@ -1,4 +1,5 @@
-//! Tells whether files have changed, without reading them. Python's caches do not count, because any import may write them.
+//! Tells whether files have changed, without reading them. The caches of Python and of fonts do not count, because any
+//! import or plot may write them.
 
 use std::fs::Metadata;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,7 +9,7 @@ use std::path::Path;
 use super::contents::walk;
 
 pub(super) fn is_cache(path: &Path) -> bool {
-    path.ends_with("__pycache__")
+    path.ends_with("__pycache__") || path.ends_with("var/cache/fontconfig")
 }
 
 /// Stands for the kind, mode, size and time of an entry. It also notices a write that restores the time, if the file

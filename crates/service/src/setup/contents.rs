@@ -222,6 +222,11 @@ pub(super) fn survey(root: &Path) -> io::Result<Vec<PathBuf>> {
     record.write(root).map(|()| made)
 }
 
+/// Lets the age of a directory begin anew.
+pub(super) fn renew(root: &Path) -> io::Result<()> {
+    File::options().write(true).open(root.join(RECORD))?.set_modified(SystemTime::now())
+}
+
 /// The time since the last setup in a directory, and its size then. Both are highest if it has no record.
 pub(super) fn age_and_bytes(root: &Path) -> (Duration, u64) {
     let age = || Some(root.join(RECORD).metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default());

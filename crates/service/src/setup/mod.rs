@@ -15,6 +15,7 @@
 
 mod changes;
 mod contents;
+mod environment;
 mod products;
 
 use std::collections::{HashSet, VecDeque};
@@ -24,6 +25,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+pub use environment::Environment;
+pub(crate) use environment::Installed;
 use mutirao_sorted::Order;
 use mutirao_wire::Json;
 use mutirao_wire::datasets::IN_PLACE;
@@ -37,7 +40,7 @@ use crate::Failure;
 const FAILURE_LASTS: Duration = Duration::from_secs(30);
 
 /// How often a job that waits for the setup of another one checks whether it is still wanted.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// A directory is deleted when it has not been prepared for this long, or when so many others are newer.
 const KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -136,6 +139,7 @@ pub struct Access {
     pub params: Json,
     /// It is set when the inputs have arrived, if the job has any.
     pub given: OnceLock<Given>,
+    pub environment: Option<Environment>,
 }
 
 /// Keeps a directory as it is, until it is dropped.
@@ -193,10 +197,18 @@ impl Access {
     pub fn without_inputs(&self, params: &Json) -> Option<Lease> {
         let Preparation { setup, resident, python } = serde_json::from_str(params.as_str()).ok()?;
         resident.filter(|resident| !resident.has_inputs)?;
-        let purpose = self.purpose(&setup?, python.as_deref(), true);
+        let installed = match &self.environment {
+            Some(environment) => Some(self.ready_environment(environment)?),
+            None => None,
+        };
+        let purpose = self.purpose(&setup?, python.as_deref(), true, installed.as_ref().map(Lease::dir));
         let mut table = self.setups.table();
         let entry = table.dirs.iter_mut().find(|entry| entry.purpose == purpose)?;
-        matches!(entry.state, State::Ready(_)).then(|| self.lease(entry, &purpose))
+        let lease = matches!(entry.state, State::Ready(_)).then(|| self.lease(entry, &purpose))?;
+        if let Some(environment) = &self.environment {
+            *locked(&environment.reserved) = installed;
+        }
+        Some(lease)
     }
 
     /// The setup of the job, unless its parameters are wrong.
@@ -219,13 +231,19 @@ impl Access {
         is_resident: bool,
         is_stopped: impl Fn() -> bool,
     ) -> Result<Option<Lease>, Failure> {
-        let purpose = self.purpose(setup, python, is_resident);
+        let environment = self.installed().map(|installed| installed.dir.clone());
+        self.take_for(setup, self.purpose(setup, python, is_resident, environment), is_stopped)
+    }
+
+    fn take_for(
+        &self,
+        setup: &Setup,
+        purpose: Purpose,
+        is_stopped: impl Fn() -> bool,
+    ) -> Result<Option<Lease>, Failure> {
         let mut table = self.setups.table();
         loop {
-            let is_unshared = table.unshared.contains(&purpose);
-            let at =
-                table.dirs.iter().position(|entry| entry.serves(setup, &purpose) && !(is_unshared && entry.users > 0));
-            let at = at.unwrap_or_else(|| table.assign(&purpose, &self.setups.place));
+            let at = table.find(setup, &purpose).unwrap_or_else(|| table.assign(&purpose, &self.setups.place));
             table.preparations += 1;
             let number = table.preparations;
             let entry = &mut table.dirs[at];
@@ -247,8 +265,10 @@ impl Access {
 
     /// The setup of a resident command keeps its directory up to date itself: Python's packages outlast a change of the
     /// caller's modules and variables.
-    fn purpose(&self, setup: &Setup, python: Option<&str>, is_resident: bool) -> Purpose {
+    fn purpose(&self, setup: &Setup, python: Option<&str>, is_resident: bool, environment: Option<PathBuf>) -> Purpose {
         let mut text = spelled("(%, %, %, %)", &[&self.owner, &setup.name, &setup.command, &python]).0;
+        // What a setup makes may name the path of its conda environment.
+        text.extend(environment.map(|dir| spelled(" in %", &[&dir]).0));
         let mut version = String::new();
         if !is_resident {
             let params = self.params.value();
@@ -298,6 +318,12 @@ fn success_in(root: &Path, version: &str) -> Option<u64> {
 }
 
 impl Table {
+    /// The place of a directory that a further job may use, or wait for.
+    fn find(&self, setup: &Setup, purpose: &Purpose) -> Option<usize> {
+        let is_unshared = self.unshared.contains(purpose);
+        self.dirs.iter().position(|entry| entry.serves(setup, purpose) && !(is_unshared && entry.users > 0))
+    }
+
     /// Gives a run a directory of its family, if possible one with the same inputs. Returns its place in the table.
     fn assign(&mut self, purpose: &Purpose, place: &Path) -> usize {
         let has_returned = self.displaced.contains(purpose);
@@ -331,6 +357,12 @@ impl Lease {
     pub(crate) fn is_current(&self) -> bool {
         let left = success_in(&self.root(), &self.purpose.version);
         left.is_some() && left == changes::fingerprint(&self.dir(), |_| {}).ok()
+    }
+
+    /// Makes it the last directory to be deleted.
+    pub(crate) fn note_use(&self) {
+        // At worst, the setup has to run again.
+        let _: io::Result<()> = contents::renew(&self.root());
     }
 
     /// Keeps later runs from all that the setups of this family have made so far.
@@ -424,6 +456,7 @@ mod tests {
                 run: run.to_owned(),
                 params: Json::null(),
                 given: OnceLock::new(),
+                environment: None,
             };
             access.take(&Setup::default(), None, false, || true)
         }

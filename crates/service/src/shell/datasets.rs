@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use mutirao_os::version_of;
 use mutirao_wire::cause::Cause;
+use mutirao_wire::conda;
 use mutirao_wire::datasets::{IN_PLACE, SENT};
 use serde_json::Value;
 
@@ -66,7 +67,8 @@ impl Shell {
         context: &Context,
         work: impl FnOnce() -> Result<Value, Failure>,
     ) -> Result<Value, Failure> {
-        let names_some = params[SENT].as_array().is_some_and(|names| !names.is_empty());
+        let is_shown = |name: &Value| name != conda::BUNDLE || params[conda::MEMBER].is_null();
+        let names_some = params[SENT].as_array().is_some_and(|names| names.iter().any(is_shown));
         let has_directory = params["resident"].is_null() || params["resident"]["has_outputs"] == true;
         if names_some && (sent(context).is_empty() || !has_directory) {
             return Err(Failure::refused(

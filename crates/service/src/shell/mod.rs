@@ -1,5 +1,6 @@
 //! `shell`: runs any command of the operating system, if the owner of this node allows it.
 
+mod conda;
 mod datasets;
 mod denial;
 mod gpus;
@@ -50,7 +51,7 @@ const SHUTDOWN_SPREADS: Duration = Duration::from_secs(2);
 /// that is stopped fails with what it has printed, without `EXIT` and `SIGNAL`.
 ///
 /// With `setup`, another command runs first, once for all jobs of a run. With `resident` too, the process stays for the
-/// next job. See [`mutirao_wire::setup`].
+/// next job. See [`mutirao_wire::setup`]. With `conda`, all of them run in an environment: [`mutirao_wire::conda`].
 ///
 /// `shell.guest` is the same for the command of a confined neighbour, and `shell.isolated` for a speculative attempt.
 #[derive(Default)]
@@ -60,6 +61,7 @@ pub(super) struct Shell {
     /// Why this machine cannot confine commands.
     obstacle: Option<String>,
     residents: Residents,
+    unattended: conda::Unattended,
 }
 
 /// A command that is ready to start.
@@ -100,14 +102,15 @@ impl Service for Shell {
     }
 
     fn call(&self, method: &str, params: &Value, context: &Context) -> Result<Value, Failure> {
-        self.with_datasets(method, params, context, || {
+        let work = || {
             if !params["setup"].is_null() || !params["resident"].is_null() {
                 return self.run_prepared(method, params, context);
             }
             let (command, input) = read_for(params, context)?;
             let start = self.equip(command, method, params, context)?;
             run(&start.command, input.as_deref(), start.cell(), context)
-        })
+        };
+        self.with_datasets(method, params, context, || self.with_conda(params, context, work))
     }
 }
 
@@ -118,7 +121,7 @@ impl Service for Shell {
 /// Those of [`Confinement::prepare`].
 pub fn confining_shell(mut terms: Confinement, private: &[PathBuf]) -> Result<Box<dyn Service>, String> {
     let obstacle = terms.prepare(private)?;
-    Ok(Box::new(Shell { confinement: Some(terms), obstacle, residents: Residents::default() }))
+    Ok(Box::new(Shell { confinement: Some(terms), obstacle, ..Shell::default() }))
 }
 
 impl Shell {
@@ -138,12 +141,16 @@ impl Shell {
             command.envs(crate::allotment::variables(context.0.allotment.as_deref()));
         }
         let stay = self.terms(method).map(|terms| Stay::new(terms, method, &mut command, context)).transpose();
-        let stay = stay.map_err(|why| Failure::refused(format!("the command cannot run confined: {why}")))?;
+        let mut stay = stay.map_err(|why| Failure::refused(format!("the command cannot run confined: {why}")))?;
         if let Some(files) = context.files() {
             files.named().for_each(|(name, path)| set_unless_given(&mut command, name, path));
             if command.get_current_dir().is_none() {
                 command.current_dir(&files.dir);
             }
+        }
+        if let Some(installed) = conda::installed(context) {
+            conda::activation::apply(&installed.dir, &mut command, stay.as_mut().map(|stay| &mut stay.cell))
+                .map_err(|error| Failure::broken(format!("cannot activate the conda environment: {error}")))?;
         }
         let slots = context.0.allotment.as_ref().map(|it| u64::from(it.needs.slots())).filter(|slots| *slots > 1);
         if let Some(threads) = slots.or_else(|| params["threads"].as_u64()) {
@@ -343,6 +350,10 @@ fn limit_passed(end: &End, cell: Option<&Cell>, context: &Context) -> Option<Str
         let limit = bytes_text(limit);
         return Some(format!("killed at {used} of memory, because it has asked for only {limit}; raise --memory"));
     }
+    guest_limit_passed(end, cell)
+}
+
+fn guest_limit_passed(end: &End, cell: Option<&Cell>) -> Option<String> {
     let excess = end.excess.and(cell).map(|cell| format!("it has more than {} of memory", bytes_text(cell.memory)));
     excess.as_ref().or(end.breach.as_ref()).map(|why| format!("killed, because {why} (--guest-limit of the worker)"))
 }

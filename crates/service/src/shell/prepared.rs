@@ -18,11 +18,11 @@ use crate::{Context, Failure, pythons, set_unless_given};
 /// The variable that names the directory of the setup.
 const SETUP_DIR: &str = "SETUP_DIR";
 
-fn failed(why: impl std::fmt::Display) -> Failure {
+pub(super) fn failed(why: impl std::fmt::Display) -> Failure {
     Failure::refused(format!("{SETUP_FAILED}: {why}"))
 }
 
-fn unusable(error: io::Error) -> Failure {
+pub(super) fn unusable(error: io::Error) -> Failure {
     failed(format!("cannot use its directory: {error}"))
 }
 
@@ -104,6 +104,13 @@ impl Shell {
             lease.update(context.files().map(|files| &*files.dir), access.given(), is_reused).map_err(unusable)?;
             let mut work = || self.set_up(setup, python, method, params, &lease, context).map(|()| Value::Null);
             super::datasets::shown_in(&lease.dir(), &access.given().datasets, &mut work)?;
+            let is_confined = self.terms(method).is_some();
+            if access.installed().is_some_and(|installed| !installed.made.is_intact(is_confined)) {
+                return Err(failed(
+                    "it has changed the conda environment, which other runs use too; install into $SETUP_DIR, or add \
+                     the package to the file of the environment",
+                ));
+            }
             self.check_datasets_in_place(method, params)
         };
         let is_reused = params["dir"].as_str().is_none_or(|dir| dir == ".") && lease.is_current();

@@ -152,8 +152,8 @@ impl Residents {
         context: &Context,
         start: impl FnOnce() -> Result<Start, Failure>,
     ) -> Result<Value, Failure> {
-        let key =
-            format!("{:?}", (lease.number, &resident.key, resident.has_outputs, &params["env"], &context.0.allotment));
+        let setups = (lease.number, super::conda::installed(context).map(|installed| installed.number));
+        let key = format!("{:?}", (setups, &resident.key, resident.has_outputs, &params["env"], &context.0.allotment));
         let mut pool = locked(&self.0);
         let found = pool.idle.iter().rposition(|it| it.key == key && !it.tree.has_ended());
         let idle = found.map(|at| pool.idle.remove(at));

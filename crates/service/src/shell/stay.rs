@@ -23,17 +23,11 @@ pub(super) struct Stay {
 impl Stay {
     /// Makes the cell, and sets the directory and the variables of the command. Fails if it cannot run in there.
     pub(super) fn new(terms: &Confinement, method: &str, command: &mut Command, run: &Context) -> io::Result<Stay> {
-        let for_slots = |limit: u64| limit.saturating_mul(run.slots().into());
-        let memory = run.memory_limit().unwrap_or(for_slots(terms.limits.usual_memory));
-        if memory > for_slots(terms.limits.memory) {
-            let limit = bytes_text(for_slots(terms.limits.memory));
-            return Err(io::Error::other(format!("it asks for more memory than {limit} (--guest-limit)")));
-        }
-        let home = private_dir_in(&place_of_homes())?;
+        let mut stay = Stay::apart(terms, method, command, run)?;
         let files = run.files().map(|files| files.dir.canonicalize()).transpose()?;
         let is_shared = |dir: PathBuf| terms.shared.iter().any(|shared| dir.starts_with(shared));
         match command.get_current_dir().filter(|dir| *dir != Path::new(".")) {
-            None => _ = command.current_dir(files.as_deref().unwrap_or(home.path())),
+            None => _ = command.current_dir(files.as_deref().unwrap_or(&stay.cell.home)),
             Some(dir) if dir.canonicalize().is_ok_and(is_shared) => {}
             // In any other directory, a command such as `ls` would succeed with a wrong result.
             Some(dir) => {
@@ -41,16 +35,30 @@ impl Stay {
                 return Err(io::Error::other(format!("its directory {} is not shared; {advice}", dir.display())));
             }
         }
-        let mut own = Vec::from_iter(files.into_iter().chain([home.path().to_owned()]));
+        stay.cell.own.splice(..0, files);
         let workspace = run.0.workspace.as_ref().map(|workspace| workspace.root.clone());
-        let mut output = None;
         if let Some((files, root)) = run.files().filter(|it| !it.output.starts_with(&it.dir)).zip(workspace.as_ref()) {
             // The worker writes in `root`, so the command must not be able to put links there.
             let place = private_dir_in(&root.canonicalize()?)?;
             set_unless_given(command, "OUTPUT", place.path().join(OUTPUT_FILE));
-            own.push(place.path().to_owned());
-            output = Some((place, files.output.clone()));
+            stay.cell.own.push(place.path().to_owned());
+            stay.output = Some((place, files.output.clone()));
         }
+        stay.cell.workspace = workspace;
+        stay.cell.devices = devices(command, run)?;
+        stay.cell.memory = run.memory_limit().unwrap_or(stay.cell.memory);
+        Ok(stay)
+    }
+
+    /// A cell that may outlast the run. It has none of its files and devices, and at least the usual memory.
+    pub(super) fn apart(terms: &Confinement, method: &str, command: &mut Command, run: &Context) -> io::Result<Stay> {
+        let for_slots = |limit: u64| limit.saturating_mul(run.slots().into());
+        let memory = run.memory_limit().unwrap_or(for_slots(terms.limits.usual_memory));
+        if memory > for_slots(terms.limits.memory) {
+            let limit = bytes_text(for_slots(terms.limits.memory));
+            return Err(io::Error::other(format!("it asks for more memory than {limit} (--guest-limit)")));
+        }
+        let home = private_dir_in(&place_of_homes())?;
         command.env("HOME", home.path()).env("TMPDIR", home.path());
         let may_run_unconfined = matches!(method, GUEST | ISOLATED);
         if may_run_unconfined {
@@ -62,18 +70,18 @@ impl Stay {
             scratch: scratch.path().to_owned(),
             has_namespaces: missing_namespaces().is_none(),
             home: home.path().to_owned(),
-            own,
-            workspace,
+            own: vec![home.path().to_owned()],
+            workspace: None,
             shared: terms.shared.clone(),
-            devices: devices(command, run)?,
+            devices: Vec::new(),
             has_network: terms.has_network,
             is_guest: method == GUEST,
             may_run_unconfined,
-            memory,
+            memory: memory.max(for_slots(terms.limits.usual_memory)),
             disk: for_slots(terms.limits.disk),
             processes: for_slots(terms.limits.processes),
         };
-        Ok(Stay { cell, _dirs: [home, scratch], output })
+        Ok(Stay { cell, _dirs: [home, scratch], output: None })
     }
 }
 

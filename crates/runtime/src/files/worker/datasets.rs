@@ -2,17 +2,17 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use mutirao_files::datasets::{Dataset, Wanted};
 use mutirao_files::link::Peer;
 use mutirao_files::{Name, Object, listing, refused};
 use mutirao_service::Workspace;
-use mutirao_service::setup::Given;
+use mutirao_service::setup::{Environment, Given};
 use mutirao_sorted::Order;
 use mutirao_wire::setup::Setup;
-use mutirao_wire::{Json, datasets};
+use mutirao_wire::{Json, conda, datasets};
 
 use super::Supply;
 
@@ -26,19 +26,26 @@ pub(super) fn named_in(params: &Json) -> Vec<Name> {
     names
 }
 
-/// Fetches what is missing of these datasets, and gives them to the workspace.
+/// The environment whose bundle this dataset is. No command sees such a one.
+fn environment_of<'w>(wanted: &Wanted, workspace: &'w Workspace) -> Option<&'w Environment> {
+    if wanted.name.at_top() == Some(conda::BUNDLE) { workspace.environment() } else { None }
+}
+
+/// Fetches what is missing of these datasets, and gives them to the workspace. Returns the time that a bundle has taken.
 pub(super) fn provide(
     supply: &Supply,
     peer: &Peer<'_>,
     wanted: &[Arc<Wanted>],
     workspace: &Workspace,
-) -> io::Result<()> {
+) -> io::Result<Duration> {
     let Supply { shared, scope, order, .. } = supply;
     if wanted.len() < supply.datasets.len() {
         return Err(refused("PARAMS names a dataset that is not among the inputs"));
     }
     let mut all: Vec<Arc<dyn mutirao_service::Dataset>> = Vec::new();
+    let mut time_of_bundle = Duration::ZERO;
     for wanted in wanted {
+        let begun = Instant::now();
         let user = scope.record_name(order.owner.as_deref().unwrap_or_default());
         let attempt = || shared.datasets.provide(&user, wanted, &shared.store, &|sink| peer.get(sink), peer.pulse);
         let dataset = match attempt() {
@@ -48,15 +55,22 @@ pub(super) fn provide(
             }
             provided => provided,
         };
-        all.push(Arc::new(Fetched(dataset?)));
+        let dataset: Arc<dyn mutirao_service::Dataset> = Arc::new(Fetched(dataset?));
+        if let Some(environment) = environment_of(wanted, workspace) {
+            environment.bundle.get_or_init(|| dataset);
+            time_of_bundle = begun.elapsed();
+        } else {
+            all.push(dataset);
+        }
     }
     workspace.datasets.get_or_init(|| all);
-    Ok(())
+    Ok(time_of_bundle)
 }
 
 /// Gives a setup the datasets that all jobs have, or only those that have a part in its named inputs.
 pub(super) fn give_to_setup(setup: &Setup, wanted: &[Arc<Wanted>], workspace: &Workspace, given: &mut Given) {
-    for (wanted, dataset) in wanted.iter().zip(workspace.datasets.get().into_iter().flatten()) {
+    let shown = wanted.iter().filter(|wanted| environment_of(wanted, workspace).is_none());
+    for (wanted, dataset) in shown.zip(workspace.datasets.get().into_iter().flatten()) {
         let is_named = |paths: &Vec<String>| paths.iter().any(|path| overlaps(&wanted.name, path));
         if setup.inputs.as_ref().map_or_else(|| setup.datasets.contains(&listing::escape(&wanted.name)), is_named) {
             given.digest = Object::of(format!("{}{}", given.digest, wanted.digest).as_bytes()).to_string();

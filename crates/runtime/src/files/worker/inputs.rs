@@ -104,7 +104,7 @@ pub(super) struct Provided {
     pub(super) checkout: Checkout,
     /// The parameters, if they are among the inputs.
     pub(super) params: Option<Json>,
-    /// How long it has waited for the master to have room, or for a checkpoint. That time is not the job's.
+    /// How long it has waited for the master to have room, for a checkpoint or for a bundle. That time is not the job's.
     pub(super) waited: Duration,
     pub(super) watch: Option<Watch>,
 }
@@ -147,7 +147,7 @@ pub(super) fn provide(supply: &Supply, workspace: &Workspace, expected: &[Expect
         None => provide_from_older(supply, root, outputs)?,
     };
     if !supply.datasets.is_empty() {
-        supply.with_peer(|peer| super::datasets::provide(supply, &peer, &inputs.datasets, workspace))?;
+        waited += supply.with_peer(|peer| super::datasets::provide(supply, &peer, &inputs.datasets, workspace))?;
     }
     let dir = checkout.dir();
     if expected.iter().any(|it| !it.is_in_place && checkout.has_input(&it.name)) {

@@ -23,7 +23,7 @@ use mutirao_files::store::Scope;
 use mutirao_files::unread::Watch;
 use mutirao_files::worker::Checkout;
 use mutirao_files::{AWAY, Name, STALLED, is_passing, stopped};
-use mutirao_service::setup::{Access, Lease};
+use mutirao_service::setup::{Access, Environment, Lease};
 use mutirao_service::{Failure, Workspace};
 use mutirao_state_machine::patience::{LONGEST, Patience};
 use mutirao_state_machine::refusals::DISK_IS_FULL;
@@ -164,12 +164,21 @@ impl Transfers<'_> {
         let user = || {
             order.owner.as_ref().map_or_else(|| spelled("Err(%)", &[&order.set]), |owner| spelled("Ok(%)", &[owner]))
         };
-        workspace.setups = Preparation::may_be_in(&params).then(|| Access {
+        let owner = |method: &ServiceName| spelled("(%, %, %, %)", &[&master, &order.scope, method, &user()]).0;
+        // A speculative attempt at home reads the environment that the other jobs of its user have there.
+        let is_speculative = run.method.as_str() == ISOLATED && order.master.is_none();
+        let installer = if is_speculative { &ServiceName::run() } else { &run.method };
+        let environment = match service.as_str() {
+            "shell" => Environment::of(&params, installer.as_str(), || owner(installer)),
+            _ => None,
+        };
+        workspace.setups = (Preparation::may_be_in(&params) || environment.is_some()).then(|| Access {
             setups: Arc::clone(&self.files.setups),
-            owner: spelled("(%, %, %, %)", &[&master, &order.scope, &run.method, &user()]).0,
+            owner: owner(&run.method),
             run: shared_set_of(&order.set).to_owned(),
             params: params.clone(),
             given: OnceLock::new(),
+            environment,
         });
         let prepared = workspace.setups.as_ref().and_then(|setups| setups.without_inputs(&params));
         let has_directory = order.has_directory() && prepared.is_none();
@@ -222,7 +231,7 @@ impl Transfers<'_> {
         self.watch_inputs();
         let fetch = move || {
             let provided = inputs::provide(&supply, &workspace, &expected);
-            Ok(provided.and_then(|provided| supply.ask_to_start().map(|()| provided)).map_err(|error| {
+            Ok(provided.and_then(|provided| supply.end_wait(&workspace).map(|()| provided)).map_err(|error| {
                 if error.kind() == ErrorKind::StorageFull && supply.order.pass.is_none() {
                     let _ = supply.stop.recv_timeout(FULL_PAUSE);
                 }

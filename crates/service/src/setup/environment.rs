@@ -1,0 +1,92 @@
+//! The conda environment of a job is a setup of its own, which depends only on its bundle and on whose job it is.
+
+use std::fmt;
+use std::panic::RefUnwindSafe;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use mutirao_wire::Json;
+use mutirao_wire::conda::{self, Conda};
+use mutirao_wire::setup::Setup;
+use mutirao_wire::spelling::spelled;
+
+use super::{Access, Lease, Purpose, contents, locked};
+use crate::{Dataset, Failure};
+
+/// Asks the master whether a job that has waited is still this worker's.
+type AskToStart = Box<dyn Fn() -> Result<(), Failure> + Send + Sync + RefUnwindSafe>;
+
+/// The environment as one job sees it.
+#[derive(Default)]
+pub struct Environment {
+    id: String,
+    owner: String,
+    /// The installation is confined like a command of this method of `shell`.
+    pub(crate) method: String,
+    /// These two are set when the inputs have arrived.
+    pub bundle: OnceLock<Arc<dyn Dataset>>,
+    pub ask_to_start: OnceLock<AskToStart>,
+    /// Keeps the installation for a job that has fetched no inputs, until that job runs.
+    pub(super) reserved: Mutex<Option<Lease>>,
+    /// It is set before any command of the job starts.
+    pub(crate) installed: OnceLock<Installed>,
+}
+
+/// The installation that a job uses.
+pub(crate) struct Installed {
+    /// As [`Lease::dir`] has it.
+    pub(crate) dir: PathBuf,
+    pub(crate) number: u64,
+    pub(crate) made: Arc<super::Made>,
+}
+
+impl fmt::Debug for Environment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.id.fmt(f)
+    }
+}
+
+impl Environment {
+    /// `None` if the parameters have none, or a wrong one. `owner` is like [`Access::owner`].
+    pub fn of(params: &Json, method: &str, owner: impl FnOnce() -> String) -> Option<Environment> {
+        let member = if conda::may_be_in(params) { params.member(conda::MEMBER) } else { None };
+        let Conda { id, .. } = serde_json::from_str(member?.as_str()).ok()?;
+        Some(Environment { id, owner: owner(), method: method.to_owned(), ..Environment::default() })
+    }
+}
+
+fn once() -> Setup {
+    Setup { once: true, ..Setup::default() }
+}
+
+impl Access {
+    fn purpose_of(&self, environment: &Environment) -> Purpose {
+        // An environment works only at the path at which it was installed.
+        let text = spelled("conda (%, %, %)", &[&environment.owner, &environment.id, &self.setups.place]).0;
+        Purpose { family: contents::digest_of(text.as_bytes()), version: String::new(), run: self.run.clone() }
+    }
+
+    /// Takes the directory of the environment, if it is ready.
+    pub(super) fn ready_environment(&self, environment: &Environment) -> Option<Lease> {
+        let purpose = self.purpose_of(environment);
+        let mut table = self.setups.table();
+        let at = table.find(&once(), &purpose)?;
+        table.dirs[at].made().map(|_| self.lease(&mut table.dirs[at], &purpose))
+    }
+
+    /// Like [`Access::take`].
+    pub(crate) fn take_environment(
+        &self,
+        environment: &Environment,
+        is_stopped: impl Fn() -> bool,
+    ) -> Result<Option<Lease>, Failure> {
+        if let Some(lease) = locked(&environment.reserved).take() {
+            return Ok(Some(lease));
+        }
+        self.take_for(&once(), self.purpose_of(environment), is_stopped)
+    }
+
+    pub(crate) fn installed(&self) -> Option<&Installed> {
+        self.environment.as_ref()?.installed.get()
+    }
+}

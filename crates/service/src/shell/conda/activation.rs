@@ -1,0 +1,108 @@
+//! Activates an environment for a command, from the variables that `install.sh` has recorded.
+//!
+//! A guest may have written that record. So no link to it is followed, and only the command itself gets the variables.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+use std::process::Command;
+use std::{env, fs, io};
+
+use mutirao_process::confine::Cell;
+use serde_json::{Map, Value};
+
+use super::PREFIX;
+use crate::set_unless_given;
+
+const MAX_RECORD_BYTES: u64 = 128 << 10;
+
+/// Variables of the worker that begin like this would mix its owner's software into the environment.
+const OF_OWNER: &str = "PYTHON R_ CONDA_ MAMBA_ VIRTUAL_ENV PERL5 PERLLIB JULIA_ RUBY GEM_ NODE_PATH CLASSPATH";
+
+/// If the job sets one of these too, its directories follow those of the environment. Otherwise its value wins.
+const SEARCH_PATHS: [&str; 6] = ["PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "R_LIBS", "PERL5LIB", "CLASSPATH"];
+
+/// The variables of the environment in the directory of a setup.
+pub(super) fn read(dir: &Path) -> io::Result<BTreeMap<String, String>> {
+    let path = dir.join("activation");
+    let found = path.symlink_metadata()?;
+    if !found.is_file() || found.len() > MAX_RECORD_BYTES {
+        return Err(io::Error::other("its record is too large, or no file"));
+    }
+    let record = fs::read_to_string(path)?;
+    let mut parts = record.split('\0');
+    let of_file: Map<String, Value> = serde_json::from_str(parts.next().unwrap_or_default())?;
+    let library = dir.join(PREFIX).join("lib/R/library").display().to_string();
+    // R still reads these two files in the directory of the job, but not in the owner's home.
+    let without_home = [
+        ("PYTHONNOUSERSITE", "1"),
+        ("R_LIBS_USER", &*library),
+        ("R_PROFILE_USER", ".Rprofile"),
+        ("R_ENVIRON_USER", ".Renviron"),
+    ];
+    let all = without_home.into_iter().chain(parts.filter_map(|part| part.split_once('=')));
+    let mut variables = BTreeMap::new();
+    variables.extend(all.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    if !variables.contains_key("CONDA_PREFIX") {
+        return Err(io::Error::other("a script of a package has ended it"));
+    }
+    for (name, value) in of_file {
+        variables.insert(name, value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+    }
+    Ok(variables)
+}
+
+fn given(command: &Command, name: &str) -> Option<OsString> {
+    command.get_envs().find(|(other, _)| *other == name)?.1.map(OsStr::to_owned)
+}
+
+/// Lets a command use the environment in the directory of a setup.
+pub(in crate::shell) fn apply(dir: &Path, command: &mut Command, cell: Option<&mut Cell>) -> io::Result<()> {
+    let dir = crate::real_dir(dir)?;
+    let usual_path = cell.as_deref().map_or_else(|| env::var_os("PATH"), Cell::search_path);
+    set_unless_given(command, "PATH", usual_path.unwrap_or_else(|| "/usr/bin:/bin".into()));
+    let home_of_installation = dir.join("home").display().to_string();
+    let home = given(command, "HOME").or_else(|| env::var_os("HOME")).unwrap_or_default();
+    for (name, value) in read(&dir)? {
+        let value = OsString::from(value.replace(&home_of_installation, &home.to_string_lossy()));
+        match given(command, &name) {
+            Some(own) if SEARCH_PATHS.contains(&&*name) => _ = command.env(name, [value, own].join(OsStr::new(":"))),
+            _ => set_unless_given(command, &name, value),
+        }
+    }
+    if let Some(cell) = cell {
+        // A confined command inherits none of the owner's variables anyway.
+        cell.let_read(&dir);
+        return Ok(());
+    }
+    for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        let is_of_owner = OF_OWNER.split(' ').any(|start| name.starts_with(start)) && name != "PYTHONUNBUFFERED";
+        if is_of_owner && given(command, &name).is_none() {
+            command.env_remove(name);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_job_overrules_the_file_which_overrules_the_scripts_and_no_link_is_read() {
+        let place = tempfile::tempdir().unwrap();
+        let dir = place.path().canonicalize().unwrap();
+        let record = dir.join("activation");
+        let cache = format!("CACHE={}/home/cache", dir.display());
+        let parts = [r#"{"A":"file","b":2}"#, "CONDA_PREFIX=/env", "b=script", "PATH=/env/bin", &cache];
+        fs::write(&record, parts.join("\0")).unwrap();
+        let mut command = Command::new("true");
+        apply(&dir, command.envs([("A", "job"), ("PATH", "/job"), ("HOME", "/ana")]), None).unwrap();
+        let values = ["A", "b", "PATH", "CACHE"].map(|name| given(&command, name).unwrap());
+        assert_eq!(values, ["job", "2", "/env/bin:/job", "/ana/cache"]);
+
+        fs::rename(&record, dir.join("other")).unwrap();
+        std::os::unix::fs::symlink("other", record).unwrap();
+        assert!(read(&dir).is_err());
+    }
+}

@@ -1,0 +1,213 @@
+//! Runs a job in its conda environment, which is installed first unless the worker has it.
+//!
+//! An installation belongs to no job. It has a thread and limits of its own, and goes on when its job is stopped.
+
+pub(super) mod activation;
+
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+use std::{env, io, thread};
+
+use mutirao_process::tree::{self, End, Rules, Tree};
+use mutirao_wire::cause::Cause;
+use mutirao_wire::conda::MEMBER;
+use mutirao_wire::setup::time_limit;
+use mutirao_wire::time::spoken;
+use serde_json::{Value, json};
+
+use super::prepared::{failed, unusable};
+use super::{Shell, Start, Stay, command_of, datasets, denial, guest_limit_passed, rules_for, said};
+use crate::output::Tail;
+use crate::running::Why;
+use crate::setup::{Access, Environment, Given, Installed, LOOK_AGAIN, Lease};
+use crate::{Context, Dataset, Failure};
+
+/// The environment, in the directory of its setup.
+const PREFIX: &str = "env";
+
+/// Compiled packages have only this much room for the path of their environment.
+const MAX_PREFIX_BYTES: usize = 255;
+
+/// The most installations that go on without their jobs, and so without a slot.
+const MAX_UNATTENDED: usize = 2;
+
+/// So much of the output of a failed installation is shown.
+const SHOWN_BYTES: usize = 4096;
+
+/// An installation has a weak reference to this while it runs, and ends early if this is dropped.
+struct Wanted;
+
+/// The installations whose jobs were stopped.
+#[derive(Default)]
+pub(super) struct Unattended(Mutex<Vec<Arc<Wanted>>>);
+
+impl Unattended {
+    fn keep_if_there_is_room(&self, wanted: Arc<Wanted>) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|other| Arc::weak_count(other) > 0);
+        if all.len() < MAX_UNATTENDED {
+            all.push(wanted);
+        }
+    }
+}
+
+fn access_of(context: &Context) -> Option<&Access> {
+    context.0.workspace.as_ref()?.setups.as_ref()
+}
+
+/// The environment of a job, during [`Shell::with_conda`].
+pub(super) fn installed(context: &Context) -> Option<&Installed> {
+    access_of(context)?.installed()
+}
+
+fn not_installed(why: impl std::fmt::Display) -> Failure {
+    failed(format!("cannot install the conda environment: {why}"))
+}
+
+impl Shell {
+    /// Does the work of a job while its environment is [`installed`], if it has one.
+    pub(super) fn with_conda(
+        &self,
+        params: &Value,
+        context: &Context,
+        work: impl FnOnce() -> Result<Value, Failure>,
+    ) -> Result<Value, Failure> {
+        if params[MEMBER].is_null() {
+            return work();
+        }
+        let Some(access @ Access { environment: Some(environment), .. }) = access_of(context) else {
+            return Err(Failure::refused("a command with `conda` must be a job with FILES, and `conda` needs an `id`"));
+        };
+        let lease = context.0.in_time_of_setup(|| {
+            let lease = self.provide(access, environment, context)?;
+            let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
+            environment.ask_to_start.get().map_or(Ok(()), |ask| ask()).map(|()| lease)
+        })?;
+        lease.note_use();
+        let made = lease.made.clone().expect("the installation has succeeded");
+        environment.installed.get_or_init(|| Installed { dir: lease.dir(), number: lease.number, made });
+        let outcome = work();
+        let is_spoiled = lease.is_spoiled(self.terms(&environment.method).is_some());
+        if is_spoiled && lease.stop_sharing() {
+            return Err(Failure::broken(
+                "a job has changed the conda environment while several jobs used it; add what is missing to the file \
+                 of the environment",
+            ));
+        }
+        outcome
+    }
+
+    /// Returns a directory with the environment. `None` if the job is stopped before that.
+    fn provide(&self, access: &Access, environment: &Environment, context: &Context) -> Result<Option<Lease>, Failure> {
+        let blame_setup = |_: &Failure| context.0.fails(Cause::SetupFailed);
+        let lease = loop {
+            match access.take_environment(environment, || context.is_stopped()).inspect_err(blame_setup)? {
+                Some(lease) if lease.made.is_none() => break lease,
+                // No confined job can change it, but the owner may have deleted it.
+                Some(lease) if lease.is_spoiled(self.terms(&environment.method).is_some() && lease.dir().exists()) => {}
+                ready => return Ok(ready),
+            }
+        };
+        // If this attempt has relied on an installation that has changed since, the next one fetches the bundle.
+        let bundle = environment.bundle.get().ok_or_else(|| Failure::broken("the job lacks its conda packages"))?;
+        self.install(lease, Arc::clone(bundle), &environment.method, context).inspect_err(blame_setup)
+    }
+
+    fn install(
+        &self,
+        lease: Lease,
+        bundle: Arc<dyn Dataset>,
+        method: &str,
+        context: &Context,
+    ) -> Result<Option<Lease>, Failure> {
+        let mut command = command_of("bash", &["-c", include_str!("install.sh")]);
+        for (name, _) in env::vars_os().filter(|(name, _)| name != "PATH") {
+            command.env_remove(name);
+        }
+        let stay = self.terms(method).map(|terms| Stay::apart(terms, method, &mut command, context));
+        let start = Start { stay: stay.transpose().map_err(not_installed)?, command };
+        let rules = Rules { memory: start.cell().map(|cell| cell.memory), ..rules_for(start.cell(), context) };
+        let wanted = Arc::new(Wanted);
+        let time_limit = time_limit(context.0.run.timeout);
+        let installation = Installation { start, rules, time_limit, wanted: Arc::downgrade(&wanted) };
+        let (tell, ended) = mpsc::channel();
+        let install = move || drop(tell.send(installation.complete(lease, bundle)));
+        thread::Builder::new().name("conda".into()).spawn(install).map_err(not_installed)?;
+        while !context.is_stopped() {
+            match ended.recv_timeout(LOOK_AGAIN) {
+                Err(RecvTimeoutError::Timeout) => {}
+                outcome => return outcome.map_err(not_installed)?,
+            }
+        }
+        self.unattended.keep_if_there_is_room(wanted);
+        Ok(None)
+    }
+}
+
+struct Installation {
+    start: Start,
+    rules: Rules,
+    time_limit: Duration,
+    wanted: Weak<Wanted>,
+}
+
+impl Installation {
+    /// Installs, unless that was done before a restart. `None` if it is not wanted any more.
+    fn complete(mut self, mut lease: Lease, bundle: Arc<dyn Dataset>) -> Result<Option<Lease>, Failure> {
+        let outcome = if lease.is_current() { Ok(()) } else { self.begin_afresh(&lease, bundle) };
+        if outcome.is_err() && self.wanted.strong_count() == 0 {
+            return Ok(None);
+        }
+        lease.conclude(outcome, &Given::default(), unusable).map(|()| Some(lease))
+    }
+
+    fn begin_afresh(&mut self, lease: &Lease, bundle: Arc<dyn Dataset>) -> Result<(), Failure> {
+        lease.update(None, &Given::default(), false).map_err(unusable)?;
+        let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
+        if dir.join(PREFIX).as_os_str().len() > MAX_PREFIX_BYTES {
+            return Err(not_installed(format!(
+                "its path would have more than {MAX_PREFIX_BYTES} bytes; give the worker a shorter --state-dir"
+            )));
+        }
+        log::info!("installing a conda environment in {}", dir.display());
+        datasets::shown_in(&dir, &[bundle], &mut || self.run_in(&dir).map(|()| Value::Null))?;
+        activation::read(&dir).map(drop).map_err(|error| not_installed(format!("its activation has failed: {error}")))
+    }
+
+    fn run_in(&mut self, dir: &Path) -> Result<(), Failure> {
+        self.start.move_to(dir);
+        self.start.stay.iter_mut().for_each(|stay| stay.cell.write_only_in(dir));
+        let mut printed = Tail::new(SHOWN_BYTES);
+        let end = self.execute(&mut printed).map_err(|error| not_installed(format!("cannot start bash: {error}")))?;
+        let breach = guest_limit_passed(&end, self.start.cell());
+        let why = match (breach.or_else(|| denial::explain(end.denied.as_deref(), false)), end.status) {
+            (Some(why), _) => why,
+            _ if end.stopped => format!("it has not ended within {}", spoken(self.time_limit)),
+            (None, Some(status)) if status.success() => return Ok(()),
+            (None, status) => status.map_or_else(|| "it was killed".to_owned(), said),
+        };
+        Err(not_installed(why).with(json!({"STDOUT": "", "STDERR": printed.text()})))
+    }
+
+    fn execute(&self, printed: &mut Tail) -> io::Result<End> {
+        let (stdout, stdout_writer) = tree::pipe()?;
+        let (stderr, stderr_writer) = tree::pipe()?;
+        let streams = [None, Some(stdout_writer.into()), Some(stderr_writer.into())];
+        #[cfg(unix)]
+        let (tree, ending) = Tree::spawn_in(self.start.cell(), &self.start.command, streams, self.rules)?;
+        #[cfg(windows)]
+        let (tree, ending) = Tree::spawn(&self.start.command, streams, self.rules)?;
+        let begun = Instant::now();
+        ending.follow(None, [stdout, stderr], |output| {
+            if let Some((_, bytes)) = output {
+                printed.push(bytes);
+            }
+            if self.wanted.strong_count() == 0 || begun.elapsed() > self.time_limit {
+                tree.stop(Duration::ZERO);
+            }
+            Some(Instant::now() + LOOK_AGAIN)
+        })
+    }
+}

@@ -1,0 +1,108 @@
+//! `node each --conda` on real workers, with the packages of `tests/fixtures/conda_channel.py`.
+#![cfg(target_os = "linux")]
+
+use std::collections::HashSet;
+use std::path::PathBuf;
+use std::{env, fs};
+
+use crate::lab::{LOCAL, invited, lab};
+use crate::support::account::Account;
+use crate::support::process::Process;
+use crate::support::wait::{GUEST_DEADLINE, wait_within};
+
+/// Prints a word that differs for each installation.
+const STAMP: &str = "cat $CONDA_PREFIX/share/stamp";
+
+/// Gives a user micromamba, the channel, and `env.yml` with these packages.
+fn equip(user: &Account, packages: &str) {
+    let path = env::var_os("PATH").unwrap();
+    let micromamba = env::split_paths(&path).map(|dir| dir.join("micromamba")).find(|file| file.exists());
+    std::os::unix::fs::symlink(micromamba.expect("micromamba"), user.path("bin/micromamba")).unwrap();
+    let channel =
+        user.ok(concat!("python3 '", env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/conda_channel.py' channel"));
+    let file = format!("channels: ['{channel}', nodefaults]\ndependencies: [{packages}]\nvariables:\n  MOOD: glad\n");
+    fs::write(user.path("env.yml"), file).unwrap();
+}
+
+/// What the jobs print. They have the time that guests may need.
+fn each(user: &Account, rest: &str) -> String {
+    let mut client = Process::spawn(&mut user.shell(&format!("node each -k --conda env.yml {rest} >.jobs 2>.said")));
+    assert!(wait_within(GUEST_DEADLINE, rest, || client.ended()).success(), "{rest}: {}", user.ok("cat .said"));
+    user.ok("cat .jobs")
+}
+
+/// Waits until the package `gate` holds up an installation, and returns the file that lets it go on.
+fn gate_of(worker: &Account) -> PathBuf {
+    wait_within(GUEST_DEADLINE, "an installation", || {
+        let found = worker.ok("find ~ -path '*/env/waiting' || true");
+        found.lines().next().map(|path| PathBuf::from(path).with_file_name("open"))
+    })
+}
+
+fn installations(worker: &Account) -> String {
+    worker.ok("grep -c 'installing a conda environment' .local/state/mutirao/lab/log")
+}
+
+#[test]
+#[ignore = "needs micromamba"]
+fn a_confined_neighbour_installs_once_does_its_share_and_gets_only_new_archives() {
+    let ana = lab("alpha");
+    let rui = invited(&ana, "--neighbour rui", &format!("{LOCAL} --name beta"));
+    equip(&ana, "greet=1.0, shout, stamp");
+    fs::write(ana.path("job"), "greet $(shout $1); cat $WORDS; echo").unwrap();
+    ana.ok("micromamba create -qy -p ./by-hand -f env.yml");
+    let local = ana.ok("micromamba run -p ./by-hand sh -c 'for name in a b c; do sh job $name; done'");
+    assert!(local.starts_with("hello A from 1.0\nhello\n"), "{local}");
+    let jobs = "--input job 'sh job {}' ::: a b c";
+
+    // While her only slot is taken, all further jobs are the neighbour's share.
+    ana.ok("node submit --local --job-timeout 1h -- sh -c 'touch ~/busy; sleep 3600'");
+    ana.until("test -e busy");
+    assert_eq!(each(&ana, jobs), local);
+    let write = "'(echo >$WORDS) 2>/dev/null || echo {} $MOOD $(ls -A)' ::: confined";
+    assert_eq!(each(&ana, &format!("--again --env A=b --input job {write}")), "confined glad job");
+    assert_eq!(installations(&rui), "1");
+
+    let fetched = || rui.ok("find . -path '*/datasets/*' -type f -size +1000k -printf '%i %s\n' | sort");
+    let before = fetched();
+    assert_eq!(before.lines().count(), 2, "micromamba and the package `words`");
+    ana.ok("sed -i s/greet=1.0/greet=2.0/ env.yml");
+    assert_eq!(each(&ana, jobs), local.replace("1.0", "2.0"));
+    assert_eq!(fetched(), before);
+}
+
+#[test]
+#[ignore = "needs micromamba"]
+fn an_environment_outlasts_a_restart_but_not_a_change_and_has_nothing_of_the_owner() {
+    let owner = Account::new();
+    owner.ok("echo 'dry_run: true' >.condarc; echo 'def main(): print(0)' >shout.py");
+    owner.ok(&format!("PYTHONPATH=~ node up {LOCAL}"));
+    let ana = invited(&owner, "--client ana", "");
+    equip(&ana, "greet, shout, stamp");
+    assert_eq!(each(&ana, "--setup 'shout made >made' 'greet $(cat {})' ::: made"), "hello MADE from 2.0");
+    assert!(!owner.path(".conda").exists());
+    let first = each(&ana, &format!("'{STAMP} # {{}}' ::: 1"));
+
+    owner.ok("node down; node up");
+    let stamps = each(&ana, &format!("'{STAMP}; echo changed >$CONDA_PREFIX/share/stamp # {{}}' ::: 1 2"));
+    assert!(stamps.starts_with(&first) && !stamps.contains("changed"), "{first}, then {stamps}");
+    assert_eq!(HashSet::<_>::from_iter(stamps.lines()).len(), 2);
+
+    ana.ok("sed -i 's/greet, shout/broken/' env.yml");
+    ana.fails("node each --conda env.yml echo ::: 1", "no licence");
+}
+
+#[test]
+#[ignore = "needs micromamba"]
+fn an_installation_goes_on_without_its_job_and_begins_again_after_a_crash() {
+    let ana = lab("alpha");
+    equip(&ana, "gate");
+    ana.ok("node each --detach --batch first --conda env.yml echo ::: 1");
+    fs::remove_file(gate_of(&ana).with_file_name("waiting")).unwrap();
+    ana.ok(&format!("kill -9 {}", ana.process("worker").unwrap()));
+    let gate = gate_of(&ana);
+    ana.ok("node batch cancel first; node submit --wait -- true");
+    fs::write(gate, "").unwrap();
+    assert_eq!(each(&ana, "echo ::: 2"), "2");
+    assert_eq!(installations(&ana), "2");
+}
