@@ -1,7 +1,6 @@
 //! The conda environment of a job is a setup of its own, which depends only on its bundle and on whose job it is.
 
 use std::fmt;
-use std::panic::RefUnwindSafe;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -13,9 +12,6 @@ use mutirao_wire::spelling::spelled;
 use super::{Access, Lease, Purpose, contents, locked};
 use crate::{Dataset, Failure};
 
-/// Asks the master whether a job that has waited is still this worker's.
-type AskToStart = Box<dyn Fn() -> Result<(), Failure> + Send + Sync + RefUnwindSafe>;
-
 /// The environment as one job sees it.
 #[derive(Default)]
 pub struct Environment {
@@ -23,9 +19,8 @@ pub struct Environment {
     owner: String,
     /// The installation is confined like a command of this method of `shell`.
     pub(crate) method: String,
-    /// These two are set when the inputs have arrived.
+    /// It is set when the inputs have arrived.
     pub bundle: OnceLock<Arc<dyn Dataset>>,
-    pub ask_to_start: OnceLock<AskToStart>,
     /// Keeps the installation for a job that has fetched no inputs, until that job runs.
     pub(super) reserved: Mutex<Option<Lease>>,
     /// It is set before any command of the job starts.

@@ -231,7 +231,7 @@ impl Transfers<'_> {
         self.watch_inputs();
         let fetch = move || {
             let provided = inputs::provide(&supply, &workspace, &expected);
-            Ok(provided.and_then(|provided| supply.end_wait(&workspace).map(|()| provided)).map_err(|error| {
+            Ok(provided.and_then(|provided| supply.ask_to_start().map(|()| provided)).map_err(|error| {
                 if error.kind() == ErrorKind::StorageFull && supply.order.pass.is_none() {
                     let _ = supply.stop.recv_timeout(FULL_PAUSE);
                 }

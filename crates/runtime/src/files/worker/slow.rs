@@ -1,14 +1,10 @@
 //! A run whose inputs are slow to arrive. Its worker tells the master of the job, which may then give the job to another
 //! worker. In return this one asks before it starts. A run with quick inputs costs no message.
 
-use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
 use std::time::Duration;
 
 use mutirao_core::CoreInput;
-use mutirao_service::{Failure, Workspace};
-use mutirao_state_machine::Outcome;
 use mutirao_wire::files::{FETCHED, FETCHING, attempt_of};
 use mutirao_wire::time::Time;
 use mutirao_wire::{Json, Progress};
@@ -48,21 +44,8 @@ impl Supply {
         Some(CoreInput::Progress(Box::new(Progress { attempt, result: Json::trusted(text) })))
     }
 
-    /// Call it when the inputs are there. A run with a conda environment goes on waiting until that is installed.
-    pub(super) fn end_wait(self: &Arc<Supply>, workspace: &Workspace) -> std::io::Result<()> {
-        let Some(environment) = workspace.environment() else { return self.ask_to_start() };
-        let supply = AssertUnwindSafe(Arc::clone(self));
-        let ask = move || match supply.ask_to_start().map_err(|error| supply.failure(&error)) {
-            Err(Outcome::Failed { detail, retry: true, .. }) => Err(Failure::broken(detail)),
-            Err(Outcome::Failed { detail, .. }) => Err(Failure::refused(detail)),
-            _ => Ok(()),
-        };
-        environment.ask_to_start.get_or_init(|| Box::new(ask));
-        Ok(())
-    }
-
-    /// Fails if the job has gone to another worker meanwhile.
-    fn ask_to_start(&self) -> std::io::Result<()> {
+    /// Call it when the inputs are there. Fails if the job has gone to another worker meanwhile.
+    pub(super) fn ask_to_start(&self) -> std::io::Result<()> {
         if let Some(input) = self.wait.end().then(|| self.progress(FETCHED)).flatten() {
             self.with_peer(|peer| peer.start())?;
             self.shared.post.tell_transfers(|transfers| transfers.tell_core(input));

@@ -80,11 +80,8 @@ impl Shell {
         let Some(access @ Access { environment: Some(environment), .. }) = access_of(context) else {
             return Err(Failure::refused("a command with `conda` must be a job with FILES, and `conda` needs an `id`"));
         };
-        let lease = context.0.in_time_of_setup(|| {
-            let lease = self.provide(access, environment, context)?;
-            let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
-            environment.ask_to_start.get().map_or(Ok(()), |ask| ask()).map(|()| lease)
-        })?;
+        let lease = context.0.in_time_of_setup(|| self.provide(access, environment, context))?;
+        let lease = lease.ok_or_else(|| context.0.stopped(context.0.why().unwrap_or(Why::Stopped)))?;
         lease.note_use();
         let made = lease.made.clone().expect("the installation has succeeded");
         environment.installed.get_or_init(|| Installed { dir: lease.dir(), number: lease.number, made });
@@ -168,7 +165,7 @@ impl Installation {
         let dir = crate::real_dir(&lease.dir()).map_err(unusable)?;
         if dir.join(PREFIX).as_os_str().len() > MAX_PREFIX_BYTES {
             return Err(not_installed(format!(
-                "its path would have more than {MAX_PREFIX_BYTES} bytes; give the worker a shorter --state-dir"
+                "its path would have more than {MAX_PREFIX_BYTES} bytes; give the worker a shorter --data-dir"
             )));
         }
         log::info!("installing a conda environment in {}", dir.display());
