@@ -36,7 +36,7 @@ sys.path.append(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../sup
 import distributed
 import mutirao
 import numpy
-import pandas
+import pandas  # type: ignore[import-untyped]
 from labs import LONGEST, Lab
 
 WORKERS = 2

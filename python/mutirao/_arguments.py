@@ -126,7 +126,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if self.buffers is None:
             return None
         if _columns.is_long_array(value) and (file := self.column(value)):
-            return _columns.copy_of, (self.buffers.stand_in_for(file),)
+            return _columns.Loaded.copy, (self.buffers.stand_in_for(file),)
         if _strided.is_array(value) and self.buffers.takes(value) and _strided.is_copied_by_numpy(value):
             return _strided.rebuild, (self.buffers.stand_in_for(value), *_strided.layout_of(value))
         return None

@@ -23,9 +23,11 @@ from typing import Any
 from . import _files, _home, _packages, _results, _versions
 from ._bridge import Bridge, Fields
 from ._errors import ClusterError, JobError, NoWorkerError, SetupError, UntrustedResultError
+from ._nearby import Nearby
 from ._place import END, Look
 from ._program import note
 from ._scratch import Scratch
+from ._shared import File
 
 # The most calls that wait at the master. The others wait here.
 _MAX_SENT = 20_000
@@ -54,7 +56,8 @@ class Call(Future[Any]):
         # Its request, while it is open and sent.
         self.job: Fields = {}
         # What its worker reads on this machine. That is deleted when no open call needs it.
-        self.files: Collection[object] = ()
+        self.files: Collection[File] = ()
+        self.is_offered = False
         self.output = _results.Output()
         # Once it was sent home for a file: what happens if it cannot run there.
         self.without_home: Callable[[], None] | None = None
@@ -100,6 +103,7 @@ class Calls:
         self.wheels: list[Path] = []
         self.home = _home.Home()
         self.files: _files.Files | None = None
+        self.nearby = Nearby(self)
         self._batch = batch
         self._trusted = trusted
         # The kinds of calls whose results could not be taken from a neighbour.
@@ -232,6 +236,17 @@ class Calls:
         key = call.key
         self.bridge.send({"TASK": "RESULT", "KEY": key}, check)
 
+    def take_back(self, call: Call) -> bool:
+        """Lets a call whose job has ended be submitted again. Returns whether it is still open."""
+        with self._lock:
+            if call.key not in self._open:
+                return False
+            self._change_key(call)
+            call.is_sent = False
+            self._sent -= 1
+        self._send_due()
+        return True
+
     def _take(self, call: Call) -> bool:
         """Returns whether the call was still open. If so, the caller must end its future and then call `_go_on`."""
         with self._lock:
@@ -312,6 +327,8 @@ class Calls:
             self.cancel([call])
         elif not _results.has_answer(job):
             self._end(call, job, lambda: (None, _results.failure_of(job)))
+        elif job["RESULT"]["ANSWER"] == "" and self.nearby.send_again(call):
+            return
         elif (answer := job["RESULT"]["ANSWER"]) == "" and self.shares_directory:
             # See `_answers`.
             self._end(call, job, lambda: self._load(job, {}, self.directory / job["JOB_ID"]))
@@ -441,6 +458,7 @@ class Calls:
 
     def _look_around(self) -> None:
         """Is called every few seconds, and may wait for the master."""
+        self.nearby.count_workers()
 
     def _fail_all(self, reason: str) -> None:
         wanted = " on ".join(self.python_needs)

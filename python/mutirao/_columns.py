@@ -11,6 +11,7 @@ import itertools
 import operator
 import pickle
 import sys
+import weakref
 from collections.abc import Callable, Collection, Hashable, Iterable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -58,13 +59,31 @@ def have_same_items(column: Any, other: Any) -> bool:
         return column is other or all(map(operator.is_, items_of(column), items_of(other)))
     # The bytes of such an array are the addresses of its items.
     is_alike = column.shape == other.shape and column.flags.fnc == other.flags.fnc
-    return bool(is_alike and column.tobytes() == other.tobytes())
+    return bool(is_alike and column.tobytes("A").startswith(other.ravel("A").data.cast("B")))
 
 
 def copy_of(column: Any) -> Any:
     if is_long_array(column):
         return column.copy("A")
     return column.copy() if type(column) in (list, dict, set) else column
+
+
+class Loaded:
+    """A column in a worker's process."""
+
+    def __init__(self, pickled: bytes) -> None:
+        self._column = pickle.loads(pickled)
+        self._last: Any = object()
+        self._references_when_free = sys.getrefcount(self._last)
+
+    def copy(self) -> Any:
+        """An array is compared more quickly than it is copied, so one that nobody has kept or changed is used again."""
+        if not is_long_array(self._column):
+            return copy_of(self._column)
+        is_free = sys.getrefcount(self._last) == self._references_when_free and not weakref.getweakrefcount(self._last)
+        if not (is_free and have_same_items(self._column, self._last) and self._last.flags.writeable):
+            self._last = copy_of(self._column)
+        return self._last
 
 
 class Copy:
@@ -74,7 +93,7 @@ class Copy:
         self._buffer = buffer
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return copy_of, (self._buffer,)
+        return Loaded.copy, (self._buffer,)
 
 
 class Recent(Generic[_T]):

@@ -48,6 +48,7 @@ from ._calls import Call, Calls
 from ._files import Files
 from ._identity import Digest, Identities
 from ._kit import Kit
+from ._nearby import Offer
 from ._program import note
 from ._resume import ResumedCalls
 from ._shared import File, Shared
@@ -327,6 +328,11 @@ class Executor(concurrent.futures.Executor):
                     place = str(self._calls.directory)
                     call.files = files
                     files = []
+                elif files and not project and self._calls.nearby.takes(files):
+                    place = Offer(self._calls.directory)
+                    call.is_offered = True
+                    call.files = files
+                    files = []
                 uploaded = self._upload(files)
                 setup = self._setup
                 private = self._private.present()
@@ -459,7 +465,7 @@ def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fie
     else:
         job["FILES"] = answer["SET"]
         job["PARAMS"].update(answer.get("PARAMS", ()))
-        calls.submit(call, job)
+        (calls.nearby if call.is_offered else calls).submit(call, job)
 
 
 def _has_failed(uploaded: Future[Fields]) -> bool:

@@ -25,6 +25,7 @@ from typing import IO, Any
 from . import _answers, _columns, _data, _imports, _versions
 from ._errors import name_of
 from ._lifetime import Lifetime
+from ._nearby import Offer
 from ._place import NotAtHome, Place
 
 # The most bytes of output in one frame.
@@ -161,7 +162,7 @@ def _read(directory: str, body: bytes | str) -> bytes:
 def _buffer(directory: str, name: str, may_map: bool) -> Any:
     with open(os.path.join(directory, name), "rb", buffering=0) as file:
         if name.endswith(_columns.SUFFIX):
-            column = _loaded_columns.kept[name] if name in _loaded_columns.kept else pickle.loads(file.read())
+            column = _loaded_columns.kept.get(name) or _columns.Loaded(file.read())
             return _loaded_columns.use(name, column, os.fstat(file.fileno()).st_size)
         # Windows would not let the worker move a file that is still mapped.
         if os.name == "nt" or not may_map:
@@ -257,6 +258,10 @@ def main() -> None:
             faulthandler.dump_traceback_later(time_limit, exit=True, file=channel.last_words)
         try:
             wanted, files, (pickled, private, terms) = pickle.loads(base64.b64decode(request["REQUEST"]))
+            if isinstance(files, Offer) and not (files := files.resolve(request["FILES"], pickled)):
+                faulthandler.cancel_dump_traceback_later()
+                channel.answer(b"", b"")
+                continue
             place.enter(wanted, terms, request["FILES"])
             caller.follow(private)
             lifetime.begin_call()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import pickle
 import weakref
 from collections.abc import Iterable
 from pathlib import Path
@@ -30,7 +29,7 @@ class File:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """An ordinary pickle, such as that of `initargs`, has the content itself."""
-        return pickle.loads if self.path.suffix == _columns.SUFFIX else bytearray, (self.read(),)
+        return _columns.Loaded if self.path.suffix == _columns.SUFFIX else bytearray, (self.read(),)
 
 
 class Shared:

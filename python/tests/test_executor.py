@@ -203,6 +203,8 @@ def test_further_calls_go_to_another_master_with_their_code_and_large_arguments(
 def test_a_large_argument_is_stored_once_and_each_call_gets_it_as_it_was_at_its_submit(nodes):
     master = nodes.master("master")
     worker = nodes.worker(master, "worker", "--slots=2")
+    # The only worker of a master would read the arguments where they are.
+    nodes.worker(master, "idle", "--allow-exec=false")
     array = np.zeros(1 << 20)
     words = [str(number) for number in range(200_000)]
 

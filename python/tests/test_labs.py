@@ -149,3 +149,11 @@ def test_scikit_learn_runs_in_both_labs_with_the_scores_of_one_machine(labs):
         assert np.array_equal(search(), expected)
         labs.add_worker()
         assert np.array_equal(search(), expected)
+
+
+def test_large_arguments_travel_after_all_if_the_only_worker_cannot_read_them(labs, capsys):
+    labs.add_worker()
+    with mutirao.Executor(attempts=1, local=True) as pool:
+        data = pool.share(bytes(range(256)) * 10_000)
+        assert list(pool.map(lambda place: print(place) or data[place], range(20))) == list(range(20))
+    assert sorted(map(int, capsys.readouterr().out.split())) == list(range(20))

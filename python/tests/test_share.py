@@ -82,3 +82,10 @@ def test_the_files_go_with_the_handle(tmp_path):
     assert list(tmp_path.iterdir())
     handles.clear()
     assert not list(tmp_path.iterdir())
+
+
+def test_the_only_worker_reads_large_arguments_where_they_are(nodes):
+    master = nodes.master("master", "--max-file-bytes=1M")
+    nodes.worker(master, "worker", "--slots=1")
+    with mutirao.Executor(to=master.address) as pool:
+        assert list(pool.map(len, [pool.share(bytes(3 << 20))] * 20)) == [3 << 20] * 20
