@@ -418,7 +418,7 @@ def test_a_function_needs_the_rights_of_a_command_and_users_share_no_process(nod
             "NODE_TOKEN", subprocess.run(words, check=True, capture_output=True, text=True).stdout.strip()
         )
         with mutirao.Executor(to=master.address) as pool:
-            pool._process_key = "the same"
+            pool._calls.home.process_key = "the same"
             return pool.submit(lambda: (os.getpid(), Path(os.environ["SETUP_DIR"]))).result()
 
     ana, rui, again = (place_for(f"--subject={name}", "--method=shell.run") for name in ("ana", "rui", "ana"))
