@@ -128,6 +128,19 @@ class Place:
                     if error.errno == errno.EROFS or not os.path.isdir(os.path.dirname(path) or "."):
                         self._observe("write", path, False)
 
+    def flush_open_outputs(self) -> bool:
+        """Returns whether there are any, such as a log. Later calls of this process would write to them in vain."""
+        if not self._is_own:
+            return False
+        has_some = False
+        for file in list(_spies.writers):
+            # It may be closed, or have a descriptor as its name.
+            with contextlib.suppress(OSError, TypeError, ValueError):
+                if is_within(os.path.abspath(os.fsdecode(file.name)), self._root):
+                    file.flush()
+                    has_some = True
+        return has_some
+
     def leave(self) -> bytes:
         """Call it after each call. Returns what follows its answer."""
         if self._is_away:

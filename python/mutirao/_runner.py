@@ -276,7 +276,7 @@ def main() -> None:
             os._exit(0)
         if time_limit:
             faulthandler.cancel_dump_traceback_later()
-        if lifetime.is_over(reply[1]):
+        if place.flush_open_outputs() or lifetime.is_over(reply[1]):
             channel.send(_frame(b"L", b""))
         if report := used.report(caller.provided, has_failed=bool(reply[0])):
             reply = reply[0], reply[1] + report

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
 import os
 import sys
+import weakref
 from collections.abc import Callable
 from types import BuiltinFunctionType, FrameType, ModuleType
 from typing import Any, Literal
@@ -37,6 +39,9 @@ _HELPERS |= {"zipfile", "zipp"}
 _SEARCHERS = {"linecache", "inspect", "zipimport", "site", "tempfile", "joblib.func_inspect"}
 _SEARCHERS |= {"importlib.metadata", "importlib_metadata", "pkg_resources"}
 _SEARCHES = {"realpath", "resolve", "which", "_path_stat", "_fill_cache"}
+
+# The files that were opened for writing.
+writers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def install(observer: Observer) -> None:
@@ -72,6 +77,8 @@ class _Spy:
             self._tell(args, kwargs, has_worked=False)
             raise
         self._tell(args, kwargs, has_worked=value is not False)
+        if isinstance(value, io.IOBase) and value.writable():
+            writers.add(value)
         return value
 
     def _tell(self, args: tuple[Any, ...], kwargs: dict[str, Any], has_worked: bool) -> None:

@@ -1,5 +1,6 @@
 """The files of calls, and calls on workers that lack the caller's directory."""
 
+import logging
 import os
 import time
 from pathlib import Path
@@ -68,8 +69,8 @@ def test_a_neighbour_gets_and_returns_the_same_files(labs):
 
 def test_calls_that_write_one_name_lose_nothing(cluster):
     def add():
-        with open("log", "a") as log:
-            log.write("done")
+        logging.basicConfig(filename="log")
+        logging.error("the file stays open")
 
     with mutirao.Executor(output_dir="out") as pool:
         list(pool.map(Path("same").write_text, "abc"))
