@@ -70,7 +70,9 @@ class Sizes:
     module: str = "sklearn"
 
 
-SMOKE = Sizes(calls=50, round_trips=5, sharing_calls=4, megabytes=2, strings=5000, package="threadpoolctl", module="threadpoolctl")
+SMOKE = Sizes(
+    calls=50, round_trips=5, sharing_calls=4, megabytes=2, strings=5000, package="threadpoolctl", module="threadpoolctl"
+)
 
 
 @dataclass(frozen=True)
@@ -255,6 +257,7 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("--node", metavar="PATH", default=os.environ.get("NODE", "mutirao"), help="the program [default: $NODE]")
     add("--rounds", metavar="COUNT", type=int, help="timed rounds [default: 5, or 1 with --smoke]")
+    add("--workers", type=int, choices=(1, 2), default=1, help="with 2, large arguments pass through the master")
     add("--smoke", action="store_true", help="tiny sizes and no targets, to see that everything runs")
     arguments = parser.parse_args()
     if arguments.rounds is None:
@@ -289,7 +292,7 @@ def main() -> int:
         with contextlib.chdir(directory):
             lab = Lab(arguments.node)
             try:
-                lab.start(workers=1, slots=WORKERS)
+                lab.start(workers=arguments.workers, slots=WORKERS // arguments.workers)
                 os.environ.update(MUTIRAO_PROGRAM=arguments.node, NODE_TO=f"127.0.0.1:{lab.port}")
                 figures = measure(sizes, arguments.rounds)
             finally:

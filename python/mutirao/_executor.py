@@ -208,6 +208,7 @@ class Executor(concurrent.futures.Executor):
             if self._calls.shares_directory:
                 self._variables["MUTIRAO_ANSWERS"] = str(self._calls.directory)
             if update:
+                self._variables["MUTIRAO_UPDATE"] = "1"
                 software = _unpack.digest_of(wheels or self._calls.wheels)
                 settings = (first_call, sorted((env or {}).items()), software)
                 self._identities = Identities(self._kit, settings, self._calls.is_local)
@@ -316,12 +317,10 @@ class Executor(concurrent.futures.Executor):
                 if project and project.refresh(is_first=len(self._calls._open) == 1):
                     self._sets = {(): project.uploaded}
                 pickled, files = self._arguments.call((fn, args, kwargs), parts)
+                named: list[str] = []
                 if self._identities and isinstance(self._calls, ResumedCalls):
-                    self._calls.claim(
-                        call,
-                        self._identities.of((fn, args, kwargs, _directory(), project and project.digest())),
-                        self._job,
-                    )
+                    digest, named = self._identities.of((fn, args, kwargs, _directory(), project and project.digest()))
+                    self._calls.claim(call, digest, self._job)
                 place = None
                 if files and self._calls.shares_directory:
                     # The workers of this program read its files where they are.
@@ -339,7 +338,7 @@ class Executor(concurrent.futures.Executor):
             # A confined worker finds the directory only at the start of a tuple with at most three members.
             directory = _directory()
             terms = None if self._calls.is_local else self._mark_of(directory), self._has_directory, None
-            request = base64.b64encode(pickle.dumps((directory, place, (pickled, private, terms)), 5)).decode()
+            request = base64.b64encode(pickle.dumps((directory, place, (pickled, private, named, terms)), 5)).decode()
             call.kind = _kind_of(next(iter(parts), fn))
             params: Fields = {
                 "command": [sys.executable, "lib/run.py", _title(fn, parts)],

@@ -20,7 +20,7 @@ from importlib.machinery import all_suffixes
 from . import _disks, _sources
 from ._bridge import Fields
 from ._errors import JobError, RemoteError, name_of, remote_error
-from ._place import END, Look, count_entries, is_within
+from ._place import END, Look, count_entries, is_within, names_a_server
 from ._program import note
 
 
@@ -111,10 +111,7 @@ def find(look: Look) -> Look | None:
     paths = _paths_of_module(look.path) if look.is_module else [os.path.normpath(os.path.expanduser(look.path))]
     with contextlib.suppress(OSError, ValueError):
         for path in paths:
-            # Windows would log in at any server that a path names.
-            if path.startswith("\\") and os.path.splitdrive(path)[0] != os.path.splitdrive(os.getcwd())[0]:
-                continue
-            if not os.path.exists(path) or _sources.is_installed(path):
+            if names_a_server(path) or not os.path.exists(path) or _sources.is_installed(path):
                 continue
             # On a shared disk, the file was made after the look.
             above, mark = look.above or ("", ())

@@ -36,6 +36,9 @@ _BY_CHANCE = {"_cloudpickle_submodules", "__firstlineno__", "__slotnames__", "__
 # Code with one of these names may use any module.
 _LOADERS = {"import_module", "__import__", "spec_from_file_location", "run_path", "run_module"}
 
+# So many texts of a call or a module are tried as paths.
+_MAX_PATHS = 100
+
 
 def digest_of(value: object) -> str:
     """32 hexadecimal digits. Modules count only by their names."""
@@ -54,6 +57,7 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
         super().__init__(SimpleNamespace(write=write), protocol=5)
         self.modules: set[str] = set()
         self.words: set[str] = set()
+        self.paths: set[str] = set()
         self._depth = depth
         self._sets: dict[int, tuple[object, list[object]]] = {}
         self.dump(value)
@@ -67,6 +71,7 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
             if value.isupper():
                 # It may name a variable.
                 self.words.add(value)
+            self._note_path(value)
             # A pickle would show which equal texts are the same object.
             return value.encode(errors="surrogatepass")
         if kind is not set and kind is not frozenset:
@@ -78,6 +83,11 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
             self._sets[id(value)] = value, [kind.__name__, *sorted(value, key=self._rank)]
         return self._sets[id(value)][1]
 
+    def _note_path(self, text: str) -> None:
+        """Keeps a text that may name a file of data."""
+        if len(self.paths) < _MAX_PATHS and len(text) < 256 and ("." in text or "/" in text) and text[-3:] != ".py":
+            self.paths.add(text)
+
     def _rank(self, member: object) -> str:
         return repr(member) if type(member) in (str, bytes, int, float) else Digest(member, self._depth + 1).text
 
@@ -86,6 +96,8 @@ class Digest(cloudpickle.Pickler):  # type: ignore[misc]
             self.modules.add(value.__name__)
         else:
             self.modules.add(str(getattr(value if callable(value) else type(value), "__module__", None)))
+        if isinstance(value, Path):
+            self._note_path(str(value))
         description = self._describe(value)
         # As the state of an object, a description may refer to the value itself.
         return NotImplemented if description is None else (object, (), description)
@@ -178,27 +190,30 @@ class Identities:
         """`settings` count for all calls. `has_variables`: calls see the variables of this program."""
         self._kit = kit
         self._has_variables = has_variables
-        self._settings = Digest((settings, sys.version_info[:2], _installed()))
+        self._settings = Digest((settings, sys.version_info[:2], digest_of(_installed())))
         self._modules: dict[str, Digest] = {}
 
-    def of(self, call: object) -> str:
-        """Call it after the kit has noticed the call, and before the kit is written."""
+    def of(self, call: object) -> tuple[str, list[str]]:
+        """The digest, and the files that the call names. The kit must have noticed it, and not be written yet."""
         if self._kit.has_changed:
             self._modules.clear()
         own = Digest(call)
         reached: dict[str, str] = {}
         words: set[str] = set()
+        paths: set[str] = set()
         waiting = [own, self._settings]
         while waiting:
             part = waiting.pop()
             words |= part.words
+            paths |= part.paths
             names = part.modules | (self._importable if part.words & _LOADERS else set())
             for name in {name.partition(".")[0] for name in names}.difference(reached, _sources.LIBRARIES):
                 waiting.append(self._module(name))
                 reached[name] = waiting[-1].text
         variables = {name: os.environ[name] for name in sorted(words.intersection(os.environ)) if self._has_variables}
         arguments = sys.argv[1:] if words & _kit.READERS_OF_ARGUMENTS else None
-        return digest_of(repr((own.text, self._settings.text, sorted(reached.items()), variables, arguments)))
+        digest = digest_of(repr((own.text, self._settings.text, sorted(reached.items()), variables, arguments)))
+        return digest, sorted(filter(os.path.isfile, paths))[:_MAX_PATHS]
 
     def _module(self, name: str) -> Digest:
         """The digest of a module at the top, with all below it. Comments do not count."""

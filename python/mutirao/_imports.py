@@ -48,7 +48,7 @@ class Caller:
         # Where the caller has the modules that have travelled.
         self.places: list[str] = list(self._about["places"])
         self._is_confined = os.environ.get("HOME") == os.environ["RESIDENT_DIR"]
-        self._is_here = not self._is_confined and self._about["machine"] == _disks.machine()
+        self.is_here = not self._is_confined and self._about["machine"] == _disks.machine()
         self._private: str | None = None
         self._unsent: dict[str, tuple[str, bytes, bytes]] = {}
         self._inherited: dict[str, str | None] = {}
@@ -62,7 +62,7 @@ class Caller:
         """Call it before each call, in the call's directory, with what `Private.present` has returned."""
         if private == self._private:
             return
-        if self._is_here:
+        if self.is_here:
             self._adopt(private)
         if self._private is None:
             self._find_shared()
@@ -113,7 +113,7 @@ class Caller:
             entry
             for entry in self._about["path"]
             if (entry in self.shared and (is_same_python or not _sources.is_installed(entry)))
-            or (is_same_python and (entry in workers or (self._is_here and not os.path.isdir(entry or "."))))
+            or (is_same_python and (entry in workers or (self.is_here and not os.path.isdir(entry or "."))))
         ]
         needs_copies = any(os.path.dirname(place) not in self.shared for place in self._about["places"])
         first = [self._copies] if needs_copies else []

@@ -49,6 +49,16 @@ def is_within(path: str, directory: str) -> bool:
     return (path + os.sep).startswith(os.path.join(directory, ""))
 
 
+def is_setting(path: str) -> bool:
+    """Whether it belongs to the system, or is hidden in the home directory."""
+    return path.startswith(os.path.join(os.path.expanduser("~"), ".")) or bool(_OF_THE_SYSTEM.match(path))
+
+
+def names_a_server(path: str) -> bool:
+    """Windows would log in at any server that a path names, so the caller must not look at such a reported path."""
+    return os.path.normpath(path).startswith("\\") and os.path.splitdrive(path)[0] != os.path.splitdrive(os.getcwd())[0]
+
+
 def count_entries(directory: str) -> int:
     return sum(name[0] != "." and not name.endswith(("__pycache__", ".py.code")) for name in os.listdir(directory))
 
@@ -144,7 +154,7 @@ class Place:
     def leave(self) -> bytes:
         """Call it after each call. Returns what follows its answer."""
         if self._is_away:
-            return _encode({"is_away": True})
+            return encode({"is_away": True})
         if not self._is_watching:
             return b""
         if self._is_own:
@@ -162,8 +172,8 @@ class Place:
             with contextlib.suppress(OSError, ValueError):
                 self._add(report, action, path, has_worked, is_relative)
         self._remembered.update(dict.fromkeys(report["looks"][: _MAX_REMEMBERED - len(self._remembered)]))
-        self._usual_report = _encode({"earlier": list(self._remembered)}) if self._remembered else b""
-        return _encode(report)
+        self._usual_report = encode({"earlier": list(self._remembered)}) if self._remembered else b""
+        return encode(report)
 
     def _find_new_files(self) -> None:
         """What compiled code has made, such as an empty database, may stand in for something of the caller."""
@@ -217,8 +227,7 @@ class Place:
             meant = [place for place in places if is_within(path, places[place])] or places
             return list({Look(_moved(path, places[place], place)) for place in meant})
         home = os.path.expanduser("~")
-        is_setting = path.startswith(os.path.join(home, ".")) or _OF_THE_SYSTEM.match(path)
-        if _sources.is_installed(path) or is_setting and not is_within(path, self._callers):
+        if _sources.is_installed(path) or is_setting(path) and not is_within(path, self._callers):
             return []
         above = path
         while not self._is_confined and not os.path.isdir(above) and above != os.path.dirname(above):
@@ -232,6 +241,6 @@ def _moved(path: str, here: str, there: str) -> str:
     return f"{there}/{os.path.relpath(path, here).replace(os.sep, '/')}"
 
 
-def _encode(report: dict[str, Any]) -> bytes:
+def encode(report: dict[str, Any]) -> bytes:
     text = json.dumps(report).encode()
     return text + len(text).to_bytes(4, "little") + END

@@ -18,12 +18,15 @@ import tempfile
 import time
 from collections.abc import Collection
 from pathlib import Path
+from typing import Any
 
-from . import _results
+from . import _home, _reads, _results
 from ._bridge import Fields
 from ._calls import Call, Calls, _has_started, _unfinished
+from ._errors import JobError
 from ._identity import digest_of
 from ._lasting import LastingCluster
+from ._place import END
 from ._program import note
 
 # After so many seconds without a call, the program is taken to have submitted all that it wants for now.
@@ -50,6 +53,7 @@ class ResumedCalls(Calls):
         self._taken: dict[str, str] = {}
         self._has_new_calls = False
         self._has_given_up = False
+        self._has_named_a_change = False
         self._submitted_at = time.monotonic()
         super().__init__(to, batch, trusted)
         try:
@@ -143,6 +147,18 @@ class ResumedCalls(Calls):
         is_wanted_after_all = job.get("STATUS") == "CANCELLED" and call.key in self._stopped
         if not (is_wanted_after_all and self._replace(call)):
             super()._hear(call, job)
+
+    def _outcome(self, job: Fields, pickled: bytes) -> tuple[Any, BaseException | None]:
+        """Refuses the result of an earlier run if a file has changed since. The call then gets a new job."""
+        if pickled.endswith(END):
+            pickled, stamps = _home.split(pickled)
+            if job["ID"] in self._taken and (path := _reads.changed_path(stamps)):
+                reason = f"{_home.some_of([path])} has changed"
+                if not self._has_named_a_change:
+                    self._has_named_a_change = True
+                    note(f"some calls run again, because {reason}")
+                return None, JobError(reason)
+        return super()._outcome(job, pickled)
 
     def _replace(self, call: Call) -> bool:
         """Gives a call a new job, if an earlier run has made the one that has failed."""

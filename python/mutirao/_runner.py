@@ -27,6 +27,7 @@ from ._errors import name_of
 from ._lifetime import Lifetime
 from ._nearby import Offer
 from ._place import NotAtHome, Place
+from ._reads import Reads
 
 # The most bytes of output in one frame.
 _PIECE = 8192
@@ -248,6 +249,7 @@ def main() -> None:
     answers = os.environ.pop("MUTIRAO_ANSWERS", "")
     place = Place(setup, caller.places)
     lifetime = Lifetime()
+    reads = Reads(caller.is_here) if os.environ.pop("MUTIRAO_UPDATE", "") else None
     # Executors see from this that they are inside a call.
     os.environ.setdefault("MUTIRAO_CALL_HAS", "")
     for line in channel.requests:
@@ -257,13 +259,15 @@ def main() -> None:
             # This also ends a call that holds the interpreter's lock, and shows where it was.
             faulthandler.dump_traceback_later(time_limit, exit=True, file=channel.last_words)
         try:
-            wanted, files, (pickled, private, terms) = pickle.loads(base64.b64decode(request["REQUEST"]))
+            wanted, files, (pickled, private, named, terms) = pickle.loads(base64.b64decode(request["REQUEST"]))
             if isinstance(files, Offer) and not (files := files.resolve(request["FILES"], pickled)):
                 faulthandler.cancel_dump_traceback_later()
                 channel.answer(b"", b"")
                 continue
             place.enter(wanted, terms, request["FILES"])
             caller.follow(private)
+            if reads:
+                reads.begin(wanted, named, request["FILES"])
             lifetime.begin_call()
             if not is_initialized:
                 _initialize(initializer)
@@ -280,7 +284,7 @@ def main() -> None:
             channel.send(_frame(b"L", b""))
         if report := used.report(caller.provided, has_failed=bool(reply[0])):
             reply = reply[0], reply[1] + report
-        if report := place.leave():
+        if report := place.leave() + (reads.end() if reads else b""):
             reply = reply[0], reply[1] + report
         channel.answer(reply[0], _answers.hand_over(reply[1], answers, request["JOB_ID"]))
         del reply

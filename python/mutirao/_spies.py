@@ -44,9 +44,23 @@ _SEARCHES = {"realpath", "resolve", "which", "_path_stat", "_fill_cache"}
 writers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
-def install(observer: Observer) -> None:
-    """Replaces the functions wherever a loaded module has them. Call it once."""
-    spies = {id(real): _Spy(real, observer) for real in _ACTIONS if isinstance(real, BuiltinFunctionType)}
+_observers: list[Observer] = []
+_observers_of_all_reads: list[Observer] = []
+
+
+def install(observer: Observer, with_all_reads: bool = False) -> None:
+    """Adds an observer. By default it hears only of those reads and tests that have failed."""
+    if not _observers:
+        _replace_functions()
+    _observers.append(observer)
+    if with_all_reads:
+        _observers_of_all_reads.append(observer)
+    sys.meta_path.append(_LastFinder(observer))
+
+
+def _replace_functions() -> None:
+    """Replaces them wherever a loaded module has them."""
+    spies = {id(real): _Spy(real) for real in _ACTIONS if isinstance(real, BuiltinFunctionType)}
     holders: list[Any] = [module for module in sys.modules.values() if type(module) is ModuleType]
     for module, name in (("pathlib", "_NormalAccessor"), ("glob", "_StringGlobber")):
         holders.append(getattr(sys.modules.get(module), name, object))
@@ -56,16 +70,14 @@ def install(observer: Observer) -> None:
                 setattr(holder, name, spy)
     for able in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks, os.supports_effective_ids):
         able.update([spies[id(real)] for real in able if id(real) in spies])
-    sys.meta_path.append(_LastFinder(observer))
 
 
 class _Spy:
     """Like a built-in function, it does not become a method in a class."""
 
-    def __init__(self, real: BuiltinFunctionType, observer: Observer) -> None:
+    def __init__(self, real: BuiltinFunctionType) -> None:
         functools.update_wrapper(self, real)
         self._real = real
-        self._observer = observer
 
     def __reduce__(self) -> str:
         return self._real.__name__
@@ -85,13 +97,15 @@ class _Spy:
         action = _ACTIONS[self._real]
         if self._real.__name__ == "open":
             action = _action_of(args[1] if len(args) > 1 else kwargs.get("flags", kwargs.get("mode", "r")))
-        if has_worked and action in ("test", "read") or kwargs.get("dir_fd") is not None:
+        observers = _observers_of_all_reads if has_worked and action in ("test", "read") else _observers
+        if not observers or kwargs.get("dir_fd") is not None:
             return
         # The path may be a descriptor, and the current directory may be gone.
         with contextlib.suppress(TypeError, ValueError, OSError):
             path = args[0] if args else kwargs.get("file", kwargs.get("path"))
             if path != "" and _asker(sys._getframe(2)):
-                self._observer(action, os.fsdecode("." if path is None else path), has_worked)
+                for observer in observers:
+                    observer(action, os.fsdecode("." if path is None else path), has_worked)
 
 
 def _action_of(mode: str | int) -> Action:

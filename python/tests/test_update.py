@@ -83,8 +83,8 @@ def make(factor):
     return lambda word: (word in {"a", "b", "c"}, RATE, factor, helper, Colour, os.getenv("SEED"))
 os.environ.update(SEED="15", PYTHONHASHSEED="")
 identities = Identities(Kit([]), None, True)
-print(identities.of((make(16), {Point(name) for name in "abcdef"})))
-print(identities.of(lambda name: importlib.import_module(name)))
+print(identities.of((make(16), {Point(name) for name in "abcdef"}))[0])
+print(identities.of(lambda name: importlib.import_module(name))[0])
 """
 
 
@@ -166,3 +166,36 @@ def test_a_private_cluster_keeps_no_delivered_result():
         for path in (Path(top, name) for place in places for top, _, names in os.walk(place) for name in names):
             with contextlib.suppress(OSError):
                 assert result[:64] not in path.read_bytes()
+
+
+@pytest.mark.usefixtures("cluster")
+def test_a_call_runs_again_if_a_file_that_it_has_used_has_changed(options):
+    def run(function, *arguments):
+        with mutirao.Executor(1, **options) as pool:
+            return list(pool.map(lambda argument: (function(argument), uuid.uuid4()), arguments))
+
+    def cached(stem):
+        if not hasattr(sys, "cached"):
+            sys.cached = Path(f"{stem}.txt").read_text()
+        return sys.cached
+
+    def run_all():
+        return [
+            *run(lambda path: subprocess.check_output(["cat", path], text=True), a, str(b)),
+            *run(cached, "in/a", "in/a"),
+            *run(lambda name: len(os.listdir(name)), "in"),
+            *run(lambda name: Path(name).write_text("made"), out),
+        ]
+
+    # A whole name in this module would count for all calls.
+    a, b, out = (Path(f"{stem}.txt") for stem in ("in/a", "in/b", "out"))
+    Path("in").mkdir()
+    a.write_text("a")
+    b.write_text("b")
+    first = run_all()
+    assert run_all() == first
+    a.write_text("edited")
+    out.rename("in" / out)
+    last = run_all()
+    assert [value for value, _ in last] == ["edited", "b", "edited", "edited", 3, 4]
+    assert last[1] == first[1] and out.exists()

@@ -53,7 +53,8 @@ objects = GROUPS["objects"].append
 
 
 def forest():
-    return ensemble.RandomForestClassifier(4, random_state=0)
+    # Threads add up the trees in any order, so with more than two the last digit would vary with loky too.
+    return ensemble.RandomForestClassifier(2, random_state=0)
 
 
 def parallel(function, items, **options):
