@@ -18,6 +18,7 @@ mod class;
 mod commands_page;
 #[cfg(test)]
 mod compatibility;
+mod conda;
 mod credentials;
 mod demo;
 mod doctor;

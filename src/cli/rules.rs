@@ -13,7 +13,7 @@ use super::old_spellings::SPELLINGS;
 /// is not listed here must follow the rules of those that ask.
 const ASK_NO_NODE: &str = "up, down, invite, join, master, worker, demo, help, loan pause, loan resume, \
     admin setup, admin secret, admin token, admin cert, admin restore, \
-    class, tool load, tool simulate, tool cluster, tool webserver, tool completions, tool man, tool python";
+    class, tool conda, tool load, tool simulate, tool cluster, tool webserver, tool completions, tool man, tool python";
 
 /// These ask a proxy, for which the master in `NODE_TO` would be the wrong address.
 const ASK_A_PROXY: [&str; 4] = ["proxy ls", "proxy add", "proxy drain", "proxy rm"];

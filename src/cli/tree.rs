@@ -240,6 +240,8 @@ pub(super) enum Tool {
     Send(tool::send::SendArgs),
     /// Connect a program to a master through standard input and output, as the Python package does
     Bridge(tool::bridge::BridgeArgs),
+    /// Solve and download a conda environment as --conda does, and print its packages
+    Conda(super::conda::CondaArgs),
     /// Measure the rate and latency of any server, over lines or HTTP
     Load(Box<tool::load::LoadArgs>),
     /// Simulate clusters with faults and check their invariants
@@ -327,6 +329,7 @@ impl Command {
             Command::Class(Class::Replay(args)) => class::replay::run(args).err().unwrap_or(exit::OK),
             Command::Tool(Tool::Send(args)) => tool::send::run(&args),
             Command::Tool(Tool::Bridge(args)) => tool::bridge::run(&args).unwrap_or_else(failed),
+            Command::Tool(Tool::Conda(args)) => super::conda::run(&args),
             Command::Tool(Tool::Load(args)) => tool::load::run(&args),
             Command::Tool(Tool::Simulate(args)) => tool::simulate::run(&args),
             Command::Tool(Tool::Cluster(args)) => demo::run(&args),

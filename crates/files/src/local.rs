@@ -92,6 +92,7 @@ pub fn hash_file(path: &Path) -> io::Result<(Object, Stamp)> {
 }
 
 /// Where the bytes of an object are on this machine.
+#[derive(Clone)]
 pub enum Origin {
     /// A file, with its stamp at the time of hashing.
     Path(PathBuf, Stamp),

@@ -64,6 +64,9 @@ impl<'a> Template<'a> {
         let checkpoints = self.paths.checkpoints_of(&input).map_err(wrong)?;
         set_checkpoint(&mut draft.submit, &mut draft.options, &checkpoints).map_err(wrong)?;
         datasets.add_to(&mut draft.submit, &mut draft.options).map_err(wrong)?;
+        if let Some(bundle) = &self.args.job.bundle {
+            bundle.add_to(&mut draft, self.paths.are_sent).map_err(wrong)?;
+        }
         let is_update = self.args.job.update;
         // An interrupted run may have replaced the input by its output, which must not be processed a second time.
         let own = if is_update || !is_in_place { draft.files.as_mut() } else { None };

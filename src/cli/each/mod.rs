@@ -102,6 +102,7 @@ Examples:
   node each --input model.py 'python3 model.py {1} {2}' ::: 0.1 0.5 ::: 1..100
   node each --batch sweep --update --input model.py 'python3 model.py {}' ::: 1..9
   node each --input . --setup 'uv sync' '.venv/bin/python fit.py {}' ::: 1..100
+  node each --conda environment.yml --input fit.R 'Rscript fit.R {}' ::: 1..100
   node each --input {} --output {.}.png 'convert {} {.}.png' ::: photos/*.jpg
   node each --after split --take {} 'sort {} > {}.sorted' ::: part-aa part-ab
   node each --csv runs.csv --batch runs 'fit {rate} {seed} > out-{#}'
@@ -133,6 +134,7 @@ pub(crate) fn run(mut args: EachArgs) -> Result<u8, Failure> {
     if args.dry_run && !args.job.update {
         return Ok(print_commands(inputs, args.request.json));
     }
+    args.job.prepare_conda().map_err(Failure::Other)?;
     let mut plan = args.plan(total, &mut paths)?;
     let mut template = Template::new(&args, paths, &plan)?;
     let Some(first) = inputs.next().transpose().map_err(Failure::unsent)? else { return args.end_without_inputs() };
@@ -171,8 +173,12 @@ impl EachArgs {
             self.job.plan(&self.request.to, self.again, !self.files.input.is_empty() || !self.files.dataset.is_empty());
         plan.total = total;
         plan.wait = if self.detach { None } else { Some(None) };
-        if paths.are_sent {
-            plan.share(paths.shared_inputs().map_err(Failure::Other)?);
+        if paths.are_sent || self.job.bundle.is_some() {
+            let mut inputs = paths.shared_inputs().map_err(Failure::Other)?;
+            if let Some(bundle) = &self.job.bundle {
+                bundle.send_with(&mut inputs)?;
+            }
+            plan.share(inputs);
         }
         Ok(plan)
     }

@@ -10,9 +10,10 @@ use mutirao_batch::inputs::readable;
 use mutirao_client::ask::{AskError, Conversation, Reply};
 use mutirao_client::connection::Connection;
 use mutirao_client::failover::{ask_about, is_standby};
+use mutirao_client::files::bundle::packages_of;
 use mutirao_client::waiting::{Waiting, record_of, status_query};
 use mutirao_wire::text::printable;
-use mutirao_wire::{JobAnswer, JobOutput, JobRef, JobStatus, RecordsQuery, Watch, literal};
+use mutirao_wire::{Body, JobAnswer, JobId, JobOutput, JobRef, JobStatus, RecordsQuery, Watch, conda, literal};
 
 use super::job_output::OutputWriter;
 use crate::cli::exit;
@@ -73,9 +74,28 @@ pub(crate) fn run(args: &ResultArgs) -> u8 {
     let outcome = ask_for(args, &mut master, &mut |output| lock(&printed).write(output), &mut sleep);
     let mut printed = lock(&printed);
     let faults = printed.finish(outcome.as_ref().ok());
+    if !args.json
+        && let Ok(reply) = &outcome
+        && let Body::JobAnswer(answer) = &reply.message.body
+        && runs_command(&answer.job)
+    {
+        show_packages(&mut master, &answer.job.job_id);
+    }
     let saving = Saving { files: &args.save, dir: args.save_dir.as_deref(), inputs: None, saved: &Default::default() };
     let rest = |outcome, streamed| conclude(args, outcome, streamed);
     saving.conclude(&master, outcome, args.json, printed.any(), rest).with_faults(faults).print()
+}
+
+/// Lists the conda packages of a job that has any. Standard output is reserved for its result.
+fn show_packages(master: &mut Connection, job: &JobId) {
+    let short = literal!(RecordsQuery { newest: Some(1), ..RecordsQuery::default() });
+    let Some(record) = record_of(master, job, short) else { return };
+    if record.options.needs.named().iter().any(|(name, _)| name.as_str() == conda::NEED) {
+        match packages_of(master, job) {
+            Ok(packages) => eprintln!("conda packages: {}", printable(&packages.join(" "))),
+            Err(error) => eprintln!("note: the conda packages of the job are not known: {error}"),
+        }
+    }
 }
 
 fn lock(printed: &Mutex<OutputWriter>) -> MutexGuard<'_, OutputWriter> {

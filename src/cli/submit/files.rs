@@ -4,10 +4,11 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use indicatif::{DecimalBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use mutirao_client::ask::{AskError, Reply};
 use mutirao_client::command_result;
 use mutirao_client::connection::Connection;
@@ -25,6 +26,7 @@ use mutirao_files::{Name, Node};
 use mutirao_wire::files::{LEFT_BEHIND_FIELD, PARAMS_FILE, RESULT_FILE, RESULT_IN_FILE};
 use mutirao_wire::{Body, JobStatus, JobView, Json, Stream};
 
+use crate::cli::conda::step;
 use crate::cli::output::command_output::CommandOutput;
 use crate::cli::path;
 
@@ -35,6 +37,13 @@ pub(crate) fn show_transfers() {
             let style = ProgressStyle::with_template("{msg} {wide_bar} {bytes}/{total_bytes}, {eta} left");
             let bar = ProgressBar::new(bytes).with_style(style.expect("the template is valid"));
             let bar = bar.with_message(name.to_owned()).with_finish(ProgressFinish::AndClear);
+            if bar.is_hidden() && step::SENDS_BUNDLE.load(Ordering::Relaxed) {
+                let lines = step::Lines::begin();
+                let total = DecimalBytes(bytes);
+                return Arc::new(move |at| {
+                    lines.tell(|| format!("{}: {} of {total}", bar.message(), DecimalBytes(at)))
+                });
+            }
             Arc::new(move |at| bar.set_position(at))
         },
         note: |text| eprintln!("note: {text}"),

@@ -1,6 +1,7 @@
 //! The options of a job that `node submit` and `node each` share.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,6 +12,7 @@ use mutirao_client::ask::Conversation;
 use mutirao_client::batches::Keep;
 use mutirao_client::engine::naming::name_in_job;
 use mutirao_client::engine::{Mode, Plan, for_long_output};
+use mutirao_client::files::bundle::Bundle;
 use mutirao_client::waiting::record_of;
 use mutirao_wire::batch::digest;
 use mutirao_wire::setup::Setup;
@@ -22,6 +24,7 @@ use mutirao_wire::{
 };
 
 use super::work::Target;
+use crate::cli::conda;
 use crate::cli::node_args::ToArgs;
 
 /// How jobs are scheduled, grouped and stored.
@@ -80,6 +83,19 @@ pub(crate) struct JobSettings {
     /// Give the setup only this file or directory, and do not run it again while that is unchanged; can be repeated
     #[arg(long, value_name = "PATH", requires = "setup")]
     setup_input: Vec<String>,
+
+    /// Run the commands in this conda environment: an environment.yml, or a list of packages. It is solved and
+    /// downloaded here with micromamba, and each worker installs it once
+    #[arg(long, value_name = "FILE", value_parser = crate::cli::path::parser())]
+    conda: Option<PathBuf>,
+
+    /// Choose the packages of --conda anew, although its file is unchanged
+    #[arg(long, requires = "conda")]
+    solve_again: bool,
+
+    /// What [`JobSettings::prepare_conda`] has made.
+    #[arg(skip)]
+    pub(crate) bundle: Option<Box<Bundle>>,
 
     /// The datasets that stay in place. A setup finds them there.
     #[arg(skip)]
@@ -147,6 +163,15 @@ impl JobSettings {
                 inputs.push(path.to_owned());
             }
         }
+        Ok(())
+    }
+
+    /// Makes the bundle of `--conda`, if that is given.
+    pub(crate) fn prepare_conda(&mut self) -> Result<(), String> {
+        let Some(file) = &self.conda else { return Ok(()) };
+        let bundle = conda::prepare(file, None, self.solve_again);
+        self.bundle = Some(Box::new(bundle.map_err(|error| format!("--conda {}: {error}", file.display()))?));
+        conda::step::SENDS_BUNDLE.store(true, Ordering::Relaxed);
         Ok(())
     }
 

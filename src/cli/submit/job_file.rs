@@ -55,6 +55,9 @@ pub(crate) fn submit(args: &SubmitArgs, path: &Path) -> Result<u8, Failure> {
     let file = JobFile::new(args, path, &plan)?;
     let mut inputs = file.find_inputs()?;
     let (mut jobs, digest) = file.check(&mut plan, &mut inputs)?;
+    if let Some(bundle) = &args.job.bundle {
+        bundle.send_with(&mut inputs)?;
+    }
     file.resume(&mut plan, digest, inputs);
     if args.dry_run {
         let drafts = iter::from_fn(|| jobs.next_valid().transpose()).map(|next| Ok(next?.1));
@@ -143,6 +146,13 @@ impl<'a> JobFile<'a> {
         };
         let review = |mut draft: Draft| {
             self.datasets.add_to(&mut draft.submit, &mut draft.options)?;
+            if let Some(bundle) = &job.bundle {
+                let files = &self.args.files;
+                bundle.add_to(
+                    &mut draft,
+                    !files.input.is_empty() || files.dataset.iter().any(|path| path.is_relative()),
+                )?;
+            }
             if job.update && (draft.submit.key.is_some() || draft.options.batch != self.options.batch) {
                 return Err("with --update, a job can have neither a `KEY` nor another `BATCH`".to_owned());
             }

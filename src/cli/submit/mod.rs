@@ -92,7 +92,7 @@ pub(crate) struct SubmitArgs {
     pub(crate) wait: Option<WaitLimit>,
 
     /// If this master is overloaded and names another one, submit the job there
-    #[arg(long)]
+    #[arg(long, conflicts_with = "conda")]
     pub(crate) follow: bool,
 
     /// Print the node's answers unchanged
@@ -143,6 +143,7 @@ pub(crate) fn run(mut args: SubmitArgs) -> Result<u8, Failure> {
     }
     args.job.complete(&mut args.files.input, &args.files.dataset).map_err(Failure::Usage)?;
     check_patterns(&args.job.take).map_err(Failure::Usage)?;
+    args.job.prepare_conda().map_err(Failure::Other)?;
     match &args.file {
         Some(file) => job_file::submit(&args, file),
         None => submit_one(&args),
@@ -208,6 +209,10 @@ fn draft(args: &SubmitArgs, submit: Submit, plan: &Plan, saved: &Saved) -> Resul
     let mut draft = Draft { input: Some(String::new()), ..Draft::new(submit, plan.options.clone()) };
     set_checkpoint(&mut draft.submit, &mut draft.options, &args.job.checkpoint).map_err(Failure::Usage)?;
     datasets.add_to(&mut draft.submit, &mut draft.options).map_err(Failure::Usage)?;
+    if let Some(bundle) = &args.job.bundle {
+        bundle.add_to(&mut draft, args.files.are_sent(&inputs)).map_err(Failure::Usage)?;
+        bundle.send_with(&mut inputs)?;
+    }
     let are_sent = args.files.are_sent(&inputs);
     if plan.options.batch.is_some() && (are_sent || plan.options.after.is_some()) {
         draft.content = inputs.digest();

@@ -5,6 +5,8 @@ mod after;
 #[cfg(target_os = "linux")]
 mod checkpoint;
 #[cfg(target_os = "linux")]
+mod conda;
+#[cfg(target_os = "linux")]
 mod datasets;
 #[cfg(unix)]
 mod entrances;

@@ -8,7 +8,7 @@ use std::fmt;
 
 use mutirao_wire::batch::{BatchJob, NewPlace, digest};
 use mutirao_wire::spelling::spelled;
-use mutirao_wire::{JobId, JobOptions, JobStatus, ServiceName, Submit};
+use mutirao_wire::{JobId, JobOptions, JobStatus, Json, ServiceName, Submit, conda};
 
 /// What decides the result of a job, apart from the outputs of its predecessors, which its master compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub(crate) struct Identity {
     pub files: u64,
     /// Limits and needs. They count only until the job has ended, because it may be waiting for the wrong ones.
     settings: u32,
+    /// The conda environment. It only names the reason for a run, because `files` covers it.
+    pub conda: Option<u16>,
 }
 
 impl Identity {
@@ -35,19 +37,32 @@ impl Identity {
             &[priority, delay, timeout, attempts, queue, retry_on_exit, copies, local, needs, checkpoint, stop_within],
         );
         let settings = digest([settings.0]) as u32;
-        Identity { input: digest([input]), command: digest([command]), files: digest([files]), settings }
+        Identity { input: digest([input]), command: digest([command]), files: digest([files]), settings, conda: None }
+    }
+
+    /// The value of `conda` for a job with these parameters. A name has no room for more bits.
+    pub(crate) fn of_bundle(params: &Json) -> Option<u16> {
+        let params = conda::may_be_in(params).then(|| params.value())?;
+        Some(digest([params[conda::MEMBER]["id"].as_str()?]) as u16)
     }
 
     /// The value for [`JobOptions::identity`].
     pub(crate) fn to_name(self) -> Option<ServiceName> {
-        ServiceName::new(format!("{:x}-{:x}-{:x}-{:x}", self.input, self.command, self.files, self.settings))
+        let conda = self.conda.map(|conda| format!("-{conda:x}")).unwrap_or_default();
+        ServiceName::new(format!("{:x}-{:x}-{:x}-{:x}{conda}", self.input, self.command, self.files, self.settings))
     }
 
     /// `None` if the job has none, or that of another program.
     pub(crate) fn of_job(job: &BatchJob) -> Option<Identity> {
         let mut parts = job.identity.as_ref()?.as_str().split('-').map(|part| u64::from_str_radix(part, 16).ok());
         let mut next = || parts.next().flatten();
-        Some(Identity { input: next()?, command: next()?, files: next()?, settings: next()?.try_into().ok()? })
+        Some(Identity {
+            input: next()?,
+            command: next()?,
+            files: next()?,
+            settings: next()?.try_into().ok()?,
+            conda: next().and_then(|conda| conda.try_into().ok()),
+        })
     }
 
     fn work(self) -> [u64; 3] {
@@ -167,6 +182,7 @@ impl Comparison {
         let job = self.earlier[index].as_ref()?;
         let old = Identity::of_job(job)?;
         let why = match job.status {
+            _ if old.conda != new.conda => "with changed conda packages",
             _ if old.command != new.command => "with a changed command, directory or variable",
             _ if old.files != new.files => "with changed input files",
             JobStatus::Nok | JobStatus::Buried => "failed before",
@@ -217,7 +233,7 @@ mod tests {
     use super::*;
 
     fn identity(input: u64) -> Identity {
-        Identity { input, command: 0, files: 0, settings: 0 }
+        Identity { input, command: 0, files: 0, settings: 0, conda: None }
     }
 
     fn comparison(jobs: &[(u64, JobStatus)]) -> Comparison {

@@ -253,10 +253,12 @@ impl Run {
         if !self.has_records {
             return None;
         }
+        let conda = Identity::of_bundle(&submit.params);
         let split = crate::files::datasets::split_versions(submit);
         let (submit, versions) = split.as_ref().map_or((&*submit, ""), |(bare, versions)| (bare, versions.as_str()));
         let input = input.as_deref().unwrap_or(submit.params.as_str());
-        let identity = Identity::of(submit, options, input, &format!("{}{content}{versions}", self.plan.content));
+        let mut identity = Identity::of(submit, options, input, &format!("{}{content}{versions}", self.plan.content));
+        identity.conda = conda;
         options.identity = identity.to_name();
         self.changes.add(identity, files.as_ref(), self.update.as_mut().map(|update| &mut update.comparison));
         self.update.as_mut()?.comparison.find(identity, options.place())

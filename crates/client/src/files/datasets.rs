@@ -99,6 +99,9 @@ impl Datasets {
 /// A job without the versions of its datasets, and these. For an update they are files, and no part of the command.
 pub(crate) fn split_versions(submit: &Submit) -> Option<(Submit, String)> {
     let mut params = may_be_in(&submit.params).then(|| submit.params.value())?;
-    let versions = params.as_object_mut()?.remove(IN_PLACE)?;
+    let members = params.as_object_mut()?;
+    // The files of a bundle are among the inputs, so its digest adds nothing.
+    let bundle = members.remove(mutirao_wire::conda::MEMBER);
+    let versions = members.remove(IN_PLACE).or(bundle.and(Some(Value::Null)))?;
     Some((Submit { params: Json::of(&params), ..submit.clone() }, versions.to_string()))
 }

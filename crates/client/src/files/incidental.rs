@@ -37,6 +37,7 @@ impl Inputs {
     /// The entries that an update compares.
     pub(super) fn compared(&self) -> Tree {
         let mut tree = self.scan.tree.clone();
+        tree.remove(&super::bundle::installer());
         for (name, _) in self.scan.tree.iter() {
             if self.source_of(name).is_some_and(|(_, within)| is_cache(&within))
                 && !self.named.keys().any(|named| named.is_below(name))

@@ -14,7 +14,7 @@ use mutirao_os::state_directory;
 use mutirao_wire::files::{MAX_FILES, PARAMS_FILE, PARAMS_MARK, STDIN_FILE, is_file_name, is_reserved};
 use mutirao_wire::text::{Decoder, to_utf8};
 
-use super::is_dash;
+use super::{bundle, is_dash};
 
 /// Where the job finds an input whose path is relative and has several parts, such as `data/a.csv`.
 #[derive(Clone, Copy, PartialEq)]
@@ -175,10 +175,12 @@ impl Inputs {
 
     /// The path of each file that an update compares, and a number that changes with the file.
     pub(crate) fn fingerprints(&self) -> impl Iterator<Item = (String, u64)> {
-        let compared = self.compared();
+        let mut compared = self.compared();
+        compared.remove(&bundle::installer().parent().child(bundle::ORDER.as_ref()));
         self.scan.tree.files().filter(move |(name, _)| compared.get(name).is_some()).map(|(name, file)| {
             let start = file.content.hash.first_chunk().copied().unwrap_or_default();
-            (name.to_string(), u64::from_le_bytes(start) ^ u64::from(file.is_executable()))
+            let path = name.to_string();
+            (bundle::package_at(&path).unwrap_or(path), u64::from_le_bytes(start) ^ u64::from(file.is_executable()))
         })
     }
 

@@ -5,12 +5,14 @@
 //!   outputs   lists and fetches the outputs of a job;  saving: writes them without harm to the user's files
 //!   saved     what may be replaced or deleted;  journal: its memory;  incidental: what does not count as an input
 //!   datasets  large inputs that jobs only read
+//!   bundle    the conda environment of jobs
 //!   amend     newer inputs for jobs that are retried
 //!   apps      the inputs of an app
 //! ```
 
 pub mod amend;
 pub mod apps;
+pub mod bundle;
 pub mod datasets;
 pub mod incidental;
 pub mod inputs;

@@ -208,9 +208,14 @@ fn serve(
         }),
         Operation::ListInputs => shared.inputs(set, &|| Ok(())).and_then(|roots| {
             let tree = shared.store.tree(&roots, mutirao_files::MAX_ENTRIES)?;
-            let files =
-                tree.files().take(LISTED_INPUTS).map(|(name, file)| (name.to_string(), file.content.size.into()));
-            Ok(Response::json(&json!({"files": serde_json::Map::from_iter(files), "count": tree.files().count()})))
+            let bundle = mutirao_files::Name::default().child(mutirao_wire::conda::BUNDLE.as_ref());
+            let (bundled, own): (Vec<_>, Vec<_>) = tree.files().partition(|(name, _)| name.is_below(&bundle));
+            let files = own.iter().take(LISTED_INPUTS).map(|(name, file)| (name.to_string(), file.content.size.into()));
+            let mut answer = json!({"files": serde_json::Map::from_iter(files), "count": own.len()});
+            if !bundled.is_empty() {
+                answer[mutirao_wire::conda::MEMBER] = bundled.iter().map(|(name, _)| name.to_string()).collect();
+            }
+            Ok(Response::json(&answer))
         }),
         Operation::Delete => store.remove(set).map(|()| Response::json(&json!({"deleted": set}))),
         Operation::Hold(holds) => store.hold(set, holds).map(|()| Response::json(&json!({"held": holds}))),

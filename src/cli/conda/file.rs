@@ -1,0 +1,133 @@
+//! Reads an `environment.yml`, or what `conda list` prints with `--export` or `--explicit`.
+//!
+//! micromamba never sees the user's file, so its `name:` and `prefix:` cannot lead to a real environment.
+
+use std::collections::BTreeMap;
+use std::env::consts::{ARCH, OS};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use mutirao_wire::batch::digest;
+use mutirao_wire::text::to_utf8;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::requirements::Requirements;
+
+/// The first line of a list of archives.
+pub(super) const EXPLICIT: &str = "@EXPLICIT";
+
+/// What a file asks for.
+#[derive(Debug, Default)]
+pub(super) struct Environment {
+    /// Names its solved list. It changes with the file, and with the files of requirements that this names.
+    pub(super) key: String,
+    /// The directory of the file.
+    pub(super) dir: PathBuf,
+    pub(super) channels: Vec<String>,
+    /// Texts such as `r-base=4.4`, and micromamba's selectors such as `{"sel(linux)":"gcc"}`.
+    pub(super) specs: Vec<Value>,
+    /// The lines of an explicit list, which is not solved.
+    pub(super) archives: Vec<String>,
+    pub(super) pip: Requirements,
+    pub(super) variables: BTreeMap<String, String>,
+    /// The version that the caller demands.
+    pub(super) python: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(expecting = "an environment with `dependencies:`")]
+struct Sections {
+    channels: Option<Vec<String>>,
+    dependencies: Option<Vec<Value>>,
+    variables: Option<BTreeMap<String, String>>,
+}
+
+impl Environment {
+    /// Fails if a file cannot be read, is malformed, or names no package.
+    pub(super) fn read(path: &Path, python: Option<&str>) -> io::Result<Environment> {
+        let text = read_text(path)?;
+        let path = std::path::absolute(path)?;
+        let dir = path.parent().unwrap_or(&path).to_owned();
+        let mut found = Environment { dir, python: python.map(str::to_owned), ..Environment::default() };
+        let is_yaml = path.extension().is_some_and(|end| end == "yml" || end == "yaml");
+        let mut for_pip = Vec::new();
+        if lines(&text).any(|line| line == EXPLICIT) {
+            found.archives = lines(&text).filter(|line| *line != EXPLICIT).map(str::to_owned).collect();
+        } else if lines(&text).any(|line| line.starts_with("dependencies:") || is_yaml && line.contains(": ")) {
+            for_pip = found.read_yaml(&text)?;
+        } else {
+            for line in lines(&text) {
+                match line.strip_suffix("=pypi_0") {
+                    Some(pin) => for_pip.push(pin.replace('=', "==")),
+                    None => found.specs.push(line.into()),
+                }
+            }
+        }
+        found.pip = Requirements::read(&for_pip.join("\n"), &found.dir)?;
+        if !found.pip.wanted.is_empty() && !found.names("pip") {
+            found.specs.push("pip".into());
+        }
+        if found.specs.is_empty() && found.archives.is_empty() {
+            return Err(io::Error::other("it names no package; expected `dependencies:`, or a package on each line"));
+        }
+        found.specs.extend(python.map(|version| format!("python={version}").into()));
+        let real = path.canonicalize().unwrap_or(path);
+        let parts = [&*real.to_string_lossy(), &text, &found.pip.text, python.unwrap_or_default(), OS, ARCH];
+        found.key = format!("{:016x}", digest(parts));
+        Ok(found)
+    }
+
+    /// Returns the lines of the `pip:` section.
+    fn read_yaml(&mut self, text: &str) -> io::Result<Vec<String>> {
+        let sections: Sections = yaml_serde::from_str(text).map_err(io::Error::other)?;
+        self.variables = sections.variables.unwrap_or_default();
+        for channel in sections.channels.unwrap_or_default() {
+            let beside = PathBuf::from_iter(self.dir.join(&channel).components());
+            let is_beside = channel.starts_with('.') && beside.is_dir();
+            self.channels.push(if is_beside { beside.display().to_string() } else { channel });
+        }
+        let mut for_pip = Vec::new();
+        for entry in sections.dependencies.unwrap_or_default() {
+            let wrong =
+                || io::Error::other(format!("`dependencies` has {entry}; expected a package, or a list for pip"));
+            let is_selector = entry.as_object().is_some_and(|map| map.keys().all(|key| key.starts_with("sel(")));
+            if let Some(section) = entry.get("pip") {
+                for_pip.extend(Option::<Vec<String>>::deserialize(section).map_err(|_| wrong())?.unwrap_or_default());
+            } else if entry.is_string() || is_selector {
+                self.specs.push(entry);
+            } else if !entry.is_null() {
+                return Err(wrong());
+            }
+        }
+        Ok(for_pip)
+    }
+
+    /// Whether it asks conda for this package, which is spelled as by [`name_in`].
+    pub(super) fn names(&self, name: &str) -> bool {
+        self.specs.iter().filter_map(|spec| spec.as_str()?.rsplit("::").next()).any(|spec| name_in(spec) == name)
+    }
+
+    /// The file for the solver, with some more specs. JSON is YAML too.
+    pub(super) fn for_solver(&self, more: impl IntoIterator<Item = String>) -> String {
+        let specs = Vec::from_iter(self.specs.iter().cloned().chain(more.into_iter().map(Value::from)));
+        json!({"channels": self.channels, "dependencies": specs}).to_string()
+    }
+}
+
+/// The name with which a spec or a requirement begins, in lower case and with `-` between its words.
+pub(super) fn name_in(spec: &str) -> String {
+    let name = spec.chars().take_while(|letter| letter.is_alphanumeric() || "-_.".contains(*letter));
+    String::from_iter(name).to_lowercase().replace(['_', '.'], "-")
+}
+
+/// The text of a file in UTF-8 or UTF-16, with the line ends of Unix.
+pub(super) fn read_text(path: &Path) -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&to_utf8(fs::read(path)?)).replace("\r\n", "\n"))
+}
+
+/// The lines that say something, without their comments.
+pub(super) fn lines(text: &str) -> impl Iterator<Item = &str> {
+    let bare = text.lines().filter_map(|line| line.split(" #").next()?.split("\t#").next()).map(str::trim);
+    bare.filter(|line| !line.is_empty() && !line.starts_with('#'))
+}

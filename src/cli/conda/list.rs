@@ -1,0 +1,155 @@
+//! The solved list of an environment: its packages, their order, and what they need of a worker. It does no I/O.
+
+use std::env::consts::{ARCH, OS};
+use std::io;
+
+use mutirao_client::files::bundle::parts_of_archive;
+use mutirao_wire::conda::{GLIBC, NEED};
+use percent_encoding::percent_decode_str;
+use serde::{Deserialize, Serialize};
+
+use super::file::name_in;
+use super::wheels::Collected;
+
+/// micromamba itself needs glibc 2.17.
+const OLDEST_GLIBC: u32 = 17;
+
+/// All that is needed to make the same bundle again.
+#[derive(Default, Deserialize, Serialize)]
+pub(super) struct List {
+    /// That of the bundle.
+    pub(super) id: String,
+    pub(super) needs: Vec<String>,
+    /// In the order of installation.
+    pub(super) packages: Vec<Package>,
+    pub(super) pip: Collected,
+}
+
+/// A package, as micromamba describes it. What is not known yet is empty.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Package {
+    pub(super) name: String,
+    pub(super) version: String,
+    pub(super) build: String,
+    #[serde(rename = "fn")]
+    pub(super) file: String,
+    pub(super) url: String,
+    pub(super) sha256: String,
+    pub(super) md5: String,
+    pub(super) size: u64,
+    pub(super) subdir: String,
+    pub(super) depends: Vec<String>,
+}
+
+impl Package {
+    /// Reads a line of an explicit list.
+    pub(super) fn of_line(line: &str) -> io::Result<Package> {
+        let (url, hash) = line.split_once('#').unwrap_or((line, ""));
+        let file = percent_decode_str(url.rsplit(['/', '\\']).next().unwrap_or(url)).decode_utf8_lossy().into_owned();
+        let wrong =
+            || io::Error::other(format!("{file:?} is no archive; expected NAME-VERSION-BUILD.conda or .tar.bz2"));
+        let [name, version, build] = parts_of_archive(&file).ok_or_else(wrong)?.map(str::to_owned);
+        let mut package = Package { name, version, build, file, url: url.to_owned(), ..Package::default() };
+        let hash = hash.rsplit(':').next().unwrap_or(hash).to_lowercase();
+        match hash.len() {
+            0 | 64 => package.sha256 = hash,
+            32 => package.md5 = hash,
+            _ => return Err(io::Error::other(format!("the hash of {} is neither MD5 nor SHA-256", package.file))),
+        }
+        Ok(package)
+    }
+
+    /// Its line in an explicit list. SHA-256 is checked here, because not every micromamba does that.
+    pub(super) fn line(&self) -> String {
+        if self.md5.is_empty() { self.url.clone() } else { format!("{}#{}", self.url, self.md5) }
+    }
+}
+
+impl List {
+    /// Fails if the packages do not fit this machine, whose micromamba will install them, or lack this Python.
+    pub(super) fn check(&self, python: Option<&str>) -> io::Result<()> {
+        let here = subdir();
+        for Package { file, subdir, .. } in &self.packages {
+            if !["", "noarch", &here].contains(&subdir.as_str()) {
+                return Err(io::Error::other(format!("{file} is for {subdir}; expected {here}, like this machine")));
+            }
+            if parts_of_archive(file).is_none() {
+                return Err(io::Error::other(format!("{file:?} is not the name of an archive")));
+            }
+        }
+        let Some(wanted) = python else { return Ok(()) };
+        match self.packages.iter().find(|package| package.name == "python") {
+            Some(found) if format!("{}.", found.version).starts_with(&format!("{wanted}.")) => Ok(()),
+            Some(found) => Err(io::Error::other(format!("it has Python {}; expected {wanted}", found.version))),
+            None => Err(io::Error::other(format!("it has no Python; expected Python {wanted}"))),
+        }
+    }
+}
+
+/// What conda calls this platform.
+fn subdir() -> String {
+    let system = match OS {
+        "macos" => "osx",
+        "windows" => "win",
+        other => other,
+    };
+    let processor = match ARCH {
+        "x86_64" => "64",
+        "aarch64" if OS != "linux" => "arm64",
+        "powerpc64" => "ppc64le",
+        other => other,
+    };
+    format!("{system}-{processor}")
+}
+
+/// Puts each package behind those that it depends on, because its scripts may use them.
+pub(super) fn in_order(mut packages: Vec<Package>) -> Vec<Package> {
+    fn place(package: Package, rest: &mut Vec<Package>, placed: &mut Vec<Package>) {
+        // The solver lets Python depend on pip, which cannot be installed before it.
+        for needed in package.depends.iter().map(|spec| name_in(spec)) {
+            if (package.name != "python" || needed != "pip")
+                && let Some(index) = rest.iter().position(|other| name_in(&other.name) == needed)
+            {
+                place(rest.remove(index), rest, placed);
+            }
+        }
+        placed.push(package);
+    }
+    packages.sort_by(|one, other| other.name.cmp(&one.name));
+    let mut placed = Vec::new();
+    while let Some(package) = packages.pop() {
+        place(package, &mut packages, &mut placed);
+    }
+    placed
+}
+
+/// The names that a worker must have for these packages, and for the wheels among the `files`. `own_glibc` is the minor
+/// version on this machine.
+pub(super) fn needs(packages: &[Package], files: &[String], own_glibc: Option<u32>) -> Vec<String> {
+    let mut names = vec![NEED.to_owned(), format!("{OS}-{ARCH}")];
+    if OS == "linux" {
+        let specs = packages.iter().flat_map(|package| &package.depends).filter_map(|spec| glibc_in(spec));
+        let wheels = files.iter().filter_map(|file| {
+            let tags = file.strip_suffix(".whl")?.rsplit('-').next()?;
+            tags.split('.').map(|tag| glibc_of_tag(tag, own_glibc).unwrap_or(OLDEST_GLIBC)).min()
+        });
+        names.push(format!("{GLIBC}{}", specs.chain(wheels).fold(OLDEST_GLIBC, u32::max)));
+    }
+    names
+}
+
+/// The lowest minor version that a spec such as `__glibc >=2.28,<3` allows.
+pub(super) fn glibc_in(spec: &str) -> Option<u32> {
+    let bounds = spec.strip_prefix("__glibc")?.split(',');
+    bounds.filter_map(|bound| first_number(bound.trim_start_matches([' ', '>', '=', '~']).strip_prefix("2.")?)).max()
+}
+
+fn glibc_of_tag(tag: &str, own_glibc: Option<u32>) -> Option<u32> {
+    // Such a wheel promises nothing, and was usually compiled here.
+    if tag.starts_with("linux_") { own_glibc } else { first_number(tag.strip_prefix("manylinux_2_")?) }
+}
+
+fn first_number(text: &str) -> Option<u32> {
+    text.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
+}

@@ -1,0 +1,230 @@
+//! Runs the user's micromamba with the user's configuration. It installs and downloads only into a scratch directory.
+
+use std::collections::HashMap;
+use std::env::consts::EXE_SUFFIX;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::{env, fs, io};
+
+use indicatif::DecimalBytes;
+use mutirao_client::files::bundle::stem_of_archive;
+use mutirao_files::local::hash_file;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::file::{EXPLICIT, Environment, read_text};
+use super::list::{Package, glibc_in, in_order};
+use super::step;
+
+const MISSING: &str = "micromamba is needed on this machine: put it on PATH or name it in MAMBA_EXE. To get it, see \
+    https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html";
+
+/// See the module.
+pub(super) struct Mamba {
+    pub(super) program: PathBuf,
+    pub(super) scratch: PathBuf,
+    info: Info,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Info {
+    #[serde(rename = "package cache")]
+    caches: Vec<PathBuf>,
+    #[serde(rename = "populated config files")]
+    configuration: Vec<PathBuf>,
+    #[serde(rename = "virtual packages")]
+    system: Vec<String>,
+}
+
+impl Mamba {
+    /// The error says how to get it.
+    pub(super) fn find(scratch: &Path) -> io::Result<Mamba> {
+        // Miniforge names its `mamba` there, which cannot travel without its libraries.
+        let named = env::var_os("MAMBA_EXE").map(PathBuf::from);
+        let named = named.filter(|path| path.file_stem().is_some_and(|stem| stem != "mamba"));
+        let dirs = env::var_os("PATH").unwrap_or_default();
+        let on_path = env::split_paths(&dirs).map(|dir| dir.join(format!("micromamba{EXE_SUFFIX}")));
+        let program = named.into_iter().chain(on_path).find(|path| path.is_file());
+        let program = std::path::absolute(program.ok_or_else(|| io::Error::other(MISSING))?)?;
+        let info = step::run("starting micromamba", Command::new(&program).args(["info", "--json"]))?;
+        let strange = |_| io::Error::other(format!("{} does not answer like micromamba", program.display()));
+        let info = serde_json::from_str(&info).map_err(strange)?;
+        Ok(Mamba { program, scratch: scratch.to_owned(), info })
+    }
+
+    /// The minor version of the C library of this machine.
+    pub(super) fn glibc(&self) -> Option<u32> {
+        self.info.system.iter().find_map(|spec| glibc_in(spec))
+    }
+
+    /// The packages in the order of installation. A conflict is an error in the solver's words.
+    pub(super) fn solve(&self, environment: &Environment) -> io::Result<Vec<Package>> {
+        if !environment.archives.is_empty() {
+            return environment.archives.iter().map(|line| Package::of_line(line)).collect();
+        }
+        let what = match &environment.python {
+            Some(version) => format!("solving the environment for the caller's Python {version}"),
+            None => "solving the environment".to_owned(),
+        };
+        let mut command = self.installing("wanted.yml", &environment.for_solver([]))?;
+        let answer: Value = serde_json::from_str(&step::run(&what, command.arg("--dry-run"))?)?;
+        let packages = answer["actions"].get("LINK").ok_or_else(|| io::Error::other("the solver chose no package"))?;
+        Ok(in_order(Vec::deserialize(packages)?))
+    }
+
+    /// Puts the archives into `dir`, and completes the packages. It downloads only what is neither in the earlier
+    /// `bundles` nor in the user's caches.
+    pub(super) fn fetch(
+        &self,
+        packages: &mut [Package],
+        environment: &Environment,
+        bundles: &Path,
+        dir: &Path,
+    ) -> io::Result<()> {
+        let pins = packages.iter().map(|Package { name, version, build, .. }| format!("{name}=={version}={build}"));
+        let pinned = environment.for_solver(pins);
+        let known = archives_in([&self.info.caches[..], &[bundles.to_owned()]].concat());
+        let mut missing = Vec::new();
+        for package in packages {
+            let target = dir.join(&package.file);
+            let mut copies = known.get(&package.file).into_iter().flatten();
+            let is_copied = |path: &PathBuf| {
+                fs::copy(path, &target).is_ok() && sha256(&target).is_ok_and(|hash| hash == package.sha256)
+            };
+            // An explicit list does not tell what a package needs; that is read from its download.
+            if package.size == 0 || !copies.any(is_copied) {
+                missing.push(package);
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let what = format!("downloading {} packages", missing.len());
+        let total: u64 = missing.iter().map(|package| package.size).sum();
+        let download = |name: &str, text: &str| {
+            let mut command = self.with_own_cache(self.installing(name, text)?)?;
+            step::run_showing(&what, command.arg("--download-only"), &|| self.downloaded(total))
+        };
+        match download("missing.txt", &explicit(missing.iter().map(|package| package.line()))) {
+            // The solver hides passwords and tokens in the addresses that it tells, so only it can use such a channel.
+            Err(_) if environment.archives.is_empty() => download("pinned.yml", &pinned)?,
+            outcome => outcome?,
+        };
+        let downloads = archives_in(vec![self.own_cache()]);
+        for package in missing {
+            let archive = downloads.get(&package.file).and_then(|paths| paths.first());
+            let archive = archive.ok_or_else(|| io::Error::other(format!("{} was not downloaded", package.file)))?;
+            complete(package, archive)?;
+            fs::rename(archive, dir.join(&package.file))?;
+        }
+        Ok(())
+    }
+
+    /// Installs these archives for [`Mamba::pip`].
+    pub(super) fn install(&self, archives: impl Iterator<Item = PathBuf>) -> io::Result<()> {
+        let list = explicit(archives.map(|path| path.display().to_string()));
+        let mut command = self.with_own_cache(self.installing("all.txt", &list)?)?;
+        step::run("installing the environment for pip", command.args(["--offline", "--no-pyc"])).map(drop)
+    }
+
+    /// The pip of the installed environment. It neither sees nor changes the user's own packages.
+    pub(super) fn pip(&self) -> Command {
+        let mut command = Command::new(&self.program);
+        let python = self.prefix().join(if cfg!(windows) { "python.exe" } else { "bin/python" });
+        command.args(["run", "--prefix"]).arg(self.prefix()).arg(python).args(["-m", "pip"]);
+        for name in ["PYTHONPATH", "PYTHONHOME", "PIP_TARGET", "PIP_PREFIX", "PIP_ROOT"] {
+            command.env_remove(name);
+        }
+        command.envs(["PYTHONNOUSERSITE", "PIP_NO_INPUT", "PIP_DISABLE_PIP_VERSION_CHECK"].map(|name| (name, "1")));
+        command.envs([("PIP_USER", "0"), ("PIP_REQUIRE_VIRTUALENV", "0"), ("PIP_QUIET", "0")]);
+        command
+    }
+
+    fn prefix(&self) -> PathBuf {
+        self.scratch.join("env")
+    }
+
+    fn own_cache(&self) -> PathBuf {
+        self.scratch.join("pkgs")
+    }
+
+    /// The command that installs a file with this name and text. `create` would add to the user's list of environments.
+    fn installing(&self, name: &str, text: &str) -> io::Result<Command> {
+        let file = self.scratch.join(name);
+        fs::write(&file, text)?;
+        fs::create_dir_all(self.prefix().join("conda-meta"))?;
+        fs::write(self.prefix().join("conda-meta").join("history"), "")?;
+        let mut command = Command::new(&self.program);
+        command.args(["install", "--yes", "--json", "--prefix"]).arg(self.prefix()).arg("--file").arg(file);
+        Ok(command)
+    }
+
+    /// Hides the user's caches. micromamba downloads no archive of which a cleaned cache has the unpacked files.
+    fn with_own_cache(&self, mut command: Command) -> io::Result<Command> {
+        command.env("CONDA_PKGS_DIRS", self.own_cache()).env_remove("MAMBA_PKGS_DIRS");
+        // That variable only adds to the caches that the configuration names.
+        command.env_remove("CONDARC").env_remove("MAMBARC");
+        for (index, path) in self.info.configuration.iter().enumerate() {
+            let mut text = read_text(path)?;
+            if let Ok(mut settings) = yaml_serde::from_str::<serde_json::Map<String, Value>>(&text)
+                && settings.remove("pkgs_dirs").is_some()
+            {
+                text = Value::Object(settings).to_string();
+            }
+            let copy = self.scratch.join(format!("settings-{index}.yml"));
+            fs::write(&copy, text)?;
+            command.arg("--rc-file").arg(copy);
+        }
+        Ok(command)
+    }
+
+    /// How far the download is. `total` is 0 if the sizes are not known.
+    fn downloaded(&self, total: u64) -> String {
+        let archives = archives_in(vec![self.own_cache()]).into_values().flatten();
+        let bytes = DecimalBytes(archives.filter_map(|path| Some(path.metadata().ok()?.len())).sum());
+        if total > 0 { format!(", {bytes} of {}", DecimalBytes(total)) } else { format!(", {bytes}") }
+    }
+}
+
+/// Checks the hash of a download, and notes what an explicit list has not told.
+fn complete(package: &mut Package, archive: &Path) -> io::Result<()> {
+    let hash = sha256(archive)?;
+    if !package.sha256.is_empty() && hash != package.sha256 {
+        return Err(io::Error::other(format!("{} has the SHA-256 {hash}; expected {}", package.file, package.sha256)));
+    }
+    package.sha256 = hash;
+    if package.size == 0 {
+        let unpacked = archive.with_file_name(stem_of_archive(&package.file).unwrap_or_default());
+        let index: Package = serde_json::from_slice(&fs::read(unpacked.join("info").join("index.json"))?)?;
+        package.depends = index.depends;
+        package.subdir = index.subdir;
+        package.size = archive.metadata()?.len();
+    }
+    Ok(())
+}
+
+fn explicit(lines: impl Iterator<Item = String>) -> String {
+    format!("{EXPLICIT}\n{}\n", Vec::from_iter(lines).join("\n"))
+}
+
+fn sha256(path: &Path) -> io::Result<String> {
+    Ok(hash_file(path)?.0.to_string()[..64].to_owned())
+}
+
+/// The archives below these directories, by their names. The layout of a cache depends on the version of micromamba.
+fn archives_in(mut dirs: Vec<PathBuf>) -> HashMap<String, Vec<PathBuf>> {
+    let mut found = HashMap::<_, Vec<_>>::new();
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            if is_dir && !entry.path().join("info").join("index.json").exists() {
+                dirs.push(entry.path());
+            } else if stem_of_archive(&name).is_some() {
+                found.entry(name).or_default().push(entry.path());
+            }
+        }
+    }
+    found
+}

@@ -1,0 +1,112 @@
+//! `--conda` and `node tool conda`: make the bundle of an environment file, which then travels with jobs.
+//!
+//! ```text
+//!   file       reads what the user has written      requirements   its `pip:` section
+//!   mamba      solves and downloads                 wheels         collects what pip adds
+//!   list       what was solved, and what it needs   cache          keeps lists and bundles
+//!   step       runs a program, and shows progress
+//! ```
+//!
+//! Only archives, wheels and variables enter a bundle. Addresses of channels do not, because they may have tokens.
+
+mod cache;
+mod file;
+mod list;
+mod mamba;
+mod requirements;
+pub(super) mod step;
+#[cfg(test)]
+mod tests;
+mod wheels;
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::Args;
+use mutirao_client::files::bundle::{Bundle, INSTALLER, ORDER, PACKAGES};
+use mutirao_wire::conda::BUNDLE;
+use serde_json::json;
+
+use super::exit;
+use super::output::command_output::CommandOutput;
+use cache::Cache;
+use file::Environment;
+use list::List;
+use mamba::Mamba;
+
+/// Options of `node tool conda`.
+#[derive(Args, Debug)]
+pub(crate) struct CondaArgs {
+    /// An environment.yml, or a list of conda packages
+    #[arg(value_name = "FILE", value_parser = crate::cli::path::parser())]
+    file: PathBuf,
+
+    /// Add this version of Python, such as 3.11
+    #[arg(long, value_name = "VERSION")]
+    python: Option<String>,
+
+    /// Choose the packages anew, although the file is unchanged
+    #[arg(long)]
+    solve_again: bool,
+}
+
+/// Prints where the bundle is, what it holds and what it needs. Returns the exit code.
+pub(crate) fn run(args: &CondaArgs) -> u8 {
+    match prepare(&args.file, args.python.as_deref(), args.solve_again) {
+        Ok(bundle) => {
+            let line = json!({"PATH": bundle.path.to_string_lossy(), "CONDA": {"id": bundle.id},
+                "NEEDS": bundle.needs, "PACKAGES": bundle.packages()});
+            CommandOutput::line(line.to_string(), exit::OK).print()
+        }
+        Err(error) => exit::error(exit::FAILURE, format!("{}: {error}", args.file.display())),
+    }
+}
+
+/// The bundle of a file. If it is in the cache, no program is run. Errors do not name the file.
+pub(crate) fn prepare(path: &Path, python: Option<&str>, solve_again: bool) -> io::Result<Bundle> {
+    let environment = Environment::read(path, python)?;
+    let cache = Cache::of_user()?;
+    let kept = || if solve_again { Ok(None) } else { cache.list(&environment.key) };
+    let ready = || -> io::Result<Option<Bundle>> {
+        Ok(kept()?.filter(|list| list.pip.is_current(&environment.pip)).and_then(|list| cache.bundle(&list)))
+    };
+    if let Some(bundle) = ready()? {
+        return Ok(bundle);
+    }
+    let work = cache.begin_work()?;
+    // Another command may have made it while this one has waited.
+    if let Some(bundle) = ready()? {
+        return Ok(bundle);
+    }
+    let mamba = Mamba::find(work.dir.path())?;
+    let made = work.dir.path().join("new").join(BUNDLE);
+    let fill = |list| fill(&made, list, &environment, &mamba, &cache);
+    let list = match kept()? {
+        Some(list) => fill(list).map_err(|error| {
+            io::Error::other(format!("{error}\nThe packages were chosen earlier; --solve-again chooses them anew"))
+        })?,
+        None => fill(List { packages: mamba.solve(&environment)?, ..List::default() })?,
+    };
+    cache.store(&environment.key, &list, &made)
+}
+
+/// Writes the bundle of a list into `dir`, and completes the list.
+fn fill(dir: &Path, mut list: List, environment: &Environment, mamba: &Mamba, cache: &Cache) -> io::Result<List> {
+    list.check(environment.python.as_deref())?;
+    fs::create_dir_all(dir.join(PACKAGES))?;
+    mamba.fetch(&mut list.packages, environment, &cache.bundles(), &dir.join(PACKAGES))?;
+    // The platform of an archive in an explicit list is known only now.
+    list.check(None)?;
+    fs::copy(&mamba.program, dir.join(INSTALLER))?;
+    fs::write(dir.join(ORDER), String::from_iter(list.packages.iter().map(|package| package.file.clone() + "\n")))?;
+    if !environment.variables.is_empty() {
+        fs::write(dir.join("variables.json"), serde_json::to_vec(&environment.variables)?)?;
+    }
+    if !environment.pip.wanted.is_empty() {
+        list.pip = wheels::collect(dir, &list, environment, mamba)?;
+    }
+    let bundle = Bundle::open(dir, Vec::new())?;
+    list.needs = list::needs(&list.packages, &bundle.paths(), mamba.glibc());
+    list.id = bundle.id;
+    Ok(list)
+}

@@ -1,0 +1,129 @@
+//! Reads a `pip:` section with the files that it names, and finds the sources of its local packages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use mutirao_files::local::{at, hash_file};
+use percent_encoding::percent_decode_str;
+
+use super::file::{lines, read_text};
+
+/// Files that include each other more deeply do so in a circle.
+const MAX_DEPTH: usize = 20;
+
+/// How the names of files end from which packages are built.
+const SOURCES: &str = ".py .pyx .pxd .pxi .c .cc .cpp .cxx .cu .h .hpp .f .f90 .rs .toml .cfg .in .build .cmake \
+    cmakelists.txt makefile requirements.txt version";
+
+/// The lines for pip, which runs in the directory of the environment file.
+#[derive(Debug, Default)]
+pub(super) struct Requirements {
+    /// What to install. Nothing is editable, because workers do not have the sources.
+    pub(super) wanted: Vec<String>,
+    pub(super) constraints: Vec<String>,
+    /// Where to look, such as `--index-url`.
+    pub(super) options: Vec<String>,
+    /// The directories and archives among `wanted`.
+    pub(super) local: Vec<PathBuf>,
+    /// All that was read.
+    pub(super) text: String,
+}
+
+/// The hashes of files, by their paths.
+pub(super) type Sources = BTreeMap<String, String>;
+
+impl Requirements {
+    /// `dir` is the directory of the environment file. The error names a file that cannot be read.
+    pub(super) fn read(section: &str, dir: &Path) -> io::Result<Requirements> {
+        let mut found = Requirements::default();
+        found.add(section, dir, false, 0)?;
+        found.local = found.wanted.iter().filter_map(|line| local_path(line, dir)).collect();
+        Ok(found)
+    }
+
+    fn add(&mut self, text: &str, dir: &Path, constrains: bool, depth: usize) -> io::Result<()> {
+        if depth > MAX_DEPTH {
+            return Err(io::Error::other("its files of requirements include each other"));
+        }
+        self.text += text;
+        for line in lines(&text.replace("\\\n", " ")) {
+            let constraints = value_of(line, "-c", "--constraint");
+            let included = value_of(line, "-r", "--requirement").or(constraints);
+            let links = value_of(line, "-f", "--find-links").map(|place| dir.join(place));
+            if let Some(path) = included.filter(|place| !place.starts_with("http:") && !place.starts_with("https:")) {
+                let path = dir.join(without_scheme(path));
+                let text = read_text(&path).map_err(at(&path))?;
+                self.add(&text, path.parent().unwrap_or(dir), constraints.is_some(), depth + 1)?;
+            } else if let Some(links) = links.filter(|place| place.exists()) {
+                self.options.push(format!("--find-links {}", serde_json::to_string(&links)?));
+            } else if let Some(package) = value_of(line, "-e", "--editable") {
+                // Without a slash, pip would look for that name in the index.
+                let is_bare = !package.contains(['/', '\\', ':']) && !package.starts_with('.');
+                self.wanted.push(if is_bare { format!("./{package}") } else { package.to_owned() });
+            } else if line.starts_with('-') && included.is_none() && line != "--require-hashes" {
+                self.options.push(line.to_owned());
+            } else if constrains {
+                self.constraints.push(line.to_owned());
+            } else {
+                self.wanted.push(line.to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// The files of the local packages: code, all that is in a Python package, and files with one of the `shipped`
+    /// names. The rest does not count, because with `-e .` the results of jobs are in the same directory.
+    pub(super) fn sources(&self, shipped: &BTreeSet<String>) -> Sources {
+        let mut sources = Sources::new();
+        let mut seen = BTreeSet::new();
+        let mut open = Vec::from_iter(self.local.iter().map(|path| (path.clone(), path.is_file())));
+        while let Some((path, counts)) = open.pop() {
+            if counts && path.is_file() {
+                let hash = hash_file(&path).map(|(content, _)| content.to_string()).unwrap_or_default();
+                sources.insert(path.display().to_string(), hash);
+            }
+            let Ok(entries) = fs::read_dir(&path) else { continue };
+            let has = |name: &str| path.join(name).exists();
+            let is_installed = has("pyvenv.cfg") || has("conda-meta") || has("CACHEDIR.TAG");
+            if is_installed || !seen.insert(path.canonicalize().unwrap_or_default()) {
+                continue;
+            }
+            let is_top = self.local.contains(&path);
+            let is_package = !is_top && (counts || has("__init__.py"));
+            for entry in entries.flatten() {
+                let name = entry.file_name().to_string_lossy().into_owned();
+                let is_made = name == "__pycache__" || name.ends_with(".egg-info") || is_top && name == "build";
+                let lower = name.to_lowercase();
+                if shipped.contains(&name) {
+                    open.push((entry.path(), is_package || entry.path().is_file()));
+                } else if !is_made && !name.starts_with('.') {
+                    open.push((entry.path(), is_package || SOURCES.split(' ').any(|end| lower.ends_with(end))));
+                }
+            }
+        }
+        sources
+    }
+}
+
+/// The value, if the line has this option.
+fn value_of<'a>(line: &'a str, short: &str, long: &str) -> Option<&'a str> {
+    let rest = line.strip_prefix(long).or_else(|| line.strip_prefix(short))?;
+    Some(rest.trim_start_matches([' ', '\t', '=']).trim_matches(['"', '\'']))
+}
+
+fn without_scheme(place: &str) -> String {
+    let Some(path) = place.strip_prefix("file:") else { return place.to_owned() };
+    let path = path.strip_prefix(if cfg!(windows) { "///" } else { "//" }).unwrap_or(path);
+    percent_decode_str(path).decode_utf8_lossy().into_owned()
+}
+
+/// The real path in a requirement such as `./lib[fast]` or `lib @ file:///src/lib`.
+fn local_path(line: &str, dir: &Path) -> Option<PathBuf> {
+    let place = line.find("file:").map_or(line, |start| &line[start..]);
+    let mut place = place.split(['[', ';', '#']).next()?.split(" --").next()?.trim().to_owned();
+    for (name, value) in std::env::vars_os() {
+        place = place.replace(&format!("${{{}}}", name.display()), &value.to_string_lossy());
+    }
+    if place.contains(['/', '\\', '.']) { dir.join(without_scheme(&place)).canonicalize().ok() } else { None }
+}

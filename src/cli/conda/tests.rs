@@ -1,0 +1,85 @@
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use super::list::Package;
+use super::*;
+
+fn read(dir: &Path, text: impl AsRef<[u8]>) -> io::Result<Environment> {
+    fs::write(dir.join("env.yml"), text).unwrap();
+    Environment::read(&dir.join("env.yml"), None)
+}
+
+fn package(name: &str, depends: &[&str]) -> Package {
+    serde_json::from_value(json!({"name": name, "depends": depends})).unwrap()
+}
+
+#[test]
+fn an_export_from_powershell_reaches_the_solver_without_its_name_and_prefix() {
+    let dir = tempfile::tempdir().unwrap();
+    let text =
+        "name: base\nchannels: [c]\ndependencies:\n- a=1\n- pip:\n  - b==2\nvariables:\n  V: 1.10\nprefix: C:\\x\n";
+    let wide = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let found = read(dir.path(), Vec::from_iter(wide.encode_utf16().flat_map(u16::to_le_bytes))).unwrap();
+    assert_eq!(found.for_solver([]), r#"{"channels":["c"],"dependencies":["a=1","pip"]}"#);
+    assert_eq!(found.variables["V"], "1.10");
+    assert_eq!(found.key, read(dir.path(), text).unwrap().key);
+    let listed = read(dir.path(), "# platform: linux-64\na=1\nb=2=pypi_0\n").unwrap();
+    assert_eq!((listed.specs, listed.pip.wanted), (found.specs, found.pip.wanted));
+    for wrong in ["", "name: x", "dependencies: [{pips: [a]}]", "dependencies: [{pip: [-r missing]}]"] {
+        assert!(read(dir.path(), wrong).is_err(), "{wrong}");
+    }
+}
+
+#[test]
+fn requirements_and_sources_count_as_changes_and_results_do_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let after_writing = |name: &str, text: &str| {
+        fs::write(dir.path().join(name), text).unwrap();
+        let found = read(dir.path(), "dependencies:\n- pip:\n  - -r more.txt").unwrap();
+        (found.key, found.pip.sources(&BTreeSet::from(["table.csv".to_owned()])))
+    };
+    let mut before = after_writing("more.txt", "-e .[fast]");
+    assert_eq!(after_writing("results.csv", "1"), before);
+    for (name, text) in [("lib.py", "1"), ("lib.py", "2"), ("table.csv", "1"), ("more.txt", "-e .\nsix")] {
+        let now = after_writing(name, text);
+        assert_ne!(now, before, "{name}");
+        before = now;
+    }
+}
+
+#[test]
+fn packages_follow_what_they_depend_on() {
+    let packages = vec![package("a", &["python >=3"]), package("pip", &["python"]), package("python", &["pip"])];
+    assert_eq!(
+        Vec::from_iter(list::in_order(packages).into_iter().map(|package| package.name)),
+        ["python", "a", "pip"]
+    );
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_needed_c_library_is_the_newest_that_a_package_or_a_wheel_asks_for() {
+    for (spec, tags, expected) in [
+        ("__glibc <2.40", "any", "glibc-2-17"),
+        ("__glibc >=2.28,<3.0.a0", "manylinux_2_24_x86_64", "glibc-2-28"),
+        ("b", "manylinux_2_27_x86_64.manylinux_2_28_x86_64", "glibc-2-27"),
+        ("b", "linux_x86_64", "glibc-2-36"),
+    ] {
+        let wheels = [format!("wheels/w-1-py3-none-{tags}.whl")];
+        assert_eq!(list::needs(&[package("a", &[spec])], &wheels, Some(36))[2], expected);
+    }
+}
+
+#[test]
+fn the_cache_keeps_what_was_used_last_or_may_be_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let paths = [0, 1, 2].map(|days| {
+        let path = dir.path().join(days.to_string());
+        fs::File::create(&path).unwrap().set_modified(SystemTime::now() - Duration::from_secs(days * 86_400)).unwrap();
+        path
+    });
+    for (most, left) in [(2, [true, true, false]), (0, [true, false, false])] {
+        cache::trim(dir.path(), most).unwrap();
+        assert_eq!(paths.each_ref().map(|path| path.exists()), left);
+    }
+}
