@@ -41,7 +41,7 @@ from pathlib import Path
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
 
-from . import _dask, _disks, _packages, _results, _unpack
+from . import _dask, _disks, _packages, _platforms, _results, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
@@ -242,7 +242,7 @@ class Executor(concurrent.futures.Executor):
 
         paths = []
         if not present.issuperset(software):
-            wheels = _packages.wheels_for(packages, Path(requirements) if requirements else None, _packages.PLATFORM)
+            wheels, _ = _packages.wheels_for(packages, Path(requirements) if requirements else None, [_platforms.HERE])
             paths.append(str(_packages.installed_here(wheels)))
         return Children(self._variables, paths, initializer)
 
@@ -265,16 +265,17 @@ class Executor(concurrent.futures.Executor):
         self._calls.python_needs = [_packages.PYTHON]
         if not packages and requirements is None:
             return []
-        target = _packages.platform_for([worker.get("HAS", {}).get("NAMED", []) for worker in self._calls.workers()])
-        wheels = _packages.wheels_for(packages, requirements, target)
+        workers = [worker.get("HAS", {}).get("NAMED", []) for worker in self._calls.workers()]
+        targets = _platforms.targets_for([names for names in workers if _packages.PYTHON in names])
+        wheels, target = _packages.wheels_for(packages, requirements, targets)
         is_portable = all(wheel.name.endswith("-any.whl") for wheel in wheels)
-        if is_portable or target == _packages.PLATFORM:
+        if is_portable or target.platform == _platforms.PLATFORM:
             self._calls.wheels = wheels
         if wheels and self._calls.is_local:
             self._variables["MUTIRAO_SITE"] = str(_packages.installed_here(wheels))
             return []
         if not is_portable:
-            self._calls.python_needs.append(target)
+            self._calls.python_needs.append(target.platform)
         return wheels
 
     def submit(self, fn: Callable[..., _T], /, *args: Any, **kwargs: Any) -> Future[_T]:

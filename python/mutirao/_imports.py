@@ -49,6 +49,7 @@ class Caller:
         self.places: list[str] = list(self._about["places"])
         self._is_confined = os.environ.get("HOME") == os.environ["RESIDENT_DIR"]
         self.is_here = not self._is_confined and self._about["machine"] == _disks.machine()
+        self._programs = ""
         self._private: str | None = None
         self._unsent: dict[str, tuple[str, bytes, bytes]] = {}
         self._inherited: dict[str, str | None] = {}
@@ -68,6 +69,9 @@ class Caller:
             self._find_shared()
             self._set_paths()
             sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+        path = os.environ.get("PATH", os.defpath)
+        if self._programs and self._programs not in path.split(os.pathsep):
+            os.environ["PATH"] = self._programs + os.pathsep + path
         self._private = private
 
     def _adopt(self, private: str) -> None:
@@ -119,6 +123,8 @@ class Caller:
         first = [self._copies] if needs_copies else []
         if not is_same_python or sys.prefix not in self.shared:
             first.append(self._library)
+        if first and os.path.isdir(metadata := os.path.join(self._setup, "metadata")):
+            first.append(metadata)
         entries = [*first, *callers, *(entry for entry in workers if entry not in callers)]
         # The packages that were sent come before the installed ones.
         installed = next((at for at, entry in enumerate(entries) if entry.endswith("-packages")), len(entries))
@@ -126,6 +132,8 @@ class Caller:
         packages = os.environ.pop("MUTIRAO_SITE", "") or os.path.join(self._setup, "site")
         if any(name[0] != "." for name in os.listdir(packages)):
             site.addsitedir(packages)
+        if os.path.isdir(programs := os.path.join(packages, "bin")):
+            self._programs = programs
         sys.path.extend(entries[installed:])
         self.provided = {*self.shared, self._copies, packages}
         # Child processes, such as those of a nested joblib, need the same modules.

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import multiprocessing
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any
 
 from joblib._parallel_backends import AutoBatchingMixin, FallbackToBackend, ParallelBackendBase, SequentialBackend
@@ -17,10 +18,23 @@ if TYPE_CHECKING:
 _FEWEST_JOBS = 64
 
 
+class _Job:
+    """joblib 1.2 waits for a result as for one of `multiprocessing`."""
+
+    def __init__(self, future: Future[Any]) -> None:
+        self._future = future
+
+    def get(self, timeout: float | None = None) -> Any:
+        if not wait([self._future], timeout).done:
+            raise multiprocessing.TimeoutError
+        return self._future.result()
+
+
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """Keeps one executor for all its `Parallel` calls, so that the processes on the workers stay warm."""
 
     supports_retrieve_callback = True
+    supports_timeout = True
     supports_inner_max_num_threads = True
     default_n_jobs = -1
 
@@ -77,7 +91,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         self._pool()._calls.set_limit(self._options.get("max_workers") or (count if n_jobs == count else None))
         self.parallel = parallel
         is_default = str(getattr(parallel, "pre_dispatch", "")).replace(" ", "") == "2*n_jobs"
-        if self._options.get("update") and is_default and not parallel.return_generator:
+        if self._options.get("update") and is_default and not getattr(parallel, "return_generator", False):
             # Only calls that were submitted can outlive the program, or claim those of an earlier run.
             parallel.pre_dispatch = "all"
         return count
@@ -95,8 +109,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             future.add_done_callback(callback)
         return future
 
-    # This is its name before joblib 1.5.
-    apply_async = submit
+    def apply_async(self, func: Any, callback: Callable[[Future[Any]], None] | None = None) -> _Job:
+        """joblib calls this before version 1.5."""
+        return _Job(self.submit(func, callback))
 
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         return out.result()

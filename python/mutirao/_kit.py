@@ -3,7 +3,8 @@
 ```text
 lib/        run.py and prepare.py, with mutirao, cloudpickle, and joblib if the calls use it
 modules/    the modules that the calls use, unless they are installed or part of Python
-wheels/     the packages
+metadata/   what `importlib.metadata` knows of those, such as an editable package
+wheels/     the packages, and pip.zip to install them
 caller      its arguments and paths, and where each module comes from; `_imports` reads it
 initializer
 ```
@@ -26,7 +27,7 @@ from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 
-from . import _disks, _edits, _sources, _surroundings
+from . import _disks, _edits, _installed, _packages, _sources, _surroundings
 from ._sources import LIBRARIES
 
 _STARTERS = {"run.py": "_runner", "prepare.py": "_unpack"}
@@ -46,7 +47,9 @@ class Kit:
         self.initializer: bytes | None = None
         # Whether `write` would give something new.
         self.has_changed = True
-        self._wheels = wheels
+        self._wheels = {wheel.name: wheel for wheel in wheels}
+        if wheels:
+            self._wheels["pip.zip"] = _packages.installer()
         self._seen: dict[int, weakref.ref[object]] = {}
         # For each module at the top, its files by their paths in the kit. It has none if workers have their own.
         self._modules: dict[str, dict[str, bytes]] = {}
@@ -155,6 +158,8 @@ class Kit:
         for name, module in _STARTERS.items():
             start = f"if __name__ == '__main__':\n    from mutirao.{module} import main\n\n    main()\n"
             files[f"lib/{name}"] = start.encode()
+        own = [place for name, places in self._places.items() if name not in LIBRARIES for place in places]
+        files.update({f"metadata/{path}": content for path, content in _installed.metadata_for(own).items()})
         files["caller"] = self._caller()
         for name in self._origins.keys() & self._loaded.keys():
             if not _sources.is_watched(name):
@@ -168,8 +173,8 @@ class Kit:
             (directory / path).parent.mkdir(parents=True, exist_ok=True)
             (directory / path).write_bytes(content)
             digest.update(f"{path} {len(content)} ".encode(errors="replace") + content)
-        for wheel in self._wheels:
-            target = directory / "wheels" / wheel.name
+        for name, wheel in self._wheels.items():
+            target = directory / "wheels" / name
             target.parent.mkdir(exist_ok=True)
             try:
                 os.link(wheel, target)

@@ -47,6 +47,9 @@ class Children:
     def __init__(self, variables: dict[str, str], paths: list[str], initializer: object) -> None:
         """`paths` have further packages. `initializer` is a function with its arguments, or `None`."""
         self._variables = {**os.environ, "RESIDENT_FRAMES": "L", **variables}
+        for path in paths:
+            for name, first in (("PATH", os.path.join(path, "bin")), ("PYTHONPATH", path)):
+                self._variables[name] = os.pathsep.join(filter(None, [first, self._variables.get(name)]))
         self._command = [sys.executable, "-c", _START, json.dumps([[*paths, *sys.path], sys.argv], default=str)]
         finders = [finder for finder in sys.meta_path if isinstance(finder, _imports.Caller)]
         self._greeting = (bytes(multiprocessing.current_process().authkey), finders, initializer and _dump(initializer))

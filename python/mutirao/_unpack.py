@@ -1,4 +1,4 @@
-"""The setup on a worker: installs wheels with nothing but Python, unless an earlier run has done that."""
+"""The setup on a worker: installs wheels with the caller's pip, unless an earlier run has done that."""
 
 from __future__ import annotations
 
@@ -6,42 +6,62 @@ import compileall
 import contextlib
 import hashlib
 import io
+import os
 import re
 import shutil
+import subprocess
+import sys
+import tempfile
 import warnings
 import zipfile
 from pathlib import Path
 
-# Where a wheel has the files that belong beside its packages.
-_LIBRARY = re.compile(r"^[^/]+\.data/(purelib|platlib)/")
+from ._errors import SetupError
+
+# Without `ssl`, the pip of a Linux distribution does not look for certificates that this machine may lack.
+_PIP = """
+import runpy, sys
+sys.path[0] = sys.argv.pop(1)
+sys.modules["ssl"] = sys.modules["_ssl"] = None
+runpy.run_module("pip", run_name="__main__", alter_sys=True)
+"""
 
 
 def digest_of(wheels: list[Path]) -> str:
     """Stands for the content of wheels, without reading it."""
     digest = hashlib.sha256()
-    for wheel in sorted(wheels):
+    for wheel in sorted(wheels, key=lambda path: path.name):
         with zipfile.ZipFile(wheel) as archive:
             digest.update(repr([(entry.filename, entry.CRC, entry.file_size) for entry in archive.infolist()]).encode())
     return digest.hexdigest()[:32]
 
 
-def install(wheels: list[Path], site: Path) -> None:
-    """Makes `site` a directory with exactly these packages."""
+def install(wheels: list[Path], site: Path, pip: Path) -> None:
+    """Makes `site` a directory with exactly these packages, and their programs in `bin`. Raises `SetupError`."""
     mark = site / ".complete"
-    digest = digest_of(wheels)
+    # Scripts name the Python that has installed them.
+    digest = ascii((digest_of(wheels), sys.executable))
     if mark.exists() and mark.read_text() == digest:
         return
     shutil.rmtree(site, ignore_errors=True)
     site.mkdir()
-    for wheel in wheels:
-        with zipfile.ZipFile(wheel) as archive:
-            for entry in archive.infolist():
-                entry.filename = _LIBRARY.sub("", entry.filename) or "./"
-                path = Path(archive.extract(entry, site))
-                if entry.external_attr >> 16 & 0o100:
-                    path.chmod(0o755)
+    if wheels:
+        _run_pip(wheels, site.absolute(), pip.absolute())
     _compile(site)
     mark.write_text(digest)
+
+
+def _run_pip(wheels: list[Path], site: Path, pip: Path) -> None:
+    command = [sys.executable, "-c", _PIP, str(pip), "install", f"--target={site}", "-r", "wheels.txt", "--quiet"]
+    command += ["--no-index", "--no-deps", "--no-compile", "--no-cache-dir", "--disable-pip-version-check"]
+    with tempfile.TemporaryDirectory(dir=site.parent) as work:
+        Path(work, "wheels.txt").write_text("\n".join(wheel.absolute().as_uri() for wheel in wheels))
+        # The settings and programs of this machine's owner have no part in it.
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("PIP_")}
+        variables.update(PIP_CONFIG_FILE=os.devnull, TMPDIR=work, PATH=work)
+        ran = subprocess.run(command, cwd=work, env=variables, input="", capture_output=True, errors="replace")
+    if ran.returncode != 0:
+        raise SetupError(f"pip cannot install the packages:\n{ran.stderr}".strip())
 
 
 def _compile(directory: Path) -> None:
@@ -52,5 +72,8 @@ def _compile(directory: Path) -> None:
 
 
 def main() -> None:
-    install(list(Path("wheels").glob("*.whl")), Path("site"))
+    try:
+        install(sorted(Path("wheels").glob("*.whl")), Path("site"), Path("wheels", "pip.zip"))
+    except SetupError as error:
+        sys.exit(str(error))
     _compile(Path("lib"))

@@ -3,8 +3,12 @@ import signal
 import socket
 from pathlib import Path
 
+import joblib
 import pytest
 from nodes import PATIENCE, Nodes, find_program, free_port
+
+# joblib 1.2 has only the earlier name.
+vars(joblib).setdefault("parallel_config", joblib.parallel_backend)
 
 
 @pytest.fixture(scope="session")

@@ -1,0 +1,184 @@
+"""Reads the packages that the caller has installed, and makes wheels of them again.
+
+A name and a version do not identify a package: a fork, a local build or an edited file has those of the original.
+"""
+
+from __future__ import annotations
+
+import csv
+import functools
+import json
+import os
+import re
+import shutil
+import sys
+import sysconfig
+import zipfile
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from . import _kit
+from ._errors import SetupError
+
+# The start of a script that an installer has tied to its Python. The second form is for long paths.
+_INTERPRETER = re.compile(rb"\A#!(.*python.*|/bin/sh\n'''exec' .*\n' ''')\n")
+
+_BY_ADDRESS = re.compile(r"(?m)^(Requires-Dist: ([\w.-]+)[^@;\n]*)@ *[^\s;]+")
+
+# These describe one installation, not the package.
+_OF_THE_INSTALLER = re.compile(r"\.dist-info/(RECORD|INSTALLER|REQUESTED|direct_url\.json|uv_\w+\.json)$|__pycache__/")
+
+
+class Package:
+    """`info` is its `.dist-info` or `.egg-info`."""
+
+    def __init__(self, info: Path) -> None:
+        self.info = info
+        self.name = plain(info.stem.partition("-")[0])
+
+    def _text(self, name: str) -> str:
+        try:
+            return (self.info / name).read_text("utf-8", "replace")
+        except OSError:
+            return ""
+
+    @functools.cached_property
+    def version(self) -> str:
+        """It is empty if pip would not understand it."""
+        pattern = r"(?m)^Version: ([\d!.]+((a|b|rc)\d+)?(\.post\d+)?(\.dev\d+)?(\+[\w.]+)?)$"
+        found = re.search(pattern, self._text("METADATA") or self._text("PKG-INFO") or self._text(""))
+        return found[1] if found else ""
+
+    @functools.cached_property
+    def project(self) -> Path | None:
+        """The directory of its sources, if it is editable."""
+        if self.info.suffix == ".egg-info" and "-" not in self.info.stem:
+            return None if self.info.parent.name.endswith("-packages") else self.info.parent.resolve()
+        try:
+            origin = json.loads(self._text("direct_url.json"))
+            path = unquote(urlsplit(origin["url"]).path).removeprefix("/" if os.name == "nt" else "")
+            return Path(path).resolve() if origin["dir_info"]["editable"] else None
+        except (KeyError, ValueError):
+            return None
+
+    def can_travel(self) -> bool:
+        """The packages of conda and of the system rely on libraries that are not among their files."""
+        is_managed = self._text("INSTALLER").strip() in ("conda", "debian", "dpkg", "rpm")
+        is_managed |= str(self.info).startswith(("/usr/lib", "/nix/store"))
+        return bool(self.project or (not is_managed and self._text("WHEEL") and self._text("RECORD")))
+
+    def is_own(self) -> bool:
+        """Whether it is known to come from no index."""
+        return self.can_travel() and bool(self.project or self._text("direct_url.json"))
+
+    def wheel_name(self, files: Iterable[str] = ()) -> str:
+        """With its `files`, it also notices compiled modules that the tags deny."""
+        tags = re.findall(r"(?m)^Tag: (\S+)-(\S+)-(\S+)$", self._text("WHEEL")) or [("py3", "none", "any")]
+        python, abi, platform = (".".join(sorted(set(parts))) for parts in zip(*tags))
+        if platform == "any" and self.project and any(name.endswith((".so", ".pyd")) for name in files):
+            platform = re.sub(r"\W", "_", sysconfig.get_platform())
+        return f"{self.stem()}-{'py3' if abi == 'none' else python}-{abi}-{platform}.whl"
+
+    def stem(self) -> str:
+        return f"{self.name.replace('-', '_')}-{self.version}"
+
+    def metadata(self) -> dict[str, bytes]:
+        """The content of a wheel without its code."""
+        texts = {name: self._text(name) for name in ("METADATA", "WHEEL", "entry_points.txt", "top_level.txt")}
+        if not texts["METADATA"]:
+            from importlib.metadata import PathDistribution
+
+            needs = "".join(f"Requires-Dist: {need}\n" for need in PathDistribution(self.info).requires or [])
+            texts["METADATA"] = needs + re.sub(r"(?m)^Requires-Dist: .*\n", "", self._text("PKG-INFO"))
+        texts.update(WHEEL=texts["WHEEL"] or "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n", RECORD="")
+        return {f"{self.stem()}.dist-info/{name}": text.encode() for name, text in texts.items()}
+
+    def write_outline(self, directory: Path, present: Collection[str]) -> Path:
+        """Makes a wheel of its metadata, with a local version that no index has, and no addresses of the `present`."""
+        version = self.version if "+" in self.version else f"{self.version}+installed"
+        path = directory / f"{self.name.replace('-', '_')}-{version}-0outline-py3-none-any.whl"
+        files = self.metadata()
+        name = f"{self.stem()}.dist-info/METADATA"
+        text = re.sub(r"(?m)^Version: .*", f"Version: {version}", files[name].decode(), count=1)
+        text = _BY_ADDRESS.sub(lambda need: need[1] if plain(need[2]) in present else need[0], text)
+        write_wheel(path, {**files, name: text.encode()})
+        return path
+
+    def files(self) -> dict[str, Path | bytes]:
+        """The content of its wheel. Raises `SetupError` if it is editable and its modules cannot be found."""
+        files: dict[str, Path | bytes] = {}
+        search_path: list[str] = []
+        for name in (row[0].replace("\\", "/") for row in csv.reader(self._text("RECORD").splitlines()) if row):
+            path = self.info.parent / name
+            inside = re.sub(r"^(\.\./)+", "", name)
+            if inside != name and (self.info.parent / inside).is_file():
+                # `pip install --target` moves such files after it has listed them.
+                path = self.info.parent / inside
+            if _OF_THE_INSTALLER.search(name) or not path.is_file():
+                continue
+            if inside != name or os.path.isabs(name):
+                is_script = path.parent.name in ("bin", "Scripts")
+                place = f"scripts/{path.name}" if is_script else f"data/{inside.lstrip('/')}"
+                files[f"{self.stem()}.data/{place}"] = path
+            elif not self.project:
+                files[name.replace(self.info.name, f"{self.stem()}.dist-info")] = path
+            elif path.suffix == ".pth":
+                search_path += filter(os.path.isabs, path.read_text(errors="replace").splitlines())
+        return {**self.metadata(), **files, **(self._sources(search_path) if self.project else {})}
+
+    def _sources(self, search_path: list[str]) -> dict[str, bytes]:
+        tops = self._text("top_level.txt").split() or [self.name.replace("-", "_")]
+        if not any(map(_kit._places_of, tops)):
+            tops = [path.stem for entry in search_path for path in Path(entry).glob("*") if path.stem.isidentifier()]
+        files = {
+            path.name if path == place else f"{top}/{path.relative_to(place).as_posix()}": content
+            for top in tops
+            for place in _kit._places_of(top)
+            for path, content in _kit._files_at(place)
+        }
+        if not files:
+            raise SetupError(f"the modules of the editable {self.name} were not found; list {self.project} in packages")
+        return files
+
+
+def plain(name: str) -> str:
+    return re.sub(r"[-_.]+", "-", name).lower()
+
+
+def packages(without: Path | None = None) -> dict[str, Package]:
+    """Those that this program would import, by their names, except those below `without`."""
+    entries = [entry for entry in map(Path, reversed(sys.path)) if without not in entry.parents]
+    found = [Package(info.absolute()) for entry in entries for info in sorted(entry.glob("*.*-info"))]
+    # A build leaves an `.egg-info` among the sources, which says less than what was installed from it.
+    found.sort(key=lambda package: not (package.info.suffix == ".egg-info" and package.project))
+    return {package.name: package for package in found}
+
+
+def metadata_for(modules: list[Path]) -> dict[str, bytes]:
+    """That of the packages to which these modules belong, which travel without a wheel."""
+    parents = {parent for module in modules for parent in (module.resolve(), *module.resolve().parents)}
+    beside = {(module.parent, module.name) for module in modules}
+    files = {}
+    for package in packages().values() if modules else ():
+        names = (name for directory, name in beside if directory == package.info.parent)
+        if package.project in parents or any(f"\n{name}" in "\n" + package._text("RECORD") for name in names):
+            files.update(package.metadata())
+    return files
+
+
+def write_wheel(path: Path, files: Mapping[str, Path | bytes]) -> None:
+    """Equal files give equal bytes, so that workers find the wheel in their caches."""
+    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as wheel:
+        for name, source in sorted(files.items()):
+            is_large = isinstance(source, Path) and source.stat().st_size > 1 << 30
+            with wheel.open(name, "w", force_zip64=is_large) as entry:
+                if isinstance(source, bytes):
+                    entry.write(source)
+                elif ".data/scripts/" in name:
+                    entry.write(_INTERPRETER.sub(b"#!python\n", source.read_bytes()))
+                else:
+                    with source.open("rb") as file:
+                        shutil.copyfileobj(file, entry)
+            is_program = isinstance(source, Path) and source.stat().st_mode & 0o100
+            wheel.getinfo(name).external_attr = (0o100755 if is_program else 0o100644) << 16

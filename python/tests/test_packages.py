@@ -1,0 +1,101 @@
+"""What `packages=` collects and installs. The index is a directory."""
+
+import importlib.metadata
+import json
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import mutirao
+import pytest
+from mutirao import _packages, _platforms
+from mutirao._platforms import HERE, Target
+
+WINDOWS = Target("windows-x86_64", 0)
+
+
+@pytest.fixture(autouse=True)
+def own_index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path / "index"))
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+
+
+def wheel(directory: str, name: str, version: int = 1, platform: str = "any", needs: str = "") -> str:
+    """Its module and its two programs print the directory."""
+    Path(directory).mkdir(exist_ok=True)
+    stem = f"{name}-{version}"
+    metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n" + (needs and f"Requires-Dist: {needs}\n")
+    with zipfile.ZipFile(path := f"./{directory}/{stem}-py3-none-{platform}.whl", "w") as archive:
+        script = zipfile.ZipInfo(f"{stem}.data/scripts/{name}-script")
+        script.external_attr = 0o100755 << 16
+        archive.writestr(script, f"#!python\nimport {name}\n{name}.main()")
+        archive.writestr(f"{name}.py", f"def main(): print({directory!r})")
+        archive.writestr(f"{stem}.dist-info/entry_points.txt", f"[console_scripts]\n{name} = {name}:main")
+        archive.writestr(f"{stem}.dist-info/METADATA", metadata)
+        archive.writestr(f"{stem}.dist-info/WHEEL", f"Wheel-Version: 1.0\nTag: py3-none-{platform}\n")
+        archive.writestr(f"{stem}.dist-info/RECORD", "")
+    return path
+
+
+def install(*wanted: str) -> None:
+    subprocess.run([sys.executable, "-m", "pip", "install", "--target=site-packages", *wanted], check=True)
+
+
+def collected(packages: list[str], *targets: Target) -> list[str]:
+    return [path.stem.replace("-py3-none", "") for path in _packages.wheels_for(packages, None, list(targets))[0]]
+
+
+@pytest.mark.usefixtures("cluster")
+def test_calls_get_a_fork_with_its_programs_and_edits() -> None:
+    wheel("index", "solver")
+    wheel("index", "model", 2, needs="solver[fast]")
+    install(fork := wheel("fork", "solver"), wheel("old", "model"))
+    Path(fork).unlink()
+    for expected in ("fork", "edited"):
+        with mutirao.Executor(packages=["model>1"]) as pool:
+            printed = pool.submit(subprocess.getoutput, "model; solver; solver-script").result()
+        assert printed.split() == ["index", expected, expected]
+        Path("site-packages/solver.py").write_text("def main(): print('edited')")
+    assert collected([wheel("next", "solver", 2)], HERE) == ["solver-2-any"]
+
+
+@pytest.mark.usefixtures("cluster")
+def test_an_editable_package_has_its_metadata(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with zipfile.ZipFile(wheel("sources", "draft", 7)) as archive:
+        archive.extractall("site-packages")
+    Path("site-packages/draft.py").rename("sources/draft.py")
+    origin = {"url": (tmp_path / "sources").as_uri(), "dir_info": {"editable": True}}
+    Path("site-packages/draft-7.dist-info/direct_url.json").write_text(json.dumps(origin))
+    monkeypatch.syspath_prepend(tmp_path / "sources")
+    # The worker must not take this environment for its own.
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    with mutirao.Executor() as pool:
+        assert pool.submit(lambda: importlib.metadata.version(__import__("draft").__name__)).result() == "7"
+    [packed], _ = _packages.wheels_for(["draft"], None, [HERE])
+    assert zipfile.Path(packed, "draft.py").exists()
+
+
+def test_another_platform_gets_local_projects_and_its_own_dependencies() -> None:
+    wheel("index", "colours", platform="win_amd64")
+    built = Path(wheel("mylib", "mylib", needs="colours; sys_platform == 'win32'")).name
+    Path("mylib/pyproject.toml").write_text("[build-system]\nrequires=[]\nbuild-backend='own'\nbackend-path=['.']")
+    backend = f"import shutil\ndef build_wheel(to, *_, **__):\n shutil.copy({built!r}, to)\n return {built!r}"
+    Path("mylib/own.py").write_text(backend)
+    assert collected(["./mylib", "absent; os_name == 'posix'"], WINDOWS) == ["colours-1-win_amd64", "mylib-1-any"]
+
+
+def test_compiled_packages_fit_the_workers_and_an_own_build_is_never_replaced() -> None:
+    old, new = (f"manylinux_2_{minor}_{HERE.markers()['platform_machine']}" for minor in (12, 17))
+    for platform in (old, new):
+        wheel("index", "fast", platform=platform)
+    wheel("index", "own", platform=old)
+    install("fast", wheel("fork", "own", platform=new))
+    targets = _platforms.targets_for([[HERE.platform, *more] for more in (["glibc-2-999"], ["glibc-2-12"], [])])
+    assert targets == [Target(HERE.platform, 12), HERE]
+    assert collected(["fast"], *targets) == [f"fast-1-{old}"]
+    assert collected(["own"], *targets) == [f"own-1-{new}"]
+    with pytest.raises(mutirao.SetupError, match="your build own-1.* glibc 2.12"):
+        collected(["own"], targets[0])
