@@ -26,9 +26,12 @@ step plain labs "labs with guests, and the tutorial" root_tests joining:: tutori
 step plain root "the rest of tests/root" root_tests --skip cuts:: --skip histories:: --skip joining:: --skip tutorial::
 step plain confined "small real programs, confined and not" confined_programs light
 step plain python "the Python package, from its wheel" python_package
+step plain python-versions "a few of its tests with the oldest and the newest Python and joblib" python_versions
 
 step all other-programs "the tests of tests/it with Chromium, Redis, nginx and others" tests_with_other_programs
 step all confined-heavy "R, MPI, PyTorch and other large programs, confined and not" confined_programs heavy
+step all python-oldest "all tests of the Python package with the oldest Python and joblib" other_python --oldest
+step all python-newest "the same with the newest" other_python --newest
 step all openapi "/openapi.json, with schemathesis" openapi
 step all recipes "the recipes for Snakemake and Slurm" recipes
 step all windows "types for Windows" other_system x86_64-pc-windows-msvc
@@ -236,6 +239,17 @@ python_package() {
     needs libpython3.11-testsuite python3 python3-venv
     build_programs
     .ci/python target/debug/mutirao "$@"
+}
+
+other_python() {
+    has micromamba || skip "needs micromamba"
+    build_programs
+    .ci/python target/debug/mutirao "$@"
+}
+
+python_versions() {
+    other_python --oldest --few
+    other_python --newest --few
 }
 
 tests_with_other_programs() {

@@ -262,11 +262,13 @@ class Executor(concurrent.futures.Executor):
 
     def _choose_wheels(self, packages: list[str], requirements: Path | None) -> list[Path]:
         """Returns those that have to travel, and notes what they need of a worker."""
-        self._calls.python_needs = [_packages.PYTHON]
+        build = _platforms.build_for(_packages.PYTHON, self._calls.workers)
+        self._version = _packages.VERSION + build
+        self._calls.python_needs = [_packages.PYTHON + build]
         if not packages and requirements is None:
             return []
         workers = [worker.get("HAS", {}).get("NAMED", []) for worker in self._calls.workers()]
-        targets = _platforms.targets_for([names for names in workers if _packages.PYTHON in names])
+        targets = _platforms.targets_for([names for names in workers if _packages.PYTHON + build in names])
         wheels, target = _packages.wheels_for(packages, requirements, targets)
         is_portable = all(wheel.name.endswith("-any.whl") for wheel in wheels)
         if is_portable or target.platform == _platforms.PLATFORM:
@@ -343,7 +345,7 @@ class Executor(concurrent.futures.Executor):
             call.kind = _kind_of(next(iter(parts), fn))
             params: Fields = {
                 "command": [sys.executable, "lib/run.py", _title(fn, parts)],
-                "python": _packages.VERSION,
+                "python": self._version,
                 "env": self._variables,
                 "setup": setup,
                 "resident": {

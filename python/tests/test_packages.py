@@ -99,3 +99,9 @@ def test_compiled_packages_fit_the_workers_and_an_own_build_is_never_replaced() 
     assert collected(["own"], *targets) == [f"own-1-{new}"]
     with pytest.raises(mutirao.SetupError, match="your build own-1.* glibc 2.12"):
         collected(["own"], targets[0])
+
+
+@pytest.mark.parametrize(("names", "build"), [([], "t"), (["python3-14"], ""), (["python3-14", "python3-14t"], "t")])
+def test_a_free_threaded_caller_prefers_its_like(names: list[str], build: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "version", "3.14.0 free-threading build")
+    assert _platforms.build_for("python3-14", lambda: [{"HAS": {"NAMED": names}}]) == build
