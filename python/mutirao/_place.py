@@ -131,7 +131,8 @@ class Place:
             if isinstance(error, ModuleNotFoundError) and error.name:
                 self._observe("import", error.name, False)
             elif isinstance(error, OSError) and self._is_watching and not self._is_away:
-                named = [error.filename, error.filename2] if error.filename else re.findall(r"'([^']+)'", str(error))
+                in_text = re.findall(r"'([^']+)'", str(error)) or [str(error)]
+                named = [error.filename, error.filename2] if error.filename else in_text
                 for path in map(os.fsdecode, filter(None, named)):
                     if not os.path.lexists(path):
                         self._observe("read", path, False)

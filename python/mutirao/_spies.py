@@ -9,6 +9,8 @@ import contextlib
 import functools
 import io
 import os
+import re
+import subprocess  # noqa: F401 (it loads the function that starts processes)
 import sys
 import weakref
 from collections.abc import Callable
@@ -61,6 +63,8 @@ def install(observer: Observer, with_all_reads: bool = False) -> None:
 def _replace_functions() -> None:
     """Replaces them wherever a loaded module has them."""
     spies = {id(real): _Spy(real) for real in _ACTIONS if isinstance(real, BuiltinFunctionType)}
+    starters = os.system, getattr(os, "posix_spawn", None), getattr(sys.modules.get("_posixsubprocess"), "fork_exec", 0)
+    spies.update({id(real): _CommandSpy(real) for real in starters if isinstance(real, BuiltinFunctionType)})
     holders: list[Any] = [module for module in sys.modules.values() if type(module) is ModuleType]
     for module, name in (("pathlib", "_NormalAccessor"), ("glob", "_StringGlobber")):
         holders.append(getattr(sys.modules.get(module), name, object))
@@ -106,6 +110,22 @@ class _Spy:
             if path != "" and _asker(sys._getframe(2)):
                 for observer in observers:
                     observer(action, os.fsdecode("." if path is None else path), has_worked)
+
+
+class _CommandSpy(_Spy):
+    """What a child process opens is not seen, so each word of its command that looks like a relative path counts."""
+
+    def _tell(self, args: tuple[Any, ...], kwargs: dict[str, Any], has_worked: bool) -> None:
+        with contextlib.suppress(TypeError, ValueError, OSError, IndexError):
+            name = self._real.__name__
+            command = list(map(os.fsdecode, args if name == "system" else args[1 if name == "posix_spawn" else 0]))
+            directory = os.fsdecode(args[4] or "") if name == "fork_exec" else ""
+            for word in {*command, *re.split(r"""[\s<>|;&()='"]+""", " ".join(command))}:
+                if re.fullmatch(r"(?!/).{1,200}[./]\w.{0,50}", word):
+                    path = os.path.join(directory, word)
+                    exists = os.path.lexists(path)
+                    for observer in _observers_of_all_reads if exists else _observers:
+                        observer("test", path, exists)
 
 
 def _action_of(mode: str | int) -> Action:

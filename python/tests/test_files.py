@@ -98,6 +98,7 @@ LOOKS = """
         lambda: open("unsent.txt").read(),
         lambda: sqlite3.connect("unsent.txt") and os.path.getsize("unsent.txt"),
         lambda: os.stat(absolute),
+        lambda: os.popen("cat data/a.csv | wc -c").read(),
         lambda: importlib.import_module("".join(["plug", "in"])),
     ]
     with mutirao.Executor() as pool:
@@ -116,7 +117,7 @@ def test_a_call_that_misses_a_file_of_the_caller_has_no_result_without_a_home(co
     Path("beside.py").write_text("import pathlib\nHAS_DATA = pathlib.Path(__file__).with_name('data').exists()")
     out, notes = printed_by(tmp_path, LOOKS)
     *errors, last = out.splitlines()
-    assert len(errors) == 8 and all(str(tmp_path) in error and "input=" in error for error in errors), out
+    assert len(errors) == 9 and all(str(tmp_path) in error and "input=" in error for error in errors), out
     assert last == "1" and notes.count("substitute directory") == notes.count("left 'left.bin'") == 1
 
 
