@@ -41,7 +41,7 @@ from pathlib import Path
 from types import FunctionType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Union, cast
 
-from . import _dask, _disks, _packages, _platforms, _results, _unpack
+from . import _conda, _dask, _disks, _packages, _platforms, _results, _unpack
 from ._arguments import Arguments
 from ._bridge import Fields
 from ._calls import Call, Calls
@@ -89,6 +89,8 @@ class Executor(concurrent.futures.Executor):
         mp_context: Has no effect, because the workers start the processes. Nor has `context`, which is loky's name.
         packages: What the functions need, as pip takes it, such as `"numpy"` or `"./mylib"`.
         requirements: A file that lists more of that.
+        conda: The file of a conda environment in which the calls run. It gets this program's version of Python.
+        solve_again: Whether that file is solved anew, although it has not changed.
         input: Files and directories of which each call finds a copy, in a directory of its own.
         dataset: Those that calls only read. A relative path travels once to each worker; an absolute one stays.
         output_dir: Gets the files that a call writes in its directory, before its future is done.
@@ -106,7 +108,7 @@ class Executor(concurrent.futures.Executor):
 
     Raises:
         ClusterError: The master cannot be reached, or refuses the credentials.
-        SetupError: pip cannot collect the packages.
+        SetupError: pip cannot collect the packages, or micromamba cannot solve the environment.
     """
 
     def __init__(
@@ -121,6 +123,8 @@ class Executor(concurrent.futures.Executor):
         context: object = None,
         packages: Iterable[str] = (),
         requirements: str | os.PathLike[str] | None = None,
+        conda: str | os.PathLike[str] | None = None,
+        solve_again: bool = False,
         input: Paths = (),
         dataset: Paths = (),
         output_dir: str | os.PathLike[str] | None = None,
@@ -150,6 +154,8 @@ class Executor(concurrent.futures.Executor):
             raise ValueError(f"batch is {batch!r}; expected 1 to 64 letters, digits, _ and -")
         if update and batch is None:
             raise ValueError("update=True needs batch=, by which the next run finds the calls")
+        if solve_again and conda is None:
+            raise ValueError("solve_again=True needs conda=")
         self._identities: Identities | None = None
         self.batch = batch or new_batch()
         self._job: Fields = {
@@ -175,7 +181,8 @@ class Executor(concurrent.futures.Executor):
         needs = listed(needs)
         first_call = None if initializer is None else (initializer, initargs := tuple(initargs))
         paths = listed(input), listed(dataset), None if output_dir is None else os.path.realpath(output_dir)
-        self._children = self._nest(needs, packages, requirements, first_call)
+        spellings = set() if conda is None else _conda.spellings_of(conda)
+        self._children = self._nest(needs, packages, requirements, spellings, first_call)
         if self._children:
             if any(paths):
                 raise ValueError(
@@ -185,6 +192,8 @@ class Executor(concurrent.futures.Executor):
             self._calls.set_limit(max_workers)
             weakref.finalize(self, self._calls.close)
             return
+        self._conda = None if conda is None else _conda.Environment(os.fspath(conda), solve_again)
+        self._python = "python" if self._conda else sys.executable
         self._mark_of = functools.cache(_disks.mark_of)
         self._has_directory = False
         self._sets: dict[tuple[str, ...], Future[Fields]] = {}
@@ -198,8 +207,12 @@ class Executor(concurrent.futures.Executor):
             self._job["NEEDS"] = [*listed(needs), *self._calls.python_needs, "mutirao-setup"]
             if any(paths):
                 self._use(Files(self._calls.bridge, *paths))
+            if self._conda:
+                self._job["NEEDS"] = [need for need in self._job["NEEDS"] if need not in _conda.IMPLIED_NEEDS]
+                self._variables["MUTIRAO_IN_CONDA"] = "1"
             self._wheels_digest = _unpack.digest_of(wheels)
-            self._private = Private(self._calls.lasting_directory, self._calls.bridge.local, set(self._variables))
+            given = {*self._variables, *(self._conda.own_variables() if self._conda else ())}
+            self._private = Private(self._calls.lasting_directory, self._calls.bridge.local, given)
             self._variables.update(self._private.variables_for_start())
             self._kit = Kit(wheels)
             self._arguments = Arguments(self._kit, self._calls.directory, self._calls.is_local)
@@ -210,6 +223,8 @@ class Executor(concurrent.futures.Executor):
             if update:
                 self._variables["MUTIRAO_UPDATE"] = "1"
                 software = _unpack.digest_of(wheels or self._calls.wheels)
+                if self._conda:
+                    software += self._conda.id
                 settings = (first_call, sorted((env or {}).items()), software)
                 self._identities = Identities(self._kit, settings, self._calls.is_local)
         except BaseException:
@@ -225,19 +240,26 @@ class Executor(concurrent.futures.Executor):
             self._variables["MUTIRAO_HAS_INPUTS"] = "1"
 
     def _nest(
-        self, needs: list[str], packages: list[str], requirements: str | os.PathLike[str] | None, initializer: object
+        self,
+        needs: list[str],
+        packages: list[str],
+        requirements: str | os.PathLike[str] | None,
+        conda: set[str],
+        initializer: object,
     ) -> Children | None:
         """Inside a call, returns what runs the calls in place of the cluster."""
         software = {*packages, *([] if requirements is None else [os.fspath(requirements)])}
         outer = os.environ.get("MUTIRAO_CALL_HAS")
         present = set((outer or "").splitlines())
         is_nested = outer is not None and present.issuperset(needs)
-        if provided := {*needs, *software, *(present if is_nested else ())}:
+        if provided := {*needs, *software, *conda, *(present if is_nested else ())}:
             self._variables["MUTIRAO_CALL_HAS"] = "\n".join(sorted(provided))
         if not is_nested:
             if outer is not None:
                 note("an executor inside a call has needs that this call lacks, so its calls wait for further slots")
             return None
+        if conda and present.isdisjoint(conda):
+            raise ValueError("an executor inside a call has that call's environment; give this conda= to the outer one")
         from ._nested import Children
 
         paths = []
@@ -264,15 +286,18 @@ class Executor(concurrent.futures.Executor):
         """Returns those that have to travel, and notes what they need of a worker."""
         build = _platforms.build_for(_packages.PYTHON, self._calls.workers)
         self._version = _packages.VERSION + build
-        self._calls.python_needs = [_packages.PYTHON + build]
+        self._calls.python_needs = self._conda.needs if self._conda else [_packages.PYTHON + build]
         if not packages and requirements is None:
             return []
         workers = [worker.get("HAS", {}).get("NAMED", []) for worker in self._calls.workers()]
-        targets = _platforms.targets_for([names for names in workers if _packages.PYTHON + build in names])
+        wanted = _platforms.PLATFORM if self._conda else _packages.PYTHON + build
+        targets = _platforms.targets_for([names for names in workers if wanted in names])
         wheels, target = _packages.wheels_for(packages, requirements, targets)
         is_portable = all(wheel.name.endswith("-any.whl") for wheel in wheels)
         if is_portable or target.platform == _platforms.PLATFORM:
             self._calls.wheels = wheels
+        if self._conda:
+            return self._conda.lacks(wheels, packages, requirements)
         if wheels and self._calls.is_local:
             self._variables["MUTIRAO_SITE"] = str(_packages.installed_here(wheels))
             return []
@@ -344,8 +369,7 @@ class Executor(concurrent.futures.Executor):
             request = base64.b64encode(pickle.dumps((directory, place, (pickled, private, named, terms)), 5)).decode()
             call.kind = _kind_of(next(iter(parts), fn))
             params: Fields = {
-                "command": [sys.executable, "lib/run.py", _title(fn, parts)],
-                "python": self._version,
+                "command": [self._python, "lib/run.py", _title(fn, parts)],
                 "env": self._variables,
                 "setup": setup,
                 "resident": {
@@ -355,6 +379,10 @@ class Executor(concurrent.futures.Executor):
                     **self._lifetime,
                 },
             }
+            if self._conda:
+                params.update(conda={"id": self._conda.id}, datasets=[self._conda.bundle.name])
+            else:
+                params["python"] = self._version
             if self._has_directory:
                 params["resident"].update(has_inputs=True, has_outputs=True)
             uploaded.add_done_callback(functools.partial(_send, self._calls, [(call, {**self._job, "PARAMS": params})]))
@@ -372,10 +400,12 @@ class Executor(concurrent.futures.Executor):
         if self._kit.has_changed or _has_failed(self._sets[()]):
             paths, digest = self._kit.write(self._calls.directory / f"kit-{next(self._kits)}")
             self._kit_paths = list(map(str, paths))
+            if self._conda:
+                self._kit_paths.append(str(self._conda.bundle))
             # The other sets add to this one. The user's inputs must not be read again for a new kit.
             self._sets = {(): project.uploaded if project else bridge.ask({"TASK": "UPLOAD", "PATHS": self._kit_paths})}
             self._setup = {
-                "command": [sys.executable, "lib/prepare.py"],
+                "command": [self._python, "lib/prepare.py"],
                 "name": self._wheels_digest,
                 "run": digest,
                 "inputs": [path.name for path in paths],
@@ -466,7 +496,9 @@ def _send(calls: Calls, waiting: list[tuple[Call, Fields]], uploaded: Future[Fie
         calls.fail(call, _results.failure_of(answer))
     else:
         job["FILES"] = answer["SET"]
-        job["PARAMS"].update(answer.get("PARAMS", ()))
+        params = job["PARAMS"]
+        for name, datasets in answer.get("PARAMS", {}).items():
+            params[name] = params[name] + datasets if name in params else datasets
         (calls.nearby if call.is_offered else calls).submit(call, job)
 
 

@@ -18,6 +18,7 @@ from types import CodeType
 from typing import Any
 
 from . import _disks, _sources
+from ._place import is_within
 
 
 class _Loader(SourceFileLoader):
@@ -50,6 +51,9 @@ class Caller:
         self._is_confined = os.environ.get("HOME") == os.environ["RESIDENT_DIR"]
         self.is_here = not self._is_confined and self._about["machine"] == _disks.machine()
         self._programs = ""
+        # The directories of the environment from `conda=`, and of its Python.
+        self.conda = [os.environ["CONDA_PREFIX"], sys.prefix] if os.environ.pop("MUTIRAO_IN_CONDA", "") else []
+        self._activated = list(filter(self._is_of_conda, os.get_exec_path()))
         self._private: str | None = None
         self._unsent: dict[str, tuple[str, bytes, bytes]] = {}
         self._inherited: dict[str, str | None] = {}
@@ -58,6 +62,12 @@ class Caller:
         self.shared: set[str] = set()
         # The directories whose modules come from the caller.
         self.provided: set[str] = set()
+
+    def _is_of_conda(self, path: str) -> bool:
+        return any(is_within(path, prefix) for prefix in self.conda)
+
+    def _without_other_pythons(self, entries: list[str]) -> list[str]:
+        return [entry for entry in entries if self._is_of_conda(entry) or not _sources.is_installed(entry)]
 
     def follow(self, private: str) -> None:
         """Call it before each call, in the call's directory, with what `Private.present` has returned."""
@@ -87,6 +97,8 @@ class Caller:
         self._unsent = {name: module for name, module in modules.items() if os.path.dirname(module[0]) in shared}
         if key:
             importlib.import_module("multiprocessing").current_process().authkey = key
+        if self._activated and "PATH" in variables:
+            variables["PATH"] = os.pathsep.join([*self._activated, variables["PATH"] or os.defpath])
         before = self._adopted
         self._adopted = {**self._inherited, **variables}
         # What an initializer has set stays, until the caller changes that variable.
@@ -116,7 +128,7 @@ class Caller:
         callers = [
             entry
             for entry in self._about["path"]
-            if (entry in self.shared and (is_same_python or not _sources.is_installed(entry)))
+            if (entry in self.shared and (is_same_python or entry not in self._about["installed"]))
             or (is_same_python and (entry in workers or (self.is_here and not os.path.isdir(entry or "."))))
         ]
         needs_copies = any(os.path.dirname(place) not in self.shared for place in self._about["places"])
@@ -126,6 +138,11 @@ class Caller:
         if first and os.path.isdir(metadata := os.path.join(self._setup, "metadata")):
             first.append(metadata)
         entries = [*first, *callers, *(entry for entry in workers if entry not in callers)]
+        if self.conda:
+            # An inherited `PYTHONPATH` may name packages of another Python.
+            entries = self._without_other_pythons(entries)
+            inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+            os.environ["PYTHONPATH"] = os.pathsep.join(self._without_other_pythons(inherited))
         # The packages that were sent come before the installed ones.
         installed = next((at for at, entry in enumerate(entries) if entry.endswith("-packages")), len(entries))
         sys.path[:] = entries[:installed]
@@ -135,7 +152,7 @@ class Caller:
         if os.path.isdir(programs := os.path.join(packages, "bin")):
             self._programs = programs
         sys.path.extend(entries[installed:])
-        self.provided = {*self.shared, self._copies, packages}
+        self.provided = {*self.shared, self._copies, packages, *filter(self._is_of_conda, entries)}
         # Child processes, such as those of a nested joblib, need the same modules.
         added = [entry for entry in sys.path if entry not in workers]
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*added, os.environ.get("PYTHONPATH")]))

@@ -69,12 +69,14 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = self.default_n_jobs if n_jobs is None else n_jobs
+        # With one job, joblib would run the calls in this process, and so outside the environment.
+        fewest = 2 if self._options.get("conda") else 1
         if n_jobs > 0:
-            return n_jobs
+            return max(n_jobs, fewest)
         if self._all_jobs is None:
             calls = self._pool()._calls
             self._all_jobs = calls.own_slots() if calls.is_local else max(calls.own_slots(), _FEWEST_JOBS)
-        return max(self._all_jobs + 1 + n_jobs, 1)
+        return max(self._all_jobs + 1 + n_jobs, fewest)
 
     def configure(self, n_jobs: int | None = 1, parallel: Any = None, **options: Any) -> int:
         from ._executor import Executor
@@ -88,7 +90,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         count = self.effective_n_jobs(n_jobs)
         if count == 1:
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
-        self._pool()._calls.set_limit(self._options.get("max_workers") or (count if n_jobs == count else None))
+        self._pool()._calls.set_limit(self._options.get("max_workers") or (n_jobs if n_jobs in (1, count) else None))
         self.parallel = parallel
         is_default = str(getattr(parallel, "pre_dispatch", "")).replace(" ", "") == "2*n_jobs"
         if self._options.get("update") and is_default and not getattr(parallel, "return_generator", False):

@@ -145,6 +145,7 @@ class Kit:
             "prefix": sys.prefix,
             "argv": list(map(str, sys.argv if self._sends_arguments else sys.argv[:1])),
             "path": path,
+            "installed": list(filter(_sources.is_installed, path)),
             "places": places,
             "modules": self._origins,
             "marks": _surroundings.marks_of(["", sys.prefix, *path, *map(os.path.dirname, places)]),

@@ -223,6 +223,9 @@ class Place:
         if any(is_within(path, os.path.join(self._setup, name)) for name in ("lib", "site")):
             return []
         if is_within(path, os.path.dirname(os.path.dirname(self._setup))):
+            if is_within(path, sys.prefix):
+                # A conda environment is a setup too.
+                return []
             copies = os.path.join(self._setup, "modules")
             places = {place: os.path.join(copies, re.split(r"[/\\]", place)[-1]) for place in self._modules}
             meant = [place for place in places if is_within(path, places[place])] or places

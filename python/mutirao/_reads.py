@@ -47,10 +47,11 @@ def changed_path(report: bytes) -> str | None:
 class Reads:
     """Watches the calls of a worker's process."""
 
-    def __init__(self, is_here: bool) -> None:
-        """`is_here`: the process is on the caller's machine, and sees all its files."""
+    def __init__(self, is_here: bool, conda: list[str]) -> None:
+        """`is_here`: the process is on the caller's machine, and sees all its files. `conda`: see `Caller`."""
         self._is_here = is_here
         self._private = [os.environ["SETUP_DIR"], os.environ["RESIDENT_DIR"], os.path.join(sys.prefix, "lib")]
+        self._private += conda
         self._inputs: list[str] = []
         self._directory = ""
         self._named: set[str] = set()

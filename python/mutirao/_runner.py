@@ -249,7 +249,7 @@ def main() -> None:
     answers = os.environ.pop("MUTIRAO_ANSWERS", "")
     place = Place(setup, caller.places)
     lifetime = Lifetime()
-    reads = Reads(caller.is_here) if os.environ.pop("MUTIRAO_UPDATE", "") else None
+    reads = Reads(caller.is_here, caller.conda) if os.environ.pop("MUTIRAO_UPDATE", "") else None
     # Executors see from this that they are inside a call.
     os.environ.setdefault("MUTIRAO_CALL_HAS", "")
     for line in channel.requests:

@@ -1,6 +1,7 @@
 import os
 import signal
 import socket
+import subprocess
 from pathlib import Path
 
 import joblib
@@ -70,6 +71,23 @@ def time_limit():
 def nodes(program):
     with Nodes(program) as nodes:
         yield nodes
+
+
+@pytest.fixture
+def machine(program, tmp_path):
+    """Runs a command on the named machine. The test itself is on `home`. All are shut down afterwards."""
+    states = {"home": os.environ["XDG_STATE_HOME"]}
+
+    def command(name, *words, through=()):
+        env = {key: value for key, value in os.environ.items() if key not in ("PYTHONPATH", "NODE_TO")}
+        env["XDG_STATE_HOME"] = states.setdefault(name, str(tmp_path / name))
+        if words[0] in ("up", "join"):
+            words += (f"--name={name}", "--host=127.0.0.1", f"--port={free_port()}", "--autostart=false", "--slots=1")
+        return subprocess.check_output([*through, program, *words], cwd=tmp_path, env=env, text=True)
+
+    yield command
+    for name in states:
+        command(name, "down")
 
 
 @pytest.fixture(scope="session")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import mutirao
 import pytest
-from nodes import free_port, until
+from nodes import until
 
 
 @pytest.fixture(scope="module")
@@ -30,23 +30,6 @@ def run(project, *arguments):
     env = {**os.environ, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
     printed = subprocess.check_output([sys.executable, "uses.py", *arguments], cwd=project, env=env)
     return dict(map(json.loads, printed.splitlines()))
-
-
-@pytest.fixture
-def machine(program, tmp_path):
-    """Runs a command on the named machine. The test itself is on `home`. All are shut down afterwards."""
-    states = {"home": os.environ["XDG_STATE_HOME"]}
-
-    def command(name, *words, through=()):
-        env = {key: value for key, value in os.environ.items() if key not in ("PYTHONPATH", "NODE_TO")}
-        env["XDG_STATE_HOME"] = states.setdefault(name, str(tmp_path / name))
-        if words[0] in ("up", "join"):
-            words += (f"--name={name}", "--host=127.0.0.1", f"--port={free_port()}", "--autostart=false", "--slots=1")
-        return subprocess.check_output([*through, program, *words], cwd=tmp_path, env=env, text=True)
-
-    yield command
-    for name in states:
-        command(name, "down")
 
 
 def test_in_a_private_cluster(project, expected):
