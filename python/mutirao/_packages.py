@@ -7,7 +7,6 @@ are then packed from the installed files, and the rest comes from its index.
 from __future__ import annotations
 
 import hashlib
-import importlib.util
 import json
 import os
 import re
@@ -17,7 +16,7 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from importlib.machinery import EXTENSION_SUFFIXES
+from importlib.machinery import EXTENSION_SUFFIXES, PathFinder
 from pathlib import Path
 
 from . import _installed, _unpack
@@ -230,7 +229,7 @@ def _version_of(wheel: Path) -> str:
 
 def _pip() -> Path:
     """Where pip is imported from. An environment of uv has none, but its Python has a copy for making environments."""
-    spec = importlib.util.find_spec("pip")
+    spec = PathFinder.find_spec("pip")
     if spec and spec.origin:
         return Path(spec.origin).parent.parent
     places = [Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled"), Path("/usr/share/python-wheels")]

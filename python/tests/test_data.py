@@ -116,7 +116,7 @@ def test_the_exception_of_a_neighbour_is_caught_by_its_class_whose_constructor_d
     for raised in (Diverged(7), np.linalg.LinAlgError("a"), MemoryError("a"), failed, refused):
         _, error = outcome(_data.load(_runner._describe(raised)[1]), rui, status="NOK")
         assert isinstance(error, type(raised)) and isinstance(pickle.loads(pickle.dumps(error)), type(raised))
-        assert error.text == str(raised) and error.text in traceback.format_exception(error)[-1]
+        assert error.text == str(raised) and error.text in traceback.format_exception(type(error), error, None)[-1]
     assert made == [7]
     assert isinstance(outcome(("unknown.Error", "", "", None, "KeyError"), rui, status="NOK")[1], KeyError)
 

@@ -117,5 +117,6 @@ adopt(test_parallel)
 adopt(test_store_backends)
 
 
+@pytest.mark.skipif(joblib.__version__.startswith("1.2."), reason="some of them are newer")
 def test_the_listed_tests_exist():
     assert {*CANNOT_APPLY, *WITHOUT_PARAMETER} <= globals().keys()
