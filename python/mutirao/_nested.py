@@ -25,7 +25,12 @@ from ._errors import JobError
 from ._lifetime import Lifetime
 from ._shared import Shared
 
-_START = "import json, sys; sys.path[:], sys.argv[:] = json.loads(sys.argv[1]); import mutirao._nested as n; n.serve()"
+_START = """
+import json, os, sys
+sys.path[:], sys.argv[:] = json.loads(os.environ.pop("MUTIRAO_PARENT"))
+from mutirao._nested import serve
+serve()
+"""
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -50,7 +55,9 @@ class Children:
         for path in paths:
             for name, first in (("PATH", os.path.join(path, "bin")), ("PYTHONPATH", path)):
                 self._variables[name] = os.pathsep.join(filter(None, [first, self._variables.get(name)]))
-        self._command = [sys.executable, "-c", _START, json.dumps([[*paths, *sys.path], sys.argv], default=str)]
+        # In the command, these would count as files that the call needs.
+        self._variables["MUTIRAO_PARENT"] = json.dumps([[*paths, *sys.path], sys.argv], default=str)
+        self._command = [sys.executable, "-c", _START]
         finders = [finder for finder in sys.meta_path if isinstance(finder, _imports.Caller)]
         self._greeting = (bytes(multiprocessing.current_process().authkey), finders, initializer and _dump(initializer))
         self._idle: list[subprocess.Popen[bytes]] = []

@@ -87,12 +87,15 @@ def test_joblib_with_one_job_repeats_calls_only_for_another_solved_list(environm
     assert (first[0], run("shout, greet=2")[0]) == ("HELLO A FROM 1.0", "HELLO A FROM 2.0")
 
 
-def test_an_executor_inside_a_call_has_the_same_environment(environment, cluster):
+def test_an_executor_inside_a_call_has_the_same_environment(environment, cluster, monkeypatch):
     def nest(file):
         with mutirao.Executor(conda=file) as inner:
             return inner.submit(greet, "a").result()
 
-    with mutirao.Executor(conda=environment()) as pool:
+    # The call lacks the script, and does not need it.
+    Path("script.py").touch()
+    monkeypatch.setattr(sys, "argv", ["script.py"])
+    with mutirao.Executor(conda=environment(), output_dir="out") as pool:
         assert list(pool.map(nest, [None, "./environment.yml"])) == ["HELLO A FROM 1.0"] * 2
         with pytest.raises(ValueError, match="give this conda= to the outer one"):
             pool.submit(nest, "other.yml").result()
